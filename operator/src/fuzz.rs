@@ -14,8 +14,11 @@ use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt as _;
 
+use crate::metrics::Metrics;
 use crate::settings::Pusher;
-use crate::webhook::inject::{InjectionMetrics, SubscriptionAccess, State, Subscriptions, Template, router};
+use crate::webhook::inject::Template;
+use crate::webhook::review::{State, router};
+use crate::webhook::subscriptions::{SubscriptionAccess, Subscriptions};
 
 /// A fuzz target. It accepts arbitrary bytes and panics if an invariant is violated.
 pub type Target = fn(&[u8]);
@@ -57,20 +60,20 @@ static WEBHOOK: LazyLock<(Runtime, Router)> = LazyLock::new(|| {
         resources: ResourceRequirements::default(),
         image_pull_secrets: vec!["registry".to_owned()],
     };
-    let state = State::new(Template::new("0.1.0", pusher), Orders, InjectionMetrics::default());
+    let state = State::new(Template::new("0.1.0", pusher), Orders, Metrics::default());
     let runtime = Builder::new_current_thread().enable_time().build();
     (runtime.expect("the runtime should start"), router(state))
 });
 
 /// Sends the input to the webhook as a request body.
 fn review(bytes: &[u8]) {
-    let Some(patch) = asked(bytes.to_vec()) else { return };
+    let Some(patch) = patch_for(bytes.to_vec()) else { return };
     // Fields that the webhook skips may not parse.
     let Ok(mut review) = serde_json::from_slice::<Value>(bytes) else { return };
     let pod = review.pointer_mut("/request/object").expect("a patched review has a Pod");
     json_patch::patch(pod, &patch).expect("the patch should apply to its Pod");
     let again = serde_json::to_vec(&review).expect("a JSON value serializes");
-    assert_eq!(asked(again), None, "the Pod was injected twice");
+    assert_eq!(patch_for(again), None, "the Pod was injected twice");
 }
 
 /// Reviews a simple Pod with one annotation value per input line. An empty line omits the
@@ -85,7 +88,7 @@ fn annotations(bytes: &[u8]) {
         "metadata": { "annotations": given },
         "spec": { "containers": [{ "name": "app" }] },
     });
-    let asked = json!({
+    let request = json!({
         "apiVersion": "admission.k8s.io/v1",
         "kind": "AdmissionReview",
         "request": {
@@ -96,11 +99,11 @@ fn annotations(bytes: &[u8]) {
             "object": pod,
         },
     });
-    review(&serde_json::to_vec(&asked).expect("a JSON value serializes"));
+    review(&serde_json::to_vec(&request).expect("a JSON value serializes"));
 }
 
 /// Returns the webhook's patch, or `None` if it returned none.
-fn asked(body: Vec<u8>) -> Option<json_patch::Patch> {
+fn patch_for(body: Vec<u8>) -> Option<json_patch::Patch> {
     let (runtime, router) = &*WEBHOOK;
     let request = Request::post("/inject").body(Body::from(body)).expect("the request is valid");
     let reply = runtime.block_on(async {

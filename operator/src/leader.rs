@@ -105,7 +105,10 @@ impl Candidate {
     }
 
     /// Reads the lease and acquires it if it is free.
-    async fn attempt(&self, observation: &mut Option<LeaseObservation>) -> Result<Option<Lease>, kube::Error> {
+    async fn attempt(
+        &self,
+        observation: &mut Option<LeaseObservation>,
+    ) -> Result<Option<Lease>, kube::Error> {
         let lease = self.leases.get_opt(LEASE).await?;
         let version = lease.as_ref().and_then(|lease| lease.metadata.resource_version.clone());
         let before = observation.take();
@@ -183,8 +186,10 @@ impl Leadership {
         let deadline = self.candidate.duration * 2 / 3;
         let mut last = None;
         loop {
-            sleep(self.candidate.poll_interval().min(deadline.saturating_sub(self.renewed.elapsed())))
-                .await;
+            sleep(
+                self.candidate.poll_interval().min(deadline.saturating_sub(self.renewed.elapsed())),
+            )
+            .await;
             let remaining = deadline.saturating_sub(self.renewed.elapsed());
             if remaining.is_zero() {
                 let no_response = || "the API server does not respond".to_owned();
@@ -251,9 +256,14 @@ impl Leadership {
         match timeout(RELEASE_TIMEOUT, released).await {
             Ok(Ok(_)) => tracing::info!("released lease {LEASE}"),
             Ok(Err(error)) => {
-                tracing::warn!("releasing lease {LEASE} failed, leaving it to expire: {}", said(&error));
+                tracing::warn!(
+                    "releasing lease {LEASE} failed, leaving it to expire: {}",
+                    said(&error)
+                );
             }
-            Err(_elapsed) => tracing::warn!("releasing lease {LEASE} timed out, leaving it to expire"),
+            Err(_elapsed) => {
+                tracing::warn!("releasing lease {LEASE} timed out, leaving it to expire")
+            }
         }
     }
 }

@@ -27,5 +27,5 @@ mod writer_client;
 
 pub use checks::self_test::{SelfTest, SelfTestError};
 pub use context::Trust;
-pub use metrics::{Issue, Metrics};
+pub use metrics::{IssueOutcome, Metrics};
 pub use run::{Config, Error, run};

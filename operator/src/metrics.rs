@@ -1,4 +1,4 @@
-//! What the operator counts. Names, units and meanings stand here.
+//! The operator's metrics. `docs/metrics.md` is generated from the registry in this module.
 
 pub(crate) mod objects;
 
@@ -7,358 +7,291 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_telemetry::metrics::{
-    Certificate, Collector, Counter, Counters, Gauge, Histograms, Key, Label, Registry, Scrape,
-    Unit, register, register_certificate,
+    Certificate, Collector, Counter, Counters, Gauge, Histogram, Histograms, Key, Label, Registry,
+    Scrape, Unit, register, register_certificate,
 };
-use pyramid_tls::{Reason, Status, Tls};
-use tokio::sync::watch;
+use pyramid_tls::{Status, Tls};
 
-use self::objects::Objects;
-use crate::checks::audit::AuditMetrics;
-use crate::context::Trust;
-use crate::webhook::inject::InjectionMetrics;
+use self::objects::ObjectMetrics;
 
-/// In front of all names.
-const PREFIX: &str = "pyramid";
-/// Behind it, for what only an operator has.
-const OPERATOR: &str = "operator";
+/// Defines an enum whose variants are the values of one label.
+macro_rules! label_enum {
+    ($(#[$doc:meta])* $type:ident: $name:literal { $($variant:ident => $text:literal,)+ }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum $type { $($variant),+ }
 
-/// Recorded where things happen. Clones share what they count.
+        impl Label for $type {
+            const NAME: &'static str = $name;
+            const ALL: &'static [Self] = &[$(Self::$variant),+];
+
+            fn text(self) -> &'static str {
+                match self { $(Self::$variant => $text),+ }
+            }
+        }
+    };
+}
+
+/// Defines an enum whose variants each map to a `result` and a `reason` label.
+macro_rules! outcome_enum {
+    ($(#[$doc:meta])* $vis:vis $type:ident {
+        $($(#[$variant_doc:meta])* $variant:ident => ($result:literal, $reason:literal),)+
+    }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        $vis enum $type { $($(#[$variant_doc])* $variant),+ }
+
+        impl Key for $type {
+            fn all() -> Vec<Self> {
+                vec![$(Self::$variant),+]
+            }
+
+            fn index(self) -> Option<usize> {
+                [$(Self::$variant),+].iter().position(|variant| *variant == self)
+            }
+
+            fn labels(self) -> Vec<(&'static str, &'static str)> {
+                let (result, reason) = match self { $(Self::$variant => ($result, $reason)),+ };
+                vec![("result", result), ("reason", reason)]
+            }
+        }
+    };
+}
+
+label_enum! {
+    /// The controller that ran a reconcile.
+    Controller: "controller" {
+        Writer => "writer",
+        Stream => "stream",
+        Subscription => "subscription",
+        Bootstrap => "bootstrap",
+        Stats => "stats",
+        WebhookBundle => "webhook_bundle",
+    }
+}
+
+label_enum! {
+    /// Whether an operation succeeded.
+    Outcome: "result" {
+        Ok => "ok",
+        Error => "error",
+    }
+}
+
+impl Outcome {
+    fn of(is_ok: bool) -> Self {
+        if is_ok { Self::Ok } else { Self::Error }
+    }
+}
+
+label_enum! {
+    /// An RPC of the Writer's admin API.
+    AdminCall: "rpc" {
+        GetInfo => "GetInfo",
+        Bootstrap => "Bootstrap",
+        Recover => "Recover",
+        PutStreams => "PutStreams",
+        DeleteStream => "DeleteStream",
+        SetClosed => "SetClosed",
+        PutSubscriptions => "PutSubscriptions",
+        DeleteSubscription => "DeleteSubscription",
+        ListConfig => "ListConfig",
+        WatchStats => "WatchStats",
+        Adopt => "Adopt",
+        AddLearner => "AddLearner",
+        ChangeMembership => "ChangeMembership",
+        TransferLeadership => "TransferLeadership",
+    }
+}
+
+outcome_enum! {
+    /// The outcome of a certificate request.
+    pub IssueOutcome {
+        /// A certificate was issued to a Pod that requests a pusher.
+        Pod => ("pod", ""),
+        /// A short-lived certificate was issued on the basis of an access list.
+        Unbound => ("unbound", ""),
+        /// The token is for another audience.
+        OtherAudience => ("denied", "audience"),
+        /// The token has expired.
+        ExpiredToken => ("denied", "expired"),
+        /// The API server reports that the token's Pod or service account was deleted.
+        InvalidatedToken => ("denied", "invalidated"),
+        /// The token is invalid or does not belong to a service account.
+        BadToken => ("denied", "bad_token"),
+        /// The token's Pod no longer exists.
+        PodGone => ("denied", "pod_gone"),
+        /// The token's Pod was replaced by another one with the same name.
+        PodReplaced => ("denied", "pod_replaced"),
+        /// The token's Pod has finished.
+        PodFinished => ("denied", "pod_finished"),
+        /// No access list includes the service account.
+        NotAuthorized => ("denied", "not_authorized"),
+        /// The request or its CSR is invalid.
+        BadRequest => ("invalid", "bad_request"),
+        /// The request was rate-limited.
+        Limited => ("limited", "too_many"),
+        /// A request to the API server failed.
+        ApiServer => ("unavailable", "api_server"),
+        /// The access lists are not synced yet.
+        NotReady => ("unavailable", "not_ready"),
+        /// The CA cannot issue certificates.
+        Authority => ("unavailable", "authority"),
+        /// The handler panicked.
+        Internal => ("internal", "bug"),
+    }
+}
+
+outcome_enum! {
+    /// The outcome of an admission review.
+    pub(crate) ReviewOutcome {
+        /// Counts each Pod once, because a second call for the same Pod counts as `Present`.
+        Injected => ("injected", ""),
+        Present => ("unchanged", "present"),
+        OptedOut => ("unchanged", "opted_out"),
+        NotRequested => ("unchanged", "not_requested"),
+        /// The operation is not a Pod creation.
+        NotCreated => ("unchanged", "not_created"),
+        /// The request is not a valid Pod review.
+        BadRequest => ("failed", "bad_request"),
+        /// The request was evicted to free memory for other reviews.
+        Overloaded => ("failed", "overloaded"),
+        HostNetwork => ("refused", "host_network"),
+        Windows => ("refused", "windows"),
+        Port => ("refused", "port"),
+        Name => ("refused", "name"),
+        Mount => ("refused", "mount"),
+        Annotation => ("refused", "annotation"),
+        TooMany => ("refused", "too_many"),
+        EmptyAnnotations => ("refused", "empty_annotations"),
+        Resources => ("refused", "resources"),
+        Malformed => ("refused", "malformed"),
+    }
+}
+
+/// The metrics that the operator records as events happen. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     reconciles: Counters<(Controller, Outcome)>,
     reconcile_latency: Histograms<Controller>,
     leader: Gauge,
     admin_calls: Histograms<(AdminCall, Outcome)>,
-    /// What was set right in a Writer because it differed from the objects.
     pub(crate) drift_corrected: Counter,
-    issues: Counters<Issue>,
-    panics: Counter,
-    bundle_writes: Counter,
-    objects: Objects,
+    /// The number of certificate requests, by outcome.
+    pub issuer_requests: Counters<IssueOutcome>,
+    pub(crate) injections: Counters<ReviewOutcome>,
+    pub(crate) injection_latency: Histogram,
+    pub(crate) pods_missing_sidecar: Gauge,
+    pub(crate) request_panics: Counter,
+    pub(crate) bundle_writes: Counter,
+    objects: ObjectMetrics,
 }
 
 impl Metrics {
-    /// One reconcile ended.
-    pub(crate) fn reconciled(&self, controller: Controller, is_ok: bool, took: Duration) {
+    /// Records a completed reconcile.
+    pub(crate) fn reconciled(&self, controller: Controller, is_ok: bool, latency: Duration) {
         self.reconciles.inc((controller, Outcome::of(is_ok)));
-        self.reconcile_latency.observe(controller, took);
+        self.reconcile_latency.observe(controller, latency);
     }
 
-    /// A Writer answered, or did not.
-    pub(crate) fn admin_called(&self, call: AdminCall, is_ok: bool, took: Duration) {
-        self.admin_calls.observe((call, Outcome::of(is_ok)), took);
+    /// Records a completed call to a Writer.
+    pub(crate) fn admin_called(&self, call: AdminCall, is_ok: bool, latency: Duration) {
+        self.admin_calls.observe((call, Outcome::of(is_ok)), latency);
     }
 
-    /// Somebody asked for a certificate.
-    pub(crate) fn issued(&self, issue: Issue) {
-        self.issues.inc(issue);
-    }
-
-    /// Whether this replica leads.
-    pub(crate) fn leads(&self, leads: bool) {
-        self.leader.set(i64::from(leads));
-        if !leads {
-            self.objects.hide();
+    /// Records whether this replica is the leader. A follower exports no object metrics.
+    pub(crate) fn set_leader(&self, is_leader: bool) {
+        self.leader.set(i64::from(is_leader));
+        if !is_leader {
+            self.objects.set_caches(None);
         }
     }
 
-    /// How the objects stand is shown from these, as long as this replica leads.
+    /// Exports object metrics from these caches for as long as this replica is the leader.
     pub(crate) fn show(&self, caches: objects::Caches) {
-        self.objects.show(caches);
+        self.objects.set_caches(Some(caches));
     }
 
-    /// A request ended in a panic.
-    pub(crate) fn panicked(&self) {
-        self.panics.inc();
-    }
-
-    /// How many requests for certificates ended so.
-    #[must_use]
-    pub fn issues(&self, issue: Issue) -> u64 {
-        self.issues.get(issue)
-    }
-
-    /// How many requests ended in a panic.
-    #[cfg(test)]
-    pub(crate) fn panics(&self) -> u64 {
-        self.panics.get()
-    }
-
-    /// The trust bundle was written into the webhook's configuration.
-    pub(crate) fn bundle_written(&self) {
-        self.bundle_writes.inc();
-    }
-
-    /// All that the operator has, with what is looked at when somebody asks.
-    /// The table of `docs/metrics.md` is made of it.
+    /// Builds the registry of all metrics. `ca_not_after_ms` is called on every scrape.
     pub(crate) fn registry(
         &self,
-        (injections, audit): (&InjectionMetrics, &AuditMetrics),
         tls: &Tls,
-        trust: watch::Receiver<Arc<Trust>>,
+        ca_not_after_ms: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> Registry {
-        let mut registry = Registry::with_prefix(PREFIX);
-        self.register_requests(&mut registry);
+        let mut registry = Registry::with_prefix("pyramid");
+        let help = "Certificate requests, by result and reason";
+        registry.register("issuer_requests", help, self.issuer_requests.clone());
         register(&mut registry, self.objects.clone());
-        injections.register(&mut registry);
-        audit.register(&mut registry);
-        let registry_of_operator = registry.sub_registry_with_prefix(OPERATOR);
-        self.register_controllers(registry_of_operator);
-        let watched = tls.clone();
-        register_certificate(
-            registry_of_operator,
-            Arc::new(move || Some(certificate(&watched.status()))),
-        );
-        register(registry_of_operator, Watched { tls: tls.clone(), trust });
-        registry
-    }
-
-    fn register_requests(&self, registry: &mut Registry) {
-        registry.register(
-            "issuer_requests",
-            "Requests for certificates, by result and reason",
-            self.issues.clone(),
-        );
-    }
-
-    fn register_controllers(&self, registry: &mut Registry) {
-        registry.register(
-            "reconcile",
-            "Reconciles that ended, by controller and result",
-            self.reconciles.clone(),
-        );
+        let help = "Admission reviews of Pods, by result and reason";
+        registry.register("injections", help, self.injections.clone());
+        let help = "Time to process an admission review";
         registry.register_with_unit(
+            "injection",
+            help,
+            Unit::Seconds,
+            self.injection_latency.clone(),
+        );
+        let help = "Pods that request a pusher but have none; reported by the leader only";
+        registry.register("pods_missing_sidecar", help, self.pods_missing_sidecar.clone());
+
+        let operator = registry.sub_registry_with_prefix("operator");
+        let help = "Completed reconciles, by controller and result";
+        operator.register("reconcile", help, self.reconciles.clone());
+        let help = "Duration of reconciles, by controller";
+        operator.register_with_unit(
             "reconcile",
-            "Time that a reconcile took, by controller",
+            help,
             Unit::Seconds,
             self.reconcile_latency.clone(),
         );
-        registry.register("leader", "1 in the replica that leads", self.leader.clone());
-        registry.register_with_unit(
-            "admin_call",
-            "Time that calls of Writers took, by rpc and result",
-            Unit::Seconds,
-            self.admin_calls.clone(),
-        );
-        registry.register(
-            "drift_corrected",
-            "Settings of Writers that differed from the objects and were set right",
-            self.drift_corrected.clone(),
-        );
-        registry.register(
-            "request_panics",
-            "Requests to the webhook or the issuer that ended in a panic: a bug",
-            self.panics.clone(),
-        );
-        registry.register(
-            "webhook_bundle_writes",
-            "Times that the trust bundle was written into the webhook's configuration",
-            self.bundle_writes.clone(),
-        );
+        operator.register("leader", "1 if this replica is the leader", self.leader.clone());
+        let help = "Duration of admin calls to Writers, by RPC and result";
+        operator.register_with_unit("admin_call", help, Unit::Seconds, self.admin_calls.clone());
+        let help = "Writer settings that were corrected because they differed from the objects";
+        operator.register("drift_corrected", help, self.drift_corrected.clone());
+        let help = "Webhook or issuer requests that panicked, which indicates a bug";
+        operator.register("request_panics", help, self.request_panics.clone());
+        let help = "Writes of the trust bundle to the webhook configuration";
+        operator.register("webhook_bundle_writes", help, self.bundle_writes.clone());
+        let watched = tls.clone();
+        let certificate = move || {
+            let Status { not_after_ms, reloads, reload_failures, .. } = watched.status();
+            Some(Certificate { not_after_ms, reloads, reload_failures })
+        };
+        register_certificate(operator, Arc::new(certificate));
+        register(operator, TlsCollector { tls: tls.clone(), ca_not_after_ms });
+        registry
     }
 }
 
-fn certificate(status: &Status) -> Certificate {
-    let Status { not_after_ms, reloads, reload_failures, .. } = *status;
-    Certificate { not_after_ms, reloads, reload_failures }
-}
-
-/// What only has to be looked at.
-struct Watched {
+/// Collects the build information and the TLS state at scrape time.
+struct TlsCollector<F> {
     tls: Tls,
-    trust: watch::Receiver<Arc<Trust>>,
+    ca_not_after_ms: F,
 }
 
-impl Collector for Watched {
+impl<F: Fn() -> u64 + Send + Sync + 'static> Collector for TlsCollector<F> {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        scrape.info("build", "The version", &[("version", env!("CARGO_PKG_VERSION"))])?;
-        let Status { handshakes, refused, .. } = self.tls.status();
-        scrape.counter(
-            "handshakes",
-            None,
-            "Connections to webhook and issuer whose TLS handshake was completed",
-            handshakes,
+        scrape.info(
+            "build",
+            "Version of the operator",
+            &[("version", env!("CARGO_PKG_VERSION"))],
         )?;
-        let refused = refused.into_iter();
+        let Status { handshakes, refused, .. } = self.tls.status();
+        let help = "Completed TLS handshakes of the webhook and the issuer";
+        scrape.counter("handshakes", None, help, handshakes)?;
         scrape.counters(
             "handshakes_refused",
             None,
-            "Connections that were refused in their TLS handshake, by reason",
-            refused.map(|(reason, count): (Reason, u64)| ([("reason", reason.as_str())], count)),
+            "Refused TLS handshakes, by reason",
+            refused.into_iter().map(|(reason, count)| ([("reason", reason.as_str())], count)),
         )?;
-        let root_ends_ms = self.trust.borrow().authority.not_after_ms();
         scrape.gauge(
             "authority_not_after_timestamp",
             Some(Unit::Seconds),
-            "When the root of the authority ends, in seconds since 1970",
-            Duration::from_millis(root_ends_ms).as_secs_f64(),
+            "Expiry of the root CA certificate, in seconds since the Unix epoch",
+            Duration::from_millis((self.ca_not_after_ms)()).as_secs_f64(),
         )
-    }
-}
-
-// By what counts are told apart.
-
-/// Makes an enum a [`Label`]: each value with its text, once.
-macro_rules! label {
-    ($type:ty, $name:literal, $($value:ident => $text:literal),+ $(,)?) => {
-        impl Label for $type {
-            const NAME: &'static str = $name;
-            const ALL: &'static [Self] = &[$(Self::$value),+];
-
-            fn text(self) -> &'static str {
-                match self {
-                    $(Self::$value => $text),+
-                }
-            }
-        }
-    };
-}
-
-/// Who reconciles.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Controller {
-    Writer,
-    Stream,
-    Subscription,
-    Bootstrap,
-    Stats,
-    WebhookBundle,
-}
-
-label!(
-    Controller, "controller",
-    Writer => "writer",
-    Stream => "stream",
-    Subscription => "subscription",
-    Bootstrap => "bootstrap",
-    Stats => "stats",
-    WebhookBundle => "webhook_bundle",
-);
-
-/// How something ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    Ok,
-    Error,
-}
-
-impl Outcome {
-    pub(crate) fn of(is_ok: bool) -> Self {
-        if is_ok { Self::Ok } else { Self::Error }
-    }
-}
-
-label!(Outcome, "result", Ok => "ok", Error => "error");
-
-/// A call of a Writer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AdminCall {
-    GetInfo,
-    Bootstrap,
-    Recover,
-    PutStreams,
-    DeleteStream,
-    SetClosed,
-    PutSubscriptions,
-    DeleteSubscription,
-    ListConfig,
-    WatchStats,
-    Adopt,
-    AddLearner,
-    ChangeMembership,
-    TransferLeadership,
-}
-
-label!(
-    AdminCall, "rpc",
-    GetInfo => "GetInfo",
-    Bootstrap => "Bootstrap",
-    Recover => "Recover",
-    PutStreams => "PutStreams",
-    DeleteStream => "DeleteStream",
-    SetClosed => "SetClosed",
-    PutSubscriptions => "PutSubscriptions",
-    DeleteSubscription => "DeleteSubscription",
-    ListConfig => "ListConfig",
-    WatchStats => "WatchStats",
-    Adopt => "Adopt",
-    AddLearner => "AddLearner",
-    ChangeMembership => "ChangeMembership",
-    TransferLeadership => "TransferLeadership",
-);
-
-/// What became of a request for a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Issue {
-    /// A pod has it.
-    Pod,
-    /// Somebody without a pod has it.
-    Unbound,
-    /// The token is for somebody else than the issuer.
-    OtherAudience,
-    /// The token was good once.
-    ExpiredToken,
-    /// The token's pod or account was deleted, says the API server.
-    InvalidatedToken,
-    /// The API server does not know the token, or it is not of a service account.
-    BadToken,
-    /// The token's pod does not exist.
-    PodGone,
-    /// The token's pod does not exist, and another one has its name.
-    PodReplaced,
-    /// The token's pod has ended.
-    PodFinished,
-    /// No access list names the account.
-    NotAuthorized,
-    /// The request for a certificate cannot be used.
-    BadRequest,
-    /// Too many requests.
-    Limited,
-    /// The API server did not answer.
-    ApiServer,
-    /// The access lists are not read yet.
-    NotReady,
-    /// The authority cannot issue.
-    Authority,
-    /// A bug.
-    Internal,
-}
-
-impl Issue {
-    const ALL: [(Self, &'static str, &'static str); 16] = [
-        (Self::Pod, "pod", ""),
-        (Self::Unbound, "unbound", ""),
-        (Self::OtherAudience, "denied", "audience"),
-        (Self::ExpiredToken, "denied", "expired"),
-        (Self::InvalidatedToken, "denied", "invalidated"),
-        (Self::BadToken, "denied", "bad_token"),
-        (Self::PodGone, "denied", "pod_gone"),
-        (Self::PodReplaced, "denied", "pod_replaced"),
-        (Self::PodFinished, "denied", "pod_finished"),
-        (Self::NotAuthorized, "denied", "not_authorized"),
-        (Self::BadRequest, "invalid", "bad_request"),
-        (Self::Limited, "limited", "too_many"),
-        (Self::ApiServer, "unavailable", "api_server"),
-        (Self::NotReady, "unavailable", "not_ready"),
-        (Self::Authority, "unavailable", "authority"),
-        (Self::Internal, "internal", "bug"),
-    ];
-}
-
-impl Key for Issue {
-    fn all() -> Vec<Self> {
-        Self::ALL.iter().map(|(issue, ..)| *issue).collect()
-    }
-
-    fn index(self) -> Option<usize> {
-        Self::ALL.iter().position(|(issue, ..)| *issue == self)
-    }
-
-    fn labels(self) -> Vec<(&'static str, &'static str)> {
-        let found = Self::ALL.iter().find(|(issue, ..)| *issue == self);
-        let (result, reason) = found.map_or(("", ""), |(_, result, reason)| (*result, *reason));
-        vec![("result", result), ("reason", reason)]
     }
 }
 
@@ -366,76 +299,72 @@ impl Key for Issue {
 mod tests {
     use std::collections::BTreeSet;
 
-    use pyramid_protocol::SystemClock;
+    use pyramid_protocol::{SpiffeId, SystemClock};
     use pyramid_telemetry::metrics;
-    use pyramid_tls::Authority;
+    use pyramid_tls::authority::{Request, Usage};
+    use pyramid_tls::{Authority, write_directory};
 
     use super::*;
-    use crate::pki::identity;
-    use crate::settings::Settings;
 
-    const DAY: Duration = Duration::from_secs(86_400);
-
-    fn text(metrics: &Metrics) -> String {
+    fn scrape(metrics: &Metrics) -> String {
+        let life = Duration::from_secs(86_400);
+        let authority = Authority::generate("test.local", life, &SystemClock).unwrap();
+        let identity = SpiffeId::operator("test.local").unwrap();
+        let (dns_names, ip_addresses) = (Vec::new(), Vec::new());
+        let request = Request { identity, usage: Usage::Client, dns_names, ip_addresses, life };
+        let issued = authority.issue(&request, &SystemClock).unwrap();
         let directory = tempfile::TempDir::new().unwrap();
-        let authority = Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap();
-        let trust = Arc::new(Trust::of(authority));
-        let settings = Settings::for_tests();
-        let place = identity::Place { directory: directory.path(), namespace: "pyramid-system" };
-        let tls = identity::open(place, &trust, &settings, Arc::new(SystemClock)).unwrap();
-        let (_sender, trust) = watch::channel(trust);
-        metrics::text(&metrics.registry(
-            (&InjectionMetrics::default(), &AuditMetrics::default()),
-            &tls,
-            trust,
-        ))
-    }
-
-    fn line<'a>(text: &'a str, series: &str) -> &'a str {
-        text.lines().find(|line| line.starts_with(series)).unwrap_or_default()
+        write_directory(directory.path(), &issued, authority.bundle_pem()).unwrap();
+        let tls = Tls::open(directory.path(), Arc::new(SystemClock)).unwrap();
+        metrics::text(&metrics.registry(&tls, move || authority.not_after_ms()))
     }
 
     #[test]
-    fn what_happens_is_counted_under_its_name() {
+    fn events_are_exported_under_their_names() {
         let metrics = Metrics::default();
         metrics.reconciled(Controller::Stream, true, Duration::from_millis(3));
         metrics.reconciled(Controller::Stream, false, Duration::from_millis(3));
         metrics.admin_called(AdminCall::PutStreams, false, Duration::from_millis(3));
-        metrics.issued(Issue::Pod);
-        metrics.leads(true);
-        metrics.panicked();
-        metrics.bundle_written();
+        metrics.issuer_requests.inc(IssueOutcome::Pod);
+        metrics.injections.inc(ReviewOutcome::Port);
+        metrics.injection_latency.observe(Duration::from_millis(2));
+        metrics.set_leader(true);
+        metrics.request_panics.inc();
+        metrics.bundle_writes.inc();
         metrics.drift_corrected.inc();
-        let text = text(&metrics);
+        let text = scrape(&metrics);
         for expected in [
-            "pyramid_operator_reconcile_total{controller=\"stream\",result=\"ok\"} 1",
-            "pyramid_operator_reconcile_total{controller=\"stream\",result=\"error\"} 1",
-            "pyramid_operator_reconcile_total{controller=\"writer\",result=\"ok\"} 0",
-            "pyramid_operator_reconcile_seconds_count{controller=\"stream\"} 2",
-            "pyramid_operator_admin_call_seconds_count{rpc=\"PutStreams\",result=\"error\"} 1",
+            r#"pyramid_operator_reconcile_total{controller="stream",result="ok"} 1"#,
+            r#"pyramid_operator_reconcile_total{controller="stream",result="error"} 1"#,
+            r#"pyramid_operator_reconcile_total{controller="writer",result="ok"} 0"#,
+            r#"pyramid_operator_reconcile_seconds_count{controller="stream"} 2"#,
+            r#"pyramid_operator_admin_call_seconds_count{rpc="PutStreams",result="error"} 1"#,
             "pyramid_operator_leader 1",
             "pyramid_operator_drift_corrected_total 1",
             "pyramid_operator_request_panics_total 1",
             "pyramid_operator_webhook_bundle_writes_total 1",
             "pyramid_operator_handshakes_total 0",
-            "pyramid_operator_handshakes_refused_total{reason=\"timeout\"} 0",
-            "pyramid_issuer_requests_total{result=\"pod\",reason=\"\"} 1",
-            "pyramid_issuer_requests_total{result=\"denied\",reason=\"audience\"} 0",
+            r#"pyramid_operator_handshakes_refused_total{reason="timeout"} 0"#,
+            r#"pyramid_issuer_requests_total{result="pod",reason=""} 1"#,
+            r#"pyramid_issuer_requests_total{result="denied",reason="audience"} 0"#,
+            r#"pyramid_injections_total{result="refused",reason="port"} 1"#,
+            r#"pyramid_injections_total{result="injected",reason=""} 0"#,
+            r#"pyramid_injection_seconds_bucket{le="0.0025"} 1"#,
+            r#"pyramid_injection_seconds_bucket{le="0.001"} 0"#,
         ] {
-            let series = expected.rsplit_once(' ').unwrap().0;
-            assert_eq!(line(&text, series), expected);
+            assert!(text.lines().any(|line| line == expected), "{expected} in\n{text}");
         }
-        for shown in [
-            "pyramid_operator_certificate_not_after_timestamp_seconds ",
-            "pyramid_operator_authority_not_after_timestamp_seconds ",
-        ] {
-            assert!(!line(&text, shown).is_empty(), "{shown} in {text}");
+        for name in ["certificate", "authority"] {
+            let series = format!("\npyramid_operator_{name}_not_after_timestamp_seconds ");
+            assert!(text.contains(&series), "{series} in\n{text}");
         }
+        metrics.set_leader(false);
+        assert!(scrape(&metrics).contains("\npyramid_operator_leader 0\n"));
     }
 
     #[test]
     fn metrics_reference_is_current() {
-        let text = text(&Metrics::default());
+        let text = scrape(&Metrics::default());
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
         let written = std::fs::read_to_string(path).unwrap();
         let current = metrics::reference(&written, "Operator", &text);
@@ -447,23 +376,12 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_leads_no_more_says_so() {
-        let metrics = Metrics::default();
-        for (leads, expected) in [(true, "1"), (false, "0")] {
-            metrics.leads(leads);
-            let text = text(&metrics);
-            assert_eq!(
-                line(&text, "pyramid_operator_leader"),
-                format!("pyramid_operator_leader {expected}")
-            );
+    fn each_outcome_has_distinct_labels() {
+        fn check<K: Key>() {
+            let labels: BTreeSet<_> = K::all().into_iter().map(Key::labels).collect();
+            assert_eq!(labels.len(), K::all().len());
         }
-    }
-
-    #[test]
-    fn each_end_of_a_request_for_a_certificate_has_labels_of_its_own() {
-        let labels: BTreeSet<_> = Issue::all().into_iter().map(Key::labels).collect();
-        assert_eq!(labels.len(), Issue::all().len());
-        assert_eq!(Issue::Pod.labels(), [("result", "pod"), ("reason", "")]);
-        assert_eq!(Issue::PodGone.labels(), [("result", "denied"), ("reason", "pod_gone")]);
+        check::<IssueOutcome>();
+        check::<ReviewOutcome>();
     }
 }

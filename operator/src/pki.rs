@@ -16,18 +16,9 @@ use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
 use pyramid_tls::authority::{Issued, Recognized, Request, Usage};
 use pyramid_tls::{Validity, bundle};
 
+use self::authority::{BUNDLE, CERTIFICATE, KEY, TLS_TYPE, WRITER_SECRET_SUFFIX};
 use crate::context::Trust;
 use crate::settings::Settings;
-
-/// Appended to a Writer's name to form the name of its TLS Secret.
-pub(crate) const WRITER_SECRET_SUFFIX: &str = "-writer-tls";
-
-pub(crate) const KEY: &str = "tls.key";
-pub(crate) const CERTIFICATE: &str = "tls.crt";
-pub(crate) const BUNDLE: &str = "ca.crt";
-
-/// The type of Secrets that hold a key and a certificate.
-pub(crate) const TLS_TYPE: &str = "kubernetes.io/tls";
 
 /// An error while issuing a Writer's certificate.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +66,7 @@ impl WriterKey<'_> {
 ///
 /// # Errors
 ///
-/// As [`Error`] says.
+/// See [`Error`].
 pub(crate) fn writer_secret(
     trust: &Trust,
     settings: &Settings,
@@ -86,7 +77,8 @@ pub(crate) fn writer_secret(
     let identity = SpiffeId::writer(&trust.trust_domain, writer.namespace, writer.name)
         .map_err(Error::Identity)?;
     let dns_names = writer.dns_names(&settings.cluster_domain);
-    let fresh = existing.and_then(|secret| reusable_pair(trust, secret, &identity, &dns_names, clock));
+    let fresh =
+        existing.and_then(|secret| reusable_pair(trust, secret, &identity, &dns_names, clock));
     let (key_pem, chain_pem) = match fresh {
         Some(_) if existing.is_some_and(|secret| has_bundle(secret, &trust.bundle_pem)) => {
             return Ok(None);

@@ -28,7 +28,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::checks::audit::{self, AuditMetrics};
+use crate::checks::audit;
 use crate::context::{Context, MANAGER, Trust};
 use crate::controllers;
 use crate::kubernetes;
@@ -37,10 +37,10 @@ use crate::metrics::Metrics;
 use crate::pki::issuer::{self, Access, Issuer};
 use crate::pki::{authority, identity};
 use crate::settings::{self, Settings};
-use crate::webhook;
 use crate::webhook::ca_bundle::{self, BundleReady};
-use crate::webhook::inject::{self, InjectionMetrics, Template};
+use crate::webhook::inject::Template;
 use crate::writer_client::Writers;
+use crate::webhook::{self, review, subscriptions};
 
 /// How long the webhook and the issuer keep serving after shutdown starts, so that the API server
 /// and Pods have time to stop routing requests to this replica.
@@ -119,11 +119,13 @@ pub enum Error {
 /// The result of a long-running task. On a normal exit it holds the name of the task.
 type TaskResult = Result<&'static str, Error>;
 
+type SubscriptionStore = Store<DeserializeGuard<Subscription>>;
+
 /// Runs the operator until `shutdown` or until a task exits unexpectedly.
 ///
 /// # Errors
 ///
-/// As [`Error`] says.
+/// See [`Error`].
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
     let client = kubernetes::connect().await.map_err(Error::Client)?;
@@ -150,7 +152,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     });
     let stop = Shutdown { all: shutdown, serving: CancellationToken::new() };
     let mut tasks = JoinSet::new();
-    let audit = serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
+    let subscriptions = serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
     spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
     let candidate = Candidate {
         leases: kube::Api::namespaced(context.client.clone(), &config.namespace),
@@ -159,7 +161,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         duration: Duration::from_secs(context.settings.waits.lease_seconds.into()),
         clock,
     };
-    tasks.spawn(lead(candidate, context, audit, stop.all.clone()));
+    tasks.spawn(lead(candidate, context, subscriptions, stop.all.clone()));
     supervise(tasks, &stop).await
 }
 
@@ -249,7 +251,7 @@ async fn bind(address: SocketAddr) -> Result<TcpAccept, Error> {
     TcpAccept::bind(address).await.map_err(|source| Error::Listen { address, source })
 }
 
-/// Starts the webhook, the issuer and the health endpoint. Returns the state for the pod audit.
+/// Starts the webhook, the issuer and the health endpoint. Returns the Subscription cache.
 async fn serve(
     tasks: &mut JoinSet<TaskResult>,
     config: &Config,
@@ -257,30 +259,20 @@ async fn serve(
     tls: &Tls,
     clock: &Arc<dyn Clock>,
     stop: &Shutdown,
-) -> Result<Audit, Error> {
+) -> Result<SubscriptionStore, Error> {
     let stopped = || stop.serving.clone();
-    let metrics = context.metrics.clone();
-    let (subscriptions, filling) = inject::watch(context.client.clone());
-    let until = stopped();
-    tasks.spawn(async move {
-        until.run_until_cancelled(filling).await;
-        Ok("Subscription cache")
-    });
-    let injections = InjectionMetrics::default();
+    let metrics = &context.metrics;
+    let (subscriptions, watching) = subscriptions::watch(context.client.clone());
+    spawn(tasks, "Subscription cache", stopped().run_until_cancelled_owned(watching));
+
     let template = Template::new(env!("CARGO_PKG_VERSION"), context.settings.pusher.clone());
-    let state = inject::State::new(template, subscriptions.clone(), injections.clone());
-    let webhook = tls.accept_anybody(bind(config.webhook_listen).await?, Protocols::Http);
-    let serving = webhook::serve(webhook, inject::router(state), metrics.clone(), stopped());
-    tasks.spawn(async move {
-        serving.await;
-        Ok("webhook")
-    });
+    let router =
+        review::router(review::State::new(template, subscriptions.clone(), metrics.clone()));
+    let listener = tls.accept_anybody(bind(config.webhook_listen).await?, Protocols::Http);
+    spawn(tasks, "webhook", webhook::serve(listener, router, metrics.clone(), stopped()));
+
     let (access, watch) = Access::new(subscriptions.clone());
-    let filling = watch.run(context.client.clone(), stopped());
-    tasks.spawn(async move {
-        filling.await;
-        Ok("Stream cache")
-    });
+    spawn(tasks, "Stream cache", watch.run(context.client.clone(), stopped()));
     let issuer = Issuer {
         client: context.client.clone(),
         trust: context.trust.clone(),
@@ -291,46 +283,31 @@ async fn serve(
     };
     let listener = tls.accept_anybody(bind(config.issuer_listen).await?, Protocols::Grpc);
     let serving = issuer::serve(listener, issuer, stopped());
-    tasks.spawn(async move {
-        serving.await.map_err(Error::Issuer)?;
-        Ok("issuer")
-    });
-    let audit = Audit { subscriptions, metrics: AuditMetrics::default() };
-    let others = (&injections, &audit.metrics);
-    let registry = metrics.registry(others, tls, context.trust.clone());
+    tasks.spawn(async move { serving.await.map(|()| "issuer").map_err(Error::Issuer) });
+
     let bundle = BundleReady::default();
     let filling = ca_bundle::fill(Arc::clone(context), bundle.clone(), stop.all.clone());
-    tasks.spawn(async move {
-        filling.await;
-        Ok("initial CA bundle")
-    });
-    let probes = ProbeState::new(access, bundle, stop.all.clone());
-    serve_ops(tasks, config, probes, registry, stop).await?;
-    Ok(audit)
+    spawn(tasks, "initial CA bundle", filling);
+
+    let trust = context.trust.clone();
+    let registry = metrics.registry(tls, move || trust.borrow().authority.not_after_ms());
+    let probes = Arc::new(ProbeState::new(access, bundle, stop.all.clone()));
+    spawn(
+        tasks,
+        "heartbeat",
+        stopped().run_until_cancelled_owned(probes.pulse.clone().keep_beating()),
+    );
+    let listener = bind(config.ops_listen).await?.for_probes();
+    spawn(tasks, "health and metrics", ops::serve(listener, probes, registry, stopped()));
+    Ok(subscriptions)
 }
 
-/// Starts the health and metrics endpoint.
-async fn serve_ops(
-    tasks: &mut JoinSet<TaskResult>,
-    config: &Config,
-    probes: ProbeState,
-    registry: Registry,
-    stop: &Shutdown,
-) -> Result<(), Error> {
-    let probes = Arc::new(probes);
-    let beating = probes.pulse().keep_beating();
-    let until = stop.serving.clone();
+/// Spawns a task that returns its name when it exits.
+fn spawn(tasks: &mut JoinSet<TaskResult>, name: &'static str, task: impl Future + Send + 'static) {
     tasks.spawn(async move {
-        until.run_until_cancelled(beating).await;
-        Ok("pulse")
+        drop(task.await);
+        Ok(name)
     });
-    let accept = bind(config.ops_listen).await?.for_probes();
-    let serving = ops::serve(accept, probes, registry, stop.serving.clone());
-    tasks.spawn(async move {
-        serving.await;
-        Ok("health and metrics")
-    });
-    Ok(())
 }
 
 /// Starts the tasks that follow CA changes and renew this replica's certificate.
@@ -343,29 +320,14 @@ fn spawn_certificate_tasks(
     stop: &Shutdown,
 ) {
     let Context { client, settings, namespace, trust, .. } = &**context;
-    let watching = authority::watch(
-        client.clone(),
-        namespace.clone(),
-        settings.clone(),
-        sender,
-        stop.serving.clone(),
-    );
-    tasks.spawn(async move {
-        watching.await;
-        Ok("authority")
-    });
-    let keeping = identity::renew_until_lost(
-        tls,
-        namespace.clone(),
-        trust.clone(),
-        settings.clone(),
-        Arc::clone(clock),
-        stop.serving.clone(),
-    );
-    tasks.spawn(async move {
-        keeping.await;
-        Ok("certificate")
-    });
+    let (namespace, settings, stopped) =
+        (|| namespace.clone(), || settings.clone(), || stop.serving.clone());
+    let watching = authority::watch(client.clone(), namespace(), settings(), sender, stopped());
+    spawn(tasks, "CA watch", watching);
+    let (trust, clock) = (trust.clone(), Arc::clone(clock));
+    let renewing =
+        identity::renew_periodically(tls, namespace(), trust, settings(), clock, stopped());
+    spawn(tasks, "certificate renewal", renewing);
 }
 
 /// The state behind the health probes once the webhook and the issuer are listening.
@@ -383,10 +345,6 @@ impl ProbeState {
         let monitor = Monitor::new(pulse.beats());
         Self { access, bundle, shutdown, pulse, monitor }
     }
-
-    fn pulse(&self) -> Pulse {
-        self.pulse.clone()
-    }
 }
 
 impl Health for ProbeState {
@@ -403,12 +361,18 @@ impl Health for ProbeState {
             return Err("shutting down".to_owned());
         }
         if !self.access.is_ready() {
-            return Err("Streams and Subscriptions are not synced yet; check that the CRDs are installed \
-                 and that the operator may list them".to_owned());
+            return Err(
+                "Streams and Subscriptions are not synced yet; check that the CRDs are installed \
+                 and that the operator may list them"
+                    .to_owned(),
+            );
         }
         if !self.bundle.is_set() {
-            return Err("the webhook has no CA bundle yet; check that the operator may watch and patch \
-                 MutatingWebhookConfiguration pyramid-sidecar-injector".to_owned());
+            return Err(
+                "the webhook has no CA bundle yet; check that the operator may watch and patch \
+                 MutatingWebhookConfiguration pyramid-sidecar-injector"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
@@ -434,27 +398,20 @@ impl Health for Starting {
 /// How long the controllers get to finish their work at shutdown.
 const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state that the pod audit needs in addition to the context. Clones share it.
-#[derive(Clone)]
-struct Audit {
-    subscriptions: Store<DeserializeGuard<Subscription>>,
-    metrics: AuditMetrics,
-}
-
-impl Audit {
-    /// Waits for the cache to sync, then runs the audit until `shutdown`.
-    async fn run(self, context: Arc<Context>, shutdown: CancellationToken) {
-        let Self { subscriptions, metrics } = self;
-        if !context.settings.pod_audit {
-            shutdown.cancelled().await;
-            return;
-        }
-        // If the cache's watch exits, its own task reports that.
-        let filled = shutdown.run_until_cancelled(subscriptions.wait_until_ready()).await;
-        if matches!(filled, Some(Ok(()))) {
-            // The future is boxed because it holds two watches and their events.
-            Box::pin(audit::run(context, Arc::new(subscriptions), metrics, shutdown)).await;
-        }
+/// Waits for the Subscription cache to sync, then runs the pod audit until `shutdown`.
+async fn audit(
+    context: Arc<Context>,
+    subscriptions: SubscriptionStore,
+    shutdown: CancellationToken,
+) {
+    if !context.settings.pod_audit {
+        return shutdown.cancelled().await;
+    }
+    // If the cache's watch exits, its own task reports that.
+    let synced = shutdown.run_until_cancelled(subscriptions.wait_until_ready()).await;
+    if matches!(synced, Some(Ok(()))) {
+        // The future is boxed because it holds two watches and their events.
+        Box::pin(audit::run(context, Arc::new(subscriptions), shutdown)).await;
     }
 }
 
@@ -463,7 +420,7 @@ impl Audit {
 async fn lead(
     candidate: Candidate,
     context: Arc<Context>,
-    audit: Audit,
+    subscriptions: SubscriptionStore,
     shutdown: CancellationToken,
 ) -> TaskResult {
     let Some(mut leadership) = candidate.acquire(&shutdown).await else {
@@ -471,11 +428,11 @@ async fn lead(
     };
     let (term, transitions) = (leadership.term(), leadership.transitions());
     context.writers.lead(term);
-    context.metrics.leads(true);
+    context.metrics.set_leader(true);
     tracing::info!(transitions, %term, "acquired leadership");
     let stop = CancellationToken::new();
     let mut controllers = controllers(&context, &stop);
-    let auditing = audit.run(Arc::clone(&context), stop.clone());
+    let auditing = audit(Arc::clone(&context), subscriptions, stop.clone());
     controllers.spawn(async move {
         auditing.await;
         "pod audit"
@@ -486,7 +443,7 @@ async fn lead(
         () = shutdown.cancelled() => Ok("leader"),
         error = first_exit(&mut controllers) => Err(error),
     };
-    context.metrics.leads(false);
+    context.metrics.set_leader(false);
     if result.is_ok() {
         stop.cancel();
         drain(&mut controllers, &mut leadership).await?;

@@ -260,7 +260,7 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// As [`Error`] says.
+    /// See [`Error`].
     pub fn read(path: &Path) -> Result<Self, Error> {
         let text = std::fs::read_to_string(path)
             .map_err(|source| Error::Read { path: path.to_owned(), source })?;
@@ -454,10 +454,7 @@ mod tests {
             assert!(with(&format!("{name}: {min}")).is_ok(), "{name}");
             let short = min - 1;
             let error = with(&format!("{name}: {short}")).unwrap_err().to_string();
-            assert_eq!(
-                error,
-                format!("pki.{name} is {short}, but must be at least {min} seconds")
-            );
+            assert_eq!(error, format!("pki.{name} is {short}, but must be at least {min} seconds"));
         }
     }
 

@@ -8,6 +8,8 @@
 
 pub(crate) mod ca_bundle;
 pub(crate) mod inject;
+pub(crate) mod review;
+pub(crate) mod subscriptions;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -134,11 +136,13 @@ impl Service {
             Ok(Ok(Err(never))) => match never {},
             // The panic hook has already logged the panic.
             Ok(Err(_panic)) => {
-                self.metrics.panicked();
+                self.metrics.request_panics.inc();
                 let text = "internal error; see the operator's log\n";
                 (StatusCode::INTERNAL_SERVER_ERROR, text).into_response()
             }
-            Err(_elapsed) => (StatusCode::SERVICE_UNAVAILABLE, "request timed out\n").into_response(),
+            Err(_elapsed) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "request timed out\n").into_response()
+            }
         }
     }
 }
@@ -196,10 +200,13 @@ mod tests {
             let handled = send_request(running.address, "/ok").await.unwrap();
             assert!(handled.starts_with("HTTP/1.1 200 ") && handled.ends_with("fine"), "{handled}");
         }
-        assert_eq!(running.metrics.panics(), 2);
+        assert_eq!(running.metrics.request_panics.get(), 2);
         running.shutdown.cancel();
         timeout(DEADLINE, running.tasks.join_next()).await.unwrap().unwrap().unwrap();
-        assert!(send_request(running.address, "/ok").await.is_err(), "the server still runs after shutdown");
+        assert!(
+            send_request(running.address, "/ok").await.is_err(),
+            "the server still runs after shutdown"
+        );
     }
 
     /// Otherwise 128 idle clients could occupy all connections for an hour.
@@ -230,6 +237,6 @@ mod tests {
             let request = Request::get(path).body(Body::empty()).unwrap();
             assert_eq!(service.clone().handled(request).await.status(), status, "{path}");
         }
-        assert_eq!(service.metrics.panics(), 0);
+        assert_eq!(service.metrics.request_panics.get(), 0);
     }
 }

@@ -1,13 +1,13 @@
 //! The server side of TLS connections.
 
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use pyramid_protocol::fair_limit::{FairLimit, Permit};
 use pyramid_protocol::net::{Accept, Accepted, BoxIo, Peer};
+use pyramid_protocol::text::error_chain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -16,26 +16,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::leaf;
-use crate::tls::{self, Tls};
+use crate::tls::{self, Clients, Protocols, Tls};
 use crate::verifier::Reason;
-
-/// The application protocols that a server offers to anonymous clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocols {
-    /// HTTP/2 only.
-    Grpc,
-    /// HTTP/2, or HTTP/1.1 if the client requests it or does not use ALPN.
-    Http,
-}
-
-/// The clients that a server accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Clients {
-    /// Clients with a certificate from the server's trust domain.
-    Authenticated,
-    /// Any client. No certificate is requested, and `Peer::identity` stays empty.
-    Anonymous(Protocols),
-}
 
 /// The limit of concurrent handshakes, including refused clients that have not closed yet. One more
 /// evicts the oldest handshake of the address with the most.
@@ -76,8 +58,21 @@ impl<A: fmt::Debug> fmt::Debug for TlsAccept<A> {
     }
 }
 
+impl Tls {
+    /// Wraps `inner` with mutual TLS.
+    pub fn accept<A: Accept>(&self, inner: A) -> TlsAccept<A> {
+        TlsAccept::new(self.clone(), Clients::Authenticated, inner)
+    }
+
+    /// Wraps `inner` with server-only TLS, for clients without a certificate. Any client
+    /// authentication is up to the application protocol.
+    pub fn accept_anybody<A: Accept>(&self, inner: A, protocols: Protocols) -> TlsAccept<A> {
+        TlsAccept::new(self.clone(), Clients::Anonymous(protocols), inner)
+    }
+}
+
 impl<A> TlsAccept<A> {
-    pub(crate) fn new(tls: Tls, clients: Clients, inner: A) -> Self {
+    fn new(tls: Tls, clients: Clients, inner: A) -> Self {
         let state = Mutex::new(State { handshakes: JoinSet::new(), next: None });
         Self { tls, clients, inner: Arc::new(inner), limit: FairLimit::new(HANDSHAKES_MAX), state }
     }
@@ -160,7 +155,7 @@ async fn handshake(tls: Tls, clients: Clients, connection: Accepted) -> Option<A
         },
         Ok(Err((error, connection))) => {
             let connection: BoxIo = Box::new(connection);
-            (Reason::of(&error), tls::chain_text(&error), Some(connection))
+            (Reason::of(&error), error_chain(&error), Some(connection))
         }
         Err(_elapsed) => (Reason::Timeout, String::new(), None),
     };

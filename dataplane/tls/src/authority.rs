@@ -10,14 +10,14 @@
 //! backdated by [`ROOT_BACKDATED`], and a leaf may become valid before its root: Pyramid's own
 //! programs do not check a root's `notBefore`.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fmt, fs, io};
 
-use pyramid_protocol::{Clock, Entropy, SpiffeId, SystemEntropy, create_directory, sync_directory};
+use pyramid_protocol::{
+    Clock, Entropy, SpiffeId, SystemEntropy, create_directory, millis, sync_directory,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -29,13 +29,12 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::directory::{Content, Material, Purpose};
 use crate::files::{self, DIRECTORY_MODE, Mode};
 use crate::leaf::{self, Moment, NAMES_MAX};
 
-mod pem;
-
+pub use crate::directory::Issued;
 pub use crate::leaf::{BACKDATED, namespace_uid_name};
-pub use pem::{Damaged, Recognized};
 
 /// How far a root is backdated. Other programs, such as the API server when it calls the webhook,
 /// reject a root that is not valid yet, and a root cannot be renewed like a leaf. Backdating is
@@ -104,7 +103,9 @@ pub enum Error {
         trust_domain: String,
     },
     /// The root has expired or expires too soon to issue a leaf. Rotate to a new root.
-    #[error("the CA expires at {not_after} and can no longer issue certificates; rotate to a new CA")]
+    #[error(
+        "the CA expires at {not_after} and can no longer issue certificates; rotate to a new CA"
+    )]
     Expired {
         /// The expiry of the root.
         not_after: Moment,
@@ -159,27 +160,33 @@ pub struct Request {
     pub life: Duration,
 }
 
-/// A leaf certificate and its private key. The `Debug` output omits the key.
-pub struct Issued {
-    /// The private key in PKCS#8 PEM.
-    pub key_pem: String,
-    /// The leaf in PEM. The root is distributed in the bundle.
-    pub chain_pem: String,
-    /// The expiry in milliseconds since the Unix epoch.
-    pub not_after_ms: u64,
-}
-
-impl fmt::Debug for Issued {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Issued").field("not_after_ms", &self.not_after_ms).finish_non_exhaustive()
-    }
-}
-
 /// A leaf certificate for a private key that stays with its holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedChain {
     /// The leaf in PEM.
     pub chain_pem: String,
+    /// The expiry in milliseconds since the Unix epoch.
+    pub not_after_ms: u64,
+}
+
+/// The PEM strings do not form a valid CA. Restore them from a backup, because a new CA would lock
+/// out every certificate holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the CA is damaged: {reason}; restore it from a backup")]
+pub struct Damaged {
+    /// A description of the damage.
+    pub reason: &'static str,
+}
+
+/// A currently valid leaf that this CA has signed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recognized {
+    /// The identity of the holder.
+    pub identity: SpiffeId,
+    /// The DNS names, in certificate order.
+    pub dns_names: Vec<String>,
+    /// The start of validity in milliseconds since the Unix epoch.
+    pub not_before_ms: u64,
     /// The expiry in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
 }
@@ -221,7 +228,7 @@ impl Authority {
         let serial = serial();
         let mut name = DistinguishedName::new();
         // Roots get distinct names so that a chain leads to exactly one of them.
-        let short = crate::bundle::hex(serial.get(..4).unwrap_or_default());
+        let short = hex::encode(serial.get(..4).unwrap_or_default());
         name.push(DnType::CommonName, format!("pyramid-ca {short}"));
         let uri = format!("{SCHEME}{trust_domain}");
         let mut params = CertificateParams::default();
@@ -255,6 +262,45 @@ impl Authority {
             .map_err(|_unusual| "its certificate has unsupported fields")?;
         let certificate_pem = certificate_pem.to_owned();
         Ok(Self { trust_domain, issuer, certificate_pem, not_before_ms, not_after_ms })
+    }
+
+    /// Parses a root certificate and its key from PEM.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either is invalid or if they do not match.
+    pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, Damaged> {
+        let key = KeyPair::from_pem(key_pem)
+            .map_err(|_damaged| Damaged { reason: "its key is not PKCS#8 PEM" })?;
+        Self::new(certificate_pem, key).map_err(|reason| Damaged { reason })
+    }
+
+    /// Returns the root's private key in PKCS#8 PEM; [`Authority::bundle_pem`] returns the
+    /// certificate. The key can impersonate any identity, so it must only be stored with the CA.
+    #[must_use]
+    pub fn to_key_pem(&self) -> String {
+        self.issuer.key().serialize_pem()
+    }
+
+    /// Verifies a leaf and its key. Returns `None` unless they match, this root signed the leaf,
+    /// and the leaf is currently valid.
+    #[must_use]
+    pub fn recognize(
+        &self,
+        key_pem: &[u8],
+        chain_pem: &[u8],
+        clock: &dyn Clock,
+    ) -> Option<Recognized> {
+        let content = Content::new(key_pem, chain_pem, self.certificate_pem.as_bytes());
+        // The error is dropped because the caller reissues the leaf in every case.
+        let checked = Material::check(&content, Purpose::Client, Path::new(""), clock).ok()?;
+        let leaf = checked.leaf;
+        Some(Recognized {
+            identity: leaf.identity,
+            dns_names: leaf.dns_names,
+            not_before_ms: leaf.validity.not_before_ms,
+            not_after_ms: leaf.validity.not_after_ms,
+        })
     }
 
     /// Loads a CA that [`Authority::save`] wrote.
@@ -470,13 +516,10 @@ fn serial() -> Vec<u8> {
     serial.to_vec()
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 fn moment(ms: u64) -> Result<OffsetDateTime, Error> {
     let seconds = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_range| Error::Generate(rcgen::Error::Time))
+    OffsetDateTime::from_unix_timestamp(seconds)
+        .map_err(|_range| Error::Generate(rcgen::Error::Time))
 }
 
 #[cfg(test)]

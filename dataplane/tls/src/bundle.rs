@@ -3,8 +3,6 @@
 //! A bundle is PEM text. Its digest depends only on the set of roots, not on their order or on
 //! comments, so the operator can compare the digests that replicas report.
 
-use std::fmt::Write as _;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
@@ -39,7 +37,7 @@ pub enum Error {
 ///
 /// # Errors
 ///
-/// As [`Error`] says.
+/// See [`Error`].
 pub(crate) fn parse(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     let mut roots: Vec<CertificateDer<'static>> = Vec::new();
     for root in CertificateDer::pem_slice_iter(pem) {
@@ -104,10 +102,7 @@ pub(crate) fn digest_of(roots: &[CertificateDer<'_>]) -> [u8; 32] {
 /// Formats a digest in lowercase hexadecimal, as it appears in logs and metrics.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writing to a string does not fail");
-        text
-    })
+    hex::encode(bytes)
 }
 
 /// Encodes a DER certificate as PEM.

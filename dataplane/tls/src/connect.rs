@@ -87,7 +87,8 @@ pub fn connect_without_identity(
         roots.add(root).map_err(|_damaged| bundle::Error::NotPem)?;
     }
     let config = tls::anonymous_config(Arc::new(roots), server, clock);
-    let credentials = Credentials::Anonymous { config: Arc::new(config), bundle: bundle_path.into() };
+    let credentials =
+        Credentials::Anonymous { config: Arc::new(config), bundle: bundle_path.into() };
     Ok(TlsConnect { credentials, inner, expected: None })
 }
 
@@ -233,11 +234,15 @@ impl From<Error> for io::Error {
     }
 }
 
-impl TlsConnect {
-    pub(crate) fn new(tls: Tls, inner: Arc<dyn Connect>) -> Self {
-        Self { credentials: Credentials::Directory(tls), inner, expected: None }
+impl Tls {
+    /// Wraps `inner` with mutual TLS for outgoing connections.
+    #[must_use]
+    pub fn connect(&self, inner: Arc<dyn Connect>) -> TlsConnect {
+        TlsConnect { credentials: Credentials::Directory(self.clone()), inner, expected: None }
     }
+}
 
+impl TlsConnect {
     /// Restricts connections to a server with exactly this identity.
     #[must_use]
     pub fn expecting(self, identity: SpiffeId) -> Self {
@@ -292,7 +297,10 @@ impl TlsConnect {
             return Error::Expired { not_after: timestamp(*not_after), now: timestamp(*time) };
         }
         if let CertificateError::NotValidYetContext { time, not_before } = error {
-            return Error::NotYetValid { not_before: timestamp(*not_before), now: timestamp(*time) };
+            return Error::NotYetValid {
+                not_before: timestamp(*not_before),
+                now: timestamp(*time),
+            };
         }
         if let CertificateError::NotValidForNameContext { expected, presented } = error {
             let expected = expected.to_str().into_owned();
@@ -305,7 +313,9 @@ impl TlsConnect {
         if matches!(error, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
             return Error::Untrusted {
                 bundle: match &self.credentials {
-                    Credentials::Directory(tls) => tls.directory().join(crate::directory::BUNDLE_FILE),
+                    Credentials::Directory(tls) => {
+                        tls.directory().join(crate::directory::BUNDLE_FILE)
+                    }
                     Credentials::Anonymous { bundle, .. } => bundle.to_path_buf(),
                 },
             };

@@ -22,10 +22,10 @@
 //! ```
 
 use std::fs::{self, DirBuilder};
-use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use pyramid_protocol::{
     Clock, Entropy as _, SpiffeId, SystemEntropy, create_directory, sync_directory,
@@ -38,7 +38,6 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 use sha2::{Digest as _, Sha256};
 
-use crate::authority::Issued;
 use crate::files::{self, DIRECTORY_MODE, Mode};
 use crate::leaf::{self, INTERMEDIATES_MAX, Leaf, Moment};
 use crate::{bundle, verifier};
@@ -172,11 +171,27 @@ pub enum Error {
     },
 }
 
+/// A leaf certificate and its private key. The `Debug` output omits the key.
+pub struct Issued {
+    /// The private key in PKCS#8 PEM.
+    pub key_pem: String,
+    /// The leaf in PEM. The root is distributed in the bundle.
+    pub chain_pem: String,
+    /// The expiry in milliseconds since the Unix epoch.
+    pub not_after_ms: u64,
+}
+
+impl fmt::Debug for Issued {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Issued").field("not_after_ms", &self.not_after_ms).finish_non_exhaustive()
+    }
+}
+
 /// The raw content of the three files. It has no `Debug` implementation because it holds the key.
 pub(crate) struct Content {
-    pub(super) key: Vec<u8>,
-    pub(super) chain: Vec<u8>,
-    pub(super) bundle: Vec<u8>,
+    key: Vec<u8>,
+    chain: Vec<u8>,
+    bundle: Vec<u8>,
 }
 
 impl Content {
@@ -368,11 +383,7 @@ pub fn replace_bundle(directory: &Path, bundle_pem: &str, clock: &dyn Clock) -> 
 }
 
 fn content(issued: &Issued, bundle_pem: &str) -> Content {
-    Content {
-        key: issued.key_pem.as_bytes().to_vec(),
-        chain: issued.chain_pem.as_bytes().to_vec(),
-        bundle: bundle_pem.as_bytes().to_vec(),
-    }
+    Content::new(issued.key_pem.as_bytes(), issued.chain_pem.as_bytes(), bundle_pem.as_bytes())
 }
 
 fn write_checked(
@@ -423,7 +434,8 @@ fn remove_old(directory: &Path, version: &str) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_old = name.to_str().is_some_and(|name| name.starts_with(HIDDEN_PREFIX) && name != version);
+        let is_old =
+            name.to_str().is_some_and(|name| name.starts_with(HIDDEN_PREFIX) && name != version);
         if is_old && entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;
         }

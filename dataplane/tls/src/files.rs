@@ -32,8 +32,9 @@ pub(crate) fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    String::from_utf8(read_bounded(path)?)
-        .map_err(|_binary| io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8"))
+    String::from_utf8(read_bounded(path)?).map_err(|_binary| {
+        io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8")
+    })
 }
 
 /// Creates a new file and syncs its content to disk.

@@ -10,8 +10,10 @@ use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Refusal};
 use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
 use tokio::time::timeout;
 
+use crate::bundle;
+use crate::connect::connect_without_identity;
 use crate::directory::{self, write_checked_directory};
-use crate::{CertificateRequest, RequestError, bundle, connect_without_identity};
+use crate::request::{CertificateRequest, Error as RequestError};
 
 /// The timeout of a request, which includes the issuer's calls to the API server.
 const ISSUE_TIMEOUT: Duration = Duration::from_secs(10);

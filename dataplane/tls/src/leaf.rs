@@ -3,12 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use pyramid_protocol::{ParseSpiffeIdError, SpiffeId};
+use pyramid_protocol::{ParseSpiffeIdError, SpiffeId, millis};
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
-
-use crate::bundle;
 
 /// The size limit of a leaf in DER. Pyramid's own leaves have about 700 bytes.
 pub const LEAF_BYTES_MAX: usize = 16 << 10;
@@ -106,8 +104,7 @@ impl Validity {
     /// issuer may then be unavailable for the whole second half.
     #[must_use]
     pub fn renewal_ms(self) -> u64 {
-        let backdated_ms = u64::try_from(BACKDATED.as_millis()).unwrap_or(u64::MAX);
-        let start_ms = self.not_before_ms.saturating_add(backdated_ms).min(self.not_after_ms);
+        let start_ms = self.not_before_ms.saturating_add(millis(BACKDATED)).min(self.not_after_ms);
         start_ms + (self.not_after_ms - start_ms) / 2
     }
 
@@ -142,7 +139,7 @@ pub(crate) fn check_size(
 ///
 /// # Errors
 ///
-/// As [`Error`] says.
+/// See [`Error`].
 pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Leaf, Error> {
     check_size(certificate, &[])?;
     let (_rest, parsed) =
@@ -173,7 +170,7 @@ pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Leaf, Error> {
     let validity = parsed.validity();
     Ok(Leaf {
         identity,
-        serial: bundle::hex(parsed.raw_serial()),
+        serial: hex::encode(parsed.raw_serial()),
         validity: Validity {
             not_before_ms: milliseconds(validity.not_before.timestamp()),
             not_after_ms: milliseconds(validity.not_after.timestamp()),

@@ -48,7 +48,7 @@ mod request;
 mod tls;
 mod verifier;
 
-pub use accept::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, Protocols, TlsAccept};
+pub use accept::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, TlsAccept};
 pub use authority::Authority;
 pub use connect::{CONNECT_TIMEOUT, Error as ConnectError, TlsConnect, connect_without_identity};
 pub use directory::{Error, replace_bundle, write_checked_directory, write_directory};
@@ -57,6 +57,5 @@ pub use leaf::{
     Error as LeafError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, Moment, NAMES_MAX, Validity,
 };
 pub use request::{CertificateRequest, Error as RequestError};
-pub use tls::{Status, Tls, WATCH_EVERY};
-pub use verifier::Reason;
-pub use verifier::Refused;
+pub use tls::{Protocols, Status, Tls, WATCH_EVERY};
+pub use verifier::{Reason, Refused};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 
-use crate::authority::Issued;
+use crate::directory::Issued;
 
 /// `rcgen` could not generate the key or sign the CSR. No caller input causes this.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use pyramid_protocol::net::{Accept, Connect};
+use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, SpiffeId};
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::server::{NoServerSessionStorage, WantsServerCert};
@@ -17,13 +17,9 @@ use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::accept::{Clients, Protocols, TlsAccept};
-use crate::bundle;
-use crate::connect::TlsConnect;
 use crate::directory::{Content, Error, Material, Purpose};
 use crate::leaf::{Moment, Validity};
-use crate::verifier::{self, ServerVerifier, Time};
-use crate::verifier::{Reason, RefusalCounters};
+use crate::verifier::{self, Reason, RefusalCounters, ServerVerifier, Time};
 
 /// The default interval at which programs poll their TLS directory.
 pub const WATCH_EVERY: Duration = Duration::from_secs(5);
@@ -34,6 +30,24 @@ const EXPIRY_WARNING_DIVISOR: u64 = 5;
 pub(crate) const ALPN: &[u8] = b"h2";
 /// Ports that third-party clients call also speak HTTP/1.1.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
+
+/// The application protocols that a server offers to anonymous clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocols {
+    /// HTTP/2 only.
+    Grpc,
+    /// HTTP/2, or HTTP/1.1 if the client requests it or does not use ALPN.
+    Http,
+}
+
+/// The clients that a server accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Clients {
+    /// Clients with a certificate from the server's trust domain.
+    Authenticated,
+    /// Any client. No certificate is requested, and `Peer::identity` stays empty.
+    Anonymous(Protocols),
+}
 
 /// A loaded TLS directory. Clones share the same state.
 #[derive(Clone)]
@@ -75,7 +89,7 @@ pub struct Status {
     pub not_after_ms: u64,
     /// The certificate's serial number in lowercase hexadecimal.
     pub serial: String,
-    /// The [`bundle::digest`] of the current bundle, in hexadecimal.
+    /// The [`digest`](crate::bundle::digest) of the current bundle, in hexadecimal.
     pub bundle_sha256: String,
     /// The number of successful reloads since startup.
     pub reloads: u64,
@@ -109,7 +123,7 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// As [`Error`] says.
+    /// See [`Error`].
     pub fn open(directory: &Path, clock: Arc<dyn Clock>) -> Result<Self, Error> {
         Self::open_for(Purpose::Client, directory, clock)
     }
@@ -165,29 +179,12 @@ impl Tls {
             not_before_ms: leaf.validity.not_before_ms,
             not_after_ms: leaf.validity.not_after_ms,
             serial: leaf.serial.clone(),
-            bundle_sha256: bundle::hex(bundle_sha256),
+            bundle_sha256: hex::encode(bundle_sha256),
             reloads: shared.reloads.load(Ordering::Relaxed),
             reload_failures: shared.reload_failures.load(Ordering::Relaxed),
             handshakes: shared.handshakes.load(Ordering::Relaxed),
             refused: shared.refusals.counts(),
         }
-    }
-
-    /// Wraps `inner` with mutual TLS.
-    pub fn accept<A: Accept>(&self, inner: A) -> TlsAccept<A> {
-        TlsAccept::new(self.clone(), Clients::Authenticated, inner)
-    }
-
-    /// Wraps `inner` with server-only TLS, for clients without a certificate. Any client
-    /// authentication is up to the application protocol.
-    pub fn accept_anybody<A: Accept>(&self, inner: A, protocols: Protocols) -> TlsAccept<A> {
-        TlsAccept::new(self.clone(), Clients::Anonymous(protocols), inner)
-    }
-
-    /// Wraps `inner` with mutual TLS for outgoing connections.
-    #[must_use]
-    pub fn connect(&self, inner: Arc<dyn Connect>) -> TlsConnect {
-        TlsConnect::new(self.clone(), inner)
     }
 
     /// Reloads the directory immediately for new connections. Returns whether its content changed.
@@ -237,12 +234,14 @@ impl Tls {
             }
             Ok(false) => watch.failure = None,
             Err(error) => {
-                let failure = chain_text(&error);
+                let failure = error_chain(&error);
                 if watch.failure.as_deref() == Some(&*failure) {
                     return;
                 }
                 self.shared.reload_failures.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!("certificate reload failed, keeping the current certificate: {failure}");
+                tracing::warn!(
+                    "certificate reload failed, keeping the current certificate: {failure}"
+                );
                 watch.failure = Some(failure);
             }
         }
@@ -359,7 +358,7 @@ impl Expiry {
 
 impl ActiveConfig {
     fn new(content: &Content, material: Material, clock: &Arc<dyn Clock>) -> Self {
-        let clients = verifier::Clients {
+        let clients = verifier::ClientVerifier {
             chain: Arc::clone(&material.clients),
             trust_domain: material.leaf.identity.trust_domain().to_owned(),
         };
@@ -434,22 +433,6 @@ fn only_tls13<S: rustls::ConfigSide>(
     builder.with_protocol_versions(&[&TLS13]).expect("ring has the cipher suites of TLS 1.3")
 }
 
-/// An error with all its causes.
-pub(crate) fn chain_text(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let next = error.to_string();
-        // Some say their cause in their own text.
-        if !text.ends_with(&next) {
-            text.push_str(": ");
-            text.push_str(&next);
-        }
-        cause = error.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -467,17 +450,5 @@ mod tests {
         ] {
             assert_eq!(Expiry::of(validity, now_ms), expiry, "{now_ms}");
         }
-    }
-
-    #[test]
-    fn an_error_is_told_with_its_causes_each_once() {
-        #[derive(Debug, thiserror::Error)]
-        #[error("read: {0}")]
-        struct Outer(#[source] Middle);
-        #[derive(Debug, thiserror::Error)]
-        #[error("middle")]
-        struct Middle(#[source] fmt::Error);
-        let text = chain_text(&Outer(Middle(fmt::Error)));
-        assert_eq!(text, format!("read: middle: {}", fmt::Error));
     }
 }

@@ -29,13 +29,13 @@ use kube::runtime::watcher::Event;
 use pyramid_crds::Subscription;
 use pyramid_crds::annotation::{APPEND, FALSE, INJECT, INJECTED_BY, SUBSCRIPTIONS};
 use pyramid_crds::label::{DISABLED, INJECTION};
-use pyramid_telemetry::metrics::{Gauge, Registry};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::kubernetes::pages;
-use crate::webhook::inject::{SubscriptionAccess, Subscriptions};
+use crate::webhook::inject::SUBSCRIPTIONS_MAX;
+use crate::webhook::subscriptions::{SubscriptionAccess, Subscriptions};
 
 /// The interval between audit passes.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -45,36 +45,18 @@ const FINDINGS_MAX: usize = 20;
 /// chart's `injector.excludedNamespaces`.
 const EXCLUDED: [&str; 2] = ["kube-system", "kube-node-lease"];
 
-/// The metrics of the audit. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AuditMetrics {
-    missing: Gauge,
-}
-
-impl AuditMetrics {
-    /// Registers the metrics. The registry must have the prefix `pyramid`.
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "pods_missing_sidecar",
-            "Pods that request a pusher but have none; reported by the leader only",
-            self.missing.clone(),
-        );
-    }
-}
-
 /// Runs the audit until `shutdown`. The `subscriptions` cache must already be synced.
 pub(crate) async fn run(
     context: Arc<Context>,
     subscriptions: Arc<dyn Subscriptions>,
-    metrics: AuditMetrics,
     shutdown: CancellationToken,
 ) {
     // The gauge is reset afterwards because the next leader takes over counting.
-    shutdown.run_until_cancelled(audit(&context, &*subscriptions, &metrics).boxed()).await;
-    metrics.missing.set(0);
+    shutdown.run_until_cancelled(audit(&context, &*subscriptions).boxed()).await;
+    context.metrics.pods_missing_sidecar.set(0);
 }
 
-async fn audit(context: &Context, subscriptions: &dyn Subscriptions, metrics: &AuditMetrics) {
+async fn audit(context: &Context, subscriptions: &dyn Subscriptions) {
     // A finished Pod no longer needs a pusher.
     let running = pages().fields("status.phase!=Succeeded,status.phase!=Failed");
     let disabled = pages().labels(&format!("{INJECTION}={DISABLED}"));
@@ -92,8 +74,8 @@ async fn audit(context: &Context, subscriptions: &dyn Subscriptions, metrics: &A
         tokio::select! {
             biased;
             _ = period.tick() => {
-                if pods.is_synced() && namespaces.is_synced() {
-                    metrics.missing.set(pods.missing_sidecar(&namespaces));
+                if pods.is_synced && namespaces.is_synced {
+                    context.metrics.pods_missing_sidecar.set(pods.missing_sidecar(&namespaces));
                     let now = Instant::now();
                     for finding in pods.findings(&namespaces, subscriptions, now, FINDINGS_MAX) {
                         publish(context, &finding).await;
@@ -129,8 +111,6 @@ async fn publish(context: &Context, finding: &Finding) {
 /// The grace period for a missing Subscription. A Pod and its Subscription are often created
 /// together, in either order.
 const SUBSCRIPTION_GRACE: Duration = Duration::from_secs(30);
-/// The webhook refuses Pods that list more Subscriptions than this.
-const SUBSCRIPTIONS_MAX: usize = 16;
 
 /// A problem with one Pod.
 #[derive(Clone, Debug, PartialEq)]
@@ -198,10 +178,6 @@ impl ExcludedNamespaces {
         Self { always: always.collect(), disabled: BTreeSet::new(), is_synced: false }
     }
 
-    fn is_synced(&self) -> bool {
-        self.is_synced
-    }
-
     fn apply(&mut self, event: Event<PartialObjectMeta<Namespace>>) {
         match event {
             Event::Init => {
@@ -244,10 +220,6 @@ struct TrackedPod {
 }
 
 impl Pods {
-    fn is_synced(&self) -> bool {
-        self.is_synced
-    }
-
     fn apply(&mut self, event: Event<PartialObjectMeta<Pod>>, now: Instant) {
         match event {
             Event::Init => self.listed = Some(BTreeSet::new()),

@@ -255,7 +255,11 @@ fn state_of(stream: &Stream) -> String {
             format!("{}={}, reason {}{colon}{}", one.type_, one.status, one.reason, one.message)
         })
         .collect();
-    if texts.is_empty() { "the operator has not reconciled it yet".to_owned() } else { texts.join("; ") }
+    if texts.is_empty() {
+        "the operator has not reconciled it yet".to_owned()
+    } else {
+        texts.join("; ")
+    }
 }
 
 /// The number of attempts to get a certificate. The replica that serves the request may see the
@@ -287,7 +291,8 @@ impl Identity {
         }
         let name = format!("{namespace}/{NAME}");
         let mut writer = self.writer(&bootstrap, &name)?;
-        let offset = append(&mut writer, &name).await.map_err(|cause| format!("append: {cause}"))?;
+        let offset =
+            append(&mut writer, &name).await.map_err(|cause| format!("append: {cause}"))?;
         read(&mut writer, &name, offset).await.map_err(|cause| format!("read: {cause}"))
     }
 
@@ -310,7 +315,8 @@ impl Identity {
     fn writer(&self, bootstrap: &Bootstrap, stream: &str) -> Result<WriterClient<Channel>, String> {
         let writer = bootstrap.writer_of(stream).and_then(|name| bootstrap.writers.get(name));
         let address = writer.and_then(|writer| writer.replicas.first());
-        let address = address.ok_or_else(|| format!("{CONFIG_MAP} lists no Writer for {stream}"))?;
+        let address =
+            address.ok_or_else(|| format!("{CONFIG_MAP} lists no Writer for {stream}"))?;
         let tls = Tls::open(&self.identity, Arc::new(SystemClock));
         let tls = tls.map_err(|error| error_chain(&error))?;
         let channel = net::channel(Arc::new(tls.connect(Arc::new(TcpConnect))), address);

@@ -25,7 +25,8 @@ impl Quantity {
         }
         let mantissa: u128 = digits.parse().ok()?;
         let (multiplier, divisor) = scale(suffix)?;
-        let divisor = divisor.checked_mul(10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?)?;
+        let divisor =
+            divisor.checked_mul(10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?)?;
         Some(Self(mantissa.checked_mul(multiplier)?.checked_mul(NANO)?.div_ceil(divisor)))
     }
 
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_suffix_has_its_weight() {
+    fn suffixes_scale_correctly() {
         let same = [
             ("1", "1000m"),
             ("1", "1.0"),

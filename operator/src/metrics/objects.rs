@@ -1,27 +1,27 @@
-//! [`Objects`]: how Writers, Streams and Subscriptions stand, as their status says.
+//! Metrics about the conditions of Writers, Streams and Subscriptions.
 //!
-//! It is looked at when somebody asks, in the caches of the replica that leads: two replicas would
-//! count every object twice, and the one that does not lead has no cache of all.
+//! They are computed at scrape time from the leader's caches. Followers export nothing, because
+//! they do not cache whole objects and every object would be counted twice.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::core::DeserializeGuard;
 use kube::runtime::reflector::Store;
 use kube::{Resource, ResourceExt};
+use parking_lot::Mutex;
 use pyramid_crds::condition::{ConditionStatus, find, types};
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_telemetry::metrics::{Collector, Scrape};
 
-/// Writers that are shown one by one. If there are more, only their numbers are.
+/// Above this number of Writers, only totals are exported and no per-Writer series.
 const WRITERS_MAX: usize = 1_000;
 
-/// What a condition can say.
-const TRUTHS: [ConditionStatus; 3] =
-    [ConditionStatus::True, ConditionStatus::False, ConditionStatus::Unknown];
-/// Conditions that are there only while they hold.
+/// The possible statuses of a condition.
+const STATUSES: [ConditionStatus; 3] = [ConditionStatus::True, ConditionStatus::False, ConditionStatus::Unknown];
+/// The conditions that are only present while they are true.
 const ABSENT_IF_FALSE: [&str; 2] = [types::STALLED, types::DELETING];
 
 const WRITER_TYPES: &[&str] = &[
@@ -37,88 +37,79 @@ const STREAM_TYPES: &[&str] =
 const SUBSCRIPTION_TYPES: &[&str] =
     &[types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::DELIVERING, types::STALLED];
 
-/// One that cannot be read is there all the same.
+/// An object that fails to deserialize is still counted.
 type Guarded<K> = DeserializeGuard<K>;
 
-/// What is looked at. Clones share it.
-#[derive(Clone, Default)]
-pub(crate) struct Objects(Arc<Mutex<Option<Caches>>>);
+/// The status of each condition type of one object.
+type Statuses = Vec<(&'static str, ConditionStatus)>;
 
-/// Caches that hold the whole cluster.
+/// The collector of object metrics. Clones share the caches.
+#[derive(Clone, Default)]
+pub(crate) struct ObjectMetrics(Arc<Mutex<Option<Caches>>>);
+
+/// The leader's cluster-wide caches.
 pub(crate) struct Caches {
     pub(crate) writers: Store<Guarded<Writer>>,
     pub(crate) streams: Store<Guarded<Stream>>,
     pub(crate) subscriptions: Store<Guarded<Subscription>>,
 }
 
-impl fmt::Debug for Objects {
+impl fmt::Debug for ObjectMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Objects").field("are_shown", &self.caches().is_some()).finish()
+        f.debug_struct("ObjectMetrics").field("has_caches", &self.0.lock().is_some()).finish()
     }
 }
 
-impl Objects {
-    /// From now on these are shown.
-    pub(crate) fn show(&self, caches: Caches) {
-        *self.caches() = Some(caches);
-    }
-
-    /// From now on nothing is.
-    pub(crate) fn hide(&self) {
-        *self.caches() = None;
-    }
-
-    fn caches(&self) -> MutexGuard<'_, Option<Caches>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+impl ObjectMetrics {
+    /// Sets the caches to export from. `None` removes all series.
+    pub(crate) fn set_caches(&self, caches: Option<Caches>) {
+        *self.0.lock() = caches;
     }
 }
 
-impl Collector for Objects {
+impl Collector for ObjectMetrics {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        let mut found = Found::default();
-        if let Some(caches) = &*self.caches() {
-            found.look_at(caches);
-        }
-        found.write(scrape)
+        let summary = self.0.lock().as_ref().map(Summary::of).unwrap_or_default();
+        summary.write(scrape)
     }
 }
 
-/// What is said of one object: all its types.
-type Said = Vec<(&'static str, ConditionStatus)>;
-
-/// A Writer.
-struct One {
+/// The values of the per-Writer series.
+struct WriterSummary {
     namespace: String,
     name: String,
-    said: Said,
+    statuses: Statuses,
     desired: i64,
     ready: i64,
 }
 
 #[derive(Default)]
-struct Found {
-    writers: Vec<One>,
-    /// By kind, type and what it says.
+struct Summary {
+    writers: Vec<WriterSummary>,
+    /// The number of objects by kind, condition type and status.
     objects: BTreeMap<(&'static str, &'static str, &'static str), i64>,
 }
 
-impl Found {
-    fn look_at(&mut self, caches: &Caches) {
-        self.count("Writer", WRITER_TYPES, &caches.writers, of_writer);
-        self.count("Stream", STREAM_TYPES, &caches.streams, |stream: &Stream| {
+impl Summary {
+    fn of(caches: &Caches) -> Self {
+        let mut summary = Self::default();
+        summary.count("Writer", WRITER_TYPES, &caches.writers, writer_conditions);
+        summary.count("Stream", STREAM_TYPES, &caches.streams, |stream: &Stream| {
             stream.status.as_ref().map(|it| &*it.conditions)
         });
         let subscriptions = &caches.subscriptions;
-        self.count("Subscription", SUBSCRIPTION_TYPES, subscriptions, |found: &Subscription| {
+        summary.count("Subscription", SUBSCRIPTION_TYPES, subscriptions, |found: &Subscription| {
             found.status.as_ref().map(|it| &*it.conditions)
         });
         let writers = caches.writers.state();
         if writers.len() <= WRITERS_MAX {
-            let writers =
-                writers.iter().map(|writer| one(writer, look(WRITER_TYPES, writer, of_writer)));
-            self.writers = writers.collect();
+            let writers = writers.iter().map(|writer| {
+                summarize(writer, object_statuses(WRITER_TYPES, writer, writer_conditions))
+            });
+            summary.writers = writers.collect();
         }
-        self.writers.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+        summary.writers.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+        summary
     }
 
     fn count<K>(
@@ -130,13 +121,13 @@ impl Found {
     ) where
         K: Resource<DynamicType = ()> + Clone + 'static,
     {
-        for (r#type, truth) in types.iter().flat_map(|it| TRUTHS.map(|truth| (*it, truth))) {
-            self.objects.insert((kind, r#type, truth.as_str()), 0);
+        for (r#type, status) in types.iter().flat_map(|it| STATUSES.map(|status| (*it, status))) {
+            self.objects.insert((kind, r#type, status.as_str()), 0);
         }
-        // One after the other: there may be 100,000.
+        // Count without collecting, because there may be 100,000 objects.
         for object in store.state() {
-            for (r#type, truth) in look(types, &object, &conditions) {
-                *self.objects.entry((kind, r#type, truth.as_str())).or_default() += 1;
+            for (r#type, status) in object_statuses(types, &object, &conditions) {
+                *self.objects.entry((kind, r#type, status.as_str())).or_default() += 1;
             }
         }
     }
@@ -145,7 +136,7 @@ impl Found {
         scrape.gauges(
             "objects",
             None,
-            "Writers, Streams and Subscriptions, by kind, type and status of each condition",
+            "Writers, Streams and Subscriptions, by kind, condition type and status",
             self.objects.iter().map(|((kind, r#type, status), count)| {
                 ([("kind", *kind), ("type", *r#type), ("status", *status)], *count)
             }),
@@ -153,34 +144,34 @@ impl Found {
         scrape.gauges(
             "condition",
             None,
-            "1 for what a condition of a Writer says, 0 for what it does not; up to 1000 Writers",
-            self.writers.iter().flat_map(One::conditions),
+            "1 for the current status of each Writer condition, otherwise 0; up to 1000 Writers",
+            self.writers.iter().flat_map(WriterSummary::conditions),
         )?;
         scrape.gauges(
             "writer_replicas",
             None,
-            "Replicas of a Writer by state: desired by its spec, and ready; up to 1000 Writers",
-            self.writers.iter().flat_map(One::replicas),
+            "Desired and ready replicas of each Writer; up to 1000 Writers",
+            self.writers.iter().flat_map(WriterSummary::replicas),
         )
     }
 }
 
-impl One {
-    /// Labels and value: 1 for what a condition says, 0 for what it does not say.
+impl WriterSummary {
+    /// Returns one series per condition type and status, with the value 1 for the current status.
     fn conditions(&self) -> Vec<([(&'static str, &str); 5], i64)> {
-        let labels = |r#type, truth: ConditionStatus| {
+        let labels = |r#type, status: ConditionStatus| {
             [
                 ("kind", "Writer"),
                 ("namespace", self.namespace.as_str()),
                 ("name", self.name.as_str()),
                 ("type", r#type),
-                ("status", truth.as_str()),
+                ("status", status.as_str()),
             ]
         };
         let of = |(r#type, is): &(&'static str, ConditionStatus)| {
-            TRUTHS.map(|truth| (labels(*r#type, truth), i64::from(truth == *is)))
+            STATUSES.map(|status| (labels(*r#type, status), i64::from(status == *is)))
         };
-        self.said.iter().flat_map(of).collect()
+        self.statuses.iter().flat_map(of).collect()
     }
 
     fn replicas(&self) -> [([(&'static str, &str); 3], i64); 2] {
@@ -191,53 +182,53 @@ impl One {
     }
 }
 
-fn of_writer(writer: &Writer) -> Option<&[Condition]> {
+fn writer_conditions(writer: &Writer) -> Option<&[Condition]> {
     writer.status.as_ref().map(|it| &*it.conditions)
 }
 
-/// What is said of an object with these conditions.
-fn look<K>(
+/// Returns the status of each condition type of an object.
+fn object_statuses<K>(
     types: &[&'static str],
     object: &Guarded<K>,
     conditions: impl Fn(&K) -> Option<&[Condition]>,
-) -> Said {
+) -> Statuses {
     match &object.0 {
-        Ok(object) => said(types, conditions(object).unwrap_or_default()),
-        Err(_) => unreadable(types),
+        Ok(object) => statuses(types, conditions(object).unwrap_or_default()),
+        Err(_) => undecodable_statuses(types),
     }
 }
 
-fn said(types: &[&'static str], conditions: &[Condition]) -> Said {
-    let truth = |r#type: &'static str| {
+fn statuses(types: &[&'static str], conditions: &[Condition]) -> Statuses {
+    let status = |r#type: &'static str| {
         let absent = if ABSENT_IF_FALSE.contains(&r#type) {
             ConditionStatus::False
         } else {
             ConditionStatus::Unknown
         };
         let found = find(conditions, r#type).map(|condition| condition.status.as_str());
-        let of = |text: &str| TRUTHS.into_iter().find(|truth| truth.as_str() == text);
+        let of = |text: &str| STATUSES.into_iter().find(|status| status.as_str() == text);
         (r#type, found.map_or(absent, |text| of(text).unwrap_or(ConditionStatus::Unknown)))
     };
-    types.iter().map(|r#type| truth(r#type)).collect()
+    types.iter().map(|r#type| status(r#type)).collect()
 }
 
-/// What the operator says of an object whose spec it cannot read.
-fn unreadable(types: &[&'static str]) -> Said {
-    let truth = |r#type| match r#type {
+/// Returns the statuses that the operator sets on an object whose spec it cannot deserialize.
+fn undecodable_statuses(types: &[&'static str]) -> Statuses {
+    let status = |r#type| match r#type {
         types::STALLED => ConditionStatus::True,
         types::READY | types::DELETING => ConditionStatus::False,
         _ => ConditionStatus::Unknown,
     };
-    types.iter().map(|r#type| (*r#type, truth(*r#type))).collect()
+    types.iter().map(|r#type| (*r#type, status(*r#type))).collect()
 }
 
-fn one(guarded: &Guarded<Writer>, said: Said) -> One {
+fn summarize(guarded: &Guarded<Writer>, statuses: Statuses) -> WriterSummary {
     let writer = guarded.0.as_ref().ok();
     let ready = writer.and_then(|writer| writer.status.as_ref()?.ready_replicas);
-    One {
+    WriterSummary {
         namespace: guarded.namespace().unwrap_or_default(),
         name: guarded.name_any(),
-        said,
+        statuses,
         desired: writer.map_or(0, |writer| writer.spec.replicas.into()),
         ready: ready.unwrap_or_default().into(),
     }
@@ -253,25 +244,25 @@ mod tests {
 
     use super::*;
 
-    fn conditions(said: &[(&str, &str)]) -> Value {
+    fn conditions(statuses: &[(&str, &str)]) -> Value {
         let condition = |(r#type, status): &(&str, &str)| {
             json!({"type": r#type, "status": status, "reason": "R", "message": "",
                 "lastTransitionTime": "2030-01-01T00:00:00Z"})
         };
-        said.iter().map(condition).collect()
+        statuses.iter().map(condition).collect()
     }
 
-    fn writer(name: &str, replicas: i32, ready: i32, said: &[(&str, &str)]) -> Value {
+    fn writer(name: &str, replicas: i32, ready: i32, statuses: &[(&str, &str)]) -> Value {
         json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Writer",
             "metadata": {"name": name, "namespace": "shop"},
             "spec": {"replicas": replicas, "objectStorage": {"bucket": "abc"}},
-            "status": {"readyReplicas": ready, "conditions": conditions(said)}})
+            "status": {"readyReplicas": ready, "conditions": conditions(statuses)}})
     }
 
-    fn stream(name: &str, said: &[(&str, &str)]) -> Value {
+    fn stream(name: &str, statuses: &[(&str, &str)]) -> Value {
         json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream",
             "metadata": {"name": name, "namespace": "shop"},
-            "spec": {}, "status": {"conditions": conditions(said)}})
+            "spec": {}, "status": {"conditions": conditions(statuses)}})
     }
 
     fn store<K>(objects: &[Value]) -> Store<Guarded<K>>
@@ -291,29 +282,29 @@ mod tests {
         Caches { writers: store(writers), streams: store(streams), subscriptions: store(&[]) }
     }
 
-    fn shown(objects: &Objects) -> String {
+    fn scrape(objects: &ObjectMetrics) -> String {
         let mut registry = Registry::with_prefix("pyramid");
         register(&mut registry, objects.clone());
         text(&registry)
     }
 
-    fn series<'a>(text: &'a str, begin: &str) -> Vec<&'a str> {
-        text.lines().filter(|line| line.starts_with(begin)).collect()
+    fn series<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
+        text.lines().filter(|line| line.starts_with(prefix)).collect()
     }
 
     #[test]
-    fn a_writer_is_shown_with_each_of_its_conditions_and_its_replicas() {
-        let objects = Objects::default();
-        let said = [("Ready", "False"), ("Progressing", "True"), ("StorageReady", "Unknown")];
-        objects.show(caches(&[writer("billing", 3, 1, &said)], &[]));
-        let text = shown(&objects);
+    fn writer_exports_conditions_and_replicas() {
+        let objects = ObjectMetrics::default();
+        let statuses = [("Ready", "False"), ("Progressing", "True"), ("StorageReady", "Unknown")];
+        objects.set_caches(Some(caches(&[writer("billing", 3, 1, &statuses)], &[])));
+        let text = scrape(&objects);
         let expected: Vec<String> = [
             ("Ready", [0, 1, 0]),
             ("Progressing", [1, 0, 0]),
             ("StorageReady", [0, 0, 1]),
-            // What was not said yet.
+            // This condition has not been set yet.
             ("ObjectStorageReady", [0, 0, 1]),
-            // What is absent while nothing is wrong.
+            // These conditions are absent while they are false.
             ("Stalled", [0, 1, 0]),
             ("Deleting", [0, 1, 0]),
         ]
@@ -336,8 +327,8 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_counted_by_what_their_conditions_say() {
-        let objects = Objects::default();
+    fn objects_are_counted_by_condition_status() {
+        let objects = ObjectMetrics::default();
         let unreadable = json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream",
             "metadata": {"name": "d", "namespace": "shop"}, "spec": {"writerRef": 7}});
         let streams = [
@@ -347,8 +338,8 @@ mod tests {
             unreadable,
             stream("e", &[]),
         ];
-        objects.show(caches(&[], &streams));
-        let text = shown(&objects);
+        objects.set_caches(Some(caches(&[], &streams)));
+        let text = scrape(&objects);
         let counts = |kind: &str, r#type: &str| {
             ["True", "False", "Unknown"].map(|status| {
                 let labels = format!("kind=\"{kind}\",type=\"{type}\",status=\"{status}\"");
@@ -365,27 +356,27 @@ mod tests {
     }
 
     #[test]
-    fn above_a_thousand_writers_only_their_number_is_shown() {
+    fn only_totals_are_exported_above_1000_writers() {
         let writers = |count: usize| -> Vec<Value> {
             (0..count).map(|n| writer(&format!("w{n}"), 1, 1, &[("Ready", "True")])).collect()
         };
         let ready = "pyramid_objects{kind=\"Writer\",type=\"Ready\",status=\"True\"} ";
         for (count, replicas) in [(1_000, 2_000), (1_001, 0)] {
-            let objects = Objects::default();
-            objects.show(caches(&writers(count), &[]));
-            let text = shown(&objects);
+            let objects = ObjectMetrics::default();
+            objects.set_caches(Some(caches(&writers(count), &[])));
+            let text = scrape(&objects);
             assert_eq!(series(&text, "pyramid_writer_replicas{").len(), replicas);
             assert_eq!(series(&text, ready), [format!("{ready}{count}")]);
         }
     }
 
     #[test]
-    fn a_replica_that_leads_no_more_shows_nothing() {
-        let objects = Objects::default();
-        assert_eq!(series(&shown(&objects), "pyramid_objects{"), [""; 0]);
-        objects.show(caches(&[], &[]));
-        assert_eq!(series(&shown(&objects), "pyramid_objects{").len(), 3 * 16);
-        objects.hide();
-        assert_eq!(series(&shown(&objects), "pyramid_objects{"), [""; 0]);
+    fn former_leader_exports_nothing() {
+        let objects = ObjectMetrics::default();
+        assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
+        objects.set_caches(Some(caches(&[], &[])));
+        assert_eq!(series(&scrape(&objects), "pyramid_objects{").len(), 3 * 16);
+        objects.set_caches(None);
+        assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use k8s_openapi::ByteString;
-use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::admissionregistration::v1::{MutatingWebhook, MutatingWebhookConfiguration};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{ListParams, PostParams};
@@ -33,9 +33,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::{MANAGER, Trust, said};
 use crate::kubernetes::pages;
-use crate::pki::{CERTIFICATE, KEY, TLS_TYPE, WRITER_SECRET_SUFFIX};
 use crate::settings::Settings;
-use crate::webhook::ca_bundle::{WEBHOOK, has_root};
+
+/// The name of the webhook configuration.
+pub(crate) const WEBHOOK: &str = "pyramid-sidecar-injector";
+/// Appended to a Writer's name to form the name of its TLS Secret.
+pub(crate) const WRITER_SECRET_SUFFIX: &str = "-writer-tls";
+pub(crate) const KEY: &str = "tls.key";
+pub(crate) const CERTIFICATE: &str = "tls.crt";
+pub(crate) const BUNDLE: &str = "ca.crt";
+/// The type of Secrets that hold a key and a certificate.
+pub(crate) const TLS_TYPE: &str = "kubernetes.io/tls";
 
 /// The name of the CA Secret.
 pub const SECRET: &str = "pyramid-ca";
@@ -129,7 +137,10 @@ impl Trust {
         if let Some(configured) = &settings.trust_domain
             && configured != found
         {
-            return Err(Error::TrustDomain { configured: configured.clone(), found: found.to_owned() });
+            return Err(Error::TrustDomain {
+                configured: configured.clone(),
+                found: found.to_owned(),
+            });
         }
         Ok(Self { bundle_pem, ..Self::of(authority) })
     }
@@ -146,7 +157,7 @@ impl Trust {
 ///
 /// # Errors
 ///
-/// As [`Error`] says.
+/// See [`Error`].
 pub async fn load_or_create(
     client: &Client,
     namespace: &str,
@@ -193,7 +204,7 @@ fn new_trust_domain(settings: &Settings, entropy: &dyn Entropy) -> String {
     settings.trust_domain.clone().unwrap_or_else(|| {
         let mut suffix = [0; SUFFIX_BYTES];
         entropy.fill(&mut suffix);
-        format!("{}-{}", settings.cluster_domain, bundle::hex(&suffix))
+        format!("{}-{}", settings.cluster_domain, hex::encode(suffix))
     })
 }
 
@@ -272,6 +283,11 @@ async fn find_writer_secret(
     Ok(None)
 }
 
+/// Returns whether the webhook has a non-empty CA bundle.
+pub(crate) fn has_root(webhook: &MutatingWebhook) -> bool {
+    webhook.client_config.ca_bundle.as_ref().is_some_and(|ByteString(pem)| !pem.is_empty())
+}
+
 /// Returns evidence if the webhook configuration already has a CA bundle.
 fn root_in(configuration: Option<&MutatingWebhookConfiguration>) -> Option<Evidence> {
     let webhooks = configuration.and_then(|it| it.webhooks.as_deref()).unwrap_or_default();
@@ -333,7 +349,9 @@ fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<
                 tracing::info!("reloaded the CA from the Secret {SECRET}");
             }
         }
-        Err(error) => tracing::error!("CA reload failed, keeping the current CA: {}", error_chain(&error)),
+        Err(error) => {
+            tracing::error!("CA reload failed, keeping the current CA: {}", error_chain(&error))
+        }
     }
 }
 
@@ -389,7 +407,7 @@ mod tests {
         let entropy = || SeededEntropy::new(7);
         let mut suffix = [0; 4];
         entropy().fill(&mut suffix);
-        let expected = format!("cluster.local-{}", bundle::hex(&suffix));
+        let expected = format!("cluster.local-{}", hex::encode(suffix));
         assert_eq!(new_trust_domain(&settings(""), &entropy()), expected);
         assert_eq!(new_trust_domain(&settings("prod.example"), &entropy()), "prod.example");
     }

@@ -102,7 +102,10 @@ pub(crate) async fn renew_periodically(
         if let Err(error) = renew(&tls, &namespace, current, settings.clone(), &clock).await {
             // Retry at the next check, long before the certificate expires.
             trust.mark_changed();
-            tracing::error!("renewing the operator's certificate failed, retrying: {}", error_chain(&error));
+            tracing::error!(
+                "renewing the operator's certificate failed, retrying: {}",
+                error_chain(&error)
+            );
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
@@ -171,7 +174,8 @@ mod tests {
         }
 
         fn open(&self, trust: &Trust) -> Tls {
-            let location = Location { directory: self.directory.path(), namespace: "pyramid-system" };
+            let location =
+                Location { directory: self.directory.path(), namespace: "pyramid-system" };
             open(location, trust, &self.settings, self.clock.clone()).unwrap()
         }
     }
@@ -219,8 +223,14 @@ mod tests {
         let shutdown = CancellationToken::new();
         let clock: Arc<dyn Clock> = fixture.clock.clone();
         let namespace = "pyramid-system".to_owned();
-        let renewing =
-            renew_periodically(tls.clone(), namespace, trust, fixture.settings.clone(), clock, shutdown.clone());
+        let renewing = renew_periodically(
+            tls.clone(),
+            namespace,
+            trust,
+            fixture.settings.clone(),
+            clock,
+            shutdown.clone(),
+        );
         tasks.spawn(renewing);
         sleep(100 * CHECK_INTERVAL).await;
         assert_eq!(tls.status().serial, first);
@@ -236,7 +246,7 @@ mod tests {
         let both = bundle::join(&[&old_root, &new.bundle_pem]).unwrap();
         sender.send_replace(Arc::new(Trust { bundle_pem: both.clone(), ..new }));
         serial_other_than(&tls, &second).await;
-        let digest = bundle::hex(&bundle::digest(&both).unwrap());
+        let digest = hex::encode(bundle::digest(&both).unwrap());
         assert_eq!(tls.status().bundle_sha256, digest);
         shutdown.cancel();
         tasks.join_next().await.unwrap().unwrap();

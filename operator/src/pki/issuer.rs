@@ -9,13 +9,14 @@
 //! Every replica serves requests, so no leader is needed. Tokens and CSRs are never logged.
 
 mod access;
+mod error;
 mod holder;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenRe
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::PostParams;
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use pyramid_protocol::bootstrap::ISSUER_AUDIENCE;
 use pyramid_protocol::fair_limit::{FairLimit, Permit};
 use pyramid_protocol::net::{self, Accept, Age, Peer};
@@ -41,15 +43,14 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
+use self::error::{Error, RECEIVE_TIMEOUT, REQUEST_BYTES_MAX};
 use self::holder::{Grant, Holder, grant};
 use crate::context::{Trust, said};
-use crate::metrics::{Issue, Metrics};
+use crate::metrics::{IssueOutcome, Metrics};
 use crate::settings::Pki;
 
 pub use self::access::{Access, Watch};
 
-/// The size limit of a request. A token and a CSR normally take a few kilobytes.
-const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The number of complete requests that are processed concurrently; each causes two API requests. A
 /// request above the limit is refused, or evicts the oldest request of an address that has more in
 /// flight.
@@ -62,127 +63,6 @@ const CALLS_PER_CONNECTION_MAX: u32 = 16;
 const WINDOW_BYTES: u32 = 64 << 10;
 /// The timeout of each request to the API server.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
-/// The retry delay returned for failures that the caller did not cause.
-const RETRY_AFTER_MS: u32 = 2_000;
-
-/// The reason why no certificate was issued. The text is returned to the caller, often a human
-/// user.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The token is invalid, and the caller needs a new one.
-    #[error(
-        "invalid token: {reason}; use a token with the audience {ISSUER_AUDIENCE}, for example \
-         from `kubectl create token <service account> --audience {ISSUER_AUDIENCE}`"
-    )]
-    Token {
-        /// What is wrong with the token.
-        reason: String,
-        /// The outcome to record in the metrics.
-        outcome: Issue,
-    },
-    /// The token's Pod no longer exists.
-    #[error("the pod {namespace}/{pod} that this token is bound to no longer exists")]
-    PodGone {
-        /// The namespace of the Pod.
-        namespace: String,
-        /// The name of the Pod.
-        pod: String,
-        /// Whether another Pod now has the same name.
-        is_replaced: bool,
-    },
-    /// The token's Pod has finished.
-    #[error("the pod {namespace}/{pod} that this token is bound to has finished")]
-    PodFinished {
-        /// The namespace of the Pod.
-        namespace: String,
-        /// The name of the Pod.
-        pod: String,
-    },
-    /// The service account is in no access list, and its Pod does not request a pusher.
-    #[error(
-        "no Stream or Subscription grants access to service account {namespace}/{account}; add it \
-         to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
-         pyramid.dev/subscriptions or pyramid.dev/append"
-    )]
-    NotAuthorized {
-        /// The namespace of the service account.
-        namespace: String,
-        /// The name of the service account.
-        account: String,
-    },
-    /// The CSR is invalid.
-    #[error("{0}")]
-    Request(authority::Error),
-    /// The request was too large or did not arrive in time.
-    #[error(
-        "no complete request of at most {} KiB arrived within {} s; send it again",
-        REQUEST_BYTES_MAX >> 10,
-        RECEIVE_TIMEOUT.as_secs()
-    )]
-    Incomplete,
-    /// The caller is rate-limited.
-    #[error("too many certificate requests; retry later")]
-    Limited {
-        /// How long the caller should wait.
-        after: Duration,
-    },
-    /// A request to the API server failed. The caller should retry.
-    #[error("the API server request for {what} failed; try again")]
-    Api {
-        /// The object that was requested.
-        what: &'static str,
-        /// The error from the API server, or `None` after a timeout.
-        source: Option<kube::Error>,
-    },
-    /// The CA cannot issue certificates and needs an administrator's attention.
-    #[error("the CA cannot issue certificates: {0}")]
-    Authority(authority::Error),
-    /// The access lists have not been synced since startup.
-    #[error("the operator has not read the access lists yet; try again")]
-    NotReady,
-}
-
-impl Error {
-    /// Returns the error for a request that was shed to free capacity for others.
-    fn overloaded() -> Self {
-        Self::Limited { after: Duration::from_millis(RETRY_AFTER_MS.into()) }
-    }
-
-    fn result(&self) -> Issue {
-        match self {
-            Self::Token { outcome, .. } => *outcome,
-            Self::PodGone { is_replaced: false, .. } => Issue::PodGone,
-            Self::PodGone { is_replaced: true, .. } => Issue::PodReplaced,
-            Self::PodFinished { .. } => Issue::PodFinished,
-            Self::NotAuthorized { .. } => Issue::NotAuthorized,
-            Self::Request(_) | Self::Incomplete => Issue::BadRequest,
-            Self::Limited { .. } => Issue::Limited,
-            Self::Api { .. } => Issue::ApiServer,
-            Self::NotReady => Issue::NotReady,
-            Self::Authority(_) => Issue::Authority,
-        }
-    }
-
-    fn refusal(&self) -> Refusal {
-        let text = self.to_string();
-        match self {
-            Self::Token { .. }
-            | Self::PodGone { .. }
-            | Self::PodFinished { .. }
-            | Self::NotAuthorized { .. } => Refusal::new(Reason::Denied, text),
-            Self::Request(_) | Self::Incomplete => Refusal::new(Reason::Invalid, text),
-            Self::Limited { after } => {
-                // Round up, because 0 would mean that there is no need to wait.
-                let after_ms = after.as_nanos().div_ceil(1_000_000);
-                let after_ms = u32::try_from(after_ms).unwrap_or(u32::MAX);
-                Refusal::new(Reason::ResourceExhausted, text).with_retry_after_ms(after_ms)
-            }
-            Self::Api { .. } | Self::Authority(_) | Self::NotReady => {
-                Refusal::new(Reason::Unavailable, text).with_retry_after_ms(RETRY_AFTER_MS)
-            }
-        }
-    }
-}
 
 /// The dependencies of the issuer service.
 pub struct Issuer {
@@ -241,14 +121,14 @@ impl issuer_server::Issuer for IssuerService {
         let metrics = &self.issuer.metrics;
         match respond {
             Ok(Ok((result, response))) => {
-                metrics.issued(result);
+                metrics.issuer_requests.inc(result);
                 Ok(tonic::Response::new(response))
             }
             Ok(Err(error)) => Err(refuse(metrics, &error)),
             // The panic hook has already logged the panic.
             Err(_panic) => {
-                metrics.issued(Issue::Internal);
-                metrics.panicked();
+                metrics.issuer_requests.inc(IssueOutcome::Internal);
+                metrics.request_panics.inc();
                 let text = "internal error; see the operator's log";
                 Err(Refusal::new(Reason::Internal, text).into_status())
             }
@@ -258,7 +138,7 @@ impl issuer_server::Issuer for IssuerService {
 
 /// Counts and logs a refusal, and converts it to a gRPC status.
 fn refuse(metrics: &Metrics, error: &Error) -> Status {
-    metrics.issued(error.result());
+    metrics.issuer_requests.inc(error.result());
     match error {
         Error::Authority(_) => tracing::error!("certificate request refused: {error}"),
         Error::Api { source, .. } => {
@@ -283,7 +163,7 @@ impl IssuerService {
         &self,
         source: IpAddr,
         request: IssueRequest,
-    ) -> Result<(Issue, IssueResponse), Error> {
+    ) -> Result<(IssueOutcome, IssueResponse), Error> {
         let namespace = holder::check(&request.token, self.issuer.clock.wall_ms())?;
         let mut permit = self.requests.try_grant(source).ok_or_else(Error::overloaded)?;
         tokio::select! {
@@ -297,15 +177,16 @@ impl IssuerService {
         &self,
         request: IssueRequest,
         namespace: &str,
-    ) -> Result<(Issue, IssueResponse), Error> {
+    ) -> Result<(IssueOutcome, IssueResponse), Error> {
         let IssueRequest { token, csr_pem } = request;
         // Read the UID before the review. The review then proves that the account existed
         // afterwards, so it belongs to this namespace and not to a deleted one with the same name.
         let namespace_uid = self.issuer.namespace_uid(namespace).await?;
         let holder = Holder::read(self.issuer.review(token).await?)?;
         if holder.namespace != namespace {
-            let reason = "its namespace differs from the one that the API server reports".to_owned();
-            return Err(Error::Token { reason, outcome: Issue::BadToken });
+            let reason =
+                "its namespace differs from the one that the API server reports".to_owned();
+            return Err(Error::Token { reason, outcome: IssueOutcome::BadToken });
         }
         self.limit.take(&holder.key()).map_err(|after| Error::Limited { after })?;
         let grant = self.issuer.authorize(&holder).await?;
@@ -319,7 +200,7 @@ impl Issuer {
         let found = api_request("the namespace", namespaces.get_metadata_opt(namespace)).await?;
         found.and_then(|found| found.metadata.uid).ok_or_else(|| Error::Token {
             reason: "its namespace does not exist".to_owned(),
-            outcome: Issue::InvalidatedToken,
+            outcome: IssueOutcome::InvalidatedToken,
         })
     }
 
@@ -330,7 +211,8 @@ impl Issuer {
         let spec = TokenReviewSpec { audiences, token: Some(token) };
         let review = TokenReview { spec, ..TokenReview::default() };
         let reviews: Api<TokenReview> = Api::all(self.client.clone());
-        let reviewed = api_request("the token", reviews.create(&PostParams::default(), &review)).await?;
+        let reviewed =
+            api_request("the token", reviews.create(&PostParams::default(), &review)).await?;
         Ok(reviewed.status.unwrap_or_default())
     }
 
@@ -353,9 +235,17 @@ impl Issuer {
         namespace_uid: &str,
         grant: Grant,
         csr_pem: &str,
-    ) -> Result<(Issue, IssueResponse), Error> {
+    ) -> Result<(IssueOutcome, IssueResponse), Error> {
         let trust = Arc::clone(&self.trust.borrow());
-        issue_certificate(&trust, self.lifetimes, &*self.clock, holder, namespace_uid, grant, csr_pem)
+        issue_certificate(
+            &trust,
+            self.lifetimes,
+            &*self.clock,
+            holder,
+            namespace_uid,
+            grant,
+            csr_pem,
+        )
     }
 }
 
@@ -383,14 +273,17 @@ fn issue_certificate(
     namespace_uid: &str,
     grant: Grant,
     csr_pem: &str,
-) -> Result<(Issue, IssueResponse), Error> {
+) -> Result<(IssueOutcome, IssueResponse), Error> {
     let identity =
         SpiffeId::service_account(&trust.trust_domain, namespace, account).map_err(|_invalid| {
-            Error::Token { reason: "its service account is not valid in a SPIFFE ID".to_owned(), outcome: Issue::BadToken }
+            Error::Token {
+                reason: "its service account is not valid in a SPIFFE ID".to_owned(),
+                outcome: IssueOutcome::BadToken,
+            }
         })?;
     let (result, life_seconds) = match grant {
-        Grant::Pod => (Issue::Pod, lifetimes.pod_life_seconds),
-        Grant::Unbound => (Issue::Unbound, lifetimes.unbound_life_seconds),
+        Grant::Pod => (IssueOutcome::Pod, lifetimes.pod_life_seconds),
+        Grant::Unbound => (IssueOutcome::Unbound, lifetimes.unbound_life_seconds),
     };
     let request = authority::Request {
         identity,
@@ -426,8 +319,6 @@ async fn api_request<T>(
 /// The number of requests that may be buffered concurrently. One more evicts the oldest request of
 /// the address with the most. Together with [`REQUEST_BYTES_MAX`] this bounds memory to 16 MiB.
 const BUFFERING_MAX: usize = 256;
-/// The timeout for receiving a whole request.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 struct BufferRequests<S> {
@@ -477,7 +368,10 @@ where
 }
 
 /// Reads the whole request body into memory.
-async fn buffer_request(request: Request<Body>, mut permit: Permit) -> Result<Request<Body>, Error> {
+async fn buffer_request(
+    request: Request<Body>,
+    mut permit: Permit,
+) -> Result<Request<Body>, Error> {
     let (head, body) = request.into_parts();
     let reading = timeout(RECEIVE_TIMEOUT, Limited::new(body, REQUEST_BYTES_MAX).collect());
     let read = tokio::select! {
@@ -510,7 +404,7 @@ impl RateLimiter {
     /// Consumes one request, or returns how long the holder has to wait.
     fn take(&self, holder: &str) -> Result<(), Duration> {
         let now = Instant::now();
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free_at = self.free_at.lock();
         if free_at.len() >= HOLDERS_MAX && !free_at.contains_key(holder) {
             free_at.retain(|_, free_at| *free_at > now);
             if free_at.len() >= HOLDERS_MAX {
@@ -609,15 +503,27 @@ mod tests {
         Pod { metadata, ..Pod::default() }
     }
 
-    fn issue_with(trust: &Trust, grant: Grant, csr: &str) -> Result<(Issue, IssueResponse), Error> {
-        issue_certificate(trust, Settings::for_tests().pki, &SystemClock, &unbound(), "4f1c", grant, csr)
+    fn issue_with(
+        trust: &Trust,
+        grant: Grant,
+        csr: &str,
+    ) -> Result<(IssueOutcome, IssueResponse), Error> {
+        issue_certificate(
+            trust,
+            Settings::for_tests().pki,
+            &SystemClock,
+            &unbound(),
+            "4f1c",
+            grant,
+            csr,
+        )
     }
 
     #[test]
     fn certificate_ignores_names_in_the_csr() {
         let trust = trust();
         for (grant, issue, life_hours) in
-            [(Grant::Pod, Issue::Pod, 24), (Grant::Unbound, Issue::Unbound, 1)]
+            [(Grant::Pod, IssueOutcome::Pod, 24), (Grant::Unbound, IssueOutcome::Unbound, 1)]
         {
             let (result, response) = issue_with(&trust, grant, CSR).unwrap();
             assert_eq!((result, hours(&response)), (issue, life_hours));
@@ -635,7 +541,7 @@ mod tests {
             let error = issue_with(&trust, Grant::Unbound, csr).unwrap_err();
             assert_eq!(
                 (error.result(), error.refusal().reason()),
-                (Issue::BadRequest, Reason::Invalid)
+                (IssueOutcome::BadRequest, Reason::Invalid)
             );
         }
         assert!(issue_with(&trust, Grant::Unbound, CSR).is_ok());
@@ -671,7 +577,7 @@ mod tests {
         let (namespace, name) = ("shop".to_owned(), "web-0".to_owned());
         let errors = [
             (
-                Error::Token { reason: "w".to_owned(), outcome: Issue::BadToken },
+                Error::Token { reason: "w".to_owned(), outcome: IssueOutcome::BadToken },
                 (Reason::Denied, false, 0),
             ),
             (
@@ -708,7 +614,7 @@ mod tests {
         let plain = std::future::pending::<Result<(), kube::Error>>();
         let error = api_request("the token", plain).await.unwrap_err();
         assert_eq!(start.elapsed(), API_TIMEOUT);
-        assert_eq!(error.result(), Issue::ApiServer);
+        assert_eq!(error.result(), IssueOutcome::ApiServer);
         assert_eq!(error.to_string(), "the API server request for the token failed; try again");
     }
 
@@ -767,7 +673,7 @@ mod tests {
         // The first complete request evicted one more, which left capacity for the others.
         let counts = (count(Reason::ResourceExhausted), count(Reason::Invalid));
         assert_eq!(counts, (51, BUFFERING_MAX - 1));
-        assert_eq!(metrics.issues(Issue::Limited), 51);
+        assert_eq!(metrics.issuer_requests.get(IssueOutcome::Limited), 51);
     }
 
     #[tokio::test(start_paused = true)]
@@ -799,6 +705,6 @@ mod tests {
         assert_eq!(limit.take("0"), Ok(()));
         advance(PERIOD).await;
         assert_eq!(limit.take("new"), Ok(()));
-        assert_eq!(limit.free_at.lock().unwrap().len(), 2);
+        assert_eq!(limit.free_at.lock().len(), 2);
     }
 }

@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use crate::context::{CA_MANAGER, Context, said};
 use crate::kubernetes::pages;
 use crate::metrics::Controller;
+use crate::pki::authority::{WEBHOOK, has_root};
 
-pub(crate) const WEBHOOK: &str = "pyramid-sidecar-injector";
 /// The delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -53,10 +53,6 @@ impl BundleReady {
     pub(crate) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
-}
-
-pub(crate) fn has_root(webhook: &MutatingWebhook) -> bool {
-    webhook.client_config.ca_bundle.as_ref().is_some_and(|ByteString(pem)| !pem.is_empty())
 }
 
 /// Returns the patch to apply, or `None` if every webhook is up to date.
@@ -104,7 +100,12 @@ pub(crate) async fn fill(context: Arc<Context>, filled: BundleReady, shutdown: C
     reconcile(context, WriteMode::Fill, filled, shutdown).await;
 }
 
-async fn reconcile(context: Arc<Context>, mode: WriteMode, filled: BundleReady, shutdown: CancellationToken) {
+async fn reconcile(
+    context: Arc<Context>,
+    mode: WriteMode,
+    filled: BundleReady,
+    shutdown: CancellationToken,
+) {
     if !context.settings.writes_webhook_bundle {
         // The chart sets the bundle, and the operator has no permission to change it.
         filled.set();
@@ -160,7 +161,7 @@ async fn reconcile(context: Arc<Context>, mode: WriteMode, filled: BundleReady, 
             Ok(written) => {
                 observed = Some(written);
                 filled.set();
-                context.metrics.bundle_written();
+                context.metrics.bundle_writes.inc();
                 tracing::info!("updated the CA bundle of the webhook");
             }
             Err(error) => {
@@ -223,7 +224,8 @@ mod tests {
         }
         for empty in [None, Some("")] {
             let written =
-                patch(&configuration(&[Some("other\n"), empty]), "root\n", WriteMode::Fill).unwrap();
+                patch(&configuration(&[Some("other\n"), empty]), "root\n", WriteMode::Fill)
+                    .unwrap();
             // The bundles are "other\n" and "root\n" in base64.
             let expected = json!([
                 {"name": "inject.pyramid.dev", "clientConfig": {"caBundle": "b3RoZXIK"}},

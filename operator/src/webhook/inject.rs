@@ -19,11 +19,9 @@
 //! from Streams and Subscriptions.
 
 mod annotations;
-mod cache;
 mod container;
 mod pod;
 mod refusal;
-mod review;
 
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{AddOperation, Patch, PatchOperation, TestOperation};
@@ -31,36 +29,17 @@ use pyramid_crds::annotation::{INJECTED_BY, TRUE};
 use pyramid_crds::label;
 use serde_json::{Value, json};
 
-pub(crate) use self::cache::watch;
-pub(crate) use self::container::{CONTAINER, Template};
-pub(crate) use self::refusal::Refusal;
-pub(crate) use self::review::InjectionMetrics;
-pub(crate) use self::review::{State, router};
+pub(crate) use self::container::Template;
+pub(crate) use self::refusal::{CONTAINER, Refusal, SUBSCRIPTIONS_MAX};
 
-use self::annotations::{InjectionRequest, InjectionMode};
+use self::annotations::{InjectionMode, InjectionRequest};
 use self::container::{APPEND_ENDPOINT, GRACE_SECONDS, LOCAL_VOLUMES, VOLUMES};
 use self::pod::Pod;
+use super::subscriptions::{SubscriptionAccess, Subscriptions};
 
 /// The cluster autoscaler does not remove a node whose Pods have local volumes, unless this Pod
 /// annotation lists them.
 const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
-
-/// A lookup of the Subscriptions that Pods reference.
-pub(crate) trait Subscriptions: Send + Sync {
-    /// Returns whether the named Subscription allows a service account of its namespace.
-    fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess;
-}
-
-/// The result of checking a service account against a Subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SubscriptionAccess {
-    /// The Subscription does not exist, or not yet.
-    Missing,
-    /// The account may consume the Subscription.
-    Allowed,
-    /// The account is not in the Subscription's `serviceAccounts`.
-    Denied,
-}
 
 /// The result for an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,7 +140,7 @@ fn check_compatible(pod: &Pod<'_>) -> Result<(), Refusal> {
         if container.name == Some(CONTAINER) {
             return Err(Refusal::ContainerName);
         }
-        if let Some(port) = container.ports.iter().find(|port| container::PORTS.contains(*port)) {
+        if let Some(port) = container.ports.iter().find(|port| refusal::PORTS.contains(*port)) {
             let container = container.name.unwrap_or_default().to_owned();
             return Err(Refusal::Port { container, port: *port });
         }
@@ -184,7 +163,11 @@ fn check_mounts(pod: &Pod<'_>) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn patch(pod: &Pod<'_>, requested: &InjectionRequest, template: &Template) -> Result<Patch, Refusal> {
+fn patch(
+    pod: &Pod<'_>,
+    requested: &InjectionRequest,
+    template: &Template,
+) -> Result<Patch, Refusal> {
     let grace = pod.grace_seconds.unwrap_or(GRACE_SECONDS);
     let mut patch = PatchBuilder::default();
     patch.member(&["metadata", "labels"], pod.has_labels, label::INJECTED, json!(TRUE));

@@ -37,7 +37,11 @@ fn settings(writer_namespaces: &[&str]) -> Settings {
     serde_json::from_value(settings).unwrap()
 }
 
-async fn load(world: &World, connection: &FaultyClient, settings: &Settings) -> Result<Trust, Error> {
+async fn load(
+    world: &World,
+    connection: &FaultyClient,
+    settings: &Settings,
+) -> Result<Trust, Error> {
     let client = connection.client();
     let loading = authority::load_or_create(
         &client,
@@ -216,7 +220,8 @@ async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
     let world = World::new("authority-watched").await;
     let created = load(&world, &world.connection(), &settings(&[])).await.unwrap();
     let root = created.bundle_pem.clone();
-    let next = Authority::generate(&created.trust_domain, Duration::from_secs(86_400), &SystemClock);
+    let next =
+        Authority::generate(&created.trust_domain, Duration::from_secs(86_400), &SystemClock);
     let next = next.unwrap().bundle_pem().to_owned();
     let (sender, trust) = watch::channel(Arc::new(created));
     let shutdown = CancellationToken::new();

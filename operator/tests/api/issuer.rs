@@ -16,7 +16,7 @@ use pyramid_crds::{Stream, Subscription};
 use pyramid_e2e::process::wait_until;
 use pyramid_operator::pki::issuer::{self, Access, Issuer};
 use pyramid_operator::settings::Pki;
-use pyramid_operator::{Issue, Metrics, Trust};
+use pyramid_operator::{IssueOutcome, Metrics, Trust};
 use pyramid_protocol::net::{self, TcpAccept, TcpConnect};
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
@@ -48,7 +48,7 @@ struct TestIssuer {
 }
 
 /// The recorded outcome of a request, and its refusal if there was one.
-type Outcome = (Issue, Option<(Reason, String)>);
+type Outcome = (IssueOutcome, Option<(Reason, String)>);
 
 impl TestIssuer {
     /// Starts an issuer with empty access lists.
@@ -82,7 +82,10 @@ impl TestIssuer {
         Self { connection, trust: sender, metrics, client: IssuerClient::new(channel), tasks }
     }
 
-    async fn request_certificate(&self, token: &str) -> Result<(CertificateRequest, IssueResponse), Refusal> {
+    async fn request_certificate(
+        &self,
+        token: &str,
+    ) -> Result<(CertificateRequest, IssueResponse), Refusal> {
         let request = CertificateRequest::generate().unwrap();
         let csr_pem = request.csr_pem().to_owned();
         let message = IssueRequest { token: token.to_owned(), csr_pem };
@@ -93,18 +96,25 @@ impl TestIssuer {
     }
 
     async fn outcome(&self, token: &str) -> Outcome {
-        let counts = || ALL.map(|issue| self.metrics.issues(issue));
+        let counts = || ALL.map(|issue| self.metrics.issuer_requests.get(issue));
         let before = counts();
         let response = self.request_certificate(token).await;
         let changed = before.into_iter().zip(counts()).zip(ALL).filter(|((a, b), _)| a != b);
-        let counted: Vec<Issue> = changed.map(|(_, issue)| issue).collect();
+        let counted: Vec<IssueOutcome> = changed.map(|(_, issue)| issue).collect();
         assert_eq!(counted.len(), 1, "{counted:?}");
         let refused = response.err().map(|refusal| {
-            assert!(token.is_empty() || !refusal.message.contains(token), "the message leaks the token");
+            assert!(
+                token.is_empty() || !refusal.message.contains(token),
+                "the message leaks the token"
+            );
             // Only failures that the caller did not cause are retryable.
             let reason = refusal.reason();
             let is_retryable = [Reason::Unavailable, Reason::ResourceExhausted].contains(&reason);
-            assert_eq!((refusal.retry, refusal.retry_after_ms > 0), (is_retryable, is_retryable), "{refusal:?}");
+            assert_eq!(
+                (refusal.retry, refusal.retry_after_ms > 0),
+                (is_retryable, is_retryable),
+                "{refusal:?}"
+            );
             (reason, refusal.message)
         });
         (counted[0], refused)
@@ -112,7 +122,7 @@ impl TestIssuer {
 
     /// Returns the first outcome that is not in `passing`. The API server observes changes with a
     /// delay.
-    async fn outcome_after(&self, token: &str, passing: &[Issue]) -> Outcome {
+    async fn outcome_after(&self, token: &str, passing: &[IssueOutcome]) -> Outcome {
         let mut last = None;
         wait_until("the API server has seen the change", DEADLINE, async || {
             let outcome = last.insert(self.outcome(token).await);
@@ -125,28 +135,28 @@ impl TestIssuer {
 }
 
 /// The outcomes that can occur in these tests.
-const ALL: [Issue; 13] = [
-    Issue::Pod,
-    Issue::Unbound,
-    Issue::OtherAudience,
-    Issue::ExpiredToken,
-    Issue::InvalidatedToken,
-    Issue::BadToken,
-    Issue::PodGone,
-    Issue::PodReplaced,
-    Issue::PodFinished,
-    Issue::NotAuthorized,
-    Issue::Limited,
-    Issue::ApiServer,
-    Issue::NotReady,
+const ALL: [IssueOutcome; 13] = [
+    IssueOutcome::Pod,
+    IssueOutcome::Unbound,
+    IssueOutcome::OtherAudience,
+    IssueOutcome::ExpiredToken,
+    IssueOutcome::InvalidatedToken,
+    IssueOutcome::BadToken,
+    IssueOutcome::PodGone,
+    IssueOutcome::PodReplaced,
+    IssueOutcome::PodFinished,
+    IssueOutcome::NotAuthorized,
+    IssueOutcome::Limited,
+    IssueOutcome::ApiServer,
+    IssueOutcome::NotReady,
 ];
 
-fn denied(issue: Issue, text: impl Into<String>) -> Outcome {
+fn denied(issue: IssueOutcome, text: impl Into<String>) -> Outcome {
     (issue, Some((Reason::Denied, text.into())))
 }
 
 /// Returns the expected outcome for a token that is refused with `message`.
-fn refused(issue: Issue, message: &str) -> Outcome {
+fn refused(issue: IssueOutcome, message: &str) -> Outcome {
     denied(
         issue,
         format!(
@@ -165,7 +175,7 @@ async fn pod_token_yields_service_account_certificate() {
     let token = world.token(AUDIENCE, Some(&pod)).await;
     let started_ms = SystemClock.wall_ms();
     let (request, response) = service.request_certificate(&token).await.unwrap();
-    assert_eq!(service.metrics.issues(Issue::Pod), 1);
+    assert_eq!(service.metrics.issuer_requests.get(IssueOutcome::Pod), 1);
     let trust = Arc::clone(&service.trust.borrow());
     assert_eq!(response.trust_bundle_pem, trust.bundle_pem);
     let issued = request.into_issued(response.certificate_pem, response.not_after_ms);
@@ -192,11 +202,11 @@ async fn token_for_another_audience_is_refused() {
     let api_server = "https://kubernetes.default.svc.cluster.local";
     for audience in ["other", api_server] {
         let token = world.token(audience, Some(&pod)).await;
-        let expected = refused(Issue::OtherAudience, "it is for another audience");
+        let expected = refused(IssueOutcome::OtherAudience, "it is for another audience");
         assert_eq!(service.outcome(&token).await, expected);
     }
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
 }
 
 #[tokio::test]
@@ -207,21 +217,21 @@ async fn token_needs_valid_times_and_signature() {
     let signed = |from, to| world.signed_token(&account, from, to);
     let good = signed(-60, 3600);
     // The token passes review, which shows that the hand-made claims are valid.
-    assert_eq!(service.outcome(&good).await.0, Issue::NotReady);
+    assert_eq!(service.outcome(&good).await.0, IssueOutcome::NotReady);
     let (claims, signature) = good.rsplit_once('.').unwrap();
     let reversed: String = signature.chars().rev().collect();
     let expired = "[invalid bearer token, service account token has expired]";
     let early = "[invalid bearer token, service account token is not valid yet]";
     let forged = "[invalid bearer token, go-jose/go-jose: error in cryptographic primitive]";
     let cases = [
-        (signed(-120, -60), Issue::ExpiredToken, expired),
+        (signed(-120, -60), IssueOutcome::ExpiredToken, expired),
         // This token is so old that the issuer refuses it without a review.
-        (signed(-720, -660), Issue::ExpiredToken, "it has expired"),
+        (signed(-720, -660), IssueOutcome::ExpiredToken, "it has expired"),
         // The API server tolerates one minute of clock skew.
-        (signed(300, 600), Issue::BadToken, early),
-        (format!("{claims}.{reversed}"), Issue::BadToken, forged),
-        ("junk".to_owned(), Issue::BadToken, "it is not a service account token"),
-        (String::new(), Issue::BadToken, "it is not a service account token"),
+        (signed(300, 600), IssueOutcome::BadToken, early),
+        (format!("{claims}.{reversed}"), IssueOutcome::BadToken, forged),
+        ("junk".to_owned(), IssueOutcome::BadToken, "it is not a service account token"),
+        (String::new(), IssueOutcome::BadToken, "it is not a service account token"),
     ];
     for (token, issue, message) in cases {
         assert_eq!(service.outcome(&token).await, refused(issue, message));
@@ -238,36 +248,39 @@ async fn token_of_a_deleted_pod_is_refused() {
     let of_replaced = world.token(AUDIENCE, Some(&replaced)).await;
     let of_deleted = world.token(AUDIENCE, Some(&deleted)).await;
     for token in [&of_replaced, &of_deleted] {
-        assert_eq!(service.outcome(token).await, (Issue::Pod, None));
+        assert_eq!(service.outcome(token).await, (IssueOutcome::Pod, None));
     }
     // The API server caches successful reviews for ten seconds. On a busy machine the cache may
     // already have expired, and then the token itself is refused.
     let check_cached = async |issue| {
         let outcome = service.outcome(&of_replaced).await;
         let gone = "the pod issuer-gone/web-0 that this token is bound to no longer exists";
-        if outcome.0 != Issue::InvalidatedToken {
+        if outcome.0 != IssueOutcome::InvalidatedToken {
             assert_eq!(outcome, denied(issue, gone));
         }
     };
     world.delete::<Pod>("web-0").await;
-    check_cached(Issue::PodGone).await;
+    check_cached(IssueOutcome::PodGone).await;
     let pod = world.pod("web-0", &[APPEND]).await;
-    check_cached(Issue::PodReplaced).await;
+    check_cached(IssueOutcome::PodReplaced).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
     world.delete::<Pod>("web-1").await;
 
     // Once its cache expires, the API server detects that the Pod was replaced or deleted.
-    let last = service.outcome_after(&of_replaced, &[Issue::PodReplaced, Issue::Limited]).await;
+    let last = service
+        .outcome_after(&of_replaced, &[IssueOutcome::PodReplaced, IssueOutcome::Limited])
+        .await;
     let message = format!(
         "[invalid bearer token, pod UID ({}) does not match service account pod ref claim ({})]",
         pod.uid().unwrap(),
         replaced.uid().unwrap()
     );
-    assert_eq!(last, refused(Issue::InvalidatedToken, &message));
-    let last = service.outcome_after(&of_deleted, &[Issue::PodGone, Issue::Limited]).await;
+    assert_eq!(last, refused(IssueOutcome::InvalidatedToken, &message));
+    let last =
+        service.outcome_after(&of_deleted, &[IssueOutcome::PodGone, IssueOutcome::Limited]).await;
     let message = "[invalid bearer token, service account token has been invalidated]";
-    assert_eq!(last, refused(Issue::InvalidatedToken, message));
+    assert_eq!(last, refused(IssueOutcome::InvalidatedToken, message));
 }
 
 #[tokio::test]
@@ -278,20 +291,23 @@ async fn token_of_a_deleted_account_is_refused() {
     let pod = world.pod("web-0", &[APPEND]).await;
     let (old, other) =
         (world.token(AUDIENCE, Some(&pod)).await, world.token(AUDIENCE, Some(&pod)).await);
-    assert_eq!(service.outcome(&old).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&old).await, (IssueOutcome::Pod, None));
     world.delete::<ServiceAccount>("web").await;
     let message = "[invalid bearer token, serviceaccounts \"web\" not found]";
-    let passing = [Issue::Pod, Issue::Limited];
-    assert_eq!(service.outcome_after(&other, &passing).await, refused(Issue::InvalidatedToken, message));
+    let passing = [IssueOutcome::Pod, IssueOutcome::Limited];
+    assert_eq!(
+        service.outcome_after(&other, &passing).await,
+        refused(IssueOutcome::InvalidatedToken, message)
+    );
     let second = world.account().await;
     let message = format!(
         "[invalid bearer token, service account UID ({}) does not match claim ({})]",
         second.uid().unwrap(),
         first.uid().unwrap()
     );
-    assert_eq!(service.outcome(&other).await, refused(Issue::InvalidatedToken, &message));
+    assert_eq!(service.outcome(&other).await, refused(IssueOutcome::InvalidatedToken, &message));
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
 }
 
 #[tokio::test]
@@ -302,10 +318,10 @@ async fn finished_pod_is_refused() {
     let pod = world.pod("web-0", &[APPEND]).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
     world.set_phase("web-0", "Running").await;
-    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
     world.set_phase("web-0", "Succeeded").await;
     let text = "the pod issuer-finished/web-0 that this token is bound to has finished";
-    assert_eq!(service.outcome(&token).await, denied(Issue::PodFinished, text));
+    assert_eq!(service.outcome(&token).await, denied(IssueOutcome::PodFinished, text));
 }
 
 #[tokio::test]
@@ -319,10 +335,11 @@ async fn unannotated_holder_needs_an_access_list() {
     let (access, streams) = Access::new(subscriptions);
     let mut service = TestIssuer::with(&world, access.clone()).await;
     let unannotated = world.pod("web-0", &[]).await;
-    let tokens = [world.token(AUDIENCE, None).await, world.token(AUDIENCE, Some(&unannotated)).await];
+    let tokens =
+        [world.token(AUDIENCE, None).await, world.token(AUDIENCE, Some(&unannotated)).await];
     for token in &tokens {
         let text = "the operator has not read the access lists yet; try again".to_owned();
-        let expected = (Issue::NotReady, Some((Reason::Unavailable, text)));
+        let expected = (IssueOutcome::NotReady, Some((Reason::Unavailable, text)));
         assert_eq!(service.outcome(token).await, expected);
     }
     service.tasks.spawn(streams.run(world.client.clone(), CancellationToken::new()));
@@ -331,7 +348,7 @@ async fn unannotated_holder_needs_an_access_list() {
         let text = "no Stream or Subscription grants access to service account issuer-named/web; add it \
              to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
              pyramid.dev/subscriptions or pyramid.dev/append";
-        assert_eq!(service.outcome(token).await, denied(Issue::NotAuthorized, text));
+        assert_eq!(service.outcome(token).await, denied(IssueOutcome::NotAuthorized, text));
     }
     let spec = json!({"appenders": [{"serviceAccount": "web"}], "subscribers": []});
     let stream = json!({
@@ -343,11 +360,11 @@ async fn unannotated_holder_needs_an_access_list() {
     world.create::<Stream>(stream).await;
     let [unbound, bound] = tokens;
     wait_until("the Stream is read", DEADLINE, async || {
-        Ok(service.outcome(&bound).await == (Issue::Unbound, None))
+        Ok(service.outcome(&bound).await == (IssueOutcome::Unbound, None))
     })
     .await
     .unwrap();
-    assert_eq!(service.outcome(&unbound).await, (Issue::Unbound, None));
+    assert_eq!(service.outcome(&unbound).await, (IssueOutcome::Unbound, None));
     let (_, response) = service.request_certificate(&unbound).await.unwrap();
     let life_ms = response.not_after_ms - SystemClock.wall_ms();
     assert!((3_500_000..=3_600_000).contains(&life_ms), "{life_ms}");
@@ -380,7 +397,7 @@ async fn holder_is_rate_limited_after_five_requests() {
     assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
     assert_eq!(refusal.message, "too many certificate requests; retry later");
     assert!((1..=1000).contains(&refusal.retry_after_ms), "{refusal:?}");
-    assert!(service.metrics.issues(Issue::Pod) >= 5);
+    assert!(service.metrics.issuer_requests.get(IssueOutcome::Pod) >= 5);
     let other_pod = world.token(AUDIENCE, Some(&pods[1])).await;
     assert!(service.request_certificate(&other_pod).await.is_ok());
 }
@@ -394,10 +411,10 @@ async fn api_server_error_is_retryable() {
     let token = world.token(AUDIENCE, Some(&pod)).await;
     service.connection.set_fault(Fault::Forbidden);
     let text = "the API server request for the namespace failed; try again".to_owned();
-    let expected = (Issue::ApiServer, Some((Reason::Unavailable, text)));
+    let expected = (IssueOutcome::ApiServer, Some((Reason::Unavailable, text)));
     assert_eq!(service.outcome(&token).await, expected);
     service.connection.set_fault(Fault::None);
-    assert_eq!(service.outcome(&token).await, (Issue::Pod, None));
+    assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
 }
 
 /// The audience that the issuer requires.

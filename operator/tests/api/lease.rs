@@ -113,7 +113,10 @@ async fn one_candidate_wins_the_race_for_a_free_lease() {
 async fn released_lease_is_free_immediately() {
     let world = World::new("lease-released").await;
     let first = acquire(&world, "a").await;
-    assert!(try_once(&world, &world.connection(), "b").await.is_none(), "two leaders at the same time");
+    assert!(
+        try_once(&world, &world.connection(), "b").await.is_none(),
+        "two leaders at the same time"
+    );
     first.release().await;
     let spec: Value = serde_json::to_value(lease(&world).await.spec.unwrap()).unwrap();
     let renewed = spec["renewTime"].clone();

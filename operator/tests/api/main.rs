@@ -3,12 +3,7 @@
 //!
 //! `make api-tools` builds both binaries.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "test code"
-)]
+#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "test code")]
 
 mod authority;
 mod issuer;

@@ -141,7 +141,9 @@ async fn each_controller_continues_after_a_lost_request() {
             let object: Value = world.client.request(request).await?;
             Ok(object["status"]["observedGeneration"] == 1)
         };
-        wait_until(&format!("the {kind} has a status"), RECOVERY_TIMEOUT, is_handled).await.unwrap();
+        wait_until(&format!("the {kind} has a status"), RECOVERY_TIMEOUT, is_handled)
+            .await
+            .unwrap();
     }
     let is_written = async || Ok(world.get::<ConfigMap>("pyramid-bootstrap").await.is_some());
     wait_until("the ConfigMap is written", RECOVERY_TIMEOUT, is_written).await.unwrap();

@@ -104,9 +104,11 @@ impl World {
         let api: Api<K> = self.api();
         let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
         api.delete(name, &params).await.unwrap();
-        wait_until("the object is deleted", DEADLINE, async || Ok(api.get_opt(name).await?.is_none()))
-            .await
-            .unwrap();
+        wait_until("the object is deleted", DEADLINE, async || {
+            Ok(api.get_opt(name).await?.is_none())
+        })
+        .await
+        .unwrap();
     }
 }
 

@@ -373,7 +373,10 @@ fn csr_needs_a_p256_key_and_at_most_16_kib() {
     assert_eq!(issue(&p384).unwrap_err(), text);
     let padded = |bytes: usize| format!("{}{good}", "\n".repeat(bytes - good.len()));
     issue(&padded(CSR_BYTES_MAX)).unwrap();
-    assert_eq!(issue(&padded(CSR_BYTES_MAX + 1)).unwrap_err(), "the certificate request is too long");
+    assert_eq!(
+        issue(&padded(CSR_BYTES_MAX + 1)).unwrap_err(),
+        "the certificate request is too long"
+    );
     let text = "the certificate request cannot be read; send PEM with a P-256 key and no special extensions";
     assert_eq!(issue("hello").unwrap_err(), text);
     assert_eq!(issue(authority.bundle_pem()).unwrap_err(), text);
@@ -389,4 +392,52 @@ fn debug_output_omits_private_keys() {
         assert!(!shown.contains(inside));
         assert!(!shown.contains("PRIVATE"));
     }
+}
+
+#[test]
+fn ca_round_trips_through_pem() {
+    let old = authority();
+    let new = Authority::from_pem(old.bundle_pem(), &old.to_key_pem()).unwrap();
+    assert_eq!(new.trust_domain(), "test.local");
+    assert_eq!(new.bundle_pem(), old.bundle_pem());
+    let issued = new.issue(&writer(), &NOW).unwrap();
+    let recognized = Recognized {
+        identity: writer().identity,
+        dns_names: writer().dns_names,
+        not_before_ms: NOW_MS - 300_000,
+        not_after_ms: NOW_MS + 43_200_000,
+    };
+    assert_eq!(BACKDATED, Duration::from_secs(300));
+    let (key, chain) = (issued.key_pem.as_bytes(), issued.chain_pem.as_bytes());
+    assert_eq!(old.recognize(key, chain, &NOW), Some(recognized));
+}
+
+#[test]
+fn mismatched_pem_is_rejected() {
+    let (one, other) = (authority(), authority());
+    let reason = |certificate: &str, key: &str| {
+        Authority::from_pem(certificate, key).err().map(|Damaged { reason }| reason)
+    };
+    assert_eq!(reason(one.bundle_pem(), &one.to_key_pem()), None);
+    let mismatch = Some("its key does not match its certificate");
+    assert_eq!(reason(one.bundle_pem(), &other.to_key_pem()), mismatch);
+    assert_eq!(reason(one.bundle_pem(), ""), Some("its key is not PKCS#8 PEM"));
+    assert_eq!(reason("", &one.to_key_pem()), Some("its certificate is not PEM"));
+}
+
+#[test]
+fn only_a_valid_leaf_of_this_root_is_recognized() {
+    let (one, other) = (authority(), authority());
+    let leaf = one.issue(&writer(), &NOW).unwrap();
+    let again = one.issue(&writer(), &NOW).unwrap();
+    let recognizes = |authority: &Authority, key: &str, chain: &str, at_ms: u64| {
+        authority.recognize(key.as_bytes(), chain.as_bytes(), &FixedClock(at_ms)).is_some()
+    };
+    let last_ms = NOW_MS + 43_200_000;
+    assert!(recognizes(&one, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
+    assert!(recognizes(&one, &leaf.key_pem, &leaf.chain_pem, last_ms));
+    assert!(!recognizes(&one, &leaf.key_pem, &leaf.chain_pem, last_ms + 1000));
+    assert!(!recognizes(&other, &leaf.key_pem, &leaf.chain_pem, NOW_MS));
+    assert!(!recognizes(&one, &again.key_pem, &leaf.chain_pem, NOW_MS));
+    assert!(!recognizes(&one, &leaf.key_pem, "", NOW_MS));
 }

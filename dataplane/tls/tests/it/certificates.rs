@@ -11,10 +11,10 @@ use pyramid_tls::{
 };
 use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, NameConstraints};
 
-use crate::forge::{TestCa, ClientCert, raw_handshake, padding, dns, self_signed, uri};
+use crate::forge::{ClientCert, TestCa, dns, padding, raw_handshake, self_signed, uri};
 use crate::world::{
-    DAY, Greeter, TRUST_DOMAIN, World, authority, greeted, open, open_at, user_id, user_request,
-    connect_error, with_stopped_clock, writer_id, writer_request,
+    DAY, Greeter, TRUST_DOMAIN, World, authority, connect_error, greeted, open, open_at, user_id,
+    user_request, with_stopped_clock, writer_id, writer_request,
 };
 
 #[tokio::test]
@@ -27,7 +27,7 @@ async fn client_is_identified_by_its_certificate() {
     server.refused(&[]).await;
 }
 
-/// A1.
+/// Covers attack A1.
 #[tokio::test]
 async fn client_without_certificate_is_refused() {
     let world = World::new();
@@ -35,10 +35,13 @@ async fn client_without_certificate_is_refused() {
     let error = raw_handshake(&server, world.raw_client(None)).await.unwrap_err();
     assert!(error.to_string().contains("CertificateRequired"), "{error}");
     server.refused(&[(Reason::NoCertificate, 1)]).await;
-    assert_eq!(world.raw_handshake(&server, world.client_cert()).await.unwrap(), user_id().as_str());
+    assert_eq!(
+        world.raw_handshake(&server, world.client_cert()).await.unwrap(),
+        user_id().as_str()
+    );
 }
 
-/// A2.
+/// Covers attack A2.
 #[tokio::test]
 async fn client_from_another_ca_is_refused() {
     let world = World::new();
@@ -49,27 +52,32 @@ async fn client_from_another_ca_is_refused() {
     let both = bundle::join(&[world.authority.bundle_pem(), other.bundle_pem()]).unwrap();
     write_directory(&world.path("other"), &issued, &both).unwrap();
     let client = Tls::open(&world.path("other"), world.clock.clone()).unwrap();
-    let connect_error = connect_error(open(&client, &server).await);
-    assert!(matches!(&connect_error, ConnectError::ClientCertUntrusted { identity } if *identity == user_id()));
+    let error = connect_error(open(&client, &server).await);
+    assert!(
+        matches!(&error, ConnectError::ClientCertUntrusted { identity } if *identity == user_id())
+    );
     server.refused(&[(Reason::Untrusted, 1)]).await;
     greeted(&world.user(), &server).await;
 }
 
-/// A2.
+/// Covers attack A2.
 #[tokio::test]
 async fn server_from_another_ca_is_refused() {
     let world = World::new();
     let other = World::new();
     let server = Greeter::start(&other.writer()).await;
     let client = world.user();
-    let connect_error = connect_error(open(&client, &server).await);
+    let error = connect_error(open(&client, &server).await);
     let bundle = client.directory().join("ca.crt");
-    assert!(matches!(&connect_error, ConnectError::Untrusted { bundle: reported } if *reported == bundle), "{connect_error}");
+    assert!(
+        matches!(&error, ConnectError::Untrusted { bundle: reported } if *reported == bundle),
+        "{error}"
+    );
     server.refused(&[(Reason::PeerAborted, 1)]).await;
     greeted(&other.user(), &server).await;
 }
 
-/// A2.
+/// Covers attack A2.
 #[tokio::test]
 async fn self_signed_client_is_refused() {
     let world = World::new();
@@ -80,7 +88,7 @@ async fn self_signed_client_is_refused() {
     assert_eq!(world.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
 }
 
-/// A2.
+/// Covers attack A2.
 #[tokio::test]
 async fn ca_with_same_name_and_other_key_is_refused() {
     let world = World::new();
@@ -103,21 +111,21 @@ async fn stolen_certificate_without_key_is_refused() {
     assert_eq!(world.raw_handshake(&server, stolen).await.unwrap(), user_id().as_str());
 }
 
-/// A4.
+/// Covers attack A4.
 #[tokio::test]
 async fn wrong_host_error_lists_the_server_names() {
     let world = World::new();
     let server = Greeter::start(&world.writer()).await;
     let client = world.user();
-    let connect_error = connect_error(open_at(&client, "other.example", server.address).await);
-    let ConnectError::Name { expected, presented } = &connect_error else { panic!("{connect_error}") };
+    let error = connect_error(open_at(&client, "other.example", server.address).await);
+    let ConnectError::Name { expected, presented } = &error else { panic!("{error}") };
     assert_eq!(expected, "other.example");
     assert!(presented.iter().any(|name| name.contains("localhost")), "{presented:?}");
     for host in ["localhost", "127.0.0.1"] {
         open_at(&client, host, server.address).await.unwrap();
     }
-    let connect_error = crate::world::connect_error(open_at(&client, "127.0.0.2", server.address).await);
-    assert!(matches!(connect_error, ConnectError::Name { .. }), "{connect_error}");
+    let error = connect_error(open_at(&client, "127.0.0.2", server.address).await);
+    assert!(matches!(error, ConnectError::Name { .. }), "{error}");
 }
 
 #[tokio::test]
@@ -134,7 +142,7 @@ async fn wildcard_matches_exactly_one_label() {
     }
 }
 
-/// A4.
+/// Covers attack A4.
 #[tokio::test]
 async fn server_with_client_certificate_is_refused() {
     let world = World::new();
@@ -149,7 +157,7 @@ async fn server_with_client_certificate_is_refused() {
     }
 }
 
-/// A4.
+/// Covers attack A4.
 #[tokio::test]
 async fn client_without_client_usage_is_refused() {
     let world = World::new();
@@ -195,8 +203,8 @@ async fn server_from_another_trust_domain_is_refused() {
     write_directory(&world.path("stranger"), &issued, &both).unwrap();
     let client = Tls::open(&world.path("stranger"), world.clock.clone()).unwrap();
     let server = Greeter::start(&world.writer()).await;
-    let connect_error = connect_error(open(&client, &server).await);
-    let ConnectError::Refused { source } = connect_error else { panic!("{connect_error}") };
+    let error = connect_error(open(&client, &server).await);
+    let ConnectError::Refused { source } = error else { panic!("{error}") };
     let trust_domain = "elsewhere.local".to_owned();
     assert_eq!(source, Refused::TrustDomain { identity: writer_id(), trust_domain });
 }
@@ -240,8 +248,8 @@ async fn server_must_be_a_writer() {
         let result = open(&world.user(), &server).await;
         assert_eq!(result.is_ok(), is_accepted, "{identity}");
         if !is_accepted {
-            let connect_error = connect_error(result);
-            let ConnectError::Refused { source } = connect_error else { panic!("{connect_error}") };
+            let error = connect_error(result);
+            let ConnectError::Refused { source } = error else { panic!("{error}") };
             assert_eq!(source, Refused::NotWriter { identity });
         }
     }
@@ -257,8 +265,8 @@ async fn expected_identity_excludes_other_writers() {
         world.user().connect(Arc::new(TcpConnect)).expecting(identity.clone())
     };
     with_stopped_clock(connect(&writer_id()).connect(&address)).await.unwrap();
-    let connect_error = connect_error(with_stopped_clock(connect(&other).connect(&address)).await);
-    let ConnectError::Refused { source } = connect_error else { panic!("{connect_error}") };
+    let error = connect_error(with_stopped_clock(connect(&other).connect(&address)).await);
+    let ConnectError::Refused { source } = error else { panic!("{error}") };
     assert_eq!(source, Refused::Unexpected { identity: writer_id(), expected: other });
 }
 
@@ -280,7 +288,7 @@ async fn server_without_identity_is_refused() {
     assert!(matches!(error, pyramid_tls::Error::Identity { source: LeafError::NoUri, .. }));
 }
 
-/// A5.
+/// Covers attack A5.
 #[tokio::test]
 async fn intermediate_must_be_a_ca() {
     let world = World::new();
@@ -298,7 +306,7 @@ async fn intermediate_must_be_a_ca() {
     server.refused(&[(Reason::Untrusted, 2)]).await;
 }
 
-/// A5.
+/// Covers attack A5.
 #[tokio::test]
 async fn intermediate_path_length_is_enforced() {
     let world = World::new();
@@ -315,7 +323,7 @@ async fn intermediate_path_length_is_enforced() {
     server.refused(&[(Reason::Untrusted, 1)]).await;
 }
 
-/// A5.
+/// Covers attack A5.
 #[tokio::test]
 async fn intermediate_name_constraints_are_enforced() {
     let world = World::new();
@@ -336,7 +344,7 @@ async fn intermediate_name_constraints_are_enforced() {
     server.refused(&[(Reason::Untrusted, 1)]).await;
 }
 
-/// A5.
+/// Covers attack A5.
 #[tokio::test]
 async fn chain_has_at_most_4_intermediates() {
     let world = World::new();
@@ -346,12 +354,16 @@ async fn chain_has_at_most_4_intermediates() {
     for depth in 1..=INTERMEDIATES_MAX + 1 {
         last = last.intermediate(&format!("depth {depth}"), |_| {});
         let is_accepted = depth <= INTERMEDIATES_MAX;
-        assert_eq!(world.raw_handshake(&server, last.leaf(|_| {})).await.is_ok(), is_accepted, "{depth}");
+        assert_eq!(
+            world.raw_handshake(&server, last.leaf(|_| {})).await.is_ok(),
+            is_accepted,
+            "{depth}"
+        );
     }
     server.refused(&[(Reason::Identity, 1)]).await;
 }
 
-/// A5.
+/// Covers attack A5.
 #[tokio::test]
 async fn certificate_has_at_most_64_names() {
     let world = World::new();
@@ -370,7 +382,7 @@ async fn certificate_has_at_most_64_names() {
     world.raw_handshake(&server, with(NAMES_MAX)).await.unwrap();
 }
 
-/// A5.
+/// Covers attack A5.
 #[tokio::test]
 async fn certificate_has_at_most_16_kib() {
     let world = World::new();

@@ -23,7 +23,8 @@ use tokio_rustls::TlsConnector;
 use tonic::{Code, Request, Response, Status};
 
 use crate::world::{
-    World, eventually, greet, greeting, refused, user_id, user_request, connect_error, with_stopped_clock,
+    World, connect_error, eventually, greet, greeting, refused, user_id, user_request,
+    with_stopped_clock,
 };
 
 /// A service that returns the identity of its caller.
@@ -59,7 +60,9 @@ fn client(tls: &Tls, address: SocketAddr) -> ConsumerClient<tonic::transport::Ch
     ConsumerClient::new(net::channel(connect, &address.to_string()).unwrap())
 }
 
-async fn caller_identity(client: &mut ConsumerClient<tonic::transport::Channel>) -> Result<String, Status> {
+async fn caller_identity(
+    client: &mut ConsumerClient<tonic::transport::Channel>,
+) -> Result<String, Status> {
     let answer = with_stopped_clock(client.push(PushRequest::default())).await?.into_inner().answer;
     let Some(Answer::Rejected(Rejected { reason, .. })) = answer else { panic!("{answer:?}") };
     Ok(reason)
@@ -69,7 +72,10 @@ async fn caller_identity(client: &mut ConsumerClient<tonic::transport::Channel>)
 async fn service_sees_the_identity_of_its_caller() {
     let world = World::new();
     let (address, _serving) = serve(&world.writer(), Age::default()).await;
-    assert_eq!(caller_identity(&mut client(&world.user(), address)).await.unwrap(), user_id().as_str());
+    assert_eq!(
+        caller_identity(&mut client(&world.user(), address)).await.unwrap(),
+        user_id().as_str()
+    );
 }
 
 #[tokio::test]
@@ -142,6 +148,13 @@ fn pipes() -> (Pipes, PipesAccept) {
     (Pipes(sender), PipesAccept(Mutex::new(receiver)))
 }
 
+fn greet_over_pipes(server: &Tls) -> (Pipes, JoinSet<()>) {
+    let (pipes, accept) = pipes();
+    let mut serving = JoinSet::new();
+    serving.spawn(greet(server.accept(accept)));
+    (pipes, serving)
+}
+
 impl Pipes {
     async fn idle(&self) -> DuplexStream {
         let (here, there) = duplex(1 << 16);
@@ -179,9 +192,7 @@ async fn excess_handshake_evicts_the_oldest() {
     for (idle, is_overloaded) in [(HANDSHAKES_MAX - 1, false), (HANDSHAKES_MAX, true)] {
         let world = World::new();
         let writer = world.writer();
-        let (pipes, accept) = pipes();
-        let mut serving = JoinSet::new();
-        serving.spawn(greet(writer.accept(accept)));
+        let (pipes, _serving) = greet_over_pipes(&writer);
         let mut kept = Vec::new();
         for _ in 0..idle {
             kept.push(pipes.idle().await);
@@ -207,9 +218,7 @@ async fn excess_handshake_evicts_the_oldest() {
 async fn completed_handshakes_release_their_slot() {
     let world = World::new();
     let writer = world.writer();
-    let (pipes, accept) = pipes();
-    let mut serving = JoinSet::new();
-    serving.spawn(greet(writer.accept(accept)));
+    let (pipes, _serving) = greet_over_pipes(&writer);
     let _silent = pipes.idle().await;
     let client = world.user();
     for _ in 0..HANDSHAKES_MAX + 1 {
@@ -223,9 +232,7 @@ async fn completed_handshakes_release_their_slot() {
 async fn idle_client_is_dropped_after_5_s() {
     let world = World::new();
     let writer = world.writer();
-    let (pipes, accept) = pipes();
-    let mut serving = JoinSet::new();
-    serving.spawn(greet(writer.accept(accept)));
+    let (pipes, _serving) = greet_over_pipes(&writer);
     let start = Instant::now();
     let mut idle = pipes.idle().await;
     let mut answer = Vec::new();
@@ -239,9 +246,7 @@ async fn idle_client_is_dropped_after_5_s() {
 async fn refused_client_that_writes_first_reads_the_alert() {
     let world = World::new();
     let writer = world.writer();
-    let (pipes, accept) = pipes();
-    let mut serving = JoinSet::new();
-    serving.spawn(greet(writer.accept(accept)));
+    let (pipes, _serving) = greet_over_pipes(&writer);
     let connector = TlsConnector::from(Arc::new(world.raw_client(None)));
     let server = ServerName::try_from("localhost").unwrap();
     let mut client = connector.connect(server, pipes.idle().await).await.unwrap();
@@ -258,8 +263,8 @@ async fn unresponsive_server_times_out_after_4_s() {
     let world = World::new();
     let (pipes, _unpolled) = pipes();
     let start = Instant::now();
-    let connect_error = connect_error(connect(&world.user(), &pipes).await);
-    assert!(matches!(connect_error, ConnectError::Timeout(CONNECT_TIMEOUT)), "{connect_error}");
+    let error = connect_error(connect(&world.user(), &pipes).await);
+    assert!(matches!(error, ConnectError::Timeout(CONNECT_TIMEOUT)), "{error}");
     assert_eq!(start.elapsed(), CONNECT_TIMEOUT);
 }
 

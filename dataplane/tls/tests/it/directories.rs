@@ -44,12 +44,7 @@ fn each_directory_problem_has_its_own_error() {
             "DIR/tls.key is not a PKCS#8 PEM private key; reissue it together with tls.crt",
         ),
         (&long, chain, bundle, "DIR/tls.key cannot be read; check its permissions"),
-        (
-            key,
-            "",
-            bundle,
-            "DIR/tls.crt is not a PEM certificate; reissue it together with tls.key",
-        ),
+        (key, "", bundle, "DIR/tls.crt is not a PEM certificate; reissue it together with tls.key"),
         (
             key,
             &chain[..chain.len() / 2],

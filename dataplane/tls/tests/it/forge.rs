@@ -203,7 +203,11 @@ impl World {
     }
 
     /// Connects with `client_cert` and returns the server's greeting.
-    pub(crate) async fn raw_handshake(&self, server: &Greeter, client_cert: ClientCert) -> io::Result<String> {
+    pub(crate) async fn raw_handshake(
+        &self,
+        server: &Greeter,
+        client_cert: ClientCert,
+    ) -> io::Result<String> {
         raw_handshake(server, self.raw_client(Some(client_cert))).await
     }
 }

@@ -22,11 +22,11 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::forge::raw_handshake;
 use crate::world::{
-    Greeter, TRUST_DOMAIN, World, greeted, greeting, open_at, user_id, connect_error, with_stopped_clock,
-    writer_id, writer_request,
+    Greeter, TRUST_DOMAIN, World, connect_error, greeted, greeting, open_at, user_id,
+    with_stopped_clock, writer_id, writer_request,
 };
 
-/// A1.
+/// Covers attack A1.
 #[tokio::test]
 async fn tls_1_2_is_refused() {
     let world = World::new();
@@ -65,7 +65,7 @@ async fn tls_1_0_and_1_1_are_refused() {
     greeted(&world.user(), &server).await;
 }
 
-/// A1.
+/// Covers attack A1.
 #[tokio::test]
 async fn plaintext_and_noise_are_refused() {
     let world = World::new();
@@ -101,8 +101,8 @@ async fn plaintext_server_is_reported_as_not_tls() {
             let mut rest = Vec::new();
             let _result = connection.read_to_end(&mut rest).await;
         });
-        let connect_error = connect_error(open_at(&client, "localhost", address).await);
-        assert!(matches!(connect_error, ConnectError::NotTls), "{connect_error}");
+        let error = connect_error(open_at(&client, "localhost", address).await);
+        assert!(matches!(error, ConnectError::NotTls), "{error}");
     }
     greeted(&client, &Greeter::start(&world.writer()).await).await;
 }
@@ -115,8 +115,8 @@ async fn server_hangup_is_reported_as_closed() {
     let address = tcp.local_address().unwrap();
     let mut serving = JoinSet::new();
     serving.spawn(async move { drop(tcp.accept().await) });
-    let connect_error = connect_error(open_at(&client, "localhost", address).await);
-    assert!(matches!(connect_error, ConnectError::Closed), "{connect_error}");
+    let error = connect_error(open_at(&client, "localhost", address).await);
+    assert!(matches!(error, ConnectError::Closed), "{error}");
 }
 
 #[tokio::test]
@@ -169,8 +169,8 @@ async fn server_must_support_tls_1_3_and_http_2() {
         let result = open_at(&client, "localhost", address).await;
         assert_eq!(result.is_ok(), is_accepted, "{versions:?} {protocols:?}");
         if !is_accepted {
-            let connect_error = connect_error(result);
-            assert!(matches!(connect_error, ConnectError::Incompatible), "{connect_error}");
+            let error = connect_error(result);
+            assert!(matches!(error, ConnectError::Incompatible), "{error}");
         }
     }
 }
@@ -180,10 +180,10 @@ async fn address_must_be_host_and_port() {
     let world = World::new();
     let connect = world.user().connect(Arc::new(TcpConnect));
     for address in ["", "localhost", ":7400", "a b:7400", "[::1:7400"] {
-        let connect_error = connect_error(connect.connect(address).await);
+        let error = connect_error(connect.connect(address).await);
         assert!(
-            matches!(&connect_error, ConnectError::Address { address: reported } if reported == address),
-            "{connect_error}"
+            matches!(&error, ConnectError::Address { address: reported } if reported == address),
+            "{error}"
         );
     }
 }

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::forge::raw_handshake;
 use crate::world::{
-    DAY, Greeter, HOUR, NOW_MS, TRUST_DOMAIN, TestClock, World, authority, echoes, eventually,
-    greeted, greeting, open, user_id, user_request, connect_error, writer_request,
+    DAY, Greeter, HOUR, NOW_MS, TRUST_DOMAIN, TestClock, World, authority, connect_error, echoes,
+    eventually, greeted, greeting, open, user_id, user_request, writer_request,
 };
 
 /// A short poll interval keeps the tests fast.
@@ -92,7 +92,10 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     let (of_old, of_new) = (directory("old", &world.authority), directory("new", &next));
 
     greeted(&of_old, &server).await;
-    assert!(matches!(connect_error(open(&of_new, &server).await), ConnectError::ClientCertUntrusted { .. }));
+    assert!(matches!(
+        connect_error(open(&of_new, &server).await),
+        ConnectError::ClientCertUntrusted { .. }
+    ));
 
     write(&path, &world.authority, &writer_request(), &both, &world);
     let status = watched.until(1, 0).await;
@@ -109,7 +112,10 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
 
     write(&path, &next, &writer_request(), new_pem, &world);
     watched.until(3, 0).await;
-    assert!(matches!(connect_error(open(&of_old, &server).await), ConnectError::ClientCertUntrusted { .. }));
+    assert!(matches!(
+        connect_error(open(&of_old, &server).await),
+        ConnectError::ClientCertUntrusted { .. }
+    ));
     greeted(&of_new, &server).await;
     assert!(echoes(&mut opened_before).await, "an open connection should stay usable");
     server.refused(&[(Reason::Untrusted, 2)]).await;
@@ -125,7 +131,10 @@ async fn client_trusts_a_newly_added_root() {
     let server =
         Greeter::start(&Tls::open(&world.path("next"), world.clock.clone()).unwrap()).await;
     let watched = Watched::new(world.user());
-    assert!(matches!(connect_error(open(&watched.tls, &server).await), ConnectError::Untrusted { .. }));
+    assert!(matches!(
+        connect_error(open(&watched.tls, &server).await),
+        ConnectError::Untrusted { .. }
+    ));
     world.write_with("user", &user_request(), &both);
     watched.until(1, 0).await;
     greeted(&watched.tls, &server).await;
@@ -180,7 +189,11 @@ async fn invalid_update_is_ignored_and_counted_once() {
     watched.until(0, 4).await;
     greeted(&client, &server).await;
     let now = watched.tls.status();
-    assert_eq!(Status { reload_failures: 0, handshakes: 0, ..now }, before, "the old certificate should stay in use");
+    assert_eq!(
+        Status { reload_failures: 0, handshakes: 0, ..now },
+        before,
+        "the old certificate should stay in use"
+    );
     write(&path, &world.authority, &writer_request(), bundle, &world);
     watched.until(1, 4).await;
     greeted(&client, &server).await;
@@ -197,7 +210,8 @@ async fn repeated_writes_are_never_seen_partially() {
         tokio::task::yield_now().await;
     }
     let last = Tls::open(&world.path("writer"), world.clock.clone()).unwrap().status().serial;
-    eventually(|| watched.tls.status().serial == last, || "the latest certificate".to_owned()).await;
+    eventually(|| watched.tls.status().serial == last, || "the latest certificate".to_owned())
+        .await;
     assert_eq!(watched.stop().await.reload_failures, 0);
     let io = open(&world.user(), &Greeter::start(&world.writer()).await).await.unwrap();
     greeting(io).await.unwrap();
@@ -222,20 +236,20 @@ impl Clocks {
     }
 }
 
-/// A3.
+/// Covers attack A3.
 #[tokio::test]
 async fn expired_client_certificate_is_refused() {
     let world = World::new();
     let clocks = Clocks::new(&world).await;
     // The server's certificate has expired too, but the client's clock is slow, so it accepts it.
     clocks.server.forward(DAY);
-    let connect_error = connect_error(open(&clocks.user, &clocks.greeter).await);
-    assert!(matches!(connect_error, ConnectError::ClientCertExpired { .. }), "{connect_error}");
-    assert!(connect_error.to_string().contains("expires at 2026-08-01T12:00:00Z"), "{connect_error}");
+    let error = connect_error(open(&clocks.user, &clocks.greeter).await);
+    assert!(matches!(error, ConnectError::ClientCertExpired { .. }), "{error}");
+    assert!(error.to_string().contains("expires at 2026-08-01T12:00:00Z"), "{error}");
     clocks.greeter.refused(&[(Reason::Expired, 1)]).await;
 }
 
-/// A3.
+/// Covers attack A3.
 #[tokio::test]
 async fn expired_server_certificate_error_shows_both_times() {
     let world = World::new();
@@ -248,7 +262,7 @@ async fn expired_server_certificate_error_shows_both_times() {
     );
 }
 
-/// A3.
+/// Covers attack A3.
 #[tokio::test]
 async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     let world = World::new();
@@ -301,7 +315,7 @@ async fn clock_skew_of_five_minutes_is_tolerated() {
     }
 }
 
-/// A3.
+/// Covers attack A3.
 #[tokio::test]
 async fn directory_outside_its_validity_is_not_loaded() {
     let world = World::new();

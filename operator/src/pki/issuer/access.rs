@@ -2,14 +2,15 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::{FutureExt as _, StreamExt as _};
 use kube::core::DeserializeGuard;
+use kube::runtime::WatchStreamExt as _;
 use kube::runtime::reflector::Store;
-use kube::runtime::watcher::Event;
-use kube::runtime::{WatchStreamExt as _, watcher};
+use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt as _};
+use parking_lot::Mutex;
 use pyramid_crds::stream::{ANY_ACCOUNT, Account};
 use pyramid_crds::{Stream, Subscription};
 use tokio_util::sync::CancellationToken;
@@ -107,13 +108,13 @@ impl Access {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let subscriptions = self.subscriptions.wait_until_ready().now_or_never();
-        lock(&self.streams).is_synced && matches!(subscriptions, Some(Ok(())))
+        self.streams.lock().is_synced && matches!(subscriptions, Some(Ok(())))
     }
 
     /// Returns whether any list includes the account. An omitted list includes all accounts of its
     /// namespace.
     pub(crate) fn allows(&self, namespace: &str, account: &str) -> bool {
-        let streams = lock(&self.streams);
+        let streams = self.streams.lock();
         if streams.lists.iter().any(|((own, _), named)| named.allows(own, namespace, account)) {
             return true;
         }
@@ -151,25 +152,21 @@ impl Watch {
             }
             Event::InitDone => {
                 let lists = std::mem::take(&mut self.listed);
-                *lock(&self.streams) = Streams { lists, is_synced: true };
+                *self.streams.lock() = Streams { lists, is_synced: true };
             }
             Event::Apply(guarded) => {
                 let key = key(&guarded);
-                let mut streams = lock(&self.streams);
+                let mut streams = self.streams.lock();
                 match guarded.0 {
                     Ok(stream) => streams.lists.insert(key, AccessList::of(stream)),
                     Err(_) => streams.lists.remove(&key),
                 };
             }
             Event::Delete(guarded) => {
-                lock(&self.streams).lists.remove(&key(&guarded));
+                self.streams.lock().lists.remove(&key(&guarded));
             }
         }
     }
-}
-
-fn lock(streams: &Mutex<Streams>) -> MutexGuard<'_, Streams> {
-    streams.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn subscription_allows(subscription: &Subscription, namespace: &str, account: &str) -> bool {

@@ -12,8 +12,8 @@ use pyramid_protocol::bootstrap::ISSUER_AUDIENCE;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Error;
-use crate::metrics::Issue;
+use super::error::Error;
+use crate::metrics::IssueOutcome;
 
 /// The prefix of service account user names.
 pub(super) const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
@@ -48,10 +48,13 @@ impl Holder {
     /// Extracts the holder from the result of a token review.
     pub(super) fn read(status: TokenReviewStatus) -> Result<Self, Error> {
         let TokenReviewStatus { audiences, authenticated, error, user } = status;
-        let refused = |reason: &str| Error::Token { reason: reason.to_owned(), outcome: outcome(reason) };
+        let refused =
+            |reason: &str| Error::Token { reason: reason.to_owned(), outcome: outcome(reason) };
         // `authenticated` is omitted when the review fails.
         if authenticated != Some(true) {
-            return Err(refused(error.as_deref().unwrap_or("the API server does not recognize it")));
+            return Err(refused(
+                error.as_deref().unwrap_or("the API server does not recognize it"),
+            ));
         }
         // An API server without audience support omits the field and has not checked the audience.
         if !audiences.is_some_and(|audiences| audiences.iter().any(|it| it == ISSUER_AUDIENCE)) {
@@ -84,19 +87,19 @@ impl Holder {
 }
 
 /// Classifies a token error by its message, because the API server has no error codes for this.
-fn outcome(reason: &str) -> Issue {
+fn outcome(reason: &str) -> IssueOutcome {
     let words = [
-        ("audience", Issue::OtherAudience),
-        ("expired", Issue::ExpiredToken),
+        ("audience", IssueOutcome::OtherAudience),
+        ("expired", IssueOutcome::ExpiredToken),
         // The Pod was deleted.
-        ("invalidated", Issue::InvalidatedToken),
+        ("invalidated", IssueOutcome::InvalidatedToken),
         // The service account was deleted.
-        ("not found", Issue::InvalidatedToken),
+        ("not found", IssueOutcome::InvalidatedToken),
         // The Pod or the service account was recreated under the same name.
-        ("does not match", Issue::InvalidatedToken),
+        ("does not match", IssueOutcome::InvalidatedToken),
     ];
     let found = words.into_iter().find(|(word, _)| reason.contains(word));
-    found.map_or(Issue::BadToken, |(_, issue)| issue)
+    found.map_or(IssueOutcome::BadToken, |(_, issue)| issue)
 }
 
 /// Returns the value of a single-element list.
@@ -153,18 +156,18 @@ pub(super) fn check(token: &str, now_ms: u64) -> Result<String, Error> {
     let refused = |reason: &str, outcome| Err(Error::Token { reason: reason.to_owned(), outcome });
     let other = "it is not a service account token";
     let Some(Claims { aud, exp, sub }) = read(token) else {
-        return refused(other, Issue::BadToken);
+        return refused(other, IssueOutcome::BadToken);
     };
     let audiences = aud.as_array().map_or(slice::from_ref(&aud), Vec::as_slice);
     if !audiences.iter().any(|audience| audience == ISSUER_AUDIENCE) {
-        return refused("it is for another audience", Issue::OtherAudience);
+        return refused("it is for another audience", IssueOutcome::OtherAudience);
     }
     if exp.is_some_and(|exp| exp.saturating_add(CLOCK_SKEW_SECONDS) < now_ms / 1000) {
-        return refused("it has expired", Issue::ExpiredToken);
+        return refused("it has expired", IssueOutcome::ExpiredToken);
     }
     let account = sub.strip_prefix(ACCOUNT_PREFIX).and_then(|rest| rest.split_once(':'));
     account.map_or_else(
-        || refused(other, Issue::BadToken),
+        || refused(other, IssueOutcome::BadToken),
         |(namespace, _name)| Ok(namespace.to_owned()),
     )
 }
@@ -268,19 +271,22 @@ mod tests {
         for (message, issue) in [
             (
                 "token audiences [\"a\"] is invalid for the target audiences [\"b\"]",
-                Issue::OtherAudience,
+                IssueOutcome::OtherAudience,
             ),
-            ("service account token has expired", Issue::ExpiredToken),
-            ("service account token has been invalidated", Issue::InvalidatedToken),
-            ("serviceaccounts \"web\" not found", Issue::InvalidatedToken),
-            ("service account UID (u-2) does not match claim (u-1)", Issue::InvalidatedToken),
+            ("service account token has expired", IssueOutcome::ExpiredToken),
+            ("service account token has been invalidated", IssueOutcome::InvalidatedToken),
+            ("serviceaccounts \"web\" not found", IssueOutcome::InvalidatedToken),
+            (
+                "service account UID (u-2) does not match claim (u-1)",
+                IssueOutcome::InvalidatedToken,
+            ),
             (
                 "pod UID (u-2) does not match service account pod ref claim (u-1)",
-                Issue::InvalidatedToken,
+                IssueOutcome::InvalidatedToken,
             ),
-            ("service account token is not valid yet", Issue::BadToken),
-            ("go-jose/go-jose: error in cryptographic primitive", Issue::BadToken),
-            ("invalid bearer token", Issue::BadToken),
+            ("service account token is not valid yet", IssueOutcome::BadToken),
+            ("go-jose/go-jose: error in cryptographic primitive", IssueOutcome::BadToken),
+            ("invalid bearer token", IssueOutcome::BadToken),
         ] {
             let mut status = status();
             status.authenticated = None;
@@ -290,7 +296,10 @@ mod tests {
         let gone = |found: Option<&Pod>| grant(&holder(), found).unwrap_err().result();
         let mut replaced = pod(&[annotation::APPEND]);
         replaced.metadata.uid = Some("uid-2".to_owned());
-        assert_eq!((gone(None), gone(Some(&replaced))), (Issue::PodGone, Issue::PodReplaced));
+        assert_eq!(
+            (gone(None), gone(Some(&replaced))),
+            (IssueOutcome::PodGone, IssueOutcome::PodReplaced)
+        );
     }
 
     fn pod(annotations: &[&str]) -> Pod {
@@ -322,7 +331,8 @@ mod tests {
 
     #[test]
     fn deleted_pod_is_refused() {
-        let gone = Err("the pod shop/web-0 that this token is bound to no longer exists".to_owned());
+        let gone =
+            Err("the pod shop/web-0 that this token is bound to no longer exists".to_owned());
         let mut replaced = pod(&[annotation::APPEND]);
         assert_eq!(granted(Some(&replaced)), Ok(Some(Grant::Pod)));
         replaced.metadata.uid = Some("uid-2".to_owned());
@@ -337,7 +347,8 @@ mod tests {
             pod.status.as_mut().unwrap().phase = Some(phase.to_owned());
             granted(Some(&pod))
         };
-        let finished = Err("the pod shop/web-0 that this token is bound to has finished".to_owned());
+        let finished =
+            Err("the pod shop/web-0 that this token is bound to has finished".to_owned());
         assert_eq!(in_phase("Succeeded"), finished);
         assert_eq!(in_phase("Failed"), finished);
         assert_eq!(in_phase("Pending"), Ok(Some(Grant::Pod)));
@@ -347,7 +358,7 @@ mod tests {
     }
 
     /// Checks a token for the service account `shop/web` with these additional claims.
-    fn checked(claims: &Value, now_seconds: u64) -> Result<(), Issue> {
+    fn checked(claims: &Value, now_seconds: u64) -> Result<(), IssueOutcome> {
         let mut claims = claims.clone();
         claims["sub"] = json!("system:serviceaccount:shop:web");
         let claims = URL_SAFE_NO_PAD.encode(claims.to_string());
@@ -360,7 +371,7 @@ mod tests {
         let claims = json!({"aud": ISSUER_AUDIENCE, "sub": "kubernetes-admin"});
         let claims = URL_SAFE_NO_PAD.encode(claims.to_string());
         let error = check(&format!("e30.{claims}.c2ln"), 0).unwrap_err();
-        assert_eq!(error.result(), Issue::BadToken);
+        assert_eq!(error.result(), IssueOutcome::BadToken);
     }
 
     #[test]
@@ -368,26 +379,26 @@ mod tests {
         for (audience, expected) in [
             (json!("pyramid-issuer"), Ok(())),
             (json!(["api", "pyramid-issuer"]), Ok(())),
-            (json!("api"), Err(Issue::OtherAudience)),
-            (json!([]), Err(Issue::OtherAudience)),
-            (json!(null), Err(Issue::OtherAudience)),
+            (json!("api"), Err(IssueOutcome::OtherAudience)),
+            (json!([]), Err(IssueOutcome::OtherAudience)),
+            (json!(null), Err(IssueOutcome::OtherAudience)),
         ] {
             assert_eq!(checked(&json!({"aud": audience}), 0), expected, "{audience}");
         }
-        assert_eq!(checked(&json!({}), 0), Err(Issue::OtherAudience));
+        assert_eq!(checked(&json!({}), 0), Err(IssueOutcome::OtherAudience));
     }
 
     #[test]
     fn long_expired_token_is_refused_without_review() {
         let claims = json!({"aud": [ISSUER_AUDIENCE], "exp": 1000, "iss": "any"});
         assert_eq!(checked(&claims, 1300), Ok(()));
-        assert_eq!(checked(&claims, 1301), Err(Issue::ExpiredToken));
+        assert_eq!(checked(&claims, 1301), Err(IssueOutcome::ExpiredToken));
     }
 
     #[test]
     fn malformed_token_is_refused() {
         for token in ["", "junk", "a.b", "a.!.c", "a.e30", "e30.W10.c2ln", "e30.e.c2ln"] {
-            assert_eq!(check(token, 0).unwrap_err().result(), Issue::BadToken, "{token}");
+            assert_eq!(check(token, 0).unwrap_err().result(), IssueOutcome::BadToken, "{token}");
         }
     }
 }

@@ -9,8 +9,7 @@ use pyramid_crds::annotation::{
 };
 use strsim::levenshtein;
 
-use super::container::PORTS;
-use super::refusal::Refusal;
+use super::refusal::{APPENDS_MAX, PORTS, Refusal, SUBSCRIPTIONS_MAX};
 use crate::kubernetes::quantity::Quantity;
 
 /// The prefix of all Pyramid annotations.
@@ -28,10 +27,6 @@ pub(super) const KNOWN: [&str; 9] = [
     MEMORY_LIMIT,
 ];
 
-/// The maximum number of Subscriptions per Pod.
-pub(super) const SUBSCRIPTIONS_MAX: usize = 16;
-/// The maximum number of Streams in the append annotation. A Pod that needs more uses `*`.
-pub(super) const APPENDS_MAX: usize = 64;
 /// The maximum length of a Stream, Subscription or namespace name, in bytes.
 const NAME_LEN_MAX: usize = 63;
 /// The container runtime cannot start the pusher with a lower memory limit.
@@ -321,7 +316,11 @@ mod tests {
         with(APPEND, text).map(|requested| requested.append)
     }
 
-    fn invalid_value<T>(annotation: &'static str, value: &str, hint: &'static str) -> Result<T, Refusal> {
+    fn invalid_value<T>(
+        annotation: &'static str,
+        value: &str,
+        hint: &'static str,
+    ) -> Result<T, Refusal> {
         Err(Refusal::Annotation { annotation, value: value.to_owned(), hint })
     }
 
@@ -344,10 +343,15 @@ mod tests {
     #[test]
     fn either_annotation_requests_injection() {
         assert_eq!(read(&[]), Ok(InjectionMode::Disabled));
-        assert_eq!(read(&[(APP_PORT, "nonsense"), (INJECT, "nonsense")]), Ok(InjectionMode::Disabled));
-        let subscriptions = InjectionRequest { subscriptions: vec!["a".to_owned()], ..InjectionRequest::default() };
+        assert_eq!(
+            read(&[(APP_PORT, "nonsense"), (INJECT, "nonsense")]),
+            Ok(InjectionMode::Disabled)
+        );
+        let subscriptions =
+            InjectionRequest { subscriptions: vec!["a".to_owned()], ..InjectionRequest::default() };
         assert_eq!(read(&[(SUBSCRIPTIONS, "a")]), Ok(InjectionMode::Inject(subscriptions)));
-        let append = InjectionRequest { append: vec!["a".to_owned()], ..InjectionRequest::default() };
+        let append =
+            InjectionRequest { append: vec!["a".to_owned()], ..InjectionRequest::default() };
         assert_eq!(read(&[(APPEND, "a")]), Ok(InjectionMode::Inject(append)));
     }
 
@@ -358,7 +362,10 @@ mod tests {
         {
             assert_eq!(read(annotations), Err(Refusal::EmptyAnnotations), "{annotations:?}");
         }
-        assert!(matches!(read(&[(SUBSCRIPTIONS, ""), (APPEND, "a")]), Ok(InjectionMode::Inject(_))));
+        assert!(matches!(
+            read(&[(SUBSCRIPTIONS, ""), (APPEND, "a")]),
+            Ok(InjectionMode::Inject(_))
+        ));
     }
 
     #[test]
@@ -394,13 +401,17 @@ mod tests {
             ("a.", BAD_BOUNDARY),
             ("a-.b", BAD_BOUNDARY),
         ] {
-            assert_eq!(subscriptions(name), invalid_name(SUBSCRIPTIONS, name, problem, SUBSCRIPTION_NAMES));
+            assert_eq!(
+                subscriptions(name),
+                invalid_name(SUBSCRIPTIONS, name, problem, SUBSCRIPTION_NAMES)
+            );
             assert_eq!(append(name), invalid_name(APPEND, name, problem, STREAM_NAMES));
         }
         let too_long = format!("{longest}a");
         let cut = format!("{}…", "a".repeat(QUOTED_CHARS_MAX));
-        let long =
-            |name| invalid_name(SUBSCRIPTIONS, name, "is longer than 63 characters", SUBSCRIPTION_NAMES);
+        let long = |name| {
+            invalid_name(SUBSCRIPTIONS, name, "is longer than 63 characters", SUBSCRIPTION_NAMES)
+        };
         assert_eq!(subscriptions(&too_long), long(&too_long));
         assert_eq!(subscriptions(&format!("{too_long}a")), long(&cut));
         assert_eq!(
@@ -435,7 +446,10 @@ mod tests {
             let empty = Refusal::EmptyName { annotation: APPEND, hint: STREAM_NAMES };
             assert_eq!(append(text), Err(empty));
         }
-        assert_eq!(subscriptions("a,b,a"), invalid_value(SUBSCRIPTIONS, "a", "remove the duplicate"));
+        assert_eq!(
+            subscriptions("a,b,a"),
+            invalid_value(SUBSCRIPTIONS, "a", "remove the duplicate")
+        );
         assert_eq!(append("a,b,b"), invalid_value(APPEND, "b", "remove the duplicate"));
     }
 
@@ -485,7 +499,8 @@ mod tests {
     fn resources_must_be_positive_quantities() {
         let amount = |text: &str| Some(text.to_owned());
         let none = ResourceOverride::default();
-        let requested = |name, text| with(name, text).map(|requested| (requested.cpu, requested.memory));
+        let requested =
+            |name, text| with(name, text).map(|requested| (requested.cpu, requested.memory));
         let request = |text| ResourceOverride { request: amount(text), limit: None };
         let limit = |text| ResourceOverride { request: None, limit: amount(text) };
         assert_eq!(requested(CPU_REQUEST, "50m"), Ok((request("50m"), none.clone())));
@@ -497,7 +512,10 @@ mod tests {
             let memory = "use a memory quantity in whole bytes such as 128Mi";
             assert_eq!(requested(CPU_REQUEST, text), invalid_value(CPU_REQUEST, text, cpu));
             assert_eq!(requested(CPU_LIMIT, text), invalid_value(CPU_LIMIT, text, cpu));
-            assert_eq!(requested(MEMORY_REQUEST, text), invalid_value(MEMORY_REQUEST, text, memory));
+            assert_eq!(
+                requested(MEMORY_REQUEST, text),
+                invalid_value(MEMORY_REQUEST, text, memory)
+            );
             assert_eq!(requested(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, memory));
         }
         // A common mistake: `128m` means 0.128 bytes.
@@ -534,24 +552,11 @@ mod tests {
         let unknown = |count: usize| {
             let names: Vec<String> = (0..count).map(|n| format!("pyramid.dev/a{n}")).collect();
             let names = names.iter().map(|name| (name.as_str(), ""));
-            requested(InjectionRequest::read(&names.chain([(APPEND, "*")]).collect()).unwrap()).unknown.len()
+            requested(InjectionRequest::read(&names.chain([(APPEND, "*")]).collect()).unwrap())
+                .unknown
+                .len()
         };
         assert_eq!([unknown(7), unknown(8), unknown(9)], [7, 8, 8]);
-    }
-
-    #[test]
-    fn letters_are_added_taken_away_or_exchanged() {
-        for (one, other, expected) in [
-            ("", "", 0),
-            ("append", "append", 0),
-            ("", "append", 6),
-            ("append", "", 6),
-            ("subscription", "subscriptions", 1),
-            ("subscribtion", "subscriptions", 2),
-            ("kitten", "sitting", 3),
-        ] {
-            assert_eq!(levenshtein(one, other), expected, "{one} {other}");
-        }
     }
 
     #[test]

@@ -8,22 +8,13 @@ use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::annotations::{InjectionRequest, ResourceOverride};
+use super::refusal::{APPEND_PORT, CONTAINER, OPS_PORT, Refusal};
+use crate::kubernetes::quantity::Quantity;
 use crate::settings;
 
-use super::annotations::{ResourceOverride, InjectionRequest};
-use super::refusal::Refusal;
-use crate::kubernetes::quantity::Quantity;
-
-/// The name of the pusher container, which no other container may use.
-pub(crate) const CONTAINER: &str = "pyramid-pusher";
 /// The URL at which the application appends.
 pub(super) const APPEND_ENDPOINT: &str = "http://127.0.0.1:7410";
-/// The loopback port on which the application appends and reads.
-const APPEND_PORT: u64 = 7410;
-/// The port for health probes and metrics, on the Pod's address.
-const OPS_PORT: u64 = 7411;
-/// The ports that no other container in the Pod may use.
-pub(super) const PORTS: [u64; 2] = [APPEND_PORT, OPS_PORT];
 /// The Kubernetes default for `terminationGracePeriodSeconds`.
 pub(super) const GRACE_SECONDS: u64 = 30;
 
@@ -57,14 +48,12 @@ impl Template {
     pub(crate) fn new(version: &str, pusher: settings::Pusher) -> Self {
         let mut template = Self { pusher, injected_by: String::new() };
         let resources = template.pusher.resources.clone();
-        let blank = template.container_with(&InjectionRequest::default(), GRACE_SECONDS, &resources);
+        let blank =
+            template.container_with(&InjectionRequest::default(), GRACE_SECONDS, &resources);
         let secrets = &template.pusher.image_pull_secrets;
         let all = json!({ "container": blank, "volumes": volumes(), "secrets": secrets });
-        let hash: String = Sha256::digest(all.to_string().as_bytes())
-            .iter()
-            .take(4)
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let digest = Sha256::digest(all.to_string().as_bytes());
+        let hash = hex::encode(digest.get(..4).unwrap_or_default());
         template.injected_by = format!("{version}/{hash}");
         template
     }
@@ -167,7 +156,10 @@ impl Template {
 
 /// Returns the pusher's environment variables. Empty lists are omitted.
 fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec<Value> {
-    let field = |name: &str, path: &str| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": path } } });
+    let field = |name: &str, path: &str| {
+        let source = json!({ "fieldRef": { "fieldPath": path } });
+        json!({ "name": name, "valueFrom": source })
+    };
     let fields = [
         field("PYRAMID_POD_NAME", "metadata.name"),
         field("PYRAMID_POD_NAMESPACE", "metadata.namespace"),

@@ -1,10 +1,22 @@
-//! The reasons for refusing a Pod, with advice for the user.
+//! The reserved names, ports and limits that a Pod must respect, and the refusals that explain
+//! each violation to the user.
 
 use pyramid_crds::annotation::{APPEND, SUBSCRIPTIONS};
-use pyramid_telemetry::metrics::Label;
 
-use super::annotations::{APPENDS_MAX, SUBSCRIPTIONS_MAX};
-use super::container::CONTAINER;
+use crate::metrics::ReviewOutcome;
+
+/// The name of the pusher container, which no other container may use.
+pub(crate) const CONTAINER: &str = "pyramid-pusher";
+/// The loopback port on which the application appends and reads.
+pub(super) const APPEND_PORT: u64 = 7410;
+/// The port for health probes and metrics, on the Pod's address.
+pub(super) const OPS_PORT: u64 = 7411;
+/// The ports that no other container in the Pod may use.
+pub(super) const PORTS: [u64; 2] = [APPEND_PORT, OPS_PORT];
+/// The maximum number of Subscriptions per Pod.
+pub(crate) const SUBSCRIPTIONS_MAX: usize = 16;
+/// The maximum number of Streams in the append annotation. A Pod that needs more uses `*`.
+pub(super) const APPENDS_MAX: usize = 64;
 
 /// The reason why a Pod is refused. The text is returned to the client that creates the Pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,28 +37,20 @@ pub(crate) enum Refusal {
     #[error(
         "container {container:?} uses port {port}, which the pusher reserves; use a different port"
     )]
-    Port {
-        container: String,
-        port: u64,
-    },
+    Port { container: String, port: u64 },
     /// Another container uses the pusher's name.
     #[error("container {CONTAINER:?} was not injected by the operator; rename it")]
     ContainerName,
     /// A volume has the same name as an injected one.
     #[error("volume {name:?} conflicts with an injected volume; rename it")]
-    VolumeName {
-        name: &'static str,
-    },
+    VolumeName { name: &'static str },
     /// A container mounts one of the pusher's volumes. These are not a stable interface, and an
     /// application that wrote to them would break the pusher.
     #[error(
         "container {container:?} mounts volume {name:?}, which is reserved for the pusher; remove \
          the mount"
     )]
-    Mount {
-        container: String,
-        name: &'static str,
-    },
+    Mount { container: String, name: &'static str },
     /// An annotation has an invalid value.
     #[error("annotation {annotation} is {value:?}; {hint}")]
     Annotation {
@@ -65,29 +69,20 @@ pub(crate) enum Refusal {
         hint: &'static str,
     },
     /// A list contains an empty element.
-    #[error(
-        "annotation {annotation} has an empty list element; remove the extra comma, or {hint}"
-    )]
-    EmptyName {
-        annotation: &'static str,
-        hint: &'static str,
-    },
+    #[error("annotation {annotation} has an empty list element; remove the extra comma, or {hint}")]
+    EmptyName { annotation: &'static str, hint: &'static str },
     /// The Pod lists too many Subscriptions.
     #[error(
         "annotation {SUBSCRIPTIONS} lists {count} Subscriptions, but the limit is \
          {SUBSCRIPTIONS_MAX}; merge some of them, since one Subscription can have several streams"
     )]
-    TooManySubscriptions {
-        count: usize,
-    },
+    TooManySubscriptions { count: usize },
     /// The Pod lists too many Streams to append to.
     #[error(
         "annotation {APPEND} lists {count} Streams, but the limit is {APPENDS_MAX}; use \"*\" for \
          all Streams that the pod's service account may append to"
     )]
-    TooManyAppends {
-        count: usize,
-    },
+    TooManyAppends { count: usize },
     /// The annotations are present but empty.
     #[error(
         "{SUBSCRIPTIONS} and {APPEND} are empty; list a Subscription or a Stream, or remove the \
@@ -115,65 +110,24 @@ pub(crate) enum Refusal {
     },
 }
 
-/// The metric label for a [`Refusal`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RefusalReason {
-    HostNetwork,
-    Windows,
-    Port,
-    Name,
-    Mount,
-    Annotation,
-    TooMany,
-    EmptyAnnotations,
-    Resources,
-    Malformed,
-}
-
-impl Label for RefusalReason {
-    const NAME: &'static str = "reason";
-    const ALL: &'static [Self] = &[
-        Self::HostNetwork,
-        Self::Windows,
-        Self::Port,
-        Self::Name,
-        Self::Mount,
-        Self::Annotation,
-        Self::TooMany,
-        Self::EmptyAnnotations,
-        Self::Resources,
-        Self::Malformed,
-    ];
-
-    fn text(self) -> &'static str {
-        match self {
-            Self::HostNetwork => "host_network",
-            Self::Windows => "windows",
-            Self::Port => "port",
-            Self::Name => "name",
-            Self::Mount => "mount",
-            Self::Annotation => "annotation",
-            Self::TooMany => "too_many",
-            Self::EmptyAnnotations => "empty_annotations",
-            Self::Resources => "resources",
-            Self::Malformed => "malformed",
-        }
-    }
-}
-
 impl Refusal {
-    pub(super) fn reason(&self) -> RefusalReason {
+    /// Returns the outcome to record in the metrics.
+    pub(crate) fn outcome(&self) -> ReviewOutcome {
         match self {
-            Self::HostNetwork => RefusalReason::HostNetwork,
-            Self::Windows => RefusalReason::Windows,
-            Self::Port { .. } => RefusalReason::Port,
-            Self::ContainerName | Self::VolumeName { .. } => RefusalReason::Name,
-            Self::Mount { .. } => RefusalReason::Mount,
-            Self::Annotation { .. } | Self::Name { .. } | Self::EmptyName { .. } => RefusalReason::Annotation,
-            Self::TooManySubscriptions { .. } | Self::TooManyAppends { .. } => RefusalReason::TooMany,
-            Self::EmptyAnnotations => RefusalReason::EmptyAnnotations,
-            Self::RequestAboveLimit { .. } => RefusalReason::Resources,
-            Self::Malformed { .. } => RefusalReason::Malformed,
+            Self::HostNetwork => ReviewOutcome::HostNetwork,
+            Self::Windows => ReviewOutcome::Windows,
+            Self::Port { .. } => ReviewOutcome::Port,
+            Self::ContainerName | Self::VolumeName { .. } => ReviewOutcome::Name,
+            Self::Mount { .. } => ReviewOutcome::Mount,
+            Self::Annotation { .. } | Self::Name { .. } | Self::EmptyName { .. } => {
+                ReviewOutcome::Annotation
+            }
+            Self::TooManySubscriptions { .. } | Self::TooManyAppends { .. } => {
+                ReviewOutcome::TooMany
+            }
+            Self::EmptyAnnotations => ReviewOutcome::EmptyAnnotations,
+            Self::RequestAboveLimit { .. } => ReviewOutcome::Resources,
+            Self::Malformed { .. } => ReviewOutcome::Malformed,
         }
     }
 }

@@ -20,7 +20,9 @@ struct Shop;
 impl Subscriptions for Shop {
     fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         match (namespace, name, account) {
-            ("shop", "orders-projector", _) | ("shop", "audit", "auditor") => SubscriptionAccess::Allowed,
+            ("shop", "orders-projector", _) | ("shop", "audit", "auditor") => {
+                SubscriptionAccess::Allowed
+            }
             ("shop", "audit", _) => SubscriptionAccess::Denied,
             (_, _, _) => SubscriptionAccess::Missing,
         }
@@ -293,19 +295,21 @@ fn annotated_pod() -> impl Strategy<Value = Value> {
         Just(json!({ "pyramid.dev/append": "a", "pyramid.dev/injected-by": "x", "other": "y" })),
     ];
     let lists = (maybe(containers()), containers(), maybe(named("name")), maybe(named("name")));
-    (labels, annotations, lists, arbitrary_json()).prop_map(|(labels, annotations, lists, other)| {
-        let (init, containers, volumes, secrets) = lists;
-        let metadata = [("labels", labels), ("annotations", Some(annotations))];
-        let spec = [
-            ("initContainers", init),
-            ("containers", Some(containers)),
-            ("volumes", volumes),
-            ("imagePullSecrets", secrets),
-            ("other", Some(other)),
-        ];
-        let (metadata, spec) = (object(metadata.to_vec()), object(spec.to_vec()));
-        object(vec![("metadata", Some(metadata)), ("spec", Some(spec))])
-    })
+    (labels, annotations, lists, arbitrary_json()).prop_map(
+        |(labels, annotations, lists, other)| {
+            let (init, containers, volumes, secrets) = lists;
+            let metadata = [("labels", labels), ("annotations", Some(annotations))];
+            let spec = [
+                ("initContainers", init),
+                ("containers", Some(containers)),
+                ("volumes", volumes),
+                ("imagePullSecrets", secrets),
+                ("other", Some(other)),
+            ];
+            let (metadata, spec) = (object(metadata.to_vec()), object(spec.to_vec()));
+            object(vec![("metadata", Some(metadata)), ("spec", Some(spec))])
+        },
+    )
 }
 
 /// Returns whether `after` contains all of `before`, with lists in order. The injection label and
@@ -508,8 +512,7 @@ fn reserved_port_is_refused() {
 
 #[test]
 fn reserved_container_name_is_refused() {
-    let text =
-        "container \"pyramid-pusher\" was not injected by the operator; rename it";
+    let text = "container \"pyramid-pusher\" was not injected by the operator; rename it";
     for list in ["containers", "initContainers"] {
         let named = |name| pod(&subscriber(), &json!({ list: [{ "name": name }] }));
         assert_eq!(refused(&named("pyramid-pusher")), text);

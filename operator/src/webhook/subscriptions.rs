@@ -9,8 +9,24 @@ use kube::runtime::reflector::{self, ObjectRef, Store};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use pyramid_crds::Subscription;
 
-use super::{SubscriptionAccess, Subscriptions};
 use crate::kubernetes::{make_bare, pages};
+
+/// A lookup of the Subscriptions that Pods reference.
+pub(crate) trait Subscriptions: Send + Sync {
+    /// Returns whether the named Subscription allows a service account of its namespace.
+    fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess;
+}
+
+/// The result of checking a service account against a Subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SubscriptionAccess {
+    /// The Subscription does not exist, or not yet.
+    Missing,
+    /// The account may consume the Subscription.
+    Allowed,
+    /// The account is not in the Subscription's `serviceAccounts`.
+    Denied,
+}
 
 /// A Subscription that fails to deserialize still counts as existing.
 type Guarded = DeserializeGuard<Subscription>;
@@ -52,7 +68,9 @@ impl Subscriptions for Store<Guarded> {
         // The controller reports an invalid Subscription in its status.
         let Ok(subscription) = &guarded.0 else { return SubscriptionAccess::Allowed };
         match &subscription.spec.service_accounts {
-            Some(accounts) if accounts.iter().all(|named| named != account) => SubscriptionAccess::Denied,
+            Some(accounts) if accounts.iter().all(|named| named != account) => {
+                SubscriptionAccess::Denied
+            }
             Some(_) | None => SubscriptionAccess::Allowed,
         }
     }

@@ -22,7 +22,6 @@ use json_patch::Patch;
 use k8s_openapi::ByteString;
 use pyramid_protocol::fair_limit::FairLimit;
 use pyramid_protocol::net::Peer;
-use pyramid_telemetry::metrics::{Counters, Histogram, Key, Label, Registry, Unit};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -30,8 +29,9 @@ use serde_json::value::RawValue;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::refusal::{Refusal, RefusalReason};
-use super::{Injection, Outcome, Subscriptions, Template, inject};
+use super::inject::{Injection, Outcome, Template, inject};
+use super::subscriptions::Subscriptions;
+use crate::metrics::{Metrics, ReviewOutcome};
 
 const API_VERSION: &str = "admission.k8s.io/v1";
 const KIND: &str = "AdmissionReview";
@@ -61,7 +61,7 @@ pub(crate) struct State(Arc<Inner>);
 struct Inner {
     template: Template,
     subscriptions: Box<dyn Subscriptions>,
-    metrics: InjectionMetrics,
+    metrics: Metrics,
     reviews: FairLimit,
     decoders: Semaphore,
 }
@@ -72,7 +72,7 @@ impl State {
     pub(crate) fn new(
         template: Template,
         subscriptions: impl Subscriptions + 'static,
-        metrics: InjectionMetrics,
+        metrics: Metrics,
     ) -> Self {
         Self(Arc::new(Inner {
             template,
@@ -215,7 +215,8 @@ async fn handle_review(Extract(state): Extract<State>, request: HttpRequest) -> 
             (ReviewOutcome::BadRequest, (code, text).into_response())
         }
     });
-    metrics.outcome(outcome, started.elapsed());
+    metrics.injections.inc(outcome);
+    metrics.injection_latency.observe(started.elapsed());
     response
 }
 
@@ -229,7 +230,8 @@ async fn read(body: Body) -> Result<Bytes, ReviewError> {
 }
 
 fn decode(body: &[u8]) -> Result<Request<'_>, ReviewError> {
-    let Review { api_version, kind, request } = serde_json::from_slice(body).map_err(ReviewError::Json)?;
+    let Review { api_version, kind, request } =
+        serde_json::from_slice(body).map_err(ReviewError::Json)?;
     if api_version != API_VERSION || kind != KIND {
         return Err(ReviewError::Kind { api_version, kind });
     }
@@ -253,7 +255,11 @@ impl Request<'_> {
 impl Inner {
     /// Processes one review. `turn` limits each address to one slot in the decoding queue, so that
     /// one client's complete reviews cannot delay the API server either.
-    async fn review(&self, body: &[u8], turn: &Mutex<()>) -> Result<(ReviewOutcome, Response), ReviewError> {
+    async fn review(
+        &self,
+        body: &[u8],
+        turn: &Mutex<()>,
+    ) -> Result<(ReviewOutcome, Response), ReviewError> {
         let _turn = turn.lock().await;
         let _slot = self.decoders.acquire().await.expect("the semaphore is never closed");
         let request = decode(body)?;
@@ -262,20 +268,20 @@ impl Inner {
             return Ok((ReviewOutcome::NotCreated, allowed(request.uid, None, Vec::new())));
         }
         let pod = request.pod()?;
-        let decided = inject(&pod, &request.namespace, &*self.subscriptions, &self.template);
-        let (decided, warnings) = match decided {
-            Ok(Injection { outcome, warnings }) => (Ok(outcome), warnings),
-            Err(refusal) => (Err(refusal), Vec::new()),
-        };
-        let outcome = ReviewOutcome::from(&decided);
-        let response = match decided {
-            Ok(Outcome::Injected(patch)) => allowed(request.uid, Some(&patch), warnings),
-            Ok(Outcome::Present | Outcome::OptedOut | Outcome::NotRequested) => {
-                allowed(request.uid, None, warnings)
+        let injection = inject(&pod, &request.namespace, &*self.subscriptions, &self.template);
+        let Injection { outcome, warnings } = match injection {
+            Ok(injection) => injection,
+            Err(refusal) => {
+                return Ok((refusal.outcome(), refused(request.uid, refusal.to_string())));
             }
-            Err(refusal) => refused(request.uid, refusal.to_string()),
         };
-        Ok((outcome, response))
+        let (outcome, patch) = match outcome {
+            Outcome::Injected(patch) => (ReviewOutcome::Injected, Some(patch)),
+            Outcome::Present => (ReviewOutcome::Present, None),
+            Outcome::OptedOut => (ReviewOutcome::OptedOut, None),
+            Outcome::NotRequested => (ReviewOutcome::NotRequested, None),
+        };
+        Ok((outcome, allowed(request.uid, patch.as_ref(), warnings)))
     }
 }
 
@@ -383,146 +389,29 @@ impl<'de> Visitor<'de> for ValueCounter<'_> {
     }
 }
 
-/// The metrics of the webhook. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct InjectionMetrics {
-    injections: Counters<ReviewOutcome>,
-    latency: Histogram,
-}
-
-/// The outcome of one request, as a metric key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReviewOutcome {
-    /// A pusher was added. A second call for the same Pod counts as [`ReviewOutcome::Present`], so each Pod
-    /// is counted here only once.
-    Injected,
-    Present,
-    OptedOut,
-    NotRequested,
-    /// The operation is not a Pod creation and is allowed unchanged.
-    NotCreated,
-    Refused(RefusalReason),
-    /// The request is not a valid Pod review.
-    BadRequest,
-    /// The request was evicted to free memory for other reviews.
-    Overloaded,
-}
-
-impl From<&Result<Outcome, Refusal>> for ReviewOutcome {
-    fn from(decided: &Result<Outcome, Refusal>) -> Self {
-        match decided {
-            Ok(Outcome::Injected(_)) => Self::Injected,
-            Ok(Outcome::Present) => Self::Present,
-            Ok(Outcome::OptedOut) => Self::OptedOut,
-            Ok(Outcome::NotRequested) => Self::NotRequested,
-            Err(refusal) => Self::Refused(refusal.reason()),
-        }
-    }
-}
-
-impl ReviewOutcome {
-    const OTHERS: [Self; 7] = [
-        Self::Injected,
-        Self::Present,
-        Self::OptedOut,
-        Self::NotRequested,
-        Self::NotCreated,
-        Self::BadRequest,
-        Self::Overloaded,
-    ];
-}
-
-impl Key for ReviewOutcome {
-    fn all() -> Vec<Self> {
-        Self::OTHERS.into_iter().chain(RefusalReason::ALL.iter().map(|reason| Self::Refused(*reason))).collect()
-    }
-
-    fn index(self) -> Option<usize> {
-        match self {
-            Self::Injected => Some(0),
-            Self::Present => Some(1),
-            Self::OptedOut => Some(2),
-            Self::NotRequested => Some(3),
-            Self::NotCreated => Some(4),
-            Self::BadRequest => Some(5),
-            Self::Overloaded => Some(6),
-            Self::Refused(reason) => Some(Self::OTHERS.len() + Key::index(reason)?),
-        }
-    }
-
-    fn labels(self) -> Vec<(&'static str, &'static str)> {
-        let (result, reason) = match self {
-            Self::Injected => ("injected", ""),
-            Self::Present => ("unchanged", "present"),
-            Self::OptedOut => ("unchanged", "opted_out"),
-            Self::NotRequested => ("unchanged", "not_requested"),
-            Self::NotCreated => ("unchanged", "not_created"),
-            Self::Refused(reason) => ("refused", reason.text()),
-            Self::BadRequest => ("failed", "bad_request"),
-            Self::Overloaded => ("failed", "overloaded"),
-        };
-        vec![("result", result), ("reason", reason)]
-    }
-}
-
-impl InjectionMetrics {
-    /// Registers the metrics. The registry must have the prefix `pyramid`.
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "injections",
-            "Admission reviews of Pods, by result and reason",
-            self.injections.clone(),
-        );
-        registry.register_with_unit(
-            "injection",
-            "Time to process an admission review",
-            Unit::Seconds,
-            self.latency.clone(),
-        );
-    }
-
-    pub(super) fn outcome(&self, outcome: ReviewOutcome, latency: Duration) {
-        self.injections.inc(outcome);
-        self.latency.observe(latency);
-    }
-
-    #[cfg(test)]
-    pub(super) fn count(&self, outcome: ReviewOutcome) -> u64 {
-        self.injections.get(outcome)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use axum::body::to_bytes;
     use axum::http;
-    use pyramid_telemetry::metrics::text;
     use serde_json::json;
     use tower::ServiceExt;
 
     use super::*;
-    use crate::settings;
-    use crate::webhook::inject::SubscriptionAccess;
-    use crate::webhook::inject::refusal::RefusalReason;
+    use crate::settings::Settings;
+    use crate::webhook::subscriptions::SubscriptionAccess;
 
     /// An empty Subscription cache.
-    struct Disabled;
+    struct NoSubscriptions;
 
-    impl Subscriptions for Disabled {
+    impl Subscriptions for NoSubscriptions {
         fn access(&self, _: &str, _: &str, _: &str) -> SubscriptionAccess {
             SubscriptionAccess::Missing
         }
     }
 
     fn state() -> State {
-        let pusher = settings::Pusher {
-            image: "example.invalid/pyramid-pusher:0.1.0".to_owned(),
-            pull_policy: "IfNotPresent".to_owned(),
-            log_level: "info".to_owned(),
-            resources: k8s_openapi::api::core::v1::ResourceRequirements::default(),
-            image_pull_secrets: Vec::new(),
-        };
-        State::new(Template::new("0.1.0", pusher), Disabled, InjectionMetrics::default())
+        let pusher = Settings::for_tests().pusher;
+        State::new(Template::new("0.1.0", pusher), NoSubscriptions, Metrics::default())
     }
 
     fn pod(annotations: &Value) -> Value {
@@ -535,7 +424,7 @@ mod tests {
     }
 
     /// Wraps a Pod in a review, as the API server would.
-    fn requested(pod: &Value) -> Value {
+    fn review_of(pod: &Value) -> Value {
         json!({
             "kind": "AdmissionReview",
             "apiVersion": "admission.k8s.io/v1",
@@ -579,7 +468,7 @@ mod tests {
     async fn annotated_pod_gets_base64_patch_and_warning() {
         let state = state();
         let pod = pod(&json!({ "pyramid.dev/subscriptions": "orders" }));
-        let mut handle_review = response_to(&state, &requested(&pod)).await;
+        let mut handle_review = response_to(&state, &review_of(&pod)).await;
         let patch: ByteString = serde_json::from_value(handle_review["patch"].take()).unwrap();
         let patch: Patch = serde_json::from_slice(&patch.0).unwrap();
         let expected = json!({
@@ -590,15 +479,15 @@ mod tests {
             "warnings": ["Subscription shop/orders does not exist; the pusher waits for it"],
         });
         assert_eq!(handle_review, expected);
-        let decided = inject(&pod, "shop", &Disabled, &state.0.template).unwrap();
+        let decided = inject(&pod, "shop", &NoSubscriptions, &state.0.template).unwrap();
         assert_eq!(decided.outcome, Outcome::Injected(patch));
-        assert_eq!(state.0.metrics.count(ReviewOutcome::Injected), 1);
+        assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Injected), 1);
     }
 
     #[tokio::test]
     async fn dry_run_gets_the_same_response() {
         let state = state();
-        let mut review = requested(&pod(&json!({ "pyramid.dev/append": "*" })));
+        let mut review = review_of(&pod(&json!({ "pyramid.dev/append": "*" })));
         let regular = response_to(&state, &review).await;
         review["request"]["dryRun"] = json!(true);
         assert_eq!(response_to(&state, &review).await, regular);
@@ -619,31 +508,31 @@ mod tests {
                 "message": "annotation pyramid.dev/readiness is \"yes\"; use Local, Connected or CaughtUp",
             },
         });
-        assert_eq!(response_to(&state, &requested(&pod)).await, expected);
-        assert_eq!(state.0.metrics.count(ReviewOutcome::Refused(RefusalReason::Annotation)), 1);
+        assert_eq!(response_to(&state, &review_of(&pod)).await, expected);
+        assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Annotation), 1);
     }
 
     #[tokio::test]
     async fn irrelevant_review_is_allowed_unchanged() {
         let annotations = json!({ "pyramid.dev/append": "*" });
         let opted_out = json!({ "pyramid.dev/append": "*", "pyramid.dev/inject": "false" });
-        let mut update = requested(&pod(&annotations));
+        let mut update = review_of(&pod(&annotations));
         update["request"]["operation"] = json!("UPDATE");
         for (review, outcome) in [
-            (requested(&pod(&json!({}))), ReviewOutcome::NotRequested),
-            (requested(&pod(&opted_out)), ReviewOutcome::OptedOut),
+            (review_of(&pod(&json!({}))), ReviewOutcome::NotRequested),
+            (review_of(&pod(&opted_out)), ReviewOutcome::OptedOut),
             (update, ReviewOutcome::NotCreated),
         ] {
             let state = state();
             let expected = json!({ "uid": "0c9a8d74", "allowed": true });
             assert_eq!(response_to(&state, &review).await, expected);
-            assert_eq!(state.0.metrics.count(outcome), 1);
+            assert_eq!(state.0.metrics.injections.get(outcome), 1);
         }
     }
 
     #[tokio::test]
     async fn invalid_review_gets_400() {
-        let good = requested(&pod(&json!({})));
+        let good = review_of(&pod(&json!({})));
         let changed = |pointer: &str, value: Value| {
             let mut review = good.clone();
             *review.pointer_mut(pointer).unwrap() = value;
@@ -678,14 +567,14 @@ mod tests {
                 (StatusCode::BAD_REQUEST, *text)
             );
         }
-        assert_eq!(state.0.metrics.count(ReviewOutcome::BadRequest), 7);
+        assert_eq!(state.0.metrics.injections.get(ReviewOutcome::BadRequest), 7);
         assert_eq!(send_to(&state, serde_json::to_vec(&good).unwrap()).await.0, StatusCode::OK);
     }
 
     #[tokio::test]
     async fn review_size_is_limited_to_3_mib() {
         let state = state();
-        let mut body = serde_json::to_vec(&requested(&pod(&json!({})))).unwrap();
+        let mut body = serde_json::to_vec(&review_of(&pod(&json!({})))).unwrap();
         body.resize(3 << 20, b' ');
         assert_eq!(send_to(&state, body.clone()).await.0, StatusCode::OK);
         body.push(b' ');
@@ -693,7 +582,7 @@ mod tests {
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
         let text = String::from_utf8(text).unwrap();
         assert_eq!(text, "the review is larger than 3 MiB; make the Pod smaller");
-        assert_eq!(state.0.metrics.count(ReviewOutcome::BadRequest), 1);
+        assert_eq!(state.0.metrics.injections.get(ReviewOutcome::BadRequest), 1);
     }
 
     #[tokio::test]
@@ -705,7 +594,7 @@ mod tests {
         let with = |values: usize| {
             let mut pod = pod(&json!({}));
             pod["spec"]["more"] = json!(vec![0; values - others - 1]);
-            requested(&pod)
+            review_of(&pod)
         };
         let handle_review = response_to(&state, &with(1 << 16)).await;
         assert_eq!(handle_review, json!({ "uid": "0c9a8d74", "allowed": true }));
@@ -719,7 +608,7 @@ mod tests {
     #[tokio::test]
     async fn update_is_not_decoded() {
         let state = state();
-        let mut review = requested(&json!([[[1, 2, 3]]]));
+        let mut review = review_of(&json!([[[1, 2, 3]]]));
         review["request"]["oldObject"] = json!(vec![json!({ "a": 0 }); 1 << 16]);
         assert_eq!(response_to(&state, &review).await["status"]["code"], 422);
         review["request"]["operation"] = json!("UPDATE");
@@ -740,7 +629,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn incomplete_reviews_do_not_block_other_clients() {
-        let good = serde_json::to_vec(&requested(&pod(&json!({})))).unwrap();
+        let good = serde_json::to_vec(&review_of(&pod(&json!({})))).unwrap();
         let state = state();
         let mut flood = tokio::task::JoinSet::new();
         for _ in 0..200 {
@@ -764,12 +653,12 @@ mod tests {
         let count = |end| outcome.iter().filter(|outcome| **outcome == end).count();
         let overloaded = count((StatusCode::TOO_MANY_REQUESTS, true));
         assert_eq!((overloaded, count((StatusCode::REQUEST_TIMEOUT, false))), (185, 15));
-        assert_eq!(state.0.metrics.count(ReviewOutcome::Overloaded), 185);
+        assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Overloaded), 185);
     }
 
     #[tokio::test]
     async fn each_client_gets_one_slot_in_the_queue() {
-        let good = serde_json::to_vec(&requested(&pod(&json!({})))).unwrap();
+        let good = serde_json::to_vec(&review_of(&pod(&json!({})))).unwrap();
         let state = state();
         let busy = state.0.decoders.acquire().await.unwrap();
         let order = Arc::new(std::sync::Mutex::new(Vec::new()));
@@ -824,29 +713,5 @@ mod tests {
         assert_eq!(fits_limit(1_000, &nested(127)), Ok(true));
         let error = fits_limit(1_000, &nested(128)).unwrap_err();
         assert!(error.contains("recursion limit"), "{error}");
-    }
-
-    #[test]
-    fn each_outcome_has_a_unique_index() {
-        for (index, outcome) in ReviewOutcome::all().into_iter().enumerate() {
-            assert_eq!(outcome.index(), Some(index), "{outcome:?}");
-        }
-    }
-
-    #[test]
-    fn injection_is_counted_and_timed() {
-        let metrics = InjectionMetrics::default();
-        let mut registry = Registry::with_prefix("pyramid");
-        metrics.register(&mut registry);
-        metrics.outcome(ReviewOutcome::Refused(RefusalReason::Port), Duration::from_millis(2));
-        let text = text(&registry);
-        for line in [
-            r#"pyramid_injections_total{result="refused",reason="port"} 1"#,
-            r#"pyramid_injections_total{result="injected",reason=""} 0"#,
-            r#"pyramid_injection_seconds_bucket{le="0.0025"} 1"#,
-            r#"pyramid_injection_seconds_bucket{le="0.001"} 0"#,
-        ] {
-            assert!(text.lines().any(|shown| shown == line), "{line} in\n{text}");
-        }
     }
 }
