@@ -155,13 +155,13 @@ pki:
   trustDomain: ""
   # How long the authority's own certificate lives, at least 3960. Unit of all below: seconds; the
   # others live for 360 at least.
-  rootLifeSeconds: 157680000
-  writerLifeSeconds: 2592000
-  operatorLifeSeconds: 86400
+  rootLifetimeSeconds: 157680000
+  writerLifetimeSeconds: 2592000
+  operatorLifetimeSeconds: 86400
   # Certificates of Pods with a pusher.
-  podLifeSeconds: 86400
+  podLifetimeSeconds: 86400
   # Certificates of people and programs that show a token of a service account.
-  unboundLifeSeconds: 3600
+  unboundLifetimeSeconds: 3600
 
 # Periods and waits of the operator. Unit: seconds.
 waits:

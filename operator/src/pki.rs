@@ -85,7 +85,7 @@ pub(crate) fn writer_secret(
         }
         Some((key, chain)) => (key.clone(), chain.clone()),
         None => {
-            let life = Duration::from_secs(settings.pki.writer_life_seconds.into());
+            let life = Duration::from_secs(settings.pki.writer_lifetime_seconds.into());
             let usage = Usage::ServerAndClient;
             let request = Request { identity, usage, dns_names, ip_addresses: Vec::new(), life };
             let Issued { key_pem, chain_pem, .. } =
@@ -171,7 +171,7 @@ mod tests {
 
     fn settings() -> Settings {
         let mut settings = Settings::for_tests();
-        settings.pki.writer_life_seconds = 3000;
+        settings.pki.writer_lifetime_seconds = 3000;
         settings
     }
 

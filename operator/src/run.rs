@@ -268,7 +268,7 @@ async fn serve(
     let template = Template::new(env!("CARGO_PKG_VERSION"), context.settings.pusher.clone());
     let router =
         review::router(review::State::new(template, subscriptions.clone(), metrics.clone()));
-    let listener = tls.accept_anybody(bind(config.webhook_listen).await?, Protocols::Http);
+    let listener = tls.accept_anonymous(bind(config.webhook_listen).await?, Protocols::Http);
     spawn(tasks, "webhook", webhook::serve(listener, router, metrics.clone(), stopped()));
 
     let (access, watch) = Access::new(subscriptions.clone());
@@ -281,7 +281,7 @@ async fn serve(
         clock: Arc::clone(clock),
         metrics: metrics.clone(),
     };
-    let listener = tls.accept_anybody(bind(config.issuer_listen).await?, Protocols::Grpc);
+    let listener = tls.accept_anonymous(bind(config.issuer_listen).await?, Protocols::Grpc);
     let serving = issuer::serve(listener, issuer, stopped());
     tasks.spawn(async move { serving.await.map(|()| "issuer").map_err(Error::Issuer) });
 

@@ -90,34 +90,34 @@ pub struct Pusher {
 
 /// The minimum lifetime of a leaf certificate. Renewal starts after half of the lifetime, and the
 /// other half has to outlast an operator restart.
-pub const LIFE_SECONDS_MIN: u32 = 360;
+pub const LIFETIME_SECONDS_MIN: u32 = 360;
 /// The minimum lifetime of the root. Leaf certificates expire at least an hour before their root.
-pub const ROOT_LIFE_SECONDS_MIN: u32 = 3_600 + LIFE_SECONDS_MIN;
+pub const ROOT_LIFETIME_SECONDS_MIN: u32 = 3_600 + LIFETIME_SECONDS_MIN;
 
 /// Certificate lifetimes. Leaf certificates are renewed after half of their lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Pki {
     /// The lifetime of the root certificate.
-    pub root_life_seconds: u32,
+    pub root_lifetime_seconds: u32,
     /// The lifetime of Writer certificates.
-    pub writer_life_seconds: u32,
+    pub writer_lifetime_seconds: u32,
     /// The lifetime of the operator's own certificate.
-    pub operator_life_seconds: u32,
+    pub operator_lifetime_seconds: u32,
     /// The lifetime of certificates issued for a Pod-bound token.
-    pub pod_life_seconds: u32,
+    pub pod_lifetime_seconds: u32,
     /// The lifetime of certificates issued to users and programs whose token is not bound to a Pod.
-    pub unbound_life_seconds: u32,
+    pub unbound_lifetime_seconds: u32,
 }
 
 impl Default for Pki {
     fn default() -> Self {
         Self {
-            root_life_seconds: 5 * 365 * 86_400,
-            writer_life_seconds: 30 * 86_400,
-            operator_life_seconds: 86_400,
-            pod_life_seconds: 86_400,
-            unbound_life_seconds: 3_600,
+            root_lifetime_seconds: 5 * 365 * 86_400,
+            writer_lifetime_seconds: 30 * 86_400,
+            operator_lifetime_seconds: 86_400,
+            pod_lifetime_seconds: 86_400,
+            unbound_lifetime_seconds: 3_600,
         }
     }
 }
@@ -126,11 +126,11 @@ impl Pki {
     /// Returns an error for the first lifetime that is below its minimum.
     fn too_short(self) -> Option<Error> {
         [
-            ("rootLifeSeconds", self.root_life_seconds, ROOT_LIFE_SECONDS_MIN),
-            ("writerLifeSeconds", self.writer_life_seconds, LIFE_SECONDS_MIN),
-            ("operatorLifeSeconds", self.operator_life_seconds, LIFE_SECONDS_MIN),
-            ("podLifeSeconds", self.pod_life_seconds, LIFE_SECONDS_MIN),
-            ("unboundLifeSeconds", self.unbound_life_seconds, LIFE_SECONDS_MIN),
+            ("rootLifetimeSeconds", self.root_lifetime_seconds, ROOT_LIFETIME_SECONDS_MIN),
+            ("writerLifetimeSeconds", self.writer_lifetime_seconds, LIFETIME_SECONDS_MIN),
+            ("operatorLifetimeSeconds", self.operator_lifetime_seconds, LIFETIME_SECONDS_MIN),
+            ("podLifetimeSeconds", self.pod_lifetime_seconds, LIFETIME_SECONDS_MIN),
+            ("unboundLifetimeSeconds", self.unbound_lifetime_seconds, LIFETIME_SECONDS_MIN),
         ]
         .into_iter()
         .find(|(_, seconds, min)| seconds < min)
@@ -324,11 +324,11 @@ mod tests {
                 image_pull_secrets: Vec::new(),
             },
             pki: Pki {
-                root_life_seconds: 157_680_000,
-                writer_life_seconds: 2_592_000,
-                operator_life_seconds: 86_400,
-                pod_life_seconds: 86_400,
-                unbound_life_seconds: 3_600,
+                root_lifetime_seconds: 157_680_000,
+                writer_lifetime_seconds: 2_592_000,
+                operator_lifetime_seconds: 86_400,
+                pod_lifetime_seconds: 86_400,
+                unbound_lifetime_seconds: 3_600,
             },
             waits: Waits {
                 resync_seconds: 300,
@@ -365,8 +365,8 @@ mod tests {
       resources: {requests: {cpu: 10m}}
       imagePullSecrets: [registry]
     pki:
-      {rootLifeSeconds: 3960, writerLifeSeconds: 361, operatorLifeSeconds: 362,
-       podLifeSeconds: 363, unboundLifeSeconds: 360}
+      {rootLifetimeSeconds: 3960, writerLifetimeSeconds: 361, operatorLifetimeSeconds: 362,
+       podLifetimeSeconds: 363, unboundLifetimeSeconds: 360}
     waits:
       {resyncSeconds: 1, progressSeconds: 2, statsSeconds: 3, driftSeconds: 4, leaseSeconds: 5, chunkUrlSeconds: 6}
     ";
@@ -397,11 +397,11 @@ mod tests {
                 image_pull_secrets: vec!["registry".to_owned()],
             },
             pki: Pki {
-                root_life_seconds: 3_960,
-                writer_life_seconds: 361,
-                operator_life_seconds: 362,
-                pod_life_seconds: 363,
-                unbound_life_seconds: 360,
+                root_lifetime_seconds: 3_960,
+                writer_lifetime_seconds: 361,
+                operator_lifetime_seconds: 362,
+                pod_lifetime_seconds: 363,
+                unbound_lifetime_seconds: 360,
             },
             waits: Waits {
                 resync_seconds: 1,
@@ -441,15 +441,15 @@ mod tests {
 
     #[test]
     fn too_short_lifetime_is_an_error() {
-        let root_margin = u64::from(ROOT_LIFE_SECONDS_MIN - LIFE_SECONDS_MIN);
-        assert_eq!(root_margin, pyramid_tls::authority::BEFORE_ROOT.as_secs());
+        let root_margin = u64::from(ROOT_LIFETIME_SECONDS_MIN - LIFETIME_SECONDS_MIN);
+        assert_eq!(root_margin, pyramid_tls::authority::ROOT_EXPIRY_MARGIN.as_secs());
         let with = |life: &str| read(&format!("{MINIMAL}pki: {{{life}}}\n"));
         for (name, min) in [
-            ("rootLifeSeconds", ROOT_LIFE_SECONDS_MIN),
-            ("writerLifeSeconds", LIFE_SECONDS_MIN),
-            ("operatorLifeSeconds", LIFE_SECONDS_MIN),
-            ("podLifeSeconds", LIFE_SECONDS_MIN),
-            ("unboundLifeSeconds", LIFE_SECONDS_MIN),
+            ("rootLifetimeSeconds", ROOT_LIFETIME_SECONDS_MIN),
+            ("writerLifetimeSeconds", LIFETIME_SECONDS_MIN),
+            ("operatorLifetimeSeconds", LIFETIME_SECONDS_MIN),
+            ("podLifetimeSeconds", LIFETIME_SECONDS_MIN),
+            ("unboundLifetimeSeconds", LIFETIME_SECONDS_MIN),
         ] {
             assert!(with(&format!("{name}: {min}")).is_ok(), "{name}");
             let short = min - 1;

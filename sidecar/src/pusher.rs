@@ -199,7 +199,7 @@ pub async fn run_with(
     if let Some(tls) = tls {
         let stop = parts.stop.clone();
         parts.tasks.spawn(async move {
-            tls.watch(pyramid_tls::WATCH_EVERY, stop).await;
+            tls.watch(pyramid_tls::WATCH_INTERVAL, stop).await;
             Ok(())
         });
     }

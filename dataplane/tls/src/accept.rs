@@ -30,7 +30,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 64 << 10;
 
 /// Wraps an [`Accept`] with a TLS handshake. [`Peer::identity`] is always set for a listener from
-/// [`Tls::accept`], and never for one from [`Tls::accept_anybody`].
+/// [`Tls::accept`], and never for one from [`Tls::accept_anonymous`].
 ///
 /// Handshakes run concurrently, so idle clients do not block others. Above [`HANDSHAKES_MAX`], the
 /// oldest handshake of the address with the most is evicted. A failed handshake is counted and
@@ -66,7 +66,7 @@ impl Tls {
 
     /// Wraps `inner` with server-only TLS, for clients without a certificate. Any client
     /// authentication is up to the application protocol.
-    pub fn accept_anybody<A: Accept>(&self, inner: A, protocols: Protocols) -> TlsAccept<A> {
+    pub fn accept_anonymous<A: Accept>(&self, inner: A, protocols: Protocols) -> TlsAccept<A> {
         TlsAccept::new(self.clone(), Clients::Anonymous(protocols), inner)
     }
 }

@@ -31,7 +31,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::directory::{Content, Material, Purpose};
 use crate::files::{self, DIRECTORY_MODE, Mode};
-use crate::leaf::{self, Moment, NAMES_MAX};
+use crate::leaf::{self, NAMES_MAX, Timestamp};
 
 pub use crate::directory::Issued;
 pub use crate::leaf::{BACKDATED, namespace_uid_name};
@@ -41,7 +41,7 @@ pub use crate::leaf::{BACKDATED, namespace_uid_name};
 /// harmless because the key did not exist earlier.
 pub const ROOT_BACKDATED: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The minimum time between the expiry of a leaf and the expiry of its root.
-pub const BEFORE_ROOT: Duration = Duration::from_secs(3600);
+pub const ROOT_EXPIRY_MARGIN: Duration = Duration::from_secs(3600);
 /// The size limit of a CSR in PEM.
 pub const CSR_BYTES_MAX: usize = 16 << 10;
 
@@ -108,7 +108,7 @@ pub enum Error {
     )]
     Expired {
         /// The expiry of the root.
-        not_after: Moment,
+        not_after: Timestamp,
     },
     /// The request has more names than peers accept.
     #[error(
@@ -232,8 +232,8 @@ impl Authority {
         name.push(DnType::CommonName, format!("pyramid-ca {short}"));
         let uri = format!("{SCHEME}{trust_domain}");
         let mut params = CertificateParams::default();
-        params.not_before = moment(now_ms.saturating_sub(millis(ROOT_BACKDATED)))?;
-        params.not_after = moment(now_ms.saturating_add(millis(life)))?;
+        params.not_before = date_time(now_ms.saturating_sub(millis(ROOT_BACKDATED)))?;
+        params.not_after = date_time(now_ms.saturating_add(millis(life)))?;
         params.serial_number = Some(SerialNumber::from(serial));
         params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(Error::Generate)?)];
         params.distinguished_name = name;
@@ -391,8 +391,8 @@ impl Authority {
     /// the clock was more than [`ROOT_BACKDATED`] ahead at its creation. Pyramid's programs accept
     /// such a root, but others reject it.
     #[must_use]
-    pub fn valid_from(&self, clock: &dyn Clock) -> Option<Moment> {
-        (clock.wall_ms() < self.not_before_ms).then_some(Moment { ms: self.not_before_ms })
+    pub fn valid_from(&self, clock: &dyn Clock) -> Option<Timestamp> {
+        (clock.wall_ms() < self.not_before_ms).then_some(Timestamp { ms: self.not_before_ms })
     }
 
     /// Generates a key and issues a leaf for it.
@@ -454,14 +454,14 @@ impl Authority {
             return Err(Error::Names { names });
         }
         let now_ms = clock.wall_ms();
-        let last_ms = self.not_after_ms.saturating_sub(millis(BEFORE_ROOT));
+        let last_ms = self.not_after_ms.saturating_sub(millis(ROOT_EXPIRY_MARGIN));
         if now_ms >= last_ms {
-            return Err(Error::Expired { not_after: Moment { ms: self.not_after_ms } });
+            return Err(Error::Expired { not_after: Timestamp { ms: self.not_after_ms } });
         }
         let not_after_ms = now_ms.saturating_add(millis(*life)).min(last_ms);
         let mut params = CertificateParams::default();
-        params.not_before = moment(now_ms.saturating_sub(millis(BACKDATED)))?;
-        params.not_after = moment(not_after_ms)?;
+        params.not_before = date_time(now_ms.saturating_sub(millis(BACKDATED)))?;
+        params.not_after = date_time(not_after_ms)?;
         params.serial_number = Some(SerialNumber::from(serial()));
         params.subject_alt_names = alternative_names(identity, dns_names, ip_addresses)?;
         params.distinguished_name = DistinguishedName::new();
@@ -516,7 +516,7 @@ fn serial() -> Vec<u8> {
     serial.to_vec()
 }
 
-fn moment(ms: u64) -> Result<OffsetDateTime, Error> {
+fn date_time(ms: u64) -> Result<OffsetDateTime, Error> {
     let seconds = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
     OffsetDateTime::from_unix_timestamp(seconds)
         .map_err(|_range| Error::Generate(rcgen::Error::Time))

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::bundle;
-use crate::leaf::Moment;
+use crate::leaf::Timestamp;
 use crate::tls::{self, Tls};
 use crate::verifier::Refused;
 
@@ -138,9 +138,9 @@ pub enum Error {
     )]
     Expired {
         /// The expiry of the certificate.
-        not_after: Moment,
+        not_after: Timestamp,
         /// The local time.
-        now: Moment,
+        now: Timestamp,
     },
     /// The server's certificate is not valid yet according to the local clock.
     #[error(
@@ -149,9 +149,9 @@ pub enum Error {
     )]
     NotYetValid {
         /// The start of the certificate's validity.
-        not_before: Moment,
+        not_before: Timestamp,
         /// The local time.
-        now: Moment,
+        now: Timestamp,
     },
     /// The server presented a client certificate.
     #[error(
@@ -183,7 +183,7 @@ pub enum Error {
         /// The client's identity.
         identity: SpiffeId,
         /// The expiry of the client's certificate.
-        not_after: Moment,
+        not_after: Timestamp,
     },
     /// The client's certificate lacks client usage or an identity in the server's trust domain.
     #[error(
@@ -349,7 +349,7 @@ fn explain_refusal(tls: &Tls, alert: AlertDescription) -> Option<Error> {
         return Some(Error::ClientCertUntrusted { identity });
     }
     if matches!(alert, A::CertificateExpired) {
-        let not_after = Moment { ms: tls.status().not_after_ms };
+        let not_after = Timestamp { ms: tls.status().not_after_ms };
         return Some(Error::ClientCertExpired { identity, not_after });
     }
     let is_refusal = matches!(
@@ -379,6 +379,6 @@ fn server_name(address: &str) -> Option<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).ok()
 }
 
-fn timestamp(time: UnixTime) -> Moment {
-    Moment { ms: time.as_secs().saturating_mul(1000) }
+fn timestamp(time: UnixTime) -> Timestamp {
+    Timestamp { ms: time.as_secs().saturating_mul(1000) }
 }

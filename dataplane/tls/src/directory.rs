@@ -39,7 +39,7 @@ use rustls::{CertificateError, RootCertStore};
 use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, DIRECTORY_MODE, Mode};
-use crate::leaf::{self, INTERMEDIATES_MAX, Leaf, Moment};
+use crate::leaf::{self, INTERMEDIATES_MAX, Leaf, Timestamp};
 use crate::{bundle, verifier};
 
 pub(crate) const KEY_FILE: &str = "tls.key";
@@ -130,7 +130,7 @@ pub enum Error {
         /// The TLS directory.
         directory: PathBuf,
         /// The expiry of the certificate.
-        not_after: Moment,
+        not_after: Timestamp,
     },
     /// The certificate is not valid yet.
     #[error(
@@ -141,7 +141,7 @@ pub enum Error {
         /// The TLS directory.
         directory: PathBuf,
         /// The start of the certificate's validity.
-        not_before: Moment,
+        not_before: Timestamp,
     },
     /// The certificate is not a Writer's server certificate, so clients would reject it.
     #[error(
@@ -310,9 +310,9 @@ impl Material {
             };
             let directory = directory.clone();
             if is(verifier::is_expired) {
-                Error::Expired { directory, not_after: Moment { ms: leaf.validity.not_after_ms } }
+                Error::Expired { directory, not_after: Timestamp { ms: leaf.validity.not_after_ms } }
             } else if is(verifier::is_not_yet_valid) {
-                let not_before = Moment { ms: leaf.validity.not_before_ms };
+                let not_before = Timestamp { ms: leaf.validity.not_before_ms };
                 Error::NotYetValid { directory, not_before }
             } else {
                 Error::Untrusted { directory, source }

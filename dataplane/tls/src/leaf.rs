@@ -188,12 +188,12 @@ pub(crate) fn milliseconds(seconds: i64) -> u64 {
 
 /// A point in time that is displayed in RFC 3339 format: `2026-01-31T23:59:59Z`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Moment {
+pub struct Timestamp {
     /// The time in milliseconds since the Unix epoch.
     pub ms: u64,
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = i64::try_from(self.ms / 1000).unwrap_or(i64::MAX);
         let Ok(time) = time::OffsetDateTime::from_unix_timestamp(seconds) else {
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn timestamp_is_displayed_in_whole_seconds() {
-        let shown = |ms: u64| Moment { ms }.to_string();
+        let shown = |ms: u64| Timestamp { ms }.to_string();
         assert_eq!(shown(0), "1970-01-01T00:00:00Z");
         assert_eq!(shown(1_785_542_400_000 - 1), "2026-07-31T23:59:59Z");
         assert_eq!(shown(1_785_542_400_000), "2026-08-01T00:00:00Z");

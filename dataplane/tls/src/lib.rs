@@ -4,7 +4,7 @@
 //! `pyramid_protocol::net` on both sides:
 //!
 //! - [`Tls::accept`] wraps a listener. The peer's identity is the single SPIFFE URI in its
-//!   certificate, and every request carries it in `net::Peer`. [`Tls::accept_anybody`] is for ports
+//!   certificate, and every request carries it in `net::Peer`. [`Tls::accept_anonymous`] is for ports
 //!   whose clients cannot have a certificate yet.
 //! - [`Tls::connect`] wraps a connector. The server must be a Writer in the same trust domain, with
 //!   a certificate for the requested host. A [`ConnectError`] explains each failure and its fix.
@@ -54,8 +54,8 @@ pub use connect::{CONNECT_TIMEOUT, Error as ConnectError, TlsConnect, connect_wi
 pub use directory::{Error, replace_bundle, write_checked_directory, write_directory};
 pub use issuer::{Error as IssuerError, Issuer};
 pub use leaf::{
-    Error as LeafError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, Moment, NAMES_MAX, Validity,
+    Error as LeafError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, NAMES_MAX, Timestamp, Validity,
 };
 pub use request::{CertificateRequest, Error as RequestError};
-pub use tls::{Protocols, Status, Tls, WATCH_EVERY};
+pub use tls::{Protocols, Status, Tls, WATCH_INTERVAL};
 pub use verifier::{Reason, Refused};

@@ -18,11 +18,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::{Content, Error, Material, Purpose};
-use crate::leaf::{Moment, Validity};
+use crate::leaf::{Timestamp, Validity};
 use crate::verifier::{self, Reason, RefusalCounters, ServerVerifier, Time};
 
 /// The default interval at which programs poll their TLS directory.
-pub const WATCH_EVERY: Duration = Duration::from_secs(5);
+pub const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 /// A certificate counts as expiring soon during the last `1 / N` of its lifetime.
 const EXPIRY_WARNING_DIVISOR: u64 = 5;
 
@@ -228,7 +228,7 @@ impl Tls {
             Ok(true) => {
                 watch.failure = None;
                 let status = self.status();
-                let not_after = Moment { ms: status.not_after_ms };
+                let not_after = Timestamp { ms: status.not_after_ms };
                 let bundle = status.bundle_sha256;
                 tracing::info!(%not_after, serial = status.serial, bundle, "certificate reloaded");
             }
@@ -275,7 +275,7 @@ impl Tls {
         if watch.warned.as_ref() == Some(&warned) {
             return;
         }
-        let not_after = Moment { ms: leaf.validity.not_after_ms };
+        let not_after = Timestamp { ms: leaf.validity.not_after_ms };
         let directory = self.shared.directory.display();
         match expiry {
             Expiry::Valid => {}
@@ -289,7 +289,7 @@ impl Tls {
                 );
             }
             Expiry::NotYetValid => {
-                let not_before = Moment { ms: leaf.validity.not_before_ms };
+                let not_before = Timestamp { ms: leaf.validity.not_before_ms };
                 tracing::error!(
                     %not_before,
                     "the certificate in {directory} is not valid yet; renew it or check this \

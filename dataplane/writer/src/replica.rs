@@ -260,7 +260,7 @@ fn server_exited(served: Result<Result<(), ports::Error>, JoinError>) -> Result<
 fn watch_certificate(tls: Option<Tls>, shutdown: &CancellationToken) -> JoinSet<()> {
     let (mut watches, shutdown) = (JoinSet::new(), shutdown.clone());
     if let Some(tls) = tls {
-        watches.spawn(async move { tls.watch(pyramid_tls::WATCH_EVERY, shutdown).await });
+        watches.spawn(async move { tls.watch(pyramid_tls::WATCH_INTERVAL, shutdown).await });
     }
     watches
 }

@@ -50,8 +50,8 @@ const ELSEWHERE: &str = "elsewhere";
 /// covers the scenarios without operators, because a Pod's certificate is renewed at least two
 /// minutes before it expires.
 const VALUES: &str = "--set waits.chunkUrlSeconds=5 --set waits.statsSeconds=5 \
-                      --set pki.writerLifeSeconds=420 --set pki.operatorLifeSeconds=360 \
-                      --set pki.podLifeSeconds=360";
+                      --set pki.writerLifetimeSeconds=420 --set pki.operatorLifetimeSeconds=360 \
+                      --set pki.podLifetimeSeconds=360";
 
 /// Returns [`VALUES`] with [`ELSEWHERE`] enabled as a Writer namespace.
 fn values() -> String {

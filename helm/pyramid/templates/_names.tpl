@@ -132,11 +132,11 @@ pusher:
     {{- toYaml .Values.pusher.resources | nindent 4 }}
   imagePullSecrets: {{ include "pyramid.secretNames" .Values.pusher.imagePullSecrets }}
 pki:
-  rootLifeSeconds: {{ int64 .Values.pki.rootLifeSeconds }}
-  writerLifeSeconds: {{ int64 .Values.pki.writerLifeSeconds }}
-  operatorLifeSeconds: {{ int64 .Values.pki.operatorLifeSeconds }}
-  podLifeSeconds: {{ int64 .Values.pki.podLifeSeconds }}
-  unboundLifeSeconds: {{ int64 .Values.pki.unboundLifeSeconds }}
+  rootLifetimeSeconds: {{ int64 .Values.pki.rootLifetimeSeconds }}
+  writerLifetimeSeconds: {{ int64 .Values.pki.writerLifetimeSeconds }}
+  operatorLifetimeSeconds: {{ int64 .Values.pki.operatorLifetimeSeconds }}
+  podLifetimeSeconds: {{ int64 .Values.pki.podLifetimeSeconds }}
+  unboundLifetimeSeconds: {{ int64 .Values.pki.unboundLifetimeSeconds }}
 waits:
   {{- range $name, $seconds := .Values.waits }}
   {{ $name }}: {{ int64 $seconds }}

@@ -110,9 +110,9 @@ spec:
         - alert: PyramidCertificateExpiring
           # All are renewed before a quarter of their life is left.
           expr: >-
-            pyramid_writer_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.writerLifeSeconds 4 }}
-            or pyramid_operator_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.operatorLifeSeconds 4 }}
-            or pyramid_pusher_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.podLifeSeconds 4 }}
+            pyramid_writer_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.writerLifetimeSeconds 4 }}
+            or pyramid_operator_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.operatorLifetimeSeconds 4 }}
+            or pyramid_pusher_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.podLifetimeSeconds 4 }}
           for: 1h
           labels:
             severity: critical

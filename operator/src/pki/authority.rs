@@ -183,7 +183,7 @@ pub async fn load_or_create(
         return Err(Error::Gone { evidence: place, removal });
     }
     let trust_domain = new_trust_domain(settings, entropy);
-    let life = Duration::from_secs(settings.pki.root_life_seconds.into());
+    let life = Duration::from_secs(settings.pki.root_lifetime_seconds.into());
     let authority = Authority::generate(&trust_domain, life, clock).map_err(Error::Generate)?;
     let params = PostParams { field_manager: Some(MANAGER.to_owned()), ..PostParams::default() };
     match secrets.create(&params, &secret_of(&authority)).await {

@@ -281,16 +281,16 @@ fn issue_certificate(
                 outcome: IssueOutcome::BadToken,
             }
         })?;
-    let (result, life_seconds) = match grant {
-        Grant::Pod => (IssueOutcome::Pod, lifetimes.pod_life_seconds),
-        Grant::Unbound => (IssueOutcome::Unbound, lifetimes.unbound_life_seconds),
+    let (result, lifetime_seconds) = match grant {
+        Grant::Pod => (IssueOutcome::Pod, lifetimes.pod_lifetime_seconds),
+        Grant::Unbound => (IssueOutcome::Unbound, lifetimes.unbound_lifetime_seconds),
     };
     let request = authority::Request {
         identity,
         usage: Usage::Client,
         dns_names: vec![authority::namespace_uid_name(namespace_uid)],
         ip_addresses: Vec::new(),
-        life: Duration::from_secs(life_seconds.into()),
+        life: Duration::from_secs(lifetime_seconds.into()),
     };
     let issued = trust.authority.issue_csr(csr_pem, &request, clock);
     let IssuedChain { chain_pem, not_after_ms } = issued.map_err(|error| {

@@ -137,7 +137,7 @@ impl Identity {
             IssueError { message: error_chain(&error), retry_after: error.retry_after() }
         })?;
         let current = self.open().await.map_err(|error| IssueError::new(error_chain(&error)))?;
-        let not_after = pyramid_tls::Moment { ms: current.tls.status().not_after_ms };
+        let not_after = pyramid_tls::Timestamp { ms: current.tls.status().not_after_ms };
         tracing::info!(%identity, %not_after, "obtained a certificate");
         Ok(CurrentCertificate { bundle_digest: Some(loaded.bundle_digest), ..current })
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pyramid_protocol::{Clock, Entropy, SpiffeId, SystemEntropy, millis};
-use pyramid_tls::authority::{self, Authority, BEFORE_ROOT, Request, Usage};
+use pyramid_tls::authority::{self, Authority, ROOT_EXPIRY_MARGIN, Request, Usage};
 use pyramid_tls::{Tls, bundle, write_directory};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -244,7 +244,7 @@ fn authority(directory: &Path, trust_domain: &str, clock: &dyn Clock) -> anyhow:
             authority.trust_domain()
         );
     }
-    if clock.wall_ms() >= authority.not_after_ms().saturating_sub(millis(BEFORE_ROOT)) {
+    if clock.wall_ms() >= authority.not_after_ms().saturating_sub(millis(ROOT_EXPIRY_MARGIN)) {
         bail!("the CA in {at} has expired, or the system clock is wrong; {hint}");
     }
     if let Some(valid_from) = authority.valid_from(clock) {

@@ -265,7 +265,8 @@ fn root_created_over_a_year_ahead_is_not_valid_yet() {
     for (days_ahead, valid_from_days) in [(364, None), (365, None), (400, Some(35))] {
         let ahead = FixedClock(NOW_MS + millis(days_ahead * DAY));
         let authority = Authority::generate("test.local", 100 * DAY, &ahead).unwrap();
-        let expected = valid_from_days.map(|days: u32| Moment { ms: NOW_MS + millis(days * DAY) });
+        let expected =
+            valid_from_days.map(|days: u32| Timestamp { ms: NOW_MS + millis(days * DAY) });
         assert_eq!(authority.valid_from(&NOW), expected, "{days_ahead} days ahead");
     }
 }

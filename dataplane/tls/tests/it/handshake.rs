@@ -204,7 +204,7 @@ fn operator(world: &World) -> Tls {
 }
 
 async fn start(tls: &Tls, protocols: Protocols) -> Greeter {
-    Greeter::start_with(tls, |tcp| tls.accept_anybody(tcp, protocols)).await
+    Greeter::start_with(tls, |tcp| tls.accept_anonymous(tcp, protocols)).await
 }
 
 #[tokio::test]

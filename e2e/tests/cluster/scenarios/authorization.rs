@@ -229,7 +229,7 @@ pub(crate) async fn unauthorized_pods_cannot_append_read_or_attach(
 /// API server or the operator, so that case has two possible reasons.
 const DENIALS: [(&[&str], u64); 4] = [
     (&[r#"reason="audience""#], 1),
-    (&[r#"reason="not_named""#], 1),
+    (&[r#"reason="not_authorized""#], 1),
     (&[r#"reason="bad_token""#], 2),
     (&[r#"reason="pod_gone""#, r#"reason="invalidated""#], 1),
 ];

@@ -52,7 +52,7 @@ impl Webhooks {
         let tls = Tls::open(dir.path(), Arc::new(SystemClock))?;
         let accept = TcpAccept::bind((cluster.host(), 0).into()).await?;
         let address = accept.local_address()?;
-        let incoming = net::incoming(tls.accept_anybody(accept, Protocols::Http));
+        let incoming = net::incoming(tls.accept_anonymous(accept, Protocols::Http));
         // The API server uses HTTP/1.1.
         let served = net::server().accept_http1(true).add_routes(Routes::from(router()));
         let mut serving = JoinSet::new();

@@ -88,7 +88,7 @@ pub(crate) async fn helm_rejects_invalid_values(cluster: &Cluster) -> anyhow::Re
     cluster.helm(&[&template[..], &["operator.replicas=1"]].concat()).await?;
     for (value, text) in [
         ("operator.replicas=none", "at '/operator/replicas': got string, want integer"),
-        ("pki.podLifeSeconds=359", "at '/pki/podLifeSeconds': minimum: got 359, want 360"),
+        ("pki.podLifetimeSeconds=359", "at '/pki/podLifetimeSeconds': minimum: got 359, want 360"),
         ("operatr.replicas=1", "additional properties 'operatr' not allowed"),
     ] {
         let refused = cluster.helm(&[&template[..], &[value]].concat()).await;

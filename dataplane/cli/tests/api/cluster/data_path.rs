@@ -73,7 +73,7 @@ impl DataPath {
         let operator = Tls::open(&operator, Arc::new(SystemClock)).unwrap();
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let address = tcp.local_address().unwrap();
-        let incoming = net::incoming(operator.accept_anybody(tcp, Protocols::Grpc));
+        let incoming = net::incoming(operator.accept_anonymous(tcp, Protocols::Grpc));
         let service = IssuerServer::new(FakeIssuer { client: cluster.client.clone(), authority });
         let mut issuer = JoinSet::new();
         issuer.spawn(async move {
@@ -206,7 +206,7 @@ impl Kubelet {
     async fn start(tls: &Tls, ports: HashMap<u16, SocketAddr>) -> Self {
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let port = tcp.local_address().unwrap().port();
-        let accept = tls.accept_anybody(tcp, Protocols::Http);
+        let accept = tls.accept_anonymous(tcp, Protocols::Http);
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let mut forwarded = JoinSet::new();
