@@ -1,5 +1,5 @@
-# When each alert of the chart fires, and for whom: only for what is named, and not a minute before.
-# alerts.sh puts the rules beside it.
+# Checks that each alert of the chart fires for the right series, and not a minute early.
+# alerts.sh renders the rules next to this file.
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:

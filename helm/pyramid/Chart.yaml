@@ -1,6 +1,6 @@
 apiVersion: v2
 name: pyramid
-description: Pyramid, a log of events for Kubernetes. Installs the operator, which brings up Writers, binds Streams to them and adds pushers to Pods.
+description: An event log for Kubernetes. Installs the operator, which runs Writers, binds Streams to them and injects pushers into Pods.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -1,56 +1,56 @@
-# Values of the chart "pyramid". One release per cluster: the kinds and the webhook have fixed names.
-# The least that is useful is a bucket:
+# Values of the pyramid chart. Install one release per cluster, because the CRDs and the webhook
+# have fixed names. The minimum useful configuration is a bucket:
 #
 #   defaultWriter:
 #     spec:
 #       objectStorage:
 #         bucket: my-events
 #
-# The images are in no public registry: `make images` builds them. Push them to a registry of yours,
-# and name it in the three values "repository". The defaults are found only on nodes that have the
-# images loaded under these names.
+# The images are not in a public registry. Build them with `make images`, push them to your
+# registry, and set the three "repository" values. The defaults only work on nodes that have the
+# images preloaded under these names.
 
-# Labels for all objects of the chart.
+# Labels added to all objects of the chart.
 commonLabels: {}
 
-# Image of the operator.
+# The operator image.
 image:
   repository: localhost/pyramid-operator
-  # Empty: the version of the chart's application.
+  # Defaults to the chart's appVersion.
   tag: ""
-  # Such as "sha256:..."; comes before the tag.
+  # An image digest such as "sha256:...". Takes precedence over the tag.
   digest: ""
   pullPolicy: IfNotPresent
 
-# Secrets with which the images of operator and Writers are pulled, such as [{name: registry}].
+# Pull Secrets for the operator and Writer images, for example [{name: registry}].
 imagePullSecrets: []
 
 writer:
-  # Image of Writers whose spec names none.
+  # The image for Writers that do not specify one.
   image:
     repository: localhost/pyramid-writer
     tag: ""
     digest: ""
     pullPolicy: IfNotPresent
-  # Security context of the Pods of Writers; "runAsNonRoot" and "seccompProfile" are always set. On
-  # OpenShift, which chooses the group itself, set fsGroup to null. A change restarts Writers.
+  # The security context of Writer Pods. "runAsNonRoot" and "seccompProfile" are always set. On
+  # OpenShift, which assigns the group itself, set fsGroup to null. Changing this restarts Writers.
   podSecurityContext:
     fsGroup: 65532
     fsGroupChangePolicy: OnRootMismatch
 
 pusher:
-  # Image of the container that is added to Pods.
+  # The image of the injected pusher container.
   image:
     repository: localhost/pyramid-pusher
     tag: ""
     digest: ""
     pullPolicy: IfNotPresent
-  # Secrets that are added to those of the Pod, to pull the image. They must be in its namespace.
+  # Pull Secrets added to each injected Pod. They must exist in the Pod's namespace.
   imagePullSecrets: []
-  # What it logs: a level, or more finely "pyramid_sidecar=debug,warn".
+  # A log level, or a filter such as "pyramid_sidecar=debug,warn".
   logLevel: info
-  # Resources, where the annotations pyramid.dev/pusher-{cpu,memory}-{request,limit} of a Pod say
-  # nothing else.
+  # Default resources. A Pod can override them with the annotations
+  # pyramid.dev/pusher-{cpu,memory}-{request,limit}.
   resources:
     requests:
       cpu: 20m
@@ -59,30 +59,31 @@ pusher:
       memory: 128Mi
 
 serviceAccount:
-  # Annotations of the operator's service account.
+  # Annotations for the operator's service account.
   annotations: {}
 
 operator:
-  # Every replica answers the webhook and gives out certificates, one of them runs the controllers.
+  # Every replica serves the webhook and issues certificates. The leader also runs the controllers.
   replicas: 2
-  # What it logs: a level, or more finely "pyramid_operator=debug,warn".
+  # A log level, or a filter such as "pyramid_operator=debug,warn".
   logLevel: info
-  # "text" for people, "json" for collectors of logs.
+  # "text" for humans, or "json" for log collectors.
   logFormat: text
-  # Each replica keeps a part of all Streams and Subscriptions in memory. Set the limit to at least 128 MiB and
-  # 8 KiB for each of them: 256Mi is enough for 16,000, and 1Gi for 100,000.
+  # Each replica caches all Streams and Subscriptions. Set the memory limit to at least 128 MiB plus
+  # 8 KiB per object: 256Mi is enough for 16,000 objects, and 1Gi for 100,000.
   resources:
     requests:
       cpu: 50m
       memory: 64Mi
     limits:
       memory: 256Mi
-  # Such as "system-cluster-critical": Pods that ask for a pusher are refused while no replica runs.
+  # Consider "system-cluster-critical", because Pods that request a pusher are refused while no
+  # replica is running.
   priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
-  # Empty: spread over nodes and zones, as far as there are several.
+  # By default, replicas are spread across nodes and zones where possible.
   topologySpreadConstraints: []
   podLabels: {}
   podAnnotations: {}
@@ -90,142 +91,142 @@ operator:
     runAsNonRoot: true
     seccompProfile:
       type: RuntimeDefault
-  # More environment variables, such as [{name: TZ, value: Europe/Stockholm}].
+  # Additional environment variables, for example [{name: TZ, value: Europe/Stockholm}].
   extraEnv: []
-  # Use the network of the node. It is for clusters whose API server reaches nodes, but no Pods, such
-  # as EKS with Calico or Cilium as an overlay network. The namespace must admit such Pods, and the
-  # ports must be free on the nodes.
+  # Use the host network. Enable this if the API server can reach nodes but not Pods, such as on EKS
+  # with a Calico or Cilium overlay network. The namespace must admit such Pods, and the ports must
+  # be free on the nodes.
   hostNetwork: false
-  # Empty: ClusterFirst, or ClusterFirstWithHostNet with hostNetwork.
+  # Defaults to ClusterFirst, or to ClusterFirstWithHostNet with hostNetwork.
   dnsPolicy: ""
-  # Ports on which the operator listens.
+  # The ports that the operator listens on.
   ports:
-    # 0: 10250, or 10260 with hostNetwork.
+    # 0 selects 10250, or 10260 with hostNetwork.
     webhook: 0
     issuer: 8443
     ops: 8444
-  # Report Pods that ask for a pusher and have none. For that the operator watches all Pods of the
-  # cluster; without it, it may only read one by its name.
+  # Report Pods that request a pusher but have none. This requires permission to watch all Pods in
+  # the cluster; without it, the operator can only get Pods by name.
   podAudit: true
 
-# Namespaces in which Writers may run, beside that of the release. There the operator may manage
-# StatefulSets, volume claims and Secrets; elsewhere it has no such right. "*" stands for all, and is as
-# good as all rights in the cluster: the operator may read each Secret and run Pods as each service
+# Namespaces in which Writers may run, in addition to the release namespace. The operator can manage
+# StatefulSets, PersistentVolumeClaims and Secrets only in these. "*" allows all namespaces and is
+# equivalent to cluster-admin: the operator could read any Secret and run Pods as any service
 # account.
 writerNamespaces: []
-# Those of writerNamespaces that the chart creates, such as [events]. The others must exist before the
-# release is installed. A namespace that exists already does not belong here. They stay when the release is
-# uninstalled, or when they are removed from this list.
+# The entries of writerNamespaces that the chart should create, for example [events]. All others
+# must exist before installation; do not list existing namespaces here. Created namespaces are kept
+# when the release is uninstalled or when they are removed from this list.
 createNamespaces: []
 
-# The Writer "default" in the namespace of the release. It keeps the Streams that name no Writer.
+# The Writer "default" in the release namespace, which hosts the Streams that reference no Writer.
 defaultWriter:
-  # Make it when the first such Stream appears. The operator reads "spec" then and never again: make
-  # later changes to the Writer itself, with "kubectl edit writers.pyramid.dev default".
+  # Create it when the first such Stream appears. The operator reads "spec" only at that point. Make
+  # later changes on the Writer itself, with "kubectl edit writers.pyramid.dev default".
   create: true
-  # Its spec, as "kubectl explain writer.spec" describes it. Needs objectStorage.bucket; without
-  # that, Streams wait and say so. allowedStreams is {from: All} unless it is given.
+  # The Writer's spec; see "kubectl explain writer.spec". objectStorage.bucket is required, and
+  # Streams stay unready until it is set. allowedStreams defaults to {from: All}.
   spec: {}
 
-# How pushers get into Pods with the annotations pyramid.dev/subscriptions or pyramid.dev/append.
+# Pusher injection for Pods annotated with pyramid.dev/subscriptions or pyramid.dev/append.
 injector:
   enabled: true
-  # Fail: such a Pod is refused while no operator answers; it would consume nothing without its
-  # pusher. Ignore: it starts without one, and nothing is enforced. All other Pods are never held
-  # back.
+  # With Fail, annotated Pods are refused while the operator is unavailable, because they could not
+  # consume anything without a pusher. With Ignore, they start without one and nothing is enforced.
+  # Other Pods are never affected.
   failurePolicy: Fail
-  # How long the API server waits for the operator. Unit: seconds, 1 to 30.
+  # How long the API server waits for the webhook, from 1 to 30 seconds.
   timeoutSeconds: 5
-  # Namespaces that never get pushers, beside kube-system, kube-node-lease and that of the release.
-  # A namespace can also say so itself, with the label pyramid.dev/injection: disabled.
+  # Namespaces excluded from injection, in addition to kube-system, kube-node-lease and the release
+  # namespace. A namespace can also opt out with the label pyramid.dev/injection: disabled.
   excludedNamespaces: []
-  # A policy of the API server that refuses a Pod that asks for a pusher and has none, also while
-  # the webhook is gone or was passed over. Only with failurePolicy Fail: with Ignore it would refuse
-  # the very Pods that may start.
+  # Install an admission policy that refuses Pods that request a pusher but have none, even if the
+  # webhook is missing or was skipped. This only applies with failurePolicy Fail, because Ignore is
+  # meant to admit such Pods.
   enforce: true
-  # The roots by which the API server believes the webhook, PEM in base64. Empty: the operator writes
-  # them, and may change the configuration of its webhook for that. Otherwise set this to the field
-  # "tls.crt" of the Secret pyramid-ca, and again before a new root signs.
+  # The CA bundle with which the API server verifies the webhook, as base64-encoded PEM. If empty,
+  # the operator writes it and needs permission to update its webhook configuration. Otherwise set
+  # it to "tls.crt" of the Secret pyramid-ca, and update it before a new root starts signing.
   caBundle: ""
 
-# Certificates: the operator is its own authority.
+# Certificates. The operator acts as its own CA.
 pki:
-  # Trust domain of all identities (spiffe://<trust domain>/...). It can never be changed. Empty:
-  # the cluster domain and a random suffix, chosen at the first start.
+  # The trust domain of all identities (spiffe://<trust domain>/...). It cannot be changed later.
+  # Defaults to the cluster domain with a random suffix, which is chosen at the first start.
   trustDomain: ""
-  # How long the authority's own certificate lives, at least 3960. Unit of all below: seconds; the
-  # others live for 360 at least.
+  # The lifetime of the root certificate must be at least 3960 seconds, and all others at least 360.
   rootLifetimeSeconds: 157680000
   writerLifetimeSeconds: 2592000
   operatorLifetimeSeconds: 86400
-  # Certificates of Pods with a pusher.
+  # The lifetime of pusher certificates.
   podLifetimeSeconds: 86400
-  # Certificates of people and programs that show a token of a service account.
+  # The lifetime of certificates for users and programs that present a service account token.
   unboundLifetimeSeconds: 3600
 
-# Periods and waits of the operator. Unit: seconds.
+# The operator's intervals and timeouts.
 waits:
-  # A stable object is looked at again after this long.
+  # The interval at which a stable object is reconciled again.
   resyncSeconds: 300
-  # One that makes progress.
+  # The interval at which an object that is making progress is reconciled again.
   progressSeconds: 5
-  # Numbers such as nextOffset and lagRecords are written at most this often for one object.
+  # The minimum interval between status updates of statistics such as nextOffset and lagRecords.
   statsSeconds: 30
-  # What Writers are configured with is compared with the objects this often.
+  # The interval at which the configuration of Writers is compared with the objects.
   driftSeconds: 300
-  # How long a leading operator that is cut off keeps the others waiting.
+  # The duration of the leader lease: how long other replicas wait after the leader is cut off.
   leaseSeconds: 15
-  # How long the URL of a chunk works that a Writer gives to a pusher. The chunks of a Stream that is
-  # deleted for good leave the bucket after twice this time. A change restarts Writers.
+  # How long a chunk URL that a Writer gives to a pusher is valid. The chunks of a permanently
+  # deleted Stream are removed from the bucket after twice this time. Changing this restarts
+  # Writers.
   chunkUrlSeconds: 300
 
-# DNS domain of the cluster. Pods reach the operator and Writers by names that end with it.
+# The DNS domain of the cluster, used in the host names of the operator and of Writers.
 clusterDomain: cluster.local
 
 monitoring:
-  # PodMonitors for the operator, Writers and pushers. Needs the Prometheus operator.
+  # PodMonitors for the operator, Writers and pushers. Requires the Prometheus operator.
   podMonitor:
     enabled: false
-    # Labels by which your Prometheus finds them.
+    # The labels that your Prometheus selects PodMonitors by.
     labels: {}
-  # Alerts, as a PrometheusRule.
+  # Alerting rules, as a PrometheusRule.
   rules:
     enabled: false
     labels: {}
-    # Where people find docs/runbooks.md: each alert names its part of it as "runbook_url".
+    # The URL of docs/runbooks.md. Each alert links to its section in "runbook_url".
     runbooks: docs/runbooks.md
-  # A dashboard for Grafana, as a ConfigMap. Its queries want what the PodMonitors collect.
+  # A Grafana dashboard, as a ConfigMap. It uses the metrics that the PodMonitors collect.
   dashboard:
     enabled: false
-    # Labels by which the sidecar of your Grafana finds it.
+    # The labels that your Grafana sidecar selects dashboards by.
     labels:
       grafana_dashboard: "1"
 
 networkPolicy:
-  # NetworkPolicies for the operator, and for Writers in namespaces that have a name here: where
-  # writerNamespaces is "*", yours are the only ones.
+  # Create NetworkPolicies for the operator and for Writers in the listed namespaces. If
+  # writerNamespaces is "*", you have to provide the policies for Writers yourself.
   enabled: true
-  # Ports of the API server, as the operator's Pods reach it: of its Service, and behind it.
+  # The API server's ports as seen from the operator's Pods: the Service port and the target port.
   apiServerPorts: [443, 6443]
-  # Addresses at which the operator reaches the API server, such as ["10.0.0.1/32"]. Empty: any.
+  # The API server's addresses, for example ["10.0.0.1/32"]. Empty allows any address.
   apiServerCIDRs: []
-  # Where the API server calls the webhook from: peers of a NetworkPolicy, such as
-  # [{ipBlock: {cidr: 10.0.0.0/24}}]. Empty: everywhere, also from Pods.
+  # The NetworkPolicy peers from which the API server calls the webhook, for example [{ipBlock:
+  # {cidr: 10.0.0.0/24}}]. Empty allows any source, including Pods.
   webhookFrom: []
-  # Ports of DNS. On OpenShift, policies see the port behind the Service, 5353.
+  # The DNS ports. On OpenShift, policies apply to the target port, 5353.
   dnsPorts: [53, 5353]
-  # Who may read metrics and health: peers of a NetworkPolicy. Empty: everybody.
+  # The NetworkPolicy peers that may reach the metrics and health endpoints. Empty allows all.
   metricsFrom: []
 
 selfTest:
-  # A namespace that is there and gets pushers. `helm test` makes a Pod there on trial: nothing of it
-  # is stored, and no right to do so is left.
+  # An existing namespace with injection enabled. `helm test` creates a Pod there as a dry run.
+  # Nothing is stored, and the test's permissions are removed afterwards.
   namespace: default
 
 crds:
-  # Install and upgrade the three kinds with the release. Off: apply crds/yaml of the repository
-  # yourself, before each upgrade.
+  # Install and upgrade the three CRDs with the release. If disabled, apply crds/yaml from the
+  # repository yourself before each upgrade.
   install: true
-  # Keep them when the release is uninstalled or "install" is switched off. Without them all Writers,
-  # Streams and Subscriptions are gone.
+  # Keep the CRDs when the release is uninstalled or "install" is disabled. Deleting them also
+  # deletes all Writers, Streams and Subscriptions.
   keep: true

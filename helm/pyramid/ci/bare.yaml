@@ -1,4 +1,4 @@
-# Everything that can be left out is.
+# Disables everything that is optional.
 operator: {replicas: 1}
 writerNamespaces: ["*"]
 defaultWriter: {create: false}

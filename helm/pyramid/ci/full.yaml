@@ -1,5 +1,5 @@
-# Every value is another than the default, but for what switches whole parts off, which is in
-# bare.yaml, for one of tag and digest of each image, and for resources that are not named here.
+# Overrides every default, except for the switches that bare.yaml covers, one of tag and digest per
+# image, and the resources that are not listed here.
 commonLabels: {team: platform}
 image: {repository: registry.example.com/pyramid-operator, tag: 0.1.1, pullPolicy: Always}
 imagePullSecrets: [{name: registry}, {name: mirror}]

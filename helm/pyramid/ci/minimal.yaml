@@ -1,4 +1,4 @@
-# A bucket and nothing else.
+# Sets only a bucket.
 defaultWriter:
   spec:
     objectStorage:

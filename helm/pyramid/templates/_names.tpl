@@ -1,13 +1,13 @@
 {{/*
-Labels of everything that the chart makes.
+The labels of all objects in the chart.
 */}}
 {{- define "pyramid.labels" -}}
 {{- include "pyramid.labelsWith" (list .) }}
 {{- end }}
 
 {{/*
-The same with others: a list of the root and of maps. Of a label that is in several maps, the first counts,
-because YAML takes each key once.
+The common labels merged with additional ones. Takes a list of the root context and label maps. The
+first value of a label wins, because YAML does not allow duplicate keys.
 */}}
 {{- define "pyramid.labelsWith" -}}
 {{- $root := first . }}
@@ -22,7 +22,7 @@ because YAML takes each key once.
 {{- end }}
 
 {{/*
-Labels by which the operator's Pods are found. They can never change.
+The selector labels of the operator's Pods. They are immutable.
 */}}
 {{- define "pyramid.operatorSelector" -}}
 app.kubernetes.io/name: pyramid-operator
@@ -30,14 +30,14 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
 {{/*
-Port of the webhook. On the network of a node, 10250 is the kubelet's.
+The webhook port. With host networking, the kubelet already uses 10250.
 */}}
 {{- define "pyramid.webhookPort" -}}
 {{ .Values.operator.ports.webhook | default (.Values.operator.hostNetwork | ternary 10260 10250) | int }}
 {{- end }}
 
 {{/*
-Name of an image: a dictionary with "image" and "version".
+An image reference. Takes a dictionary with "image" and "version".
 */}}
 {{- define "pyramid.image" -}}
 {{- if .image.digest -}}
@@ -48,7 +48,7 @@ Name of an image: a dictionary with "image" and "version".
 {{- end }}
 
 {{/*
-Names of a list of references, as a JSON list.
+The names in a list of references, as a JSON list.
 */}}
 {{- define "pyramid.secretNames" -}}
 {{- $names := list }}
@@ -59,7 +59,7 @@ Names of a list of references, as a JSON list.
 {{- end }}
 
 {{/*
-Namespaces in which Writers may run, as a JSON list; "*" alone if it is one of them.
+The namespaces in which Writers may run, as a JSON list. It is just "*" if the wildcard is set.
 */}}
 {{- define "pyramid.writerNamespaces" -}}
 {{- if has "*" .Values.writerNamespaces -}}
@@ -70,7 +70,7 @@ Namespaces in which Writers may run, as a JSON list; "*" alone if it is one of t
 {{- end }}
 
 {{/*
-Which namespaces get pushers: for the webhook and the policy behind it.
+The namespace selector for injection, shared by the webhook and the admission policy.
 */}}
 {{- define "pyramid.injectedNamespaces" -}}
 matchExpressions:
@@ -83,10 +83,10 @@ matchExpressions:
 {{- end }}
 
 {{/*
-Which Pods ask for a pusher: for the webhook and the policy behind it.
+The match conditions for Pods that request a pusher, shared by the webhook and the admission policy.
 */}}
 {{- define "pyramid.injectedPods" -}}
-- name: asks-for-pyramid
+- name: requests-pusher
   expression: >-
     has(object.metadata.annotations) &&
     ('pyramid.dev/subscriptions' in object.metadata.annotations ||
@@ -99,7 +99,7 @@ Which Pods ask for a pusher: for the webhook and the policy behind it.
 {{- end }}
 
 {{/*
-The operator's settings. The program refuses a field that it does not know.
+The operator's settings. The operator rejects unknown fields.
 */}}
 {{- define "pyramid.settings" -}}
 {{- if .Values.pki.trustDomain }}

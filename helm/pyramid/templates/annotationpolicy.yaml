@@ -1,5 +1,5 @@
 {{- if .Values.injector.enabled }}
-# Warns of Pods that the webhook is not called for: their annotation may have a wrong name.
+# Warns about Pods with Pyramid annotations that do not trigger the webhook, which suggests a typo.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -29,8 +29,8 @@ spec:
         !object.metadata.annotations.exists(name,
         name.startsWith('pyramid.dev/') && name != 'pyramid.dev/inject')
       message: >-
-        the pod has annotations of pyramid.dev and gets no pusher: only pyramid.dev/subscriptions and
-        pyramid.dev/append ask for one
+        the pod has pyramid.dev annotations but gets no pusher: only pyramid.dev/subscriptions and
+        pyramid.dev/append request one
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

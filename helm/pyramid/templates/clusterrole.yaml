@@ -1,4 +1,4 @@
-# The wide layer: what the operator may do in every namespace. No Secrets, no StatefulSets, no Roles.
+# The operator's cluster-wide permissions. They exclude Secrets, StatefulSets and Roles.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -15,18 +15,18 @@ rules:
   - apiGroups: ["pyramid.dev"]
     resources: ["writers/status", "streams/status", "subscriptions/status"]
     verbs: ["patch"]
-  # To name a Writer as the owner of its children.
+  # Needed to set a Writer as the owner of its child objects.
   - apiGroups: ["pyramid.dev"]
     resources: ["writers/finalizers"]
     verbs: ["update"]
   - apiGroups: [""]
     resources: ["namespaces"]
     verbs: ["get", "list", "watch"]
-  # The issuer reads the Pod of a token. The audit watches all of them.
+  # The issuer reads the Pod of a token, and the pod audit watches all Pods.
   - apiGroups: [""]
     resources: ["pods"]
     verbs: {{ .Values.operator.podAudit | ternary (list "get" "list" "watch") (list "get") | toJson }}
-  # What pushers must know, one object of this name in each namespace that uses Pyramid.
+  # The pushers' bootstrap configuration, one ConfigMap in each namespace that uses Pyramid.
   - apiGroups: [""]
     resources: ["configmaps"]
     verbs: ["list", "watch", "create", "patch"]
@@ -40,14 +40,14 @@ rules:
   - apiGroups: ["storage.k8s.io"]
     resources: ["storageclasses"]
     verbs: ["get"]
-  # The operator writes the bundle by which the API server believes it. The right covers the whole
-  # object, and so each Pod that is created; with the value injector.caBundle it is not needed.
+  # The operator writes the webhook's CA bundle. This permission covers the whole configuration and
+  # can thus affect every new Pod. It is not needed if injector.caBundle is set.
   - apiGroups: ["admissionregistration.k8s.io"]
     resources: ["mutatingwebhookconfigurations"]
     verbs: {{ .Values.injector.caBundle | empty | ternary (list "get" "list" "watch" "patch") (list "get") | toJson }}
     resourceNames: ["pyramid-sidecar-injector"]
 ---
-# The narrow layer: what it takes to run a Writer. Bound only where Writers may be.
+# The permissions for running Writers. They are only bound in namespaces that allow Writers.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -58,22 +58,22 @@ rules:
   - apiGroups: ["apps"]
     resources: ["statefulsets"]
     verbs: ["get", "list", "watch", "create", "patch", "delete"]
-  # No right to delete: a Secret here may be the only key to a bucket. What has an owner is removed
-  # with it by the cluster itself.
+  # There is no delete permission, because a Secret may hold the only key to a bucket. Owned Secrets
+  # are removed by garbage collection.
   - apiGroups: [""]
     resources: ["services", "serviceaccounts"]
     verbs: ["get", "list", "watch", "create", "patch"]
   - apiGroups: [""]
     resources: ["secrets"]
     verbs: ["get", "create", "patch"]
-  # The authorities of an object store.
+  # The CA certificates of object stores.
   - apiGroups: [""]
     resources: ["configmaps"]
     verbs: ["get"]
   - apiGroups: [""]
     resources: ["persistentvolumeclaims"]
     verbs: ["get", "patch", "delete"]
-  # Pods are replaced by eviction, never by deletion: that asks disruption budgets first.
+  # Pods are evicted rather than deleted, so that disruption budgets are respected.
   - apiGroups: [""]
     resources: ["pods/eviction"]
     verbs: ["create"]

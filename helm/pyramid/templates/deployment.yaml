@@ -12,11 +12,11 @@ spec:
     type: RollingUpdate
     rollingUpdate:
       {{- if .Values.operator.hostNetwork }}
-      # A second Pod finds no free port on the node of the first one.
+      # With host networking, a surge Pod would conflict with the ports of the old one.
       maxUnavailable: 1
       maxSurge: 0
       {{- else }}
-      # The webhook must answer all the time.
+      # The webhook must stay available during a rollout.
       maxUnavailable: 0
       maxSurge: 1
       {{- end }}
@@ -29,9 +29,9 @@ spec:
         {{- include "pyramid.labelsWith" (list . $selector .Values.operator.podLabels) | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: operator
-        # Settings are read at the start: a change of them replaces the Pods.
+        # Settings are only read at startup, so a change has to restart the Pods.
         checksum/settings: {{ include "pyramid.settings" . | sha256sum }}
-        # Otherwise the cluster autoscaler never removes a node with a Pod of the operator.
+        # Without this, the cluster autoscaler never removes a node that runs the operator.
         {{- $evictable := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" }}
         {{- $named := get .Values.operator.podAnnotations $evictable }}
         {{ $evictable }}: {{ list $named "identity" | compact | join "," | quote }}
@@ -51,7 +51,7 @@ spec:
       {{- if .Values.operator.hostNetwork }}
       hostNetwork: true
       {{- end }}
-      # On the network of a node, a Pod has the resolver of the node, which knows no Service.
+      # With host networking, the default is the node's resolver, which cannot resolve Services.
       dnsPolicy: {{ .Values.operator.dnsPolicy | default (.Values.operator.hostNetwork | ternary "ClusterFirstWithHostNet" "ClusterFirst") }}
       {{- with .Values.operator.podSecurityContext }}
       securityContext:
@@ -130,7 +130,8 @@ spec:
         - name: settings
           configMap:
             name: pyramid-operator
-        # The operator writes its certificate there. In memory: the key never reaches a disk.
+        # Holds the operator's certificate. It is memory-backed so that the key never reaches a
+        # disk.
         - name: identity
           emptyDir:
             medium: Memory

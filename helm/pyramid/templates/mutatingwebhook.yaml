@@ -1,5 +1,5 @@
 {{- if .Values.injector.enabled }}
-# Without the value injector.caBundle the operator writes that field, and no other program may own it.
+# Unless injector.caBundle is set, the operator writes caBundle and must be its only field manager.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
@@ -31,7 +31,7 @@ webhooks:
         scope: Namespaced
     namespaceSelector:
       {{- include "pyramid.injectedNamespaces" . | nindent 6 }}
-    # The API server itself looks at these: a Pod that does not ask never waits for Pyramid.
+    # The API server evaluates these itself, so Pods without the annotations never wait for Pyramid.
     matchConditions:
       {{- include "pyramid.injectedPods" . | nindent 6 }}
 {{- end }}

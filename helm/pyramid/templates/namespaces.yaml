@@ -7,6 +7,6 @@ metadata:
   labels:
     {{- include "pyramid.labels" $ | nindent 4 }}
   annotations:
-    # With the namespace, the volumes and keys of its Writers would go.
+    # Deleting the namespace would delete the volumes and keys of its Writers.
     helm.sh/resource-policy: keep
 {{- end }}

@@ -1,5 +1,5 @@
 {{- if .Values.networkPolicy.enabled }}
-# Of the operator.
+# The policy for the operator.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -13,7 +13,7 @@ spec:
       {{- include "pyramid.operatorSelector" . | nindent 6 }}
   policyTypes: ["Ingress", "Egress"]
   ingress:
-    # The webhook: the API server is no Pod that could be selected.
+    # The webhook is called by the API server, which a Pod selector cannot match.
     - ports:
         - port: {{ include "pyramid.webhookPort" . }}
           protocol: TCP
@@ -21,7 +21,7 @@ spec:
       from:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-    # The issuer: pushers of all namespaces.
+    # The issuer is called by pushers in all namespaces.
     - from:
         - namespaceSelector: {}
       ports:
@@ -43,7 +43,7 @@ spec:
       ports:
         - port: 7402
           protocol: TCP
-    # DNS, which may be a Pod or an address of the node.
+    # DNS may be served by a Pod or on a node address.
     - ports:
         {{- range .Values.networkPolicy.dnsPorts }}
         - port: {{ . }}
@@ -65,7 +65,7 @@ spec:
       {{- end }}
 {{- range without (include "pyramid.writerNamespaces" . | fromJsonArray) "*" }}
 ---
-# Of Writers. Where they send to is theirs: a bucket has no Pod that could be selected.
+# The policy for Writers. Egress is unrestricted, because a selector cannot match an object store.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -79,7 +79,7 @@ spec:
       app.kubernetes.io/name: pyramid-writer
   policyTypes: ["Ingress"]
   ingress:
-    # Pushers and programs of all namespaces. Certificates say who they are.
+    # Pushers and clients connect from all namespaces and authenticate with certificates.
     - from:
         - namespaceSelector: {}
       ports:
@@ -89,7 +89,7 @@ spec:
         - port: 7402
           protocol: TCP
       {{- if not $.Values.operator.hostNetwork }}
-      # On the network of a node, the operator is no Pod that could be selected.
+      # With host networking, a Pod selector cannot match the operator.
       from:
         - namespaceSelector:
             matchLabels:

@@ -5,7 +5,8 @@
   (dict "name" "pyramid-pusher" "port" "pyramid-ops" "label" "pyramid.dev/injected" "value" "true") }}
 {{- range $monitors }}
 ---
-# Pods one by one: each Writer counts for itself, and pushers have no Service.
+# Pods are scraped individually: each Writer replica has its own metrics, and pushers have no
+# Service.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
@@ -23,7 +24,7 @@ spec:
     - port: {{ .port }}
       path: /metrics
       {{- if eq .name "pyramid-operator" }}
-      # Its series name the namespaces of objects, not its own.
+      # The operator's series carry the namespaces of the objects, not its own.
       honorLabels: true
       {{- end }}
 {{- end }}

@@ -17,7 +17,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: A replica of a Writer knows no leader; appends are refused.
+            summary: A Writer replica has no leader; appends are refused.
             runbook_url: {{ $runbooks }}#pyramidwriternoleader
         - alert: PyramidWriterRefusesAppends
           expr: max by (namespace, pod) (pyramid_writer_wal_refuses) == 1
@@ -33,16 +33,16 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: The write-ahead log is 70% full; appends are slowed down, and refused at 90%.
+            summary: The write-ahead log is 70% full; appends are throttled, and refused at 90%.
             runbook_url: {{ $runbooks }}#pyramidwriterlogfilling
         - alert: PyramidWriterDiskFilling
-          # The log's budget is 60% of the volume: alone it never comes near to this.
+          # The WAL is limited to 60% of the volume, so it cannot trigger this alert on its own.
           expr: pyramid_writer_disk_free_bytes < 0.25 * pyramid_writer_wal_max_bytes
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: The volume of a Writer is nearly full; appends are refused when it is.
+            summary: A Writer's volume is almost full; appends will be refused once it fills up.
             runbook_url: {{ $runbooks }}#pyramidwriterdiskfilling
         - alert: PyramidKeyFileRefused
           expr: max by (namespace, pod) (pyramid_writer_key_file_refused) == 1
@@ -50,7 +50,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: A Writer's keys are only in its memory; do not restart it before they are back in the Secret.
+            summary: A Writer's keys exist only in memory; do not restart it until the Secret is restored.
             runbook_url: {{ $runbooks }}#pyramidkeyfilerefused
         - alert: PyramidShippingBehind
           expr: max by (namespace, pod) (pyramid_writer_open_seal_age_max_seconds) > 1800
@@ -58,7 +58,7 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: Chunks have waited for the bucket for more than half an hour.
+            summary: Chunks have been waiting for upload for more than 30 minutes.
             runbook_url: {{ $runbooks }}#pyramidshippingbehind
         - alert: PyramidRecoveryPointOld
           expr: max by (namespace, pod) (pyramid_writer_unshipped_age_max_seconds) > 3600
@@ -66,14 +66,14 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: Records of more than an hour are only on the volume of a Writer; they are lost if it is.
+            summary: Records older than an hour exist only on a Writer's volume and would be lost with it.
             runbook_url: {{ $runbooks }}#pyramidrecoverypointold
         - alert: PyramidChunksLost
           expr: max by (namespace, pod) (pyramid_writer_chunks_lost) > 0
           labels:
             severity: critical
           annotations:
-            summary: The bucket of a Writer has lost chunks; their records cannot be read.
+            summary: Chunks are missing from a Writer's bucket; their records cannot be read.
             runbook_url: {{ $runbooks }}#pyramidchunkslost
         - alert: PyramidStateLarge
           expr: max by (namespace, pod) (pyramid_writer_state_memory_bytes / pyramid_writer_state_memory_max_bytes) > 0.8
@@ -81,7 +81,7 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: A Writer needs more memory for what it knows of streams and chunks.
+            summary: A Writer's stream and chunk metadata uses over 80% of its memory budget.
             runbook_url: {{ $runbooks }}#pyramidstatelarge
         - alert: PyramidStreamHalted
           expr: sum by (namespace, pod, state) (pyramid_pusher_streams{state=~"HALTED.*"}) > 0
@@ -89,7 +89,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: A pusher has halted a stream; a person must decide.
+            summary: A pusher has halted a stream and needs manual intervention.
             runbook_url: {{ $runbooks }}#pyramidstreamhalted
         - alert: PyramidApplicationNotAccepting
           expr: sum by (namespace, pod) (pyramid_pusher_streams{state="RETRYING"}) > 0
@@ -97,7 +97,7 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: An application takes no records of a stream; its pusher tries again and again.
+            summary: An application is not accepting records; its pusher keeps retrying.
             runbook_url: {{ $runbooks }}#pyramidapplicationnotaccepting
         - alert: PyramidPusherNotAttached
           expr: pyramid_pusher_attached < pyramid_pusher_subscriptions
@@ -105,10 +105,10 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: A pusher does not reach its Writer.
+            summary: A pusher cannot reach its Writer.
             runbook_url: {{ $runbooks }}#pyramidpushernotattached
         - alert: PyramidCertificateExpiring
-          # All are renewed before a quarter of their life is left.
+          # Every certificate is normally renewed before its last quarter.
           expr: >-
             pyramid_writer_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.writerLifetimeSeconds 4 }}
             or pyramid_operator_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.operatorLifetimeSeconds 4 }}
@@ -117,7 +117,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: A certificate was not renewed in time; look at the operator.
+            summary: A certificate was not renewed in time; check the operator.
             runbook_url: {{ $runbooks }}#pyramidcertificateexpiring
         - alert: PyramidAuthorityExpiring
           expr: min(pyramid_operator_authority_not_after_timestamp_seconds) - time() < 60 * 86400
@@ -125,7 +125,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: The authority of all certificates ends within sixty days.
+            summary: The root CA certificate expires within 60 days.
             runbook_url: {{ $runbooks }}#pyramidauthorityexpiring
         - alert: PyramidWriterNotReady
           expr: >-
@@ -135,7 +135,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: A Writer is not ready; kubectl describe says why.
+            summary: A Writer is not ready; run kubectl describe for the reason.
             runbook_url: {{ $runbooks }}#pyramidwriternotready
         - alert: PyramidObjectsStalled
           expr: max by (kind) (pyramid_objects{type="Stalled",status="True"}) > 0
@@ -143,7 +143,7 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: Objects wait for a person; kubectl get pyramid -A shows them.
+            summary: Objects are stalled and need manual intervention; list them with kubectl get pyramid -A.
             runbook_url: {{ $runbooks }}#pyramidobjectsstalled
         - alert: PyramidPodsWithoutPusher
           expr: max(pyramid_pods_missing_sidecar) > 0
@@ -151,16 +151,16 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: Pods that ask for a pusher run without one; their applications get no records.
+            summary: Pods that request a pusher are running without one; their applications get no records.
             runbook_url: {{ $runbooks }}#pyramidpodswithoutpusher
         - alert: PyramidOperatorNoLeader
-          # Also while none runs, and nobody says 0.
+          # This also fires when no replica is running, in which case no series reports 0.
           expr: absent(pyramid_operator_leader == 1)
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: No replica of the operator leads; changes of objects are not acted on.
+            summary: The operator has no leader; changes to objects are not reconciled.
             runbook_url: {{ $runbooks }}#pyramidoperatornoleader
         - alert: PyramidReconcileFailing
           expr: >-
@@ -170,6 +170,6 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: Most reconciles of a controller fail; look at the operator's log.
+            summary: Most reconciles of a controller are failing; check the operator's log.
             runbook_url: {{ $runbooks }}#pyramidreconcilefailing
 {{- end }}

@@ -1,5 +1,5 @@
-# The layer of its own namespace: the Secret of the authority, the lease, the default Writer. Writers
-# may run there, too, so that the operator may also read and change all other Secrets of the namespace.
+# The operator's permissions in its own namespace: the CA Secret, the lease and the default Writer.
+# Writers may run here too, so the operator can also read and change all other Secrets in it.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -16,7 +16,7 @@ rules:
     resources: ["leases"]
     verbs: ["get", "update"]
     resourceNames: ["pyramid-operator"]
-  # What is not there yet cannot be named.
+  # The create verb cannot be restricted by resource name.
   - apiGroups: [""]
     resources: ["secrets"]
     verbs: ["create"]

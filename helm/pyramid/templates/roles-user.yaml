@@ -1,4 +1,4 @@
-# For people. They add to the roles "view", "edit" and "admin" that every cluster has.
+# Roles for users, which aggregate into the default "view", "edit" and "admin" roles.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -35,9 +35,9 @@ rules:
     resources: ["writers/scale"]
     verbs: ["get", "patch", "update"]
 ---
-# For the command `pyramid`, where "edit" gives too much or holds elsewhere: to append and read as the
-# service account "default" of a namespace. Bind it there. A token is for the API server, too, if its
-# holder asks for that, so never give this right for all service accounts.
+# Lets the `pyramid` CLI append and read as the service account "default" of a namespace, for users
+# who should not have "edit" there. Bind it in that namespace. A user can also request a token for
+# the API server, so never grant this for all service accounts.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -54,9 +54,8 @@ rules:
     resourceNames: ["default"]
     verbs: ["create"]
 ---
-# Also for the command: to reach Writers, and the issuer of certificates, through the API server. Bind
-# it in the namespace of the release, and where else Writers are. It holds for all Pods there, so that
-# these namespaces should have nothing else in them.
+# Lets the CLI reach Writers and the issuer through the API server. Bind it in the release namespace
+# and in every Writer namespace. It applies to all Pods there, so keep other workloads out of them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,4 +1,4 @@
-{{- /* With Ignore a Pod may start without its pusher, and this would deny it. */}}
+{{- /* With Ignore, a Pod may start without its pusher, which this policy would deny. */}}
 {{- if and .Values.injector.enabled .Values.injector.enforce (eq .Values.injector.failurePolicy "Fail") }}
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -25,8 +25,8 @@ spec:
         has(object.spec.initContainers) &&
         object.spec.initContainers.exists(c, c.name == 'pyramid-pusher')
       message: >-
-        the pod asks for Pyramid but has no pusher; is the webhook pyramid-sidecar-injector
-        installed?
+        the pod requests a pusher but has none; check that the webhook pyramid-sidecar-injector
+        is installed
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

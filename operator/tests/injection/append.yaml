@@ -1,4 +1,4 @@
-# A producer.
+# A Pod that only produces.
 apiVersion: v1
 kind: Pod
 metadata:

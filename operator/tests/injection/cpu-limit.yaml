@@ -1,4 +1,4 @@
-# Under a ResourceQuota on limits.cpu.
+# A ResourceQuota on limits.cpu requires a CPU limit.
 apiVersion: v1
 kind: Pod
 metadata:

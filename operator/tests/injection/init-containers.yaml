@@ -1,4 +1,4 @@
-# They can append already.
+# The pusher starts first, so init containers can append.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# Of a Job: the pusher ends when the container does.
+# A Job's Pod. The pusher stops when the main container exits.
 apiVersion: v1
 kind: Pod
 metadata:

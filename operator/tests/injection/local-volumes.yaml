@@ -1,4 +1,4 @@
-# Others may name volumes before.
+# The annotation already lists other volumes.
 apiVersion: v1
 kind: Pod
 metadata:

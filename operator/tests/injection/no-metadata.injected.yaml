@@ -1,4 +1,4 @@
-outcome: not asked
+outcome: not requested
 warnings: []
 pod:
   apiVersion: v1

@@ -1,4 +1,4 @@
-# As a ReplicaSet makes it.
+# A Pod from a ReplicaSet, which has no name yet.
 apiVersion: v1
 kind: Pod
 metadata:

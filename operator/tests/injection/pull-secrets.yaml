@@ -1,4 +1,4 @@
-# The chart lists none.
+# The chart adds no pull Secrets.
 apiVersion: v1
 kind: Pod
 metadata:

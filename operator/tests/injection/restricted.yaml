@@ -1,4 +1,4 @@
-# What the pod says about users stays.
+# The Pod's own user settings are preserved.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# The pusher would inherit the user, and must not run as root.
+# The pusher must not inherit the Pod's root user.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,7 +1,7 @@
 outcome: injected
 warnings:
 - >-
-  Subscription shop/audit does not name service account default; add it to
+  Subscription shop/audit does not allow service account default; add it to
   spec.serviceAccounts
 pod:
   apiVersion: v1

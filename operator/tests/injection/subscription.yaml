@@ -1,4 +1,4 @@
-# The pod of the documents.
+# The example Pod from the documentation.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,12 +1,12 @@
 outcome: injected
 warnings:
 - >-
-  annotation pyramid.dev/pusher-image is unknown and does nothing; known are
+  annotation pyramid.dev/pusher-image is unknown and ignored; valid names:
   subscriptions, append, inject, app-port, readiness, pusher-cpu-request,
   pusher-cpu-limit, pusher-memory-request, pusher-memory-limit
 - >-
-  annotation pyramid.dev/subscription is unknown and does nothing;
-  pyramid.dev/subscriptions is known
+  annotation pyramid.dev/subscription is unknown and ignored; did you mean
+  pyramid.dev/subscriptions?
 pod:
   apiVersion: v1
   kind: Pod

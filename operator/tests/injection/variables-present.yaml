@@ -1,4 +1,4 @@
-# What the pod says itself stays.
+# Variables that the Pod defines are preserved.
 apiVersion: v1
 kind: Pod
 metadata:

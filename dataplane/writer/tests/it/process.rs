@@ -126,8 +126,8 @@ async fn client_certificate_is_rejected_for_serving() {
     let [writer, user] = certificates(&dir);
     let (code, printed) = run_to_exit(program(&dir, &["--tls", user.to_str().unwrap()])).await;
     let expected = line(format_args!(
-        "--tls {0}: {0}: tls.crt of spiffe://td/ns/a/sa/user is not that of a Writer that serves; \
-         give the Writer's own directory",
+        "--tls {0}: {0}: tls.crt of spiffe://td/ns/a/sa/user is not a Writer's server \
+         certificate; use the Writer's own TLS directory",
         user.display()
     ));
     assert_eq!((code, printed), (Some(78), expected));

@@ -269,9 +269,9 @@ pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow
     let cut = good.trim().rsplit_once('.').context("the token has no signature")?.0;
     for (token, text) in [
         (elsewhere.as_str(), "it is for another audience"),
-        (&unnamed, "no Stream or Subscription names the service account issuing/nobody"),
-        (&format!("{cut}.AAAA"), "the token is refused"),
-        ("no token", "the token is refused"),
+        (&unnamed, "no Stream or Subscription grants access to service account issuing/nobody"),
+        (&format!("{cut}.AAAA"), "invalid token"),
+        ("no token", "invalid token"),
     ] {
         let response = till.present_token(token, &[]).await?;
         let message = response["refused"]["message"].as_str().unwrap_or_default();

@@ -138,7 +138,7 @@ pub(crate) async fn incompatible_pods_are_rejected(cluster: &Cluster) -> anyhow:
     }
     for (annotation, more, text) in [
         (append, &[on_the_node][..], "set hostNetwork to false"),
-        (append, &["--port=7410"], r#"container "x" has port 7410, which is the pusher's"#),
+        (append, &["--port=7410"], r#"container "x" uses port 7410, which the pusher reserves"#),
         (
             "pyramid.dev/append=Not A Name",
             &[],

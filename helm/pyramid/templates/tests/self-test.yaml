@@ -1,7 +1,8 @@
 {{- $pod := and .Values.injector.enabled (not (has .Values.selfTest.namespace (concat (list .Release.Namespace) .Values.injector.excludedNamespaces))) }}
 {{- $stream := and .Values.defaultWriter.create (dig "objectStorage" "bucket" "" .Values.defaultWriter.spec) }}
 {{- if or $pod $stream }}
-# For `helm test`: all of it is there only while that runs, but for the Pod, which keeps what it said.
+# Resources for `helm test`. They only exist during the test, except for the Pod, which keeps its
+# log.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -120,7 +121,7 @@ spec:
       {{- end }}
   {{- if $stream }}
   volumes:
-    # With it the test gets a certificate, as a pusher does.
+    # The test exchanges this token for a certificate, as a pusher does.
     - name: token
       projected:
         sources:
@@ -128,7 +129,7 @@ spec:
               audience: pyramid-issuer
               expirationSeconds: 600
               path: token
-    # In memory: the key never reaches a disk.
+    # The volume is memory-backed so that the key never reaches a disk.
     - name: identity
       emptyDir:
         medium: Memory

@@ -1,4 +1,4 @@
-# With defaults, and the API token that the ServiceAccount plugin mounts.
+# A Pod with defaults applied, and with the token mount from the ServiceAccount admission plugin.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# Nothing that asks: the rest is not even read.
+# No annotation requests a pusher, so the others are not validated.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# A copied pod: its pusher is of another version.
+# A copied Pod that already has a pusher of another version.
 apiVersion: v1
 kind: Pod
 metadata:

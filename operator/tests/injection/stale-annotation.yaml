@@ -1,4 +1,4 @@
-# A copied manifest: the annotation is there, the container is not.
+# A copied manifest that has the annotation but not the container.
 apiVersion: v1
 kind: Pod
 metadata:

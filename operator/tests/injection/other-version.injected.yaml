@@ -1,8 +1,8 @@
 outcome: present
 warnings:
 - >-
-  the pod brings a pusher from 0.0.9/00000000, and keeps it; to get the one of
-  this operator, remove annotation pyramid.dev/injected-by and container
+  the pod already has a pusher injected by 0.0.9/00000000 and keeps it; to use
+  the current version, remove annotation pyramid.dev/injected-by and container
   pyramid-pusher
 pod:
   apiVersion: v1
