@@ -1,6 +1,6 @@
 //! Fuzz targets for the decoders that handle untrusted input.
 //!
-//! `make fuzz` runs them. The test below replays `tests/corpus` to catch regressions.
+//! `make fuzz` runs them. A unit test replays `tests/corpus` to catch regressions.
 
 use std::sync::LazyLock;
 

@@ -479,7 +479,9 @@ async fn drain(
     let result = async { while controllers.join_next().await.is_some() {} };
     tokio::select! {
         biased;
-        lost = leadership.renew_until_lost() => return Err(Error::LeaseLost { text: error_chain(&lost) }),
+        lost = leadership.renew_until_lost() => {
+            return Err(Error::LeaseLost { text: error_chain(&lost) });
+        }
         // Controllers that do not stop in time are aborted at their next await point.
         _timed_out = timeout(CONTROLLERS_TIMEOUT, result) => {}
     }

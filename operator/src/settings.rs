@@ -39,10 +39,10 @@ pub struct Settings {
     pub excluded_namespaces: Vec<String>,
     /// Whether the leader reports Pods that request a pusher but have none. This requires a watch
     /// on all Pods in the cluster.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub pod_audit: bool,
     /// Whether the operator writes its trust bundle to the webhook configuration.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub writes_webhook_bundle: bool,
     /// The injected pusher container.
     pub pusher: Pusher,

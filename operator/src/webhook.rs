@@ -68,7 +68,8 @@ pub(crate) async fn serve(
             Some(accepted) = incoming.next() => match accepted {
                 Ok(connection) => {
                     let service = Service { router: router.clone(), metrics: metrics.clone() };
-                    connections.spawn(serve_connection(connection, service, age.max, shutdown.clone()));
+                    let serving = serve_connection(connection, service, age.max, shutdown.clone());
+                    connections.spawn(serving);
                 }
                 Err(error) => tracing::debug!(%error, "accepting a webhook connection failed"),
             },

@@ -187,7 +187,8 @@ pub enum Error {
     },
     /// The client's certificate lacks client usage or an identity in the server's trust domain.
     #[error(
-        "the server refused the certificate of {identity}: not a client of the server's trust domain; use the TLS directory of that cluster"
+        "the server refused the certificate of {identity}: not a client of the server's trust \
+         domain; use the TLS directory of that cluster"
     )]
     ClientCertRefused {
         /// The client's identity.

@@ -54,7 +54,10 @@ const READS_MAX: usize = 10;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file is missing, or the path points to the wrong directory.
-    #[error("{} is missing; a TLS directory must contain tls.key, tls.crt and ca.crt", .path.display())]
+    #[error(
+        "{} is missing; a TLS directory must contain tls.key, tls.crt and ca.crt",
+        .path.display()
+    )]
     Missing {
         /// The path of the file.
         path: PathBuf,
@@ -69,7 +72,10 @@ pub enum Error {
         source: io::Error,
     },
     /// The directory could not be written. Check its owner and mode, and the free space.
-    #[error("{} cannot be written; check its permissions and the free disk space", .directory.display())]
+    #[error(
+        "{} cannot be written; check its permissions and the free disk space",
+        .directory.display()
+    )]
     Unwritable {
         /// The TLS directory.
         directory: PathBuf,
@@ -78,12 +84,15 @@ pub enum Error {
         source: io::Error,
     },
     /// The key file is damaged or has an unsupported format.
-    #[error("{} is not a PKCS#8 PEM private key; reissue it together with tls.crt", .path.display())]
+    #[error(
+        "{} is not a PKCS#8 PEM private key; reissue it together with tls.crt",
+        .path.display()
+    )]
     NotKey {
         /// The path of the file.
         path: PathBuf,
     },
-    /// The certificate file is damaged or empty.
+    /// The certificate file is empty or not valid PEM.
     #[error("{} is not a PEM certificate; reissue it together with tls.key", .path.display())]
     NotCertificate {
         /// The path of the file.

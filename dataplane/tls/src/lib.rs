@@ -4,8 +4,8 @@
 //! `pyramid_protocol::net` on both sides:
 //!
 //! - [`Tls::accept`] wraps a listener. The peer's identity is the single SPIFFE URI in its
-//!   certificate, and every request carries it in `net::Peer`. [`Tls::accept_anonymous`] is for ports
-//!   whose clients cannot have a certificate yet.
+//!   certificate, and every request carries it in `net::Peer`. [`Tls::accept_anonymous`] is for
+//!   ports whose clients cannot have a certificate yet.
 //! - [`Tls::connect`] wraps a connector. The server must be a Writer in the same trust domain, with
 //!   a certificate for the requested host. A [`ConnectError`] explains each failure and its fix.
 //!

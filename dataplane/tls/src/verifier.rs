@@ -86,10 +86,6 @@ pub(crate) fn provider() -> CryptoProvider {
 /// # Panics
 ///
 /// Panics if `roots` is empty.
-///
-/// # Panics
-///
-/// Never: there is at least one root and there are no revocation lists.
 pub(crate) fn of(
     roots: Arc<RootCertStore>,
 ) -> (Arc<dyn ClientCertVerifier>, Arc<dyn ServerCertVerifier>) {

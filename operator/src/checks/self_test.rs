@@ -345,9 +345,9 @@ async fn append(writer: &mut WriterClient<Channel>, name: &str) -> Result<u64, S
         records: records.bytes().clone(),
         ..AppendRequest::default()
     };
-    let answer =
+    let response =
         async { writer.append(stream::iter([request])).await?.into_inner().message().await };
-    match answer.await {
+    match response.await {
         Ok(Some(AppendResponse { answer: Some(append_response::Answer::Appended(appended)) })) => {
             appended.first_offset.ok_or_else(|| "the Writer returned no offset".to_owned())
         }

@@ -462,18 +462,18 @@ mod tests {
         let Evidence { place, removal } =
             root_in(Some(&configuration(&[None, Some("root")]))).unwrap();
         assert_eq!(place, "the caBundle of MutatingWebhookConfiguration pyramid-sidecar-injector");
-        let expected = "`helm uninstall` of this release and `helm install` again, or `kubectl patch \
-                        mutatingwebhookconfiguration pyramid-sidecar-injector --type=json --patch='\
-                        [{\"op\":\"remove\",\"path\":\"/webhooks/1/clientConfig/caBundle\"}]'`";
+        let expected = "`helm uninstall` of this release and `helm install` again, or `kubectl \
+            patch mutatingwebhookconfiguration pyramid-sidecar-injector --type=json \
+            --patch='[{\"op\":\"remove\",\"path\":\"/webhooks/1/clientConfig/caBundle\"}]'`";
         assert_eq!(removal, expected);
     }
 
     #[test]
     fn deleted_ca_error_explains_recovery() {
         let error = Error::Gone { evidence: "X".to_owned(), removal: "`remove X`".to_owned() };
-        let expected = "the Secret pyramid-ca is missing, but X still holds a certificate from its CA; \
-             restore pyramid-ca from a backup. To start over with a new CA, which no running \
-             program will trust, remove X first: `remove X`";
+        let expected = "the Secret pyramid-ca is missing, but X still holds a certificate from \
+            its CA; restore pyramid-ca from a backup. To start over with a new CA, which no \
+            running program will trust, remove X first: `remove X`";
         assert_eq!(error.to_string(), expected);
     }
 

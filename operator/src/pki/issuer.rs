@@ -142,7 +142,7 @@ fn refuse(metrics: &Metrics, error: &Error) -> Status {
     match error {
         Error::Authority(_) => tracing::error!("certificate request refused: {error}"),
         Error::Api { source, .. } => {
-            let cause = source.as_ref().map(cause);
+            let cause = source.as_ref().map(said);
             tracing::warn!(cause, "certificate request refused: {error}");
         }
         // Logging these at `info` would let any client flood the log.
@@ -258,7 +258,7 @@ fn decide(holder: &Holder, pod: Option<&Pod>, access: &Access) -> Result<Grant, 
         return Err(Error::NotReady);
     }
     let Holder { namespace, account, .. } = holder;
-    if access.names(namespace, account) {
+    if access.allows(namespace, account) {
         return Ok(Grant::Unbound);
     }
     Err(Error::NotAuthorized { namespace: namespace.clone(), account: account.clone() })
@@ -551,9 +551,9 @@ mod tests {
     fn holder_without_annotated_pod_needs_an_access_list() {
         let annotated = pod(&["pyramid.dev/append"]);
         let plain = pod(&[]);
-        let not_authorized = "no Stream or Subscription grants access to service account shop/web; add it to \
-             spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
-             pyramid.dev/subscriptions or pyramid.dev/append";
+        let not_authorized = "no Stream or Subscription grants access to service account \
+            shop/web; add it to spec.appenders or spec.subscribers of a Stream, or annotate the \
+            pod with pyramid.dev/subscriptions or pyramid.dev/append";
         // Until the lists are synced, the issuer must not claim that an account is missing from
         // them.
         let not_read = "the operator has not read the access lists yet; try again";

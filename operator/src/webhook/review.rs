@@ -505,7 +505,8 @@ mod tests {
                 "status": "Failure",
                 "code": 422,
                 "reason": "Invalid",
-                "message": "annotation pyramid.dev/readiness is \"yes\"; use Local, Connected or CaughtUp",
+                "message": "annotation pyramid.dev/readiness is \"yes\"; use Local, Connected or \
+                    CaughtUp",
             },
         });
         assert_eq!(response_to(&state, &review_of(&pod)).await, expected);
@@ -560,11 +561,11 @@ mod tests {
             ),
         ];
         let state = state();
-        for (body, text) in &cases {
+        for (body, expected) in &cases {
             let (status, text) = send_to(&state, body.clone()).await;
             assert_eq!(
                 (status, String::from_utf8(text).unwrap().as_str()),
-                (StatusCode::BAD_REQUEST, *text)
+                (StatusCode::BAD_REQUEST, *expected)
             );
         }
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::BadRequest), 7);

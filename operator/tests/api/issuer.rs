@@ -345,9 +345,9 @@ async fn unannotated_holder_needs_an_access_list() {
     service.tasks.spawn(streams.run(world.client.clone(), CancellationToken::new()));
     wait_until("Streams are read", DEADLINE, async || Ok(access.is_ready())).await.unwrap();
     for token in &tokens {
-        let text = "no Stream or Subscription grants access to service account issuer-named/web; add it \
-             to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
-             pyramid.dev/subscriptions or pyramid.dev/append";
+        let text = "no Stream or Subscription grants access to service account issuer-named/web; \
+            add it to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
+            pyramid.dev/subscriptions or pyramid.dev/append";
         assert_eq!(service.outcome(token).await, denied(IssueOutcome::NotAuthorized, text));
     }
     let spec = json!({"appenders": [{"serviceAccount": "web"}], "subscribers": []});

@@ -378,7 +378,8 @@ fn csr_needs_a_p256_key_and_at_most_16_kib() {
         issue(&padded(CSR_BYTES_MAX + 1)).unwrap_err(),
         "the certificate request is too long"
     );
-    let text = "the certificate request cannot be read; send PEM with a P-256 key and no special extensions";
+    let text = "the certificate request cannot be read; send PEM with a P-256 key and no special \
+        extensions";
     assert_eq!(issue("hello").unwrap_err(), text);
     assert_eq!(issue(authority.bundle_pem()).unwrap_err(), text);
 }

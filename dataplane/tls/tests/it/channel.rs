@@ -235,9 +235,9 @@ async fn idle_client_is_dropped_after_5_s() {
     let (pipes, _serving) = greet_over_pipes(&writer);
     let start = Instant::now();
     let mut idle = pipes.idle().await;
-    let mut answer = Vec::new();
-    let _result = idle.read_to_end(&mut answer).await;
-    assert_eq!((start.elapsed(), answer), (HANDSHAKE_TIMEOUT, Vec::new()));
+    let mut received = Vec::new();
+    let _result = idle.read_to_end(&mut received).await;
+    assert_eq!((start.elapsed(), received), (HANDSHAKE_TIMEOUT, Vec::new()));
     assert_eq!(refused(&writer), [(Reason::Timeout, 1)]);
 }
 

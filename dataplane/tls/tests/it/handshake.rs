@@ -57,9 +57,9 @@ async fn tls_1_0_and_1_1_are_refused() {
         record.append(&mut hello);
         let mut tcp = TcpStream::connect(server.address).await.unwrap();
         tcp.write_all(&record).await.unwrap();
-        let mut answer = Vec::new();
-        with_stopped_clock(tcp.read_to_end(&mut answer)).await.unwrap();
-        assert_eq!(answer.first(), Some(&0x15), "1.{}: an alert: {answer:?}", minor - 1);
+        let mut received = Vec::new();
+        with_stopped_clock(tcp.read_to_end(&mut received)).await.unwrap();
+        assert_eq!(received.first(), Some(&0x15), "1.{}: an alert: {received:?}", minor - 1);
         server.refused(&[(Reason::Incompatible, refused)]).await;
     }
     greeted(&world.user(), &server).await;

@@ -318,8 +318,8 @@ fn contains_all(after: &Value, before: &Value) -> bool {
     match (after, before) {
         (_, Value::Null) => true,
         (Value::Object(after), Value::Object(before)) => before.iter().all(|(name, value)| {
-            let ours = [label::INJECTED, INJECTED_BY].contains(&name.as_str());
-            after.get(name).is_some_and(|now| ours || contains_all(now, value))
+            let is_injected_key = [label::INJECTED, INJECTED_BY].contains(&name.as_str());
+            after.get(name).is_some_and(|now| is_injected_key || contains_all(now, value))
         }),
         (Value::Array(after), Value::Array(before)) => {
             let mut after = after.iter();
@@ -467,17 +467,17 @@ fn is_injected(pod: &Value) -> bool {
 
 #[test]
 fn host_network_is_refused() {
-    let text = "the pod uses the host network, where any process on the node could append through the \
-         pusher; set hostNetwork to false, or remove the annotations pyramid.dev/subscriptions and \
-         pyramid.dev/append";
+    let text = "the pod uses the host network, where any process on the node could append through \
+        the pusher; set hostNetwork to false, or remove the annotations pyramid.dev/subscriptions \
+        and pyramid.dev/append";
     assert_eq!(refused(&pod(&subscriber(), &json!({ "hostNetwork": true }))), text);
     assert!(is_injected(&pod(&subscriber(), &json!({ "hostNetwork": false }))));
 }
 
 #[test]
 fn windows_is_refused() {
-    let text = "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or remove \
-         the annotations pyramid.dev/subscriptions and pyramid.dev/append";
+    let text = "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or \
+        remove the annotations pyramid.dev/subscriptions and pyramid.dev/append";
     let os = |name| pod(&subscriber(), &json!({ "os": { "name": name } }));
     let node = |name| pod(&subscriber(), &json!({ "nodeSelector": { "kubernetes.io/os": name } }));
     assert_eq!(refused(&os("windows")), text);
