@@ -146,19 +146,19 @@ mod tests {
 
     use super::*;
 
-    const DAY: Duration = Duration::from_secs(86_400);
+    pub(super) const DAY: Duration = Duration::from_secs(86_400);
     /// 2026-08-01T00:00:00Z.
-    const NOW_MS: u64 = 1_785_542_400_000;
+    pub(super) const NOW_MS: u64 = 1_785_542_400_000;
     const WRITER: WriterKey<'_> = WriterKey { namespace: "shop", name: "main" };
 
-    struct TestClock(AtomicU64);
+    pub(super) struct TestClock(AtomicU64);
 
     impl TestClock {
-        fn now() -> Self {
+        pub(super) fn now() -> Self {
             Self(AtomicU64::new(NOW_MS))
         }
 
-        fn set_seconds(&self, seconds: u64) {
+        pub(super) fn set_seconds(&self, seconds: u64) {
             self.0.store(NOW_MS + seconds * 1000, Ordering::Relaxed);
         }
     }

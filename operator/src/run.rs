@@ -77,17 +77,11 @@ pub enum Error {
     #[error("configure the Kubernetes client")]
     Client(#[source] kube::Error),
     /// The CA could not be loaded or created.
-    #[error("{text}")]
-    Authority {
-        /// The formatted error chain.
-        text: String,
-    },
+    #[error("{0}")]
+    Authority(String),
     /// The operator could not issue its own certificate.
-    #[error("{text}")]
-    Identity {
-        /// The formatted error chain.
-        text: String,
-    },
+    #[error("{0}")]
+    Identity(String),
     /// A listen address could not be bound, usually because it is in use.
     #[error("listen on {address}")]
     Listen {
@@ -97,11 +91,8 @@ pub enum Error {
         source: io::Error,
     },
     /// The lease was lost. The process restarts as a candidate.
-    #[error("{text}")]
-    LeaseLost {
-        /// The formatted error chain.
-        text: String,
-    },
+    #[error("{0}")]
+    LeaseLost(String),
     /// A task exited because of a bug or a closed watch. A restart recovers from this.
     #[error("task {task} exited unexpectedly")]
     TaskExited {
@@ -136,7 +127,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     };
     let location = identity::Location { directory: &config.identity, namespace: &config.namespace };
     let tls = identity::open(location, &trust, &settings, Arc::clone(&clock))
-        .map_err(|error| Error::Identity { text: error_chain(&error) })?;
+        .map_err(|error| Error::Identity(error_chain(&error)))?;
     let (sender, trust) = watch::channel(Arc::new(trust));
     let reporter = Reporter { controller: MANAGER.to_owned(), instance: Some(config.pod.clone()) };
     let metrics = Metrics::default();
@@ -237,7 +228,7 @@ async fn trust(
             Err(error @ authority::Error::Api { .. }) => {
                 tracing::warn!("loading the CA failed, retrying: {}", error_chain(&error));
             }
-            Err(error) => return Err(Error::Authority { text: error_chain(&error) }),
+            Err(error) => return Err(Error::Authority(error_chain(&error))),
         }
         tokio::select! {
             biased;
@@ -439,7 +430,7 @@ async fn lead(
     });
     let result = tokio::select! {
         biased;
-        lost = leadership.renew_until_lost() => Err(Error::LeaseLost { text: error_chain(&lost) }),
+        lost = leadership.renew_until_lost() => Err(Error::LeaseLost(error_chain(&lost))),
         () = shutdown.cancelled() => Ok("leader"),
         error = first_exit(&mut controllers) => Err(error),
     };
@@ -480,7 +471,7 @@ async fn drain(
     tokio::select! {
         biased;
         lost = leadership.renew_until_lost() => {
-            return Err(Error::LeaseLost { text: error_chain(&lost) });
+            return Err(Error::LeaseLost(error_chain(&lost)));
         }
         // Controllers that do not stop in time are aborted at their next await point.
         _timed_out = timeout(CONTROLLERS_TIMEOUT, result) => {}
@@ -512,7 +503,7 @@ mod tests {
     #[tokio::test]
     async fn task_exit_stops_the_operator() {
         assert_eq!(exit_error(async { Ok("webhook") }).await, "task webhook exited unexpectedly");
-        let lost = Error::LeaseLost { text: "another replica leads".to_owned() };
+        let lost = Error::LeaseLost("another replica leads".to_owned());
         assert_eq!(exit_error(async { Err(lost) }).await, "another replica leads");
     }
 

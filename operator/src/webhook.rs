@@ -103,7 +103,7 @@ async fn serve_connection(
         seen.store(true, Ordering::Relaxed);
         request.extensions_mut().insert(peer.clone());
         let service = service.clone();
-        async move { Ok::<_, Infallible>(service.handled(request.map(Body::new)).await) }
+        async move { Ok::<_, Infallible>(service.handle(request.map(Body::new)).await) }
     });
     let serving = builder.serve_connection(TokioIo::new(connection), service);
     let mut serving = std::pin::pin!(serving);
@@ -130,9 +130,9 @@ async fn first_request_timeout(has_request: &AtomicBool) {
 }
 
 impl Service {
-    async fn handled(self, request: Request<Body>) -> Response {
-        let handled = AssertUnwindSafe(self.router.oneshot(request)).catch_unwind();
-        match timeout(REQUEST_TIMEOUT, handled).await {
+    async fn handle(self, request: Request<Body>) -> Response {
+        let response = AssertUnwindSafe(self.router.oneshot(request)).catch_unwind();
+        match timeout(REQUEST_TIMEOUT, response).await {
             Ok(Ok(Ok(response))) => response,
             Ok(Ok(Err(never))) => match never {},
             // The panic hook has already logged the panic.
@@ -187,19 +187,22 @@ mod tests {
         let mut tcp = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
         tcp.write_all(request.as_bytes()).await?;
-        let mut handled = String::new();
-        timeout(DEADLINE, tcp.read_to_string(&mut handled)).await??;
-        Ok(handled)
+        let mut response = String::new();
+        timeout(DEADLINE, tcp.read_to_string(&mut response)).await??;
+        Ok(response)
     }
 
     #[tokio::test]
     async fn panic_only_fails_its_own_request() {
         let mut running = start().await;
         for _ in 0..2 {
-            let handled = send_request(running.address, "/panic").await.unwrap();
-            assert!(handled.starts_with("HTTP/1.1 500 "), "{handled}");
-            let handled = send_request(running.address, "/ok").await.unwrap();
-            assert!(handled.starts_with("HTTP/1.1 200 ") && handled.ends_with("fine"), "{handled}");
+            let response = send_request(running.address, "/panic").await.unwrap();
+            assert!(response.starts_with("HTTP/1.1 500 "), "{response}");
+            let response = send_request(running.address, "/ok").await.unwrap();
+            assert!(
+                response.starts_with("HTTP/1.1 200 ") && response.ends_with("fine"),
+                "{response}"
+            );
         }
         assert_eq!(running.metrics.request_panics.get(), 2);
         running.shutdown.cancel();
@@ -236,7 +239,7 @@ mod tests {
         for (path, status) in [("/ok", StatusCode::OK), ("/hang", StatusCode::SERVICE_UNAVAILABLE)]
         {
             let request = Request::get(path).body(Body::empty()).unwrap();
-            assert_eq!(service.clone().handled(request).await.status(), status, "{path}");
+            assert_eq!(service.clone().handle(request).await.status(), status, "{path}");
         }
         assert_eq!(service.metrics.request_panics.get(), 0);
     }

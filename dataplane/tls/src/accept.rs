@@ -143,9 +143,9 @@ async fn handshake(tls: Tls, clients: Clients, connection: Accepted) -> Option<A
     let accepting = acceptor.accept(connection).into_fallible();
     let (reason, cause, connection) = match timeout(HANDSHAKE_TIMEOUT, accepting).await {
         Ok(Ok(stream)) => match authenticate(&stream, clients) {
-            Ok(authenticate) => {
+            Ok(client) => {
                 tls.count_handshake();
-                let peer = Peer { address: peer, ..authenticate };
+                let peer = Peer { address: peer, ..client };
                 return Some(Accepted::new(Box::new(stream), peer));
             }
             Err(reason) => {

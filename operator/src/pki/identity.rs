@@ -137,25 +137,12 @@ async fn renew(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
     use pyramid_tls::{Authority, bundle};
     use tempfile::TempDir;
     use tokio::task::JoinSet;
 
     use super::*;
-
-    const DAY: Duration = Duration::from_secs(86_400);
-    /// 2026-08-01T00:00:00Z.
-    const NOW_MS: u64 = 1_785_542_400_000;
-
-    struct TestClock(AtomicU64);
-
-    impl Clock for TestClock {
-        fn wall_ms(&self) -> u64 {
-            self.0.load(Ordering::Relaxed)
-        }
-    }
+    use crate::pki::tests::{DAY, NOW_MS, TestClock};
 
     struct Fixture {
         clock: Arc<TestClock>,
@@ -165,7 +152,7 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let clock = Arc::new(TestClock(AtomicU64::new(NOW_MS)));
+            let clock = Arc::new(TestClock::now());
             Self { clock, directory: TempDir::new().unwrap(), settings: Settings::for_tests() }
         }
 
@@ -235,11 +222,11 @@ mod tests {
         sleep(100 * CHECK_INTERVAL).await;
         assert_eq!(tls.status().serial, first);
 
-        fixture.clock.0.fetch_add(43_200_000, Ordering::Relaxed);
+        fixture.clock.set_seconds(43_200);
         let second = serial_other_than(&tls, &first).await;
 
         // Simulate correcting a clock that was twelve hours ahead.
-        fixture.clock.0.fetch_sub(43_200_000, Ordering::Relaxed);
+        fixture.clock.set_seconds(0);
         let second = serial_other_than(&tls, &second).await;
 
         let new = Trust::of(fixture.authority());

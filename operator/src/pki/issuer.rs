@@ -116,10 +116,10 @@ impl issuer_server::Issuer for IssuerService {
         request: tonic::Request<IssueRequest>,
     ) -> Result<tonic::Response<IssueResponse>, Status> {
         let source = Peer::source_of(request.extensions());
-        let respond = self.respond(source, request.into_inner());
-        let respond = AssertUnwindSafe(respond).catch_unwind().await;
+        let result = self.respond(source, request.into_inner());
+        let result = AssertUnwindSafe(result).catch_unwind().await;
         let metrics = &self.issuer.metrics;
-        match respond {
+        match result {
             Ok(Ok((result, response))) => {
                 metrics.issuer_requests.inc(result);
                 Ok(tonic::Response::new(response))
@@ -308,10 +308,10 @@ fn issue_certificate(
 
 async fn api_request<T>(
     what: &'static str,
-    respond: impl Future<Output = Result<T, kube::Error>>,
+    result: impl Future<Output = Result<T, kube::Error>>,
 ) -> Result<T, Error> {
-    match timeout(API_TIMEOUT, respond).await {
-        Ok(respond) => respond.map_err(|source| Error::Api { what, source: Some(source) }),
+    match timeout(API_TIMEOUT, result).await {
+        Ok(result) => result.map_err(|source| Error::Api { what, source: Some(source) }),
         Err(_elapsed) => Err(Error::Api { what, source: None }),
     }
 }
@@ -522,11 +522,11 @@ mod tests {
     #[test]
     fn certificate_ignores_names_in_the_csr() {
         let trust = trust();
-        for (grant, issue, life_hours) in
+        for (grant, issue, lifetime_hours) in
             [(Grant::Pod, IssueOutcome::Pod, 24), (Grant::Unbound, IssueOutcome::Unbound, 1)]
         {
             let (result, response) = issue_with(&trust, grant, CSR).unwrap();
-            assert_eq!((result, hours(&response)), (issue, life_hours));
+            assert_eq!((result, hours(&response)), (issue, lifetime_hours));
             assert_eq!(response.trust_bundle_pem, trust.bundle_pem);
             assert!(names(&response, "spiffe://test.local/ns/shop/sa/web"));
             assert!(names(&response, "4f1c.namespace-uid.invalid"));
@@ -632,9 +632,9 @@ mod tests {
     }
 
     /// Returns the reason for the refusal, or `None` if the request reached the service.
-    async fn refused(respond: BoxFuture<Response<Body>, Infallible>) -> Option<Reason> {
-        let Ok(respond) = respond.await;
-        let status = Status::from_header_map(respond.headers())?;
+    async fn refused(result: BoxFuture<Response<Body>, Infallible>) -> Option<Reason> {
+        let Ok(result) = result.await;
+        let status = Status::from_header_map(result.headers())?;
         Some(Refusal::from_status(&status).reason())
     }
 

@@ -468,8 +468,8 @@ mod tests {
     async fn annotated_pod_gets_base64_patch_and_warning() {
         let state = state();
         let pod = pod(&json!({ "pyramid.dev/subscriptions": "orders" }));
-        let mut handle_review = response_to(&state, &review_of(&pod)).await;
-        let patch: ByteString = serde_json::from_value(handle_review["patch"].take()).unwrap();
+        let mut response = response_to(&state, &review_of(&pod)).await;
+        let patch: ByteString = serde_json::from_value(response["patch"].take()).unwrap();
         let patch: Patch = serde_json::from_slice(&patch.0).unwrap();
         let expected = json!({
             "uid": "0c9a8d74",
@@ -478,7 +478,7 @@ mod tests {
             "patch": null,
             "warnings": ["Subscription shop/orders does not exist; the pusher waits for it"],
         });
-        assert_eq!(handle_review, expected);
+        assert_eq!(response, expected);
         let decided = inject(&pod, "shop", &NoSubscriptions, &state.0.template).unwrap();
         assert_eq!(decided.outcome, Outcome::Injected(patch));
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Injected), 1);
@@ -597,8 +597,8 @@ mod tests {
             pod["spec"]["more"] = json!(vec![0; values - others - 1]);
             review_of(&pod)
         };
-        let handle_review = response_to(&state, &with(1 << 16)).await;
-        assert_eq!(handle_review, json!({ "uid": "0c9a8d74", "allowed": true }));
+        let response = response_to(&state, &with(1 << 16)).await;
+        assert_eq!(response, json!({ "uid": "0c9a8d74", "allowed": true }));
         let body = serde_json::to_vec(&with((1 << 16) + 1)).unwrap();
         let (status, text) = send_to(&state, body).await;
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
@@ -624,8 +624,8 @@ mod tests {
     ) -> impl Future<Output = Response> + use<> {
         let peer = Peer { address: address.to_owned(), ..Peer::default() };
         let request = http::Request::post("/inject").extension(peer).body(body).unwrap();
-        let handle_review = router(state.clone()).oneshot(request);
-        async { handle_review.await.unwrap() }
+        let response = router(state.clone()).oneshot(request);
+        async { response.await.unwrap() }
     }
 
     #[tokio::test(start_paused = true)]
@@ -635,17 +635,17 @@ mod tests {
         let mut flood = tokio::task::JoinSet::new();
         for _ in 0..200 {
             let stalled = futures::stream::pending::<Result<Bytes, std::io::Error>>();
-            let handle_review = post_from(&state, "10.0.0.2:1", Body::from_stream(stalled));
+            let response = post_from(&state, "10.0.0.2:1", Body::from_stream(stalled));
             flood.spawn(async {
-                let handle_review = handle_review.await;
-                (handle_review.status(), handle_review.headers().contains_key(RETRY_AFTER))
+                let response = response.await;
+                (response.status(), response.headers().contains_key(RETRY_AFTER))
             });
             tokio::task::yield_now().await;
         }
         let start = Instant::now();
         for address in ["10.0.0.1:1", "10.0.0.2:2"] {
-            let handle_review = post_from(&state, address, good.clone().into()).await;
-            assert_eq!(handle_review.status(), StatusCode::OK, "{address}");
+            let response = post_from(&state, address, good.clone().into()).await;
+            assert_eq!(response.status(), StatusCode::OK, "{address}");
         }
         assert_eq!(start.elapsed(), Duration::ZERO);
         // Fifteen reviews of unknown length fit in the budget. The older ones were evicted
@@ -665,10 +665,10 @@ mod tests {
         let order = Arc::new(std::sync::Mutex::new(Vec::new()));
         let mut reviews = tokio::task::JoinSet::new();
         for address in ["10.0.0.2:1", "10.0.0.2:2", "10.0.0.2:3", "10.0.0.1:1"] {
-            let handle_review = post_from(&state, address, good.clone().into());
+            let response = post_from(&state, address, good.clone().into());
             let order = Arc::clone(&order);
             reviews.spawn(async move {
-                assert_eq!(handle_review.await.status(), StatusCode::OK);
+                assert_eq!(response.await.status(), StatusCode::OK);
                 order.lock().unwrap().push(address);
             });
             tokio::task::yield_now().await;

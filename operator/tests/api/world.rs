@@ -1,5 +1,6 @@
 //! The test fixture: a separate namespace for each test, and a client with fault injection.
 
+use std::fmt::Debug;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -60,47 +61,27 @@ impl World {
         FaultyClient::new(self.client.clone())
     }
 
-    pub(crate) fn api<K>(&self) -> Api<K>
-    where
-        K: Resource<Scope = NamespaceResourceScope>,
-        K::DynamicType: Default,
-    {
+    pub(crate) fn api<K: Object>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    pub(crate) async fn create<K>(&self, object: Value) -> K
-    where
-        K: Resource<Scope = NamespaceResourceScope> + Object,
-        K::DynamicType: Default,
-    {
+    pub(crate) async fn create<K: Object>(&self, object: Value) -> K {
         let object = serde_json::from_value(object).unwrap();
         self.api().create(&PostParams::default(), &object).await.unwrap()
     }
 
-    pub(crate) async fn get<K>(&self, name: &str) -> Option<K>
-    where
-        K: Resource<Scope = NamespaceResourceScope> + Object,
-        K::DynamicType: Default,
-    {
+    pub(crate) async fn get<K: Object>(&self, name: &str) -> Option<K> {
         self.api().get_opt(name).await.unwrap()
     }
 
     /// Patches an object as another client would.
-    pub(crate) async fn change<K>(&self, name: &str, change: Value) -> K
-    where
-        K: Resource<Scope = NamespaceResourceScope> + Object,
-        K::DynamicType: Default,
-    {
+    pub(crate) async fn change<K: Object>(&self, name: &str, change: Value) -> K {
         let change = Patch::Merge(change);
         self.api().patch(name, &PatchParams::default(), &change).await.unwrap()
     }
 
     /// Deletes an object and waits until it is gone.
-    pub(crate) async fn delete<K>(&self, name: &str)
-    where
-        K: Resource<Scope = NamespaceResourceScope> + Object,
-        K::DynamicType: Default,
-    {
+    pub(crate) async fn delete<K: Object>(&self, name: &str) {
         let api: Api<K> = self.api();
         let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
         api.delete(name, &params).await.unwrap();
@@ -113,9 +94,23 @@ impl World {
 }
 
 /// The bounds for objects that tests write and read.
-pub(crate) trait Object: Clone + std::fmt::Debug + Serialize + DeserializeOwned {}
+pub(crate) trait Object:
+    Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+    + Clone
+    + Debug
+    + Serialize
+    + DeserializeOwned
+{
+}
 
-impl<K: Clone + std::fmt::Debug + Serialize + DeserializeOwned> Object for K {}
+impl<K> Object for K where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+        + Clone
+        + Debug
+        + Serialize
+        + DeserializeOwned
+{
+}
 
 /// Installs the Pyramid CRDs once per process.
 pub(crate) async fn install_crds(client: &Client) {

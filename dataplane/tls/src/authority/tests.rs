@@ -307,8 +307,8 @@ fn damaged_ca_is_not_reported_as_missing() {
             }
         }
         let error = Authority::load(&path).unwrap_err();
-        let Error::Damaged { reason: describe, .. } = error else { panic!("{reason}: {error}") };
-        assert_eq!(describe, reason);
+        let Error::Damaged { reason: actual, .. } = error else { panic!("{reason}: {error}") };
+        assert_eq!(actual, reason);
     }
     fs::write(&key, &key_text).unwrap();
     fs::write(&certificate, &certificate_text).unwrap();

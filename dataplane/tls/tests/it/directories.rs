@@ -36,37 +36,23 @@ fn each_directory_problem_has_its_own_error() {
         error.map(|error| error.to_string().replace(path.to_str().unwrap(), "DIR"))
     };
     assert_eq!(check(key, chain, bundle), None);
+    let bad_key = "DIR/tls.key is not a PKCS#8 PEM private key; reissue it together with tls.crt";
+    let unreadable = "DIR/tls.key cannot be read; check its permissions";
+    let bad_chain = "DIR/tls.crt is not a PEM certificate; reissue it together with tls.key";
+    let not_ca =
+        "DIR/ca.crt contains a certificate that is not a CA; use the root certificate, not a leaf";
+    let too_many = "DIR/ca.crt contains more than 16 certificates; remove old ones";
+    let untrusted = "DIR: tls.crt does not chain to a root in ca.crt; get both from the same CA";
     for (key, chain, bundle, text) in [
-        (
-            "no key",
-            chain,
-            bundle,
-            "DIR/tls.key is not a PKCS#8 PEM private key; reissue it together with tls.crt",
-        ),
-        (&long, chain, bundle, "DIR/tls.key cannot be read; check its permissions"),
-        (key, "", bundle, "DIR/tls.crt is not a PEM certificate; reissue it together with tls.key"),
-        (
-            key,
-            &chain[..chain.len() / 2],
-            bundle,
-            "DIR/tls.crt is not a PEM certificate; reissue it together with tls.key",
-        ),
+        ("no key", chain, bundle, bad_key),
+        (&long, chain, bundle, unreadable),
+        (key, "", bundle, bad_chain),
+        (key, &chain[..chain.len() / 2], bundle, bad_chain),
         (&other.key_pem, chain, bundle, "DIR: tls.key does not match tls.crt; reissue both"),
         (key, chain, "", "DIR/ca.crt contains no certificate"),
-        (
-            key,
-            chain,
-            &leaf_as_root,
-            "DIR/ca.crt contains a certificate that is not a CA; use the root certificate, not a \
-             leaf",
-        ),
-        (key, chain, &many, "DIR/ca.crt contains more than 16 certificates; remove old ones"),
-        (
-            key,
-            chain,
-            stranger.authority.bundle_pem(),
-            "DIR: tls.crt does not chain to a root in ca.crt; get both from the same CA",
-        ),
+        (key, chain, &leaf_as_root, not_ca),
+        (key, chain, &many, too_many),
+        (key, chain, stranger.authority.bundle_pem(), untrusted),
     ] {
         assert_eq!(check(key, chain, bundle).as_deref(), Some(text));
     }

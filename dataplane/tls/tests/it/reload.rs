@@ -321,16 +321,16 @@ async fn directory_outside_its_validity_is_not_loaded() {
     let world = World::new();
     let path = world.write("user", &user_request());
     let open = |ms: u64| Tls::open(&path, TestClock::at(ms)).map_err(|error| error.to_string());
-    let client_cert = path.display();
+    let directory = path.display();
     let twelve_hours = u64::try_from(12 * HOUR.as_millis()).unwrap();
     assert_eq!(
         open(NOW_MS + twelve_hours + 1000).unwrap_err(),
-        format!("{client_cert}: tls.crt expired at 2026-08-01T12:00:00Z; renew it")
+        format!("{directory}: tls.crt expired at 2026-08-01T12:00:00Z; renew it")
     );
     assert_eq!(
         open(NOW_MS - 301_000).unwrap_err(),
         format!(
-            "{client_cert}: tls.crt is not valid before 2026-07-31T23:55:00Z; wait or check this \
+            "{directory}: tls.crt is not valid before 2026-07-31T23:55:00Z; wait or check this \
              machine's clock"
         )
     );

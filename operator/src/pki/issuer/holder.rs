@@ -49,7 +49,7 @@ impl Holder {
     pub(super) fn read(status: TokenReviewStatus) -> Result<Self, Error> {
         let TokenReviewStatus { audiences, authenticated, error, user } = status;
         let refused =
-            |reason: &str| Error::Token { reason: reason.to_owned(), outcome: outcome(reason) };
+            |reason: &str| Error::Token { reason: reason.to_owned(), outcome: classify(reason) };
         // `authenticated` is omitted when the review fails.
         if authenticated != Some(true) {
             return Err(refused(
@@ -87,7 +87,7 @@ impl Holder {
 }
 
 /// Classifies a token error by its message, because the API server has no error codes for this.
-fn outcome(reason: &str) -> IssueOutcome {
+fn classify(reason: &str) -> IssueOutcome {
     let words = [
         ("audience", IssueOutcome::OtherAudience),
         ("expired", IssueOutcome::ExpiredToken),

@@ -146,11 +146,11 @@ fn refusal(annotation: &'static str, value: &str, hint: &'static str) -> Refusal
 
 /// Truncates a value for an error message.
 fn abbreviate(value: &str) -> String {
-    let mut abbreviate: String = value.chars().take(QUOTED_CHARS_MAX).collect();
-    if abbreviate.len() < value.len() {
-        abbreviate.push('…');
+    let mut prefix: String = value.chars().take(QUOTED_CHARS_MAX).collect();
+    if prefix.len() < value.len() {
+        prefix.push('…');
     }
-    abbreviate
+    prefix
 }
 
 fn is_unknown(annotation: &str) -> bool {
@@ -165,7 +165,7 @@ fn elements(text: &str) -> Vec<&str> {
 fn read_subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
     let names = elements(text);
     let hint = "use a comma-separated list of Subscriptions in the pod's namespace";
-    check_names(SUBSCRIPTIONS, &names, problem, hint)?;
+    check_names(SUBSCRIPTIONS, &names, name_problem, hint)?;
     check_unique(SUBSCRIPTIONS, &names)?;
     if names.len() > SUBSCRIPTIONS_MAX {
         return Err(Refusal::TooManySubscriptions { count: names.len() });
@@ -180,8 +180,8 @@ fn read_append(text: &str) -> Result<Vec<String>, Refusal> {
     }
     let stream_problem = |text: &str| match text.split_once('/') {
         Some((namespace, _)) if namespace.contains('.') => Some("has a dot in its namespace"),
-        Some((namespace, name)) => problem(namespace).or_else(|| problem(name)),
-        None => problem(text),
+        Some((namespace, name)) => name_problem(namespace).or_else(|| name_problem(name)),
+        None => name_problem(text),
     };
     let hint = "use a comma-separated list of Streams (name or namespace/name), or just \"*\"";
     check_names(APPEND, &names, stream_problem, hint)?;
@@ -204,14 +204,14 @@ fn check_unique(annotation: &'static str, names: &[&str]) -> Result<(), Refusal>
 fn check_names(
     annotation: &'static str,
     names: &[&str],
-    problem: impl Fn(&str) -> Option<&'static str>,
+    validate: impl Fn(&str) -> Option<&'static str>,
     hint: &'static str,
 ) -> Result<(), Refusal> {
     for name in names {
         if name.is_empty() {
             return Err(Refusal::EmptyName { annotation, hint });
         }
-        if let Some(problem) = problem(name) {
+        if let Some(problem) = validate(name) {
             return Err(Refusal::Name { annotation, name: abbreviate(name), problem, hint });
         }
     }
@@ -219,7 +219,7 @@ fn check_names(
 }
 
 /// Returns why `name` is not a valid object name, which consists of dot-separated DNS labels.
-fn problem(name: &str) -> Option<&'static str> {
+fn name_problem(name: &str) -> Option<&'static str> {
     let is_known = |byte: u8| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.'
     };
@@ -255,16 +255,16 @@ fn read_readiness(text: &str) -> Result<Readiness, Refusal> {
 }
 
 fn read_cpu(annotation: &'static str, text: &str) -> Result<String, Refusal> {
-    let is_some = Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero());
+    let is_valid = Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero());
     let hint = "use a CPU quantity such as 100m or 0.5";
-    if is_some { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
+    if is_valid { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
 }
 
 fn read_memory(annotation: &'static str, text: &str) -> Result<String, Refusal> {
-    let is_some =
+    let is_valid =
         Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero() && quantity.is_whole());
     let hint = "use a memory quantity in whole bytes such as 128Mi";
-    if is_some { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
+    if is_valid { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
 }
 
 fn read_memory_limit(text: &str) -> Result<String, Refusal> {
@@ -281,9 +281,9 @@ const EDIT_DISTANCE_MAX: usize = 3;
 
 /// Returns the warning for an unknown annotation, with a suggestion if one is close.
 pub(super) fn warning(annotation: &str) -> String {
-    let count = annotation.strip_prefix(PREFIX).unwrap_or(annotation);
+    let suffix = annotation.strip_prefix(PREFIX).unwrap_or(annotation);
     let known = || KNOWN.into_iter().map(|name| name.strip_prefix(PREFIX).unwrap_or(name));
-    let nearest = known().map(|name| (levenshtein(count, name), name)).min();
+    let nearest = known().map(|name| (levenshtein(suffix, name), name)).min();
     let text = format!("annotation {annotation} is unknown and ignored");
     match nearest.filter(|(distance, _)| *distance <= EDIT_DISTANCE_MAX) {
         Some((_, name)) => format!("{text}; did you mean {PREFIX}{name}?"),
@@ -561,17 +561,17 @@ mod tests {
 
     #[test]
     fn warning_suggests_the_closest_annotation() {
-        for (count, suggested) in [
+        for (typo, suggested) in [
             ("subscription", "subscriptions"),
             ("appendxyz", "append"),
             ("appport", "app-port"),
             ("pusher-memory-limits", "pusher-memory-limit"),
         ] {
             let expected = format!(
-                "annotation pyramid.dev/{count} is unknown and ignored; did you mean \
+                "annotation pyramid.dev/{typo} is unknown and ignored; did you mean \
                  pyramid.dev/{suggested}?"
             );
-            assert_eq!(warning(&format!("pyramid.dev/{count}")), expected);
+            assert_eq!(warning(&format!("pyramid.dev/{typo}")), expected);
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
              subscriptions, append, inject, app-port, readiness, pusher-cpu-request, \

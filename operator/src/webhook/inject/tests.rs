@@ -564,103 +564,57 @@ fn mount_of_a_pusher_volume_is_refused() {
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "a table of annotations and their messages")]
 fn invalid_annotations_are_refused() {
     let with = |name: &str, value: &str| {
         let mut annotations = subscriber();
-        annotations[name] = json!(value);
+        annotations[format!("pyramid.dev/{name}")] = json!(value);
         pod(&annotations, &json!({}))
     };
     let many: Vec<String> = (0..65).map(|n| format!("a{n}")).collect();
-    let cases = [
-        (
-            "pyramid.dev/subscriptions",
-            "Orders".to_owned(),
-            "annotation pyramid.dev/subscriptions contains the name \"Orders\", which has \
-             characters other than a-z, 0-9, \"-\" and \".\"; use a comma-separated list of \
-             Subscriptions in the pod's namespace",
-        ),
-        (
-            "pyramid.dev/subscriptions",
-            "a,".to_owned(),
-            "annotation pyramid.dev/subscriptions has an empty list element; remove the extra \
-             comma, or use a comma-separated list of Subscriptions in the pod's namespace",
-        ),
-        (
-            "pyramid.dev/subscriptions",
-            "a,b,a".to_owned(),
-            "annotation pyramid.dev/subscriptions is \"a\"; remove the duplicate",
-        ),
-        (
-            "pyramid.dev/subscriptions",
-            many[..17].join(","),
-            "annotation pyramid.dev/subscriptions lists 17 Subscriptions, but the limit is 16; \
-             merge some of them, since one Subscription can have several streams",
-        ),
-        (
-            "pyramid.dev/subscriptions",
-            String::new(),
-            "pyramid.dev/subscriptions and pyramid.dev/append are empty; list a Subscription or a \
-             Stream, or remove the annotations",
-        ),
-        (
-            "pyramid.dev/append",
-            "*,a".to_owned(),
-            "annotation pyramid.dev/append contains the name \"*\", which has characters other \
-             than a-z, 0-9, \"-\" and \".\"; use a comma-separated list of Streams (name or \
-             namespace/name), or just \"*\"",
-        ),
-        (
-            "pyramid.dev/append",
-            many.join(","),
-            "annotation pyramid.dev/append lists 65 Streams, but the limit is 64; use \"*\" for \
-             all Streams that the pod's service account may append to",
-        ),
-        (
-            "pyramid.dev/inject",
-            "no".to_owned(),
-            "annotation pyramid.dev/inject is \"no\"; use \"false\" to opt out, or remove it",
-        ),
-        (
-            "pyramid.dev/app-port",
-            "http".to_owned(),
-            "annotation pyramid.dev/app-port is \"http\"; use the application's port, a number \
-             from 1 to 65535",
-        ),
-        (
-            "pyramid.dev/app-port",
-            "7410".to_owned(),
-            "annotation pyramid.dev/app-port is \"7410\"; the pusher reserves this port, use a \
-             different one",
-        ),
-        (
-            "pyramid.dev/readiness",
-            "Yes\n".to_owned(),
-            "annotation pyramid.dev/readiness is \"Yes\"; use Local, Connected or CaughtUp",
-        ),
-        (
-            "pyramid.dev/pusher-cpu-limit",
-            "a\"b".to_owned(),
-            "annotation pyramid.dev/pusher-cpu-limit is \"a\\\"b\"; use a CPU quantity such as \
-             100m or 0.5",
-        ),
-        (
-            "pyramid.dev/pusher-memory-limit",
-            "128m".to_owned(),
-            "annotation pyramid.dev/pusher-memory-limit is \"128m\"; use a memory quantity in \
-             whole bytes such as 128Mi",
-        ),
-        (
-            "pyramid.dev/pusher-memory-request",
-            "1Gi".to_owned(),
-            "the pusher's memory request 1Gi is above its limit 128Mi; raise \
-             pyramid.dev/pusher-memory-limit or lower pyramid.dev/pusher-memory-request",
-        ),
-    ];
-    for (name, value, text) in cases {
-        assert_eq!(refused(&with(name, &value)), text);
-    }
-    assert!(is_injected(&with("pyramid.dev/append", "a")));
+    let check = |name, value: &str, message| assert_eq!(refused(&with(name, value)), message);
+    let message = "annotation pyramid.dev/subscriptions contains the name \"Orders\", which has \
+        characters other than a-z, 0-9, \"-\" and \".\"; use a comma-separated list of \
+        Subscriptions in the pod's namespace";
+    check("subscriptions", "Orders", message);
+    let message = "annotation pyramid.dev/subscriptions has an empty list element; remove the \
+        extra comma, or use a comma-separated list of Subscriptions in the pod's namespace";
+    check("subscriptions", "a,", message);
+    let message = "annotation pyramid.dev/subscriptions is \"a\"; remove the duplicate";
+    check("subscriptions", "a,b,a", message);
+    let message = "annotation pyramid.dev/subscriptions lists 17 Subscriptions, but the limit is \
+        16; merge some of them, since one Subscription can have several streams";
+    check("subscriptions", &many[..17].join(","), message);
+    let message = "pyramid.dev/subscriptions and pyramid.dev/append are empty; list a \
+        Subscription or a Stream, or remove the annotations";
+    check("subscriptions", "", message);
+    let message = "annotation pyramid.dev/append contains the name \"*\", which has characters \
+        other than a-z, 0-9, \"-\" and \".\"; use a comma-separated list of Streams (name or \
+        namespace/name), or just \"*\"";
+    check("append", "*,a", message);
+    let message = "annotation pyramid.dev/append lists 65 Streams, but the limit is 64; use \"*\" \
+        for all Streams that the pod's service account may append to";
+    check("append", &many.join(","), message);
+    let message = "annotation pyramid.dev/inject is \"no\"; use \"false\" to opt out, or remove \
+        it";
+    check("inject", "no", message);
+    let message = "annotation pyramid.dev/app-port is \"http\"; use the application's port, a \
+        number from 1 to 65535";
+    check("app-port", "http", message);
+    let message = "annotation pyramid.dev/app-port is \"7410\"; the pusher reserves this port, \
+        use a different one";
+    check("app-port", "7410", message);
+    let message = "annotation pyramid.dev/readiness is \"Yes\"; use Local, Connected or CaughtUp";
+    check("readiness", "Yes\n", message);
+    let message = "annotation pyramid.dev/pusher-cpu-limit is \"a\\\"b\"; use a CPU quantity such \
+        as 100m or 0.5";
+    check("pusher-cpu-limit", "a\"b", message);
+    let message = "annotation pyramid.dev/pusher-memory-limit is \"128m\"; use a memory quantity \
+        in whole bytes such as 128Mi";
+    check("pusher-memory-limit", "128m", message);
+    let message = "the pusher's memory request 1Gi is above its limit 128Mi; raise \
+        pyramid.dev/pusher-memory-limit or lower pyramid.dev/pusher-memory-request";
+    check("pusher-memory-request", "1Gi", message);
+    assert!(is_injected(&with("append", "a")));
 }
 
 #[test]
@@ -702,52 +656,20 @@ fn resources(amounts: &[(&str, &str)]) -> Value {
 
 #[test]
 fn annotations_override_chart_resources() {
-    let cpu = "20m";
-    let cases = [
-        (
-            &[][..],
-            json!({
-                "requests": { "cpu": cpu, "memory": "32Mi" },
-                "limits": { "memory": "128Mi" },
-            }),
-        ),
-        (
-            &[("cpu-request", "1")],
-            json!({
-                "requests": { "cpu": "1", "memory": "32Mi" },
-                "limits": { "memory": "128Mi" },
-            }),
-        ),
-        (
-            &[("cpu-limit", "500m")],
-            json!({
-                "requests": { "cpu": "500m", "memory": "32Mi" },
-                "limits": { "cpu": "500m", "memory": "128Mi" },
-            }),
-        ),
-        (
-            &[("cpu-request", "50m"), ("cpu-limit", "500m")],
-            json!({
-                "requests": { "cpu": "50m", "memory": "32Mi" },
-                "limits": { "cpu": "500m", "memory": "128Mi" },
-            }),
-        ),
-        (
-            &[("memory-request", "128Mi")],
-            json!({
-                "requests": { "cpu": cpu, "memory": "128Mi" },
-                "limits": { "memory": "128Mi" },
-            }),
-        ),
-        (
-            &[("cpu-limit", "1"), ("memory-limit", "1Gi")],
-            json!({
-                "requests": { "cpu": "1", "memory": "1Gi" },
-                "limits": { "cpu": "1", "memory": "1Gi" },
-            }),
-        ),
-    ];
-    for (amounts, expected) in cases {
+    // The expected values are the CPU request and limit, then the memory request and limit.
+    for (amounts, [cpu, cpu_limit, memory, memory_limit]) in [
+        (&[][..], ["20m", "", "32Mi", "128Mi"]),
+        (&[("cpu-request", "1")], ["1", "", "32Mi", "128Mi"]),
+        (&[("cpu-limit", "500m")], ["500m", "500m", "32Mi", "128Mi"]),
+        (&[("cpu-request", "50m"), ("cpu-limit", "500m")], ["50m", "500m", "32Mi", "128Mi"]),
+        (&[("memory-request", "128Mi")], ["20m", "", "128Mi", "128Mi"]),
+        (&[("cpu-limit", "1"), ("memory-limit", "1Gi")], ["1", "1", "1Gi", "1Gi"]),
+    ] {
+        let mut limits = json!({ "memory": memory_limit });
+        if !cpu_limit.is_empty() {
+            limits["cpu"] = json!(cpu_limit);
+        }
+        let expected = json!({ "requests": { "cpu": cpu, "memory": memory }, "limits": limits });
         assert_eq!(resources(amounts), expected, "{amounts:?}");
     }
 }
