@@ -1,25 +1,16 @@
-//! The [`Context`] that all controllers share, and the operator's field manager names.
+//! The [`Context`] that all controllers share.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::runtime::events::{Event, EventType, Recorder};
 use pyramid_protocol::text::error_chain;
-use pyramid_tls::Authority;
 use tokio::sync::watch;
 
 use crate::metrics::Metrics;
+use crate::pki::Trust;
 use crate::settings::Settings;
 use crate::writer_client::Writers;
-
-/// The field manager for everything that the operator applies, except the fields named below.
-pub(crate) const MANAGER: &str = "pyramid-operator";
-/// The field manager that owns only `spec.writerRef` of Streams.
-pub(crate) const BIND_MANAGER: &str = "pyramid-operator-bind";
-/// The field manager that owns only the webhook's `caBundle`.
-pub(crate) const CA_MANAGER: &str = "pyramid-operator-ca";
-/// The field manager that owns only the statistics in the status of objects.
-pub(crate) const STATS_MANAGER: &str = "pyramid-operator-stats";
 
 /// The clients and settings that all controllers share.
 pub(crate) struct Context {
@@ -61,23 +52,6 @@ impl Context {
     }
 }
 
-/// Returns the API server's error message. The `Display` output of kube includes the whole
-/// response.
-pub(crate) fn said(error: &kube::Error) -> String {
-    if let kube::Error::Api(status) = error { status.message.clone() } else { error_chain(error) }
-}
-
-/// The contents of the CA Secret.
-#[derive(Debug)]
-pub struct Trust {
-    /// The CA that signs certificates.
-    pub authority: Authority,
-    /// The PEM trust bundle. It holds one root certificate, or two during a CA rotation.
-    pub bundle_pem: String,
-    /// The trust domain of the root certificate.
-    pub trust_domain: String,
-}
-
 #[cfg(test)]
 mod tests {
     use std::io;
@@ -86,6 +60,7 @@ mod tests {
     use kube::runtime::events::Reporter;
     use pyramid_protocol::SystemClock;
     use pyramid_protocol::net::{BoxIo, Connect};
+    use pyramid_tls::Authority;
 
     use super::*;
 

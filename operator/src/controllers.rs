@@ -56,7 +56,7 @@ async fn run_cached(
         return;
     }
     let Stores { writers, streams, subscriptions, .. } = &cache.stores;
-    cache.context.metrics.show(objects::Caches {
+    cache.context.metrics.export_objects(objects::Caches {
         writers: writers.clone(),
         streams: streams.clone(),
         subscriptions: subscriptions.clone(),

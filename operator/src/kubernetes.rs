@@ -26,7 +26,17 @@ use kube::core::ObjectMeta;
 use kube::runtime::watcher;
 use kube::{Client, Resource};
 use pyramid_crds::annotation;
+use pyramid_protocol::text::error_chain;
 use tokio::time::timeout;
+
+/// The field manager for everything that the operator applies, except the fields named below.
+pub(crate) const MANAGER: &str = "pyramid-operator";
+/// The field manager that owns only `spec.writerRef` of Streams.
+pub(crate) const BIND_MANAGER: &str = "pyramid-operator-bind";
+/// The field manager that owns only the webhook's `caBundle`.
+pub(crate) const CA_MANAGER: &str = "pyramid-operator-ca";
+/// The field manager that owns only the statistics in the status of objects.
+pub(crate) const STATS_MANAGER: &str = "pyramid-operator-stats";
 
 /// The timeout of one request, including retries and the response body.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,6 +52,12 @@ const LIMIT_PARAMETER: &str = "limit=";
 #[derive(Debug, thiserror::Error)]
 #[error("the API server did not respond within {} s", CALL_TIMEOUT.as_secs())]
 struct RequestTimeout;
+
+/// Returns the API server's error message. The `Display` output of kube includes the whole
+/// response.
+pub(crate) fn error_message(error: &kube::Error) -> String {
+    if let kube::Error::Api(status) = error { status.message.clone() } else { error_chain(error) }
+}
 
 /// Creates a client from the Pod's service account or from the kubeconfig.
 ///
@@ -138,12 +154,12 @@ const WATCH_SECONDS: u32 = 200;
 
 /// Returns the configuration for all watches. Lists are paginated because not every API server
 /// supports streaming lists.
-pub(crate) fn pages() -> watcher::Config {
+pub(crate) fn watch_config() -> watcher::Config {
     watcher::Config::default().page_size(PAGE_LEN).timeout(WATCH_SECONDS)
 }
 
 /// Removes all metadata except for the identity and lifecycle state of the object.
-pub(crate) fn make_bare<K: Resource>(object: &mut K) {
+pub(crate) fn strip_metadata<K: Resource>(object: &mut K) {
     let meta = object.meta_mut();
     let all = std::mem::take(meta);
     let mut finalizers = all.finalizers;
@@ -164,7 +180,7 @@ pub(crate) fn make_bare<K: Resource>(object: &mut K) {
 }
 
 /// Like [`strip_metadata`], but keeps a Stream's labels and its force-delete annotation.
-pub(crate) fn make_lean_stream<K: Resource>(stream: &mut K) {
+pub(crate) fn strip_stream<K: Resource>(stream: &mut K) {
     let meta = stream.meta_mut();
     let mut labels = meta.labels.take();
     if let Some(labels) = &mut labels
@@ -177,14 +193,14 @@ pub(crate) fn make_lean_stream<K: Resource>(stream: &mut K) {
         annotations
             .retain(|name, value| name == annotation::FORCE_DELETE && value == annotation::TRUE);
     }
-    make_bare(stream);
+    strip_metadata(stream);
     let meta = stream.meta_mut();
     meta.labels = labels;
     meta.annotations = annotations.filter(|annotations| !annotations.is_empty());
 }
 
 /// Like [`strip_metadata`], but keeps the Writer annotations that affect Streams.
-pub(crate) fn make_lean_writer<K: Resource>(writer: &mut K) {
+pub(crate) fn strip_writer<K: Resource>(writer: &mut K) {
     let mut annotations = writer.meta_mut().annotations.take();
     if let Some(annotations) = &mut annotations {
         let read = [
@@ -194,7 +210,7 @@ pub(crate) fn make_lean_writer<K: Resource>(writer: &mut K) {
         ];
         annotations.retain(|name, _| read.contains(&name.as_str()));
     }
-    make_bare(writer);
+    strip_metadata(writer);
     writer.meta_mut().annotations = annotations.filter(|annotations| !annotations.is_empty());
 }
 
@@ -210,7 +226,6 @@ mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::Api;
     use kube::api::{ListParams, WatchParams};
-    use pyramid_protocol::text::error_chain;
     use serde_json::{Value, json};
     use tokio::time::Instant;
 
@@ -348,12 +363,12 @@ mod tests {
     #[test]
     fn watch_restarts_before_load_balancer_timeout() {
         let idle_seconds_max = 240;
-        assert!(pages().timeout.is_some_and(|seconds| seconds < idle_seconds_max));
+        assert!(watch_config().timeout.is_some_and(|seconds| seconds < idle_seconds_max));
     }
 
     #[test]
     fn stripping_keeps_identity_and_content() {
-        assert_eq!(stripped(make_bare), expected_minimal());
+        assert_eq!(stripped(strip_metadata), expected_minimal());
     }
 
     #[test]
@@ -362,13 +377,13 @@ mod tests {
         let labels = (10..10 + LABELS_MAX).map(|number| (format!("team-{number}"), json!("shop")));
         expected["metadata"]["labels"] = labels.collect();
         expected["metadata"]["annotations"] = json!({annotation::FORCE_DELETE: "true"});
-        assert_eq!(stripped(make_lean_stream), expected);
+        assert_eq!(stripped(strip_stream), expected);
     }
 
     #[test]
     fn writer_keeps_annotations_that_affect_streams() {
         let mut expected = expected_minimal();
         expected["metadata"]["annotations"] = json!({annotation::PURGE_STREAMS: "true"});
-        assert_eq!(stripped(make_lean_writer), expected);
+        assert_eq!(stripped(strip_writer), expected);
     }
 }

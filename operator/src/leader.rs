@@ -23,7 +23,7 @@ use pyramid_protocol::{Clock, OperatorTerm};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{MANAGER, said};
+use crate::kubernetes::{MANAGER, error_message};
 
 /// The name of the Lease object.
 pub const LEASE: &str = "pyramid-operator";
@@ -92,7 +92,10 @@ impl Candidate {
                 }
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!("reading lease {LEASE} failed, retrying: {}", said(&error));
+                    tracing::warn!(
+                        "reading lease {LEASE} failed, retrying: {}",
+                        error_message(&error)
+                    );
                 }
                 Err(_elapsed) => tracing::warn!("reading lease {LEASE} timed out, retrying"),
             }
@@ -208,7 +211,7 @@ impl Leadership {
                 Ok(Ok(RenewOutcome::Taken { holder })) => return Lost::Taken { holder },
                 Ok(Err(kube::Error::Api(status))) if status.is_not_found() => return Lost::Deleted,
                 Ok(Err(error)) => {
-                    let cause = said(&error);
+                    let cause = error_message(&error);
                     tracing::warn!("renewing lease {LEASE} failed, retrying: {cause}");
                     last = Some(cause);
                 }
@@ -258,7 +261,7 @@ impl Leadership {
             Ok(Err(error)) => {
                 tracing::warn!(
                     "releasing lease {LEASE} failed, leaving it to expire: {}",
-                    said(&error)
+                    error_message(&error)
                 );
             }
             Err(_elapsed) => {

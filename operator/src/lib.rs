@@ -26,6 +26,6 @@ mod webhook;
 mod writer_client;
 
 pub use checks::self_test::{SelfTest, SelfTestError};
-pub use context::Trust;
 pub use metrics::{IssueOutcome, Metrics};
+pub use pki::Trust;
 pub use run::{Config, Error, run};

@@ -16,8 +16,8 @@ use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
 use pyramid_tls::authority::{Issued, Recognized, Request, Usage};
 use pyramid_tls::{Validity, bundle};
 
+pub use self::authority::Trust;
 use self::authority::{BUNDLE, CERTIFICATE, KEY, TLS_TYPE, WRITER_SECRET_SUFFIX};
-use crate::context::Trust;
 use crate::settings::Settings;
 
 /// An error while issuing a Writer's certificate.

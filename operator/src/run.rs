@@ -29,18 +29,20 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::audit;
-use crate::context::{Context, MANAGER, Trust};
+use crate::context::Context;
 use crate::controllers;
 use crate::kubernetes;
+use crate::kubernetes::MANAGER;
 use crate::leader::{Candidate, Leadership};
 use crate::metrics::Metrics;
+use crate::pki::Trust;
 use crate::pki::issuer::{self, Access, Issuer};
 use crate::pki::{authority, identity};
 use crate::settings::{self, Settings};
 use crate::webhook::ca_bundle::{self, BundleReady};
 use crate::webhook::inject::Template;
-use crate::writer_client::Writers;
 use crate::webhook::{self, review, subscriptions};
+use crate::writer_client::Writers;
 
 /// How long the webhook and the issuer keep serving after shutdown starts, so that the API server
 /// and Pods have time to stop routing requests to this replica.
@@ -283,11 +285,8 @@ async fn serve(
     let trust = context.trust.clone();
     let registry = metrics.registry(tls, move || trust.borrow().authority.not_after_ms());
     let probes = Arc::new(ProbeState::new(access, bundle, stop.all.clone()));
-    spawn(
-        tasks,
-        "heartbeat",
-        stopped().run_until_cancelled_owned(probes.pulse.clone().keep_beating()),
-    );
+    let beating = probes.pulse.clone().keep_beating();
+    spawn(tasks, "heartbeat", stopped().run_until_cancelled_owned(beating));
     let listener = bind(config.ops_listen).await?.for_probes();
     spawn(tasks, "health and metrics", ops::serve(listener, probes, registry, stopped()));
     Ok(subscriptions)

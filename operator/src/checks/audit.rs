@@ -33,7 +33,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::kubernetes::pages;
+use crate::kubernetes::watch_config;
 use crate::webhook::inject::SUBSCRIPTIONS_MAX;
 use crate::webhook::subscriptions::{SubscriptionAccess, Subscriptions};
 
@@ -58,8 +58,8 @@ pub(crate) async fn run(
 
 async fn audit(context: &Context, subscriptions: &dyn Subscriptions) {
     // A finished Pod no longer needs a pusher.
-    let running = pages().fields("status.phase!=Succeeded,status.phase!=Failed");
-    let disabled = pages().labels(&format!("{INJECTION}={DISABLED}"));
+    let running = watch_config().fields("status.phase!=Succeeded,status.phase!=Failed");
+    let disabled = watch_config().labels(&format!("{INJECTION}={DISABLED}"));
     let api = Api::<PartialObjectMeta<Pod>>::all(context.client.clone());
     let mut pod_events = pin!(watcher(api, running).default_backoff());
     let api = Api::<PartialObjectMeta<Namespace>>::all(context.client.clone());

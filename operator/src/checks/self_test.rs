@@ -30,7 +30,7 @@ use pyramid_tls::{Issuer, Tls};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::context::said;
+use crate::kubernetes::error_message;
 use crate::webhook::inject::CONTAINER;
 
 /// The timeout of the whole test. The chart gives the test Pod one minute.
@@ -166,7 +166,7 @@ async fn check_injection(client: &Client, namespace: &str) -> Result<(), SelfTes
     match created {
         Ok(pod) if has_pusher(&pod) => Ok(()),
         Ok(_) => Err(SelfTestError::NoPusher { namespace }),
-        Err(error) => Err(SelfTestError::Refused { namespace, text: said(&error) }),
+        Err(error) => Err(SelfTestError::Refused { namespace, text: error_message(&error) }),
     }
 }
 
@@ -187,7 +187,11 @@ async fn check_stream(
     let api = Api::<Stream>::namespaced(client.clone(), namespace);
     let failed = |action| {
         let namespace = namespace.to_owned();
-        move |error: kube::Error| SelfTestError::Stream { action, namespace, text: said(&error) }
+        move |error: kube::Error| SelfTestError::Stream {
+            action,
+            namespace,
+            text: error_message(&error),
+        }
     };
     let mut state = String::new();
     let mut was_ready = false;
@@ -327,7 +331,7 @@ impl Identity {
 /// Reads the trust bundle and the bootstrap configuration that pushers in `namespace` use.
 async fn read_bootstrap(client: &Client, namespace: &str) -> Result<(String, Bootstrap), String> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-    let found = api.get(CONFIG_MAP).await.map_err(|error| said(&error))?;
+    let found = api.get(CONFIG_MAP).await.map_err(|error| error_message(&error))?;
     let mut data = found.data.unwrap_or_default();
     let mut take = |key: &str| data.remove(key).ok_or_else(|| format!("{CONFIG_MAP} has no {key}"));
     let (bundle_pem, text) = (take(TRUST_BUNDLE_KEY)?, take(BOOTSTRAP_KEY)?);

@@ -28,13 +28,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::render::{Issuer, Unresolved, WriterInfo, carry_over, fit_into, is_visible_in, render};
-use crate::context::{Context, MANAGER};
+use crate::context::Context;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::WriterName;
 use crate::controllers::resolve::resolve;
 use crate::controllers::shell::{self, Error};
 use crate::controllers::status::DesiredCondition;
+use crate::kubernetes::MANAGER;
 use crate::metrics::Controller;
 use crate::settings::Settings;
 

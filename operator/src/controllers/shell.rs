@@ -19,12 +19,12 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::MANAGER;
 use crate::controllers::cache::declarations::{DeclarationState, ObjectKey};
 use crate::controllers::cache::retries::{Failure, retry_key};
 use crate::controllers::cache::writers::{Availability, WriterTarget};
 use crate::controllers::cache::{Cache, Queue};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
+use crate::kubernetes::MANAGER;
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 

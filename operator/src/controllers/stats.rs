@@ -29,7 +29,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::delivery::{Delivery, delivery, to_i64};
-use crate::context::STATS_MANAGER;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats};
 use crate::controllers::cache::retries::Failure;
@@ -37,6 +36,7 @@ use crate::controllers::cache::writers::{WriterName, WriterTarget};
 use crate::controllers::resolve::resolve;
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate, log_time};
 use crate::controllers::subscription::is_paused;
+use crate::kubernetes::STATS_MANAGER;
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 

@@ -23,13 +23,13 @@ use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
 
 use self::decide::{Decision, Observed, Step, decide, known_id};
-use crate::context::{BIND_MANAGER, MANAGER};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
 use crate::controllers::shell::{self, Error, Lookup};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
+use crate::kubernetes::{BIND_MANAGER, MANAGER};
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 

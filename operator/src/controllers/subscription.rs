@@ -17,7 +17,6 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use self::decide::{Decision, Observed, Step, decide};
-use crate::context::{MANAGER, STATS_MANAGER};
 use crate::controllers::bootstrap::route;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
@@ -26,6 +25,7 @@ use crate::controllers::cache::writers::{Availability, WriterTarget};
 use crate::controllers::resolve::{Resolution, resolve};
 use crate::controllers::shell::{self, Error, Lookup};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
+use crate::kubernetes::{MANAGER, STATS_MANAGER};
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 

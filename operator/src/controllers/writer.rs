@@ -9,7 +9,6 @@ mod children;
 mod fixture;
 mod observe;
 mod plan;
-pub(crate) mod quantity;
 mod rollout;
 mod status;
 
@@ -46,7 +45,7 @@ use self::status::StatusInputs;
 use crate::context::Context;
 use crate::controllers::cache::retries::{self, Failure};
 use crate::controllers::cache::writers::{StreamBindings, WriterName};
-use crate::kubernetes::{PAGE_LEN, make_lean_writer, pages};
+use crate::kubernetes::{PAGE_LEN, strip_writer, watch_config};
 use crate::writer_client::AdminError;
 use crate::{metrics, pki};
 
@@ -138,9 +137,9 @@ pub(crate) async fn run(
     shutdown: CancellationToken,
 ) {
     let client = &context.client;
-    let mut controller = Controller::new(Api::<Guarded>::all(client.clone()), pages())
+    let mut controller = Controller::new(Api::<Guarded>::all(client.clone()), watch_config())
         .with_config(controller::Config::default().concurrency(CONCURRENCY));
-    let children = pages().labels(&format!("{}={}", label::MANAGED_BY, label::OPERATOR));
+    let children = watch_config().labels(&format!("{}={}", label::MANAGED_BY, label::OPERATOR));
     for namespace in namespaces(&context.settings.writer_namespaces) {
         controller = controller
             .owns::<StatefulSet>(scope(client, namespace), children.clone())
@@ -391,7 +390,7 @@ impl Reconciler {
         let mut page = ListParams::default().limit(PAGE_LEN);
         loop {
             let mut list = api.list(&page).await.map_err(Error::kube("list Writers"))?;
-            list.items.iter_mut().for_each(make_lean_writer);
+            list.items.iter_mut().for_each(strip_writer);
             readable.extend(list.items.into_iter().filter_map(|object| object.0.ok()));
             match list.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => page = page.continue_token(&token),

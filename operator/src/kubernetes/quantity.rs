@@ -4,7 +4,7 @@
 //! P E`, one of `Ki Mi Gi Ti Pi Ei`, or an exponent such as `e3`. Signs are not accepted, because
 //! the operator has no use for negative quantities.
 
-/// The maximum number of digits, which is enough for any `u64`.
+/// The maximum number of digits in a [`Quantity`]. The API server never writes more.
 const DIGITS_MAX: usize = 18;
 /// The number of billionths in one unit. Finer values are rounded up.
 const NANO: u128 = 1_000_000_000;
@@ -16,18 +16,13 @@ pub(crate) struct Quantity(u128);
 impl Quantity {
     /// Parses a quantity. Returns `None` if it is malformed or too large.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let number_len = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-        let (number, suffix) = text.split_at_checked(number_len)?;
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let digits = format!("{whole}{fraction}");
-        if digits.is_empty() || digits.len() > DIGITS_MAX {
+        let (digits, fraction_divisor, suffix) = split(text)?;
+        if digits.len() > DIGITS_MAX {
             return None;
         }
-        let mantissa: u128 = digits.parse().ok()?;
         let (multiplier, divisor) = scale(suffix)?;
-        let divisor =
-            divisor.checked_mul(10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?)?;
-        Some(Self(mantissa.checked_mul(multiplier)?.checked_mul(NANO)?.div_ceil(divisor)))
+        let nanos = digits.parse::<u128>().ok()?.checked_mul(multiplier)?.checked_mul(NANO)?;
+        Some(Self(nanos.div_ceil(divisor.checked_mul(fraction_divisor)?)))
     }
 
     pub(crate) fn is_zero(self) -> bool {
@@ -40,27 +35,45 @@ impl Quantity {
     }
 }
 
+/// Parses a size such as `10Gi` as bytes, rounding down.
+///
+/// Returns `None` if the size is malformed, exceeds a `u64` or has a fractional unit such as `m`,
+/// which in a size is almost certainly a mistake.
+pub(crate) fn bytes(text: &str) -> Option<u64> {
+    let (digits, fraction_divisor, suffix) = split(text)?;
+    let (multiplier, 1) = scale(suffix)? else { return None };
+    u64::try_from(digits.parse::<u128>().ok()?.checked_mul(multiplier)? / fraction_divisor).ok()
+}
+
+/// Splits a quantity into its digits, the divisor that the decimal point implies, and its suffix.
+fn split(text: &str) -> Option<(String, u128, &str)> {
+    let number_len = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let (number, suffix) = text.split_at_checked(number_len)?;
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+    Some((format!("{whole}{fraction}"), divisor, suffix))
+}
+
 /// Returns the multiplier and the divisor for a suffix.
 fn scale(suffix: &str) -> Option<(u128, u128)> {
     const K: u128 = 1_000;
-    const KI: u128 = 1_024;
     Some(match suffix {
         "" => (1, 1),
-        "n" => (1, K * K * K),
-        "u" => (1, K * K),
+        "n" => (1, K.pow(3)),
+        "u" => (1, K.pow(2)),
         "m" => (1, K),
         "k" => (K, 1),
-        "M" => (K * K, 1),
-        "G" => (K * K * K, 1),
-        "T" => (K * K * K * K, 1),
-        "P" => (K * K * K * K * K, 1),
-        "E" => (K * K * K * K * K * K, 1),
-        "Ki" => (KI, 1),
-        "Mi" => (KI * KI, 1),
-        "Gi" => (KI * KI * KI, 1),
-        "Ti" => (KI * KI * KI * KI, 1),
-        "Pi" => (KI * KI * KI * KI * KI, 1),
-        "Ei" => (KI * KI * KI * KI * KI * KI, 1),
+        "M" => (K.pow(2), 1),
+        "G" => (K.pow(3), 1),
+        "T" => (K.pow(4), 1),
+        "P" => (K.pow(5), 1),
+        "E" => (K.pow(6), 1),
+        "Ki" => (1 << 10, 1),
+        "Mi" => (1 << 20, 1),
+        "Gi" => (1 << 30, 1),
+        "Ti" => (1 << 40, 1),
+        "Pi" => (1 << 50, 1),
+        "Ei" => (1 << 60, 1),
         power => {
             let power: i32 = power.strip_prefix(['e', 'E'])?.parse().ok()?;
             let factor = 10_u128.checked_pow(power.unsigned_abs())?;
@@ -125,28 +138,30 @@ mod tests {
     }
 
     #[test]
+    fn sizes_are_whole_bytes_that_fit_in_u64() {
+        for (text, expected) in [
+            ("0", Some(0)),
+            ("1.5Gi", Some(3 << 29)),
+            ("3E+3", Some(3000)),
+            ("2E", Some(2_000_000_000_000_000_000)),
+            ("0.0000000001k", Some(0)),
+            ("18446744073709551615", Some(u64::MAX)),
+            ("18446744073709551616", None),
+            ("16Ei", None),
+            ("1e-3", None),
+            ("1500m", None),
+        ] {
+            assert_eq!(bytes(text), expected, "{text}");
+        }
+    }
+
+    #[test]
     fn malformed_quantities_are_rejected() {
         let digits = "9".repeat(DIGITS_MAX);
         assert!(Quantity::parse(&digits).is_some());
-        for text in [
-            "",
-            ".",
-            "m",
-            "-1",
-            "+1",
-            "1K",
-            "1 Mi",
-            "1MiB",
-            "1,5",
-            "1.2.3",
-            "1e",
-            "1e99",
-            "0x1",
-            "1Mi ",
-            "１",
-            &format!("{digits}9"),
-        ] {
-            assert_eq!(Quantity::parse(text), None, "{text:?}");
+        assert_eq!(Quantity::parse(&format!("{digits}9")), None);
+        for text in "|.|m|Gi|-1|+1|1K|1 Mi|1MiB|1,5|1.2.3|1e|1e99|1e3Ki|0x1|1Mi |１".split('|') {
+            assert_eq!((Quantity::parse(text), bytes(text)), (None, None), "{text:?}");
         }
     }
 }

@@ -20,7 +20,8 @@ use pyramid_telemetry::metrics::{Collector, Scrape};
 const WRITERS_MAX: usize = 1_000;
 
 /// The possible statuses of a condition.
-const STATUSES: [ConditionStatus; 3] = [ConditionStatus::True, ConditionStatus::False, ConditionStatus::Unknown];
+const STATUSES: [ConditionStatus; 3] =
+    [ConditionStatus::True, ConditionStatus::False, ConditionStatus::Unknown];
 /// The conditions that are only present while they are true.
 const ABSENT_IF_FALSE: [&str; 2] = [types::STALLED, types::DELETING];
 

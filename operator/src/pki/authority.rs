@@ -31,8 +31,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{MANAGER, Trust, said};
-use crate::kubernetes::pages;
+use crate::kubernetes::{MANAGER, error_message, watch_config};
 use crate::settings::Settings;
 
 /// The name of the webhook configuration.
@@ -105,8 +104,19 @@ pub enum Error {
 
 impl Error {
     fn api(action: &'static str) -> impl FnOnce(kube::Error) -> Self {
-        move |error| Self::Api { action, message: said(&error) }
+        move |error| Self::Api { action, message: error_message(&error) }
     }
+}
+
+/// The contents of the CA Secret.
+#[derive(Debug)]
+pub struct Trust {
+    /// The CA that signs certificates.
+    pub authority: Authority,
+    /// The PEM trust bundle. It holds one root certificate, or two during a CA rotation.
+    pub bundle_pem: String,
+    /// The trust domain of the root certificate.
+    pub trust_domain: String,
 }
 
 impl Trust {
@@ -311,7 +321,7 @@ pub async fn watch(
     shutdown: CancellationToken,
 ) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
-    let by_name = pages().fields(&format!("metadata.name={SECRET}"));
+    let by_name = watch_config().fields(&format!("metadata.name={SECRET}"));
     let events = watcher(secrets, by_name).default_backoff();
     let mut events = std::pin::pin!(events);
     loop {

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::Trust;
+use crate::pki::authority::Trust;
 use crate::settings::Settings;
 
 /// The name of the Service for the webhook and the issuer.

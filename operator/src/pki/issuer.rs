@@ -45,8 +45,9 @@ use tonic::server::NamedService;
 
 use self::error::{Error, RECEIVE_TIMEOUT, REQUEST_BYTES_MAX};
 use self::holder::{Grant, Holder, grant};
-use crate::context::{Trust, said};
+use crate::kubernetes::error_message;
 use crate::metrics::{IssueOutcome, Metrics};
+use crate::pki::authority::Trust;
 use crate::settings::Pki;
 
 pub use self::access::{Access, Watch};
@@ -142,7 +143,7 @@ fn refuse(metrics: &Metrics, error: &Error) -> Status {
     match error {
         Error::Authority(_) => tracing::error!("certificate request refused: {error}"),
         Error::Api { source, .. } => {
-            let cause = source.as_ref().map(said);
+            let cause = source.as_ref().map(error_message);
             tracing::warn!(cause, "certificate request refused: {error}");
         }
         // Logging these at `info` would let any client flood the log.

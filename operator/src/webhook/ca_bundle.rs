@@ -23,8 +23,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{CA_MANAGER, Context, said};
-use crate::kubernetes::pages;
+use crate::context::Context;
+use crate::kubernetes::{CA_MANAGER, error_message, watch_config};
 use crate::metrics::Controller;
 use crate::pki::authority::{WEBHOOK, has_root};
 
@@ -113,7 +113,7 @@ async fn reconcile(
         return;
     }
     let api: Api<MutatingWebhookConfiguration> = Api::all(context.client.clone());
-    let by_name = pages().fields(&format!("metadata.name={WEBHOOK}"));
+    let by_name = watch_config().fields(&format!("metadata.name={WEBHOOK}"));
     let events = watcher(api.clone(), by_name).default_backoff();
     let mut events = std::pin::pin!(events);
     let mut trust = context.trust.clone();
@@ -165,7 +165,7 @@ async fn reconcile(
                 tracing::info!("updated the CA bundle of the webhook");
             }
             Err(error) => {
-                let cause = said(&error);
+                let cause = error_message(&error);
                 tracing::warn!("updating the CA bundle of the webhook failed, retrying: {cause}");
             }
         }

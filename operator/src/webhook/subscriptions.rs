@@ -9,7 +9,7 @@ use kube::runtime::reflector::{self, ObjectRef, Store};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use pyramid_crds::Subscription;
 
-use crate::kubernetes::{make_bare, pages};
+use crate::kubernetes::{strip_metadata, watch_config};
 
 /// A lookup of the Subscriptions that Pods reference.
 pub(crate) trait Subscriptions: Send + Sync {
@@ -35,7 +35,7 @@ type Guarded = DeserializeGuard<Subscription>;
 /// [`Store::wait_until_ready`] has returned.
 pub(crate) fn watch(client: kube::Client) -> (Store<Guarded>, impl Future<Output = ()> + Send) {
     let (store, writer) = reflector::store();
-    let events = watcher(Api::<Guarded>::all(client), pages()).default_backoff();
+    let events = watcher(Api::<Guarded>::all(client), watch_config()).default_backoff();
     let events = events.modify(keep_accounts).reflect(writer);
     let fill = async move {
         let mut events = pin!(events);
@@ -52,7 +52,7 @@ pub(crate) fn watch(client: kube::Client) -> (Store<Guarded>, impl Future<Output
 /// Drops everything but the allowed service accounts. Every replica holds this cache, and tenants
 /// control the size of the other fields.
 fn keep_accounts(guarded: &mut Guarded) {
-    make_bare(guarded);
+    strip_metadata(guarded);
     if let Ok(subscription) = &mut guarded.0 {
         subscription.status = None;
         subscription.spec.streams = None;

@@ -30,7 +30,7 @@ use super::retries::retry_key;
 use super::writers::{StreamBindings, WriterName, WriterTarget, stopped};
 use super::{Cache, Stores, namespaces_of};
 use crate::context::Context;
-use crate::kubernetes::{make_bare, make_lean_stream, make_lean_writer, pages};
+use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_config};
 
 type Guarded<K> = DeserializeGuard<K>;
 /// The fingerprint of each object as of its last event.
@@ -437,20 +437,35 @@ pub(crate) fn start(
     let cache = Arc::new(Cache::new(context, stores, bound));
     let stop = || shutdown.clone();
     let shared = || Arc::clone(&cache);
-    tasks.spawn(run(shared(), pages(), make_lean_stream, write_streams, stop(), Cache::on_stream));
+    let all = watch_config;
+    tasks.spawn(run(shared(), all(), strip_stream, write_streams, stop(), Cache::on_stream));
     tasks.spawn(run(
         shared(),
-        pages(),
-        make_bare,
+        all(),
+        strip_metadata,
         write_subscriptions,
         stop(),
         Cache::on_subscription,
     ));
-    tasks.spawn(run(shared(), pages(), make_lean_writer, write_writers, stop(), Cache::on_writer));
-    tasks.spawn(run(shared(), pages(), make_bare, write_namespaces, stop(), Cache::on_namespace));
+    tasks.spawn(run(shared(), all(), strip_writer, write_writers, stop(), Cache::on_writer));
+    tasks.spawn(run(
+        shared(),
+        all(),
+        strip_metadata,
+        write_namespaces,
+        stop(),
+        Cache::on_namespace,
+    ));
     // RBAC allows the operator to list and watch ConfigMaps of this name only.
-    let by_name = pages().fields(&format!("metadata.name={CONFIG_MAP}"));
-    tasks.spawn(run(shared(), by_name, make_bare, write_bootstraps, stop(), Cache::on_bootstrap));
+    let by_name = watch_config().fields(&format!("metadata.name={CONFIG_MAP}"));
+    tasks.spawn(run(
+        shared(),
+        by_name,
+        strip_metadata,
+        write_bootstraps,
+        stop(),
+        Cache::on_bootstrap,
+    ));
     tasks.spawn(trust(shared(), stop()));
     cache
 }

@@ -5,7 +5,7 @@ use pyramid_crds::stream::{ANY_ACCOUNT, Account};
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::{self as pb, StreamRights};
 
-use crate::controllers::writer::quantity;
+use crate::kubernetes::quantity;
 
 /// An access list entry that is not a valid service account name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -25,8 +25,9 @@ use super::Error;
 use super::children::{self, KEK_BYTES, Parent};
 use super::observe::{LiveObjects, PassProgress};
 use super::plan::{ClusterId, Step, UNKNOWN_NODE};
-use crate::context::{Context, MANAGER};
+use crate::context::Context;
 use crate::controllers::status;
+use crate::kubernetes::MANAGER;
 use crate::pki;
 
 /// Executes steps for one Writer.

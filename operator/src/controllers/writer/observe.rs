@@ -25,15 +25,15 @@ use pyramid_crds::{Stream, Writer, annotation, finalizer, label};
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde::de::DeserializeOwned;
 
+use super::Error;
 use super::children::{self, Names, Parent, Volume};
 use super::plan::{
     ClusterId, DataStatus, Deletion, ForeignChild, KekState, Observed, ObservedClaim,
     ObservedMember, ObservedPod, ObservedSet, SizeState, UNKNOWN_NODE,
 };
-use super::{Error, quantity};
 use crate::context::Context;
 use crate::controllers::cache::writers::{StreamBindings, WriterName, allows};
-use crate::kubernetes::PAGE_LEN;
+use crate::kubernetes::{PAGE_LEN, quantity};
 use crate::writer_client::AdminError;
 
 /// The steps that the current reconciliation has completed.
