@@ -72,10 +72,10 @@ fn writer_accepts_only_certificates_from_its_ca() {
     let expected = format!("error: {writer} requires TLS; pass --tls");
     assert!(error.starts_with(&expected), "{error}");
     let error = read(writer, Some(&tls(&other, ""))).failed(1);
-    assert!(error.contains(writer) && error.contains("is of another authority than"), "{error}");
+    assert!(error.contains(writer) && error.contains("is not signed by a CA in"), "{error}");
     let missing = text(&dev.dir.path().join("missing")).to_owned();
     let error = read(writer, Some(&missing)).failed(1);
-    assert!(error.contains("a TLS directory holds tls.key, tls.crt and ca.crt"), "{error}");
+    assert!(error.contains("a TLS directory must contain tls.key, tls.crt and ca.crt"), "{error}");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn certificate_issue_validates_identity_and_directory() {
     let new = dev.dir.path().join("new");
     let other_domain = ["certificate", "issue", "--identity", "spiffe://td/a", "--out", text(&new)];
     let error = run(&mut dev.command(other_domain)).failed(1);
-    assert!(error.contains("is not of the trust domain dev-"), "{error}");
+    assert!(error.contains("does not belong to trust domain dev-"), "{error}");
     let full = dev.dir.path();
     let into = ["certificate", "issue", "--identity", "reports", "--out", text(full)];
     let error = run(&mut dev.command(into)).failed(1);
