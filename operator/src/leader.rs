@@ -265,7 +265,7 @@ impl Leadership {
                 );
             }
             Err(_elapsed) => {
-                tracing::warn!("releasing lease {LEASE} timed out, leaving it to expire")
+                tracing::warn!("releasing lease {LEASE} timed out, leaving it to expire");
             }
         }
     }

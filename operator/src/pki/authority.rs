@@ -360,7 +360,7 @@ fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<
             }
         }
         Err(error) => {
-            tracing::error!("CA reload failed, keeping the current CA: {}", error_chain(&error))
+            tracing::error!("CA reload failed, keeping the current CA: {}", error_chain(&error));
         }
     }
 }
