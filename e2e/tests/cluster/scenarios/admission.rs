@@ -186,7 +186,7 @@ pub(crate) async fn injection_changes_nothing_else(cluster: &Cluster) -> anyhow:
         ensure!(pusher == expected, "{pusher:#} instead of {expected:#}");
     }
     let warned = dry_run(&shop, &annotated(many, APPEND, "orders")).await?.stderr;
-    let warnings = warned.matches("is unknown and does nothing").count();
+    let warnings = warned.matches("is unknown and ignored").count();
     ensure!(warnings == WARNINGS_MAX, "{warned}");
     let pods = shop.kubectl(&["get", "pods", "-o", "name"]).await?;
     ensure!(pods.is_empty(), "a dry run created Pods: {pods}");
@@ -200,7 +200,7 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
     let shop = Shop::new(cluster, "odd-names").await?;
     let requesting = || annotated(plain(), SUBSCRIPTIONS, "orders");
     admit(&shop, &requesting()).await?;
-    let invalid_name = "give names of Subscriptions in the pod's namespace";
+    let invalid_name = "list of Subscriptions in the pod's namespace";
     for name in [
         "shop/orders",
         "../orders",
@@ -217,7 +217,7 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
     let list = |count| (0..count).map(|n| format!("s{n}")).collect::<Vec<_>>().join(",");
     admit(&shop, &annotated(plain(), SUBSCRIPTIONS, &list(16))).await?;
     let too_many = annotated(plain(), SUBSCRIPTIONS, &list(17));
-    expect_rejection(&shop, &too_many, "names 17 Subscriptions and a pod may have 16").await?;
+    expect_rejection(&shop, &too_many, "lists 17 Subscriptions, but the limit is 16").await?;
 
     let container = |place: &str, name: &str| {
         let mut pod = requesting();
@@ -235,7 +235,7 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
         pod
     };
     admit(&shop, &volume("pyramid-identities")).await?;
-    let taken = "volume \"pyramid-identity\" is one that the operator adds";
+    let taken = "volume \"pyramid-identity\" conflicts with an injected volume";
     expect_rejection(&shop, &volume("pyramid-identity"), taken).await?;
 
     // A container may mount the Pod's own volumes, but not the pusher's.
@@ -257,7 +257,8 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
     let claims_injection =
         annotated(container("initContainers", PUSHER), "pyramid.dev/injected-by", "me");
     let result = dry_run(&shop, &claims_injection).await?;
-    let expected = result.success && result.stderr.contains("the pod brings a pusher from me");
+    let expected =
+        result.success && result.stderr.contains("the pod already has a pusher injected by me");
     ensure!(expected, "{result:?}");
     let admitted = serde_json::from_str::<Value>(&result.stdout)?;
     ensure!(admitted["spec"]["volumes"].is_null(), "{admitted:#}");
@@ -314,7 +315,7 @@ pub(crate) async fn only_new_pods_in_enabled_namespaces_are_injected(
 pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
-    const TEXT: &str = "the pod asks for Pyramid but has no pusher";
+    const TEXT: &str = "the pod requests a pusher but has none";
     let shop = Shop::new(cluster, "passed-over").await?;
     let next = Shop::new(cluster, "not-passed-over").await?;
     let requesting = annotated(plain(), APPEND, "orders");

@@ -134,7 +134,7 @@ pub(crate) async fn outage_blocks_only_annotated_pods(cluster: &Cluster) -> anyh
     ensure!(cluster.helm(&test).await.is_err(), "helm test passes without operators");
     let logs = ["logs", "--namespace", "pyramid-system", "pyramid-self-test"];
     let output = cluster.kubectl(&logs).await?;
-    let refused = "a Pod that asks for a pusher is refused in namespace default";
+    let refused = "a Pod that requests a pusher was refused in namespace default";
     ensure!(output.contains(refused) && output.contains(text), "{output}");
     // The Pods of Deployments and Jobs are blocked too.
     shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"]).await?;
@@ -154,9 +154,9 @@ pub(crate) async fn outage_blocks_only_annotated_pods(cluster: &Cluster) -> anyh
     };
     // The test times out after 50 s, which a busy machine can exceed, so it is retried.
     cluster.wait_for("helm test passes again", DEADLINE, passes).await?;
-    ensure!(output.contains("a Pod gets its pusher in namespace default"), "{output}");
+    ensure!(output.contains("pusher injection works in namespace default"), "{output}");
     ensure!(
-        output.contains("a Stream got ready in namespace pyramid-system, had a record, and went"),
+        output.contains("Stream create, append, read and delete work in namespace pyramid-system"),
         "{output}"
     );
     let rights = ["get", "roles,rolebindings,serviceaccounts", "-A", "-o", "name"];

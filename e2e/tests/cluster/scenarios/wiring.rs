@@ -127,7 +127,8 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     run("deaf", "orders-projector").await?;
     let deaf = "Stream not-delivered/orders in pod deaf: ";
     shop.wait_condition(PROJECTOR, "Delivering", "False/ConsumerUnreachable", deaf).await?;
-    let create = "pod mistaken names Subscription order-projector, which does not exist; create it";
+    let create =
+        "pod mistaken references Subscription order-projector, which does not exist; create it";
     shop.wait_event(&shop.uid("pod/mistaken").await?, "SubscriptionMissing", create).await?;
     shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"]).await?;
     shop.apply_examples(&["consumer"]).await?;
@@ -162,7 +163,7 @@ pub(crate) async fn missing_sidecar_is_reported(cluster: &Cluster) -> anyhow::Re
     let more = async || Ok(counted().await? == before + 1);
     cluster.wait_for("one more Pod is counted", DEADLINE, more).await?;
     for uid in [&pod, &set] {
-        shop.wait_event(uid, "SidecarMissing", "asks for Pyramid and has no pusher").await?;
+        shop.wait_event(uid, "SidecarMissing", "requests a pusher but has none").await?;
     }
 
     // Changing the template makes the Deployment replace the Pod.
