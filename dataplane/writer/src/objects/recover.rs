@@ -396,10 +396,8 @@ fn to_report(plan: Plan, snapshots: Snapshots) -> Report {
     }
 }
 
-// Fencing.
-//
-// A Writer reads the file every few seconds and before it commits a chunk. When it finds a new
-// incarnation, it knows that it no longer owns the objects and stops.
+// A recovery fences the previous Writer through `cluster.json`. That Writer reads the file every
+// few seconds and before it commits a chunk, and stops when it finds a new incarnation.
 
 /// The maximum number of reads to get two identical results in a row.
 const READS_MAX: u32 = 10;
