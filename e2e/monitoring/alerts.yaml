@@ -15,8 +15,8 @@ tests:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_wal_refuses{namespace="a",pod="good"}', values: 0x20}
-      - {series: 'pyramid_writer_wal_refuses{namespace="a",pod="bad"}', values: 1x20}
+      - {series: 'pyramid_writer_wal_full{namespace="a",pod="good"}', values: 0x20}
+      - {series: 'pyramid_writer_wal_full{namespace="a",pod="bad"}', values: 1x20}
     alert_rule_test:
       - {alertname: PyramidWriterRefusesAppends, eval_time: 0m}
       - alertname: PyramidWriterRefusesAppends

@@ -282,7 +282,7 @@ fn check_free_space(data_dir: &Path, limits: &LimitArgs) -> anyhow::Result<()> {
     let wal_bytes_max = limits.wal_bytes_max.unwrap_or_else(|| wal::default_bytes_max(volume));
     let config =
         wal::Config { segment_bytes: limits.segment_bytes, ..wal::Config::new(wal_bytes_max, 0) };
-    Ok(data_dir::check_room(volume, &config).map_err(replica::Error::DataDir)?)
+    Ok(data_dir::check_free_space(volume, &config).map_err(replica::Error::DataDir)?)
 }
 
 fn reject_duplicates(subscribe: &[SubscribeArg]) -> anyhow::Result<()> {

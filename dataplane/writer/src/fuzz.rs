@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 use crate::log::data_dir::Identity;
 use crate::log::disk::{Disk, SimDisk};
-use crate::log::wal::block::{self, Header, Place};
+use crate::log::wal::block::{self, Header, Placement};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::{self, Config, LogEntry, Purged, Vote, Wal};
 use crate::objects::checkpoint::{self, Checkpoint};
@@ -68,7 +68,7 @@ fn frames(bytes: &[u8]) {
     while let Ok(frame) = Frame::decode(&mut rest) {
         frames.push(frame);
     }
-    let place = Place {
+    let place = Placement {
         lsn: 0,
         prev_header_crc: 0,
         open_count: 0,
@@ -263,7 +263,7 @@ impl<'a> BlockWriter<'a> {
     }
 
     fn block(&mut self, frames: &[Frame], form: u8) {
-        let place = Place {
+        let place = Placement {
             lsn: self.position,
             prev_header_crc: self.prev_header_crc,
             open_count: self.open_count,

@@ -1,8 +1,8 @@
 //! [`Member`], a running replica as the services see it.
 
 pub mod attachments;
+pub mod permissions;
 pub(crate) mod refusals;
-pub mod rights;
 pub(crate) mod stats;
 
 use std::sync::Arc;

@@ -101,7 +101,7 @@ impl Error {
             Self::Settings { .. } => 78,
             Self::DataDir(error) => match error {
                 data_dir::Error::Locked => 73,
-                data_dir::Error::Io { .. } | data_dir::Error::NoRoom { .. } => 74,
+                data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => 74,
                 data_dir::Error::Quarantined { .. } => 75,
                 data_dir::Error::Foreign { .. } => 76,
                 data_dir::Error::Unsupported { .. } => 78,
@@ -117,7 +117,7 @@ impl Error {
                 wal::OpenError::SegmentBytes { .. } | wal::OpenError::Unsupported { .. } => 78,
             },
             Self::Log(wal::Fatal::Io { .. }) => 74,
-            Self::Log(wal::Fatal::BudgetUsedUp { .. }) => 78,
+            Self::Log(wal::Fatal::BudgetExhausted { .. }) => 78,
             Self::Bucket(stop) => match stop {
                 bucket::Stop::Superseded { .. }
                 | bucket::Stop::Recovered { .. }
@@ -245,7 +245,7 @@ async fn start(
 /// Returns an id for this process's directory lock. If it is unavailable, a random id is used, and
 /// the next startup has to wait for a response from this process.
 fn lock_location(directory: &DataDir, entropy: &dyn Entropy) -> String {
-    directory.place().unwrap_or_else(|error| {
+    directory.location().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot identify this machine; startup after a crash will take longer");
         entropy.u64().to_string()
     })
@@ -442,7 +442,7 @@ fn bootstrap(
     {
         return Ok(Ok(identity.node_id));
     }
-    match directory.found(cluster_id, FIRST_NODE_ID, &*parts.entropy, &parts.wal) {
+    match directory.bootstrap(cluster_id, FIRST_NODE_ID, &*parts.entropy, &parts.wal) {
         Ok(identity) => Ok(Ok(identity.node_id)),
         Err(data_dir::Error::Foreign { .. }) => Ok(Err(Refusal::new(
             Reason::Foreign,

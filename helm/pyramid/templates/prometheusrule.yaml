@@ -20,7 +20,7 @@ spec:
             summary: A Writer replica has no leader; appends are refused.
             runbook_url: {{ $runbooks }}#pyramidwriternoleader
         - alert: PyramidWriterRefusesAppends
-          expr: max by (namespace, pod) (pyramid_writer_wal_refuses) == 1
+          expr: max by (namespace, pod) (pyramid_writer_wal_full) == 1
           for: 1m
           labels:
             severity: critical

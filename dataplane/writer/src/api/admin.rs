@@ -515,7 +515,7 @@ fn replica_info(phase: &Phase, tls: Option<&Tls>) -> pb::GetInfoResponse {
 fn member_info(member: &Member) -> pb::GetInfoResponse {
     let usage = member.usage();
     let log = member.wal.log_state();
-    let leads = member.consensus.leads().is_some();
+    let is_leader = member.consensus.leader_term().is_some();
     let keks = keks(member);
     let shipping_error = member.shipper.last_error();
     member.view.read(|state, _| {
@@ -524,7 +524,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
             cluster_id: member.cluster_id.to_vec().into(),
             node_id: member.node_id,
             data_state: DataState::Member.into(),
-            leader: leads,
+            leader: is_leader,
             term: applied.map_or(0, |at| at.term),
             applied_index: applied.map_or(0, |at| at.index),
             committed_index: log.committed.map_or(0, |at| at.index),
@@ -535,7 +535,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
             epoch: state.epoch(),
             log_time_ms: state.time_ms(),
             open_seals: u64::try_from(state.open_seal_count()).unwrap_or(u64::MAX),
-            leader_id: if leads { member.node_id } else { 0 },
+            leader_id: if is_leader { member.node_id } else { 0 },
             free_disk_bytes: member.free_disk_bytes(),
             shipping_error,
             keks,

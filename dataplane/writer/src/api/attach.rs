@@ -18,7 +18,7 @@ use tonic::Status;
 
 use crate::api::limits::{Messages, RawRequest};
 use crate::member::attachments::{Attached, LeaseStatus};
-use crate::member::rights::{Access, Caller, Permission};
+use crate::member::permissions::{Access, Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{Account, Reservation, Share};
 use crate::metrics::Call;

@@ -26,7 +26,7 @@ use tonic_health::server::{HealthReporter, health_reporter};
 use crate::api::admin::{AdminService, Bootstrapper};
 use crate::api::limits::Limited;
 use crate::api::service::WriterService;
-use crate::member::{Phase, rights};
+use crate::member::{Phase, permissions};
 use crate::memory::Memory;
 use crate::metrics::{Call, Metrics, Port};
 use crate::ops::Ops;
@@ -64,9 +64,9 @@ pub(crate) fn serve(
     let reporting = report_health(phase.clone(), health, shutdown.clone());
     let admin_service = AdminServer::new(AdminService::new(phase, bootstrapper, tls))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let fence = rights::Fence::default();
+    let fence = permissions::Fence::default();
     let authorize = move |request: tonic::Request<()>| {
-        let request = rights::operator_only(request)?;
+        let request = permissions::operator_only(request)?;
         fence.check(request.metadata())?;
         Ok(request)
     };

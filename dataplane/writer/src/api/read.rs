@@ -22,7 +22,7 @@ use tonic::Status;
 
 use crate::api::streams::{ensure_leader, existing_stream, parse_name, resolve, wait_for};
 use crate::log::live;
-use crate::member::rights::{Caller, Permission};
+use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{Account, Reservation, Share};
 use crate::metrics::{Call, SentFrom};

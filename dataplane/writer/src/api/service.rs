@@ -24,7 +24,7 @@ use crate::api::streams::{self, deleted, existing_stream, parse_name};
 use crate::api::{attach, read};
 use crate::log::admission::Permit;
 use crate::log::appender::{Append, AppendResult, Failure, SessionStream};
-use crate::member::rights::{Caller, Permission};
+use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, Phase, refusals};
 use crate::memory::{Account, Reservation, Share};
 use crate::metrics::Call;

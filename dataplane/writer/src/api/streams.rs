@@ -11,7 +11,7 @@ use pyramid_protocol::{Offset, StreamId, StreamName};
 use tokio::time::timeout;
 
 use crate::log::appender::Failure;
-use crate::member::rights::{Caller, Permission};
+use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, State, Stream};

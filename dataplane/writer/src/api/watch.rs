@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use crate::api::streams::parse_name;
-use crate::member::rights::Caller;
+use crate::member::permissions::Caller;
 use crate::member::{Member, refusals};
 use crate::memory::Account;
 use crate::state::view::Subscription;

@@ -168,7 +168,7 @@ impl AppenderHandle {
     /// # Errors
     ///
     /// Returns any [`Failure`] except [`Failure::LogFull`].
-    pub async fn command_when_room(&self, command: Command) -> CommandResult {
+    pub async fn command_retrying_when_full(&self, command: Command) -> CommandResult {
         loop {
             match self.command(command.clone()).await {
                 Err(Failure::LogFull) => sleep(LOG_FULL_RETRY_DELAY).await,
@@ -242,7 +242,7 @@ impl Appender {
         consensus: Consensus,
         view: Arc<View>,
         clock: Arc<dyn Clock>,
-        space: watch::Receiver<wal::Room>,
+        space: watch::Receiver<wal::Space>,
     ) -> (Self, AppenderHandle) {
         let (sender, queue) = mpsc::channel(QUEUE_LEN_MAX);
         let (time, serving) = watch::channel(None);
@@ -321,14 +321,15 @@ impl Appender {
     /// Starts serving a term once one of its entries is applied locally, and stops when leadership
     /// is lost.
     fn follow_leadership(&mut self) {
-        let leads = self.consensus.leads();
+        let leader_term = self.consensus.leader_term();
         let applied = *self.progress.borrow_and_update();
-        let serves = leads.filter(|term| applied.is_some_and(|applied| applied.term == *term));
-        if serves == self.term.map(|term| term.term) {
+        let serving_term =
+            leader_term.filter(|term| applied.is_some_and(|applied| applied.term == *term));
+        if serving_term == self.term.map(|term| term.term) {
             return;
         }
         self.gate.reset();
-        self.term = serves.map(|term| {
+        self.term = serving_term.map(|term| {
             let (log_ms, running_ms) =
                 self.view.read(|state, _| (state.time_ms(), state.running_ms()));
             let time = LogTime::start(log_ms, running_ms, self.clock.wall_ms(), Instant::now());
@@ -616,7 +617,7 @@ impl EntryClass {
 /// forever. It also leaves space for the vote of the next startup, without which the replica could
 /// not even serve reads.
 struct ProposalGate {
-    log: watch::Receiver<wal::Room>,
+    log: watch::Receiver<wal::Space>,
     /// The number and length of each entry that may be unflushed, oldest first.
     unflushed: VecDeque<(u64, u64)>,
 }
@@ -632,7 +633,7 @@ enum Fit {
 }
 
 impl ProposalGate {
-    fn new(log: watch::Receiver<wal::Room>) -> Self {
+    fn new(log: watch::Receiver<wal::Space>) -> Self {
         Self { log, unflushed: VecDeque::new() }
     }
 
@@ -671,12 +672,12 @@ impl ProposalGate {
 
     fn fits(&self, class: EntryClass, len_bytes: usize) -> Fit {
         let log = *self.log.borrow();
-        let reserved_bytes = log.kept_bytes / 16 * class.reserve_left();
+        let reserved_bytes = log.reserve_bytes / 16 * class.reserve_left();
         let bytes = if class == EntryClass::Growing { log.append_bytes } else { log.bytes };
         let unflushed: u64 = self.unflushed.iter().map(|(_, len_bytes)| len_bytes).sum();
         if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
             Fit::Now
-        } else if log.is_last && unflushed == 0 {
+        } else if log.is_exhausted && unflushed == 0 {
             Fit::Never
         } else {
             Fit::Later
@@ -690,8 +691,8 @@ mod tests {
 
     use super::*;
 
-    fn log(bytes: u64, is_last: bool) -> wal::Room {
-        wal::Room { bytes, append_bytes: bytes, kept_bytes: 80, is_last }
+    fn log(bytes: u64, is_exhausted: bool) -> wal::Space {
+        wal::Space { bytes, append_bytes: bytes, reserve_bytes: 80, is_exhausted }
     }
 
     #[test]
@@ -737,7 +738,7 @@ mod tests {
 
     #[test]
     fn appends_leave_a_spare_for_commands() {
-        let (_files, receiver) = watch::channel(wal::Room { append_bytes: 90, ..log(200, true) });
+        let (_files, receiver) = watch::channel(wal::Space { append_bytes: 90, ..log(200, true) });
         let gate = ProposalGate::new(receiver);
         assert_eq!([10, 11].map(|len| gate.fits_append(len)), [Fit::Now, Fit::Never]);
         assert_eq!(gate.fits_command(&Command::Trim(stored::Trim::default())), Fit::Now);

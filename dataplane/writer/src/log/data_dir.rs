@@ -31,7 +31,9 @@ use pyramid_protocol::Entropy;
 use crate::log::disk::{self, Disk, Volume};
 use crate::log::wal;
 pub use crate::log::wal::Identity;
-use crate::objects::checkpoint::{self, Checkpoint};
+
+/// The directory of the checkpoint files.
+pub(crate) const CHECKPOINT_DIR: &str = "checkpoint";
 
 const MAGIC: &[u8; 8] = b"PYRAMID1";
 const VERSION: u32 = 3;
@@ -73,7 +75,7 @@ pub enum Error {
         needed_bytes.div_ceil(1 << 20),
         free_bytes >> 20
     )]
-    NoRoom { needed_bytes: u64, free_bytes: u64 },
+    NoSpace { needed_bytes: u64, free_bytes: u64 },
 
     /// The identity is unreadable, or is missing although a log exists. The replica must not join
     /// its cluster, and its files are left untouched.
@@ -108,7 +110,7 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// Returns any error except [`Error::Foreign`] and [`Error::NoRoom`]. Nothing is written.
+    /// Returns any error except [`Error::Foreign`] and [`Error::NoSpace`]. Nothing is written.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, Error> {
         let lock = disk.lock().map_err(|source| {
             if source.kind() == io::ErrorKind::WouldBlock {
@@ -142,8 +144,8 @@ impl DataDir {
     /// # Errors
     ///
     /// Fails if the operating system does not provide the location.
-    pub fn place(&self) -> io::Result<String> {
-        self.lock.place()
+    pub fn location(&self) -> io::Result<String> {
+        self.lock.location()
     }
 
     /// Returns the underlying disk.
@@ -158,8 +160,8 @@ impl DataDir {
     /// # Errors
     ///
     /// Returns [`Error::Foreign`], without writing, if the directory belongs to another node, and
-    /// [`Error::NoRoom`] if the volume is too small. After [`Error::Io`], a new process may retry.
-    pub fn found(
+    /// [`Error::NoSpace`] if the volume is too small. After [`Error::Io`], a new process may retry.
+    pub fn bootstrap(
         &mut self,
         cluster_id: [u8; 16],
         node_id: u64,
@@ -172,11 +174,11 @@ impl DataDir {
             }
             return Err(Error::Foreign { node_id: identity.node_id });
         }
-        let identity = Identity::draw(cluster_id, node_id, entropy);
+        let identity = Identity::generate(cluster_id, node_id, entropy);
         let disk = self.disk.as_ref();
         create_log(disk, config, || wal::create(disk, config, &identity))?;
         // An interrupted recovery may have left a checkpoint, which must not apply to the new log.
-        checkpoint::keep_only(disk, &[]).map_err(failed("remove", "checkpoint"))?;
+        retain_checkpoints(disk, &[]).map_err(failed("remove", "checkpoint"))?;
         self.write_identity(identity)?;
         Ok(identity)
     }
@@ -188,21 +190,20 @@ impl DataDir {
     /// # Errors
     ///
     /// Fails like [`DataDir::bootstrap`].
-    pub(crate) fn begin_with(
+    pub(crate) fn restore(
         &self,
         identity: &Identity,
-        checkpoint: &Checkpoint,
+        covers: wal::LogId,
         config: &wal::Config,
+        write_checkpoint: impl FnOnce(&dyn Disk) -> io::Result<u64>,
     ) -> Result<(), Error> {
         if let Contents::Member(Identity { node_id, .. }) = self.contents {
             return Err(Error::Foreign { node_id });
         }
-        let (disk, covers) = (self.disk.as_ref(), checkpoint.base.covers);
+        let disk = self.disk.as_ref();
         create_log(disk, config, || wal::create_after(disk, config, identity, covers))?;
-        let written = checkpoint.write(disk, &identity.cluster_id);
-        written.map_err(failed("write", "checkpoint"))?;
-        let others = checkpoint::keep_only(disk, &[covers.index]);
-        others.map_err(failed("remove", "checkpoint"))
+        write_checkpoint(disk).map_err(failed("write", "checkpoint"))?;
+        retain_checkpoints(disk, &[covers.index]).map_err(failed("remove", "checkpoint"))
     }
 
     /// Writes the identity, which commits a bootstrap or recovery.
@@ -227,7 +228,7 @@ impl DataDir {
 
 impl Identity {
     /// Generates the identity of a new volume and log.
-    pub(crate) fn draw(cluster_id: [u8; 16], node_id: u64, entropy: &dyn Entropy) -> Self {
+    pub(crate) fn generate(cluster_id: [u8; 16], node_id: u64, entropy: &dyn Entropy) -> Self {
         let (mut disk_id, mut wal_id) = ([0; 16], [0; 16]);
         entropy.fill(&mut disk_id);
         entropy.fill(&mut wal_id);
@@ -273,14 +274,39 @@ impl Identity {
 ///
 /// # Errors
 ///
-/// Returns [`Error::NoRoom`]. A volume that does not report its size passes the check.
-pub fn check_room(volume: Option<Volume>, config: &wal::Config) -> Result<(), Error> {
+/// Returns [`Error::NoSpace`]. A volume that does not report its size passes the check.
+pub fn check_free_space(volume: Option<Volume>, config: &wal::Config) -> Result<(), Error> {
     let Some(Volume { total_bytes, free_bytes }) = volume else { return Ok(()) };
     let needed_bytes = config.new_log_bytes();
     if total_bytes > 0 && free_bytes < needed_bytes {
-        return Err(Error::NoRoom { needed_bytes, free_bytes });
+        return Err(Error::NoSpace { needed_bytes, free_bytes });
     }
     Ok(())
+}
+
+/// Removes all checkpoint files, including unfinished ones, except those with these indexes.
+///
+/// # Errors
+///
+/// Returns the file system error. Safe to retry.
+pub fn retain_checkpoints(disk: &dyn Disk, kept: &[u64]) -> io::Result<()> {
+    let names = match disk.list(CHECKPOINT_DIR) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        names => names?,
+    };
+    let mut removed = false;
+    for name in names {
+        let is_ours = name.ends_with(".ckpt") || name.ends_with(".ckpt.tmp");
+        if is_ours && !kept.iter().any(|index| name == checkpoint_file_name(*index)) {
+            disk.remove(&format!("{CHECKPOINT_DIR}/{name}"))?;
+            removed = true;
+        }
+    }
+    if removed { disk.sync_dir(CHECKPOINT_DIR) } else { Ok(()) }
+}
+
+pub(crate) fn checkpoint_file_name(index: u64) -> String {
+    format!("{index:016x}.ckpt")
 }
 
 /// Runs `create`, and reports a full disk together with the space that the log needs.
@@ -292,7 +318,7 @@ fn create_log(
     let volume = disk.volume().ok();
     let Err(source) = create() else { return Ok(()) };
     if disk::is_full(&source) {
-        check_room(volume, config)?;
+        check_free_space(volume, config)?;
     }
     Err(failed("create", "wal")(source))
 }
@@ -329,6 +355,7 @@ mod tests {
 
     use super::*;
     use crate::log::disk::{OperationKind, SimDisk};
+    use crate::objects::checkpoint::{self, Checkpoint};
     use crate::state::State;
     use crate::state::view::Image;
 
@@ -347,31 +374,31 @@ mod tests {
         DataDir::open(Arc::new(disk.clone()))
     }
 
-    fn found(disk: &SimDisk) -> Result<Identity, Error> {
-        open(disk)?.found(CLUSTER, 3, &SeededEntropy::new(1), &config())
+    fn bootstrap(disk: &SimDisk) -> Result<Identity, Error> {
+        open(disk)?.bootstrap(CLUSTER, 3, &SeededEntropy::new(1), &config())
     }
 
     #[test]
     fn bootstrap_is_durable_and_idempotent() {
         let disk = SimDisk::new();
         assert_eq!(open(&disk).unwrap().contents(), Contents::Empty);
-        let identity = found(&disk).unwrap();
+        let identity = bootstrap(&disk).unwrap();
         assert_eq!((identity.cluster_id, identity.node_id), (CLUSTER, 3));
         assert_ne!(identity.disk_id, identity.wal_id);
         let disk = disk.after_power_cut(|_| false);
         assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));
-        assert_eq!(found(&disk).unwrap(), identity, "bootstrap must be idempotent");
+        assert_eq!(bootstrap(&disk).unwrap(), identity, "bootstrap must be idempotent");
         wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();
     }
 
     #[test]
     fn bootstrap_for_another_cluster_or_node_is_refused() {
         let disk = SimDisk::new();
-        let identity = found(&disk).unwrap();
+        let identity = bootstrap(&disk).unwrap();
         let before = disk.contents("identity").unwrap();
         for (cluster_id, node_id) in [([8; 16], 3), (CLUSTER, 4)] {
             let mut dir = open(&disk).unwrap();
-            let refused = dir.found(cluster_id, node_id, &SeededEntropy::new(2), &config());
+            let refused = dir.bootstrap(cluster_id, node_id, &SeededEntropy::new(2), &config());
             assert!(matches!(refused, Err(Error::Foreign { node_id: 3 })), "{refused:?}");
         }
         assert_eq!(disk.contents("identity").unwrap(), before);
@@ -390,18 +417,18 @@ mod tests {
     #[test]
     fn bootstrap_can_be_repeated_after_any_crash() {
         let reference = SimDisk::new();
-        found(&reference).unwrap();
+        bootstrap(&reference).unwrap();
         let mut states = 0;
         for crash_at in 0..=reference.operations() {
             let disk = SimDisk::new();
             disk.crash_at(crash_at);
-            let result = found(&disk);
+            let result = bootstrap(&disk);
             assert_eq!(result.is_ok(), crash_at == reference.operations(), "crash at {crash_at}");
             let pending = disk.pending();
             for mask in 0..1u32 << pending {
                 let disk = disk.after_power_cut(|piece| mask >> piece & 1 == 1);
                 let contents = open(&disk).unwrap().contents();
-                let identity = found(&disk).unwrap();
+                let identity = bootstrap(&disk).unwrap();
                 if let Contents::Member(member) = contents {
                     assert_eq!(identity, member);
                 }
@@ -416,8 +443,8 @@ mod tests {
         assert!(states > 30, "only {states} crash states");
     }
 
-    /// Returns a minimal checkpoint, as a recovery would produce it.
-    fn checkpoint(covers: wal::LogId) -> Checkpoint {
+    /// Restores the directory from a minimal checkpoint, as a recovery would.
+    fn restore(dir: &DataDir, identity: &Identity, covers: wal::LogId) {
         let state = State::from_image(stored::State {
             feature_level: 1,
             applied_term: covers.term,
@@ -426,17 +453,19 @@ mod tests {
             ..stored::State::default()
         });
         let image = Image { state: state.unwrap(), ..Image::default() };
-        Checkpoint { image, base: wal::Base { covers, flushed_lsn: 0, terms: Vec::new() } }
+        let base = wal::Base { covers, flushed_lsn: 0, terms: Vec::new() };
+        let write = |disk: &dyn Disk| Checkpoint { image, base }.write(disk, &CLUSTER);
+        dir.restore(identity, covers, &config(), write).unwrap();
     }
 
     #[test]
     fn restored_log_continues_after_the_checkpoint() {
         let (disk, covers) = (SimDisk::new(), wal::LogId { term: 7, index: 1 << 40 });
         let mut dir = open(&disk).unwrap();
-        let identity = Identity::draw(CLUSTER, 3, &SeededEntropy::new(1));
+        let identity = Identity::generate(CLUSTER, 3, &SeededEntropy::new(1));
         // The first iteration simulates an interrupted recovery.
         for covers in [wal::LogId { term: 6, index: 9 }, covers] {
-            dir.begin_with(&identity, &checkpoint(covers), &config()).unwrap();
+            restore(&dir, &identity, covers);
         }
         dir.write_identity(identity).unwrap();
         drop(dir);
@@ -462,12 +491,11 @@ mod tests {
     fn bootstrap_removes_checkpoints_of_an_interrupted_recovery() {
         let disk = SimDisk::new();
         let dir = open(&disk).unwrap();
-        let identity = Identity::draw(CLUSTER, 3, &SeededEntropy::new(1));
-        dir.begin_with(&identity, &checkpoint(wal::LogId { term: 7, index: 9 }), &config())
-            .unwrap();
+        let identity = Identity::generate(CLUSTER, 3, &SeededEntropy::new(1));
+        restore(&dir, &identity, wal::LogId { term: 7, index: 9 });
         drop(dir);
         assert_eq!(open(&disk).unwrap().contents(), Contents::Empty);
-        found(&disk).unwrap();
+        bootstrap(&disk).unwrap();
         assert!(checkpoint::find(&disk, &CLUSTER).unwrap().newest.is_none());
     }
 
@@ -475,27 +503,27 @@ mod tests {
     fn too_small_volume_is_reported_and_left_unchanged() {
         let disk = SimDisk::new();
         disk.set_capacity(Some(12 << 10));
-        let refused = found(&disk);
+        let refused = bootstrap(&disk);
         let expected: Result<Identity, _> =
-            Err(Error::NoRoom { needed_bytes: 48 << 10, free_bytes: 12 << 10 });
+            Err(Error::NoSpace { needed_bytes: 48 << 10, free_bytes: 12 << 10 });
         assert_eq!(format!("{refused:?}"), format!("{expected:?}"), "{expected:?}");
         assert_eq!(disk.list("wal").unwrap(), Vec::<String>::new());
-        let error = Error::NoRoom { needed_bytes: 64 << 20, free_bytes: 60 << 20 }.to_string();
+        let error = Error::NoSpace { needed_bytes: 64 << 20, free_bytes: 60 << 20 }.to_string();
         assert!(
             error.starts_with("not enough space: the log needs 64 MiB, but 60 MiB are free;"),
             "{error}"
         );
         disk.set_capacity(Some(32 << 10));
-        found(&disk).unwrap();
+        bootstrap(&disk).unwrap();
     }
 
     #[test]
     fn new_log_needs_space_for_its_spares() {
         let needed = |total_bytes: u64, free_bytes: u64| {
             let volume = Some(Volume { total_bytes, free_bytes });
-            match check_room(volume, &wal::Config::new(wal::default_bytes_max(volume), 0)) {
+            match check_free_space(volume, &wal::Config::new(wal::default_bytes_max(volume), 0)) {
                 Ok(()) => None,
-                Err(Error::NoRoom { needed_bytes, .. }) => Some(needed_bytes >> 20),
+                Err(Error::NoSpace { needed_bytes, .. }) => Some(needed_bytes >> 20),
                 Err(error) => panic!("{error}"),
             }
         };
@@ -507,7 +535,7 @@ mod tests {
     #[test]
     fn every_flipped_bit_of_the_identity_is_detected() {
         let disk = SimDisk::new();
-        found(&disk).unwrap();
+        bootstrap(&disk).unwrap();
         for bit in 0..IDENTITY_LEN * 8 {
             let disk = disk.after_kill();
             disk.damage("identity", |bytes| bytes[bit / 8] ^= 1 << (bit % 8)).unwrap();
@@ -525,7 +553,7 @@ mod tests {
     #[test]
     fn older_or_newer_format_is_refused() {
         let disk = SimDisk::new();
-        found(&disk).unwrap();
+        bootstrap(&disk).unwrap();
         for other in [2, 4] {
             disk.damage("identity", |bytes| {
                 bytes[8] = other;
@@ -544,7 +572,7 @@ mod tests {
     #[test]
     fn used_log_without_identity_is_quarantined() {
         let disk = SimDisk::new();
-        let identity = found(&disk).unwrap();
+        let identity = bootstrap(&disk).unwrap();
         let lost = disk.after_kill();
         lost.lose("identity").unwrap();
         assert_eq!(open(&lost).unwrap().contents(), Contents::Empty, "the log was never used");
@@ -561,7 +589,7 @@ mod tests {
     #[test]
     fn bootstrap_can_be_repeated_after_a_failed_sync() {
         let reference = SimDisk::new();
-        found(&reference).unwrap();
+        bootstrap(&reference).unwrap();
         let syncs = reference.trace().into_iter().enumerate();
         let syncs = syncs.filter(|(_, operation)| {
             matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDir)
@@ -569,10 +597,10 @@ mod tests {
         for (at, operation) in syncs {
             let disk = SimDisk::new();
             disk.fail_at(at, io::ErrorKind::Other);
-            let failed = found(&disk);
+            let failed = bootstrap(&disk);
             assert!(matches!(failed, Err(Error::Io { .. })), "{operation:?}: {failed:?}");
             let disk = disk.after_kill();
-            let identity = found(&disk).unwrap();
+            let identity = bootstrap(&disk).unwrap();
             let disk = disk.after_power_cut(|_| false);
             assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));
             wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();

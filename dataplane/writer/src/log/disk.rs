@@ -102,7 +102,7 @@ pub trait Lock: Send + Sync + fmt::Debug {
     /// Identifies the lock uniquely across machines, until its machine reboots. Two processes with
     /// the same location never hold the lock concurrently. A copy of the directory has a different
     /// location.
-    fn place(&self) -> io::Result<String>;
+    fn location(&self) -> io::Result<String>;
 }
 
 /// Returns whether the error means that the disk is full, which is the only transient disk error.
@@ -255,7 +255,7 @@ impl Drop for RealLock {
 }
 
 impl Lock for RealLock {
-    fn place(&self) -> io::Result<String> {
+    fn location(&self) -> io::Result<String> {
         let (boot, file) = (fs::read_to_string(BOOT_ID)?, self.0.metadata()?);
         Ok(format!("{} {} {}", boot.trim(), file.dev(), file.ino()))
     }
@@ -282,11 +282,11 @@ mod tests {
     #[test]
     fn copied_directory_has_a_different_lock_location() {
         let roots = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let place = |root: &Path| disk(root).lock().unwrap().place().unwrap();
-        let first = place(roots[0].path());
-        assert_eq!(place(roots[0].path()), first);
+        let location = |root: &Path| disk(root).lock().unwrap().location().unwrap();
+        let first = location(roots[0].path());
+        assert_eq!(location(roots[0].path()), first);
         fs::copy(roots[0].path().join(LOCK_FILE), roots[1].path().join(LOCK_FILE)).unwrap();
-        assert_ne!(place(roots[1].path()), first);
+        assert_ne!(location(roots[1].path()), first);
     }
 
     #[test]

@@ -210,7 +210,7 @@ impl Consensus {
 
     /// Returns the current term if this replica is the leader.
     #[must_use]
-    pub fn leads(&self) -> Option<u64> {
+    pub fn leader_term(&self) -> Option<u64> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         (metrics.state == ServerState::Leader).then(|| wal_vote(&metrics.vote).term)

@@ -238,12 +238,12 @@ pub enum Error {
     /// The truncation would remove committed entries. This violates a Raft invariant, and the
     /// replica must stop.
     #[error("truncating the log after {after:?} would remove committed entries up to {committed}")]
-    CutsCommitted { after: Option<LogId>, committed: LogId },
+    TruncatesCommitted { after: Option<LogId>, committed: LogId },
 
     /// The vote is older than the last one. This violates a Raft invariant, and the replica must
     /// stop.
     #[error("the vote for term {term} is older than the last vote, for term {last_term}")]
-    VoteWentBack { term: u64, last_term: u64 },
+    StaleVote { term: u64, last_term: u64 },
 
     /// The log has stopped. See [`Wal::fatal`].
     #[error("the log has stopped")]
@@ -269,14 +269,14 @@ pub enum Fatal {
         "the log needs another segment, but its budget of {wal_bytes_max} bytes and the reserve \
          are exhausted; raise the WAL budget"
     )]
-    BudgetUsedUp { wal_bytes_max: u64 },
+    BudgetExhausted { wal_bytes_max: u64 },
 }
 
 impl From<Fatal> for io::Error {
     fn from(fatal: Fatal) -> Self {
         let kind = match &fatal {
             Fatal::Io { source, .. } => source.kind(),
-            Fatal::BudgetUsedUp { .. } => io::ErrorKind::QuotaExceeded,
+            Fatal::BudgetExhausted { .. } => io::ErrorKind::QuotaExceeded,
         };
         Self::new(kind, fatal)
     }
@@ -299,14 +299,14 @@ pub struct Usage {
     /// The part of the budget that appends may use.
     pub max_bytes: u64,
     /// Whether the disk was full when the log last created a spare or wrote a block.
-    pub is_short_of_room: bool,
+    pub is_disk_full: bool,
 }
 
 impl Usage {
     /// Adds memory whose size depends on the log. The memory is charged to both the log's budget
     /// and its own limit, and the higher utilization applies.
     #[must_use]
-    pub fn with(self, memory_bytes: usize, memory_bytes_max: u64) -> Self {
+    pub fn with_memory(self, memory_bytes: usize, memory_bytes_max: u64) -> Self {
         let memory_bytes = u64::try_from(memory_bytes).unwrap_or(u64::MAX);
         let share = u128::from(memory_bytes) * u128::from(self.max_bytes);
         let share = u64::try_from(share / u128::from(memory_bytes_max.max(1))).unwrap_or(u64::MAX);
@@ -316,21 +316,21 @@ impl Usage {
     /// Returns whether to seal chunks early and throttle appends.
     #[must_use]
     pub fn is_under_pressure(&self) -> bool {
-        self.is_short_of_room || self.is_above(PRESSURE_PERCENT)
+        self.is_disk_full || self.is_above(PRESSURE_PERCENT)
     }
 
     /// Returns whether appends must get a retryable refusal. Commands that free space continue to
     /// be accepted from a reserve.
     #[must_use]
     pub fn refuses_appends(&self) -> bool {
-        self.is_short_of_room || self.is_above(REFUSE_PERCENT)
+        self.is_disk_full || self.is_above(REFUSE_PERCENT)
     }
 
     /// Returns the priority for building chunks and snapshots, which are needed to purge the log.
     /// They normally yield to appends, until a filling log shows that they are falling behind.
     #[must_use]
     pub fn background_priority(&self) -> Priority {
-        if self.is_short_of_room || self.is_above(CATCH_UP_PERCENT) {
+        if self.is_disk_full || self.is_above(CATCH_UP_PERCENT) {
             Priority::Normal
         } else {
             Priority::Low
@@ -355,16 +355,16 @@ impl Usage {
 
 /// The space that the log can use before it needs another file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct Space {
     /// The free space in the existing files.
     pub bytes: u64,
     /// The free space for appends, which must leave one spare if no more can be created.
     pub append_bytes: u64,
     /// The part of the space that is reserved for entries that free space, and for the next
     /// startup.
-    pub kept_bytes: u64,
+    pub reserve_bytes: u64,
     /// Whether no further file can be created, because the disk is full or the budget is exhausted.
-    pub is_last: bool,
+    pub is_exhausted: bool,
 }
 
 #[cfg(test)]
@@ -373,28 +373,28 @@ mod tests {
 
     #[test]
     fn higher_utilization_of_the_two_budgets_applies() {
-        let log = Usage { used_bytes: 100, max_bytes: 1_000, is_short_of_room: false };
-        let used = [0, 5, 45, 50].map(|memory_bytes| log.with(memory_bytes, 50).used_bytes);
+        let log = Usage { used_bytes: 100, max_bytes: 1_000, is_disk_full: false };
+        let used = [0, 5, 45, 50].map(|memory_bytes| log.with_memory(memory_bytes, 50).used_bytes);
         assert_eq!(used, [100, 105, 900, 1_000]);
     }
 
     #[test]
     fn background_priority_rises_before_appends_are_throttled() {
-        let usage = |used_bytes| Usage { used_bytes, max_bytes: 1_000, is_short_of_room: false };
+        let usage = |used_bytes| Usage { used_bytes, max_bytes: 1_000, is_disk_full: false };
         assert_eq!([0, 500].map(|used| usage(used).background_priority()), [Priority::Low; 2]);
         assert_eq!(
             [501, 2_000].map(|used| usage(used).background_priority()),
             [Priority::Normal; 2]
         );
         assert!(!usage(501).is_under_pressure());
-        let disk_full = Usage { is_short_of_room: true, ..usage(0) };
+        let disk_full = Usage { is_disk_full: true, ..usage(0) };
         assert_eq!(disk_full.background_priority(), Priority::Normal);
     }
 
     #[test]
     fn admission_falls_linearly_between_pressure_and_refusal() {
         let permille = [0, 699, 700, 705, 800, 899, 900, 901, 2_000].map(|used_bytes| {
-            Usage { used_bytes, max_bytes: 1_000, is_short_of_room: false }.admitted_permille()
+            Usage { used_bytes, max_bytes: 1_000, is_disk_full: false }.admitted_permille()
         });
         assert_eq!(permille, [1_000, 1_000, 1_000, 975, 500, 5, 0, 0, 0]);
     }

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::log_time::LogTime;
 use crate::log::raft::Consensus;
-use crate::member::rights::Caller;
+use crate::member::permissions::Caller;
 
 /// The maximum number of stream reports that are kept per pusher.
 const REPORTS_MAX: usize = 10_000;

@@ -12,7 +12,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::Status;
 
 use crate::member::Member;
-use crate::member::rights::{Access, Caller, Permission};
+use crate::member::permissions::{Access, Caller, Permission};
 use crate::state::State;
 
 /// The default interval between messages. The next two constants bound the requested interval.

@@ -330,7 +330,7 @@ impl Bucket {
         if let Ok(written) = timeout(LOG_TIMEOUT, written.as_mut()).await {
             return written;
         }
-        if self.wal.usage().is_short_of_room {
+        if self.wal.usage().is_disk_full {
             return Ok(());
         }
         // A later response would be too late, and the next check would find a new holder.
@@ -542,7 +542,7 @@ impl Bucket {
             done.send(result.is_ok()).ok();
         });
         let stopped = || Error::Log(Failure::Unknown);
-        self.wal.compared(on_flushed).map_err(|_| stopped())?;
+        self.wal.mark_verified(on_flushed).map_err(|_| stopped())?;
         if flushed.await.unwrap_or(false) { Ok(()) } else { Err(stopped()) }
     }
 

@@ -27,15 +27,13 @@ use prost::Message as _;
 use pyramid_protocol::pb::stored::v1 as stored;
 use sha2::{Digest as _, Sha256};
 
+use crate::log::data_dir::{CHECKPOINT_DIR as DIR, checkpoint_file_name as file_name};
 use crate::log::disk::Disk;
 use crate::log::wal;
 use crate::state::State;
 use crate::state::entry::LogId;
 use crate::state::live_index::LiveIndex;
 use crate::state::view::Image;
-
-/// The checkpoint directory, relative to the root of the disk.
-const DIR: &str = "checkpoint";
 
 const MAGIC: &[u8; 8] = b"PYRCKPT1";
 const VERSION: u32 = 1;
@@ -271,31 +269,6 @@ pub fn open(
     Ok(Checkpoint::decode(&bytes, cluster_id))
 }
 
-/// Removes all checkpoint files, including unfinished ones, except those with these indexes.
-///
-/// # Errors
-///
-/// Returns the file system error. Safe to retry.
-pub fn keep_only(disk: &dyn Disk, kept: &[u64]) -> io::Result<()> {
-    let names = match disk.list(DIR) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        names => names?,
-    };
-    let mut removed = false;
-    for name in names {
-        let is_ours = name.ends_with(".ckpt") || name.ends_with(".ckpt.tmp");
-        if is_ours && !kept.iter().any(|index| name == file_name(*index)) {
-            disk.remove(&format!("{DIR}/{name}"))?;
-            removed = true;
-        }
-    }
-    if removed { disk.sync_dir(DIR) } else { Ok(()) }
-}
-
-fn file_name(index: u64) -> String {
-    format!("{index:016x}.ckpt")
-}
-
 fn path(index: u64) -> String {
     format!("{DIR}/{}", file_name(index))
 }
@@ -441,7 +414,8 @@ mod tests {
                 let is_new = found.as_ref().is_some_and(|item| item.base == second.base);
                 assert_same(found.as_ref(), if is_new { &second } else { &first });
                 *if is_new { &mut newer } else { &mut older } += 1;
-                keep_only(&disk, &[first.base.covers.index]).unwrap();
+                crate::log::data_dir::retain_checkpoints(&disk, &[first.base.covers.index])
+                    .unwrap();
                 assert_eq!(disk.list(DIR).unwrap(), [file_name(first.base.covers.index)]);
             }
         }

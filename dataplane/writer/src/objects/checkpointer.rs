@@ -20,10 +20,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::log::appender::AppenderHandle;
+use crate::log::data_dir::retain_checkpoints;
 use crate::log::disk::{Disk, is_full};
 use crate::log::raft::Consensus;
 use crate::log::wal::{LogId, Wal};
-use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, keep_only, open};
+use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, open};
 use crate::objects::shipper::ShipperHandle;
 use crate::objects::snapshot::{Error, Publisher, SnapshotRetention};
 use crate::state::State;
@@ -232,7 +233,7 @@ impl Checkpointer {
             let writing = threads.spawn_blocking(move || checkpoint.write(&*disk, &cluster_id));
             let written = writing.await.expect("writing a checkpoint does not panic");
             // The log cannot shrink without a checkpoint, so release a spare WAL file and retry.
-            if !written.as_ref().is_err_and(is_full) || !wal.give_room().await {
+            if !written.as_ref().is_err_and(is_full) || !wal.release_space().await {
                 break written;
             }
         };
@@ -261,7 +262,7 @@ impl Checkpointer {
         let retained = self.kept.iter().map(|kept| kept.index).chain(self.retention.candidate());
         let (disk, retained) = (Arc::clone(&self.parts.disk), retained.collect::<Vec<_>>());
         let threads = self.parts.publisher.chunks.threads;
-        let removing = threads.spawn_blocking(move || keep_only(&*disk, &retained));
+        let removing = threads.spawn_blocking(move || retain_checkpoints(&*disk, &retained));
         removing.await.expect("removing checkpoints does not panic")
     }
 

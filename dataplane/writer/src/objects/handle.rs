@@ -138,7 +138,7 @@ impl ShipperHandle {
         let to_ship = SHIPPING_LOG_BYTES * u64::try_from(streams).unwrap_or(u64::MAX >> 16);
         let mut usage = wal.usage();
         usage.used_bytes = usage.used_bytes.saturating_add(to_ship);
-        usage.with(memory_bytes, self.defaults.live_index_bytes_max)
+        usage.with_memory(memory_bytes, self.defaults.live_index_bytes_max)
     }
 
     /// Returns the error of the last chunk upload or of the last object store check. The string is

@@ -38,6 +38,7 @@ use tokio::time::{Instant, sleep};
 use self::plan::{Plan, PlanInputs};
 use self::scan::Snapshots;
 use crate::log::data_dir::{self, Contents, DataDir, Identity};
+use crate::log::disk::Disk;
 use crate::log::wal;
 use crate::objects::bucket::claim::{ClaimState, Conflict, Id, Step};
 use crate::objects::bucket::{
@@ -305,14 +306,15 @@ impl Recovery {
         if let Contents::Member(Identity { node_id, .. }) = directory.contents() {
             return Err(Error::DataDir(data_dir::Error::Foreign { node_id }));
         }
-        data_dir::check_room(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
+        data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
         let fence = self.fence().await?;
         let identity = self.identity(&fence);
         let (plan, snapshots) = self.read(&fence, identity).await?;
         self.check(&fence).await?;
         self.set_phase(Phase::Writing, 0);
         let checkpoint = self.store(plan.state.clone()).await?;
-        directory.begin_with(&identity, &checkpoint, wal).map_err(Error::DataDir)?;
+        let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
+        directory.restore(&identity, checkpoint.base.covers, wal, write).map_err(Error::DataDir)?;
         // Check as late as possible, so that a recovery that has taken over since then wins.
         self.check(&fence).await?;
         directory.write_identity(identity).map_err(Error::DataDir)?;
@@ -323,7 +325,7 @@ impl Recovery {
     /// and no other recovery has this epoch.
     fn identity(&self, fence: &Fence) -> Identity {
         let node_id = (u64::from(fence.epoch) << 32) | 1;
-        Identity::draw(*self.chunks.names.cluster_id().as_bytes(), node_id, &*self.entropy)
+        Identity::generate(*self.chunks.names.cluster_id().as_bytes(), node_id, &*self.entropy)
     }
 
     /// Scans the bucket and plans the new State. Lists again if objects are missing.

@@ -38,7 +38,7 @@ impl SharedVolume {
             Ok(Err(_)) | Err(_) => 0,
         };
         // If the WAL's volume has enough space, the store is on another volume.
-        free_bytes < object_bytes.saturating_add(MARGIN_BYTES) && self.wal.give_room().await
+        free_bytes < object_bytes.saturating_add(MARGIN_BYTES) && self.wal.release_space().await
     }
 }
 

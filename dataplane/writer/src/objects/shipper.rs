@@ -146,12 +146,12 @@ impl Shipper {
         if status == std::mem::replace(&mut self.logged_usage, status) {
             return;
         }
-        let wal::Usage { used_bytes, max_bytes, is_short_of_room } = usage;
+        let wal::Usage { used_bytes, max_bytes, is_disk_full } = usage;
         match status {
             (_, true) => tracing::error!(
                 used_bytes,
                 max_bytes,
-                is_short_of_room,
+                is_disk_full,
                 "the write-ahead log is full; refusing appends"
             ),
             (true, false) => tracing::warn!(

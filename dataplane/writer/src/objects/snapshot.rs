@@ -129,7 +129,7 @@ impl Publisher {
         let published = stored::SnapshotPublished { snapshot: Some(snapshot) };
         let (_, applied) = self
             .appender
-            .command_when_room(Command::SnapshotPublished(published))
+            .command_retrying_when_full(Command::SnapshotPublished(published))
             .await
             .map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)

@@ -416,7 +416,7 @@ impl Uploader {
 
     async fn command(&self, command: Command) -> Result<(), Error> {
         let (_, applied) =
-            self.handle.appender.command_when_room(command).await.map_err(Error::Log)?;
+            self.handle.appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 }

@@ -98,7 +98,7 @@ impl Collector for ReplicaCollector {
         gauges! { scrape;
             "serving" = Some(u64::from(member.is_some())),
                 "1 if the replica has data and accepts requests";
-            "leader" = Some(u64::from(consensus.and_then(Consensus::leads).is_some())),
+            "leader" = Some(u64::from(consensus.and_then(Consensus::leader_term).is_some())),
                 "1 if this replica is the leader";
             "leader_known" = Some(u64::from(consensus.and_then(Consensus::leader).is_some())),
                 "1 if this replica knows the leader";
@@ -126,7 +126,7 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
             "Size of the write-ahead log, plus its live index and the space needed to ship it";
         "wal_max" in Bytes = usage.map(|usage| usage.max_bytes),
             "Budget of the write-ahead log, excluding one spare segment";
-        "wal_refuses" = usage.map(|usage| u64::from(usage.refuses_appends())),
+        "wal_full" = usage.map(|usage| u64::from(usage.refuses_appends())),
             "1 if appends are refused because the write-ahead log or its disk is full";
         "snapshot_index" = snapshot.map(|snapshot| snapshot.index),
             "Highest log index in a published snapshot; absent if there is none";
@@ -138,7 +138,7 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
             "Current log time as a Unix timestamp; reported by the leader only";
         "key_file_refused" = member.map(|member| u64::from(member.chunks.keks.is_refused())),
             "1 if the key file is unreadable or lacks a key that is in use";
-        "keys_needed" = member.map(keys_needed),
+        "keys_in_use" = member.map(keys_in_use),
             "Number of keys in the key file that stored objects depend on";
     }
     Ok(())
@@ -167,7 +167,7 @@ fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result
 }
 
 /// Returns the number of KEKs in use. The newest one always counts.
-fn keys_needed(member: &Member) -> u64 {
+fn keys_in_use(member: &Member) -> u64 {
     let keks = member.chunks.keks.current();
     count(keks.ids().filter(|id| !member.shipper.is_unused(id)).count())
 }

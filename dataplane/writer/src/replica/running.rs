@@ -121,7 +121,7 @@ impl Running {
         // The heartbeat task stops with the thread.
         drop(raft_thread.spawn(vitals.raft_started(consensus.clone()).keep_beating()));
         let (appender, handle) =
-            Appender::new(consensus.clone(), Arc::clone(&view), Arc::clone(clock), wal.room());
+            Appender::new(consensus.clone(), Arc::clone(&view), Arc::clone(clock), wal.space());
         let appender = raft_thread.spawn(appender.run(shutdown.clone()));
 
         let bucket = Bucket::new(

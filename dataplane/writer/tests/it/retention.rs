@@ -479,7 +479,7 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     .await;
     assert_eq!(objects_of(store, a), []);
     assert!(!objects_of(store, b).contains(&leftover));
-    wait_for_metric(&writer, "keys_needed", 1.0).await;
+    wait_for_metric(&writer, "keys_in_use", 1.0).await;
     assert_eq!(writer.values("b", 0).await.len(), 2);
     writer.stop().await;
 }

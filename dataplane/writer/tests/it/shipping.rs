@@ -579,7 +579,7 @@ async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> Snapsho
     fs::copy(from.path().join("kek"), to.path().join("kek")).unwrap();
     fs::create_dir(to.path().join("data")).unwrap();
     let mut target = open(to);
-    let identity = target.found(CLUSTER, 1, &SystemEntropy, &config).unwrap();
+    let identity = target.bootstrap(CLUSTER, 1, &SystemEntropy, &config).unwrap();
     let covers = state.applied().unwrap();
     assert_eq!((covers.term, covers.index), (term, index));
     let image = Image { state, snapshot: Some(snapshot.clone()), ..Image::default() };

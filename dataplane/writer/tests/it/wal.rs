@@ -136,7 +136,7 @@ fn opened_at_is_from_first_open_since_last_comparison() {
         let (wal, opened, mut driver) = open(&disk).unwrap();
         seen.push(opened.opened_at);
         if is_compared {
-            wal.compared(Box::new(|result| result.unwrap())).unwrap();
+            wal.mark_verified(Box::new(|result| result.unwrap())).unwrap();
         }
         append(&wal, &mut driver, indexes);
     }
@@ -158,7 +158,7 @@ fn acknowledged_comparison_survives_power_cut() {
     let on_flushed = Box::new(move |result: std::io::Result<()>| {
         flag.store(result.is_ok(), Ordering::Relaxed);
     });
-    wal.compared(on_flushed).unwrap();
+    wal.mark_verified(on_flushed).unwrap();
     assert!(!is_flushed.load(Ordering::Relaxed));
     assert_eq!(opened_at(&disk.after_power_cut(|_| false)), Some(2));
     driver.turn(Duration::ZERO);
@@ -167,7 +167,7 @@ fn acknowledged_comparison_survives_power_cut() {
 
     // A repeated comparison changes nothing, so nothing is written.
     let operations = disk.operations();
-    wal.compared(Box::new(|result| result.unwrap())).unwrap();
+    wal.mark_verified(Box::new(|result| result.unwrap())).unwrap();
     driver.turn(Duration::ZERO);
     assert_eq!(disk.operations(), operations);
 }
@@ -258,7 +258,7 @@ fn flushed_entries_survive_restart() {
     let root = tempfile::tempdir().unwrap();
     let open = || DataDir::open(Arc::new(RealDisk::open(root.path()).unwrap())).unwrap();
     let mut dir = open();
-    let identity = dir.found([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
+    let identity = dir.bootstrap([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
     let (wal, opened) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
     assert_eq!((opened.last, opened.vote), (None, None));
 
@@ -322,7 +322,7 @@ fn flushed_entries_survive_restart() {
 fn inline_append_completes_before_returning() {
     let root = tempfile::tempdir().unwrap();
     let mut dir = DataDir::open(Arc::new(RealDisk::open(root.path()).unwrap())).unwrap();
-    let identity = dir.found([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
+    let identity = dir.bootstrap([1; 16], 1, &SystemEntropy, &real_config()).unwrap();
     let (wal, _) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
     // The log's own thread may be busy writing, so allow several attempts.
     let is_inline = (1..=100).any(|index| {

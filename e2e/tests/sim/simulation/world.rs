@@ -338,7 +338,7 @@ impl World {
                 self.next(next)?;
             }
         }
-        self.machine.disk.mend();
+        self.machine.disk.clear_faults();
         self.network.hold(Duration::ZERO);
         // Let components that were just hit exit and restart, and let held traffic arrive.
         self.advance(2 * DOWN_MAX + HELD_MAX).await

@@ -123,7 +123,7 @@ impl SimDisk {
     }
 
     /// Cancels all scheduled faults that have not occurred yet.
-    pub fn mend(&self) {
+    pub fn clear_faults(&self) {
         let mut state = self.state.lock();
         state.crash_at = None;
         state.failures.clear();
@@ -521,7 +521,7 @@ impl File for SimFile {
 struct SimLock(SimDisk);
 
 impl Lock for SimLock {
-    fn place(&self) -> io::Result<String> {
+    fn location(&self) -> io::Result<String> {
         Ok(format!("simulated disk {}", self.0.state.lock().copy))
     }
 }

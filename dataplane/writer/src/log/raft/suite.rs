@@ -117,7 +117,7 @@ impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, Guard> for Builder {
         let directory = tempfile::tempdir().unwrap();
         let disk = Arc::new(RealDisk::open(directory.path()).unwrap());
         let mut data_dir = DataDir::open(disk).unwrap();
-        let identity = data_dir.found([1; 16], 1, &SeededEntropy::new(1), &config).unwrap();
+        let identity = data_dir.bootstrap([1; 16], 1, &SeededEntropy::new(1), &config).unwrap();
         let disk = Arc::clone(data_dir.disk());
         let (wal, _) = Wal::open(disk, config, &identity, None).unwrap();
         let (log, _) = LogStore::new(wal.clone(), 1);

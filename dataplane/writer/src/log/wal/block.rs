@@ -177,7 +177,7 @@ pub fn block_len(body_len: u64) -> u64 {
 
 /// The header fields that cannot be derived from a block's frames.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
+pub struct Placement {
     /// The position of the block. Everything before it must be flushed.
     pub lsn: u64,
     /// The `header_crc` of the previous block.
@@ -200,7 +200,7 @@ pub struct Place {
 ///
 /// Panics if the frames total 4 GiB or more.
 pub fn encode<'a>(
-    place: Place,
+    placement: Placement,
     seed: u32,
     frames: impl Iterator<Item = &'a Frame>,
     out: &mut Vec<u8>,
@@ -219,17 +219,17 @@ pub fn encode<'a>(
         }
     }
     let header = Header {
-        lsn: place.lsn,
-        durable_lsn: place.lsn,
+        lsn: placement.lsn,
+        durable_lsn: placement.lsn,
         body_len: u32::try_from(out.len() - HEADER_LEN).expect("a block is smaller than 4 GiB"),
         frame_count,
-        prev_header_crc: place.prev_header_crc,
-        open_count: place.open_count,
+        prev_header_crc: placement.prev_header_crc,
+        open_count: placement.open_count,
         first_index,
-        term: place.term,
-        flags: if place.is_first { FLAG_FIRST } else { 0 }
-            | if place.is_idle { FLAG_IDLE } else { 0 }
-            | if place.is_used { FLAG_USED } else { 0 },
+        term: placement.term,
+        flags: if placement.is_first { FLAG_FIRST } else { 0 }
+            | if placement.is_idle { FLAG_IDLE } else { 0 }
+            | if placement.is_used { FLAG_USED } else { 0 },
         frames_crc,
     };
     let (bytes, header_crc) = header.encode(seed);
@@ -245,16 +245,16 @@ pub fn encode<'a>(
 /// # Errors
 ///
 /// Fails if a frame is invalid or the frames do not match the header.
-pub fn decode_body(header: &Header, mut body: Bytes) -> Result<Vec<Frame>, frame::Bad> {
+pub fn decode_body(header: &Header, mut body: Bytes) -> Result<Vec<Frame>, frame::DecodeError> {
     let mut frames = Vec::new();
     let mut frames_crc = 0;
     for _ in 0..header.frame_count {
-        let head = body.get(..frame::HEADER_LEN).ok_or(frame::Bad::Incomplete)?;
+        let head = body.get(..frame::HEADER_LEN).ok_or(frame::DecodeError::Incomplete)?;
         frames_crc = crc32c::crc32c_append(frames_crc, head);
         frames.push(Frame::decode(&mut body)?);
     }
     if frames_crc != header.frames_crc || !body.is_empty() {
-        return Err(frame::Bad::Damaged);
+        return Err(frame::DecodeError::Damaged);
     }
     Ok(frames)
 }
@@ -268,8 +268,8 @@ mod tests {
 
     const SEED: u32 = 0xfeed;
 
-    fn place(lsn: u64) -> Place {
-        Place {
+    fn placement(lsn: u64) -> Placement {
+        Placement {
             lsn,
             prev_header_crc: 77,
             open_count: 3,
@@ -282,7 +282,7 @@ mod tests {
 
     fn encoded(frames: &[Frame]) -> (Vec<u8>, CheckedHeader) {
         let mut bytes = vec![9; 10_000];
-        let checked = encode(place(8192), SEED, frames.iter(), &mut bytes);
+        let checked = encode(placement(8192), SEED, frames.iter(), &mut bytes);
         (bytes, checked)
     }
 

@@ -11,11 +11,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::log::wal::block::{self, CheckedHeader, Place};
+use crate::log::wal::block::{self, CheckedHeader, Placement};
 use crate::log::wal::files::{FileWork, FileWorkResult, Files};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::Sample;
-use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Room, Vote};
+use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Space, Vote};
 
 /// One frame in the queue.
 #[derive(Clone, Debug)]
@@ -223,8 +223,8 @@ impl Core {
 
     /// Returns whether the last spare or the last write found the disk full.
     #[must_use]
-    pub fn is_short_of_room(&self) -> bool {
-        self.retry.is_some() || self.files.is_short_of_room()
+    pub fn is_disk_full(&self) -> bool {
+        self.retry.is_some() || self.files.is_disk_full()
     }
 
     /// Returns whether the last [`Input::ReleaseSpace`] freed space, or `None` while it is in
@@ -236,8 +236,8 @@ impl Core {
 
     /// Returns the free space in the existing files.
     #[must_use]
-    pub fn room(&self) -> Room {
-        self.files.room(self.tail.end - self.tail.position, &self.config)
+    pub fn space(&self) -> Space {
+        self.files.space(self.tail.end - self.tail.position, &self.config)
     }
 
     /// Returns whether the current file operation is blocking other work, or soon will.
@@ -278,7 +278,7 @@ impl Core {
                     self.fatal = Some(fatal);
                 }
             }
-            Input::ReleaseSpace => self.files.give_room(now),
+            Input::ReleaseSpace => self.files.release_space(now),
             Input::Stop => self.is_stopping = true,
         }
         if self.fatal.is_none() && self.in_flight.is_none() {
@@ -395,7 +395,7 @@ impl Core {
                 self.files.wait_for_spare();
                 if self.files.is_exhausted(&self.config) {
                     let wal_bytes_max = self.config.wal_bytes_max;
-                    self.fatal = Some(Fatal::BudgetUsedUp { wal_bytes_max });
+                    self.fatal = Some(Fatal::BudgetExhausted { wal_bytes_max });
                 }
             }
             return None;
@@ -424,7 +424,7 @@ impl Core {
             self.tail.apply(frame);
         }
         let lsn = self.tail.position;
-        let place = Place {
+        let placement = Placement {
             lsn,
             prev_header_crc: self.prev_header_crc,
             open_count: self.tail.open_count,
@@ -435,7 +435,7 @@ impl Core {
             is_idle: plan.is_idle,
         };
         let mut bytes = std::mem::take(&mut self.buffer);
-        let checked = block::encode(place, self.seed, frames.iter(), &mut bytes);
+        let checked = block::encode(placement, self.seed, frames.iter(), &mut bytes);
         let first_entry = checked.header.first_index.map(|index| (index, lsn));
         if is_first {
             self.files.set_first_index(checked.header.first_index);
@@ -749,7 +749,7 @@ mod tests {
     fn nothing_is_written_after_a_fatal_error() {
         let mut core = core_at(8192);
         core.step(Input::Queue(vec![item(entry(1, 1), 1), item(entry(2, 9000), 2)]), MS);
-        let fatal = Fatal::BudgetUsedUp { wal_bytes_max: 1 };
+        let fatal = Fatal::BudgetExhausted { wal_bytes_max: 1 };
         let result = Err(fatal);
         let output = core.step(Input::Written { result, buffer: Vec::new() }, MS);
         assert!(output.fatal.is_some() && output.flushed.is_none() && output.write.is_none());

@@ -23,7 +23,7 @@ use crate::log::wal::core::{Core, Flushed, Input, Item, Write};
 use crate::log::wal::files::{FileWork, FileWorkKind, FileWorkResult};
 use crate::log::wal::log::Log;
 use crate::log::wal::segment::{self, failed};
-use crate::log::wal::{Callback, Config, Fatal, LogId, Room};
+use crate::log::wal::{Callback, Config, Fatal, LogId, Space};
 
 /// The state that the handle and the driver share.
 #[derive(Debug)]
@@ -41,9 +41,9 @@ pub(crate) struct Shared {
     pub(crate) flushed_lsn: AtomicU64,
     pub(crate) fatal: watch::Sender<Option<Fatal>>,
     pub(crate) used_bytes: AtomicU64,
-    pub(crate) is_short_of_room: AtomicBool,
+    pub(crate) is_disk_full: AtomicBool,
     /// Notifies only when the space grows or its exhaustion changes.
-    pub(crate) room: watch::Sender<Room>,
+    pub(crate) space: watch::Sender<Space>,
     /// Throttles the thread that fills spares.
     throttle: Throttle,
     /// The heartbeat of the WAL thread, which also beats while idle.
@@ -107,8 +107,8 @@ impl Shared {
             flushed_lsn: AtomicU64::new(0),
             fatal: watch::Sender::new(None),
             used_bytes: AtomicU64::new(0),
-            is_short_of_room: AtomicBool::new(false),
-            room: watch::Sender::default(),
+            is_disk_full: AtomicBool::new(false),
+            space: watch::Sender::default(),
             throttle: Throttle::default(),
             pulse: Pulse::default(),
         }
@@ -273,13 +273,13 @@ impl Driver {
     }
 
     fn publish(&mut self, flushed: Option<Flushed>) {
-        self.shared.is_short_of_room.store(self.core.is_short_of_room(), Ordering::Relaxed);
+        self.shared.is_disk_full.store(self.core.is_disk_full(), Ordering::Relaxed);
         self.shared.throttle.set_urgent(self.core.waits_for_files());
-        self.shared.room.send_if_modified(|room| {
-            let before = mem::replace(room, self.core.room());
-            room.bytes > before.bytes
-                || room.append_bytes > before.append_bytes
-                || room.is_last != before.is_last
+        self.shared.space.send_if_modified(|space| {
+            let before = mem::replace(space, self.core.space());
+            space.bytes > before.bytes
+                || space.append_bytes > before.append_bytes
+                || space.is_exhausted != before.is_exhausted
         });
         if let Some(released) = self.core.has_released_space() {
             for request in self.space_requests.drain(..) {

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::log::wal::{Config, Fatal, RESERVE_SEGMENTS, Room};
+use crate::log::wal::{Config, Fatal, RESERVE_SEGMENTS, Space};
 
 /// The initial retry delay when the disk is full.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -249,7 +249,7 @@ impl Files {
 
     /// Schedules the removal of a spare because another file on the volume needs space. The spare
     /// is not replaced for a while.
-    pub(super) fn give_room(&mut self, now: Duration) {
+    pub(super) fn release_space(&mut self, now: Duration) {
         self.is_releasing = true;
         self.has_released = false;
         self.skips_recycling = true;
@@ -355,27 +355,27 @@ impl Files {
     }
 
     /// Returns the writable space, given `left_bytes` of free space in the newest segment.
-    pub(super) fn room(&self, left_bytes: u64, config: &Config) -> Room {
+    pub(super) fn space(&self, left_bytes: u64, config: &Config) -> Space {
         let (segments, spares) = (to_u64(self.segments.len()), to_u64(self.ready.len()));
         // The rest of the current segment may be skipped, so it does not add to the spares.
         let with = |spares: u64| left_bytes.max(spares * config.segment_bytes);
-        let is_last = self.is_short_of_room() || segments + spares >= config.files_max();
-        let reserved = if is_last { config.spares_reserved() } else { 0 };
+        let is_exhausted = self.is_disk_full() || segments + spares >= config.files_max();
+        let reserved = if is_exhausted { config.spares_reserved() } else { 0 };
         let append_bytes = if segments + reserved > config.files_max() {
             // The newest segment was the reserved spare.
             0
         } else {
             with(spares.saturating_sub(reserved))
         };
-        Room {
+        Space {
             bytes: with(spares),
             append_bytes,
-            kept_bytes: config.segment_bytes / RESERVE_DIVISOR,
-            is_last,
+            reserve_bytes: config.segment_bytes / RESERVE_DIVISOR,
+            is_exhausted,
         }
     }
 
-    pub(super) fn is_short_of_room(&self) -> bool {
+    pub(super) fn is_disk_full(&self) -> bool {
         self.wait.is_some()
     }
 

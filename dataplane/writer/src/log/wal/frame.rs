@@ -90,7 +90,7 @@ pub struct SegmentHead {
 
 /// The reason why a frame cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bad {
+pub enum DecodeError {
     /// The input ends in the middle of the frame.
     Incomplete,
     /// The checksum does not match.
@@ -157,18 +157,18 @@ impl Frame {
     /// # Errors
     ///
     /// Fails if the frame is incomplete, damaged or unknown. `bytes` must not be used afterwards.
-    pub fn decode(bytes: &mut Bytes) -> Result<Self, Bad> {
-        let header = bytes.get(..HEADER_LEN).ok_or(Bad::Incomplete)?;
+    pub fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        let header = bytes.get(..HEADER_LEN).ok_or(DecodeError::Incomplete)?;
         let mut fields = header;
-        let kind = fields.try_get_u8().map_err(|_| Bad::Incomplete)?;
-        let rest = fields.try_get_uint_le(3).map_err(|_| Bad::Incomplete)?;
-        let len = fields.try_get_u32_le().map_err(|_| Bad::Incomplete)?;
-        let id = get_log_id(&mut fields).ok_or(Bad::Incomplete)?;
-        let crc = fields.try_get_u32_le().map_err(|_| Bad::Incomplete)?;
-        let len = usize::try_from(len).map_err(|_| Bad::Incomplete)?;
-        let padded = len.checked_next_multiple_of(ALIGN).ok_or(Bad::Incomplete)?;
+        let kind = fields.try_get_u8().map_err(|_| DecodeError::Incomplete)?;
+        let rest = fields.try_get_uint_le(3).map_err(|_| DecodeError::Incomplete)?;
+        let len = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
+        let id = get_log_id(&mut fields).ok_or(DecodeError::Incomplete)?;
+        let crc = fields.try_get_u32_le().map_err(|_| DecodeError::Incomplete)?;
+        let len = usize::try_from(len).map_err(|_| DecodeError::Incomplete)?;
+        let padded = len.checked_next_multiple_of(ALIGN).ok_or(DecodeError::Incomplete)?;
         if bytes.len() - HEADER_LEN < padded {
-            return Err(Bad::Incomplete);
+            return Err(DecodeError::Incomplete);
         }
         let mut blank = header.to_vec();
         if let Some(field) = blank.get_mut(CRC_AT) {
@@ -178,10 +178,10 @@ impl Frame {
         payload.advance(HEADER_LEN);
         payload.truncate(len);
         if crc32c::crc32c_append(crc32c::crc32c(&blank), &payload) != crc {
-            return Err(Bad::Damaged);
+            return Err(DecodeError::Damaged);
         }
         // Unknown flags must not be ignored.
-        let unknown = Bad::Unknown { kind };
+        let unknown = DecodeError::Unknown { kind };
         if rest != 0 {
             return Err(unknown);
         }
@@ -357,7 +357,7 @@ pub(crate) mod tests {
         fn truncated_frame_is_detected(frame in frames(), cut: Index) {
             let bytes = encoded(&frame);
             let mut cut = Bytes::copy_from_slice(&bytes[..cut.index(bytes.len())]);
-            prop_assert_eq!(Frame::decode(&mut cut), Err(Bad::Incomplete));
+            prop_assert_eq!(Frame::decode(&mut cut), Err(DecodeError::Incomplete));
         }
 
         #[test]
@@ -366,7 +366,7 @@ pub(crate) mod tests {
             let bit = bit.index(checked_len(&bytes) * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
             let decoded = Frame::decode(&mut bytes.into());
-            prop_assert!(matches!(decoded, Err(Bad::Incomplete | Bad::Damaged)), "{:?}", decoded);
+            prop_assert!(matches!(decoded, Err(DecodeError::Incomplete | DecodeError::Damaged)), "{:?}", decoded);
         }
 
         #[test]
@@ -385,7 +385,11 @@ pub(crate) mod tests {
             let crc = crc32c::crc32c(&bytes);
             bytes[CRC_AT].copy_from_slice(&crc.to_le_bytes());
             let kind = bytes[0];
-            assert_eq!(Frame::decode(&mut bytes.into()), Err(Bad::Unknown { kind }), "byte {at}");
+            assert_eq!(
+                Frame::decode(&mut bytes.into()),
+                Err(DecodeError::Unknown { kind }),
+                "byte {at}"
+            );
         }
     }
 

@@ -20,7 +20,7 @@ use crate::log::wal::log::Log;
 use crate::log::wal::read::{self, Cursor};
 use crate::log::wal::{
     Base, Callback, Config, Error, Fatal, Identity, LogEntry, LogId, OpenError, Opened, Purged,
-    ReadError, Room, Usage, Vote, block, recovery,
+    ReadError, Space, Usage, Vote, block, recovery,
 };
 
 /// The thread that writes a request.
@@ -169,7 +169,7 @@ impl Wal {
         let seed = block::seed(&identity.wal_id);
         let shared = Arc::new(Shared::new(config, seed, log, recovered.files));
         shared.used_bytes.store(used_bytes, Ordering::Relaxed);
-        shared.room.send_replace(core.room());
+        shared.space.send_replace(core.space());
         shared.flushed_lsn.store(core.end_lsn(), Ordering::Relaxed);
         let driver = Driver::new(core, Arc::clone(&shared), disk);
         let (identity, open_count) = (*identity, start.open_count);
@@ -220,11 +220,11 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::VoteWentBack`] or [`Error::Stopped`].
+    /// Returns [`Error::StaleVote`] or [`Error::Stopped`].
     pub fn save_vote(&self, vote: Vote, on_flushed: Callback) -> Result<(), Error> {
         self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
             if let Some(last) = inner.log.vote.filter(|last| last.term > vote.term) {
-                return Err(Error::VoteWentBack { term: vote.term, last_term: last.term });
+                return Err(Error::StaleVote { term: vote.term, last_term: last.term });
             }
             inner.log.vote = Some(vote);
             inner.items.push(Item { frame: Some(Frame::Vote(vote)), completes: None });
@@ -255,7 +255,7 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::CutsCommitted`] or [`Error::Stopped`].
+    /// Returns [`Error::TruncatesCommitted`] or [`Error::Stopped`].
     pub fn truncate_after(&self, after: Option<LogId>, on_flushed: Callback) -> Result<(), Error> {
         self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
             inner.log.check_truncate(after)?;
@@ -289,7 +289,7 @@ impl Wal {
     /// # Errors
     ///
     /// Returns [`Error::Stopped`] if the log has stopped.
-    pub fn compared(&self, on_flushed: Callback) -> Result<(), Error> {
+    pub fn mark_verified(&self, on_flushed: Callback) -> Result<(), Error> {
         let (identity, open_count) = (self.log.identity, self.log.open_count);
         self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
             let log = &mut inner.log;
@@ -388,19 +388,19 @@ impl Wal {
         Usage {
             used_bytes: shared.used_bytes.load(Ordering::Relaxed),
             max_bytes: shared.config.append_bytes_max(),
-            is_short_of_room: shared.is_short_of_room.load(Ordering::Relaxed),
+            is_disk_full: shared.is_disk_full.load(Ordering::Relaxed),
         }
     }
 
     /// Watches the free space in the existing files.
     #[must_use]
-    pub fn room(&self) -> watch::Receiver<Room> {
-        self.log.shared.room.subscribe()
+    pub fn space(&self) -> watch::Receiver<Space> {
+        self.log.shared.space.subscribe()
     }
 
     /// Removes a spare because another file on the volume needs space. For several seconds, no new
     /// spare is created and appends are refused. Returns whether space may have been freed.
-    pub async fn give_room(&self) -> bool {
+    pub async fn release_space(&self) -> bool {
         let (reply, released) = oneshot::channel();
         {
             let mut inner = self.log.shared.inner.lock();

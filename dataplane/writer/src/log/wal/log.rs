@@ -180,7 +180,7 @@ impl Log {
         let committed = self.committed.into_iter().chain(purged).max_by_key(|last| last.index);
         match committed {
             Some(committed) if after.is_none_or(|after| after.index < committed.index) => {
-                Err(Error::CutsCommitted { after, committed })
+                Err(Error::TruncatesCommitted { after, committed })
             }
             Some(_) | None => Ok(()),
         }

@@ -62,10 +62,10 @@ pub enum OpenError {
 
     /// The log was created with a different segment size.
     #[error(
-        "the log has segments of {found} bytes, but {asked} are configured; set --segment-bytes \
+        "the log has segments of {found} bytes, but {configured} are configured; set --segment-bytes \
          back to {found}"
     )]
-    SegmentBytes { found: u64, asked: u64 },
+    SegmentBytes { found: u64, configured: u64 },
 
     /// The log belongs to another replica, so the wrong volume is mounted.
     #[error("{path} belongs to another replica; mount this replica's volume")]
@@ -86,16 +86,16 @@ pub struct Report {
     /// The number of entries in those blocks, including truncated and purged ones.
     pub entries: u64,
     /// The torn tail, or `None` if the log ended cleanly.
-    pub torn: Option<Torn>,
+    pub torn: Option<TornTail>,
 }
 
 /// A torn tail that was truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Torn {
+pub struct TornTail {
     /// The LSN at which the log continues.
     pub at_lsn: u64,
     /// The distance from `at_lsn` to the last non-zero byte.
-    pub cut_bytes: u64,
+    pub truncated_bytes: u64,
 }
 
 /// A recovered log that is ready for writing.
@@ -137,7 +137,7 @@ pub(crate) fn recover(
         ));
     }
     let torn_end = scan.inspect_tail(position)?;
-    let torn = torn_end.map(|end| Torn { at_lsn: position, cut_bytes: end - position });
+    let torn = torn_end.map(|end| TornTail { at_lsn: position, truncated_bytes: end - position });
     scan.repair(position, &last, torn)?;
     let in_use = scan.segments(position);
     let mut log = scan.log;
@@ -264,16 +264,16 @@ impl<'a> Scan<'a> {
             let path = segment::spare_path(*number);
             self.disk.open(&path).and_then(|file| file.len()).map_err(failed("measure", &path))
         });
-        let (mut sizes, asked) = (segments.chain(spares), self.config.segment_bytes);
-        let found = sizes.next().transpose()?.unwrap_or(asked);
-        if found == asked {
+        let (mut sizes, configured) = (segments.chain(spares), self.config.segment_bytes);
+        let found = sizes.next().transpose()?.unwrap_or(configured);
+        if found == configured {
             return Ok(());
         }
         let others = sizes.collect::<Result<Vec<_>, _>>()?;
         if others.is_empty() || others.iter().any(|other| *other != found) {
             return Ok(());
         }
-        Err(OpenError::SegmentBytes { found, asked })
+        Err(OpenError::SegmentBytes { found, configured })
     }
 
     /// Returns whether a segment starts with a valid block that carries a different identity.
@@ -354,8 +354,8 @@ impl<'a> Scan<'a> {
         let body = bytes.slice(block::HEADER_LEN.min(bytes.len())..);
         match block::decode_body(&checked.header, body) {
             Ok(frames) => Ok(Some((Block { checked, bytes }, frames))),
-            Err(frame::Bad::Incomplete | frame::Bad::Damaged) => Ok(None),
-            Err(frame::Bad::Unknown { .. }) => Err(OpenError::Unsupported { at_lsn: at }),
+            Err(frame::DecodeError::Incomplete | frame::DecodeError::Damaged) => Ok(None),
+            Err(frame::DecodeError::Unknown { .. }) => Err(OpenError::Unsupported { at_lsn: at }),
         }
     }
 
@@ -574,11 +574,16 @@ impl<'a> Scan<'a> {
     }
 
     /// Prepares the log for writing at `position`. The changes are durable on return.
-    fn repair(&mut self, position: u64, last: &Block, torn: Option<Torn>) -> Result<(), OpenError> {
+    fn repair(
+        &mut self,
+        position: u64,
+        last: &Block,
+        torn: Option<TornTail>,
+    ) -> Result<(), OpenError> {
         // This comes first because it can yield spares, which the loop may need to remove for space.
         self.remove_leftovers(position)?;
         loop {
-            let torn_end = torn.map_or(position, |torn| position + torn.cut_bytes);
+            let torn_end = torn.map_or(position, |torn| position + torn.truncated_bytes);
             let written = self.zero_range(position, torn_end).and_then(|()| self.rewrite(last));
             // Overwrites need free space on copy-on-write file systems.
             let is_full =

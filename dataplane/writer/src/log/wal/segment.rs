@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::log::disk::{self, Disk, File};
-use crate::log::wal::block::{self, Place};
+use crate::log::wal::block::{self, Placement};
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Vote};
 
@@ -108,7 +108,7 @@ fn create_with(
         opened_at: None,
         open_count: 0,
     });
-    let place = Place {
+    let placement = Placement {
         lsn: 0,
         prev_header_crc: 0,
         open_count: 0,
@@ -119,7 +119,7 @@ fn create_with(
     };
     let mut bytes = Vec::new();
     let frames = std::iter::once(&head).chain(frames);
-    block::encode(place, block::seed(&identity.wal_id), frames, &mut bytes);
+    block::encode(placement, block::seed(&identity.wal_id), frames, &mut bytes);
     let unfinished = format!("{DIR}/first.tmp");
     let written = fill(disk, &unfinished, config.segment_bytes, &mut || true).and_then(|file| {
         file.write_at(&bytes, 0)?;

@@ -302,7 +302,7 @@ fn segment_size_mismatch_is_distinguished_from_damage() {
     let error = opens(whole_log(), 2 * whole).unwrap_err();
     let is_reported = matches!(
         error,
-        OpenError::SegmentBytes { found, asked } if found == whole && asked == 2 * whole
+        OpenError::SegmentBytes { found, configured } if found == whole && configured == 2 * whole
     );
     assert!(is_reported, "{error}");
 
@@ -346,7 +346,7 @@ fn torn_block_right_after_checkpoint_is_truncated() {
     let disk = Arc::new(disk.after_kill());
     let (wal, opened, driver) =
         Wal::open_driven(Arc::clone(&disk) as _, config(), &IDENTITY, Some(&base)).unwrap();
-    let torn = opened.report.torn.map(|torn| (torn.at_lsn, torn.cut_bytes));
+    let torn = opened.report.torn.map(|torn| (torn.at_lsn, torn.truncated_bytes));
     assert_eq!((opened.last, torn), (Some(entry(3).id), Some((0x6000, 4096))));
 
     // A checkpoint that is taken before the next block is written must not cover that block.

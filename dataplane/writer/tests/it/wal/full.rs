@@ -218,7 +218,7 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     assert_eq!(log.counts(), (15, 1));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let fatal = runtime.block_on(log.wal.fatal());
-    assert!(matches!(fatal, Fatal::BudgetUsedUp { wal_bytes_max: 98304 }), "{fatal}");
+    assert!(matches!(fatal, Fatal::BudgetExhausted { wal_bytes_max: 98304 }), "{fatal}");
 
     // A restart with a larger budget is enough to recover.
     let mut log = Log::open(&disk.after_kill(), config());
@@ -331,15 +331,18 @@ fn log_files_stay_within_budget() {
         assert_eq!(log.counts(), (count, 0));
         assert!(files(&disk) <= 4, "{:?}", disk.list("wal"));
     }
-    let room = *log.wal.room().borrow();
-    assert!(room.is_last && room.append_bytes < 10_000, "the last spare is reserved: {room:?}");
+    let room = *log.wal.space().borrow();
+    assert!(
+        room.is_exhausted && room.append_bytes < 10_000,
+        "the last spare is reserved: {room:?}"
+    );
     assert!(log.wal.usage().refuses_appends(), "only commands that free space are accepted");
     assert_eq!(room.bytes, 24 << 10);
 
     log.purge(4);
     log.turn_at(0);
     assert!(files(&disk) <= 4, "{:?}", disk.list("wal"));
-    assert!(log.wal.room().borrow().append_bytes >= 24 << 10, "there is space again");
+    assert!(log.wal.space().borrow().append_bytes >= 24 << 10, "there is space again");
     assert!(!log.wal.usage().refuses_appends());
 }
 
@@ -359,7 +362,7 @@ fn released_spare_is_recreated_later() {
         let driver = &mut log.driver;
         let given = runtime.block_on(async {
             let turn = async { driver.turn(Duration::from_millis(1)) };
-            tokio::join!(log.wal.give_room(), turn).0
+            tokio::join!(log.wal.release_space(), turn).0
         });
         assert_eq!((spares(&disk), given), (left, has_given));
         assert!(log.wal.usage().refuses_appends());

@@ -191,7 +191,7 @@ impl Harness {
                 self.wal().purge(purged, callback).unwrap();
             }
             // A comparison changes nothing that the model tracks.
-            Step::Compare => self.wal().compared(Box::new(|_| ())).unwrap(),
+            Step::Compare => self.wal().mark_verified(Box::new(|_| ())).unwrap(),
             Step::Turn => self.turn(),
             Step::Wait => {
                 self.now += Duration::from_millis(3);
