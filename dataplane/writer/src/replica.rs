@@ -246,7 +246,7 @@ async fn start(
 /// the next startup has to wait for a response from this process.
 fn lock_location(directory: &DataDir, entropy: &dyn Entropy) -> String {
     directory.location().unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot identify this machine; startup after a crash will take longer");
+        tracing::warn!(%error, "cannot identify this machine; crash restarts will be slower");
         entropy.u64().to_string()
     })
 }

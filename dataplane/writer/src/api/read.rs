@@ -60,7 +60,9 @@ pub(super) fn items(
         let (item, state) = tokio::select! {
             biased;
             next = state.next() => next?,
-            () = shutdown.cancelled() => (Item::Refused(refusals::shutting_down()), ReadState::Finished),
+            () = shutdown.cancelled() => {
+                (Item::Refused(refusals::shutting_down()), ReadState::Finished)
+            }
         };
         if let Item::Refused(refusal) = &item {
             metrics.refused(Call::Read, refusal);

@@ -330,8 +330,8 @@ impl Session {
         };
         self.member.metrics.refused(Call::Append, &refusal);
         self.responses.push_back(Some(refusals::append_response(Err(refusal))));
-        let text = "the session was closed because an append could not be read; send later appends in a \
-             new session";
+        let text = "the session was closed because an append could not be read; send later \
+                    appends in a new session";
         self.close(Refusal::new(Reason::SessionBroken, text));
     }
 

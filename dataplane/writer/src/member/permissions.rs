@@ -511,7 +511,8 @@ mod tests {
         let state = state(rights, vec![]);
         let a = state.stream_by_name(&"a".parse().unwrap()).unwrap();
         let denied = authenticated(WEB).check(Permission::Append, a, &state).unwrap_err();
-        let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"; its manager can grant it";
+        let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"; its \
+                    manager can grant it";
         assert_eq!(denied, Refusal::new(Reason::Denied, text));
         let b = state.stream_by_name(&"b".parse().unwrap()).unwrap();
         let hidden = authenticated(WEB).check(Permission::Append, b, &state).unwrap_err();

@@ -366,7 +366,8 @@ pub(crate) mod tests {
             let bit = bit.index(checked_len(&bytes) * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
             let decoded = Frame::decode(&mut bytes.into());
-            prop_assert!(matches!(decoded, Err(DecodeError::Incomplete | DecodeError::Damaged)), "{:?}", decoded);
+            let is_bad = matches!(decoded, Err(DecodeError::Incomplete | DecodeError::Damaged));
+            prop_assert!(is_bad, "{:?}", decoded);
         }
 
         #[test]

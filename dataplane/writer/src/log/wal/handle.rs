@@ -340,12 +340,6 @@ impl Wal {
         self.log.shared.inner.lock().log.cached(index).cloned()
     }
 
-    /// Returns the id of the entry at `index`, if the log contains it.
-    #[must_use]
-    pub fn log_id(&self, index: u64) -> Option<LogId> {
-        self.log.shared.inner.lock().log.id_at(index)
-    }
-
     /// Returns the last entry of each term in `range`, in ascending order. The log must contain the
     /// whole range.
     #[must_use]

@@ -62,8 +62,8 @@ pub enum OpenError {
 
     /// The log was created with a different segment size.
     #[error(
-        "the log has segments of {found} bytes, but {configured} are configured; set --segment-bytes \
-         back to {found}"
+        "the log has segments of {found} bytes, but {configured} are configured; set \
+         --segment-bytes back to {found}"
     )]
     SegmentBytes { found: u64, configured: u64 },
 
@@ -580,7 +580,7 @@ impl<'a> Scan<'a> {
         last: &Block,
         torn: Option<TornTail>,
     ) -> Result<(), OpenError> {
-        // This comes first because it can yield spares, which the loop may need to remove for space.
+        // This comes first because it can yield spares, which the loop may remove for space.
         self.remove_leftovers(position)?;
         loop {
             let torn_end = torn.map_or(position, |torn| position + torn.truncated_bytes);
@@ -604,8 +604,8 @@ impl<'a> Scan<'a> {
         file.sync().map_err(failed("sync", &path))
     }
 
-    /// Zeroes the torn tail within its segment, so that its headers become invalid and the next startup
-    /// finds a clean end.
+    /// Zeroes the torn tail within its segment, so that its headers become invalid and the next
+    /// startup finds a clean end.
     fn zero_range(&self, from: u64, to: u64) -> Result<(), OpenError> {
         if from == to {
             return Ok(());
@@ -628,8 +628,8 @@ impl<'a> Scan<'a> {
 
     /// Removes unfinished files, and segments after `position` that contain part of a block.
     ///
-    /// An empty segment becomes a spare again, because a full disk might have no space for a new one.
-    /// For the same reason, a segment that starts exactly at `position` is kept if it contains a block.
+    /// An empty segment becomes a spare again, because a full disk might have no space for a new
+    /// one. For the same reason, a segment at exactly `position` is kept if it contains a block.
     fn remove_leftovers(&mut self, position: u64) -> Result<(), OpenError> {
         let has_block = self.written_after_end.contains(&position);
         let later = self.files.split_off(&(position + u64::from(has_block)));
