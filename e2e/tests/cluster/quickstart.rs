@@ -65,8 +65,8 @@ async fn follow(cluster: &Cluster) -> anyhow::Result<()> {
         if heading == "Install" {
             installed = Some(Instant::now());
         }
-        if heading == "Look" {
-            let start = installed.context("the page has no Install section before Look")?;
+        if heading == "Check the result" {
+            let start = installed.context("the page has no Install section before the check")?;
             arrive(&shop, start).await?;
         }
         if heading == "Remove" {
