@@ -62,7 +62,7 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
     shop.apply_examples(&["stream"]).await?;
     copy_bootstrap(cluster, shop.namespace, shop.namespace).await?;
     let caller = ProbePod { cluster, namespace: shop.namespace, pod: "caller" }.create().await?;
-    caller.is_ready().await?;
+    caller.wait_ready().await?;
     let before = Health::of(cluster).await?;
     let post = async |body: &str, more: &[&str]| {
         let response = caller.probe(&[&["post"], more].concat(), Some(body)).await?;
@@ -144,7 +144,7 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
     flooding.apply_examples(&["stream"]).await?;
     copy_bootstrap(cluster, flooding.namespace, flooding.namespace).await?;
     let pod = ProbePod { cluster, namespace: flooding.namespace, pod: "flood" }.create().await?;
-    pod.is_ready().await?;
+    pod.wait_ready().await?;
     let shop = Shop::new(cluster, "webhook-beside-flood").await?;
     let created = async || {
         let start = Instant::now();
