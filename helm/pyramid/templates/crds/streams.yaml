@@ -23,15 +23,15 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: The Writer that keeps it
+    - description: The Writer that stores the Stream
       jsonPath: .spec.writerRef.name
       name: Writer
       type: string
-    - description: Offset that the next record will get
+    - description: The offset of the next record
       jsonPath: .status.nextOffset
       name: Next
       type: integer
-    - description: Size of all records that are kept
+    - description: The total size of the retained records
       jsonPath: .status.sizeBytes
       name: Bytes
       type: integer
@@ -42,7 +42,7 @@ spec:
       name: Reason
       priority: 1
       type: string
-    - description: Age of the oldest record that is not in the bucket yet
+    - description: The age of the oldest record that is not in the bucket yet
       jsonPath: .status.recoveryPoint
       name: RecoveryPoint
       priority: 1
@@ -53,7 +53,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: "A Stream is an ordered log of records with the offsets 0, 1, 2, ... without gaps. A Stream with a name and nothing else works: it is bound to the default Writer, and every service account of its namespace may append and read. On the wire its name is \"NAMESPACE/NAME\"."
+        description: "A Stream is an ordered log of records with consecutive offsets starting at 0. The spec is optional: by default the Stream is bound to the default Writer, and all service accounts in its namespace may append and read. Clients address it as \"NAMESPACE/NAME\"."
         properties:
           metadata:
             properties:
@@ -63,21 +63,25 @@ spec:
             type: object
           spec:
             default: {}
-            description: What a Stream is to be.
+            description: The desired state of the Stream.
             properties:
               appenders:
-                description: "Who may append. Absent: every service account of the Stream's namespace. An empty list: nobody."
+                description: >-
+                  The service accounts that may append. Defaults to all service accounts in the
+                  Stream's namespace. An empty list denies all appends.
                 items:
-                  description: A service account.
+                  description: A reference to a service account.
                   properties:
                     namespace:
                       default: ""
-                      description: "Its namespace. Empty: the Stream's."
+                      description: The namespace of the service account. Defaults to the Stream's namespace.
                       maxLength: 63
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
                       type: string
                     serviceAccount:
-                      description: Its name, or "*" for every service account of the namespace.
+                      description: >-
+                        The name of the service account, or "*" for all service accounts in the
+                        namespace.
                       maxLength: 253
                       minLength: 1
                       pattern: ^([*]|[a-z0-9]([a-z0-9.-]*[a-z0-9])?)$
@@ -93,24 +97,32 @@ spec:
                 x-kubernetes-list-type: map
               deletionPolicy:
                 default: Retain
-                description: "What happens to the records when the Stream is deleted. Retain keeps them, closed to appends: a new Stream of the same name goes on with them. Delete erases them from the Writer and the bucket before the Stream goes."
+                description: >-
+                  Determines what happens to the records when the Stream is deleted. Retain keeps
+                  them and closes the stream for appends; a new Stream with the same name adopts
+                  them. Delete purges them from the Writer and the bucket before the Stream is
+                  removed.
                 enum:
                 - Retain
                 - Delete
                 type: string
               managers:
-                description: "Who may trim old records and seal chunks by hand. Absent: nobody."
+                description: >-
+                  The service accounts that may trim records and seal chunks manually. Defaults
+                  to none.
                 items:
-                  description: A service account.
+                  description: A reference to a service account.
                   properties:
                     namespace:
                       default: ""
-                      description: "Its namespace. Empty: the Stream's."
+                      description: The namespace of the service account. Defaults to the Stream's namespace.
                       maxLength: 63
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
                       type: string
                     serviceAccount:
-                      description: Its name, or "*" for every service account of the namespace.
+                      description: >-
+                        The name of the service account, or "*" for all service accounts in the
+                        namespace.
                       maxLength: 253
                       minLength: 1
                       pattern: ^([*]|[a-z0-9]([a-z0-9.-]*[a-z0-9])?)$
@@ -125,17 +137,22 @@ spec:
                 - serviceAccount
                 x-kubernetes-list-type: map
               retention:
-                description: "How long records are kept. Absent: for ever. They go in chunks of some megabytes, the oldest first, so a little more is kept than is said here."
+                description: >-
+                  Limits how long records are kept. If unset, records are kept forever. Records
+                  are deleted oldest first in chunks of a few megabytes, so slightly more data than
+                  configured may be retained.
                 properties:
                   maxAgeSeconds:
-                    description: "Records older than this go: 604800 is a week. Only time in which the Writer runs counts. At least 60."
+                    description: >-
+                      The maximum age of a record in seconds, for example 604800 for one week. Only
+                      time during which the Writer is running counts. Must be at least 60.
                     format: int64
                     minimum: 60
                     type: integer
                   maxBytes:
                     description: >-
-                      The oldest records go when those behind them take this much room in the bucket,
-                      such as 10Gi. At least 1Mi.
+                      The maximum size of the Stream in the bucket, for example 10Gi. The oldest
+                      records are deleted once newer ones take up this much space. Must be at least 1Mi.
                     maxLength: 32
                     minLength: 1
                     pattern: ^[0-9]+([.][0-9]+)?([kMGTPE]|[KMGTPE]i)?$
@@ -145,21 +162,26 @@ spec:
                       rule: "!isQuantity(self) || quantity(self).compareTo(quantity('1Mi')) >= 0"
                 type: object
                 x-kubernetes-validations:
-                - message: retention needs maxAgeSeconds or maxBytes; leave it out to keep records for ever
+                - message: retention must set maxAgeSeconds or maxBytes; omit it to keep records forever
                   rule: has(self.maxAgeSeconds) || has(self.maxBytes)
               subscribers:
-                description: "Who may read. Absent: every service account of the Stream's namespace. An empty list: nobody but the Subscriptions of the Stream's namespace. A Subscription of another namespace needs an entry here."
+                description: >-
+                  The service accounts that may read. Defaults to all service accounts in the
+                  Stream's namespace. An empty list allows only Subscriptions in that namespace.
+                  Subscriptions in other namespaces need an entry in this list.
                 items:
-                  description: A service account.
+                  description: A reference to a service account.
                   properties:
                     namespace:
                       default: ""
-                      description: "Its namespace. Empty: the Stream's."
+                      description: The namespace of the service account. Defaults to the Stream's namespace.
                       maxLength: 63
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
                       type: string
                     serviceAccount:
-                      description: Its name, or "*" for every service account of the namespace.
+                      description: >-
+                        The name of the service account, or "*" for all service accounts in the
+                        namespace.
                       maxLength: 253
                       minLength: 1
                       pattern: ^([*]|[a-z0-9]([a-z0-9.-]*[a-z0-9])?)$
@@ -174,16 +196,19 @@ spec:
                 - serviceAccount
                 x-kubernetes-list-type: map
               writerRef:
-                description: "The Writer that keeps the Stream. Absent: the operator fills in the default Writer. Once it is set it stays; leave it out of your manifests, and use \"kubectl apply\", not \"replace\"."
+                description: >-
+                  The Writer that stores the Stream. If unset, the operator binds the Stream to
+                  the default Writer. Immutable once set, so omit it from manifests and use "kubectl
+                  apply" rather than "kubectl replace".
                 properties:
                   name:
-                    description: Its name.
+                    description: The name of the Writer.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z]([a-z0-9-]*[a-z0-9])?$
                     type: string
                   namespace:
-                    description: "Its namespace. Absent: the Stream's."
+                    description: The namespace of the Writer. Defaults to the Stream's namespace.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
@@ -200,14 +225,16 @@ spec:
             default:
               conditions:
               - lastTransitionTime: "1970-01-01T00:00:00Z"
-                message: waiting for the operator
+                message: Waiting for the operator
                 reason: Pending
                 status: Unknown
                 type: Ready
-            description: What a Stream is.
+            description: The observed state of the Stream.
             properties:
               conditions:
-                description: What is the matter.
+                description: >-
+                  The current conditions of the Stream. Known types are Ready, Accepted,
+                  Programmed, Deleting and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -259,29 +286,31 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               firstOffset:
-                description: Offset of the oldest record that is kept.
+                description: The offset of the oldest retained record.
                 format: int64
                 type: integer
               nextOffset:
-                description: Offset that the next record will get.
+                description: The offset that the next appended record will receive.
                 format: int64
                 type: integer
               observedGeneration:
-                description: Generation of the spec that this status is about.
+                description: The generation of the spec that this status describes.
                 format: int64
                 type: integer
               recoveryPoint:
-                description: "All records that were appended before this time are in the bucket. Absent: all records are."
+                description: >-
+                  All records appended before this time are stored in the bucket. Unset if all
+                  records are.
                 format: date-time
                 type: string
               sizeBytes:
-                description: Size of all records that are kept.
+                description: The total size of the retained records in bytes.
                 format: int64
                 type: integer
               streamID:
                 description: >-
-                  Number that the Writer gave it, in decimal. Another Stream of this name would
-                  get another.
+                  The decimal ID that the Writer assigned to the stream. It distinguishes streams
+                  that have had the same name.
                 type: string
             type: object
         type: object

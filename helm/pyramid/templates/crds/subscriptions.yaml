@@ -23,19 +23,19 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: Whether each Pod gets every record or one does
+    - description: Whether records are delivered to all Pods or to one
       jsonPath: .spec.delivery.mode
       name: Mode
       type: string
-    - description: Streams that it has now
+    - description: The number of selected Streams
       jsonPath: .status.streamCount
       name: Streams
       type: integer
-    - description: Records that the application has not accepted yet
+    - description: The number of records that the application has not accepted yet
       jsonPath: .status.lagRecords
       name: Lag
       type: integer
-    - description: Pods whose pusher is connected
+    - description: The number of Pods with a connected pusher
       jsonPath: .status.connectedPushers
       name: Pushers
       type: integer
@@ -46,7 +46,7 @@ spec:
       name: Reason
       priority: 1
       type: string
-    - description: Whether records reach the application, or why not
+    - description: The reason of the Delivering condition
       jsonPath: .status.conditions[?(@.type=='Delivering')].reason
       name: Delivering
       priority: 1
@@ -57,7 +57,11 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: "A Subscription gives one application the records of one or many Streams. Name it in the annotation pyramid.dev/subscriptions of the application's Pods: a pusher is then added to them and calls the application with the records, in order."
+        description: >-
+          A Subscription delivers the records of one or more Streams to an application.
+          Add its name to the pyramid.dev/subscriptions annotation of the application's
+          Pods. The operator then injects a pusher sidecar that calls the application with the
+          records in order.
         properties:
           metadata:
             properties:
@@ -66,27 +70,30 @@ spec:
                 type: string
             type: object
           spec:
-            description: What a Subscription is to be.
+            description: The desired state of the Subscription.
             properties:
               delivery:
                 default:
                   ackTimeoutSeconds: 30
                   mode: Broadcast
-                description: How records reach the Pods.
+                description: Configures how records are delivered to Pods.
                 properties:
                   ackTimeoutSeconds:
                     default: 30
                     description: >-
-                      How long the application may take for one push. After a timeout the next push
-                      has half as many records. A single record gets more time after each timeout, up to
-                      5 minutes.
+                      How long the application may take to handle one push, in seconds. After a
+                      timeout, the next push has half as many records. For a single record the timeout grows
+                      instead, up to 5 minutes.
                     format: int32
                     maximum: 3600
                     minimum: 1
                     type: integer
                   mode:
                     default: Broadcast
-                    description: "Broadcast: each Pod gets every record; right if each has a database of its own, and safe if they share one. Exclusive: one Pod at a time gets the records of a Stream, the others stand by. Fixed when the Subscription is created."
+                    description: >-
+                      Broadcast delivers every record to every Pod. Use it when each Pod has its own
+                      database; it is also safe with a shared one. Exclusive delivers each Stream to
+                      one Pod at a time while the others stand by. Immutable.
                     enum:
                     - Broadcast
                     - Exclusive
@@ -97,8 +104,8 @@ spec:
                 type: object
               selector:
                 description: >-
-                  Streams of the Subscription's namespace by their labels. Streams that come
-                  later join.
+                  Selects Streams in the Subscription's namespace by label, including Streams
+                  that are created later.
                 properties:
                   matchExpressions:
                     description: >-
@@ -155,7 +162,9 @@ spec:
                       rule: self.all(key, key.size() <= 317)
                 type: object
               serviceAccounts:
-                description: "Service accounts of this namespace whose Pods may use the Subscription. Absent: all of them."
+                description: >-
+                  The service accounts in this namespace whose Pods may use the Subscription.
+                  Defaults to all.
                 items:
                   maxLength: 253
                   minLength: 1
@@ -168,11 +177,15 @@ spec:
               startFrom:
                 default:
                   position: Earliest
-                description: Where to start in a Stream of which the application has no offset yet.
+                description: >-
+                  Where delivery starts in a Stream for which the application has no stored
+                  offset. Immutable.
                 properties:
                   position:
                     default: Earliest
-                    description: "Earliest: at the oldest record that is kept. Latest: behind the newest one of the moment in which a pusher first asks the application."
+                    description: >-
+                      Earliest starts at the oldest retained record. Latest starts at the end of the
+                      Stream as of the time when a pusher first queries the application.
                     enum:
                     - Earliest
                     - Latest
@@ -183,25 +196,32 @@ spec:
                   rule: self == oldSelf
               state:
                 default: Active
-                description: "Paused: pushers stay connected and push nothing."
+                description: >-
+                  Active or Paused. While the Subscription is paused, pushers stay connected but
+                  deliver no records.
                 enum:
                 - Active
                 - Paused
                 type: string
               streams:
-                description: Streams by name, 1 to 64. All Streams of a Subscription lie in one Writer.
+                description: >-
+                  Selects between 1 and 64 Streams by name. All Streams of a Subscription must be
+                  bound to the same Writer.
                 items:
-                  description: A Stream.
+                  description: A reference to a Stream.
                   properties:
                     name:
-                      description: Its name.
+                      description: The name of the Stream.
                       maxLength: 63
                       minLength: 1
                       pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                       type: string
                     namespace:
                       default: ""
-                      description: "Its namespace. Empty: the Subscription's. Another one needs an entry in the Stream's subscribers."
+                      description: >-
+                        The namespace of the Stream. Defaults to the Subscription's namespace. A Stream
+                        in another namespace must list the Subscription's service accounts in
+                        spec.subscribers.
                       maxLength: 63
                       pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
                       type: string
@@ -218,37 +238,39 @@ spec:
               target:
                 default:
                   port: 50051
-                description: Where the application listens.
+                description: The application endpoint to which records are pushed.
                 properties:
                   port:
                     default: 50051
                     description: >-
-                      Its port on the loopback address of the Pod. The annotation
-                      pyramid.dev/app-port of a Pod comes before it.
+                      The port on which the application listens on the Pod's loopback address. The
+                      Pod annotation pyramid.dev/app-port overrides it.
                     format: int32
                     maximum: 65535
                     minimum: 1
                     type: integer
                     x-kubernetes-validations:
-                    - message: 7410 and 7411 are ports of the pusher; give the application another one
+                    - message: ports 7410 and 7411 are reserved for the pusher
                       rule: self != 7410 && self != 7411
                 type: object
             type: object
             x-kubernetes-validations:
-            - message: set streams, selector or both
+            - message: at least one of streams and selector must be set
               rule: has(self.streams) || has(self.selector)
           status:
             default:
               conditions:
               - lastTransitionTime: "1970-01-01T00:00:00Z"
-                message: waiting for the operator
+                message: Waiting for the operator
                 reason: Pending
                 status: Unknown
                 type: Ready
-            description: What a Subscription is.
+            description: The observed state of the Subscription.
             properties:
               conditions:
-                description: What is the matter.
+                description: >-
+                  The current conditions of the Subscription. Known types are Ready,
+                  ResolvedRefs, Programmed, Delivering and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -300,52 +322,54 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               connectedPushers:
-                description: Pods whose pusher is connected.
+                description: The number of Pods with a connected pusher.
                 format: int32
                 type: integer
               lagRecords:
                 description: >-
-                  Records that the application has not accepted yet, over all Streams; of several
-                  Pods the one that is furthest behind.
+                  The number of records that the application has not accepted yet, summed over
+                  all Streams. For each Stream, the Pod with the largest lag counts.
                 format: int64
                 type: integer
               observedGeneration:
-                description: Generation of the spec that this status is about.
+                description: The generation of the spec that this status describes.
                 format: int64
                 type: integer
               streamCount:
-                description: Streams that it has now.
+                description: The number of Streams that the Subscription currently selects.
                 format: int32
                 type: integer
               streams:
-                description: "Ten Streams at most: halted ones first, then those that are RETRYING, then those that are furthest behind."
+                description: "The delivery state of up to ten Streams: halted ones first, then retrying ones, then those with the largest lag."
                 items:
-                  description: How far the application is in one Stream.
+                  description: The delivery state of one Stream.
                   properties:
                     acceptedOffset:
-                      description: Offset of the record that the application will accept next.
+                      description: The offset of the next record that the application will accept.
                       format: int64
                       type: integer
                     activePod:
-                      description: Pod that reported it; with Exclusive delivery the one that gets the records.
+                      description: >-
+                        The Pod that reported this state. With Exclusive delivery, this Pod receives
+                        the records.
                       type: string
                     lagRecords:
-                      description: Records that the application has not accepted yet.
+                      description: The number of records that the application has not accepted yet.
                       format: int64
                       type: integer
                     message:
-                      description: Why it is RETRYING or halted, and at which record.
+                      description: The reason why delivery is retrying or halted, and the affected record.
                       type: string
                     name:
-                      description: Name of the Stream.
+                      description: The name of the Stream.
                       type: string
                     namespace:
-                      description: Namespace of the Stream.
+                      description: The namespace of the Stream.
                       type: string
                     state:
                       description: >-
-                        What the pusher of that Pod does with it, such as PUSHING, WAITING, RETRYING or
-                        HALTED_REJECTED.
+                        The state of that Pod's pusher for this Stream, such as PUSHING, WAITING,
+                        RETRYING or HALTED_REJECTED.
                       type: string
                   required:
                   - name

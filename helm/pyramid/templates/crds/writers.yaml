@@ -23,19 +23,19 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: Replicas that are asked for
+    - description: The desired number of replicas
       jsonPath: .spec.replicas
       name: Replicas
       type: integer
-    - description: Replicas that are ready
+    - description: The number of ready replicas
       jsonPath: .status.readyReplicas
       name: Up
       type: integer
-    - description: The Pod that takes appends
+    - description: The Pod that accepts appends
       jsonPath: .status.leader
       name: Leader
       type: string
-    - description: Streams that are bound to it
+    - description: The number of bound Streams
       jsonPath: .status.streams
       name: Streams
       type: integer
@@ -46,7 +46,7 @@ spec:
       name: Reason
       priority: 1
       type: string
-    - description: Age of the oldest record that is not in the bucket yet
+    - description: The age of the oldest record that is not in the bucket yet
       jsonPath: .status.recoveryPoint
       name: RecoveryPoint
       priority: 1
@@ -57,7 +57,11 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: "A Writer keeps Streams: it makes records durable on its volumes and ships them to a bucket, compressed and encrypted. One Writer serves many Streams. You rarely need to make one: a Stream that names no Writer goes to the default Writer, which the operator makes."
+        description: >-
+          A Writer stores Streams. It persists records on its volumes and ships them to a
+          bucket, compressed and encrypted. One Writer serves many Streams. You rarely
+          need to create one, because the operator creates a default Writer for Streams
+          without a writerRef.
         properties:
           metadata:
             properties:
@@ -67,32 +71,34 @@ spec:
                 type: string
             type: object
           spec:
-            description: What a Writer is to be.
+            description: The desired state of the Writer.
             properties:
               allowedStreams:
                 default:
                   from: Same
-                description: Whose Streams may be bound to this Writer.
+                description: Controls which Streams may bind to this Writer.
                 properties:
                   from:
                     default: Same
-                    description: "Same: Streams of the Writer's own namespace. All: Streams of every namespace."
+                    description: >-
+                      Same allows only Streams in the Writer's namespace. All allows Streams in any
+                      namespace.
                     enum:
                     - Same
                     - All
                     type: string
                 type: object
               encryption:
-                description: "The key under which all data in the bucket is encrypted. Absent: the operator makes one and keeps it in the Secret \"NAME-writer-kek\". Back it up: without it the bucket is noise."
+                description: "The key that encrypts all data in the bucket. If unset, the operator generates one and stores it in the Secret \"NAME-writer-kek\". Back up this key: the bucket cannot be decrypted without it."
                 properties:
                   keySecretRef:
                     description: >-
-                      Secret in the Writer's namespace. Each of its keys is the number of a key ("1",
-                      "2", ...) and its value that key, 32 bytes. The highest number encrypts; the
-                      others still decrypt.
+                      A Secret in the Writer's namespace that maps key numbers ("1", "2", ...) to
+                      32-byte keys. The highest number is used for encryption, and all are used for
+                      decryption.
                     properties:
                       name:
-                        description: Its name.
+                        description: The name of the referenced object.
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
@@ -104,7 +110,9 @@ spec:
                 - keySecretRef
                 type: object
               image:
-                description: "Image of the Writer. Absent: the one that belongs to the operator's version, which is the right choice unless you test a build."
+                description: >-
+                  The container image of the Writer. Defaults to the image that matches the
+                  operator's version. Set it only to test a custom build.
                 maxLength: 512
                 minLength: 1
                 type: string
@@ -112,22 +120,24 @@ spec:
                 - message: image must be a reference such as registry.example.com/pyramid-writer:0.1.0
                   rule: self.matches('^[a-zA-Z0-9][a-zA-Z0-9._:/@-]*$')
               objectStorage:
-                description: The bucket to which finished parts of the log are shipped.
+                description: The bucket to which sealed chunks of the log are shipped.
                 properties:
                   bucket:
-                    description: Name of the bucket, fixed when the Writer is created. It must be there already.
+                    description: The name of an existing bucket. Immutable.
                     maxLength: 63
                     minLength: 3
                     pattern: ^[a-z0-9][a-z0-9.-]*[a-z0-9]$
                     type: string
                     x-kubernetes-validations:
-                    - message: objectStorage.bucket must be a name without two dots together, and no address
+                    - message: objectStorage.bucket must not contain consecutive dots or be an IP address
                       rule: "!self.contains('..') && !isIP(self)"
                   caConfigMapRef:
-                    description: "ConfigMap in the Writer's namespace whose key \"ca.crt\" holds the authorities of the store's certificate. Absent: the well-known ones."
+                    description: >-
+                      A ConfigMap in the Writer's namespace whose key "ca.crt" holds the CA
+                      certificates for the object store. Defaults to the public root CAs.
                     properties:
                       name:
-                        description: Its name.
+                        description: The name of the referenced object.
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
@@ -136,10 +146,13 @@ spec:
                     - name
                     type: object
                   credentialsSecretRef:
-                    description: "Secret in the Writer's namespace with the keys \"accessKeyId\", \"secretAccessKey\" and, if they are temporary, \"sessionToken\". Absent: the identity of the Writer's service account."
+                    description: >-
+                      A Secret in the Writer's namespace with the keys "accessKeyId",
+                      "secretAccessKey" and, for temporary credentials, "sessionToken". If unset, the Writer uses the
+                      identity of its service account.
                     properties:
                       name:
-                        description: Its name.
+                        description: The name of the referenced object.
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
@@ -148,7 +161,10 @@ spec:
                     - name
                     type: object
                   endpoint:
-                    description: "Address of a store that is not AWS, an http or https URL of host and port alone. It may be changed later, but not added or removed. Absent: AWS."
+                    description: >-
+                      The URL of an S3-compatible object store, consisting of http or https, a host
+                      and an optional port. Defaults to AWS S3. It can be changed after creation, but
+                      not added or removed.
                     maxLength: 512
                     minLength: 1
                     type: string
@@ -156,27 +172,32 @@ spec:
                     - message: objectStorage.endpoint must be an http or https URL
                       rule: isURL(self) && url(self).getScheme() in ['https', 'http']
                     - message: >-
-                        objectStorage.endpoint must be scheme, host and port alone, such as
-                        https://s3.example.com:9000; credentials go into a Secret
+                        objectStorage.endpoint must contain only a scheme, host and port, such as
+                        https://s3.example.com:9000; put credentials in a Secret
                       rule: "!isURL(self) || self.matches('^[a-zA-Z]+://[^/?#@]+/?$')"
                     - message: >-
-                        objectStorage.endpoint must not be where a machine gets its own credentials
-                        from, such as 169.254.169.254; give the address of an object store
+                        objectStorage.endpoint must not point to an instance metadata service, such as
+                        169.254.169.254; use the address of an object store
                       rule: "!self.matches('(?i)^[a-z]+://(169[.]254[.][0-9.]*|0[.]0[.]0[.]0|100[.]100[.]100[.]200|168[.]63[.]129[.]16|192[.]0[.]0[.]192|metadata[.]?|metadata[.]google[.]internal[.]?|instance-data[.]?|[0-9]+([.][0-9]+){0,2}[.]?|([0-9]+[.]){4}|([0-9]+[.])*0[0-9]+([.][0-9]+)*|([^/:]*[.])?0x[0-9a-f]*[.]?|\\\\[(fe[89ab][0-9a-f]:.*|fd00:ec2::254|fd20:ce::254|::|.*[.%].*|(0*:)*:?ffff:.*)\\\\])(:[0-9]*)?/?$')"
                   prefix:
-                    description: "Beginning of the names of all objects, fixed when the Writer is created. Absent: \"NAMESPACE/NAME\". The objects of a new Writer never mix with those of an earlier one of the same name."
+                    description: >-
+                      The key prefix for all objects. Defaults to "NAMESPACE/NAME". Immutable. The
+                      objects of a new Writer never collide with those of a previous Writer with the same
+                      name.
                     maxLength: 256
                     minLength: 1
                     pattern: ^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*/?$
                     type: string
                   region:
-                    description: "Region of the bucket, such as \"eu-north-1\". Absent: the one of the environment."
+                    description: >-
+                      The region of the bucket, such as "eu-north-1". Defaults to the region
+                      configured in the environment.
                     maxLength: 64
                     minLength: 1
                     type: string
                     x-kubernetes-validations:
                     - message: >-
-                        objectStorage.region must be of lower case letters, digits and '-', such as
+                        objectStorage.region must consist of lowercase letters, digits and '-', such as
                         eu-north-1
                       rule: self.matches('^[a-z0-9-]+$')
                 required:
@@ -196,14 +217,14 @@ spec:
                   rule: has(self.endpoint) == has(oldSelf.endpoint)
               recoverFrom:
                 description: >-
-                  The lost Writer whose data this one continues with. They come from the bucket
-                  and the key that are named here. The field is read only until this Writer is
-                  founded.
+                  Recovers the data of a lost Writer from the bucket, using the objectStorage and
+                  encryption settings of this Writer. Ignored once this Writer has been
+                  bootstrapped.
                 properties:
                   clusterID:
                     description: >-
-                      Its "status.clusterID", which is also the name of its folder in the bucket,
-                      below the prefix.
+                      The "status.clusterID" of the lost Writer. It is also the name of its directory
+                      under the prefix in the bucket.
                     maxLength: 32
                     pattern: ^[0-9a-f]{32}$
                     type: string
@@ -212,14 +233,19 @@ spec:
                 type: object
               replicas:
                 default: 1
-                description: "How many replicas hold the log: 1 in this version. A Writer that asks for 3 or 5 is not started, or stays as it is."
+                description: >-
+                  The number of replicas that store the log. This version supports only 1. With 3
+                  or 5, a new Writer does not start and an existing one is left unchanged.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
                 - message: replicas must be 1, 3 or 5
                   rule: self in [1, 3, 5]
               resources:
-                description: "Resources of each replica. Absent: requests of 250m and 512Mi, and a memory limit of 1Gi. The Writer needs a memory limit of at least 192Mi, and sizes its caches by it."
+                description: >-
+                  The compute resources of each replica. Defaults to requests of 250m CPU and
+                  512Mi memory, and a memory limit of 1Gi. The memory limit must be at least 192Mi and
+                  determines the size of the Writer's caches.
                 properties:
                   limits:
                     additionalProperties:
@@ -229,7 +255,7 @@ spec:
                       maxLength: 32
                       pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                       x-kubernetes-int-or-string: true
-                    description: What it may use at most.
+                    description: The maximum amount of each resource that a replica may use.
                     maxProperties: 16
                     type: object
                     x-kubernetes-validations:
@@ -243,7 +269,7 @@ spec:
                       maxLength: 32
                       pattern: ^([0-9]+(\.[0-9]*)?|\.[0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                       x-kubernetes-int-or-string: true
-                    description: What a node must have free for it.
+                    description: The minimum amount of each resource that a replica requires.
                     maxProperties: 16
                     type: object
                     x-kubernetes-validations:
@@ -251,25 +277,25 @@ spec:
                       rule: self.all(key, key.size() <= 317)
                 type: object
                 x-kubernetes-validations:
-                - message: resources.requests.memory must not be above resources.limits.memory
+                - message: resources.requests.memory must not exceed resources.limits.memory
                   rule: "!has(self.requests) || !has(self.limits) || !('memory' in self.requests) || !('memory' in self.limits) || quantity(string(self.requests['memory'])).compareTo(quantity(string(self.limits['memory']))) <= 0"
-                - message: resources.requests.cpu must not be above resources.limits.cpu
+                - message: resources.requests.cpu must not exceed resources.limits.cpu
                   rule: "!has(self.requests) || !has(self.limits) || !('cpu' in self.requests) || !('cpu' in self.limits) || quantity(string(self.requests['cpu'])).compareTo(quantity(string(self.limits['cpu']))) <= 0"
               scheduling:
-                description: On which nodes the replicas may run.
+                description: Constrains the nodes on which replicas may run.
                 properties:
                   nodeSelector:
                     additionalProperties:
                       maxLength: 317
                       type: string
-                    description: Labels that a node must have.
+                    description: The labels that a node must have to run a replica.
                     maxProperties: 32
                     type: object
                     x-kubernetes-validations:
                     - message: a key must have at most 317 characters
                       rule: self.all(key, key.size() <= 317)
                   tolerations:
-                    description: Taints of nodes that are no obstacle.
+                    description: The tolerations of the replica Pods.
                     items:
                       description: >-
                         The pod this Toleration is attached to tolerates any taint that matches the
@@ -318,13 +344,15 @@ spec:
                 default:
                   size: 10Gi
                   whenDeleted: Retain
-                description: The volume of each replica. It holds the records that are not in the bucket yet.
+                description: >-
+                  Configures the volume of each replica, which stores records until they are
+                  shipped to the bucket.
                 properties:
                   size:
                     default: 10Gi
                     description: >-
-                      Size of each volume, from 1Gi to 64Ti. It may grow later, if the StorageClass
-                      can, but not shrink.
+                      The size of each volume, from 1Gi to 64Ti. It can be increased if the
+                      StorageClass allows expansion, but never decreased.
                     maxLength: 32
                     minLength: 1
                     type: string
@@ -333,10 +361,13 @@ spec:
                       rule: isQuantity(self) && quantity(self).compareTo(quantity('1Gi')) >= 0
                     - message: storage.size must be at most 64Ti
                       rule: "!isQuantity(self) || quantity(self).compareTo(quantity('64Ti')) <= 0"
-                    - message: storage.size may only grow
+                    - message: storage.size cannot be decreased
                       rule: "!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0"
                   storageClassName:
-                    description: "StorageClass of the volumes, fixed when the Writer is created. Absent: the cluster's default class. Volumes hold records as plain text; take a class that encrypts if that matters."
+                    description: >-
+                      The StorageClass of the volumes. Defaults to the cluster's default class.
+                      Immutable. Volumes store records unencrypted, so choose an encrypting class if you
+                      need encryption at rest.
                     maxLength: 253
                     minLength: 1
                     pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
@@ -346,7 +377,10 @@ spec:
                       rule: self == oldSelf
                   whenDeleted:
                     default: Retain
-                    description: "What happens to the volumes when the Writer is deleted. Retain keeps them: a new Writer of the same name goes on with them. Delete removes them, once no Stream is bound any more."
+                    description: >-
+                      Determines what happens to the volumes when the Writer is deleted. Retain keeps
+                      them, and a new Writer with the same name adopts them. Delete removes them once
+                      no Stream is bound to the Writer.
                     enum:
                     - Retain
                     - Delete
@@ -360,7 +394,7 @@ spec:
               message: storage.storageClassName cannot be added or removed
               rule: has(oldSelf.storage.storageClassName) == has(self.storage.storageClassName)
             - fieldPath: .encryption
-              message: encryption is fixed when the Writer is created; rotate keys inside the Secret
+              message: encryption is immutable; rotate keys inside the Secret instead
               rule: >-
                 has(oldSelf.encryption) == has(self.encryption) && (!has(self.encryption) ||
                 self.encryption.keySecretRef.name == oldSelf.encryption.keySecretRef.name)
@@ -368,19 +402,21 @@ spec:
             default:
               conditions:
               - lastTransitionTime: "1970-01-01T00:00:00Z"
-                message: waiting for the operator
+                message: Waiting for the operator
                 reason: Pending
                 status: Unknown
                 type: Ready
-            description: What a Writer is.
+            description: The observed state of the Writer.
             properties:
               clusterID:
                 description: >-
-                  Identity of its data, 32 hexadecimal digits. Chosen before the first replica
-                  starts, never changed.
+                  The identity of the Writer's data, as 32 hexadecimal digits. It is assigned
+                  before the first replica starts and never changes.
                 type: string
               conditions:
-                description: What is the matter.
+                description: >-
+                  The current conditions of the Writer. Known types are Ready, Progressing,
+                  StorageReady, ObjectStorageReady, Deleting and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -432,24 +468,24 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               image:
-                description: Image of the replicas.
+                description: The container image that the replicas run.
                 type: string
               leader:
-                description: The Pod that takes appends.
+                description: The name of the Pod that currently accepts appends.
                 type: string
               members:
-                description: The members of the replicated log. The Writer is founded once there is one.
+                description: The members of the Raft cluster. Empty until the Writer has been bootstrapped.
                 items:
-                  description: One member of the replicated log.
+                  description: A member of the Raft cluster.
                   properties:
                     id:
-                      description: Its id in the log, a decimal number that is never given out twice.
+                      description: The member's decimal node ID, which is never reused.
                       type: string
                     name:
-                      description: Its Pod.
+                      description: The name of the member's Pod.
                       type: string
                     volumeUid:
-                      description: uid of the volume claim that holds its data.
+                      description: The UID of the PersistentVolumeClaim that holds the member's data.
                       type: string
                   required:
                   - id
@@ -461,43 +497,43 @@ spec:
                 - name
                 x-kubernetes-list-type: map
               observedGeneration:
-                description: Generation of the spec that this status is about.
+                description: The generation of the spec that this status describes.
                 format: int64
                 type: integer
               readyReplicas:
-                description: Replicas that are ready.
+                description: The number of ready replicas.
                 format: int32
                 type: integer
               recovery:
-                description: What the newest recovery has brought back from the bucket.
+                description: The result of the most recent recovery from the bucket.
                 properties:
                   streamCount:
-                    description: How many streams came back.
+                    description: The number of recovered streams.
                     format: int32
                     type: integer
                   streams:
-                    description: "At most 100 of them: first those with a loss, then by name. The log of the Writer has all."
+                    description: "Up to 100 recovered streams: those with data loss first, then by name. The Writer's log lists all of them."
                     items:
-                      description: A stream that came back.
+                      description: A recovered stream.
                       properties:
                         firstOffset:
-                          description: Offset of its oldest record.
+                          description: The offset of the oldest recovered record.
                           format: int64
                           type: integer
                         loss:
-                          description: "What is known to be lost. Absent: nothing."
+                          description: A description of the known data loss. Unset if there is none.
                           type: string
                         name:
-                          description: Its name, "NAMESPACE/NAME".
+                          description: The name of the stream, as "NAMESPACE/NAME".
                           type: string
                         newestTime:
                           description: >-
-                            Time of its newest record. Records that were appended later had not been
-                            shipped, and are lost.
+                            The time of the newest recovered record. Later records had not been shipped and
+                            are lost.
                           format: date-time
                           type: string
                         nextOffset:
-                          description: Offset behind its newest record.
+                          description: The offset after the newest recovered record.
                           format: int64
                           type: integer
                       required:
@@ -512,18 +548,20 @@ spec:
                 - streamCount
                 type: object
               recoveryPoint:
-                description: "All records that were appended before this time are in the bucket. Absent: all records are. Later ones are lost if the volume is."
+                description: >-
+                  All records appended before this time are stored in the bucket. Later records
+                  would be lost with the volume. Unset if all records are in the bucket.
                 format: date-time
                 type: string
               replicas:
-                description: Replicas that exist.
+                description: The number of existing replicas.
                 format: int32
                 type: integer
               selector:
-                description: Label selector of the Pods, for the scale subresource.
+                description: The label selector of the Pods, used by the scale subresource.
                 type: string
               streams:
-                description: Streams that are bound to it.
+                description: The number of Streams bound to the Writer.
                 format: int32
                 type: integer
             type: object
