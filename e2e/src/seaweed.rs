@@ -29,10 +29,8 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio::sync::OnceCell;
 
 use self::signed::Request;
+pub use self::signed::{Credentials, REGION};
 use crate::process::{DEADLINE, free_port, log_tail, wait_until};
-
-/// The region that clients name. The server ignores it.
-pub const REGION: &str = "us-east-1";
 
 /// The supervisor script. `$1` is the server's directory, `$2` lists its ports, and the rest is its
 /// command line. The input line `kill` stops the server, and the end of input also removes the
@@ -50,51 +48,6 @@ rm -rf "$dir"
 for port in $ports; do rm -f /tmp/seaweedfs-*-"$port".sock; done
 exit 0
 "#;
-
-/// The access key and secret key of an S3 user.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Credentials {
-    pub access_key: String,
-    pub secret_key: String,
-}
-
-impl Credentials {
-    fn new(access_key: &str, secret_key: &str) -> Self {
-        Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() }
-    }
-
-    /// Returns a user with all permissions.
-    #[must_use]
-    pub fn admin() -> Self {
-        Self::new("pyramid-admin", "the-admin-is-trusted")
-    }
-
-    /// Returns a user that can read and list but not write.
-    #[must_use]
-    pub fn reader() -> Self {
-        Self::new("pyramid-reader", "the-reader-looks-only")
-    }
-
-    /// Returns a known user without permissions on the test buckets.
-    #[must_use]
-    pub fn stranger() -> Self {
-        Self::new("pyramid-stranger", "the-stranger-stays-out")
-    }
-
-    /// Writes the files `accessKeyId` and `secretAccessKey`, in the layout that the Writer reads.
-    pub fn write_into(&self, dir: &Path) -> anyhow::Result<()> {
-        std::fs::create_dir_all(dir)?;
-        // Each file is replaced atomically, because the Writer may read it concurrently.
-        for (name, text) in
-            [("accessKeyId", &self.access_key), ("secretAccessKey", &self.secret_key)]
-        {
-            let mut file = tempfile::NamedTempFile::new_in(dir)?;
-            file.write_all(text.as_bytes())?;
-            file.persist(dir.join(name))?;
-        }
-        Ok(())
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 struct Ports {

@@ -35,11 +35,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
+pub use crate::append::queue::AppendResult;
 use crate::append::queue::{Entry, Queue};
 use crate::connection::{Client, RETRY, Writer, retry_delay};
-
-/// The outcome of an append: its offsets, or a refusal with the reason and the effect.
-pub type AppendResult = Result<pb::Appended, Refusal>;
 
 /// The limits of an [`AppendSession`].
 #[derive(Clone, Debug)]

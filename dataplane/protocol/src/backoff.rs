@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::Entropy;
+use crate::environment::Entropy;
 
 /// Delays that double after each failure, up to a maximum.
 ///

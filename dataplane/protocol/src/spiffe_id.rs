@@ -177,7 +177,7 @@ pub enum Grantee {
 #[error(
     "{}; use spiffe://<trust domain>/ns/<namespace>/sa/* for all service accounts of a \
      namespace ('*' is not allowed elsewhere)",
-    crate::ParseSpiffeIdError
+    ParseSpiffeIdError
 )]
 pub struct ParseGranteeError;
 

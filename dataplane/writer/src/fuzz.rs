@@ -14,7 +14,8 @@ use pyramid_protocol::{Offset, StreamId};
 use sha2::{Digest, Sha256};
 
 use crate::log::data_dir::Identity;
-use crate::log::disk::{Disk, SimDisk};
+use crate::log::disk::Disk;
+use crate::log::disk::sim::SimDisk;
 use crate::log::wal::block::{self, Header, Placement};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::{self, Config, LogEntry, Purged, Vote, Wal};

@@ -13,6 +13,7 @@
 //!
 //! Everything that differs between production and simulation is passed in as an [`Environment`].
 
+mod error;
 mod running;
 
 use std::future::pending;
@@ -32,111 +33,26 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::running::{Running, failed};
+pub use self::error::Error;
+use self::error::settings;
+use self::running::{Parts, Running, failed};
 use crate::api::admin::{BootstrapCall, Bootstrapper};
 use crate::api::ports;
 use crate::config::Config;
-use crate::log::data_dir::{self, Contents, DataDir, Identity};
+use crate::log::data_dir::{self, Contents, DataDir};
 use crate::log::disk::{Disk, RealDisk};
-use crate::log::wal::{self, Wal};
+use crate::log::wal;
 use crate::member::Phase;
 use crate::memory::Memory;
-use crate::metrics::Metrics;
-use crate::objects::bucket;
-use crate::objects::checkpoint;
 use crate::objects::keks::SharedKeks;
 use crate::objects::recover::{self, Options, Progress, Recovery, Report, Source};
 use crate::ops::Ops;
-use crate::ops::health::Vitals;
 
 /// The id of the node that bootstraps a cluster. Later nodes get their ids from the log.
 const FIRST_NODE_ID: u64 = 1;
 
 /// How long shutdown waits for connections to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The reason why a replica could not start or had to stop.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// A setting is invalid or cannot be applied.
-    #[error("{what}")]
-    Settings {
-        /// The flag and its value.
-        what: String,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// The data directory is locked by another process or is unusable.
-    #[error("open the data directory")]
-    DataDir(#[source] data_dir::Error),
-    /// The checkpoint cannot be loaded.
-    #[error("open the checkpoint")]
-    OpenCheckpoint(#[source] checkpoint::Error),
-    /// The write-ahead log cannot be opened.
-    #[error("open the write-ahead log")]
-    OpenLog(#[source] wal::OpenError),
-    /// The log failed while running. No unflushed data was acknowledged.
-    #[error(
-        "the write-ahead log stopped; no unflushed data was acknowledged; fix the cause and \
-         restart"
-    )]
-    Log(#[source] wal::Fatal),
-    /// The objects belong to another Writer, or are newer than the volume.
-    #[error("use the object store")]
-    Bucket(#[source] bucket::Stop),
-    /// Raft stopped unexpectedly.
-    #[error("raft stopped: {0}")]
-    Raft(String),
-    /// A gRPC server failed.
-    #[error(transparent)]
-    Serve(#[from] ports::Error),
-}
-
-impl Error {
-    /// Returns the exit code of the process: 73 if the directory is locked, 74 for an I/O error, 75
-    /// if the replica is quarantined, 76 for another cluster's directory or object store, 78 for
-    /// invalid settings, and 70 otherwise.
-    #[must_use]
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            Self::Settings { .. } => 78,
-            Self::DataDir(error) => match error {
-                data_dir::Error::Locked => 73,
-                data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => 74,
-                data_dir::Error::Quarantined { .. } => 75,
-                data_dir::Error::Foreign { .. } => 76,
-                data_dir::Error::Unsupported { .. } => 78,
-            },
-            Self::OpenCheckpoint(error) => match error {
-                checkpoint::Error::Io { .. } => 74,
-                checkpoint::Error::Unsupported { .. } => 78,
-            },
-            Self::OpenLog(error) => match error {
-                wal::OpenError::Io { .. } => 74,
-                wal::OpenError::Quarantined { .. } => 75,
-                wal::OpenError::Foreign { .. } => 76,
-                wal::OpenError::SegmentBytes { .. } | wal::OpenError::Unsupported { .. } => 78,
-            },
-            Self::Log(wal::Fatal::Io { .. }) => 74,
-            Self::Log(wal::Fatal::BudgetExhausted { .. }) => 78,
-            Self::Bucket(stop) => match stop {
-                bucket::Stop::Superseded { .. }
-                | bucket::Stop::Recovered { .. }
-                | bucket::Stop::RolledBack { .. }
-                | bucket::Stop::OtherVolume { .. } => 75,
-                bucket::Stop::OtherWriter { .. } => 76,
-            },
-            Self::Raft(_) | Self::Serve(_) => 70,
-        }
-    }
-}
-
-fn settings<E>(what: impl Into<String>) -> impl FnOnce(E) -> Error
-where
-    E: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let what = what.into();
-    move |source| Error::Settings { what, source: source.into() }
-}
 
 /// Runs the replica until `shutdown`. Calls `on_ready` once it accepts requests, or once an empty
 /// directory is waiting to be bootstrapped.
@@ -274,23 +190,6 @@ async fn drain_connections(servers: &mut JoinSet<Result<(), ports::Error>>) {
     }
 }
 
-/// The dependencies from which a member is built.
-struct Parts {
-    config: Config,
-    wal: wal::Config,
-    /// See [`crate::log::disk::Lock::location`].
-    lock_location: String,
-    disk: Arc<dyn Disk>,
-    store: Arc<dyn ObjectStore>,
-    keks: SharedKeks,
-    clock: Arc<dyn Clock>,
-    entropy: Arc<dyn Entropy>,
-    threads: Threads,
-    metrics: Arc<Metrics>,
-    vitals: Arc<Vitals>,
-    memory: Memory,
-}
-
 /// The dependencies that differ between production and simulation.
 pub struct Environment {
     /// The data directory.
@@ -407,9 +306,6 @@ async fn listen(flag: &str, address: SocketAddr) -> Result<(TcpAccept, SocketAdd
     Ok((accept, address))
 }
 
-/// The simulated duration of a flush on a paused clock.
-const SIMULATED_FLUSH_TIME: Duration = Duration::from_millis(1);
-
 /// Derives the WAL configuration from the settings and the size of the volume.
 pub fn wal_config(config: &Config, disk: &dyn Disk) -> wal::Config {
     let by_volume = || wal::default_bytes_max(disk.volume().ok());
@@ -451,59 +347,6 @@ fn bootstrap(
         // After a failed sync the state of the files is unknown, so a new process must retry.
         Err(error) => Err(Error::DataDir(error)),
     }
-}
-
-/// The data that is loaded from a directory at startup.
-struct LoadedData {
-    /// The checkpoints on disk. The state starts from the newest one.
-    checkpoints: checkpoint::CheckpointScan,
-    wal: Wal,
-    opened: wal::Opened,
-    /// The task that runs the WAL driver, if it has no thread.
-    wal_task: JoinSet<()>,
-}
-
-/// Loads the checkpoint and opens the log on a blocking thread, so that probes are still served.
-async fn load(
-    disk: Arc<dyn Disk>,
-    config: wal::Config,
-    identity: Identity,
-    threads: Threads,
-) -> Result<LoadedData, Error> {
-    let reading = threads.spawn_blocking(move || {
-        let checkpoints =
-            checkpoint::find(&*disk, &identity.cluster_id).map_err(Error::OpenCheckpoint)?;
-        let base = checkpoints.newest.as_ref().map(|newest| &newest.base);
-        let covers = base.map(|base| base.covers.index);
-        let (wal, opened, driver) = match threads {
-            Threads::Many => {
-                Wal::open(disk, config, &identity, base).map(|(wal, opened)| (wal, opened, None))
-            }
-            Threads::One => Wal::open_driven(disk, config, &identity, base)
-                .map(|(wal, opened, driver)| (wal, opened, Some(driver))),
-        }
-        .map_err(Error::OpenLog)?;
-        let purged = opened.purged.map(|purged| purged.upto.index);
-        if covers < purged {
-            let what = "no intact checkpoint covers the purged entries".to_owned();
-            return Err(Error::OpenLog(wal::OpenError::Quarantined { at_lsn: 0, what }));
-        }
-        Ok((checkpoints, wal, opened, driver))
-    });
-    // The task fails only by panicking, which terminates the process.
-    let (checkpoints, wal, opened, driver) =
-        reading.await.expect("reading the data directory does not panic")?;
-    tracing::info!(
-        checkpoint = checkpoints.newest.as_ref().map(|newest| newest.base.covers.index),
-        last = opened.last.map(|last| last.index),
-        report = ?opened.report,
-        "opened the write-ahead log"
-    );
-    let mut wal_task = JoinSet::new();
-    if let Some(driver) = driver {
-        wal_task.spawn(driver.run(SIMULATED_FLUSH_TIME));
-    }
-    Ok(LoadedData { checkpoints, wal, opened, wal_task })
 }
 
 /// The delay between recovery attempts while the object store is failing. Each attempt has already

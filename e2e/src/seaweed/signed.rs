@@ -2,7 +2,9 @@
 //! creating buckets and sending deliberately invalid requests.
 
 use std::fmt::Write;
+use std::io::Write as _;
 use std::net::SocketAddr;
+use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -14,7 +16,53 @@ use pyramid_protocol::{Clock, SystemClock};
 use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 
-use crate::seaweed::{Credentials, REGION};
+/// The region that clients name. The server ignores it.
+pub const REGION: &str = "us-east-1";
+
+/// The access key and secret key of an S3 user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credentials {
+    pub access_key: String,
+    pub secret_key: String,
+}
+
+impl Credentials {
+    pub(super) fn new(access_key: &str, secret_key: &str) -> Self {
+        Self { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() }
+    }
+
+    /// Returns a user with all permissions.
+    #[must_use]
+    pub fn admin() -> Self {
+        Self::new("pyramid-admin", "the-admin-is-trusted")
+    }
+
+    /// Returns a user that can read and list but not write.
+    #[must_use]
+    pub fn reader() -> Self {
+        Self::new("pyramid-reader", "the-reader-looks-only")
+    }
+
+    /// Returns a known user without permissions on the test buckets.
+    #[must_use]
+    pub fn stranger() -> Self {
+        Self::new("pyramid-stranger", "the-stranger-stays-out")
+    }
+
+    /// Writes the files `accessKeyId` and `secretAccessKey`, in the layout that the Writer reads.
+    pub fn write_into(&self, dir: &Path) -> anyhow::Result<()> {
+        std::fs::create_dir_all(dir)?;
+        // Each file is replaced atomically, because the Writer may read it concurrently.
+        for (name, text) in
+            [("accessKeyId", &self.access_key), ("secretAccessKey", &self.secret_key)]
+        {
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
+            file.write_all(text.as_bytes())?;
+            file.persist(dir.join(name))?;
+        }
+        Ok(())
+    }
+}
 
 /// A request that is not signed yet.
 #[derive(Clone, Debug)]

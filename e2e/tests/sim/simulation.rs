@@ -33,7 +33,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use pyramid_storage::ObjectKey;
-use pyramid_writer::log::disk::{Operation, OperationKind};
+use pyramid_writer::log::disk::sim::{Operation, OperationKind};
 use tokio::runtime::{Builder, RngSeed};
 
 pub(crate) use self::churn::ChurnStats;

@@ -5,6 +5,7 @@
 
 mod act;
 mod children;
+mod error;
 #[cfg(test)]
 mod fixture;
 mod observe;
@@ -19,8 +20,6 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Service, ServiceAccount};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::core::DeserializeGuard;
 use kube::runtime::controller::{self, Action, Controller};
@@ -31,7 +30,7 @@ use pyramid_crds::condition::ConditionStatus::{False, True};
 use pyramid_crds::condition::{Observation, reasons, types};
 use pyramid_crds::{Writer, label};
 use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Clock as _, Entropy, SystemClock, SystemEntropy};
+use pyramid_protocol::{Entropy, SystemEntropy};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::WatchStream;
@@ -39,15 +38,15 @@ use tokio_util::sync::CancellationToken;
 
 use self::act::{AppliedChildren, Executor};
 use self::children::Parent;
-use self::observe::{LiveObjects, PassProgress};
+use self::error::Error;
+use self::observe::{LiveObjects, PassProgress, now};
 use self::plan::{Observed, StallReason, Step, WaitFor, plan};
 use self::status::StatusInputs;
 use crate::context::Context;
-use crate::controllers::cache::retries::{self, Failure};
+use crate::controllers::cache::retries;
 use crate::controllers::cache::writers::{StreamBindings, WriterName};
 use crate::kubernetes::{PAGE_LEN, strip_writer, watch_config};
-use crate::writer_client::AdminError;
-use crate::{metrics, pki};
+use crate::metrics;
 
 /// The number of Writers that are reconciled concurrently.
 const CONCURRENCY: u16 = 4;
@@ -59,58 +58,6 @@ const STEPS_MAX: usize = 24;
 const CONFLICT_RETRY: Duration = Duration::from_millis(100);
 /// The jitter in either direction, which spreads out the reconciliations of different Writers.
 const JITTER_PERCENT: u64 = 10;
-
-/// The reason why a reconciliation failed. It is retried with backoff.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
-    #[error("{action}")]
-    Kube { action: &'static str, source: Box<kube::Error> },
-    #[error(transparent)]
-    Admin(#[from] AdminError),
-    #[error("issue the certificate")]
-    Certificate(#[from] pki::Error),
-    /// The cluster id was edited by hand.
-    #[error("invalid cluster id {text:?}; restore the previous value")]
-    ClusterId { text: String, source: plan::ParseClusterIdError },
-}
-
-impl Error {
-    fn kube(action: &'static str) -> impl Fn(kube::Error) -> Self {
-        move |source| Self::Kube { action, source: Box::new(source) }
-    }
-
-    fn api_status(&self) -> Option<&kube::core::Status> {
-        let Self::Kube { source, .. } = self else {
-            return None;
-        };
-        if let kube::Error::Api(status) = &**source { Some(status) } else { None }
-    }
-
-    /// Returns the API server's message if it rejected the request permanently.
-    fn rejection(&self) -> Option<&str> {
-        let is_permanent = self.failure() == Failure::Permanent && !self.is_namespace_terminating();
-        self.api_status().filter(|_| is_permanent).map(|status| &*status.message)
-    }
-
-    /// Returns whether the object has changed since it was read.
-    fn is_conflict(&self) -> bool {
-        self.api_status().is_some_and(kube::core::Status::is_conflict)
-    }
-
-    fn failure(&self) -> Failure {
-        match self {
-            Self::Kube { source, .. } => Failure::from_api_error(source),
-            Self::Admin(error) => Failure::from_writer_error(error),
-            Self::Certificate(_) | Self::ClusterId { .. } => Failure::Permanent,
-        }
-    }
-
-    /// Returns whether the namespace is terminating, in which case nothing needs to be created.
-    fn is_namespace_terminating(&self) -> bool {
-        self.api_status()
-            .is_some_and(|status| status.is_forbidden() && status.message.contains("terminated"))
-    }
-}
 
 /// The state that all reconciliations share.
 struct Reconciler {
@@ -249,11 +196,6 @@ fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>)
 fn jittered(wait: Duration, entropy: &dyn Entropy) -> Duration {
     let percent = 100 - JITTER_PERCENT + entropy.u64() % (2 * JITTER_PERCENT + 1);
     wait.saturating_mul(u32::try_from(percent).unwrap_or(100)) / 100
-}
-
-fn now() -> Time {
-    let ms = i64::try_from(SystemClock.wall_ms()).unwrap_or_default();
-    Time(Timestamp::from_millisecond(ms).unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
 impl Reconciler {
@@ -417,6 +359,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::writer_client::AdminError;
 
     #[test]
     fn backoff_is_short_only_for_transient_errors() {

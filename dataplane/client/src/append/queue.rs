@@ -8,7 +8,8 @@ use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use crate::append::AppendResult;
+/// The outcome of an append: its offsets, or a refusal with the reason and the effect.
+pub type AppendResult = Result<pb::Appended, Refusal>;
 
 /// An unacknowledged append.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use pyramid_protocol::pb::v1::{self as pb, ReadRequest, read_request};
 use pyramid_protocol::{Batch, Offset, Position};
 
-use crate::read::{Options, Start};
+use crate::read::options::{Options, Start};
 
 /// A violation of the read protocol by the Writer or a chunk. The offending item is discarded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

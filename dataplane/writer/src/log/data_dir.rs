@@ -354,7 +354,7 @@ mod tests {
     use pyramid_protocol::pb::stored::v1 as stored;
 
     use super::*;
-    use crate::log::disk::{OperationKind, SimDisk};
+    use crate::log::disk::sim::{OperationKind, SimDisk};
     use crate::objects::checkpoint::{self, Checkpoint};
     use crate::state::State;
     use crate::state::view::Image;

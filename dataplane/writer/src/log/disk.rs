@@ -1,7 +1,7 @@
 //! The file operations that the Writer needs, relative to one root directory.
 //!
 //! Paths use `/` as the separator, and `""` is the root. [`RealDisk`] uses the file system.
-//! [`SimDisk`] has the same semantics in memory, and adds fault injection.
+//! [`sim::SimDisk`] has the same semantics in memory, and adds fault injection.
 //!
 //! Callers may rely on these guarantees only:
 //! - Written bytes are durable once [`File::sync`] on that file has succeeded.
@@ -14,7 +14,7 @@
 
 #![allow(clippy::missing_errors_doc, reason = "the module docs describe the errors")]
 
-mod sim;
+pub mod sim;
 
 use std::fmt;
 use std::fs;
@@ -25,7 +25,6 @@ use std::sync::Arc;
 
 use futures::future::{self, BoxFuture};
 use pyramid_protocol::create_directory;
-pub use sim::{Operation, OperationKind, SECTOR_BYTES, SimDisk};
 
 /// A directory tree.
 pub trait Disk: Send + Sync + fmt::Debug {

@@ -311,7 +311,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::log::disk::SimDisk;
+    use crate::log::disk::sim::SimDisk;
     use crate::state::tests::fixture::*;
 
     const CLUSTER: [u8; 16] = *b"a cluster's name";

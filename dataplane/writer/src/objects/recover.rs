@@ -17,26 +17,25 @@
 mod chain;
 mod plan;
 mod scan;
-pub use self::plan::{LostStream, RecoveredStream, Report, UnreadableSnapshot};
+mod types;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
-use pyramid_protocol::{Entropy, Priority, StreamId, Threads};
-use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
-use pyramid_storage::key_object::OpenError;
-use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::object_store::{self, RetryingStore, Version};
+use pyramid_protocol::{Entropy, Priority};
+use pyramid_storage::cluster_file::{ClusterFile, Holder};
+use pyramid_storage::object_store::{RetryingStore, Version};
 use pyramid_storage::verify::WriterView;
-use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+pub use self::plan::{LostStream, RecoveredStream, Report};
 use self::plan::{Plan, PlanInputs};
-use self::scan::Snapshots;
+pub use self::scan::UnreadableSnapshot;
+use self::scan::{Scanner, Snapshots};
+pub use self::types::{Error, Options, Phase, Progress, Source};
 use crate::log::data_dir::{self, Contents, DataDir, Identity};
 use crate::log::disk::Disk;
 use crate::log::wal;
@@ -48,9 +47,9 @@ use crate::objects::checkpoint::Checkpoint;
 use crate::objects::chunks::Chunks;
 use crate::objects::keks::SharedKeks;
 use crate::objects::snapshot;
+use crate::state::State;
 use crate::state::entry::LogId;
 use crate::state::view::Image;
-use crate::state::{ImageError, State};
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -63,183 +62,13 @@ const LIST_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The number of attempts to store the snapshot.
 const STORE_ATTEMPTS_MAX: u32 = 3;
 
-/// The inputs of a recovery.
-pub struct Source {
-    /// The store that holds the objects.
-    pub store: Arc<dyn ObjectStore>,
-    /// The cluster id and the naming scheme of the objects.
-    pub names: ObjectNames,
-    /// The keys from the key file.
-    pub keks: Keks,
-    /// The source of random ids and keys.
-    pub entropy: Arc<dyn Entropy>,
-    /// The threads for CPU-heavy work.
-    pub threads: Threads,
-}
-
-/// The administrator's choices for a recovery.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Options {
-    /// Take over the objects even if their Writer is still running or `cluster.json` is missing.
-    pub take_over: bool,
-    /// Give up the data that needs a KEK which the key file lacks.
-    pub allow_lost_keys: bool,
-    /// Detach the streams from the Kubernetes objects that declared them, because that cluster is
-    /// gone. Objects in namespaces with other uids may then declare the streams.
-    pub release_streams: bool,
-}
-
-/// The progress of a recovery.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
-    /// The current phase.
-    pub phase: Phase,
-    /// The number of objects read in this phase.
-    pub done: usize,
-    /// The total number of objects in this phase, or 0 if it is unknown.
-    pub total: usize,
-}
-
-/// A phase of a recovery.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Phase {
-    /// Verifying that the key file decrypts the objects.
-    #[default]
-    VerifyingKey,
-    /// Claiming the objects, which may include waiting for their Writer to respond.
-    Claiming,
-    /// Listing all objects.
-    Listing,
-    /// Reading key objects and chunk heads.
-    Reading,
-    /// Writing the snapshot and the data directory.
-    Writing,
-}
-
-impl Phase {
-    /// Returns a description for progress output.
-    #[must_use]
-    pub fn text(self) -> &'static str {
-        match self {
-            Self::VerifyingKey => "checking the key",
-            Self::Claiming => "claiming the objects; their last Writer has 20 seconds to respond",
-            Self::Listing => "listing the objects",
-            Self::Reading => "reading chunk heads",
-            Self::Writing => "writing the data directory",
-        }
-    }
-}
-
-impl fmt::Display for Progress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { phase, done, total } = self;
-        f.write_str(phase.text())?;
-        if *total > 0 { write!(f, ": {done} of {total}") } else { Ok(()) }
-    }
-}
-
-/// An error that aborts a recovery.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// `cluster.json` could not be read or written.
-    #[error("read or write cluster.json")]
-    ClusterFile(#[source] cluster_file::Error),
-    /// `cluster.json` was lost, or these objects do not belong to a cluster.
-    #[error(
-        "{key} is missing: check the prefix and the cluster id; if the file was lost, recover \
-         with --take-over"
-    )]
-    NoClusterFile {
-        /// The key of `cluster.json`.
-        key: ObjectKey,
-    },
-    /// The bucket has nothing to recover. The prefix or the cluster id may be wrong.
-    #[error("nothing was shipped below {prefix}: there is neither a snapshot nor a key object")]
-    Empty {
-        /// The common prefix of the cluster's objects.
-        prefix: String,
-    },
-    /// The key file is the wrong one, or lacks a key.
-    #[error("decrypt the objects with this key file")]
-    Key(#[source] OpenError),
-    /// The key file lacks the key of one stream.
-    #[error("unwrap the key of stream {stream_id}")]
-    StreamKey {
-        /// The id of the stream.
-        stream_id: StreamId,
-        /// The error, which names the missing KEK.
-        source: UnwrapError,
-    },
-    /// A newer version of the Writer wrote the snapshot.
-    #[error("{key} contains data that this version does not support; recover with a newer version")]
-    Newer {
-        /// The key of the snapshot.
-        key: ObjectKey,
-        /// The decoding error.
-        source: ImageError,
-    },
-    /// The recovered State violates an invariant.
-    #[error("the objects contradict each other; recover with the version that wrote them")]
-    Image(#[source] ImageError),
-    /// The previous Writer is still running.
-    #[error(
-        "the Writer of these objects is still running, according to {key}; stop it first, or use \
-         --take-over, which stops it and discards the records that it has not shipped"
-    )]
-    InUse {
-        /// The key of `cluster.json`.
-        key: ObjectKey,
-    },
-    /// Another process has claimed the objects. The data directory is still empty.
-    #[error(
-        "another recovery or a Writer has taken over the objects, according to {key}; nothing was \
-         recovered here"
-    )]
-    Overtaken {
-        /// The key of `cluster.json`.
-        key: ObjectKey,
-    },
-    /// The data directory could not be written.
-    #[error("build the data directory")]
-    DataDir(#[source] data_dir::Error),
-    /// The object store is unavailable or refused a request.
-    #[error("read the objects")]
-    Store(#[source] object_store::Error),
-    /// The snapshot of the recovered State could not be stored.
-    #[error("store the recovered state")]
-    Snapshot(#[source] snapshot::Error),
-}
-
-impl Error {
-    /// Returns whether the object store failed, so that nothing is known about the objects.
-    #[must_use]
-    pub fn is_store_failure(&self) -> bool {
-        match self {
-            Self::ClusterFile(cluster_file::Error::Store(_))
-            | Self::Store(_)
-            | Self::Snapshot(_) => true,
-            Self::ClusterFile(cluster_file::Error::Foreign { .. })
-            | Self::NoClusterFile { .. }
-            | Self::Empty { .. }
-            | Self::Key(_)
-            | Self::StreamKey { .. }
-            | Self::Newer { .. }
-            | Self::Image(_)
-            | Self::InUse { .. }
-            | Self::Overtaken { .. }
-            | Self::DataDir(_) => false,
-        }
-    }
-}
-
 /// A bucket, together with a key file that is known to decrypt it.
 pub struct Recovery {
     chunks: Chunks,
     entropy: Arc<dyn Entropy>,
     options: Options,
     progress: watch::Sender<Progress>,
-    /// Limits the number of concurrent reads.
-    gets: Semaphore,
+    scanner: Scanner,
     /// The id of a KEK that has successfully decrypted an object.
     verified_kek: String,
     /// The epoch of the newest snapshot, even if that snapshot is unreadable.
@@ -265,17 +94,17 @@ impl Recovery {
             url_life: Duration::ZERO,
             threads,
         };
-        let gets = Semaphore::new(scan::GETS_MAX);
+        let scanner = Scanner::new(chunks.clone(), options, progress.clone());
         let (verified_kek, epoch_max) = (String::new(), 0);
         let mut recovery =
-            Self { chunks, entropy, options, progress, gets, verified_kek, epoch_max };
-        recovery.set_phase(Phase::VerifyingKey, 0);
+            Self { chunks, entropy, options, progress, scanner, verified_kek, epoch_max };
+        recovery.set_phase(Phase::VerifyingKey);
         let file = recovery.read_file().await?;
-        let snapshots = recovery.snapshots(None).await?;
+        let snapshots = recovery.scanner.snapshots(None).await?;
         recovery.epoch_max = snapshots.names.last().map_or(0, |newest| newest.epoch);
         recovery.verified_kek = match snapshots.newest {
             Some(newest) => newest.kek_id,
-            None => recovery.verify_key().await?,
+            None => recovery.scanner.verify_key().await?,
         };
         if file.is_none() && !options.take_over {
             return Err(Error::NoClusterFile { key: recovery.chunks.names.cluster_file() });
@@ -311,7 +140,7 @@ impl Recovery {
         let identity = self.identity(&fence);
         let (plan, snapshots) = self.read(&fence, identity).await?;
         self.check(&fence).await?;
-        self.set_phase(Phase::Writing, 0);
+        self.set_phase(Phase::Writing);
         let checkpoint = self.store(plan.state.clone()).await?;
         let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
         directory.restore(&identity, checkpoint.base.covers, wal, write).map_err(Error::DataDir)?;
@@ -330,7 +159,7 @@ impl Recovery {
 
     /// Scans the bucket and plans the new State. Lists again if objects are missing.
     async fn read(&self, fence: &Fence, identity: Identity) -> Result<(Plan, Snapshots), Error> {
-        let snapshots = self.snapshots(Some(&self.verified_kek)).await?;
+        let snapshots = self.scanner.snapshots(Some(&self.verified_kek)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
         let keks = self.chunks.keks.current();
         let inputs = PlanInputs {
@@ -347,9 +176,9 @@ impl Recovery {
         };
         let (mut streams, mut listings) = (BTreeMap::new(), 0);
         let plan = loop {
-            self.set_phase(Phase::Listing, 0);
-            self.list_streams(snapshot, &mut streams).await?;
-            self.read_streams(snapshot, &self.verified_kek, &mut streams).await?;
+            self.set_phase(Phase::Listing);
+            self.scanner.list_streams(snapshot, &mut streams).await?;
+            self.scanner.read_streams(snapshot, &self.verified_kek, &mut streams).await?;
             let plan = plan::plan(snapshot, &streams, &inputs).map_err(Error::Image)?;
             listings += 1;
             let is_complete = plan::is_complete(&plan.streams, &plan.lost_streams);
@@ -383,8 +212,8 @@ impl Recovery {
         Ok(Checkpoint { image, base: wal::Base { covers, flushed_lsn: 0, terms: Vec::new() } })
     }
 
-    fn set_phase(&self, phase: Phase, total: usize) {
-        self.progress.send_replace(Progress { phase, done: 0, total });
+    fn set_phase(&self, phase: Phase) {
+        self.progress.send_replace(Progress { phase, done: 0, total: 0 });
     }
 }
 
@@ -417,7 +246,7 @@ impl Recovery {
     async fn fence(&self) -> Result<Fence, Error> {
         let (place, incarnation) = (self.generate(), self.generate());
         let (mut first, mut challenge, mut may_run) = (None, None::<(Id, Instant)>, false);
-        self.set_phase(Phase::Claiming, 0);
+        self.set_phase(Phase::Claiming);
         loop {
             let started = Instant::now();
             let found = self.read_file().await?;

@@ -184,7 +184,7 @@ mod tests {
     use pyramid_telemetry::metrics::{Registry, text};
 
     use super::*;
-    use crate::log::disk::SimDisk;
+    use crate::log::disk::sim::SimDisk;
 
     #[test]
     fn opened_files_time_their_syncs_and_report_reads() {

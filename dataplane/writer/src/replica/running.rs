@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_storage::{ClusterId, ObjectNames};
+use pyramid_protocol::{Clock, Entropy, Threads};
+use pyramid_storage::{ClusterId, ObjectNames, ObjectStore};
 use sha2::{Digest as _, Sha256};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -16,18 +17,23 @@ use crate::config::Config;
 use crate::log::admission::Admission;
 use crate::log::appender::{Appender, AppenderHandle};
 use crate::log::data_dir::Identity;
+use crate::log::disk::Disk;
 use crate::log::raft::{self, Consensus, RaftThread};
-use crate::log::wal::Wal;
+use crate::log::wal::{self, Wal};
 use crate::member::attachments::Attachments;
 use crate::member::{Member, free_bytes};
+use crate::memory::Memory;
+use crate::metrics::Metrics;
 use crate::objects::bucket::{Bucket, Claimant};
-use crate::objects::checkpoint::CheckpointInfo;
+use crate::objects::checkpoint::{self, CheckpointInfo};
 use crate::objects::checkpointer::{self, Checkpointer};
 use crate::objects::chunks::Chunks;
+use crate::objects::keks::SharedKeks;
 use crate::objects::shared_volume::SharedVolume;
 use crate::objects::shipper::{Shipper, ShipperHandle};
 use crate::objects::snapshot::Publisher;
-use crate::replica::{Error, LoadedData, Parts, load, settings};
+use crate::ops::health::Vitals;
+use crate::replica::error::{Error, settings};
 use crate::state::view::View;
 
 /// How long startup waits for the object store.
@@ -38,6 +44,79 @@ const NEW_LOG_BUCKET_WAIT: Duration = Duration::from_secs(1);
 
 /// How long shutdown waits for the log to write its queued entries and votes.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The simulated duration of a flush on a paused clock.
+const SIMULATED_FLUSH_TIME: Duration = Duration::from_millis(1);
+
+/// The dependencies from which a member is built.
+pub(super) struct Parts {
+    pub(super) config: Config,
+    pub(super) wal: wal::Config,
+    /// See [`crate::log::disk::Lock::location`].
+    pub(super) lock_location: String,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) store: Arc<dyn ObjectStore>,
+    pub(super) keks: SharedKeks,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) entropy: Arc<dyn Entropy>,
+    pub(super) threads: Threads,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) vitals: Arc<Vitals>,
+    pub(super) memory: Memory,
+}
+
+/// The data that is loaded from a directory at startup.
+struct LoadedData {
+    /// The checkpoints on disk. The state starts from the newest one.
+    checkpoints: checkpoint::CheckpointScan,
+    wal: Wal,
+    opened: wal::Opened,
+    /// The task that runs the WAL driver, if it has no thread.
+    wal_task: JoinSet<()>,
+}
+
+/// Loads the checkpoint and opens the log on a blocking thread, so that probes are still served.
+async fn load(
+    disk: Arc<dyn Disk>,
+    config: wal::Config,
+    identity: Identity,
+    threads: Threads,
+) -> Result<LoadedData, Error> {
+    let reading = threads.spawn_blocking(move || {
+        let checkpoints =
+            checkpoint::find(&*disk, &identity.cluster_id).map_err(Error::OpenCheckpoint)?;
+        let base = checkpoints.newest.as_ref().map(|newest| &newest.base);
+        let covers = base.map(|base| base.covers.index);
+        let (wal, opened, driver) = match threads {
+            Threads::Many => {
+                Wal::open(disk, config, &identity, base).map(|(wal, opened)| (wal, opened, None))
+            }
+            Threads::One => Wal::open_driven(disk, config, &identity, base)
+                .map(|(wal, opened, driver)| (wal, opened, Some(driver))),
+        }
+        .map_err(Error::OpenLog)?;
+        let purged = opened.purged.map(|purged| purged.upto.index);
+        if covers < purged {
+            let what = "no intact checkpoint covers the purged entries".to_owned();
+            return Err(Error::OpenLog(wal::OpenError::Quarantined { at_lsn: 0, what }));
+        }
+        Ok((checkpoints, wal, opened, driver))
+    });
+    // The task fails only by panicking, which terminates the process.
+    let (checkpoints, wal, opened, driver) =
+        reading.await.expect("reading the data directory does not panic")?;
+    tracing::info!(
+        checkpoint = checkpoints.newest.as_ref().map(|newest| newest.base.covers.index),
+        last = opened.last.map(|last| last.index),
+        report = ?opened.report,
+        "opened the write-ahead log"
+    );
+    let mut wal_task = JoinSet::new();
+    if let Some(driver) = driver {
+        wal_task.spawn(driver.run(SIMULATED_FLUSH_TIME));
+    }
+    Ok(LoadedData { checkpoints, wal, opened, wal_task })
+}
 
 /// Starts Raft on its thread, and writes the initial membership if the log is new.
 async fn start_raft(

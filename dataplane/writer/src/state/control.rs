@@ -4,21 +4,17 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
 use stored::command::Command;
 
+use super::data::{CLUSTER_ID_LEN, Incarnation, State};
 use super::outcome::{Change, ControlOutcome, ControlRefused};
 use super::producers::Init;
-use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
-use super::{Chunks, State};
+use super::stream::{Chunks, DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
 use crate::state::entry::LogId;
-
-/// The length of a cluster id in bytes.
-pub const CLUSTER_ID_LEN: usize = 16;
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
 pub const WRAPPED_KEY_LEN: usize = 40;
@@ -660,41 +656,6 @@ impl Stream {
 // Every start of a Writer generates a new incarnation. It is committed to the log first and written
 // to the object store afterwards. If the Writer crashes in between, the log accepts both the old
 // and the new value, and the next start completes the change.
-
-/// The length of an incarnation in bytes.
-pub const INCARNATION_LEN: usize = 16;
-
-/// The values that `cluster.json` may hold while this log owns the objects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Incarnation {
-    /// The value after the change is complete.
-    pub current: [u8; INCARNATION_LEN],
-    /// The previous value, until `current` has been read back. It always differs from `current`.
-    pub before: Option<[u8; INCARNATION_LEN]>,
-}
-
-impl Incarnation {
-    /// Returns this incarnation as it is after `current` has been read back.
-    #[must_use]
-    pub fn confirmed(self) -> Self {
-        Self { before: None, ..self }
-    }
-
-    /// Parses the two fields of a command or an image. Returns `None` if a length is wrong or both
-    /// are equal.
-    pub(super) fn from_bytes(current: &[u8], before: &[u8]) -> Option<Self> {
-        let current = current.try_into().ok()?;
-        let before = if before.is_empty() { None } else { Some(before.try_into().ok()?) };
-        (before != Some(current)).then_some(Self { current, before })
-    }
-
-    /// Returns the two fields of a command or an image.
-    #[must_use]
-    pub fn to_bytes(self) -> (Bytes, Bytes) {
-        let bytes = |id: [u8; INCARNATION_LEN]| Bytes::copy_from_slice(&id);
-        (bytes(self.current), self.before.map_or_else(Bytes::new, bytes))
-    }
-}
 
 impl State {
     /// Accepts an incarnation that succeeds or confirms the current one. An unconfirmed incarnation

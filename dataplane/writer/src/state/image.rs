@@ -14,10 +14,10 @@ use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
 
 use super::control::{WRAPPED_KEY_LEN, check_snapshot, check_subscription, object};
+use super::data::{Incarnation, State};
 use super::producers::{Producer, Producers};
-use super::stream::{DIGEST_LEN, Deleting, Shards, Stream};
+use super::stream::{Chunks, DIGEST_LEN, Deleting, Shards, Stream};
 use super::subscriptions::Subscriptions;
-use super::{Chunks, Incarnation, State};
 use crate::state::entry::{FEATURE_LEVEL_MAX, LogId};
 
 /// The index that encodes an absent log id.

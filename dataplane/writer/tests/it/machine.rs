@@ -11,7 +11,7 @@ use std::time::Duration;
 use pyramid_protocol::{Clock, SystemEntropy, Threads};
 use pyramid_storage::MemoryStore;
 use pyramid_writer::config::Config;
-use pyramid_writer::log::disk::SimDisk;
+use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::objects::keks::SharedKeks;
 use pyramid_writer::replica::{self, Environment};
 use tokio::sync::oneshot;

@@ -22,7 +22,7 @@ use pyramid_protocol::{SpiffeId, SystemClock, SystemEntropy};
 use pyramid_storage::Keks;
 use pyramid_tls::authority::{Issued, Request, Usage};
 use pyramid_tls::{Authority, Tls, write_directory};
-use pyramid_writer::log::disk::SimDisk;
+use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::replica::Environment;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;

@@ -18,7 +18,7 @@ use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{FaultRates, Listing};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore, StreamKey};
 use pyramid_writer::log::data_dir::DataDir;
-use pyramid_writer::log::disk::SimDisk;
+use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::objects::recover::{
     Error, Options, Progress, RecoveredStream, Recovery, Report, Source,

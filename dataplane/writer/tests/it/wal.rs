@@ -13,7 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::SystemEntropy;
 use pyramid_writer::log::data_dir::{Contents, DataDir, Identity};
-use pyramid_writer::log::disk::{OperationKind, RealDisk, SimDisk};
+use pyramid_writer::log::disk::RealDisk;
+use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
 use pyramid_writer::log::wal::{
     self, Config, Driver, Error, Fatal, LogEntry, LogId, Purged, Vote, Wal,
 };

@@ -12,7 +12,7 @@ use pyramid_protocol::{Clock, SeededEntropy, Threads};
 use pyramid_storage::{Keks, MemoryStore};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::data_dir::DataDir;
-use pyramid_writer::log::disk::{Operation, SimDisk};
+use pyramid_writer::log::disk::sim::{Operation, SimDisk};
 use pyramid_writer::log::raft::Timing;
 use pyramid_writer::log::wal;
 use pyramid_writer::objects::keks::SharedKeks;

@@ -21,8 +21,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::Error;
 use super::children::{self, KEK_BYTES, Parent};
+use super::error::Error;
 use super::observe::{LiveObjects, PassProgress};
 use super::plan::{ClusterId, Step, UNKNOWN_NODE};
 use crate::context::Context;

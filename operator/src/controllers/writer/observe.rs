@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Namespace, PersistentVolumeClaim, Pod, Secret, Service, ServiceAccount,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::core::DeserializeGuard;
@@ -23,10 +23,11 @@ use pyramid_crds::writer::{
 };
 use pyramid_crds::{Stream, Writer, annotation, finalizer, label};
 use pyramid_protocol::pb::v1::{self as pb, DataState};
+use pyramid_protocol::{Clock as _, SystemClock};
 use serde::de::DeserializeOwned;
 
-use super::Error;
 use super::children::{self, Names, Parent, Volume};
+use super::error::Error;
 use super::plan::{
     ClusterId, DataStatus, Deletion, ForeignChild, KekState, Observed, ObservedClaim,
     ObservedMember, ObservedPod, ObservedSet, SizeState, UNKNOWN_NODE,
@@ -112,7 +113,7 @@ pub(crate) async fn read(
         reader.missing(parent.writer),
     )?;
     let mut live = LiveObjects {
-        read_at: super::now().0,
+        read_at: now().0,
         is_enabled: true,
         is_namespace_terminating,
         service_account,
@@ -528,6 +529,12 @@ fn observe_pod(pod: &Pod, set: Option<&StatefulSet>) -> ObservedPod {
 pub(crate) fn is_pod_ready(pod: &Pod) -> bool {
     let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
     conditions.into_iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+/// Returns the wall-clock time as a Kubernetes timestamp.
+pub(super) fn now() -> Time {
+    let ms = i64::try_from(SystemClock.wall_ms()).unwrap_or_default();
+    Time(Timestamp::from_millisecond(ms).unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 
 use crate::log::wal::frame::{self, Frame};
+use crate::log::wal::types::Config;
 
 /// The alignment of blocks in bytes.
 pub const ALIGN: usize = 4096;
@@ -257,6 +258,18 @@ pub fn decode_body(header: &Header, mut body: Bytes) -> Result<Vec<Frame>, frame
         return Err(frame::DecodeError::Damaged);
     }
     Ok(frames)
+}
+
+/// Panics if the largest block does not fit in a segment, or the segment size is unaligned.
+pub(super) fn check_config(config: &Config) {
+    let frames = config.block_bytes_max.max(config.entry_bytes_max + 32);
+    // A block may also contain a 168-byte segment head and a 48-byte commit mark.
+    let largest = block_len(frames + 216);
+    let segment_bytes = config.segment_bytes;
+    assert!(
+        largest <= segment_bytes && segment_bytes.is_multiple_of(ALIGN_LSN),
+        "a block of {largest} bytes must fit in an aligned segment of {segment_bytes} bytes"
+    );
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::log::wal::block::{self, CheckedHeader, Placement};
 use crate::log::wal::files::{FileWork, FileWorkResult, Files};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::Sample;
-use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Space, Vote};
+use crate::log::wal::types::{Config, Fatal, Identity, LogId, Purged, Space, Vote};
 
 /// One frame in the queue.
 #[derive(Clone, Debug)]

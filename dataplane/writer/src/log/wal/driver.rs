@@ -23,7 +23,7 @@ use crate::log::wal::core::{Core, Flushed, Input, Item, Write};
 use crate::log::wal::files::{FileWork, FileWorkKind, FileWorkResult};
 use crate::log::wal::log::Log;
 use crate::log::wal::segment::{self, failed};
-use crate::log::wal::{Callback, Config, Fatal, LogId, Space};
+use crate::log::wal::types::{Callback, Config, Fatal, LogId, Space};
 
 /// The state that the handle and the driver share.
 #[derive(Debug)]

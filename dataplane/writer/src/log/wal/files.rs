@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::log::wal::{Config, Fatal, RESERVE_SEGMENTS, Space};
+use crate::log::wal::types::{Config, Fatal, RESERVE_SEGMENTS, Space};
 
 /// The initial retry delay when the disk is full.
 const RETRY_MIN: Duration = Duration::from_millis(100);

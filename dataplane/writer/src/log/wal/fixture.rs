@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::log::disk::SimDisk;
+use crate::log::disk::sim::SimDisk;
 use crate::log::wal::{self, Config, Driver, Identity, Wal};
 
 /// Returns an empty log that only writes when the test turns its driver.

@@ -30,7 +30,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use crate::log::wal::{Identity, LogEntry, LogId, Purged, Vote};
+use crate::log::wal::types::{Identity, LogEntry, LogId, Purged, Vote};
 
 /// The length of a frame header in bytes.
 pub const HEADER_LEN: usize = 32;

@@ -12,16 +12,37 @@ use pyramid_telemetry::health::Pulse;
 use tokio::sync::{oneshot, watch};
 
 use crate::log::disk::Disk;
+use crate::log::wal::block;
 use crate::log::wal::core::{Core, Item, LogTail};
 use crate::log::wal::driver::{self, Driver, Inner, Shared, SharedDriver};
 use crate::log::wal::files::Files;
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::log::Log;
-use crate::log::wal::read::{self, Cursor};
-use crate::log::wal::{
-    Base, Callback, Config, Error, Fatal, Identity, LogEntry, LogId, OpenError, Opened, Purged,
-    ReadError, Space, Usage, Vote, block, recovery,
+use crate::log::wal::read::{self, Cursor, ReadError};
+use crate::log::wal::recovery::{self, OpenError, Report};
+use crate::log::wal::types::{
+    Base, Callback, Config, Error, Fatal, Identity, LogEntry, LogId, Purged, Space, Usage, Vote,
 };
+
+/// The state of a log at the time it was opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Opened {
+    /// The last vote.
+    pub vote: Option<Vote>,
+    /// The last commit mark, which never exceeds the last entry.
+    pub committed: Option<LogId>,
+    /// The last purge mark.
+    pub purged: Option<Purged>,
+    /// The last entry, or the last purged entry if the log is empty.
+    pub last: Option<LogId>,
+    /// The index of the first readable entry, if any.
+    pub first_index: Option<u64>,
+    /// The last index at the first open since this volume was last verified against the bucket, or
+    /// `None` if the log was empty then.
+    pub opened_at: Option<u64>,
+    /// Statistics of the recovery scan, for logging.
+    pub report: Report,
+}
 
 /// The thread that writes a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,7 +159,7 @@ impl Wal {
         base: Option<&Base>,
         reads: Threads,
     ) -> Result<(Self, Opened, Driver), OpenError> {
-        config.check();
+        block::check_config(&config);
         let recovered = recovery::recover(disk.as_ref(), &config, identity, base)?;
         let log = recovered.log;
         let state = state_of(&log);

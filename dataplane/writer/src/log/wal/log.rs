@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
 
 use crate::log::wal::frame::{Frame, SegmentHead};
-use crate::log::wal::{Error, LogEntry, LogId, Purged, Vote};
+use crate::log::wal::types::{Error, LogEntry, LogId, Purged, Vote};
 
 /// The distance between samples, which bounds the scan for a single entry.
 const SAMPLE_BYTES: u64 = 256 << 10;

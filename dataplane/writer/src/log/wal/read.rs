@@ -10,7 +10,8 @@ use crate::log::wal::block::{self, CheckedHeader, HEADER_LEN, Header};
 use crate::log::wal::driver::Shared;
 use crate::log::wal::frame::Frame;
 use crate::log::wal::log::Log;
-use crate::log::wal::{LogEntry, LogId, segment};
+use crate::log::wal::segment;
+use crate::log::wal::types::{LogEntry, LogId};
 
 /// The maximum number of entries that a size-limited read takes from segments.
 const LIMITED_ENTRIES_MAX: usize = 4096;

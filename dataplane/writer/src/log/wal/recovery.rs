@@ -35,7 +35,7 @@ use crate::log::wal::files::Segment;
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::{Log, Sample, SkippedSegments};
 use crate::log::wal::segment::{self, Name};
-use crate::log::wal::{Base, Config, Identity};
+use crate::log::wal::types::{Base, Config, Identity};
 
 /// The size of one read during the scan.
 const READ_BYTES: u64 = 1 << 20;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::block::{self, Placement};
 use crate::log::wal::frame::{Frame, SegmentHead};
-use crate::log::wal::{Config, Fatal, Identity, LogId, Purged, Vote};
+use crate::log::wal::types::{Config, Fatal, Identity, LogId, Purged, Vote};
 
 /// The directory of the log, relative to the root of the disk.
 pub const DIR: &str = "wal";
@@ -97,7 +97,7 @@ fn create_with(
     term: u64,
     frames: &[Frame],
 ) -> io::Result<()> {
-    config.check();
+    block::check_config(config);
     disk.create_dir(DIR)?;
     disk.sync_dir("")?;
     let head = Frame::SegmentHead(SegmentHead {

@@ -17,7 +17,7 @@ use pyramid_storage::{Keks, ObjectKey, chunk};
 use stored::{ChunkRef, MarkedChunk, SafeOffset};
 
 use super::chain::{self, End, Link};
-use super::scan::{FoundKey, Objects};
+use super::scan::{FoundKey, Objects, UnreadableSnapshot};
 use crate::log::data_dir::Identity;
 use crate::state::entry::LogId;
 use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State, Stream};
@@ -340,15 +340,6 @@ impl Report {
 
 pub(super) fn is_complete(streams: &[RecoveredStream], lost_streams: &[LostStream]) -> bool {
     lost_streams.is_empty() && streams.iter().all(|stream| stream.missing.is_empty())
-}
-
-/// A snapshot that could not be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnreadableSnapshot {
-    /// The key of the object.
-    pub key: ObjectKey,
-    /// The error message.
-    pub reason: String,
 }
 
 /// A stream that was recovered.

@@ -16,14 +16,16 @@ use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{self, Listed, Object};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ObjectKey, StreamKey};
+use tokio::sync::{Semaphore, watch};
 
 use super::chain::Link;
-use super::{Error, Phase, Recovery, UnreadableSnapshot};
+use super::types::{Error, Options, Phase, Progress};
+use crate::objects::chunks::Chunks;
 use crate::objects::retry::Pages;
 use crate::state::{State, Stream};
 
 /// The maximum number of concurrent reads.
-pub(super) const GETS_MAX: usize = 64;
+const GETS_MAX: usize = 64;
 
 /// How often a missing or unreadable object is read. A listing may be ahead of a read, and a bit
 /// may be flipped in transit.
@@ -32,7 +34,7 @@ const READS_MAX: u32 = 4;
 /// The size of the first read of a chunk, which covers the head of an 8 MiB chunk.
 const HEAD_BYTES: u64 = 4 << 10;
 
-/// The base offset, intent and `r` of a chunk.
+/// The base offset, intent and random suffix (`r`) in the name of a chunk.
 pub(super) type Name = (u64, u64, u64);
 
 /// The snapshots in the bucket, including the newest readable one.
@@ -48,6 +50,15 @@ pub(super) struct Snapshot {
     pub(super) key: ObjectKey,
     pub(super) state: State,
     pub(super) kek_id: String,
+}
+
+/// A snapshot that could not be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnreadableSnapshot {
+    /// The key of the object.
+    pub key: ObjectKey,
+    /// The error message.
+    pub reason: String,
 }
 
 /// The key of a stream.
@@ -68,7 +79,7 @@ pub(super) struct FoundKeyObject {
 /// The objects of one stream that have been found so far.
 #[derive(Default)]
 pub(super) struct Objects {
-    /// The `r` of each key object.
+    /// The random suffix (`r`) in the name of each key object.
     key_objects: BTreeSet<u64>,
     /// Chunks that are in the object store.
     pub(super) chunks: BTreeSet<Name>,
@@ -113,7 +124,20 @@ fn lacks_key(error: &OpenError, verified_kek: Option<&str>) -> bool {
     }
 }
 
-impl Recovery {
+/// Reads the objects that a recovery needs. It never writes to the bucket.
+pub(super) struct Scanner {
+    chunks: Chunks,
+    options: Options,
+    progress: watch::Sender<Progress>,
+    /// Limits the number of concurrent reads.
+    gets: Semaphore,
+}
+
+impl Scanner {
+    pub(super) fn new(chunks: Chunks, options: Options, progress: watch::Sender<Progress>) -> Self {
+        Self { chunks, options, progress, gets: Semaphore::new(GETS_MAX) }
+    }
+
     /// Verifies the key file against a bucket without snapshots. Returns the id of a KEK that
     /// decrypts a key object.
     pub(super) async fn verify_key(&self) -> Result<String, Error> {
@@ -243,7 +267,7 @@ impl Recovery {
     ) -> Result<(), Error> {
         let known = |id| snapshot.and_then(|state| state.stream(id)).map(|stream| &**stream);
         let unread = streams.iter().map(|(id, objects)| objects.unread(known(*id)).len()).sum();
-        self.set_phase(Phase::Reading, unread);
+        self.progress.send_replace(Progress { phase: Phase::Reading, done: 0, total: unread });
         let reads = std::mem::take(streams).into_iter();
         let reads =
             reads.map(|(id, objects)| self.read_stream(id, known(id), verified_kek, objects));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use pyramid_writer::log::disk::{OperationKind, SimDisk};
+use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
 use pyramid_writer::log::wal::Wal;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

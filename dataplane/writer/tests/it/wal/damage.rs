@@ -7,7 +7,8 @@ use std::time::Duration;
 use Verdict::{Quarantines, RefusesNewer, RefusesOtherReplica, ServesAll, Truncates};
 use bytes::Bytes;
 use pyramid_writer::log::data_dir::Identity;
-use pyramid_writer::log::disk::{Disk as _, SimDisk};
+use pyramid_writer::log::disk::Disk as _;
+use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::wal::{self, LogEntry, LogId, OpenError, Vote, Wal};
 
 use super::cases;

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_writer::log::disk::{Disk as _, OperationKind, SimDisk, Volume};
+use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
+use pyramid_writer::log::disk::{Disk as _, Volume};
 use pyramid_writer::log::wal::{Config, Driver, Fatal, LogEntry, LogId, Purged, Turn, Wal};
 
 use super::workload::{IDENTITY, config, new_disk};

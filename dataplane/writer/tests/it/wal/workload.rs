@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_writer::log::data_dir::Identity;
-use pyramid_writer::log::disk::SimDisk;
+use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::wal::{
     self, Callback, Config, Driver, LogEntry, LogId, Opened, Purged, Turn, Vote, Wal,
 };

@@ -1,0 +1,84 @@
+//! The configuration of a read.
+
+use std::time::Duration;
+
+use pyramid_protocol::{Offset, Position, StreamId, StreamName};
+use pyramid_storage::Fetcher;
+
+use crate::budget::ByteBudget;
+
+/// Where a read starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// Starts at this offset.
+    Offset(Offset),
+    /// Starts at the first batch appended at or after this log time (Unix milliseconds).
+    TimeMs(u64),
+    /// Starts this many records before the end, or at the first record if there are fewer.
+    LastRecords(u64),
+}
+
+/// The configuration of a [`Reader`](super::Reader).
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The stream to read.
+    pub stream: StreamName,
+    /// If set, the read fails with `STREAM_RECREATED` unless the stream has this id.
+    pub stream_id: Option<StreamId>,
+    /// The epoch of the start offset. Above its safe offset, the read fails with `EPOCH_CHANGED`.
+    pub epoch: Option<u32>,
+    /// Where to start.
+    pub start: Start,
+    /// Whether to keep reading newly appended records after catching up.
+    pub follow: bool,
+    /// The record limit, or 0 for none. The reader returns at least one batch, then whole batches
+    /// up to the limit.
+    pub max_records: u64,
+    /// The same kind of limit in bytes of encoded batches.
+    pub max_bytes: u64,
+    /// Waits until the replica has applied the stream up to this offset.
+    pub min_next_offset: Option<Offset>,
+    /// Fetches chunks from the object store. Without one, the Writer reads them for this reader.
+    pub fetcher: Option<Fetcher>,
+    /// Whether to let the Writer read the chunks if the fetcher cannot.
+    pub falls_back: bool,
+    /// The memory limit, which readers may share. Batches count against it until they are dropped.
+    pub budget: ByteBudget,
+    /// Fails with [`Error::NoAnswer`](super::Error::NoAnswer) after this long without a
+    /// connection. `None` retries forever.
+    pub give_up_after: Option<Duration>,
+}
+
+/// The size of the default, unshared budget.
+const DEFAULT_BUDGET_BYTES: u32 = 16 << 20;
+
+impl Options {
+    /// Returns options for reading `stream` through the Writer, from `start` to its current end.
+    #[must_use]
+    pub fn new(stream: StreamName, start: Start) -> Self {
+        Self {
+            stream,
+            stream_id: None,
+            epoch: None,
+            start,
+            follow: false,
+            max_records: 0,
+            max_bytes: 0,
+            min_next_offset: None,
+            fetcher: None,
+            falls_back: false,
+            budget: ByteBudget::new(DEFAULT_BUDGET_BYTES),
+            give_up_after: None,
+        }
+    }
+
+    /// Returns options for resuming at `position`, pinned to its stream id and epoch.
+    #[must_use]
+    pub fn from_position(stream: StreamName, position: Position) -> Self {
+        Self {
+            stream_id: Some(position.stream_id),
+            epoch: Some(position.epoch),
+            ..Self::new(stream, Start::Offset(position.offset))
+        }
+    }
+}

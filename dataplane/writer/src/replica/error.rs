@@ -1,0 +1,88 @@
+//! The errors that stop a replica, and their exit codes.
+
+use crate::api::ports;
+use crate::log::{data_dir, wal};
+use crate::objects::{bucket, checkpoint};
+
+/// The reason why a replica could not start or had to stop.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A setting is invalid or cannot be applied.
+    #[error("{what}")]
+    Settings {
+        /// The flag and its value.
+        what: String,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// The data directory is locked by another process or is unusable.
+    #[error("open the data directory")]
+    DataDir(#[source] data_dir::Error),
+    /// The checkpoint cannot be loaded.
+    #[error("open the checkpoint")]
+    OpenCheckpoint(#[source] checkpoint::Error),
+    /// The write-ahead log cannot be opened.
+    #[error("open the write-ahead log")]
+    OpenLog(#[source] wal::OpenError),
+    /// The log failed while running. No unflushed data was acknowledged.
+    #[error(
+        "the write-ahead log stopped; no unflushed data was acknowledged; fix the cause and \
+         restart"
+    )]
+    Log(#[source] wal::Fatal),
+    /// The objects belong to another Writer, or are newer than the volume.
+    #[error("use the object store")]
+    Bucket(#[source] bucket::Stop),
+    /// Raft stopped unexpectedly.
+    #[error("raft stopped: {0}")]
+    Raft(String),
+    /// A gRPC server failed.
+    #[error(transparent)]
+    Serve(#[from] ports::Error),
+}
+
+impl Error {
+    /// Returns the exit code of the process: 73 if the directory is locked, 74 for an I/O error, 75
+    /// if the replica is quarantined, 76 for another cluster's directory or object store, 78 for
+    /// invalid settings, and 70 otherwise.
+    #[must_use]
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Settings { .. } => 78,
+            Self::DataDir(error) => match error {
+                data_dir::Error::Locked => 73,
+                data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => 74,
+                data_dir::Error::Quarantined { .. } => 75,
+                data_dir::Error::Foreign { .. } => 76,
+                data_dir::Error::Unsupported { .. } => 78,
+            },
+            Self::OpenCheckpoint(error) => match error {
+                checkpoint::Error::Io { .. } => 74,
+                checkpoint::Error::Unsupported { .. } => 78,
+            },
+            Self::OpenLog(error) => match error {
+                wal::OpenError::Io { .. } => 74,
+                wal::OpenError::Quarantined { .. } => 75,
+                wal::OpenError::Foreign { .. } => 76,
+                wal::OpenError::SegmentBytes { .. } | wal::OpenError::Unsupported { .. } => 78,
+            },
+            Self::Log(wal::Fatal::Io { .. }) => 74,
+            Self::Log(wal::Fatal::BudgetExhausted { .. }) => 78,
+            Self::Bucket(stop) => match stop {
+                bucket::Stop::Superseded { .. }
+                | bucket::Stop::Recovered { .. }
+                | bucket::Stop::RolledBack { .. }
+                | bucket::Stop::OtherVolume { .. } => 75,
+                bucket::Stop::OtherWriter { .. } => 76,
+            },
+            Self::Raft(_) | Self::Serve(_) => 70,
+        }
+    }
+}
+
+pub(super) fn settings<E>(what: impl Into<String>) -> impl FnOnce(E) -> Error
+where
+    E: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let what = what.into();
+    move |source| Error::Settings { what, source: source.into() }
+}
