@@ -379,10 +379,10 @@ pub struct Flood {
 }
 
 /// Connects to a fixed address, because thousands of DNS lookups would be a flood of their own.
-struct Resolved(SocketAddr);
+struct FixedAddress(SocketAddr);
 
 #[tonic::async_trait]
-impl Connect for Resolved {
+impl Connect for FixedAddress {
     async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
         TcpConnect.connect(&self.0.to_string()).await
     }
@@ -392,7 +392,7 @@ impl Flood {
     /// Floods the webhook and returns the number of opened requests.
     pub async fn run(self) -> anyhow::Result<Outcome> {
         let address = lookup_host(&self.address).await?.next().context("webhook host not found")?;
-        let connect = connect(&self.bootstrap_dir, Arc::new(Resolved(address)))?;
+        let connect = connect(&self.bootstrap_dir, Arc::new(FixedAddress(address)))?;
         let mut pace = interval(Duration::from_secs(1) / self.rate);
         let mut requests = JoinSet::new();
         let count = self.rate * self.seconds;

@@ -201,7 +201,7 @@ async fn serve_probes_during<T>(
 ) -> Result<T, Error> {
     let accept = bind(config.ops_listen).await?.for_probes();
     let until = CancellationToken::new();
-    let probes = ops::serve(accept, Arc::new(Starting), Registry::default(), until);
+    let probes = ops::serve(accept, Arc::new(StartupHealth), Registry::default(), until);
     tokio::select! {
         biased;
         started = start => started,
@@ -369,9 +369,9 @@ impl Health for ProbeState {
 }
 
 /// The health state before the operator has a certificate.
-struct Starting;
+struct StartupHealth;
 
-impl Health for Starting {
+impl Health for StartupHealth {
     fn started(&self) -> ProbeResult {
         Ok(())
     }

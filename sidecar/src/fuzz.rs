@@ -8,7 +8,7 @@ use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffset};
 
-use crate::negotiation::{Pushed, Step, next_step};
+use crate::negotiation::{PushSummary, Step, next_step};
 
 /// A fuzz target. It accepts any bytes and panics if they expose a bug.
 pub type Target = fn(&[u8]);
@@ -25,7 +25,7 @@ fn answer(mut bytes: &[u8]) {
     let Ok(base) = pyramid_protocol::Position::try_from(base) else { return };
     let Some(end) = base.offset.advance(records) else { return };
     let next = pyramid_protocol::Position { offset: end, ..base };
-    let pushed = Pushed { base: has_base.then_some(base), next, records };
+    let pushed = PushSummary { base: has_base.then_some(base), next, records };
     let named = position(rest);
     let is_there = !number(rest).is_multiple_of(4);
     let (stored, offset) = (is_there.then_some(named), named.offset);

@@ -13,7 +13,7 @@ use pyramid_telemetry::metrics::{
 };
 
 use crate::application;
-use crate::negotiation::{ProtocolViolation, Pushed, Step, next_step};
+use crate::negotiation::{ProtocolViolation, PushSummary, Step, next_step};
 use crate::status::Board;
 
 /// The prefix of all metric names.
@@ -154,7 +154,7 @@ impl Metrics {
     /// Interprets a push response and counts its outcome.
     pub(crate) fn record_response(
         &self,
-        pushed: &Pushed,
+        pushed: &PushSummary,
         took: Duration,
         answer: Option<Answer>,
     ) -> Result<Step, ProtocolViolation> {

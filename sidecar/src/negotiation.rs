@@ -24,7 +24,7 @@ pub(crate) fn truncate_reason(mut text: String) -> String {
 
 /// A summary of a push that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pushed {
+pub(crate) struct PushSummary {
     /// The position that the application last reported, or `None` in a first push.
     pub(crate) base: Option<Position>,
     /// The position that the application stores if it accepts the whole push.
@@ -33,7 +33,7 @@ pub(crate) struct Pushed {
     pub(crate) records: u64,
 }
 
-impl Pushed {
+impl PushSummary {
     /// Returns the offset of the first record.
     pub(crate) fn first(&self) -> Offset {
         Offset::new(self.next.offset.get().saturating_sub(self.records))
@@ -206,7 +206,7 @@ impl fmt::Display for Halt {
 /// Interprets the response to a push.
 /// Fails if the response violates the push protocol.
 pub(crate) fn next_step(
-    pushed: &Pushed,
+    pushed: &PushSummary,
     answer: Option<Answer>,
 ) -> Result<Step, ProtocolViolation> {
     match answer.ok_or(ProtocolViolation::Empty)? {
@@ -229,7 +229,10 @@ pub(crate) fn next_step(
     }
 }
 
-fn accepted(pushed: &Pushed, accepted: Option<pb::Position>) -> Result<Step, ProtocolViolation> {
+fn accepted(
+    pushed: &PushSummary,
+    accepted: Option<pb::Position>,
+) -> Result<Step, ProtocolViolation> {
     let accepted = accepted.ok_or(ProtocolViolation::MissingPosition)?;
     let accepted =
         Position::try_from(accepted).map_err(|_invalid| ProtocolViolation::MissingPosition)?;
@@ -237,7 +240,7 @@ fn accepted(pushed: &Pushed, accepted: Option<pb::Position>) -> Result<Step, Pro
         return Ok(Step::AcceptedNothing);
     }
     // A new epoch is introduced through `next`, so every position after the base has its epoch.
-    let Pushed { base, next, .. } = *pushed;
+    let PushSummary { base, next, .. } = *pushed;
     let in_range = match base {
         Some(base) => {
             base.offset <= accepted.offset
@@ -253,7 +256,10 @@ fn accepted(pushed: &Pushed, accepted: Option<pb::Position>) -> Result<Step, Pro
     }
 }
 
-fn wrong_offset(pushed: &Pushed, stored: Option<pb::Position>) -> Result<Step, ProtocolViolation> {
+fn wrong_offset(
+    pushed: &PushSummary,
+    stored: Option<pb::Position>,
+) -> Result<Step, ProtocolViolation> {
     match (stored, pushed.base) {
         (None, Some(_)) => Ok(Step::StartOver),
         (None, None) => Err(ProtocolViolation::FirstNotStored { next: pushed.next }),
@@ -403,16 +409,16 @@ mod tests {
     /// The number of records in [`push`], which starts at offset 10.
     const RECORDS: u64 = 4;
 
-    fn push() -> Pushed {
-        Pushed { base: Some(at(10)), next: at(14), records: RECORDS }
+    fn push() -> PushSummary {
+        PushSummary { base: Some(at(10)), next: at(14), records: RECORDS }
     }
 
-    fn position_check() -> Pushed {
-        Pushed { base: Some(at(10)), next: at(10), records: 0 }
+    fn position_check() -> PushSummary {
+        PushSummary { base: Some(at(10)), next: at(10), records: 0 }
     }
 
-    fn first_push() -> Pushed {
-        Pushed { base: None, next: at(10), records: 0 }
+    fn first_push() -> PushSummary {
+        PushSummary { base: None, next: at(10), records: 0 }
     }
 
     fn accepted(next: Position) -> Option<Answer> {
@@ -427,7 +433,7 @@ mod tests {
         Some(Answer::Rejected(Rejected { offset, reason: "poison".to_owned() }))
     }
 
-    fn outside(pushed: &Pushed, accepted: Position) -> Result<Step, ProtocolViolation> {
+    fn outside(pushed: &PushSummary, accepted: Position) -> Result<Step, ProtocolViolation> {
         Err(ProtocolViolation::AcceptedOutside { accepted, next: pushed.next })
     }
 
@@ -445,7 +451,7 @@ mod tests {
 
     #[test]
     fn accepted_position_must_be_in_the_new_epoch() {
-        let push = Pushed { next: in_epoch(2, 14), ..push() };
+        let push = PushSummary { next: in_epoch(2, 14), ..push() };
         for offset in 10..=14 {
             let next = in_epoch(2, offset);
             assert_eq!(next_step(&push, accepted(next)), Ok(Step::Accepted(next)));
@@ -458,7 +464,7 @@ mod tests {
     #[test]
     fn position_check_must_return_the_same_offset() {
         assert_eq!(next_step(&position_check(), accepted(at(10))), Ok(Step::Accepted(at(10))));
-        let raised = Pushed { next: in_epoch(2, 10), ..position_check() };
+        let raised = PushSummary { next: in_epoch(2, 10), ..position_check() };
         for key in [at(10), in_epoch(2, 10)] {
             assert_eq!(next_step(&raised, accepted(key)), Ok(Step::Accepted(key)));
         }
@@ -541,7 +547,7 @@ mod tests {
     fn long_reason_is_truncated_at_a_char_boundary() {
         for (reason, kept) in [("é".repeat(350), 700), (format!("x{}", "é".repeat(350)), 699)] {
             let answer = Answer::Rejected(Rejected { offset: 4, reason: reason.clone() });
-            let pushed = Pushed { base: Some(at(4)), next: at(5), records: 1 };
+            let pushed = PushSummary { base: Some(at(4)), next: at(5), records: 1 };
             let halt = Halt::Rejected { offset: Offset::new(4), reason: reason[..kept].to_owned() };
             assert_eq!(next_step(&pushed, Some(answer)), Ok(Step::Halt(halt)));
         }
@@ -631,7 +637,7 @@ mod tests {
     #[test]
     fn error_names_the_records_that_were_pushed() {
         assert_eq!(push().describe("slow"), "records at offsets 10 to 13: slow");
-        let single = Pushed { next: at(11), records: 1, ..push() };
+        let single = PushSummary { next: at(11), records: 1, ..push() };
         assert_eq!(single.describe("slow"), "record at offset 10: slow");
         assert_eq!(position_check().describe("slow"), "slow");
     }

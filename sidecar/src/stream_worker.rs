@@ -21,7 +21,7 @@ use crate::health::has_caught_up;
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
 use crate::negotiation::{
-    Halt, Pushed, Step, Stream, Verdict, check_against_leader, classify_refused_read,
+    Halt, PushSummary, Step, Stream, Verdict, check_against_leader, classify_refused_read,
 };
 use crate::push_size::{InFlight, PushSize};
 use crate::source::{PushContent, ReadContext, Source};
@@ -80,7 +80,7 @@ pub(crate) struct StreamWorker {
 }
 
 /// The worker was stopped.
-struct Stopped;
+struct WorkerStopped;
 
 /// The result of one push attempt.
 enum PushResult {
@@ -124,7 +124,7 @@ impl StreamWorker {
     }
 
     /// Performs the next action for the current state.
-    async fn step(&mut self) -> Result<(), Stopped> {
+    async fn step(&mut self) -> Result<(), WorkerStopped> {
         if self.settings.borrow_and_update().paused {
             self.source = None;
             self.needs_check = true;
@@ -163,7 +163,7 @@ impl StreamWorker {
     }
 
     /// Queries the application's position, and proposes a start position in case it has none.
-    async fn first_push(&mut self) -> Result<(), Stopped> {
+    async fn first_push(&mut self) -> Result<(), WorkerStopped> {
         self.set_state_unless_failing(PushState::Asking);
         let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
         self.set_stream_next(stream.next_offset);
@@ -174,7 +174,7 @@ impl StreamWorker {
     }
 
     /// Sends an empty push to check that the application is still at `stored`.
-    async fn check_position(&mut self, stored: Position) -> Result<(), Stopped> {
+    async fn check_position(&mut self, stored: Position) -> Result<(), WorkerStopped> {
         if self.halt.is_none() {
             self.set_state_unless_failing(PushState::Asking);
         }
@@ -197,7 +197,7 @@ impl StreamWorker {
 
     /// Reads and pushes the next records. Returns after each push, and whenever another event needs
     /// attention.
-    async fn deliver(&mut self, stored: Position) -> Result<(), Stopped> {
+    async fn deliver(&mut self, stored: Position) -> Result<(), WorkerStopped> {
         if self.source.is_none() {
             self.source = Some(Source::open(&self.shared.read_context, &self.key.stream, stored));
         }
@@ -220,16 +220,16 @@ impl StreamWorker {
     }
 
     /// Waits until the next position check of a halted stream is due.
-    async fn wait_while_halted(&mut self) -> Result<(), Stopped> {
+    async fn wait_while_halted(&mut self) -> Result<(), WorkerStopped> {
         let check_at = Instant::now() + self.shared.timing.halt_check;
         tokio::select! {
             biased;
-            () = self.stop.cancelled() => return Err(Stopped),
+            () = self.stop.cancelled() => return Err(WorkerStopped),
             changed = self.disconnects.changed() => if changed.is_ok() {
                 // Leave the change for the next step to handle.
                 self.disconnects.mark_changed();
             },
-            changed = self.settings.changed() => changed.map_err(|_gone| Stopped)?,
+            changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
             () = lease::lost(&mut self.lease) => {}
             () = sleep_until(check_at) => {}
         }
@@ -237,7 +237,7 @@ impl StreamWorker {
         Ok(())
     }
 
-    async fn wait_for_records(&mut self) -> Result<(), Stopped> {
+    async fn wait_for_records(&mut self) -> Result<(), WorkerStopped> {
         let Some(source) = &self.source else { return Ok(()) };
         let interrupted = source.interrupted().map(str::to_owned);
         // Until the Writer has responded, the source only knows its own position.
@@ -253,10 +253,10 @@ impl StreamWorker {
         let check_at = self.last_push + self.shared.timing.idle_check;
         tokio::select! {
             biased;
-            () = self.stop.cancelled() => return Err(Stopped),
+            () = self.stop.cancelled() => return Err(WorkerStopped),
             () = source.fill() => {}
             changed = self.disconnects.changed() => self.needs_check |= changed.is_ok(),
-            changed = self.settings.changed() => changed.map_err(|_gone| Stopped)?,
+            changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
             () = lease::lost(&mut self.lease) => {}
             () = sleep_until(check_at) => self.needs_check = true,
         }
@@ -268,11 +268,11 @@ impl StreamWorker {
         &mut self,
         base: Option<Position>,
         load: PushContent,
-    ) -> Result<PushResult, Stopped> {
+    ) -> Result<PushResult, WorkerStopped> {
         let push_slots = Arc::clone(&self.shared.push_slots);
         let mut slot = tokio::select! {
             biased;
-            () = self.stop.cancelled() => return Err(Stopped),
+            () = self.stop.cancelled() => return Err(WorkerStopped),
             slot = push_slots.acquire() => Some(slot),
         };
         if !self.has_lease() {
@@ -287,7 +287,7 @@ impl StreamWorker {
                 status.stream_next = status.stream_next.max(known);
             });
         }
-        let pushed = Pushed { base, next: load.next, records: load.records };
+        let pushed = PushSummary { base, next: load.next, records: load.records };
         let bytes = load.batches.iter().map(Bytes::len).sum();
         let _sent = self.shared.in_flight.send(bytes);
         let request = self.request(base, load);
@@ -317,7 +317,7 @@ impl StreamWorker {
         };
         drop(slot);
         self.last_push = Instant::now();
-        let Some(answer) = answer else { return Err(Stopped) };
+        let Some(answer) = answer else { return Err(WorkerStopped) };
         self.shared.read_context.metrics.pushed(pushed.records, bytes);
         match answer {
             Ok(response) => {
@@ -352,10 +352,10 @@ impl StreamWorker {
     /// Acts on the response to a push, which arrived after `took`.
     async fn handle_response(
         &mut self,
-        pushed: &Pushed,
+        pushed: &PushSummary,
         took: Duration,
         answer: Option<Answer>,
-    ) -> Result<PushResult, Stopped> {
+    ) -> Result<PushResult, WorkerStopped> {
         let step = match self.shared.read_context.metrics.record_response(pushed, took, answer) {
             Ok(step) => step,
             Err(violation) => {
@@ -423,7 +423,7 @@ impl StreamWorker {
         }
     }
 
-    fn accepted(&mut self, pushed: &Pushed, took: Duration, position: Position) {
+    fn accepted(&mut self, pushed: &PushSummary, took: Duration, position: Position) {
         let base = pushed.base.map_or(position.offset, |base| base.offset);
         let records = position.offset.get().saturating_sub(base.get());
         if records > 0 {
@@ -481,16 +481,21 @@ impl StreamWorker {
     /// Records a failed push and backs off before the retry.
     async fn push_failed(
         &mut self,
-        pushed: &Pushed,
+        pushed: &PushSummary,
         reason: &'static str,
         error: &str,
-    ) -> Result<PushResult, Stopped> {
+    ) -> Result<PushResult, WorkerStopped> {
         let error = self.remember_failure(pushed, reason, error);
         self.back_off(error).await
     }
 
     /// Remembers a failed push if it had records. Returns the error, prefixed with their offsets.
-    fn remember_failure(&mut self, pushed: &Pushed, reason: &'static str, error: &str) -> String {
+    fn remember_failure(
+        &mut self,
+        pushed: &PushSummary,
+        reason: &'static str,
+        error: &str,
+    ) -> String {
         let error = pushed.describe(error);
         if pushed.records > 0 {
             let failed = FailedPush { first: pushed.first(), reason, error: error.clone() };
@@ -499,7 +504,7 @@ impl StreamWorker {
         error
     }
 
-    async fn back_off(&mut self, message: String) -> Result<PushResult, Stopped> {
+    async fn back_off(&mut self, message: String) -> Result<PushResult, WorkerStopped> {
         let wait = self.delays.failed(self.shared.read_context.client.entropy());
         self.retry_after(wait, message).await
     }
@@ -508,7 +513,7 @@ impl StreamWorker {
         &mut self,
         wait: Duration,
         message: String,
-    ) -> Result<PushResult, Stopped> {
+    ) -> Result<PushResult, WorkerStopped> {
         // Keep reporting a halt, because it matters more than an unreachable application.
         if self.halt.is_none() {
             self.report_retrying(&message);
@@ -523,15 +528,15 @@ impl StreamWorker {
     }
 
     /// Waits for `wait`, or indefinitely if it is `None`. A settings change ends the wait early.
-    async fn pause(&mut self, wait: Option<Duration>) -> Result<(), Stopped> {
+    async fn pause(&mut self, wait: Option<Duration>) -> Result<(), WorkerStopped> {
         if wait == Some(Duration::ZERO) {
             return Ok(());
         }
         let until = wait.map(|wait| Instant::now() + wait);
         tokio::select! {
             biased;
-            () = self.stop.cancelled() => Err(Stopped),
-            changed = self.settings.changed() => changed.map_err(|_gone| Stopped),
+            () = self.stop.cancelled() => Err(WorkerStopped),
+            changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped),
             () = lease::lost(&mut self.lease), if until.is_some() => Ok(()),
             () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Ok(()),
         }
@@ -592,7 +597,11 @@ impl StreamWorker {
     }
 
     /// Handles the error that terminated the source.
-    async fn read_ended(&mut self, stored: Position, error: read::Error) -> Result<(), Stopped> {
+    async fn read_ended(
+        &mut self,
+        stored: Position,
+        error: read::Error,
+    ) -> Result<(), WorkerStopped> {
         let was_read = self.source.take().is_some_and(|source| !source.is_empty());
         if was_read {
             // The refusal applies to a later position, which the application may never reach in
@@ -619,13 +628,13 @@ impl StreamWorker {
     }
 
     /// Fetches the leader's view of the stream. On failure, backs off and returns `None`.
-    async fn fetch_from_leader(&mut self) -> Result<Option<Stream>, Stopped> {
+    async fn fetch_from_leader(&mut self) -> Result<Option<Stream>, WorkerStopped> {
         let request =
             pb::GetStreamRequest { stream: self.key.stream.to_string(), min_next_offset: None };
         let client = self.shared.read_context.client.clone();
         let answer = tokio::select! {
             biased;
-            () = self.stop.cancelled() => return Err(Stopped),
+            () = self.stop.cancelled() => return Err(WorkerStopped),
             answer = client.get_stream(request) => answer,
         };
         let message = match answer.as_ref().map(Stream::try_from) {
@@ -646,7 +655,7 @@ impl StreamWorker {
 
     /// Waits for the lease. The known position is discarded, because the active pusher advances it
     /// if both share a database.
-    async fn stand_by(&mut self) -> Result<(), Stopped> {
+    async fn stand_by(&mut self) -> Result<(), WorkerStopped> {
         self.stored = None;
         self.halt = None;
         self.source = None;
@@ -661,8 +670,8 @@ impl StreamWorker {
         });
         tokio::select! {
             biased;
-            () = self.stop.cancelled() => Err(Stopped),
-            changed = self.settings.changed() => changed.map_err(|_gone| Stopped),
+            () = self.stop.cancelled() => Err(WorkerStopped),
+            changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped),
             () = lease::gained(&mut self.lease) => Ok(()),
         }
     }

@@ -138,11 +138,11 @@ pub(crate) struct Workers {
     shared: Shared,
     subscription: Arc<str>,
     application: Application,
-    running: BTreeMap<StreamName, Running>,
+    running: BTreeMap<StreamName, RunningWorker>,
     tasks: JoinSet<StreamName>,
 }
 
-struct Running {
+struct RunningWorker {
     settings: watch::Sender<Settings>,
     lease: watch::Sender<Lease>,
     stop: CancellationToken,
@@ -266,7 +266,7 @@ impl Workers {
             lease_rx,
             stop.clone(),
         );
-        self.running.insert(stream.clone(), Running { settings, lease, stop });
+        self.running.insert(stream.clone(), RunningWorker { settings, lease, stop });
         self.tasks.spawn(async move {
             worker.run().await;
             stream

@@ -489,7 +489,7 @@ impl Components {
 }
 
 /// The result of provisioning.
-struct Provisioned {
+struct ProvisionResult {
     cluster_id: ClusterId,
     /// The streams that were newly created.
     created: Vec<StreamName>,
@@ -502,7 +502,7 @@ async fn provision(
     dir: &DevDir,
     trust_domain: &str,
     subscribe: &[SubscribeArg],
-) -> anyhow::Result<Provisioned> {
+) -> anyhow::Result<ProvisionResult> {
     if admin.cluster_id.is_empty() {
         // The identity file is written last and atomically. After a crash the directory is either
         // bootstrapped or still empty, in which case any new id works.
@@ -529,7 +529,7 @@ async fn provision(
         }
     }
     if subscribe.is_empty() {
-        return Ok(Provisioned { cluster_id, created });
+        return Ok(ProvisionResult { cluster_id, created });
     }
     let pusher = certificates::pusher(trust_domain)?.as_str().to_owned();
     let request =
@@ -541,7 +541,7 @@ async fn provision(
             return Err(error.context(format!("--subscribe {}", subscribed.stream)));
         }
     }
-    Ok(Provisioned { cluster_id, created })
+    Ok(ProvisionResult { cluster_id, created })
 }
 
 /// Returns whether the stream was created. An existing stream keeps its settings and permissions.
@@ -580,7 +580,7 @@ fn banner(
     running: &DevInfo,
     dir: &DevDir,
     subscribe: &[SubscribeArg],
-    provisioned: &Provisioned,
+    provisioned: &ProvisionResult,
 ) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
     let mut row = |name: &str, value: &str| {

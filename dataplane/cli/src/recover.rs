@@ -170,7 +170,7 @@ impl RecoveryJob {
         let disk = RealDisk::open(path).context("open the data directory")?;
         let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
         if let Contents::Member(Identity { node_id, .. }) = directory.contents() {
-            return Err(Error::DataDir(data_dir::Error::Foreign { node_id }).into());
+            return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }).into());
         }
         with_progress(|progress| async move {
             let recovery = self.open(store, progress).await?;

@@ -189,7 +189,7 @@ enum CallEnd {
 
 /// The responses received on one call.
 #[derive(Default)]
-struct Received {
+struct ReceivedResponses {
     count: usize,
     /// Whether any of them was a success.
     appended: bool,
@@ -215,7 +215,7 @@ impl Driver {
             let (outgoing, queued) = mpsc::channel(OUTGOING_LEN_MAX);
             let requests = Requests::new(queued);
             let mut responses = Box::pin(call(&writer, requests.clone()));
-            let mut received = Received::default();
+            let mut received = ReceivedResponses::default();
             let end = self.drive_call(outgoing, &mut responses, &mut received).await;
             // The requests must be closed explicitly. Otherwise the connection keeps sending them
             // after the response stream is dropped.
@@ -244,7 +244,7 @@ impl Driver {
         &mut self,
         outgoing: mpsc::Sender<pb::AppendRequest>,
         responses: &mut (impl Stream<Item = Result<pb::AppendResponse, Status>> + Unpin),
-        received: &mut Received,
+        received: &mut ReceivedResponses,
     ) -> CallEnd {
         let mut refused: Option<Refusal> = None;
         let (mut open, aged_at) = (true, Instant::now() + self.call_age);

@@ -26,7 +26,7 @@ use tonic::Streaming;
 use crate::budget::{BytePermit, OpenChunk, Share};
 use crate::connection::{Client, RETRY, Writer, retry_delay};
 pub use crate::read::options::{Options, Start};
-use crate::read::progress::{Admitted, Progress, Violation};
+use crate::read::progress::{BatchVerdict, Progress, Violation};
 
 /// An event in a read.
 #[derive(Debug)]
@@ -308,8 +308,8 @@ impl Session {
         let mut over = false;
         for batch in batches {
             match self.progress.admit(batch) {
-                Ok(Admitted::Batch(batch)) => admitted.push(batch),
-                Ok(Admitted::OverLimit) => {
+                Ok(BatchVerdict::Batch(batch)) => admitted.push(batch),
+                Ok(BatchVerdict::OverLimit) => {
                     over = true;
                     break;
                 }

@@ -167,12 +167,12 @@ mod tests {
         Ipv4Addr::new(10, 0, 0, last).into()
     }
 
-    fn is_revoked(permit: &mut Permit) -> bool {
+    fn poll_once(permit: &mut Permit) -> bool {
         permit.poll_revoked(&mut Context::from_waker(std::task::Waker::noop())).is_ready()
     }
 
     fn revoked(permits: &mut [Permit]) -> Vec<bool> {
-        permits.iter_mut().map(is_revoked).collect()
+        permits.iter_mut().map(poll_once).collect()
     }
 
     #[test]
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(revoked(&mut flood), [true, true, false, false, false]);
         let mut newcomer = limit.grant(address(3), 1);
         assert_eq!(revoked(&mut flood), [true, true, true, false, false]);
-        assert!(!is_revoked(&mut victim) && !is_revoked(&mut newcomer));
+        assert!(!poll_once(&mut victim) && !poll_once(&mut newcomer));
     }
 
     #[test]
@@ -191,10 +191,10 @@ mod tests {
         let limit = FairLimit::new(10);
         let mut small: Vec<_> = (0..10).map(|_| limit.grant(address(2), 1)).collect();
         let mut large = limit.grant(address(1), 3);
-        assert_eq!(revoked(&mut small).iter().filter(|is_revoked| **is_revoked).count(), 3);
-        assert!(!is_revoked(&mut large));
+        assert_eq!(revoked(&mut small).iter().filter(|poll_once| **poll_once).count(), 3);
+        assert!(!poll_once(&mut large));
         // This request exceeds the whole limit.
-        assert!(is_revoked(&mut limit.grant(address(3), 11)));
+        assert!(poll_once(&mut limit.grant(address(3), 11)));
     }
 
     #[test]

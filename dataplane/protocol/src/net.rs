@@ -124,11 +124,11 @@ pub struct Connection<T> {
     io: BoxIo,
     attachment: T,
     limits: Option<Limits>,
-    closing: Closing,
+    closing: CloseTrigger,
 }
 
 /// An additional trigger for closing a connection, independent of its [`Limits`].
-enum Closing {
+enum CloseTrigger {
     Never,
     /// The connection closes when the future completes.
     When(Pin<Box<dyn Future<Output = ()> + Send>>),
@@ -150,25 +150,25 @@ impl<T> Connection<T> {
     /// Attaches `attachment` to a connection.
     #[must_use]
     pub fn new(io: BoxIo, attachment: T) -> Self {
-        Self { io, attachment, limits: None, closing: Closing::Never }
+        Self { io, attachment, limits: None, closing: CloseTrigger::Never }
     }
 
     /// Aborts the connection when `ready` completes. The future is dropped with the connection at
     /// the latest.
     #[must_use]
     pub fn close_when(self, ready: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self { closing: Closing::When(Box::pin(ready)), ..self }
+        Self { closing: CloseTrigger::When(Box::pin(ready)), ..self }
     }
 
     fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if let Closing::When(ready) = &mut self.closing
+        if let CloseTrigger::When(ready) = &mut self.closing
             && ready.as_mut().poll(cx).is_ready()
         {
-            self.closing = Closing::Now;
+            self.closing = CloseTrigger::Now;
         }
         let permit = self.limits.as_mut().map(|limits| &mut limits.permit);
         let is_revoked = permit.is_some_and(|permit| permit.poll_revoked(cx).is_ready());
-        if is_revoked || matches!(self.closing, Closing::Now) {
+        if is_revoked || matches!(self.closing, CloseTrigger::Now) {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         Ok(())

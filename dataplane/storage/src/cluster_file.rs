@@ -58,7 +58,7 @@ pub enum Error {
         "{key} is not a format {FORMAT} cluster file for this cluster; run the version that \
          wrote it, or change --object-prefix if another program wrote it"
     )]
-    Foreign { key: String },
+    InvalidFile { key: String },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -122,7 +122,7 @@ async fn put(
 ///
 /// # Errors
 ///
-/// Returns [`object_store::Error::NotFound`] if it does not exist, and [`Error::Foreign`] if it has
+/// Returns [`object_store::Error::NotFound`] if it does not exist, and [`Error::InvalidFile`] if it has
 /// another cluster id or format.
 pub async fn read(
     store: &dyn ObjectStore,
@@ -132,7 +132,7 @@ pub async fn read(
     let object = store.get(&key, 0..BYTES_MAX).await.map_err(Error::Store)?;
     let file =
         ClusterFile::decode(&object.bytes).filter(|file| file.cluster_id == names.cluster_id());
-    file.zip(object.version).ok_or_else(|| Error::Foreign { key: key.to_string() })
+    file.zip(object.version).ok_or_else(|| Error::InvalidFile { key: key.to_string() })
 }
 
 impl ClusterFile {
@@ -194,7 +194,7 @@ mod tests {
     fn store_error(error: Error) -> object_store::Error {
         match error {
             Error::Store(error) => error,
-            Error::Foreign { key } => panic!("unexpected format of {key}"),
+            Error::InvalidFile { key } => panic!("unexpected format of {key}"),
         }
     }
 
@@ -258,7 +258,7 @@ mod tests {
         ] {
             store.tamper(&names().cluster_file(), Bytes::copy_from_slice(bad.as_bytes()));
             let key = names().cluster_file().to_string();
-            assert_eq!(read(&store, &names()).await, Err(Error::Foreign { key }), "{bad}");
+            assert_eq!(read(&store, &names()).await, Err(Error::InvalidFile { key }), "{bad}");
         }
     }
 }

@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::Error;
 use self::error::settings;
-use self::running::{Parts, Running, failed};
+use self::running::{Parts, RunningMember, failed};
 use crate::api::admin::{BootstrapCall, Bootstrapper};
 use crate::api::ports;
 use crate::config::Config;
@@ -150,10 +150,10 @@ async fn start(
     parts: &Parts,
     phase: &watch::Sender<Phase>,
     shutdown: &CancellationToken,
-) -> Result<Option<Running>, Error> {
+) -> Result<Option<RunningMember>, Error> {
     let Contents::Member(identity) = contents else { return Ok(None) };
     phase.send_replace(Phase::Starting(identity));
-    let running = Running::start(parts, identity, shutdown).await?;
+    let running = RunningMember::start(parts, identity, shutdown).await?;
     phase.send_replace(Phase::Serving(Arc::clone(&running.member)));
     Ok(Some(running))
 }
@@ -340,7 +340,7 @@ fn bootstrap(
     }
     match directory.bootstrap(cluster_id, FIRST_NODE_ID, &*parts.entropy, &parts.wal) {
         Ok(identity) => Ok(Ok(identity.node_id)),
-        Err(data_dir::Error::Foreign { .. }) => Ok(Err(Refusal::new(
+        Err(data_dir::Error::OtherNode { .. }) => Ok(Err(Refusal::new(
             Reason::Foreign,
             "this replica belongs to another cluster; use an empty data directory",
         ))),

@@ -43,8 +43,8 @@ pub use self::data::{CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, State};
 use self::entry::{Entry, LogId, Op, Stamp};
 pub use self::image::ImageError;
 pub use self::outcome::{
-    Appended, Applied, Change, ControlOutcome, ControlRefused, Grown, Outcome, ProducerReady,
-    Refused, Written,
+    Appended, Applied, Change, ControlOutcome, ControlRefused, GrownStream, Outcome, ProducerReady,
+    Refused, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
 pub use self::producers::{Producer, Producers};
@@ -141,7 +141,7 @@ impl State {
         for (place, op) in (0..).zip(ops) {
             let outcome = self.append(op);
             if let Outcome::Appended(Appended { first, next, time_ms, .. }) = outcome {
-                applied.written.push(Written {
+                applied.written.push(WrittenBatch {
                     stream_id: op.stream_id,
                     op: place,
                     base: first,
@@ -154,7 +154,7 @@ impl State {
             applied.outcomes.push(outcome);
         }
         applied.grown =
-            ends.into_iter().map(|(stream_id, next)| Grown { stream_id, next }).collect();
+            ends.into_iter().map(|(stream_id, next)| GrownStream { stream_id, next }).collect();
     }
 
     fn append(&mut self, op: &Op) -> Outcome {

@@ -241,7 +241,7 @@ struct Position {
 }
 
 /// An operation that took effect at `position`, between its invocation and its response.
-struct Positioned {
+struct PositionedOperation {
     op: u64,
     position: Position,
     invoked: usize,
@@ -260,7 +260,7 @@ pub(super) fn check_real_time(
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {
-    let mut streams: BTreeMap<&str, Vec<Positioned>> = BTreeMap::new();
+    let mut streams: BTreeMap<&str, Vec<PositionedOperation>> = BTreeMap::new();
     for append in &operations.appends {
         let Some(log) = logs.of(append.stream) else { continue };
         if let Some(positioned) = position_of_append(append, log, report) {
@@ -276,7 +276,7 @@ pub(super) fn check_real_time(
             report.violate(Rule::RealTime, stream, detail);
             continue;
         }
-        streams.entry(stream).or_default().push(Positioned {
+        streams.entry(stream).or_default().push(PositionedOperation {
             op: operation.op,
             position: Position { end, is_observer: true },
             invoked: operation.invoked,
@@ -293,7 +293,7 @@ fn position_of_append(
     append: &Append<'_>,
     log: &FinalLog,
     report: &mut Report,
-) -> Option<Positioned> {
+) -> Option<PositionedOperation> {
     let first = *log.offsets_of(*append.records.first()?).first()?;
     if append.refused() {
         return None;
@@ -314,7 +314,7 @@ fn position_of_append(
         return None;
     };
     let responses = append.acknowledgements().map(|(attempt, ..)| attempt.ended);
-    Some(Positioned {
+    Some(PositionedOperation {
         op: attempt.op,
         position: Position { end: first.saturating_add(append.len()), is_observer: false },
         invoked: attempt.invoked,
@@ -357,12 +357,12 @@ fn why_impossible(
 }
 
 /// Checks that no operation is ordered before one that completed before it was invoked.
-fn check_order(stream: &str, mut positioned: Vec<Positioned>, report: &mut Report) {
+fn check_order(stream: &str, mut positioned: Vec<PositionedOperation>, report: &mut Report) {
     positioned.sort_by_key(|one| one.invoked);
-    let mut responded: Vec<&Positioned> = positioned.iter().collect();
+    let mut responded: Vec<&PositionedOperation> = positioned.iter().collect();
     responded.sort_by_key(|one| one.responded);
     let mut responded = responded.into_iter().peekable();
-    let mut last: Option<&Positioned> = None;
+    let mut last: Option<&PositionedOperation> = None;
     for one in &positioned {
         while let Some(earlier) = responded.next_if(|earlier| earlier.responded < one.invoked) {
             if last.is_none_or(|last| last.position < earlier.position) {
@@ -379,7 +379,7 @@ fn check_order(stream: &str, mut positioned: Vec<Positioned>, report: &mut Repor
     }
 }
 
-impl Positioned {
+impl PositionedOperation {
     fn describe(&self) -> String {
         let Position { end, is_observer } = self.position;
         let what = if is_observer { "observed tail" } else { "wrote up to" };
@@ -473,7 +473,7 @@ fn check_session(
 }
 
 /// An append of one producer that is in the log.
-struct Written<'a, 'h> {
+struct WrittenAppend<'a, 'h> {
     append: &'a Append<'h>,
     sequence: u64,
     first: u64,
@@ -537,20 +537,20 @@ fn check_sequence_order(
     log: &FinalLog,
     report: &mut Report,
 ) {
-    let mut written: Vec<Written<'_, '_>> = appends
+    let mut written: Vec<WrittenAppend<'_, '_>> = appends
         .iter()
         .filter_map(|append| {
             let first = *log.offsets_of(*append.records.first()?).first()?;
             let producers = append.attempts.iter().filter_map(producer_of);
             let epochs: BTreeSet<u32> = producers.clone().map(|producer| producer.epoch).collect();
             let sequence = producers.map(|producer| producer.sequence).min()?;
-            Some(Written { append, sequence, first, epochs })
+            Some(WrittenAppend { append, sequence, first, epochs })
         })
         .collect();
     written.sort_by_key(|written| written.sequence);
     // Only gaps below an acknowledged append count, because any later append may be lost.
     let acknowledged = written.iter().rposition(|written| written.append.acknowledged());
-    let mut before: Option<&Written<'_, '_>> = None;
+    let mut before: Option<&WrittenAppend<'_, '_>> = None;
     let mut expected_next = 0;
     let mut min_epoch = 0;
     for (position, now) in written.iter().enumerate() {

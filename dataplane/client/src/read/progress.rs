@@ -36,7 +36,7 @@ pub(crate) struct Progress {
 
 /// The verdict on a valid batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Admitted {
+pub(crate) enum BatchVerdict {
     /// The batch should be delivered.
     Batch(Batch),
     /// The batch would exceed the limits, so the read is complete.
@@ -141,7 +141,7 @@ impl Progress {
     }
 
     /// Verifies the offset and checksum of the next batch, and advances past it.
-    pub(crate) fn admit(&mut self, batch: Batch) -> Result<Admitted, Violation> {
+    pub(crate) fn admit(&mut self, batch: Batch) -> Result<BatchVerdict, Violation> {
         self.expect(batch.base_offset)?;
         batch.verify()?;
         let records = u64::from(batch.record_count);
@@ -151,7 +151,7 @@ impl Progress {
             || self.delivered && (over(self.records_left, records) || over(self.bytes_left, bytes))
         {
             self.records_left = Some(0);
-            return Ok(Admitted::OverLimit);
+            return Ok(BatchVerdict::OverLimit);
         }
         self.delivered = true;
         self.records_left = self.records_left.map(|left| left.saturating_sub(records));
@@ -159,7 +159,7 @@ impl Progress {
         if let Some(reached) = &mut self.reached {
             reached.offset = batch.next_offset();
         }
-        Ok(Admitted::Batch(batch))
+        Ok(BatchVerdict::Batch(batch))
     }
 }
 
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn batches_must_be_contiguous() {
         let mut progress = started(options());
-        assert_eq!(progress.admit(batch(10, 3)), Ok(Admitted::Batch(batch(10, 3))));
+        assert_eq!(progress.admit(batch(10, 3)), Ok(BatchVerdict::Batch(batch(10, 3))));
         for wrong in [10, 12, 14] {
             let expected = Offset::new(13);
             let got = Offset::new(wrong);
@@ -206,7 +206,7 @@ mod tests {
                 Err(Violation::NotContiguous { expected, got })
             );
         }
-        assert_eq!(progress.admit(batch(13, 1)), Ok(Admitted::Batch(batch(13, 1))));
+        assert_eq!(progress.admit(batch(13, 1)), Ok(BatchVerdict::Batch(batch(13, 1))));
     }
 
     #[test]
@@ -249,26 +249,26 @@ mod tests {
         let mut progress = started(options());
         let damaged = Batch { records_crc32c: batch(10, 1).records_crc32c ^ 1, ..batch(10, 1) };
         assert!(matches!(progress.admit(damaged), Err(Violation::Batch(_))));
-        assert_eq!(progress.admit(batch(10, 1)), Ok(Admitted::Batch(batch(10, 1))));
+        assert_eq!(progress.admit(batch(10, 1)), Ok(BatchVerdict::Batch(batch(10, 1))));
     }
 
     #[test]
     fn limits_admit_one_batch_then_whole_batches() {
         let mut progress = started(Options { max_records: 4, ..options() });
-        assert!(matches!(progress.admit(batch(10, 3)), Ok(Admitted::Batch(_))));
+        assert!(matches!(progress.admit(batch(10, 3)), Ok(BatchVerdict::Batch(_))));
         assert_eq!(progress.request().max_records, 1);
-        assert_eq!(progress.admit(batch(13, 2)), Ok(Admitted::OverLimit));
+        assert_eq!(progress.admit(batch(13, 2)), Ok(BatchVerdict::OverLimit));
         assert!(progress.is_done());
 
         let mut progress = started(Options { max_records: 4, ..options() });
-        assert!(matches!(progress.admit(batch(10, 9)), Ok(Admitted::Batch(_))));
+        assert!(matches!(progress.admit(batch(10, 9)), Ok(BatchVerdict::Batch(_))));
         assert!(progress.is_done());
 
         let max_bytes = u64::try_from(batch(10, 1).encoded_len()).unwrap();
         let mut progress = started(Options { max_bytes: 2 * max_bytes, ..options() });
-        assert!(matches!(progress.admit(batch(10, 1)), Ok(Admitted::Batch(_))));
+        assert!(matches!(progress.admit(batch(10, 1)), Ok(BatchVerdict::Batch(_))));
         assert!(!progress.is_done());
-        assert!(matches!(progress.admit(batch(11, 1)), Ok(Admitted::Batch(_))));
+        assert!(matches!(progress.admit(batch(11, 1)), Ok(BatchVerdict::Batch(_))));
         assert!(progress.is_done());
     }
 }

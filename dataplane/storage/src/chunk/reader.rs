@@ -164,7 +164,7 @@ async fn read(
     frames: &mpsc::Sender<Result<JoinHandle<FrameResult>, ReadError>>,
 ) -> Result<(), ReadError> {
     let head_len = source.head_len()?;
-    let mut body = Buffered::new(source.body(0..source.total_len()).await?);
+    let mut body = BufferedBody::new(source.body(0..source.total_len()).await?);
     let head = body.take(head_len).await?.ok_or_else(|| source.damaged())?;
     let chunk = Arc::new(source.open(&head)?);
 
@@ -177,7 +177,7 @@ async fn read(
     let position = chunk.frame_range(first).ok_or_else(|| source.damaged())?.start;
     let skip_len = position - head_len;
     if skip_len > SKIP_LEN_MAX {
-        body = Buffered::new(source.body(position..source.total_len()).await?);
+        body = BufferedBody::new(source.body(position..source.total_len()).await?);
     } else {
         body.take(skip_len).await?.ok_or_else(|| source.damaged())?;
     }
@@ -257,13 +257,13 @@ impl Source {
 }
 
 /// Buffers a body so that it can be read in exact lengths.
-struct Buffered {
+struct BufferedBody {
     body: Body,
     pieces: VecDeque<Bytes>,
     len: u64,
 }
 
-impl Buffered {
+impl BufferedBody {
     fn new(body: Body) -> Self {
         Self { body, pieces: VecDeque::new(), len: 0 }
     }
@@ -357,7 +357,7 @@ mod tests {
     const LIFE: Duration = Duration::from_secs(60);
 
     /// A chunk of about 3 MiB that has been uploaded to a store.
-    struct Stored<S> {
+    struct StoredChunk<S> {
         stream: Stream,
         store: Arc<S>,
         sealed: SealedChunk,
@@ -365,7 +365,7 @@ mod tests {
         location: pb::ChunkLocation,
     }
 
-    impl<S: ObjectStore> Stored<S> {
+    impl<S: ObjectStore> StoredChunk<S> {
         async fn new(store: S) -> Self {
             let stream = Stream::new(1);
             let batches = run(100, 80, 30_000);
@@ -386,7 +386,7 @@ mod tests {
         }
     }
 
-    impl Stored<MemoryStore> {
+    impl StoredChunk<MemoryStore> {
         fn located(&self, start: Start) -> ChunkReader {
             let fetcher =
                 Fetcher::new().with_memory(Arc::clone(&self.store) as Arc<dyn ObjectStore>);
@@ -408,12 +408,12 @@ mod tests {
 
     #[tokio::test]
     async fn chunk_is_read_by_url_and_from_the_store() {
-        let memory = Stored::new(MemoryStore::new()).await;
+        let memory = StoredChunk::new(MemoryStore::new()).await;
         assert_eq!(all(memory.located(FRONT)).await.as_ref(), Ok(&memory.batches));
         assert_eq!(all(memory.stored(FRONT)).await.as_ref(), Ok(&memory.batches));
 
         let root = tempfile::tempdir().unwrap();
-        let directory = Stored::new(DirectoryStore::open(root.path()).await.unwrap()).await;
+        let directory = StoredChunk::new(DirectoryStore::open(root.path()).await.unwrap()).await;
         let fetcher = Fetcher::new().with_directory(root.path());
         let reader = ChunkReader::located(&fetcher, directory.location.clone(), FRONT);
         assert_eq!(all(reader).await.as_ref(), Ok(&directory.batches));
@@ -422,7 +422,7 @@ mod tests {
 
     #[tokio::test]
     async fn read_starts_at_batch_containing_the_offset() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         for offset in [0, 99, 100, 101, 102, 131, 180, 258, 259, 260, 1000] {
             let mut expected = stored.batches.clone();
             expected.retain(|batch| batch.next_offset().get() > offset);
@@ -433,7 +433,7 @@ mod tests {
 
     #[tokio::test]
     async fn read_starts_at_first_batch_at_or_after_the_time() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         for time_ms in [0, 1_000, 1_001, 1_010, 1_395, 1_400, 1_790, 1_791] {
             let mut expected = stored.batches.clone();
             expected.retain(|batch| batch.append_time_ms >= time_ms);
@@ -443,7 +443,7 @@ mod tests {
 
     #[tokio::test]
     async fn next_is_cancel_safe() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         let mut reader = stored.located(FRONT);
         let mut batches = Vec::new();
         loop {
@@ -464,7 +464,7 @@ mod tests {
 
     #[tokio::test]
     async fn flipped_bit_stops_reader_and_names_the_object() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         let len = stored.sealed.bytes().len();
         for at in (0..len).step_by(len / 20) {
             let mut changed = stored.sealed.bytes().to_vec();
@@ -489,7 +489,7 @@ mod tests {
     /// Covers invariant I2 through the streaming reader.
     #[tokio::test]
     async fn truncated_chunk_is_reported_as_damaged() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         let bytes = stored.sealed.bytes();
         let head_len = usize::try_from(stored.sealed.head_len()).unwrap();
         for len in [0, 1, head_len - 1, head_len, head_len + 1, bytes.len() - 1] {
@@ -503,7 +503,7 @@ mod tests {
     /// Covers invariant I2. A missing object is reported as a store error, not as damage.
     #[tokio::test]
     async fn store_errors_reach_the_reader() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         stored.store.fail_next(Call::Get, Fault::NotFound);
         let key = stored.sealed.key().to_string();
         assert_eq!(
@@ -521,7 +521,7 @@ mod tests {
     /// Covers invariant I8.
     #[tokio::test]
     async fn oversized_head_is_rejected_before_any_request() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         stored.store.fail_next(Call::Get, Fault::Hang);
         let location = pb::ChunkLocation { head_len: u32::MAX, ..stored.location.clone() };
         let fetcher = Fetcher::new().with_memory(stored.store.clone());
@@ -532,7 +532,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn random_faults_never_yield_wrong_batches() {
-        let stored = Stored::new(MemoryStore::new()).await;
+        let stored = StoredChunk::new(MemoryStore::new()).await;
         let rates = FaultRates {
             fail_before: 30,
             timeout_after: 30,

@@ -470,7 +470,7 @@ impl BlockedAddress {
     }
 }
 
-type Connecting<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
+type ConnectFuture<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
 /// Checks literal IP addresses in URLs, which bypass the resolver.
 #[derive(Clone)]
@@ -479,7 +479,7 @@ struct GuardedConnector(HttpsConnector<HttpConnector<GuardedResolver>>);
 impl Service<Uri> for GuardedConnector {
     type Response = <HttpsConnector<HttpConnector<GuardedResolver>> as Service<Uri>>::Response;
     type Error = Box<dyn StdError + Send + Sync>;
-    type Future = Connecting<Self::Response, Self::Error>;
+    type Future = ConnectFuture<Self::Response, Self::Error>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Service::<Uri>::poll_ready(&mut self.0, cx)
@@ -504,7 +504,7 @@ struct GuardedResolver(GaiResolver);
 impl Service<Name> for GuardedResolver {
     type Response = vec::IntoIter<SocketAddr>;
     type Error = io::Error;
-    type Future = Connecting<Self::Response, io::Error>;
+    type Future = ConnectFuture<Self::Response, io::Error>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.poll_ready(cx)

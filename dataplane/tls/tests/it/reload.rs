@@ -21,13 +21,13 @@ use crate::world::{
 /// A short poll interval keeps the tests fast.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-struct Watched {
+struct WatchedDirectory {
     tls: Tls,
     shutdown: CancellationToken,
     watching: JoinSet<()>,
 }
 
-impl Watched {
+impl WatchedDirectory {
     fn new(tls: Tls) -> Self {
         let shutdown = CancellationToken::new();
         let mut watching = JoinSet::new();
@@ -60,7 +60,7 @@ fn write(path: &Path, by: &Authority, request: &Request, bundle: &str, world: &W
 #[tokio::test]
 async fn new_leaf_applies_only_to_new_connections() {
     let world = World::new();
-    let watched = Watched::new(world.writer());
+    let watched = WatchedDirectory::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
     let client = world.user();
     let mut old = open(&client, &server).await.unwrap();
@@ -83,7 +83,7 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     let (old_pem, new_pem) = (world.authority.bundle_pem(), next.bundle_pem());
     let both = bundle::join(&[old_pem, new_pem]).unwrap();
     let path = world.write("writer", &writer_request());
-    let watched = Watched::new(Tls::open(&path, world.clock.clone()).unwrap());
+    let watched = WatchedDirectory::new(Tls::open(&path, world.clock.clone()).unwrap());
     let server = Greeter::start(&watched.tls).await;
     let directory = |name: &str, by: &Authority| {
         write(&world.path(name), by, &user_request(), &both, &world);
@@ -130,7 +130,7 @@ async fn client_trusts_a_newly_added_root() {
     write(&world.path("next"), &next, &writer_request(), &both, &world);
     let server =
         Greeter::start(&Tls::open(&world.path("next"), world.clock.clone()).unwrap()).await;
-    let watched = Watched::new(world.user());
+    let watched = WatchedDirectory::new(world.user());
     assert!(matches!(
         connect_error(open(&watched.tls, &server).await),
         ConnectError::Untrusted { .. }
@@ -144,7 +144,7 @@ async fn client_trusts_a_newly_added_root() {
 #[tokio::test]
 async fn partial_update_keeps_the_old_certificate() {
     let world = World::new();
-    let watched = Watched::new(world.writer());
+    let watched = WatchedDirectory::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
     let client = world.user();
     let before = watched.tls.status().serial;
@@ -169,7 +169,7 @@ async fn partial_update_keeps_the_old_certificate() {
 #[tokio::test]
 async fn invalid_update_is_ignored_and_counted_once() {
     let world = World::new();
-    let watched = Watched::new(world.writer());
+    let watched = WatchedDirectory::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
     let client = world.user();
     let before = watched.tls.status();
@@ -204,7 +204,7 @@ async fn invalid_update_is_ignored_and_counted_once() {
 #[tokio::test]
 async fn repeated_writes_are_never_seen_partially() {
     let world = World::new();
-    let watched = Watched::new(world.writer());
+    let watched = WatchedDirectory::new(world.writer());
     for _ in 0..50 {
         world.write("writer", &writer_request());
         tokio::task::yield_now().await;

@@ -1,6 +1,6 @@
 //! A gRPC layer that limits the size, duration and memory of requests.
 //!
-//! [`Limited`] reassembles requests itself, so that the memory of a partial request is known and
+//! [`LimitedService`] reassembles requests itself, so that the memory of a partial request is known and
 //! bounded. It sends responses in parts, which are accounted for until they leave the process.
 //!
 //! tonic keeps one buffer per direction of a call, as large as the longest message, until the call
@@ -61,16 +61,16 @@ const SESSIONS: [&str; 2] = ["/pyramid.v1.Writer/Append", "/pyramid.v1.Writer/At
 const READS: [&str; 2] = ["/pyramid.v1.Writer/Read", "/pyramid.v1.Writer/Watch"];
 
 #[derive(Clone)]
-pub(super) struct Limited<S> {
+pub(super) struct LimitedService<S> {
     pub(super) service: S,
     pub(super) memory: Arc<ClientMemory>,
 }
 
-impl<S: NamedService> NamedService for Limited<S> {
+impl<S: NamedService> NamedService for LimitedService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for Limited<S>
+impl<S> Service<Request<Body>> for LimitedService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -414,7 +414,7 @@ impl Messages<RawRequest> {
     ///
     /// # Errors
     ///
-    /// Fails if the call did not pass through [`Limited`], which is a bug.
+    /// Fails if the call did not pass through [`LimitedService`], which is a bug.
     pub(crate) fn of<T>(request: &mut tonic::Request<T>) -> Result<Self, Refusal> {
         request.extensions_mut().remove().ok_or_else(|| {
             Refusal::new(Reason::Internal, "the call has no request stream attached")

@@ -24,7 +24,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::api::admin::{AdminService, Bootstrapper};
-use crate::api::limits::Limited;
+use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
 use crate::member::{Phase, permissions};
 use crate::memory::Memory;
@@ -59,8 +59,8 @@ pub(crate) fn serve(
     let health_service = health_service.max_decoding_message_size(HEALTH_BYTES_MAX);
     // The Admin port needs no limits because it only accepts requests from the operator.
     let clients = &memory.clients;
-    let writer_service = Limited { service: writer_service, memory: Arc::clone(clients) };
-    let health_service = Limited { service: health_service, memory: Arc::clone(clients) };
+    let writer_service = LimitedService { service: writer_service, memory: Arc::clone(clients) };
+    let health_service = LimitedService { service: health_service, memory: Arc::clone(clients) };
     let reporting = report_health(phase.clone(), health, shutdown.clone());
     let admin_service = AdminServer::new(AdminService::new(phase, bootstrapper, tls))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -94,7 +94,7 @@ pub enum Error {
 
     /// The directory already belongs to another node or cluster.
     #[error("the data directory already belongs to node {node_id}, possibly of another cluster")]
-    Foreign { node_id: u64 },
+    OtherNode { node_id: u64 },
 }
 
 /// A data directory that is locked by this process.
@@ -110,7 +110,7 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// Returns any error except [`Error::Foreign`] and [`Error::NoSpace`]. Nothing is written.
+    /// Returns any error except [`Error::OtherNode`] and [`Error::NoSpace`]. Nothing is written.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, Error> {
         let lock = disk.lock().map_err(|source| {
             if source.kind() == io::ErrorKind::WouldBlock {
@@ -159,7 +159,7 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Foreign`], without writing, if the directory belongs to another node, and
+    /// Returns [`Error::OtherNode`], without writing, if the directory belongs to another node, and
     /// [`Error::NoSpace`] if the volume is too small. After [`Error::Io`], a new process may retry.
     pub fn bootstrap(
         &mut self,
@@ -172,7 +172,7 @@ impl DataDir {
             if (identity.cluster_id, identity.node_id) == (cluster_id, node_id) {
                 return Ok(identity);
             }
-            return Err(Error::Foreign { node_id: identity.node_id });
+            return Err(Error::OtherNode { node_id: identity.node_id });
         }
         let identity = Identity::generate(cluster_id, node_id, entropy);
         let disk = self.disk.as_ref();
@@ -198,7 +198,7 @@ impl DataDir {
         write_checkpoint: impl FnOnce(&dyn Disk) -> io::Result<u64>,
     ) -> Result<(), Error> {
         if let Contents::Member(Identity { node_id, .. }) = self.contents {
-            return Err(Error::Foreign { node_id });
+            return Err(Error::OtherNode { node_id });
         }
         let disk = self.disk.as_ref();
         create_log(disk, config, || wal::create_after(disk, config, identity, covers))?;
@@ -399,7 +399,7 @@ mod tests {
         for (cluster_id, node_id) in [([8; 16], 3), (CLUSTER, 4)] {
             let mut dir = open(&disk).unwrap();
             let refused = dir.bootstrap(cluster_id, node_id, &SeededEntropy::new(2), &config());
-            assert!(matches!(refused, Err(Error::Foreign { node_id: 3 })), "{refused:?}");
+            assert!(matches!(refused, Err(Error::OtherNode { node_id: 3 })), "{refused:?}");
         }
         assert_eq!(disk.contents("identity").unwrap(), before);
         assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));

@@ -208,7 +208,7 @@ impl Error {
             Self::Compare(error) | Self::ClusterFile(cluster_file::Error::Store(error)) => {
                 Some(error)
             }
-            Self::ClusterFile(cluster_file::Error::Foreign { .. })
+            Self::ClusterFile(cluster_file::Error::InvalidFile { .. })
             | Self::InconsistentRead
             | Self::Timeout
             | Self::Challenged
@@ -226,8 +226,10 @@ impl Error {
 
     /// Returns whether the error persists until an administrator fixes it.
     pub(super) fn is_permanent(&self) -> bool {
-        matches!(self, Self::OtherStore | Self::ClusterFile(cluster_file::Error::Foreign { .. }))
-            || matches!(self.store(), Some(object_store::Error::Refused { .. }))
+        matches!(
+            self,
+            Self::OtherStore | Self::ClusterFile(cluster_file::Error::InvalidFile { .. })
+        ) || matches!(self.store(), Some(object_store::Error::Refused { .. }))
     }
 }
 

@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, millis};
 
 use crate::state::Stream;
-use crate::state::live_index::Unsealed;
+use crate::state::live_index::UnsealedTail;
 
 /// The largest configurable chunk size, in record bytes. With little memory the effective limit is
 /// lower; see [`Defaults::chunk_bytes_max`].
@@ -75,7 +75,7 @@ impl Rule {
     /// Returns how much to seal now, if anything. This runs for every stream, so it must be cheap.
     /// Ages use log time: after a wall clock jump a chunk may be smaller than usual, or up to twice
     /// as old.
-    pub(super) fn due(&self, unsealed: &Unsealed, now_ms: u64) -> Option<Due> {
+    pub(super) fn due(&self, unsealed: &UnsealedTail, now_ms: u64) -> Option<Due> {
         if now_ms.saturating_sub(unsealed.oldest_ms) >= self.seal_age_ms {
             return Some(Due::All);
         }
@@ -133,8 +133,8 @@ mod tests {
         orphan_age: Duration::from_secs(60),
     };
 
-    fn unsealed(len_bytes: u64) -> Unsealed {
-        Unsealed { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
+    fn unsealed(len_bytes: u64) -> UnsealedTail {
+        UnsealedTail { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
     }
 
     fn due(

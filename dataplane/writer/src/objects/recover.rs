@@ -133,7 +133,7 @@ impl Recovery {
     /// See [`Error`]. After an error the directory is still empty, and the recovery can be retried.
     pub async fn run(self, directory: &mut DataDir, wal: &wal::Config) -> Result<Report, Error> {
         if let Contents::Member(Identity { node_id, .. }) = directory.contents() {
-            return Err(Error::DataDir(data_dir::Error::Foreign { node_id }));
+            return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }));
         }
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
         let fence = self.fence().await?;

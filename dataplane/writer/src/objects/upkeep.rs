@@ -233,7 +233,7 @@ impl Cleaner {
         let mut suspects = BTreeMap::new();
         // Streams whose key object is in the listing.
         let mut with_key = HashSet::new();
-        let mut unlisted = self.handle.view.read(|state, _| Unlisted::new(state));
+        let mut unlisted = self.handle.view.read(|state, _| UnlistedChunks::new(state));
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
             let mut pages = Pages::new(&*self.deleter.chunks.store, &prefix);
             while let Some(keys) = Deleter::next_keys(&mut pages).await? {
@@ -398,20 +398,20 @@ impl Cleaner {
 ///
 /// A sweep lists all chunks anyway, so counting them is a cheap test for lost chunks. Only streams
 /// with a shortfall are listed again and compared chunk by chunk.
-struct Unlisted(HashMap<StreamId, Committed>);
+struct UnlistedChunks(HashMap<StreamId, CommittedChunks>);
 
 /// The chunks of one stream that were committed before the sweep. A later chunk may belong on a
 /// page that was listed before its upload.
-struct Committed {
+struct CommittedChunks {
     upto: Offset,
     count: usize,
 }
 
-impl Unlisted {
+impl UnlistedChunks {
     fn new(state: &State) -> Self {
         let streams = state.streams().filter(|stream| !stream.chunks.is_empty());
         let committed = streams.map(|stream| {
-            (stream.id, Committed { upto: stream.shipped, count: stream.chunks.len() })
+            (stream.id, CommittedChunks { upto: stream.shipped, count: stream.chunks.len() })
         });
         Self(committed.collect())
     }
@@ -436,7 +436,7 @@ impl Unlisted {
 
 impl Cleaner {
     /// Counts the committed chunks that the object store has lost, and logs them.
-    async fn report_lost_chunks(&mut self, unlisted: &Unlisted) -> Result<(), Error> {
+    async fn report_lost_chunks(&mut self, unlisted: &UnlistedChunks) -> Result<(), Error> {
         let streams: Vec<StreamId> = unlisted.streams().collect();
         if !streams.is_empty() {
             // Do not report losses if this is simply the wrong store.

@@ -67,7 +67,7 @@ pub(super) struct Uploader {
 }
 
 /// A chunk that is being built. Dropping it cancels the build unless it has already started.
-struct Building {
+struct ChunkBuild {
     seal: OpenSeal,
     chunk: AbortOnDropHandle<Result<(SealedChunk, ChunkPermit), Error>>,
 }
@@ -167,7 +167,7 @@ impl Uploader {
         &self,
         stream_id: StreamId,
         builds_ahead: bool,
-        queue: mpsc::Sender<Building>,
+        queue: mpsc::Sender<ChunkBuild>,
         progress: &Notify,
     ) -> Result<(), Error> {
         // The end offset and digest of the newest chunk.
@@ -219,11 +219,11 @@ impl Uploader {
     async fn upload_built(
         &self,
         stream_id: StreamId,
-        mut built: mpsc::Receiver<Building>,
+        mut built: mpsc::Receiver<ChunkBuild>,
         progress: &Notify,
         backoff: &mut Backoff,
     ) -> Result<(), Error> {
-        while let Some(Building { seal, chunk }) = built.recv().await {
+        while let Some(ChunkBuild { seal, chunk }) = built.recv().await {
             let (sealed, _memory) = chunk.await.expect("sealing does not panic")?;
             // The chunk has released most of its memory, which the next build may be waiting for.
             progress.notify_one();
@@ -339,7 +339,7 @@ impl Uploader {
         digest_before: [u8; DIGEST_LEN],
         batches: Vec<Batch>,
         mut memory: ChunkPermit,
-    ) -> Result<(Building, oneshot::Receiver<[u8; DIGEST_LEN]>), Error> {
+    ) -> Result<(ChunkBuild, oneshot::Receiver<[u8; DIGEST_LEN]>), Error> {
         let stream_key = self.chunks.stream_key(stream).map_err(Error::Key)?;
         let (names, entropy) = (self.chunks.names.clone(), Arc::clone(&self.entropy));
         let (stream_id, (sender, digest_after)) = (stream.id, oneshot::channel());
@@ -365,7 +365,7 @@ impl Uploader {
             memory.shrink_to(sealed.chunk_ref().total_len);
             Ok((sealed, memory))
         });
-        Ok((Building { seal, chunk }, digest_after))
+        Ok((ChunkBuild { seal, chunk }, digest_after))
     }
 
     async fn put(&self, sealed: &SealedChunk) -> Result<(), Error> {

@@ -52,7 +52,7 @@ impl Error {
                 data_dir::Error::Locked => 73,
                 data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => 74,
                 data_dir::Error::Quarantined { .. } => 75,
-                data_dir::Error::Foreign { .. } => 76,
+                data_dir::Error::OtherNode { .. } => 76,
                 data_dir::Error::Unsupported { .. } => 78,
             },
             Self::OpenCheckpoint(error) => match error {
@@ -62,7 +62,7 @@ impl Error {
             Self::OpenLog(error) => match error {
                 wal::OpenError::Io { .. } => 74,
                 wal::OpenError::Quarantined { .. } => 75,
-                wal::OpenError::Foreign { .. } => 76,
+                wal::OpenError::OtherReplica { .. } => 76,
                 wal::OpenError::SegmentBytes { .. } | wal::OpenError::Unsupported { .. } => 78,
             },
             Self::Log(wal::Fatal::Io { .. }) => 74,

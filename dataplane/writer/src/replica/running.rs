@@ -1,4 +1,4 @@
-//! [`Running`], a cluster member with its background tasks, from startup to shutdown.
+//! [`RunningMember`], a cluster member with its background tasks, from startup to shutdown.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -165,7 +165,7 @@ fn claimant(parts: &Parts, identity: Identity, opened_at: Option<u64>) -> Claima
 }
 
 /// A cluster member with its background tasks.
-pub(super) struct Running {
+pub(super) struct RunningMember {
     pub(super) member: Arc<Member>,
     bucket: Arc<Bucket>,
     consensus: Consensus,
@@ -180,7 +180,7 @@ pub(super) struct Running {
     tasks: JoinSet<()>,
 }
 
-impl Running {
+impl RunningMember {
     pub(super) async fn start(
         parts: &Parts,
         identity: Identity,
@@ -403,7 +403,7 @@ async fn serving(appender: &AppenderHandle) {
 }
 
 /// Waits until the log, the bucket claim or Raft fails. Never completes if there is no member.
-pub(super) async fn failed(running: Option<&mut Running>) -> Error {
+pub(super) async fn failed(running: Option<&mut RunningMember>) -> Error {
     let Some(running) = running else { return std::future::pending().await };
     tokio::select! {
         biased;

@@ -33,7 +33,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::LiveBlock;
 use pyramid_protocol::{Offset, StreamId};
 
-use crate::state::{Applied, Change, ImageError, State, Written};
+use crate::state::{Applied, Change, ImageError, State, WrittenBatch};
 
 /// The maximum number of blocks in one seal, which is about a million batches. Batches have an
 /// overhead beyond their record bytes, both in a chunk and while it is built.
@@ -66,7 +66,7 @@ impl LiveBatch {
 
 /// The unsealed tail of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unsealed {
+pub struct UnsealedTail {
     /// The first unsealed offset.
     pub base: Offset,
     /// The next offset of the stream.
@@ -200,12 +200,12 @@ impl LiveIndex {
 
     /// Returns the unsealed tail of a stream, if it has one.
     #[must_use]
-    pub fn unsealed(&self, stream_id: StreamId) -> Option<Unsealed> {
+    pub fn unsealed(&self, stream_id: StreamId) -> Option<UnsealedTail> {
         self.streams.get(&stream_id)?.unsealed()
     }
 
     /// Returns the unsealed tails of all streams, in id order.
-    pub fn all_unsealed(&self) -> impl Iterator<Item = (StreamId, Unsealed)> + '_ {
+    pub fn all_unsealed(&self) -> impl Iterator<Item = (StreamId, UnsealedTail)> + '_ {
         self.streams.iter().filter_map(|(id, stream)| Some((*id, stream.unsealed()?)))
     }
 
@@ -268,7 +268,7 @@ impl LiveIndex {
         self.memory_bytes
     }
 
-    fn push(&mut self, index: u64, written: Written) {
+    fn push(&mut self, index: u64, written: WrittenBatch) {
         let batch = LiveBatch {
             base: written.base,
             record_count: written.record_count,
@@ -369,9 +369,9 @@ impl Stream {
         true
     }
 
-    fn unsealed(&self) -> Option<Unsealed> {
+    fn unsealed(&self) -> Option<UnsealedTail> {
         let Boundary { batch, bytes_before } = self.unsealed?;
-        Some(Unsealed {
+        Some(UnsealedTail {
             base: batch.base,
             next: self.last.next(),
             len_bytes: self.end_bytes - bytes_before,

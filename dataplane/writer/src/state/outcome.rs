@@ -20,9 +20,9 @@ pub struct Applied {
     /// The outcome of the command. Set if and only if this is a control entry.
     pub control: Option<ControlOutcome>,
     /// The batches that this entry wrote, in order. The live index stores these.
-    pub written: Vec<Written>,
+    pub written: Vec<WrittenBatch>,
     /// The streams that grew, sorted by id and without duplicates. Used to wake their readers.
-    pub grown: Vec<Grown>,
+    pub grown: Vec<GrownStream>,
     /// The change that the entry's command made, if any.
     pub change: Option<Change>,
 }
@@ -120,7 +120,7 @@ pub enum Refused {
 
 /// A batch that was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct WrittenBatch {
     /// The id of the stream.
     pub stream_id: StreamId,
     /// The index of the append within its entry.
@@ -137,7 +137,7 @@ pub struct Written {
 
 /// A stream that grew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Grown {
+pub struct GrownStream {
     /// The id of the stream.
     pub stream_id: StreamId,
     /// The new next offset.

@@ -527,7 +527,7 @@ const STREAMS: [&str; 4] = ["a", "b", "c", "d"];
 const FILLING: usize = 30;
 
 /// An append in flight. Its value is unique within its stream.
-struct Sent {
+struct SentAppend {
     stream: &'static str,
     value: String,
     response: Pending,
@@ -539,12 +539,12 @@ async fn send(
     stream: &'static str,
     numbers: Range<usize>,
     padding: &str,
-) -> Vec<Sent> {
+) -> Vec<SentAppend> {
     let mut sent = Vec::new();
     for number in numbers {
         let value = format!("{number}{padding}");
         let response = session.append(append(stream, &[&value])).await;
-        sent.push(Sent { stream, value, response });
+        sent.push(SentAppend { stream, value, response });
     }
     sent
 }
@@ -569,7 +569,7 @@ async fn append_reported_as_unsent_is_never_written() {
     let large = "x".repeat(1_000_000);
     let first = pb::AppendRequest { expected_next_offset: Some(0), ..append("a", &["first"]) };
     let response = session.append(first).await;
-    let mut sent = vec![Sent { stream: "a", value: "first".to_owned(), response }];
+    let mut sent = vec![SentAppend { stream: "a", value: "first".to_owned(), response }];
     sent.extend(send(&session, "a", 0..1, "").await);
     sent.extend(send(&session, "b", 0..FILLING, &large).await);
     sent.extend(send(&session, "c", 0..3, "").await);
@@ -581,7 +581,7 @@ async fn append_reported_as_unsent_is_never_written() {
     machine.disk.set_stalled(false);
 
     let mut responses = Vec::new();
-    for Sent { stream, value, response } in sent {
+    for SentAppend { stream, value, response } in sent {
         responses.push((stream, value, response.await));
     }
     drop(session);

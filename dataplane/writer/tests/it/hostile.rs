@@ -626,7 +626,7 @@ struct Frame {
 
 /// The received frames, and whether the server has closed the connection.
 #[derive(Default)]
-struct Received {
+struct ReceivedFrames {
     frames: Vec<Frame>,
     ended: bool,
 }
@@ -634,7 +634,7 @@ struct Received {
 /// A raw HTTP/2 connection.
 struct RawConnection {
     io: OwnedWriteHalf,
-    received: Arc<Mutex<Received>>,
+    received: Arc<Mutex<ReceivedFrames>>,
     _reading: JoinSet<()>,
 }
 
@@ -644,7 +644,7 @@ impl RawConnection {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let (mut from, io) = stream.into_split();
-        let received = Arc::new(Mutex::new(Received::default()));
+        let received = Arc::new(Mutex::new(ReceivedFrames::default()));
         let mut reading = JoinSet::new();
         let shared = Arc::clone(&received);
         reading.spawn(async move {

@@ -69,7 +69,7 @@ pub enum OpenError {
 
     /// The log belongs to another replica, so the wrong volume is mounted.
     #[error("{path} belongs to another replica; mount this replica's volume")]
-    Foreign { path: String },
+    OtherReplica { path: String },
 
     /// The log was written by a newer version.
     #[error("byte {at_lsn} of the log was written by a newer version; run that version")]
@@ -100,7 +100,7 @@ pub struct TornTail {
 
 /// A recovered log that is ready for writing.
 #[derive(Debug)]
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredLog {
     pub(crate) log: Log,
     pub(crate) files: BTreeMap<u64, Arc<dyn File>>,
     /// The segments in `files`, oldest first.
@@ -120,7 +120,7 @@ pub(crate) fn recover(
     config: &Config,
     identity: &Identity,
     base: Option<&Base>,
-) -> Result<Recovered, OpenError> {
+) -> Result<RecoveredLog, OpenError> {
     let mut scan = Scan::start(disk, config, identity)?;
     scan.check_files()?;
     let from = scan.find_start(base)?;
@@ -143,7 +143,7 @@ pub(crate) fn recover(
     let mut log = scan.log;
     log.opened_at = log.opened_at.or(log.last().map(|last| last.index));
     let segments = scan.files.len() as u64;
-    Ok(Recovered {
+    Ok(RecoveredLog {
         log,
         segments: in_use,
         files: scan.files,
@@ -233,7 +233,7 @@ impl<'a> Scan<'a> {
         let starts: Vec<u64> = self.files.keys().copied().collect();
         for start in starts {
             if self.is_foreign(start)? {
-                return Err(OpenError::Foreign { path: segment::segment_path(start) });
+                return Err(OpenError::OtherReplica { path: segment::segment_path(start) });
             }
             let path = segment::segment_path(start);
             let file = self.file(start)?;
@@ -370,7 +370,7 @@ impl<'a> Scan<'a> {
                 && head.identity != *self.identity
             {
                 let path = segment::segment_path(self.segment_start(header.lsn));
-                return Err(OpenError::Foreign { path });
+                return Err(OpenError::OtherReplica { path });
             }
             // Only a leading head counts, because `mark_verified` can add another to any block.
             if let Frame::SegmentHead(head) = &frame

@@ -167,7 +167,7 @@ impl Error {
             Self::ClusterFile(cluster_file::Error::Store(_))
             | Self::Store(_)
             | Self::Snapshot(_) => true,
-            Self::ClusterFile(cluster_file::Error::Foreign { .. })
+            Self::ClusterFile(cluster_file::Error::InvalidFile { .. })
             | Self::NoClusterFile { .. }
             | Self::Empty { .. }
             | Self::Key(_)

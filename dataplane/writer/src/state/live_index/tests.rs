@@ -9,7 +9,7 @@ fn id(id: u64) -> StreamId {
     StreamId::new(id).unwrap()
 }
 
-fn applied(index: u64, written: Vec<Written>, change: Option<Change>) -> Applied {
+fn applied(index: u64, written: Vec<WrittenBatch>, change: Option<Change>) -> Applied {
     Applied {
         at: LogId { term: 1, index },
         voided: false,
@@ -21,9 +21,9 @@ fn applied(index: u64, written: Vec<Written>, change: Option<Change>) -> Applied
     }
 }
 
-fn written(stream: u64, op: u32, base: u64, record_count: u32, len_bytes: u32) -> Written {
+fn written(stream: u64, op: u32, base: u64, record_count: u32, len_bytes: u32) -> WrittenBatch {
     let (stream_id, base) = (id(stream), Offset::new(base));
-    Written { stream_id, op, base, record_count, len_bytes, time_ms: 1000 + base.get() }
+    WrittenBatch { stream_id, op, base, record_count, len_bytes, time_ms: 1000 + base.get() }
 }
 
 /// Returns an index with one batch of two records and 20 bytes per entry, starting at entry 1.
@@ -100,8 +100,12 @@ fn seal_range_has_whole_batches_and_at_least_one() {
     }
     live.apply(&applied(301, vec![], sealed(598)));
     assert_eq!(live.seal_range(id(1), 1000), range(598, 600, 20));
-    let unsealed =
-        Unsealed { base: Offset::new(598), next: Offset::new(600), len_bytes: 20, oldest_ms: 1598 };
+    let unsealed = UnsealedTail {
+        base: Offset::new(598),
+        next: Offset::new(600),
+        len_bytes: 20,
+        oldest_ms: 1598,
+    };
     assert_eq!(live.unsealed(id(1)), Some(unsealed));
     assert_eq!(live.all_unsealed().collect::<Vec<_>>(), [(id(1), unsealed)]);
     live.apply(&applied(302, vec![], sealed(600)));
@@ -154,7 +158,7 @@ fn append_uses_about_six_bytes_of_index() {
     for index in 0..400 {
         let mut batches = Vec::new();
         for op in 0..50 {
-            batches.push(Written { time_ms: index * 3, ..written(1, op, base, 100, 102_000) });
+            batches.push(WrittenBatch { time_ms: index * 3, ..written(1, op, base, 100, 102_000) });
             base += 100;
         }
         live.apply(&applied(1_000_000 + index, batches, None));
@@ -165,7 +169,7 @@ fn append_uses_about_six_bytes_of_index() {
     let mut live = LiveIndex::default();
     for number in 0..20_000 {
         let (stream, base) = (number % 10 + 1, number / 10);
-        let written = Written { time_ms: number * 3, ..written(stream, 0, base, 1, 1030) };
+        let written = WrittenBatch { time_ms: number * 3, ..written(stream, 0, base, 1, 1030) };
         live.apply(&applied(1_000_000 + number, vec![written], None));
     }
     let per_append = live.memory_bytes() / 20_000;
@@ -211,11 +215,11 @@ impl ReferenceIndex {
         Change::StreamDeleted { stream_id: id(stream), name: "gone".parse().unwrap() }
     }
 
-    fn write(&mut self, stream: u64, batch: LiveBatch) -> Written {
+    fn write(&mut self, stream: u64, batch: LiveBatch) -> WrittenBatch {
         self.ends.insert(stream, batch.next().get());
         self.batches.push((stream, batch));
         let LiveBatch { base, record_count, op, time_ms, len_bytes, .. } = batch;
-        Written { stream_id: id(stream), op, base, record_count, len_bytes, time_ms }
+        WrittenBatch { stream_id: id(stream), op, base, record_count, len_bytes, time_ms }
     }
 
     fn of(&self, stream: u64) -> Vec<LiveBatch> {
@@ -247,7 +251,7 @@ impl ReferenceIndex {
     fn compare_unsealed(&self, live: &LiveIndex, stream: u64, bytes_max: u64) {
         let mut unsealed = self.of(stream);
         unsealed.retain(|batch| batch.base.get() >= self.sealed(stream));
-        let expected = unsealed.first().zip(unsealed.last()).map(|(first, last)| Unsealed {
+        let expected = unsealed.first().zip(unsealed.last()).map(|(first, last)| UnsealedTail {
             base: first.base,
             next: last.next(),
             len_bytes: unsealed.iter().map(|batch| u64::from(batch.len_bytes)).sum(),

@@ -92,7 +92,7 @@ fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> Verdict {
             }
         }
         Err(OpenError::Quarantined { at_lsn, .. }) => Quarantines(at_lsn),
-        Err(OpenError::Foreign { .. }) => RefusesOtherReplica,
+        Err(OpenError::OtherReplica { .. }) => RefusesOtherReplica,
         Err(OpenError::Unsupported { at_lsn }) => RefusesNewer(at_lsn),
         Err(error @ (OpenError::Io { .. } | OpenError::SegmentBytes { .. })) => panic!("{error}"),
     }
