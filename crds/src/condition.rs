@@ -103,7 +103,7 @@ pub mod reasons {
 
     /// `Accepted`: the Writer allows the Stream.
     pub const ACCEPTED: &str = "Accepted";
-    /// `Accepted`: the Stream has no `writerRef`, and there is no default Writer.
+    /// `Accepted`: the Stream has no `writerRef`, and no default Writer exists.
     pub const NO_DEFAULT_WRITER: &str = "NoDefaultWriter";
     /// `Accepted`: the default Writer cannot be created because the chart values set no bucket.
     pub const NO_OBJECT_STORAGE: &str = "NoObjectStorage";

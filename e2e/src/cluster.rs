@@ -116,9 +116,9 @@ impl Cluster {
 
     /// Opens the cluster in this state directory, whether or not it is running.
     pub fn attach(state: &Path) -> anyhow::Result<Self> {
-        ensure!(state.exists(), "there is no cluster in {}", state.display());
+        ensure!(state.exists(), "no cluster found in {}", state.display());
         let cluster = Self::new(state)?;
-        ensure!(cluster.layout.is_marked(), "there is no cluster in {}", state.display());
+        ensure!(cluster.layout.is_marked(), "no cluster found in {}", state.display());
         Ok(cluster)
     }
 
@@ -280,7 +280,7 @@ impl Cluster {
     /// Returns the node with this name.
     pub fn node_named(&self, name: &str) -> anyhow::Result<Node<'_>> {
         let number = (1..=NODES).find(|number| node_name(*number) == name);
-        self.node(number.with_context(|| format!("there is no node {name}"))?)
+        self.node(number.with_context(|| format!("node {name} not found"))?)
     }
 
     /// Returns all logged calls, oldest first. Fails if the start of the log was rotated away.

@@ -279,7 +279,7 @@ impl Process {
 
     /// Returns the process id.
     pub fn id(&self) -> anyhow::Result<Pid> {
-        // There is no id once the process was reaped, because it may have been reused.
+        // A reaped process has no id, because it may have been reused.
         let id = self.child.id().with_context(|| format!("{} has exited", self.name))?;
         Ok(Pid::from_raw(i32::try_from(id)?))
     }

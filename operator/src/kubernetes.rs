@@ -63,7 +63,7 @@ pub(crate) fn error_message(error: &kube::Error) -> String {
 ///
 /// # Errors
 ///
-/// Fails if there is no valid configuration.
+/// Fails if the configuration is missing or invalid.
 pub(crate) async fn connect() -> kube::Result<Client> {
     Client::try_default().await.map(with_timeout)
 }

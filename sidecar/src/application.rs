@@ -84,7 +84,7 @@ impl Application {
     }
 
     /// Sends one push.
-    /// Fails if there is no response. The application may have accepted the push nevertheless.
+    /// Fails if no response arrives. The application may have accepted the push nevertheless.
     pub(crate) async fn push(
         &self,
         request: pb::PushRequest,

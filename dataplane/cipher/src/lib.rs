@@ -25,7 +25,7 @@ pub fn encrypt(key: &[u8; KEY_LEN], iv: &[u8; IV_LEN], plain: &[u8], object: &mu
     let padding = BLOCK_LEN - plain.len() % BLOCK_LEN;
     object.resize(object.len() + padding, 0);
     let (_, ciphertext) = object.split_at_mut(start);
-    // Encryption fails only if there is no space for the padding.
+    // Encryption fails only if the padding does not fit.
     let encrypted = cbc::Encryptor::<Aes256>::new(key.into(), iv.into())
         .encrypt_padded::<Pkcs7>(ciphertext, plain.len());
     debug_assert!(encrypted.is_ok());

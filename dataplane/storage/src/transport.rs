@@ -28,7 +28,7 @@ pub(crate) enum Cause {
     DnsFailure,
     /// No server is listening on the port.
     ConnectRefused,
-    /// There is no route to the host.
+    /// The host is unreachable.
     Unreachable,
     /// The server did not respond in time.
     Timeout,

@@ -261,7 +261,7 @@ impl TlsConnect {
             return Err(Error::Incompatible);
         }
         if matches!(self.credentials, Credentials::Anonymous { .. }) {
-            // Without a client certificate, there is no late rejection to wait for.
+            // Without a client certificate, the server cannot reject the client late.
             return Ok(Box::new(stream));
         }
         let mut stream = BufReader::with_capacity(FIRST_BYTES, stream);

@@ -351,7 +351,7 @@ impl Account {
     #[must_use]
     pub fn track(&self, share: Share, bytes: usize) -> Reservation {
         let mut state = self.memory.state.lock();
-        // The memory of an evicted connection is about to be freed and is no longer counted.
+        // The memory of an evicted connection is about to be freed and does not count.
         let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
         state.add(self, share, bytes);
         Reservation { account: self.clone(), share, bytes }

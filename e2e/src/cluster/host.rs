@@ -1,7 +1,7 @@
 //! The host resources of a cluster: network namespaces, sysctls and the cleanup process.
 //!
 //! The control plane has a network namespace with a bridge, and each node has one with a link to
-//! that bridge. Pods reach each other through static routes. There is no default route and the
+//! that bridge. Pods reach each other through static routes. No default route exists and the
 //! control plane does not forward, so no packet leaves the cluster. The host reaches the control
 //! plane over a separate IPv4 link, to which nodes and Pods have no route.
 

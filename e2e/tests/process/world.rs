@@ -415,7 +415,7 @@ pub(crate) struct ProcessSpecs<'a> {
     pub(crate) dir: &'a TestDir,
     pub(crate) ports: Ports,
     pub(crate) identities: &'a Identities,
-    /// The directory that serves as object store if there is no bucket.
+    /// The directory that serves as object store if no bucket is used.
     pub(crate) store: &'a Path,
 }
 

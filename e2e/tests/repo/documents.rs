@@ -351,7 +351,7 @@ fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
         for name in named(file.text()) {
             count += 1;
             if !is_known(name) {
-                problems.push(format!("{}: there is no metric {name}", file.path));
+                problems.push(format!("{}: unknown metric {name}", file.path));
             }
         }
     }
@@ -379,8 +379,8 @@ fn unknown_metric_is_detected() {
         File::new("docs/a.md", "`pyramid_writer=debug` and `pyramid_writer_a`.\n"),
     ];
     let expected = [
-        "helm/pyramid/alerts.yaml: there is no metric pyramid_writer_c",
-        "docs/a.md: there is no metric pyramid_writer_a",
+        "helm/pyramid/alerts.yaml: unknown metric pyramid_writer_c",
+        "docs/a.md: unknown metric pyramid_writer_a",
     ];
     assert_eq!(unknown_metrics(&files), (6, expected.map(ToOwned::to_owned).to_vec()));
 }

@@ -64,7 +64,7 @@ fn unknown_tests(files: &[File]) -> (usize, Vec<String>) {
         let function = modules.pop().unwrap_or_default();
         let mut files = functions.get(function).into_iter().flatten();
         if !files.any(|file| has_modules(file, &modules)) {
-            problems.push(format!("{SECURITY}:{number}: there is no test {name}"));
+            problems.push(format!("{SECURITY}:{number}: unknown test {name}"));
         }
     }
     (count, problems)
@@ -141,7 +141,7 @@ fn unknown_quoted_test_is_detected() {
         assert_eq!(unknown_tests(&files(quote)), (1, vec![]), "{quote}");
     }
     for quote in ["issuer::it_work", "issuer::works", "other::it_works", "issuer::hold::it_works"] {
-        let problems = vec![format!("{SECURITY}:3: there is no test {quote}")];
+        let problems = vec![format!("{SECURITY}:3: unknown test {quote}")];
         assert_eq!(unknown_tests(&files(quote)), (1, problems), "{quote}");
     }
 }

@@ -350,7 +350,7 @@ impl TrackedPod {
         now: Instant,
     ) -> Vec<Problem> {
         if self.lacks_sidecar(namespaces) {
-            // Missing Subscriptions are irrelevant while there is no pusher.
+            // Missing Subscriptions are irrelevant while no pusher runs.
             return if self.sidecar_reported { Vec::new() } else { vec![Problem::SidecarMissing] };
         }
         let is_overdue = now.saturating_duration_since(self.since) >= SUBSCRIPTION_GRACE;

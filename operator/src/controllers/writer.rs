@@ -247,7 +247,7 @@ impl Reconciler {
                 let refused =
                     error.rejection().map(|detail| StallReason::Refused(detail.to_owned()));
                 // A step can fail for hours, for example while another webhook is down. Streams
-                // must not appear ready during that time if there is no leader.
+                // must not appear ready during that time if no replica leads.
                 if refused.is_some() || !(error.is_conflict() || observed.is_serving()) {
                     let step = refused.map_or(step, Step::Stall);
                     let written = self.update_status(parent, &live, &observed, &step, key).await;

@@ -426,7 +426,7 @@ impl World {
         self.create(json!({"metadata": {"name": "web"}})).await
     }
 
-    /// Creates a Pod with that service account. It stays `Pending` because there is no kubelet.
+    /// Creates a Pod with that service account. It stays `Pending` because no kubelet runs.
     pub(crate) async fn pod(&self, name: &str, annotations: &[&str]) -> Pod {
         let annotations: Value = annotations.iter().map(|name| (*name, "*")).collect();
         self.create(json!({

@@ -165,7 +165,7 @@ fn send(
                 return;
             }
             Some(Err(error)) => {
-                // If the receiver is gone, the error is no longer of interest.
+                // If the receiver is gone, the error is irrelevant.
                 drop(to.blocking_send(Err(error.context(format!("read {name}")))));
                 return;
             }

@@ -129,7 +129,7 @@ impl Sandbox {
         let (typed, filter) = line.split_once(" | jq ").unwrap_or((line, ""));
         let outcome = self.shell(&shortened(typed));
         if line.starts_with("pyramid install-check") {
-            // The arguments are valid, but there is no cluster.
+            // The arguments are valid, but no cluster is reachable.
             assert!(outcome.failed(1).starts_with("error: no kubeconfig found: "), "{line}");
             return;
         }

@@ -172,7 +172,7 @@ impl Chunk {
         table_frames(&self.table)
     }
 
-    /// Returns the byte range of a frame's ciphertext, or `None` if there is no such frame.
+    /// Returns the byte range of a frame's ciphertext, or `None` if the frame does not exist.
     #[must_use]
     pub fn frame_range(&self, frame: usize) -> Option<Range<u64>> {
         self.table.range(frame)

@@ -10,7 +10,7 @@
 //!   server can detect corruption. Without TLS, the signature also covers the SHA-256 of the body
 //!   to prevent tampering. The SDK's trailing checksums are disabled because several servers reject
 //!   them. Downloads are authenticated by the chunk reader.
-//! - **There is no minimum transfer speed.** A transfer fails only if it stalls (see `transfer`).
+//! - **No minimum transfer speed applies.** A transfer fails only if it stalls (see `transfer`).
 //! - **Clock skew is reported, not corrected.** The SDK would silently sign requests with the
 //!   server's time, but presigned URLs always use the local clock.
 

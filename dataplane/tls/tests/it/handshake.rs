@@ -49,7 +49,7 @@ async fn tls_1_0_and_1_1_are_refused() {
     for (minor, refused) in [(1, 1), (2, 2)] {
         let mut hello = vec![3, minor];
         hello.extend([7; 32]);
-        // There is no session, one cipher suite (ECDHE with AES-128-CBC), no compression and no
+        // It has no session, one cipher suite (ECDHE with AES-128-CBC), no compression and no
         // extension.
         hello.extend([0, 0, 2, 0xc0, 0x09, 1, 0]);
         let len = u8::try_from(hello.len()).unwrap();

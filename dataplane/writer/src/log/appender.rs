@@ -3,7 +3,7 @@
 //! A single task packs queued work into entries, stamps and proposes them, and delivers the results
 //! in order. It makes no decisions about outcomes. At most two entries are proposed but not yet
 //! flushed locally. The queue fills while they are in flight, and the next entry drains it. This is
-//! the group commit; there is no timer.
+//! the group commit; it uses no timer.
 //!
 //! Entries are numbered within a term, and the state machine accepts only the next number. An entry
 //! that Raft dropped therefore cannot be overtaken by its successor. In that case the appender

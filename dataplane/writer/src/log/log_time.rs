@@ -6,7 +6,7 @@
 //!
 //! Running time measures the age of records, of objects awaiting deletion, and of idle producers.
 //! It resumes from the newest log entry and advances with the monotonic clock only. It therefore
-//! pauses while there is no leader, and a jump of the wall clock cannot expire anything.
+//! pauses while no replica leads, and a jump of the wall clock cannot expire anything.
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 //!
 //! [`Wal::append`] adds an entry to the cache and the queue. The WAL thread, or the caller itself
 //! for [`WriteOn::Caller`], drains the queue into one block, writes and syncs it, and runs the
-//! callbacks in order. One block is in flight at a time, and there is no timer: requests that
+//! callbacks in order. One block is in flight at a time, and no timer is used: requests that
 //! arrive during a flush form the next block.
 //!
 //! ```text

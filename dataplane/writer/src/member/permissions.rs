@@ -267,7 +267,7 @@ impl Fence {
         }
         let text = format!(
             "another operator is the leader: its term is {latest}, and this call has term {term}; \
-             if there is no other operator, the operator's Lease is outdated: restart this Writer"
+             if no other operator runs, the operator's Lease is outdated: restart this Writer"
         );
         Err(Refusal::new(Reason::Fenced, text))
     }

@@ -216,7 +216,7 @@ pub(super) fn is_unreferenced(deleting: &Deleting, snapshots: &SnapshotRetention
 
 /// Returns whether all readers that got a chunk location have had time to fetch it.
 pub(super) fn is_due(deleting: &Deleting, running_ms: u64, wait: Duration) -> bool {
-    // Without an upload there is no valid URL and no object that could still arrive.
+    // Without an upload, no URL is valid and no object can still arrive.
     !deleting.had_uploads || has_elapsed(deleting.deleted_ms, running_ms, wait)
 }
 

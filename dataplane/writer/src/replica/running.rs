@@ -402,7 +402,7 @@ async fn serving(appender: &AppenderHandle) {
     }
 }
 
-/// Waits until the log, the bucket claim or Raft fails. Never completes if there is no member.
+/// Waits until the log, the bucket claim or Raft fails. Never completes without a member.
 pub(super) async fn failed(running: Option<&mut RunningMember>) -> Error {
     let Some(running) = running else { return std::future::pending().await };
     tokio::select! {

@@ -2,7 +2,7 @@
 //!
 //! The state machine is the only writer, and readers hold the lock briefly. After an entry is
 //! applied, each subscriber of a stream that grew gets the stream added to its set and is woken.
-//! There is no per-reader queue of records, so a slow reader pins no memory and a wakeup cannot be
+//! Readers have no queue of records, so a slow reader pins no memory and a wakeup cannot be
 //! lost.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};

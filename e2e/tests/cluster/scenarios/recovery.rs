@@ -119,7 +119,7 @@ async fn recover_from_lost_cluster(user: &User<'_>) -> anyhow::Result<()> {
     let stream = &recovery["streams"][0];
     let is_whole = stream["name"] == "shop/orders" && stream["nextOffset"] == 2;
     ensure!(is_whole && stream["loss"].is_null(), "{recovery}");
-    ensure!(shop.stream_id().await? == stream_id, "the stream id is no longer {stream_id}");
+    ensure!(shop.stream_id().await? == stream_id, "the stream id has changed from {stream_id}");
     let now = bootstrap(&shop).await?;
     ensure!(now["trustDomain"] != before["trustDomain"], "the CA did not change: {now}");
 

@@ -89,7 +89,7 @@ pub(crate) async fn reinstall_keeps_data_and_delivery(cluster: &Cluster) -> anyh
     wait_writer_image(&system, "0.1.0").await?;
     shop.wait_more_orders(5 * LOAD).await?;
     shop.check_new_stream().await?;
-    ensure!(shop.stream_id().await? == id, "the stream id is no longer {id}");
+    ensure!(shop.stream_id().await? == id, "the stream id has changed from {id}");
     shop.finish_and_delete().await
 }
 

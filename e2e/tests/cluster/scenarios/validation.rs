@@ -20,7 +20,7 @@ fn samples(dir: &str) -> anyhow::Result<Vec<PathBuf>> {
 
 fn files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
-    ensure!(!entries.is_empty(), "there is no sample in {}", dir.display());
+    ensure!(!entries.is_empty(), "no samples found in {}", dir.display());
     Ok(entries.into_iter().map(|entry| entry.path()).collect())
 }
 

@@ -225,7 +225,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     ensure!(!writer.is_ready().await, "the replica is ready");
     let mark = writer.claim().await?["metadata"]["annotations"]["pyramid.dev/cluster-id"].clone();
     ensure!(mark.is_null(), "the empty volume is marked with {mark}");
-    ensure!(writer.get(known).await? == before, "the identity is no longer {before}");
+    ensure!(writer.get(known).await? == before, "the identity has changed from {before}");
 
     // Reserve the original volume for the next claim of that name.
     let volume = claim["spec"]["volumeName"].as_str().context("the claim is not bound")?;
@@ -244,7 +244,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     let cluster_id = before.split(' ').next().unwrap_or_default();
     ensure!(
         writer.get(known).await?.starts_with(cluster_id),
-        "the cluster id is no longer that of {before}"
+        "the cluster id differs from that of {before}"
     );
     shop.wait_more_orders(20).await?;
     shop.finish_in(writer.metrics(), 0).await?;

@@ -171,7 +171,7 @@ pub(crate) async fn missing_sidecar_is_reported(cluster: &Cluster) -> anyhow::Re
     let template = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
     shop.patch("deployment/late", &template.to_string()).await?;
     let as_before = async || Ok(counted().await? == before);
-    cluster.wait_for("the Pod is no longer counted", DEADLINE, as_before).await?;
+    cluster.wait_for("the Pod count drops again", DEADLINE, as_before).await?;
     let pods = ["get", "pods", "--namespace", shop.namespace, "--selector=app=late"];
     let listed = cluster.kubectl_json(&pods).await?;
     let stays = |pod: &&Value| pod["metadata"]["deletionTimestamp"].is_null();
@@ -182,7 +182,7 @@ pub(crate) async fn missing_sidecar_is_reported(cluster: &Cluster) -> anyhow::Re
     shop.delete().await
 }
 
-/// If the chart has no bucket and there is no Writer, a Stream suggests the command that configures
+/// If the chart has no bucket and no Writer exists, a Stream suggests the command that configures
 /// one, and that command works. The default Writer then adopts its old volume.
 pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);

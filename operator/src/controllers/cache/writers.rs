@@ -89,7 +89,7 @@ impl WriterTarget {
 /// Whether a Writer accepts appends, according to its status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Availability {
-    /// The Writer accepts appends, or there is no evidence to the contrary.
+    /// The Writer accepts appends, or nothing indicates otherwise.
     Up,
     /// The Writer is unavailable but may be restarting. Holds the rest of the grace period.
     Restarting(Duration),
@@ -106,7 +106,7 @@ impl Availability {
         let conditions =
             writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
         let ready = find(conditions, types::READY);
-        // This condition stays Unknown while there is no leader, even if `Ready` flips between
+        // This condition stays Unknown while no replica leads, even if `Ready` flips between
         // False and Unknown.
         let bucket = find(conditions, types::OBJECT_STORAGE_READY);
         let bucket = bucket.filter(|c| c.status == Unknown.as_str());

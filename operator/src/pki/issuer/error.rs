@@ -109,7 +109,7 @@ impl Error {
             | Self::NotAuthorized { .. } => Refusal::new(Reason::Denied, text),
             Self::Request(_) | Self::Incomplete => Refusal::new(Reason::Invalid, text),
             Self::Limited { after } => {
-                // Round up, because 0 would mean that there is no need to wait.
+                // Round up, because 0 would mean that the client need not wait.
                 let after_ms = after.as_nanos().div_ceil(1_000_000);
                 let after_ms = u32::try_from(after_ms).unwrap_or(u32::MAX);
                 Refusal::new(Reason::ResourceExhausted, text).with_retry_after_ms(after_ms)

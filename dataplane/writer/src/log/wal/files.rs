@@ -17,7 +17,7 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Spares may take up the budget divided by this number.
 const SPARES_DIVISOR: u64 = 8;
 
-/// The segment size divided by this number is reserved from appends while there is no spare.
+/// The segment size divided by this number is reserved from appends while no spare exists.
 const RESERVE_DIVISOR: u64 = 16;
 
 /// An active segment.

@@ -43,7 +43,7 @@ pub(crate) enum Step {
     Wait(Id),
     /// Generate a new incarnation and commit it to the log.
     Generate {
-        /// The incarnation to replace, or `None` if there is no `cluster.json`.
+        /// The incarnation to replace, or `None` if `cluster.json` is missing.
         before: Option<Id>,
         /// Whether the log accepts it only because of `--take-over`.
         take_over: bool,

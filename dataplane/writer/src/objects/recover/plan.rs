@@ -178,7 +178,7 @@ impl<'a> Planner<'a> {
         };
         for Link { chunk, after, .. } in chain::follow(end, objects.links()) {
             if is_new && stream.chunks.is_empty() {
-                // Earlier records may have been trimmed, and there is no record of that.
+                // Earlier records may have been trimmed, which the bucket does not show.
                 (stream.first_offset, end.next) = (chunk.base_offset, chunk.base_offset);
             }
             if end.next < chunk.base_offset {
