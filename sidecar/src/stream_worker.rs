@@ -276,7 +276,7 @@ impl StreamWorker {
             slot = push_slots.acquire() => Some(slot),
         };
         if !self.has_lease() {
-            // The lease was lost while waiting for a slot. The next step goes on standby.
+            // The lease was lost while waiting for a slot. The worker enters standby next.
             return Ok(PushResult::Failed);
         }
         if load.records > 0 {

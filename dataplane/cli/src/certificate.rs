@@ -61,7 +61,8 @@ pub(crate) struct IssueArgs {
     data_dir: PathBuf,
 }
 
-/// Issues the certificate. Fails if the CA is missing or if the identity is outside its trust domain.
+/// Issues the certificate. Fails if the CA is missing or if the identity is outside its trust
+/// domain.
 pub(crate) fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
     let Command::Issue(args) = command;
     let IssueArgs { identity, out, days: life_days, host, data_dir } = args;

@@ -294,7 +294,7 @@ fn reject_duplicates(subscribe: &[SubscribeArg]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The state for the startup steps that follow once the Writer is serving.
+/// The inputs of the startup steps that run after the Writer starts serving.
 struct Startup<'a> {
     dir: &'a DevDir,
     store: &'a Store,

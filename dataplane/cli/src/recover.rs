@@ -227,7 +227,7 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
     if to.exists() {
         ensure!(
             Keks::load(to)? == *keks,
-            "{} contains different keys than {}; move it away if it is no longer needed",
+            "{} contains different keys than {}; move it away if you do not need it",
             to.display(),
             from.display()
         );

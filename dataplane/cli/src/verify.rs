@@ -626,7 +626,7 @@ fn advice(kind: &Kind) -> String {
         }
         Kind::MissingClusterFile => {
             "the cluster file is missing, and a Writer cannot run without it; restore it from a \
-             backup of the bucket"
+             backup of the bucket, or start the Writer once with --take-over"
                 .to_owned()
         }
         Kind::Foreign => {

@@ -122,8 +122,8 @@ async fn put(
 ///
 /// # Errors
 ///
-/// Returns [`object_store::Error::NotFound`] if it does not exist, and [`Error::InvalidFile`] if it has
-/// another cluster id or format.
+/// Returns [`object_store::Error::NotFound`] if it does not exist, and [`Error::InvalidFile`] if it
+/// has another cluster id or format.
 pub async fn read(
     store: &dyn ObjectStore,
     names: &ObjectNames,

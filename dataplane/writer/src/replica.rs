@@ -169,7 +169,7 @@ fn lock_location(directory: &DataDir, entropy: &dyn Entropy) -> String {
 
 /// Converts the exit of a server, which happens before shutdown only if its port has failed.
 fn server_exited(served: Result<Result<(), ports::Error>, JoinError>) -> Result<(), Error> {
-    served.map_err(|error| Error::Raft(error.to_string()))?.map_err(Error::Serve)
+    served.map_err(Error::ServerPanic)?.map_err(Error::Serve)
 }
 
 /// Reloads the certificate on changes until `shutdown`.

@@ -1,7 +1,7 @@
 //! A gRPC layer that limits the size, duration and memory of requests.
 //!
-//! [`LimitedService`] reassembles requests itself, so that the memory of a partial request is known and
-//! bounded. It sends responses in parts, which are accounted for until they leave the process.
+//! [`LimitedService`] reassembles requests itself, so that the memory of a partial request is known
+//! and bounded. It sends responses in parts, which are accounted for until they leave the process.
 //!
 //! tonic keeps one buffer per direction of a call, as large as the longest message, until the call
 //! finishes. With many open calls these buffers would add up to gigabytes. Streaming calls

@@ -80,8 +80,8 @@ pub enum Error {
     /// The identity is unreadable, or is missing although a log exists. The replica must not join
     /// its cluster, and its files are left untouched.
     #[error(
-        "the identity of the data directory is {what}; replace this replica, or restore the \
-         volume if it is the only one"
+        "the identity of the data directory is {what}; restore the volume, or run \
+         `pyramid recover` with a new data directory"
     )]
     Quarantined { what: &'static str },
 

@@ -1,5 +1,7 @@
 //! The errors that stop a replica, and their exit codes.
 
+use tokio::task::JoinError;
+
 use crate::api::ports;
 use crate::log::{data_dir, wal};
 use crate::objects::{bucket, checkpoint};
@@ -38,6 +40,9 @@ pub enum Error {
     /// A gRPC server failed.
     #[error(transparent)]
     Serve(#[from] ports::Error),
+    /// The task of a gRPC server panicked.
+    #[error("a gRPC server stopped unexpectedly")]
+    ServerPanic(#[source] JoinError),
 }
 
 impl Error {
@@ -74,7 +79,7 @@ impl Error {
                 | bucket::Stop::OtherVolume { .. } => 75,
                 bucket::Stop::OtherWriter { .. } => 76,
             },
-            Self::Raft(_) | Self::Serve(_) => 70,
+            Self::Raft(_) | Self::Serve(_) | Self::ServerPanic(_) => 70,
         }
     }
 }

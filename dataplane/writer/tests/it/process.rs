@@ -163,8 +163,8 @@ async fn damaged_acknowledged_data_prevents_startup() {
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     assert_eq!(code, Some(75));
     let prefix = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
-    let end = "the files were left untouched; replace this replica, or restore the volume if it is \
-               the only one\n";
+    let end = "the files were left untouched; restore the volume, or run `pyramid recover` with a \
+               new data directory\n";
     assert!(printed.starts_with(prefix) && printed.ends_with(end), "{printed}");
     assert_eq!(printed.lines().count(), 1, "{printed}");
     let mut after = vec![0; 1 << 20];

@@ -11,7 +11,7 @@ use super::shop::Shop;
 use super::upgrade::scale_operator;
 use super::{ELSEWHERE, SYSTEM};
 
-/// Grants that a run may not use, formatted like [`Grant::text`], and why they are needed.
+/// Grants that a run may leave unused, formatted like [`Grant::text`], and why they are needed.
 const MAY_BE_UNUSED: &[(&str, &str)] = &[
     (
         "pyramid-operator: update writers/finalizers.pyramid.dev",

@@ -241,8 +241,10 @@ fn skew(response: &ErrorResponse, context: &Context<'_>) -> Option<String> {
     let direction = if server_ms > context.now_ms { "behind" } else { "ahead of" };
     let seconds = apart.as_secs();
     let apart = match seconds {
-        0..3_600 => format!("{} minutes", seconds / 60),
-        3_600..172_800 => format!("{} hours", seconds / 3_600),
+        0..120 => "1 minute".to_owned(),
+        120..3_600 => format!("{} minutes", seconds / 60),
+        3_600..7_200 => "1 hour".to_owned(),
+        7_200..172_800 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
     };
     Some(format!("the local clock is {apart} {direction} the clock of {}", context.server))
@@ -668,7 +670,9 @@ mod tests {
             (16, "16 minutes behind"),
             (-16, "16 minutes ahead of"),
             (59, "59 minutes behind"),
-            (60, "1 hours behind"),
+            (60, "1 hour behind"),
+            (119, "1 hour behind"),
+            (120, "2 hours behind"),
             (24 * 60, "24 hours behind"),
             (-48 * 60 + 1, "47 hours ahead of"),
             (-48 * 60, "2 days ahead of"),

@@ -20,7 +20,7 @@ const LIMITED_ENTRIES_MAX: usize = 4096;
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The entry was truncated or purged during the read. The caller may retry.
-    #[error("entry {index} is no longer in the log")]
+    #[error("entry {index} was removed from the log")]
     Moved { index: u64 },
 
     /// The block that contains the entry is damaged. The replica must be replaced.

@@ -51,7 +51,7 @@ pub enum OpenError {
     /// untouched.
     #[error(
         "acknowledged data is damaged at byte {at_lsn} of the log: {what}; the files were left \
-         untouched; replace this replica, or restore the volume if it is the only one"
+         untouched; restore the volume, or run `pyramid recover` with a new data directory"
     )]
     Quarantined {
         /// The position of the first damage.
