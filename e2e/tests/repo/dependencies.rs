@@ -342,7 +342,7 @@ fn e2e_crate_is_only_a_dev_dependency() {
 }
 
 #[test]
-fn test_only_features_are_off_by_default() {
+fn testing_features_are_off_by_default() {
     let metadata = metadata();
     assert_eq!(with_test_only_features(&metadata), Vec::<&str>::new());
     let packages = metadata["packages"].as_array().unwrap();
