@@ -27,7 +27,7 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 use crate::fake_application::{FakeApplication, Fault};
 use crate::fake_writer::{DEADLINE, FakeWriter, request, value};
 use crate::ops::wait_for_response;
-use crate::{Pusher, config, reported, start_all, writer_with_a};
+use crate::{Pusher, config, reported, start_all, wait_for_report, writer_with_a};
 
 pub(crate) async fn local(pusher: &Pusher) -> LocalClient<Channel> {
     LocalClient::connect(format!("http://{}", pusher.local)).await.unwrap()
@@ -254,11 +254,18 @@ async fn wait_applied_returns_once_accepted() {
     assert_eq!(application.inspect(|state| state.offset("a")), Some(41));
 }
 
+/// Waits for the offset and not for `WAITING`, which the pusher also reports before its first push.
+async fn wait_until_accepted(writer: &FakeWriter, offset: u64) {
+    wait_for_report(writer, "a", "the accepted offset", |report| {
+        report.accepted.is_some_and(|position| position.offset == offset)
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn wait_applied_timeout_reports_the_position() {
-    let (writer, application, pusher) = start_all().await;
-    application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
+    let (writer, _application, pusher) = start_all().await;
+    wait_until_accepted(&writer, 40).await;
     let mut local = local(&pusher).await;
     let status = local.wait_applied(wait(41, 50)).await.unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded);
@@ -271,9 +278,8 @@ async fn wait_applied_timeout_reports_the_position() {
 
 #[tokio::test]
 async fn status_reports_each_stream() {
-    let (writer, application, pusher) = start_all().await;
-    application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
+    let (writer, _application, pusher) = start_all().await;
+    wait_until_accepted(&writer, 40).await;
     let mut local = local(&pusher).await;
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = pb::StreamReport {

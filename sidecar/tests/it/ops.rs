@@ -186,8 +186,8 @@ async fn failing_record_is_exported_with_offset_and_reason() {
     wait_for_value(&pusher, series, 17.0).await;
     application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
-    assert!(!scrape(&pusher).await.contains_key(series));
+    // The application stores the records before the pusher receives its response.
+    wait_for_series(&pusher, series, |value| value.is_none()).await;
     pusher.stop().await;
 }
 
