@@ -292,11 +292,11 @@ mod tests {
     }
 
     const MINIMAL: &str = "
-    writerImage: writer:1
-    writerNamespaces: [pyramid-system]
-    pusher:
-      image: pusher:1
-    ";
+writerImage: writer:1
+writerNamespaces: [pyramid-system]
+pusher:
+  image: pusher:1
+";
 
     #[test]
     fn omitted_fields_have_documented_defaults() {
@@ -345,31 +345,31 @@ mod tests {
     #[test]
     fn every_field_can_be_set() {
         let text = "
-    trustDomain: prod.example
-    clusterDomain: corp.example
-    writerImage: writer:1
-    writerPullPolicy: Never
-    writerSecurityContext: {}
-    imagePullSecrets: [registry]
-    writerNamespaces: ['*']
-    defaultWriter:
-      create: true
-      spec: {objectStorage: {bucket: b}}
-    excludedNamespaces: [legacy]
-    podAudit: false
-    writesWebhookBundle: false
-    pusher:
-      image: pusher:1
-      pullPolicy: Always
-      logLevel: debug
-      resources: {requests: {cpu: 10m}}
-      imagePullSecrets: [registry]
-    pki:
-      {rootLifetimeSeconds: 3960, writerLifetimeSeconds: 361, operatorLifetimeSeconds: 362,
-       podLifetimeSeconds: 363, unboundLifetimeSeconds: 360}
-    waits:
-      {resyncSeconds: 1, progressSeconds: 2, statsSeconds: 3, driftSeconds: 4, leaseSeconds: 5, chunkUrlSeconds: 6}
-    ";
+trustDomain: prod.example
+clusterDomain: corp.example
+writerImage: writer:1
+writerPullPolicy: Never
+writerSecurityContext: {}
+imagePullSecrets: [registry]
+writerNamespaces: ['*']
+defaultWriter:
+  create: true
+  spec: {objectStorage: {bucket: b}}
+excludedNamespaces: [legacy]
+podAudit: false
+writesWebhookBundle: false
+pusher:
+  image: pusher:1
+  pullPolicy: Always
+  logLevel: debug
+  resources: {requests: {cpu: 10m}}
+  imagePullSecrets: [registry]
+pki:
+  {rootLifetimeSeconds: 3960, writerLifetimeSeconds: 361, operatorLifetimeSeconds: 362,
+   podLifetimeSeconds: 363, unboundLifetimeSeconds: 360}
+waits:
+  {resyncSeconds: 1, progressSeconds: 2, statsSeconds: 3, driftSeconds: 4, leaseSeconds: 5, chunkUrlSeconds: 6}
+";
         let cpu = ("cpu".to_owned(), Quantity("10m".to_owned()));
         let expected = Settings {
             trust_domain: Some("prod.example".to_owned()),

@@ -1,9 +1,6 @@
 outcome: injected
 warnings:
-- >-
-  annotation pyramid.dev/pusher-image is unknown and ignored; valid names:
-  subscriptions, append, inject, app-port, readiness, pusher-cpu-request,
-  pusher-cpu-limit, pusher-memory-request, pusher-memory-limit
+- "annotation pyramid.dev/pusher-image is unknown and ignored; valid names: subscriptions, append, inject, app-port, readiness, pusher-cpu-request, pusher-cpu-limit, pusher-memory-request, pusher-memory-limit"
 - >-
   annotation pyramid.dev/subscription is unknown and ignored; did you mean
   pyramid.dev/subscriptions?
