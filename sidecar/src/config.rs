@@ -30,25 +30,38 @@ pub(crate) fn port_or<const DEFAULT: u16>(text: &str) -> Result<u16, ParseIntErr
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Comma-separated Writer replicas, as host:port.
-    #[arg(long, env = "PYRAMID_WRITER", value_delimiter = ',', required = true)]
+    /// Comma-separated host:port addresses of the Writer's replicas.
+    #[arg(
+        long,
+        env = "PYRAMID_WRITER",
+        value_delimiter = ',',
+        required = true,
+        value_name = "ADDRESS"
+    )]
     writer: Vec<String>,
 
     /// Comma-separated subscriptions of this pod. Use NAME=PORT to override the application port.
-    #[arg(long, env = "PYRAMID_SUBSCRIPTIONS", value_delimiter = ',', required = true)]
+    #[arg(
+        long,
+        env = "PYRAMID_SUBSCRIPTIONS",
+        value_delimiter = ',',
+        required = true,
+        value_name = "NAME"
+    )]
     subscriptions: Vec<String>,
 
     /// Port on 127.0.0.1 where the application serves pyramid.v1.Consumer.
-    #[arg(long, env = "PYRAMID_APP_PORT", default_value_t = APP_PORT,
+    #[arg(long, env = "PYRAMID_APP_PORT", default_value_t = APP_PORT, value_name = "PORT",
           value_parser = port_or::<APP_PORT>)]
     app_port: u16,
 
     /// Name that identifies this pusher within its subscriptions.
-    #[arg(long, env = "PYRAMID_POD", default_value = "pusher")]
+    #[arg(long, env = "PYRAMID_POD", default_value = "pusher", value_name = "NAME")]
     pod: String,
 
-    /// Loopback address of the local API for the application. Port 0 selects a free port.
-    #[arg(long, env = "PYRAMID_LOCAL", default_value = "127.0.0.1:7410")]
+    /// Loopback address on which the pusher serves appends and reads for the application. Port 0
+    /// selects a free port.
+    #[arg(long, env = "PYRAMID_LOCAL", default_value = "127.0.0.1:7410", value_name = "ADDRESS")]
     local: SocketAddr,
 
     /// Address for health checks and metrics, over plain HTTP without authentication. Port 0
@@ -62,11 +75,11 @@ pub struct Args {
     ops_listen: SocketAddr,
 
     /// Condition under which the pod reports ready.
-    #[arg(long, env = "PYRAMID_READINESS", default_value = "Local")]
+    #[arg(long, env = "PYRAMID_READINESS", default_value = "Local", value_name = "CONDITION")]
     readiness: Readiness,
 
-    /// Directory under which chunks may be read if the Writer stores them on a file system.
-    #[arg(long, env = "PYRAMID_CHUNK_DIRECTORY")]
+    /// Directory to read chunks from if the Writer uses a `file:` object store.
+    #[arg(long, env = "PYRAMID_CHUNK_DIRECTORY", value_name = "DIR")]
     chunk_directory: Option<PathBuf>,
 
     /// Directory with `tls.key`, `tls.crt` and `ca.crt`, reloaded when they change. Without it, the
@@ -83,14 +96,14 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_OBJECT_STORE_HTTP")]
     object_store_http: bool,
 
-    /// Timeout for one push in milliseconds, unless the subscription sets one. A push of a single
-    /// record gets more time after each timeout, up to 5 minutes.
-    #[arg(long, env = "PYRAMID_PUSH_TIMEOUT_MS", default_value_t = 30_000,
+    /// Timeout for one push in milliseconds, unless the subscription sets one. If a single record
+    /// keeps timing out, the timeout is increased, up to 5 minutes.
+    #[arg(long, env = "PYRAMID_PUSH_TIMEOUT_MS", default_value_t = 30_000, value_name = "MS",
           value_parser = clap::value_parser!(u32).range(1..))]
     push_timeout_ms: u32,
 
     /// Maximum number of concurrent pushes to one application, across streams.
-    #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = PUSHES_MAX)]
+    #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = PUSHES_MAX, value_name = "N")]
     pushes_max: usize,
 }
 

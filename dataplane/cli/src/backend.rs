@@ -80,8 +80,8 @@ impl Args {
         let backend = BackendArgs { writer: self, cluster, is_plugin: is_called_by_kubectl() };
         if backend.selects_cluster()? {
             bail!(
-                "not supported on a Kubernetes cluster: {alternative}; to use another Writer, pass \
-                 --writer or --data-dir"
+                "not supported on a Kubernetes cluster: {alternative} (to use another Writer, pass \
+                 --writer or --data-dir)"
             );
         }
         Ok(backend.writer)

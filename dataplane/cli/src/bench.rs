@@ -37,7 +37,7 @@ pub(crate) struct Args {
 enum Command {
     #[command(flatten)]
     Writer(WriterBenchmark),
-    /// Measure the machine's limits: synced writes, loopback round trips and chunk encoding.
+    /// Measure disk sync latency, loopback latency and chunk encoding speed on this machine.
     Machine(machine::Args),
 }
 
@@ -63,8 +63,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
     };
     let connection = connection.require_writer(
-        "all traffic goes through the API server, so a benchmark would measure and overload the \
-         API server",
+        "all traffic goes through the API server, which a benchmark would overload",
     )?;
     let target = connection.target()?;
     let interrupt = Interrupt::listen()?;
@@ -109,7 +108,7 @@ Examples:
   pyramid bench append --producers 16 --in-flight 64 --seconds 2 --output json
   pyramid bench append --seconds 2 --shipped   # Throughput that the object store sustains
 
-Latency is measured from when an append can be sent until it is flushed and acknowledged.")]
+Latency is the time from sending an append to its acknowledgement, including the sync to disk.")]
 struct AppendArgs {
     /// Number of concurrent producers, each with its own session.
     #[arg(long, default_value_t = 1, value_name = "N",
@@ -121,7 +120,7 @@ struct AppendArgs {
         value_parser = clap::value_parser!(u16).range(1..=i64::from(APPEND_RECORDS_MAX)))]
     records: u16,
 
-    /// Size of each record value.
+    /// Size of each record value in bytes.
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
         value_parser = clap::value_parser!(u32).range(1..=RECORD_BYTES_MAX))]
     record_bytes: u32,
@@ -215,15 +214,16 @@ Examples:
   pyramid bench read --megabytes 10 --record-bytes 100 --output json
   pyramid bench read --megabytes 10 --readers 4  # Combined throughput of four readers
 
-The records are first read from the Writer's log. They are then sealed, uploaded and read from the
-object store, which includes fetching, verifying, decrypting and decompressing them locally.")]
+The records are first read from the Writer's log. They are then uploaded and read again from the
+object store. The second result includes the time to download, verify, decrypt and decompress the
+chunks.")]
 struct ReadArgs {
     /// Amount of data to append and then read, in MB (1,000,000 bytes).
     #[arg(long, default_value_t = 60, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=60))]
     megabytes: u32,
 
-    /// Size of each record value.
+    /// Size of each record value in bytes.
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
         value_parser = clap::value_parser!(u32).range(1..=READ_RECORD_BYTES_MAX))]
     record_bytes: u32,

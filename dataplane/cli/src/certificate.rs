@@ -34,9 +34,9 @@ Examples:
   pyramid stream grant orders --read reports
   pyramid stream read orders --tls reports
 
-The output directory contains tls.key, tls.crt and ca.crt, the layout that all Pyramid components
-expect. It holds the only copy of the key. A certificate alone grants no permissions; use
-`pyramid stream grant` to add them.")]
+The output directory contains tls.key, tls.crt and ca.crt, and can be passed to --tls. The
+private key is not stored anywhere else. A certificate alone grants no permissions; use `pyramid
+stream grant` to add them.")]
 pub(crate) struct IssueArgs {
     /// Identity to issue the certificate for: a name, or `spiffe://TRUST-DOMAIN/PATH` in the trust
     /// domain of the data directory.
@@ -56,7 +56,7 @@ pub(crate) struct IssueArgs {
     #[arg(long, value_name = "NAME")]
     host: Vec<String>,
 
-    /// Data directory of `pyramid dev`, which does not have to be running.
+    /// Data directory that contains the CA. `pyramid dev` does not have to be running.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 }
@@ -106,7 +106,7 @@ fn ensure_same_identity(out: &Path, identity: &SpiffeId) -> anyhow::Result<()> {
         && tls.identity() != identity
     {
         bail!(
-            "--out {} holds the certificate of {}; choose a new directory for {identity}",
+            "--out {} already contains a certificate for {}; choose a new directory for {identity}",
             out.display(),
             tls.identity()
         );

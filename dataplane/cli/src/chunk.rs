@@ -37,8 +37,8 @@ pub(crate) struct InspectArgs {
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
-    /// Key object of the stream (.pyk). Default: looked up in the object directory that contains
-    /// the chunk.
+    /// Path of the stream's key object (.pyk). By default, it is looked up in the object directory
+    /// that contains the chunk.
     #[arg(long, value_name = "FILE", requires = "kek_file")]
     key_object: Option<PathBuf>,
 
@@ -145,8 +145,8 @@ fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>
     found.sort();
     if found.is_empty() {
         bail!(
-            "no key object found for stream {stream_id}; pass --key-object with the file \
-             k/{prefix}*.pyk from the object store"
+            "no key object found for stream {stream_id}; download k/{prefix}*.pyk from the object \
+             store and pass it with --key-object"
         );
     }
     Ok(found)

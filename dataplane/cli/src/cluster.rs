@@ -51,7 +51,7 @@ pub(crate) struct Args {
     #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
     namespace: Option<String>,
 
-    /// Service account to append and read as. Default: default.
+    /// Service account to use for appends and reads. Default: the account named `default`.
     #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
     service_account: Option<String>,
 

@@ -42,8 +42,9 @@ const HEADING: &str = "Connection options";
 // The implicit group would have the same name as that of the enclosing command.
 #[group(skip)]
 pub(crate) struct Args {
-    /// Comma-separated host:port addresses of the Writer's replicas. Default: the `pyramid dev` of
-    /// the data directory, or 127.0.0.1:7400 if --data-dir is unset and ./.pyramid has none.
+    /// Comma-separated host:port addresses of the Writer's replicas. Default: the local `pyramid
+    /// dev`, then the cluster in your kubeconfig, then 127.0.0.1:7400. Inside a Pod, the pusher is
+    /// used instead of the last two.
     #[arg(
         long,
         global = true,
@@ -60,8 +61,8 @@ pub(crate) struct Args {
           help_heading = HEADING)]
     admin: Option<String>,
 
-    /// Client certificate for --writer: a directory with tls.key, tls.crt and ca.crt, or the tls
-    /// directory of `pyramid dev`. Without it, only plaintext connections to localhost work.
+    /// Directory with the client certificate (tls.key, tls.crt and ca.crt), or the tls directory of
+    /// `pyramid dev`. Required with --writer, unless the Writer serves plaintext on localhost.
     #[arg(long, global = true, env = "PYRAMID_TLS", value_name = "DIR", help_heading = HEADING)]
     tls: Option<PathBuf>,
 
@@ -85,13 +86,13 @@ pub(crate) struct Args {
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
 pub(crate) struct ChunkArgs {
-    /// PEM file with the CA certificates of the object store. Default: the setting of `pyramid
-    /// dev`, or the system trust store.
+    /// PEM file with the CA certificates of the object store. Default: the CA file that `pyramid
+    /// dev` uses, or the system trust store.
     #[arg(long, env = "PYRAMID_OBJECT_STORE_CA", value_name = "FILE")]
     object_store_ca: Option<PathBuf>,
 
-    /// Allow fetching chunks over plain HTTP. Chunks are still encrypted and verified. Default: the
-    /// setting of `pyramid dev`.
+    /// Allow fetching chunks over plain HTTP. Chunks are still encrypted and verified. Enabled
+    /// automatically if `pyramid dev` uses an HTTP endpoint.
     #[arg(long, env = "PYRAMID_OBJECT_STORE_HTTP")]
     object_store_http: bool,
 }
@@ -228,7 +229,9 @@ impl Target {
     fn for_pusher(url: &str) -> anyhow::Result<Self> {
         let address = url.strip_prefix("http://").map(|address| address.trim_end_matches('/'));
         let address = address.filter(|address| net::is_loopback(address)).with_context(|| {
-            format!("--pusher {url} is not a local http URL; use http://127.0.0.1:7410")
+            format!(
+                "--pusher {url} must be an HTTP URL on localhost, such as http://127.0.0.1:7410"
+            )
         })?;
         Ok(Self { access: Access::Pusher, ..Self::plain(vec![address.to_owned()]) })
     }
@@ -250,7 +253,7 @@ impl Target {
             (None, None) => plain_connector(&self.writers)?,
         };
         let is_secure = self.route.is_some() || self.tls.is_some();
-        let mut probed = Err(anyhow!("--writer has no address"));
+        let mut probed = Err(anyhow!("--writer requires at least one address"));
         for address in &self.writers {
             probed = probe(&*connect, address, is_secure).await;
             if probed.is_ok() {
@@ -379,8 +382,8 @@ fn hint_start_dev(error: anyhow::Error, more: &str) -> anyhow::Error {
 /// Adds a hint on how to get a pusher if nothing is listening.
 fn hint_missing_pusher(error: &anyhow::Error) -> anyhow::Error {
     let hint = if error.is::<NotListening>() {
-        "; add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod; init \
-         containers must run after the pusher to use it"
+        "; add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod (init \
+         containers must run after the pusher)"
     } else {
         ""
     };
@@ -433,11 +436,11 @@ fn running(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<DevInfo>> {
             shell_quote(&name.to_string())
         );
     }
-    // The process is still starting, or its disk was full.
+    // The process is starting or stopping, or its disk was full.
     let running = running.with_context(|| {
         format!(
-            "{} has not been written yet; retry, or pass --writer, --admin and --tls as printed \
-             by `pyramid dev`",
+            "`pyramid dev` is starting or stopping ({} is missing); try again, or pass --writer, \
+             --admin and --tls with the values that it printed",
             DevInfo::path(data_dir).display()
         )
     })?;
@@ -568,12 +571,12 @@ pub(crate) fn explain_refusal(
     let message = &refusal.message;
     let quoted = shell_quote(stream.as_str());
     match (access, refusal.reason()) {
-        (Access::Pusher, Reason::Denied) => anyhow!(
-            "{message}; permissions are set in the Stream object, see `kubectl get stream -o yaml`"
-        ),
+        (Access::Pusher, Reason::Denied) => {
+            anyhow!("{message}; check the permissions with `kubectl get stream -o yaml`")
+        }
         // The bootstrap ConfigMap lists the stream, so `NotFound` means a missing permission.
         (Access::ServiceAccount, Reason::Denied | Reason::NotFound) => anyhow!(
-            "{message}; list the allowed service accounts with `kubectl get pstr -o yaml` and \
+            "{message}; list the allowed service accounts with `kubectl get stream -o yaml` and \
              choose one with --service-account"
         ),
         // The Writer does not distinguish a missing stream from one the caller cannot access.
@@ -581,10 +584,9 @@ pub(crate) fn explain_refusal(
             "{message}; create it with `pyramid stream create {quoted}`, or grant access with \
              `pyramid stream grant {quoted} --append NAME --read NAME`"
         ),
-        (Access::Direct, Reason::Denied) => anyhow!(
-            "{message}; an operator can grant it with `pyramid stream grant {quoted}` and \
-             --append, --read or --manage NAME"
-        ),
+        (Access::Direct, Reason::Denied) => {
+            anyhow!("{message}; grant it with `pyramid stream grant {quoted}`")
+        }
         _ => anyhow!("{message}"),
     }
 }
@@ -746,8 +748,10 @@ mod tests {
             ["127.0.0.1:7410", "https://127.0.0.1:7410", "http://10.0.0.1:7410", "http://", ""]
         {
             let error = args(&[], None, Some(url)).target().err().unwrap().to_string();
-            let expected =
-                format!("--pusher {url} is not a local http URL; use http://127.0.0.1:7410");
+            let expected = format!(
+                "--pusher {url} must be an HTTP URL on localhost, such as \
+                     http://127.0.0.1:7410"
+            );
             assert_eq!(error, expected);
         }
     }

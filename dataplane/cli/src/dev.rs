@@ -72,8 +72,8 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Push a stream to the application on this localhost port, each record exactly once. Creates
-    /// the stream if it does not exist. Can be repeated.
+    /// Push the records of STREAM to the application that listens on 127.0.0.1:PORT. The stream is
+    /// created if it does not exist. Can be repeated.
     #[arg(long, value_name = "STREAM=PORT", value_parser = subscription)]
     subscribe: Vec<SubscribeArg>,
 
@@ -371,7 +371,7 @@ impl Startup<'_> {
         if let Err(error) = running.write(&dir.path) {
             // Keep running, because the data must stay readable even if the disk is full.
             print_notice(&format!(
-                "{error:#}: other commands cannot discover this Writer; pass them --writer \
+                "{error:#}; other commands cannot discover this Writer, so run them with --writer \
                  {writer} --admin {admin} --tls {}",
                 running.tls.display()
             ));

@@ -27,9 +27,9 @@ Examples:
   pyramid install-check
   pyramid install-check --output json | jq .fix
 
-Checks the CRDs, the operator with its webhook and issuer, the Writers with their volumes and
-buckets, the streams and subscriptions of the namespace, and your own permissions. Nothing is
-modified. Exits with code 1 if any check fails.")]
+Checks the CRDs, operator, webhook, certificate issuer, Writers and your RBAC permissions, as
+well as the streams and subscriptions in the namespace. The command makes no changes. Exits with
+code 1 if any check fails.")]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: cluster::Args,
@@ -233,8 +233,8 @@ impl Checker {
                 CHECK,
                 format!(
                     "pushers are not injected in namespace {namespace}: it is the operator's \
-                     namespace, it is excluded by a label or the chart values, or the operator \
-                     did not respond and injector.failurePolicy admits Pods anyway"
+                     namespace, it is excluded by a label or the chart values, or the operator did \
+                     not respond and injector.failurePolicy admits Pods anyway"
                 ),
             ),
             Err(kube::Error::Api(status)) if status.message.contains(POLICY) => Finding::failed(

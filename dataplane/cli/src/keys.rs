@@ -45,8 +45,8 @@ enum Command {
 Examples:
   pyramid keys status
 
-An unused key no longer decrypts anything in the object store. Remove it from the key file once no
-backup depends on it.")]
+A key is unused when nothing in the object store is encrypted with it. Remove it from the key
+file once no backup depends on it.")]
 struct StatusArgs {}
 
 #[derive(Debug, clap::Args)]
@@ -57,14 +57,14 @@ Examples:
 
 The Writer picks up the new key within seconds. It then re-wraps every stream key and replaces
 the key objects and snapshots in the object store. Chunks are not rewritten, because their keys
-are wrapped by the stream keys. Afterwards, the older keys no longer decrypt anything in the
-object store.")]
+are wrapped by the stream keys. When the rotation is complete, nothing in the object store
+depends on the older keys.")]
 struct RotateArgs {
     /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
     #[arg(long, value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
-    /// Do not wait until the older keys are unused.
+    /// Return immediately instead of waiting for the rotation to complete.
     #[arg(long)]
     no_wait: bool,
 }
@@ -72,8 +72,8 @@ struct RotateArgs {
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { connection, command } = args;
     let connection = connection.require_writer(
-        "the Writer's keys are stored in a Secret; add one with `kubectl patch`, see \"Rotating \
-         keys\" in docs/configuration.md",
+        "the Writer's keys are stored in a Secret; to rotate them, add a key under the next unused \
+         number with `kubectl patch secret`",
     )?;
     match command {
         Command::Status(StatusArgs {}) => status(connection, output).await,
@@ -172,7 +172,7 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     }
     let streams = older.iter().map(|key| key.stream_count).max().unwrap_or(0);
     Some(match streams {
-        0 => "waiting for old snapshots and the remains of deleted streams to be removed, which \
+        0 => "waiting for old snapshots and the objects of deleted streams to be removed, which \
              takes a few minutes; Ctrl-C stops waiting but not the rotation"
             .to_owned(),
         _ => format!("waiting for the keys of {streams} streams to be re-wrapped"),
@@ -204,8 +204,7 @@ fn to_json(key: &pb::KekInfo, all: &[pb::KekInfo]) -> Value {
 fn add_key(path: &Path) -> anyhow::Result<String> {
     if path.is_dir() {
         bail!(
-            "{} is a directory, probably a mounted Secret; add the key to the Secret instead, see \
-             docs/configuration.md",
+            "{} is a directory, probably a mounted Secret; add the key to the Secret instead",
             path.display()
         );
     }

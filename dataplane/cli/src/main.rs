@@ -59,8 +59,9 @@ Quick start:
   echo '{\"item\":\"tea\"}' | pyramid stream append orders
   pyramid stream read orders
 
-If the current directory has no `pyramid dev`, commands use the cluster from your kubeconfig, like
-kubectl. To run them as `kubectl pyramid`, link this binary as kubectl-pyramid."
+Commands connect to the `pyramid dev` that was started in the current directory, or otherwise to
+the cluster in your kubeconfig. To use this CLI as a kubectl plugin, create a symlink to it named
+kubectl-pyramid on your PATH."
 )]
 struct Args {
     #[command(subcommand)]

@@ -34,26 +34,29 @@ Examples:
   pyramid recover --dry-run                    # Show what is recoverable for ./.pyramid
   pyramid recover --dry-run --verify           # Also read every object, as a restore drill
   pyramid recover --object-store file:backup/objects --kek-file kek --data-dir recovered --take-over
-                                               # Recover from a copy whose Writer may be running
+                                               # Recover from a backup of a running Writer
   pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
     --data-dir recovered
 
-Recovers every record that was shipped to the object store. Records that were only in the lost
-log are gone; applications that already consumed them halt and report their last safe offset.
-Afterwards, start `pyramid dev` on the data directory.
+Recovers every record that was shipped to the object store. Records that were not shipped cannot
+be recovered. If an application has already consumed such records, its stream halts and reports
+the last safe offset. After the recovery, start `pyramid dev` with the same data directory.
 
 Recovery first checks whether the old Writer is still running, which takes up to 20 seconds. It
 is safe to interrupt and rerun at any time.
 
-Exit codes: 0 success; 1 failure or, with --dry-run, missing objects; 2 invalid usage; 74 the
-object store could not be read.")]
+Exit codes:
+  0   Success
+  1   Recovery failed, or --dry-run found missing objects
+  2   Invalid usage
+  74  The object store could not be read")]
 pub(crate) struct Args {
     /// Data directory of the new Writer. Must not contain a log. Created if it does not exist.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Object store to recover from: `s3://BUCKET` or `file:DIR`. Default: the objects in the data
-    /// directory.
+    /// Object store to recover from: `s3://BUCKET` or `file:DIR`. Default: the objects directory
+    /// inside the data directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
 
@@ -68,8 +71,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ID")]
     cluster: Option<ClusterId>,
 
-    /// Take over the objects even if their Writer is still running. That Writer stops within
-    /// seconds, and its unshipped records are lost.
+    /// Recover even if the old Writer is still running. The old Writer stops within seconds, and
+    /// its unshipped records are lost.
     #[arg(long)]
     take_over: bool,
 
@@ -77,7 +80,8 @@ pub(crate) struct Args {
     #[arg(long)]
     allow_lost_keys: bool,
 
-    /// Only show what would be recovered. Changes nothing and does not affect a running Writer.
+    /// Show what would be recovered without making changes. Safe to use while the Writer is
+    /// running.
     #[arg(long)]
     dry_run: bool,
 
@@ -227,7 +231,7 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
     if to.exists() {
         ensure!(
             Keks::load(to)? == *keks,
-            "{} contains different keys than {}; move it away if you do not need it",
+            "{} contains different keys than {}; move or delete it if you no longer need it",
             to.display(),
             from.display()
         );

@@ -34,16 +34,22 @@ Examples:
   pyramid sub status
   pyramid sub status dev-orders --output json | jq '.pushers[].streams[].lag'
 
-ACCEPTED is the offset that the application has stored, and LAG is the number of records after
-it. PUSHING and WAITING are healthy states. RETRYING means that pushes fail; the row shows for
-how long, the current push size and the last error. HALTED states need manual intervention, see
-docs/push-protocol.md.
+ACCEPTED is the offset that the application has stored. LAG is the number of records that it has
+not accepted yet.
 
-A Writer reports at most 1000 streams. On a Kubernetes cluster, each Subscription in the
-namespace reports at most ten: halted ones first, then retrying ones, then those with the highest
-lag.")]
+States:
+  ASKING     The pusher is querying the application for its position
+  PUSHING    Records are being delivered
+  WAITING    The application has accepted all records
+  STANDBY    Another Pod holds the stream
+  RETRYING   Pushes are failing; the row shows the last error
+  HALTED_*   Delivery has stopped and needs manual intervention; the row shows the cause
+
+At most 1000 streams are shown. On a Kubernetes cluster, at most 10 are shown per Subscription:
+halted streams first, then retrying streams, then those with the highest lag.")]
 struct StatusArgs {
-    /// Show only this subscription. `pyramid dev --subscribe STREAM=PORT` names it dev-STREAM.
+    /// Show only this subscription. Subscriptions created by `pyramid dev --subscribe` are named
+    /// dev-STREAM.
     #[arg(value_name = "NAME")]
     name: Option<String>,
 }

@@ -47,19 +47,24 @@ Examples:
 Every object is read in full and decrypted, and each chunk is checked against its predecessor.
 Missing chunks at the end of a stream can only be detected by comparing with a Writer.
 
-Exit codes: 0 no problems; 1 damaged, missing or unknown objects, or another failure; 2 invalid
-usage; 74 the object store could not be read.")]
+If the Writer was started with --object-store or --object-prefix, pass the same flags here.
+
+Exit codes:
+  0   No problems were found
+  1   Objects are damaged, missing or unknown, or the command failed
+  2   Invalid usage
+  74  The object store could not be read")]
 pub(crate) struct Args {
-    /// Object store to verify: `s3://BUCKET` or `file:DIR`. Default: the objects in the data
-    /// directory.
+    /// Object store to verify: `s3://BUCKET` or `file:DIR`. Default: the objects directory inside
+    /// the data directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
 
     #[command(flatten)]
     objects: ObjectArgs,
 
-    /// Key file of the Writer. Default: the key file in the data directory; in that case a running
-    /// `pyramid dev` is also queried.
+    /// Key file of the Writer. If omitted, the key file in the data directory is used, and the
+    /// objects are also compared with `pyramid dev` if it is running.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
@@ -201,7 +206,7 @@ pub(crate) fn objects_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
     if let Some(external_store) = store::external_store(data_dir)? {
         bail!(
             "{} stores its chunks in {external_store}; pass the same --object-store and S3 flags \
-             as to `pyramid dev`",
+             that `pyramid dev` was started with",
             data_dir.display()
         );
     }
@@ -622,7 +627,10 @@ fn advice(kind: &Kind) -> String {
              file with --kek-file"
         ),
         Kind::WrongKek { kek_id, is_known: false } => {
-            format!("the key file has no key {kek_id:?}; pass one that has it with --kek-file")
+            format!(
+                "the key file has no key {kek_id:?}; use --kek-file to pass a key file that \
+                 contains it"
+            )
         }
         Kind::MissingClusterFile => {
             "the cluster file is missing, and a Writer cannot run without it; restore it from a \
@@ -633,8 +641,8 @@ fn advice(kind: &Kind) -> String {
             "the object does not belong to this cluster; find out what wrote it".to_owned()
         }
         Kind::UnknownVersion => {
-            "the object's format version is unknown; verify with the Writer's version of pyramid; \
-             if this is that version, the object is damaged"
+            "the object is damaged or has an unknown format version; run the same version of \
+             pyramid as the Writer"
                 .to_owned()
         }
         Kind::Unreadable { reason } => format!("the object could not be read: {reason}"),

@@ -199,8 +199,8 @@ pub enum Error {
     ClientCertMissing,
     /// The connection was closed without a TLS alert.
     #[error(
-        "the server closed the connection during the handshake; if it has just stopped, try \
-         again, otherwise check that it speaks TLS and trusts the client certificate"
+        "the server closed the connection during the handshake; check that it is running, has not \
+         reached its open file limit, uses TLS and trusts the client certificate"
     )]
     Closed,
     /// The server is overloaded, or it is another program that waits for the client to speak first.

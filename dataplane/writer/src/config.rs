@@ -29,11 +29,11 @@ pub struct Args {
     #[command(flatten)]
     pub replica: ReplicaArgs,
 
-    /// Address for producers, pushers and the CLI. With port 0, a free port is chosen and printed.
+    /// Listen address for producers, pushers and the CLI. Port 0 picks a free port.
     #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS")]
     pub listen: SocketAddr,
 
-    /// Address for the operator. With port 0, a free port is chosen and printed.
+    /// Listen address of the Admin service, which the operator uses. Port 0 picks a free port.
     #[arg(
         long,
         env = "PYRAMID_ADMIN_LISTEN",
@@ -42,8 +42,8 @@ pub struct Args {
     )]
     pub admin_listen: SocketAddr,
 
-    /// Address for health probes and metrics (plain HTTP, no authentication). With port 0, a free
-    /// port is chosen and printed.
+    /// Listen address for health probes and metrics (plain HTTP, no authentication). Port 0 picks a
+    /// free port.
     #[arg(
         long,
         env = "PYRAMID_OPS_LISTEN",
@@ -73,14 +73,14 @@ pub struct ReplicaArgs {
     #[command(flatten)]
     pub objects: ObjectArgs,
 
-    /// Key-encryption keys. Either a file with one `id = 64 hexadecimal digits` per line, where the
-    /// last key is current, or a directory (a mounted Secret) with 32-byte files named `1`, `2` and
-    /// so on, where the highest is current.
+    /// File or directory with the key-encryption keys. A file has one `id = 64 hexadecimal digits`
+    /// entry per line, and the last key is active. A directory, such as a mounted Secret, has
+    /// 32-byte files named `1`, `2` and so on, and the highest number is active.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "PATH")]
     pub kek_file: PathBuf,
 
     /// Directory with `tls.key`, `tls.crt` and `ca.crt`, which are reloaded when they change.
-    /// Without it, TLS is disabled and only loopback addresses can be served.
+    /// Without it, TLS is disabled and the Writer can only listen on loopback addresses.
     #[arg(long, env = "PYRAMID_TLS", value_name = "DIR")]
     pub tls: Option<PathBuf>,
 
@@ -100,7 +100,7 @@ pub struct ReplicaArgs {
 /// The object store settings, shared by all programs that open one.
 #[derive(Clone, Debug, Default, ClapArgs)]
 pub struct ObjectArgs {
-    /// Prefix for all object keys. A slash is added after it.
+    /// Prefix for all object keys. A trailing slash is added automatically.
     #[arg(long, env = "PYRAMID_OBJECT_PREFIX", default_value = "", value_name = "PREFIX",
         value_parser = object_prefix)]
     pub object_prefix: String,
@@ -110,8 +110,8 @@ pub struct ObjectArgs {
     #[arg(long, env = "PYRAMID_S3_ENDPOINT", value_name = "URL")]
     pub s3_endpoint: Option<String>,
 
-    /// Region of the bucket. Default: `AWS_REGION` or the AWS profile; otherwise us-east-1 with
-    /// --s3-endpoint, or the region of this AWS instance without it.
+    /// Region of the bucket. Default: `AWS_REGION` or the AWS profile. If neither is set, the
+    /// region of the EC2 instance is used, or us-east-1 if --s3-endpoint is set.
     #[arg(long, env = "PYRAMID_S3_REGION", value_name = "REGION")]
     pub s3_region: Option<String>,
 
@@ -157,32 +157,32 @@ fn object_prefix(text: &str) -> Result<String, &'static str> {
 /// Chunk thresholds, and the disk and memory limits of a replica.
 #[derive(Clone, Debug, ClapArgs)]
 pub struct LimitArgs {
-    /// Seal a chunk when it reaches this many bytes of records (1 to 67108864). Chunks are smaller
-    /// if the memory limit is below 12 times this size plus 64 MiB.
+    /// Seal a chunk when it reaches this many bytes of records (1 to 67108864). The size is reduced
+    /// automatically if the memory limit is less than 12 times this value plus 64 MiB.
     #[arg(long, env = "PYRAMID_CHUNK_BYTES", default_value_t = 8 << 20, value_name = "BYTES",
         value_parser = clap::value_parser!(u64).range(1..=CHUNK_BYTES_MAX))]
     pub chunk_bytes: u64,
 
-    /// Seal a chunk when its oldest record reaches this age.
+    /// Seal a chunk when its oldest record reaches this age in milliseconds.
     #[arg(long, env = "PYRAMID_CHUNK_AGE_MS", default_value_t = 600_000, value_name = "MS",
         value_parser = clap::value_parser!(u64).range(1..))]
     pub chunk_age_ms: u64,
 
-    /// Disk budget of the write-ahead log, including one spare segment. Appends are throttled above
-    /// 70% of the remainder and refused above 90%. At least 1048576. Default: 60% of the volume, at
-    /// most 32 GiB.
+    /// Maximum disk space for the write-ahead log (at least 1 MiB). One segment is reserved as a
+    /// spare. Appends are throttled when the rest is 70% full, and refused when it is 90% full.
+    /// Default: 60% of the volume, at most 32 GiB.
     #[arg(long, env = "PYRAMID_WAL_BYTES_MAX", value_name = "BYTES",
         value_parser = clap::value_parser!(u64).range(WAL_BYTES_MIN..))]
     pub wal_bytes_max: Option<u64>,
 
-    /// Size of a write-ahead log segment (16777216 to 1073741824, a multiple of 4096). Cannot be
-    /// changed for an existing data directory.
+    /// Size of a write-ahead log segment in bytes. Must be a multiple of 4096 between 16 MiB and 1
+    /// GiB. Cannot be changed for an existing data directory.
     #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = 64 << 20, value_name = "BYTES",
         value_parser = clap::value_parser!(u64).range(16 << 20..=1 << 30))]
     pub segment_bytes: u64,
 
-    /// Memory limit of this process. If it is too small, the error shows the minimum. Default: the
-    /// cgroup limit, or else the machine's memory.
+    /// Memory limit of this process in bytes. Default: the cgroup limit, or else the machine's
+    /// memory.
     #[arg(long, env = "PYRAMID_MEMORY_BYTES_MAX", value_name = "BYTES")]
     pub memory_bytes_max: Option<u64>,
 
@@ -217,8 +217,9 @@ pub struct WaitArgs {
 /// Controls which objects a replica may claim.
 #[derive(Clone, Copy, Debug, Default, ClapArgs)]
 pub struct ClaimArgs {
-    /// Take over objects that belong to another Writer, which then stops, or that are a copy.
-    /// Records that are missing from this volume are lost. Use it for one start only.
+    /// Take ownership of objects that were copied or that belong to another Writer. The other
+    /// Writer stops, and records that are missing from this volume are lost. Remove this flag after
+    /// the first start.
     #[arg(long, env = "PYRAMID_TAKE_OVER")]
     pub take_over: bool,
 }

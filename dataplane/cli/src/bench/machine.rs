@@ -36,8 +36,8 @@ Examples:
   pyramid bench machine
   pyramid bench machine --dir /tmp --output json
 
-Every append needs at least one synced write and one round trip. Chunks are compressed, encrypted,
-authenticated and verified on the same cores that handle appends.")]
+The results show the best performance that a Writer can reach on this machine. Every append needs
+at least one synced write and one round trip, and chunk encoding shares the CPU with appends.")]
 pub(super) struct Args {
     /// Directory for a temporary 16 MiB file. Choose the disk that the Writer will use.
     #[arg(long, default_value = ".", value_name = "DIR")]

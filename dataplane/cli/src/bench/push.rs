@@ -40,8 +40,9 @@ Examples:
   pyramid bench push --seconds 2               # 1000 records per second
   pyramid bench push --rate 5000 --record-bytes 200 --seconds 2 --output json
 
-Records are appended one at a time on a fixed schedule. Latency is measured from the scheduled time
-to the acknowledgement, and to the push. The pusher and the application run inside this process.")]
+Records are appended one at a time on a fixed schedule. Two latencies are reported, both measured
+from the scheduled time: until the Writer acknowledges the record, and until the application
+receives it. The pusher and the application run inside this process.")]
 pub(super) struct Args {
     /// Number of records per second.
     #[arg(long, default_value_t = 1000, value_name = "N",
@@ -53,7 +54,7 @@ pub(super) struct Args {
         value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
 
-    /// Size of each record value.
+    /// Size of each record value in bytes.
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
         value_parser = clap::value_parser!(u32).range(1..=1 << 19))]
     record_bytes: u32,

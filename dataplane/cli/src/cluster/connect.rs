@@ -54,7 +54,7 @@ struct Account {
 
 /// The issuer refused a certificate because no stream in the namespace lists the service account.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}; or choose another account with --service-account")]
+#[error("{0} (use --service-account to choose another account)")]
 pub(crate) struct AccountNotAllowed(String);
 
 /// A connector that renews its certificate in the background until it is dropped.

@@ -95,8 +95,8 @@ pub(super) async fn unavailable_reason(
              diagnose"
         ),
         Some(State::Ready) => format!(
-            "stream {namespace}/{local_name} allows no service account of namespace {}; choose \
-             another namespace with --namespace",
+            "stream {namespace}/{local_name} does not allow any service account from namespace {}; \
+             choose another namespace with --namespace",
             cluster.namespace
         ),
     })

@@ -223,8 +223,8 @@ fn trust_domain(data_dir: &Path, authority: &Path) -> anyhow::Result<String> {
 /// would invalidate every certificate that it has issued.
 fn authority(directory: &Path, trust_domain: &str, clock: &dyn Clock) -> anyhow::Result<Authority> {
     let hint = format!(
-        "remove {} to recreate all certificates, then reissue those from `pyramid certificate \
-         issue`",
+        "remove {} to recreate all certificates, then rerun `pyramid certificate issue` for any \
+         additional identities",
         directory.parent().unwrap_or(directory).display()
     );
     let authority = match Authority::load(directory) {
@@ -233,7 +233,7 @@ fn authority(directory: &Path, trust_domain: &str, clock: &dyn Clock) -> anyhow:
             authority.save(directory)?;
             return Ok(authority);
         }
-        Err(error @ authority::Error::Damaged { .. }) => return Err(error).context(hint),
+        Err(error @ authority::Error::Damaged { .. }) => bail!("{error}, or {hint}"),
         loaded => loaded?,
     };
     let at = directory.display();

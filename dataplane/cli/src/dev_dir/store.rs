@@ -146,8 +146,8 @@ impl Store {
             "pass --object-store"
         };
         bail!(
-            "--object-store {}: data directory {} stores its chunks in {previous}; {flag} as \
-             before, choose another --data-dir, or add --take-over if the chunks were copied",
+            "cannot use object store {}: data directory {} stores its chunks in {previous}; {flag} \
+             as before, choose another --data-dir, or add --take-over if the chunks were copied",
             self.recorded,
             data_dir.display()
         );

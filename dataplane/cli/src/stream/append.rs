@@ -43,13 +43,14 @@ Examples:
 
 With --producer, each line is written exactly once, even if the command is repeated or the file
 has grown: lines that the producer already wrote are skipped. A last line without a newline is
-left for the next run. Each input needs its own producer name. Repeat the command within a day,
-because a stream with more than 1024 producers expires those that are idle for longer.
+left for the next run. Each input needs its own producer name. If a stream has more than 1024
+producers, those that have been idle for a day expire and cannot resume.
 
-Compressed input, UTF-16 input and lines that are too long are errors, as are empty or invalid
-lines with --jsonl. A file is validated before anything is appended; from standard input, the
-lines before the invalid one are written. --jsonl strips the carriage return of CRLF line
-endings; otherwise it becomes part of the record.")]
+Compressed input, UTF-16 input and oversized lines are rejected. Files are validated before
+anything is appended. Standard input is appended up to the first invalid line.
+
+With --jsonl, empty lines are rejected and CRLF line endings are stripped. Without it, the
+carriage return becomes part of the record.")]
 pub(super) struct Args {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -63,8 +64,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 
-    /// Require every line to be valid JSON. An invalid line rejects a whole file, or the rest of
-    /// standard input.
+    /// Require every line to be valid JSON.
     #[arg(long)]
     jsonl: bool,
 
@@ -109,12 +109,12 @@ pub(super) async fn run(
     outcome.map_err(|failure| match (failure, next_offset) {
         // Every batch that was sent has been acknowledged.
         (AppendError::Input(error), Some(next)) => error.context(format!(
-            "{records_text} written, {name} is at offset {next}; no further records were sent"
+            "stopped after appending {records_text} to {name} (next offset {next})"
         )),
-        (AppendError::Input(error), None) => error.context("no records were written"),
+        (AppendError::Input(error), None) => error.context("no records were appended"),
         (AppendError::Refused(error), Some(next)) => error.context(format!(
-            "{records_text} written, {name} is at offset {next}; later records may or may not \
-             have been written"
+            "stopped after appending at least {records_text} to {name} (acknowledged up to offset \
+             {next})"
         )),
         (AppendError::Refused(error), None) => error.context(format!("append to {name}")),
     })?;
@@ -283,11 +283,11 @@ fn refusal_error(
     let error = explain_refusal(name, access, refusal);
     match (refusal.effect(), appender) {
         (Effect::Unknown, Appender::Plain { .. }) => anyhow!(
-            "{error:#}: check with `pyramid stream tail`. Rerunning this command would append \
-             everything again; use --producer from the start to make it safe to repeat"
+            "{error:#}\nCheck with `pyramid stream tail` before you retry: without --producer, a \
+             rerun appends all records again."
         ),
         (Effect::Unknown, Appender::ExactlyOnce(_)) => {
-            anyhow!("{error:#}: rerun this command to resume without duplicates")
+            anyhow!("{error:#}\nRerun this command to resume without duplicates.")
         }
         _ => error,
     }
@@ -495,8 +495,8 @@ impl Batches {
         let differs = crc32c.is_some_and(|written| written != self.skipped_crc32c);
         ensure!(
             self.skipped < records || !differs,
-            "this producer has already written {}, but the input starts with different ones; use \
-             a new producer name for a different input or different headers",
+            "this producer has already written {}, but the input starts with different records; \
+             use a new producer name for a different input or different headers",
             pluralize(records, "record")
         );
         Ok(())

@@ -41,7 +41,7 @@ pub(super) struct CreateArgs {
     #[arg(value_name = "STREAM", required = true)]
     names: Vec<StreamName>,
 
-    /// Seal a chunk when it reaches this size, from 1 to 67108864 (64 MiB). Default: the Writer's
+    /// Seal a chunk when it reaches this size in bytes (at most 64 MiB). Default: the Writer's
     /// setting.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..=64 << 20))]
     chunk_bytes: Option<u64>,
@@ -244,9 +244,8 @@ pub(crate) async fn seal_stream(
 Examples:
   pyramid stream trim orders 1000              # Discard records 0 to 999
 
-Trimming cannot be undone. A chunk that contains only trimmed records is deleted from the object
-store once its URLs have expired (the Writer's --delete-wait-seconds) and no older snapshot
-remains.")]
+Trimming cannot be undone. Chunks that contain only trimmed records are deleted from the object
+store after a delay (the Writer's --delete-wait-seconds), once no snapshot references them.")]
 pub(super) struct TrimArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -285,8 +284,8 @@ Examples:
   pyramid stream rm orders --yes
 
 Removal cannot be undone. The Writer deletes the stream's chunks and key object from the object
-store once their URLs have expired (the Writer's --delete-wait-seconds). On a Kubernetes cluster,
-the deletionPolicy of the Stream object applies instead, which retains the records by default.")]
+store after a delay (its --delete-wait-seconds). On a Kubernetes cluster, the deletionPolicy of
+the Stream object decides whether the records are deleted. By default, they are retained.")]
 pub(super) struct RemoveArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -466,13 +465,13 @@ const SIZE_UNITS: [(&str, u64); 8] = [
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 #[group(skip)]
 pub(super) struct Retention {
-    /// Trim records older than this: a number followed by w, d, h, m or s. Time during which the
-    /// Writer is stopped does not count. Default: unlimited.
+    /// Maximum age of records, such as 7d or 12h (units: w, d, h, m, s). Older records are trimmed.
+    /// Time during which the Writer is stopped does not count. Default: unlimited.
     #[arg(long, value_name = "AGE", value_parser = parse_age)]
     max_age: Option<u64>,
 
-    /// Trim the oldest records once the newer ones occupy this much space in the object store: a
-    /// number followed by KiB, MiB, GiB, TiB, kB, MB, GB or TB. Default: unlimited.
+    /// Maximum size of the stream in the object store, such as 10GiB or 500MB. The oldest records
+    /// are trimmed first. Default: unlimited.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_bytes: Option<u64>,
 }
@@ -496,9 +495,9 @@ Examples:
   pyramid stream set-retention orders --max-age 7d --max-bytes 10GiB  # Whichever comes first
   pyramid stream set-retention orders --forever
 
-Records are trimmed in whole chunks, oldest first, so slightly more than the limit may be retained.
-Trimming cannot be undone. On a Kubernetes cluster, this sets spec.retention of the Stream object,
-which requires at least 60 seconds and 1 MiB.")]
+Records are trimmed in whole chunks, oldest first, so slightly more than the limit may be
+retained. Trimming cannot be undone. On a Kubernetes cluster, this command sets spec.retention of
+the Stream object, and the limits must be at least 60 seconds and 1 MiB.")]
 pub(super) struct SetRetentionArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]

@@ -110,7 +110,7 @@ impl Input {
                     let validated = tokio::task::spawn_blocking(move || validate_all(first, rules));
                     validated
                         .await?
-                        .with_context(|| format!("read {name}; no records were appended"))?;
+                        .with_context(|| format!("no records were appended from {name}"))?;
                 }
                 Box::new(move || send(file, &name, rules, &sender))
             }
@@ -166,7 +166,7 @@ fn send(
             }
             Some(Err(error)) => {
                 // If the receiver is gone, the error is irrelevant.
-                drop(to.blocking_send(Err(error.context(format!("read {name}")))));
+                drop(to.blocking_send(Err(error.context(name.to_owned()))));
                 return;
             }
         }
@@ -424,6 +424,6 @@ mod tests {
         assert!(input.next().await.is_none());
         file.as_file().write_all(b"{\n").unwrap();
         let error = open().await.err().unwrap();
-        assert!(format!("{error:#}").contains("no records were appended: line 2 is not JSON"));
+        assert!(format!("{error:#}").contains(": line 2 is not JSON"));
     }
 }

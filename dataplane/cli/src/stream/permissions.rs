@@ -59,8 +59,8 @@ Examples:
   pyramid stream revoke orders --read reports
   pyramid stream revoke orders --append reports --read reports --manage reports
 
-Running appends and reads are terminated within a minute. Chunk keys that a reader has already
-received remain valid for those chunks.")]
+Appends and reads that are in progress are terminated within a minute. A reader can still decrypt
+the chunks whose keys it has already received.")]
 pub(super) struct RevokeArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]

@@ -37,8 +37,8 @@ pub(super) struct ReadArgs {
         conflicts_with_all = ["from_time", "last"])]
     from: Option<u64>,
 
-    /// Start at the first record appended at or after this time: RFC 3339, or milliseconds since
-    /// the Unix epoch.
+    /// Start at the first record appended at or after this time. Accepts an RFC 3339 timestamp or
+    /// milliseconds since the Unix epoch.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "last")]
     from_time: Option<u64>,
 
@@ -77,8 +77,8 @@ pub(super) struct TailArgs {
 }
 
 pub(super) fn offset(text: &str) -> Result<u64, String> {
-    let expected = "an offset is a non-negative integer; use `pyramid stream read --last N` for \
-                    the last N records";
+    let expected = "expected a non-negative integer; use `pyramid stream read --last N` for the \
+                    last N records";
     text.parse().map_err(|_| expected.to_owned())
 }
 

@@ -76,8 +76,8 @@ fn writer_only_commands_fail_on_a_cluster() {
     let kubeconfig = dir.path().join("kubeconfig");
     std::fs::write(&kubeconfig, "current-context: here\n").unwrap();
     for (arguments, expected) in [
-        (["keys", "status"], "add one with `kubectl patch`"),
-        (["bench", "append"], "would measure and overload the API server"),
+        (["keys", "status"], "`kubectl patch secret`"),
+        (["bench", "append"], "which a benchmark would overload"),
     ] {
         let mut command = command();
         command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());
@@ -105,7 +105,10 @@ fn missing_stream_suggests_stream_create() {
         &["trim", "orders", "1"],
     ] {
         let error = run(dev.command(["stream"]).args(arguments)).failed(1);
-        assert!(error.starts_with("error: there is no stream "), "{arguments:?}: {error}");
+        assert!(
+            error.starts_with("error: stream \"orders\" does not exist"),
+            "{arguments:?}: {error}"
+        );
         assert!(error.ends_with(hint), "{arguments:?}: {error}");
     }
     // The Admin service sees every stream, so it can be more specific.
@@ -122,7 +125,7 @@ fn invalid_stream_name_is_a_usage_error() {
     let long = "n".repeat(513);
     for name in ["", "a\nb", &long] {
         let error = run(command().args(["stream", "create", name])).failed(2);
-        assert!(error.contains("a stream name"), "{error}");
+        assert!(error.contains("stream name"), "{error}");
     }
     let dev = Dev::start();
     dev.run(["stream", "create", &long[1..]]).ok();
@@ -153,15 +156,13 @@ fn stdin_lines_before_an_invalid_one_are_written() {
     let dev = Dev::start().with_orders(&[]);
     let large = [b"1\n2\n".as_slice(), &vec![b'9'; (1 << 20) + 1], b"\n3\n"].concat();
     let error = dev.run_with_input(["stream", "append", "orders"], &large).failed(1);
-    let expected = "error: 2 records written, orders is at offset 2; no further records were \
-                    sent: read standard input: line 3 is too long; a record holds at most 1048572 \
-                    bytes\n";
+    let expected = "error: stopped after appending 2 records to orders (next offset 2): standard \
+                    input: line 3 is too long; a record holds at most 1048572 bytes\n";
     assert_eq!(error, expected);
     let json = ["stream", "append", "orders", "--jsonl"];
     let error = dev.run_with_input(json, b"{}\n{\n").failed(1);
-    let expected = "error: 1 record written, orders is at offset 3; no further records were sent: \
-                    read standard input: line 2 is not JSON: EOF while parsing an object, at \
-                    column 1\n";
+    let expected = "error: stopped after appending 1 record to orders (next offset 3): standard \
+                    input: line 2 is not JSON: EOF while parsing an object, at column 1\n";
     assert_eq!(error, expected);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "1\n2\n{}\n");
 }
@@ -175,7 +176,8 @@ fn file_with_an_invalid_line_writes_nothing() {
     for producer in [&[][..], &["--producer", "p"]] {
         let mut append = dev.command(["stream", "append", "orders", "--jsonl", "--file", file]);
         let error = run(append.args(producer)).failed(1);
-        assert!(error.contains("no records were appended: line 5001 is not JSON"), "{error}");
+        let expected = format!("no records were appended from {file}: line 5001 is not JSON");
+        assert!(error.contains(&expected), "{error}");
     }
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "");
 }
@@ -187,7 +189,7 @@ fn invalid_offsets_are_explained() {
     assert!(error.contains("beyond the end of stream orders, whose next offset is 0"), "{error}");
     for arguments in [&["read", "orders", "--from", "-1"][..], &["trim", "orders", "-1"]] {
         let error = run(command().arg("stream").args(arguments)).failed(2);
-        assert!(error.contains("an offset is a non-negative integer"), "{error}");
+        assert!(error.contains("expected a non-negative integer"), "{error}");
     }
 }
 

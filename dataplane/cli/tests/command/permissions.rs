@@ -135,7 +135,7 @@ fn denied_stream_looks_like_a_missing_one() {
         };
         let (denied, missing) = (error_for("orders"), error_for("missing"));
         assert!(
-            denied.starts_with("error: there is no stream \"orders\" that spiffe://dev-"),
+            denied.starts_with("error: stream \"orders\" does not exist, or spiffe://dev-"),
             "{denied}"
         );
         assert_eq!(denied.replace("orders", "missing"), missing, "{arguments:?}");

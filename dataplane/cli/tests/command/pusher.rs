@@ -54,8 +54,8 @@ fn missing_pusher_suggests_the_annotation() {
     append.args(["stream", "append", "orders", "tea", "--pusher", &format!("http://{free}")]);
     let expected = format!(
         "error: connect to this pod's pusher: cannot connect to {free}: Connection refused (os \
-         error 111); add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the \
-         Pod; init containers must run after the pusher to use it\n"
+         error 111); add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod \
+         (init containers must run after the pusher)\n"
     );
     assert_eq!(run(&mut append).failed(1), expected);
 }

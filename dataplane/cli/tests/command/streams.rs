@@ -143,8 +143,8 @@ fn interrupted_append_reports_its_progress() {
     let mut append = ChildGuard(append.spawn().unwrap());
     writeln!(append.0.stdin.as_mut().unwrap(), "tea").unwrap();
     assert_eq!(lines.next(), "tea");
-    let expected = "error: 1 record written, orders is at offset 1; no further records were sent: \
-         interrupted\n";
+    let expected = "error: stopped after appending 1 record to orders (next offset 1): \
+                    interrupted\n";
     assert_eq!(append.interrupt(), (Some(130), expected.to_owned()));
     // Ctrl-C is the normal way to stop following.
     assert_eq!(tail.interrupt().0, Some(0));

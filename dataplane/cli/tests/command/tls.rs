@@ -87,7 +87,7 @@ fn writer_hostname_is_verified() {
         assert_eq!(read(&format!("{name}:{port}"), Some(text(&tls))).ok(), "tea\n");
     }
     let error = read(&format!("127.0.0.2:{port}"), Some(text(&tls))).failed(1);
-    assert!(error.contains("is not for 127.0.0.2 but for"), "{error}");
+    assert!(error.contains("is not valid for 127.0.0.2, only for"), "{error}");
 }
 
 #[test]

@@ -345,7 +345,7 @@ fn inspect_reports_missing_keys() {
     fs::copy(&chunk, &copy).unwrap();
     let kek = dev.data_dir().join("kek");
     let error = dev.run(["chunk", "inspect", text(&copy), "--kek-file", text(&kek)]).failed(1);
-    assert!(error.contains("pass --key-object"), "{error}");
+    assert!(error.contains("pass it with --key-object"), "{error}");
     dev.run(["chunk", "inspect", text(&copy), "--records"]).failed(2);
     let error = dev.run(["chunk", "inspect", text(&kek)]).failed(1);
     assert!(error.contains("is not a chunk"), "{error}");

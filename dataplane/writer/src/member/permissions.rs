@@ -172,11 +172,10 @@ impl Caller {
     #[must_use]
     pub fn no_stream(&self, name: &str) -> Refusal {
         let message = match self {
-            Self::Local => format!("there is no stream {name:?}"),
-            Self::Authenticated { identity, .. } => format!(
-                "there is no stream {name:?} that {identity} may use; if it exists, its manager \
-                 must grant a permission"
-            ),
+            Self::Local => format!("stream {name:?} does not exist"),
+            Self::Authenticated { identity, .. } => {
+                format!("stream {name:?} does not exist, or {identity} has no permission on it")
+            }
         };
         Refusal::new(Reason::NotFound, message)
     }
@@ -209,10 +208,8 @@ impl Caller {
             Access::Allowed => Ok(()),
             Access::Denied => {
                 let (identity, name) = (self.identity(), stream.name.as_str());
-                let message = format!(
-                    "{identity} lacks the {permission} permission on stream {name:?}; its manager \
-                     can grant it"
-                );
+                let message =
+                    format!("{identity} lacks the {permission} permission on stream {name:?}");
                 Err(Refusal::new(Reason::Denied, message))
             }
             Access::Hidden => Err(self.no_stream(stream.name.as_str())),
@@ -511,13 +508,12 @@ mod tests {
         let state = state(rights, vec![]);
         let a = state.stream_by_name(&"a".parse().unwrap()).unwrap();
         let denied = authenticated(WEB).check(Permission::Append, a, &state).unwrap_err();
-        let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"; its \
-                    manager can grant it";
+        let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"";
         assert_eq!(denied, Refusal::new(Reason::Denied, text));
         let b = state.stream_by_name(&"b".parse().unwrap()).unwrap();
         let hidden = authenticated(WEB).check(Permission::Append, b, &state).unwrap_err();
         assert_eq!(hidden, authenticated(WEB).no_stream("b"));
-        assert!(hidden.message.contains("no stream \"b\" that spiffe://td/ns/a/sa/web may use"));
+        assert!(hidden.message.contains("or spiffe://td/ns/a/sa/web has no permission on it"));
         assert_eq!(authenticated(WEB).check(Permission::Read, a, &state), Ok(()));
     }
 

@@ -642,7 +642,7 @@ async fn append_refusals_include_advice() {
     };
     let expecting = pb::AppendRequest { expected_next_offset: Some(7), ..good.clone() };
     for (request, reason, advice) in [
-        (append("missing", &["x"]), Reason::NotFound, "there is no stream \"missing\""),
+        (append("missing", &["x"]), Reason::NotFound, "stream \"missing\" does not exist"),
         (append(&"n".repeat(513), &["x"]), Reason::Invalid, "; choose a shorter one"),
         (
             expecting,

@@ -235,8 +235,7 @@ async fn reader_may_not_append_or_manage() {
         refusal(a.calls.seal(seal.clone()).await.unwrap_err()),
     ];
     for (refused, right) in refused.iter().zip(["append", "append", "manage", "manage"]) {
-        let text =
-            format!("{A} lacks the {right} permission on stream \"a\"; its manager can grant it");
+        let text = format!("{A} lacks the {right} permission on stream \"a\"");
         assert_eq!(*refused, Refusal::new(Reason::Denied, text));
     }
     assert_eq!(read_reason(&mut a, read("a", 0)).await, Reason::Unspecified);
