@@ -199,7 +199,7 @@ impl From<bool> for ConditionStatus {
 
 /// The values that all conditions of one reconciliation share.
 #[derive(Clone, Debug)]
-pub struct Observation<'a> {
+pub struct ConditionContext<'a> {
     /// The object's current conditions.
     pub previous: &'a [Condition],
     /// The `metadata.generation` of the reconciled object.
@@ -208,7 +208,7 @@ pub struct Observation<'a> {
     pub now: Time,
 }
 
-impl Observation<'_> {
+impl ConditionContext<'_> {
     /// Builds a condition. Its `lastTransitionTime` changes only with the status, not with the
     /// reason or message.
     #[must_use]

@@ -27,7 +27,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use pyramid_client::append::Options as SessionOptions;
 use pyramid_client::connection::Options as ClientOptions;
-use pyramid_client::read::{Item, Options, Start};
+use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_client::{AppendSession, Client, Reader};
 use pyramid_e2e::plain_writer;
 use pyramid_e2e::process::{Process, TestDir, wait_until};
@@ -52,13 +52,13 @@ const DIFFERENT: usize = 64;
 
 /// The bytes that one read transferred, and its duration.
 #[derive(Clone, Copy)]
-struct Run {
+struct ReadMeasurement {
     record_bytes: u64,
     stored_bytes: u64,
     took: Duration,
 }
 
-struct World {
+struct BenchEnv {
     // This field is dropped first, so the Writer is killed before its store.
     _writer: Process,
     address: String,
@@ -89,8 +89,8 @@ async fn main() -> anyhow::Result<()> {
         let urls = locations(&mut world.calls).await?;
         let of_plain = plain_reads(&urls).await?;
         let (record_bytes, took) = catch_up(&world.address).await?;
-        plain.push(Run { record_bytes, ..of_plain });
-        caught_up.push(Run { record_bytes, stored_bytes: of_plain.stored_bytes, took });
+        plain.push(ReadMeasurement { record_bytes, ..of_plain });
+        caught_up.push(ReadMeasurement { record_bytes, stored_bytes: of_plain.stored_bytes, took });
     }
     println!("{RECORD_BYTES} B records; median of {RUNS} runs alternating; MB/s");
     println!("{:<36} {:>10} {:>10}", "", "records", "stored");
@@ -102,14 +102,14 @@ async fn main() -> anyhow::Result<()> {
 }
 
 /// Returns the MB/s of the median run, in record bytes and in stored bytes.
-fn rates(mut runs: Vec<Run>) -> (f64, f64) {
+fn rates(mut runs: Vec<ReadMeasurement>) -> (f64, f64) {
     runs.sort_by_key(|run| run.took);
-    let Run { record_bytes, stored_bytes, took } = runs[runs.len() / 2];
+    let ReadMeasurement { record_bytes, stored_bytes, took } = runs[runs.len() / 2];
     let rate = |bytes: u64| bytes as f64 / took.as_secs_f64() / 1e6;
     (rate(record_bytes), rate(stored_bytes))
 }
 
-async fn bootstrap() -> anyhow::Result<World> {
+async fn bootstrap() -> anyhow::Result<BenchEnv> {
     let server = Seaweed::start().await?;
     let bucket = server.new_bucket().await?;
     let dir = TestDir::new()?;
@@ -129,7 +129,7 @@ async fn bootstrap() -> anyhow::Result<World> {
         Ok(plain_writer::put_streams(&mut admin, ["history".to_owned()]).await.is_ok())
     })
     .await?;
-    Ok(World { _writer: writer, address, calls, _server: server, _dir: dir })
+    Ok(BenchEnv { _writer: writer, address, calls, _server: server, _dir: dir })
 }
 
 /// Generates realistic records, with repeated field names and random numbers.
@@ -152,7 +152,7 @@ fn appends() -> anyhow::Result<Vec<Bytes>> {
         .collect()
 }
 
-async fn append_history(world: &World) -> anyhow::Result<()> {
+async fn append_history(world: &BenchEnv) -> anyhow::Result<()> {
     let client = Client::new(ClientOptions::tcp(vec![world.address.clone()]))?;
     let options = SessionOptions { in_flight_max: 16, ..Default::default() };
     let session = AppendSession::new(client, options);
@@ -204,7 +204,7 @@ async fn locations(
     }
 }
 
-async fn plain_reads(urls: &[String]) -> anyhow::Result<Run> {
+async fn plain_reads(urls: &[String]) -> anyhow::Result<ReadMeasurement> {
     let client: HttpClient<HttpConnector, Empty<Bytes>> =
         HttpClient::builder(TokioExecutor::new()).build_http();
     let start = Instant::now();
@@ -217,7 +217,7 @@ async fn plain_reads(urls: &[String]) -> anyhow::Result<Run> {
             stored_bytes += u64::try_from(frame?.data_ref().map_or(0, Bytes::len))?;
         }
     }
-    Ok(Run { record_bytes: 0, stored_bytes, took: start.elapsed() })
+    Ok(ReadMeasurement { record_bytes: 0, stored_bytes, took: start.elapsed() })
 }
 
 /// Reads the history and returns the size of its values and the elapsed time.
@@ -230,7 +230,7 @@ async fn catch_up(address: &str) -> anyhow::Result<(u64, Duration)> {
     let mut reader = Reader::new(client, options);
     let mut records = 0;
     while let Some(item) = reader.next().await {
-        if let Item::Batches(batches) = item? {
+        if let ReadEvent::Batches(batches) = item? {
             records += batches
                 .batches
                 .iter()

@@ -49,7 +49,7 @@ async fn main() -> anyhow::Result<()> {
     let mut writer = spec.start().await?;
     let mut admin = plain_writer::bootstrap(&writer).await?;
     plain_writer::put_streams(&mut admin, (0..STREAMS).map(name)).await?;
-    println!("{} WAL budget, {STREAMS} streams", mb(WAL_BYTES_MAX.parse()?));
+    println!("{} WAL budget, {STREAMS} streams", format_megabytes(WAL_BYTES_MAX.parse()?));
     println!(
         "{:>9} {:>9} {:>9} {:>12} {:>9} {:>13} {:>13}",
         "history", "rate", "log", "checkpoints", "memory", "after kill", "after stop"
@@ -71,11 +71,11 @@ async fn main() -> anyhow::Result<()> {
         (writer, after_stop) = restarted(&spec, writer, false).await?;
         println!(
             "{:>9} {:>9} {:>9} {:>12} {:>9} {:>13} {:>13}",
-            mb(appended),
+            format_megabytes(appended),
             format!("{rate:.0} MB/s"),
-            mb(log),
-            mb(checkpoints),
-            mb(memory),
+            format_megabytes(log),
+            format_megabytes(checkpoints),
+            format_megabytes(memory),
             format!("{:.0} ms", after_kill.as_secs_f64() * 1e3),
             format!("{:.0} ms", after_stop.as_secs_f64() * 1e3),
         );
@@ -95,7 +95,7 @@ fn name(number: u64) -> String {
     format!("history-{number}")
 }
 
-fn mb(bytes: u64) -> String {
+fn format_megabytes(bytes: u64) -> String {
     format!("{} MB", bytes / 1_000_000)
 }
 

@@ -29,18 +29,18 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use crate::history::{Event, Fault, Line, Phase};
+use crate::history::{Fault, HistoryEvent, HistoryLine, Phase};
 
 pub use loss::Loss;
-pub use operations::Malformed;
+pub use operations::MalformedHistory;
 use operations::{FinalLogs, Operations};
-pub use report::{Counts, MinActivity, Report, Rule, Violation};
+pub use report::{MinActivity, Report, Rule, RunStats, Violation};
 
 /// Checks a history against all rules.
 ///
 /// # Errors
 /// Fails if the history is malformed, which indicates a bug in the code that recorded it.
-pub fn check(lines: &[Line], minimum: &MinActivity) -> Result<Report, Malformed> {
+pub fn check(lines: &[HistoryLine], minimum: &MinActivity) -> Result<Report, MalformedHistory> {
     let operations = Operations::collect(lines)?;
     let mut report = Report::default();
     let logs = FinalLogs::collect(&operations, &mut report);
@@ -56,12 +56,12 @@ pub fn check(lines: &[Line], minimum: &MinActivity) -> Result<Report, Malformed>
     Ok(report)
 }
 
-fn count_faults(lines: &[Line], report: &mut Report) {
+fn count_faults(lines: &[HistoryLine], report: &mut Report) {
     // The set is keyed by id, so a fault that is confirmed twice counts once.
     let confirmed: BTreeSet<(Fault, u64)> = lines
         .iter()
         .filter_map(|line| {
-            let Event::Fault { id, fault, phase: Phase::Confirmed } = line.event else {
+            let HistoryEvent::Fault { id, fault, phase: Phase::Confirmed } = line.event else {
                 return None;
             };
             Some((fault, id))

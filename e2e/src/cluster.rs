@@ -43,7 +43,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::api_server::ApiServer;
-pub use self::audit::{Call, Grant};
+pub use self::audit::{ApiCall, Grant};
 use self::host::CleanupProcess;
 use self::layout::Layout;
 pub use self::layout::{NODES, node_name};
@@ -284,7 +284,7 @@ impl Cluster {
     }
 
     /// Returns all logged calls, oldest first. Fails if the start of the log was rotated away.
-    pub fn calls(&self) -> anyhow::Result<Vec<Call>> {
+    pub fn calls(&self) -> anyhow::Result<Vec<ApiCall>> {
         audit::read_calls(&self.layout)
     }
 

@@ -15,12 +15,12 @@ const BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct CountingProxy {
     address: SocketAddr,
-    counts: Arc<Counts>,
+    counts: Arc<ByteCounts>,
     _forwarding: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct ByteCounts {
     to_server: AtomicU64,
     from_server: AtomicU64,
 }
@@ -29,7 +29,7 @@ impl CountingProxy {
     /// Starts a proxy for `server` on a free port.
     pub async fn start(server: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (address, counts) = (listener.local_addr()?, Arc::new(Counts::default()));
+        let (address, counts) = (listener.local_addr()?, Arc::new(ByteCounts::default()));
         let mut forwarding = JoinSet::new();
         forwarding.spawn(serve(listener, server, Arc::clone(&counts)));
         Ok(Self { address, counts, _forwarding: forwarding })
@@ -54,7 +54,7 @@ impl CountingProxy {
     }
 }
 
-async fn serve(listener: TcpListener, server: SocketAddr, counts: Arc<Counts>) {
+async fn serve(listener: TcpListener, server: SocketAddr, counts: Arc<ByteCounts>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -68,7 +68,7 @@ async fn serve(listener: TcpListener, server: SocketAddr, counts: Arc<Counts>) {
 }
 
 /// Forwards one connection in both directions and propagates shutdowns.
-async fn forward(client: TcpStream, server: SocketAddr, counts: Arc<Counts>) {
+async fn forward(client: TcpStream, server: SocketAddr, counts: Arc<ByteCounts>) {
     let Ok(server) = TcpStream::connect(server).await else { return };
     // A delay in the proxy would be attributed to the server.
     if client.set_nodelay(true).and_then(|()| server.set_nodelay(true)).is_err() {

@@ -38,7 +38,7 @@ const HOLD: Duration = Duration::from_millis(200);
 
 /// The kind of an S3 request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Call {
+pub enum S3Operation {
     Put,
     /// A GET that is signed in its headers.
     Get,
@@ -104,8 +104,8 @@ impl Fault {
 
     /// Returns whether the fault applies to this kind of request.
     #[must_use]
-    pub fn fits(self, call: Call, conditional: bool) -> bool {
-        let read = matches!(call, Call::Get | Call::Presigned);
+    pub fn fits(self, call: S3Operation, conditional: bool) -> bool {
+        let read = matches!(call, S3Operation::Get | S3Operation::Presigned);
         match self {
             Self::InternalError
             | Self::SlowDown
@@ -115,16 +115,16 @@ impl Fault {
             | Self::HoldBefore
             | Self::HoldAfter => true,
             Self::CutBody | Self::FlipResponse | Self::SlowBody => read,
-            Self::FlipPut => call == Call::Put,
-            Self::Expired => call == Call::Presigned,
-            Self::Conflict | Self::FailedAfterSuccess => call == Call::Put && conditional,
+            Self::FlipPut => call == S3Operation::Put,
+            Self::Expired => call == S3Operation::Presigned,
+            Self::Conflict | Self::FailedAfterSuccess => call == S3Operation::Put && conditional,
         }
     }
 }
 
 /// The point at which a request is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum HoldPoint {
     /// The server never receives the request.
     Before,
     /// The server has executed the request, but the client gets no response.
@@ -136,7 +136,7 @@ pub enum Side {
 pub struct FaultProxy {
     address: SocketAddr,
     server: SocketAddr,
-    plan: Arc<Plan>,
+    plan: Arc<FaultPlan>,
     /// The accept task, or `None` while connections are refused.
     serving: Mutex<Option<JoinSet<()>>>,
 }
@@ -145,7 +145,7 @@ impl FaultProxy {
     /// Starts a proxy for `server` on a free port, with no faults enabled.
     pub async fn start(server: SocketAddr, seed: u64) -> anyhow::Result<Self> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
-        let plan = Arc::new(Plan::new(seed));
+        let plan = Arc::new(FaultPlan::new(seed));
         let proxy = Self { address, server, plan, serving: Mutex::new(None) };
         proxy.accept_connections().await?;
         Ok(proxy)
@@ -176,23 +176,23 @@ impl FaultProxy {
     }
 
     /// Queues a fault for the next request of this kind.
-    pub fn fail_next(&self, call: Call, fault: Fault) {
+    pub fn fail_next(&self, call: S3Operation, fault: Fault) {
         self.plan.inner.lock().next.entry(call).or_default().push_back(fault);
     }
 
     /// Holds the `number`-th request from now, counting from 1, and all later ones indefinitely.
-    pub fn hold_at(&self, number: u64, side: Side) {
-        self.set_hold(Some(Hold { call: None, path: |_| true, number, side }));
+    pub fn hold_at(&self, number: u64, side: HoldPoint) {
+        self.set_hold(Some(HoldRule { call: None, path: |_| true, number, side }));
     }
 
     /// Works like [`Self::hold_at`], but counts and holds only requests of this kind.
-    pub fn hold_call_at(&self, call: Call, number: u64, side: Side) {
-        self.set_hold(Some(Hold { call: Some(call), path: |_| true, number, side }));
+    pub fn hold_call_at(&self, call: S3Operation, number: u64, side: HoldPoint) {
+        self.set_hold(Some(HoldRule { call: Some(call), path: |_| true, number, side }));
     }
 
     /// Holds all further requests of this kind whose path and query match `path`.
-    pub fn hold_next(&self, call: Call, path: fn(&str) -> bool, side: Side) {
-        self.set_hold(Some(Hold { call: Some(call), path, number: 1, side }));
+    pub fn hold_next(&self, call: S3Operation, path: fn(&str) -> bool, side: HoldPoint) {
+        self.set_hold(Some(HoldRule { call: Some(call), path, number: 1, side }));
     }
 
     /// Waits until a request is held.
@@ -206,7 +206,7 @@ impl FaultProxy {
         self.set_hold(None);
     }
 
-    fn set_hold(&self, hold: Option<Hold>) {
+    fn set_hold(&self, hold: Option<HoldRule>) {
         self.plan.inner.lock().hold = hold;
         self.plan.held.send_replace(false);
     }
@@ -236,7 +236,7 @@ impl FaultProxy {
 
     /// Returns the traffic for each kind of request.
     #[must_use]
-    pub fn traffic(&self) -> BTreeMap<Call, Traffic> {
+    pub fn traffic(&self) -> BTreeMap<S3Operation, Traffic> {
         self.plan.inner.lock().traffic.clone()
     }
 }
@@ -253,7 +253,7 @@ pub struct Traffic {
 
 /// The fault configuration and counters that all connections share.
 #[derive(Debug)]
-struct Plan {
+struct FaultPlan {
     inner: Mutex<PlanState>,
     /// Whether a request is held.
     held: watch::Sender<bool>,
@@ -264,39 +264,39 @@ struct PlanState {
     rng: StdRng,
     per_mille: u32,
     faults: Vec<Fault>,
-    next: BTreeMap<Call, VecDeque<Fault>>,
-    hold: Option<Hold>,
+    next: BTreeMap<S3Operation, VecDeque<Fault>>,
+    hold: Option<HoldRule>,
     injected: BTreeMap<Fault, u64>,
-    traffic: BTreeMap<Call, Traffic>,
+    traffic: BTreeMap<S3Operation, Traffic>,
 }
 
 /// Selects the requests to hold.
 #[derive(Clone, Copy, Debug)]
-struct Hold {
+struct HoldRule {
     /// The kind of request to hold, or `None` for all kinds.
-    call: Option<Call>,
+    call: Option<S3Operation>,
     /// The filter on the path and query.
     path: fn(&str) -> bool,
     /// The number of matching requests until the first one is held.
     number: u64,
-    side: Side,
+    side: HoldPoint,
 }
 
-impl Hold {
-    fn fits(&self, call: Call, path: &str) -> bool {
+impl HoldRule {
+    fn fits(&self, call: S3Operation, path: &str) -> bool {
         self.call.is_none_or(|held| held == call) && (self.path)(path)
     }
 }
 
 /// What the proxy does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
+enum ProxyAction {
     Forward,
     Fault(Fault),
-    Held(Side),
+    Held(HoldPoint),
 }
 
-impl Plan {
+impl FaultPlan {
     fn new(seed: u64) -> Self {
         let inner = PlanState {
             rng: StdRng::seed_from_u64(seed),
@@ -311,29 +311,29 @@ impl Plan {
     }
 
     /// Counts a request and decides what to do with it. A fault is counted later, once it happens.
-    fn decide(&self, call: Call, path: &str, conditional: bool) -> Action {
+    fn decide(&self, call: S3Operation, path: &str, conditional: bool) -> ProxyAction {
         let mut inner = self.inner.lock();
         inner.traffic.entry(call).or_default().requests += 1;
         if let Some(hold) = inner.hold.as_mut().filter(|hold| hold.fits(call, path)) {
             hold.number = hold.number.saturating_sub(1);
             if hold.number == 0 {
-                return Action::Held(hold.side);
+                return ProxyAction::Held(hold.side);
             }
         }
         let planned = inner.next.get_mut(&call).and_then(VecDeque::pop_front);
         if let Some(fault) = planned {
-            return Action::Fault(fault);
+            return ProxyAction::Fault(fault);
         }
         if inner.rng.random_range(0..1000) >= inner.per_mille {
-            return Action::Forward;
+            return ProxyAction::Forward;
         }
         let fitting: Vec<Fault> =
             inner.faults.iter().copied().filter(|fault| fault.fits(call, conditional)).collect();
         if fitting.is_empty() {
-            return Action::Forward;
+            return ProxyAction::Forward;
         }
         let index = inner.rng.random_range(0..fitting.len());
-        fitting.get(index).map_or(Action::Forward, |fault| Action::Fault(*fault))
+        fitting.get(index).map_or(ProxyAction::Forward, |fault| ProxyAction::Fault(*fault))
     }
 
     /// Returns a random index below `bound`.
@@ -345,11 +345,11 @@ impl Plan {
         *self.inner.lock().injected.entry(fault).or_default() += 1;
     }
 
-    fn to_server(&self, call: Call, bytes: usize) {
+    fn to_server(&self, call: S3Operation, bytes: usize) {
         self.inner.lock().traffic.entry(call).or_default().to_server += bytes as u64;
     }
 
-    fn to_client(&self, call: Call, bytes: usize) {
+    fn to_client(&self, call: S3Operation, bytes: usize) {
         self.inner.lock().traffic.entry(call).or_default().to_client += bytes as u64;
     }
 }
@@ -364,13 +364,13 @@ type HttpResult = Result<Response<BoxBody<Bytes, io::Error>>, io::Error>;
 #[derive(Clone)]
 struct Forwarder {
     server: SocketAddr,
-    plan: Arc<Plan>,
+    plan: Arc<FaultPlan>,
     client: Client<HttpConnector, Full<Bytes>>,
 }
 
 /// A request with its complete body.
 struct BufferedRequest {
-    call: Call,
+    call: S3Operation,
     method: Method,
     path: String,
     headers: HeaderMap,
@@ -378,7 +378,7 @@ struct BufferedRequest {
 }
 
 impl Forwarder {
-    fn new(server: SocketAddr, plan: Arc<Plan>) -> Self {
+    fn new(server: SocketAddr, plan: Arc<FaultPlan>) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new()).build(connector);
@@ -419,7 +419,7 @@ impl Forwarder {
         let conditional =
             ["if-none-match", "if-match"].iter().any(|name| buffered.headers.contains_key(*name));
         match self.plan.decide(buffered.call, &buffered.path, conditional) {
-            Action::Forward => {
+            ProxyAction::Forward => {
                 let call = buffered.call;
                 let (head, body) = self.send_upstream(buffered).await?.into_parts();
                 let plan = Arc::clone(&self.plan);
@@ -429,9 +429,9 @@ impl Forwarder {
                 });
                 Ok(Response::from_parts(head, body.boxed()))
             }
-            Action::Fault(fault) => self.fail(fault, buffered).await,
-            Action::Held(side) => {
-                if side == Side::After {
+            ProxyAction::Fault(fault) => self.fail(fault, buffered).await,
+            ProxyAction::Held(side) => {
+                if side == HoldPoint::After {
                     self.send_upstream(buffered)
                         .await?
                         .into_body()
@@ -553,17 +553,17 @@ async fn read(request: Request<Incoming>) -> Result<BufferedRequest, io::Error> 
     let (head, body) = request.into_parts();
     let query = head.uri.query().unwrap_or("");
     let call = if head.method == Method::PUT {
-        Call::Put
+        S3Operation::Put
     } else if head.method == Method::DELETE {
-        Call::Delete
+        S3Operation::Delete
     } else if head.method != Method::GET {
-        Call::Other
+        S3Operation::Other
     } else if query.contains("X-Amz-Signature=") {
-        Call::Presigned
+        S3Operation::Presigned
     } else if query.contains("list-type=") {
-        Call::List
+        S3Operation::List
     } else {
-        Call::Get
+        S3Operation::Get
     };
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();

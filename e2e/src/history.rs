@@ -1,8 +1,8 @@
 //! The history of a run: requests, responses and faults in a single order.
 //!
-//! A history is a file with one JSON [`Line`] per event, ordered by a monotonic clock. An operation
-//! is an [`Event::Invoke`] followed by at most one completion: [`Event::Ok`], [`Event::Fail`]
-//! (nothing was or will be written) or [`Event::Unknown`] (anything else, such as a broken
+//! A history is a file with one JSON [`HistoryLine`] per event, ordered by a monotonic clock. An operation
+//! is an [`HistoryEvent::Invoke`] followed by at most one completion: [`HistoryEvent::Ok`], [`HistoryEvent::Fail`]
+//! (nothing was or will be written) or [`HistoryEvent::Unknown`] (anything else, such as a broken
 //! connection). An operation without a completion counts as unknown and may take effect at any
 //! later time. A fault has a start, a confirmation that it really happened, and an end.
 //!
@@ -24,23 +24,23 @@ use tokio::time::Instant;
 
 /// One line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
+pub struct HistoryLine {
     /// The nanoseconds since the start of the history. The value never decreases.
     pub t_ns: u64,
     /// The name of the actor, such as `appender-3`.
     pub process: String,
     #[serde(flatten)]
-    pub event: Event,
+    pub event: HistoryEvent,
 }
 
 /// The event that a line records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Event {
+pub enum HistoryEvent {
     /// The operation is invoked.
-    Invoke { op: u64, call: Call },
+    Invoke { op: u64, call: Invocation },
     /// The operation succeeded with this result.
-    Ok { op: u64, result: Outcome },
+    Ok { op: u64, result: OperationResult },
     /// The operation was definitely refused and will never take effect.
     Fail {
         op: u64,
@@ -57,7 +57,7 @@ pub enum Event {
 /// The request of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Call {
+pub enum Invocation {
     /// Appends records to a stream. No other append uses the same record numbers.
     Append {
         stream: String,
@@ -117,7 +117,7 @@ pub enum ReadPath {
 /// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum OperationResult {
     /// The offsets are absent only for a duplicate that is too old for the Writer to remember them.
     Appended {
         first: Option<u64>,
@@ -126,7 +126,7 @@ pub enum Outcome {
     },
     /// The records in the order of their arrival.
     Read {
-        pieces: Vec<Piece>,
+        pieces: Vec<RecordRun>,
         /// The offset at which the Writer reported that the read had caught up.
         caught_up: Option<u64>,
     },
@@ -154,7 +154,7 @@ pub enum Outcome {
 
 /// Consecutive records that arrived together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
+pub struct RecordRun {
     /// The offset of the first record.
     pub first: u64,
     pub records: Vec<u64>,
@@ -271,7 +271,7 @@ struct RecorderState {
     next_op: u64,
     next_fault: u64,
     last_ns: u64,
-    lines: Vec<Line>,
+    lines: Vec<HistoryLine>,
 }
 
 impl Recorder {
@@ -283,17 +283,17 @@ impl Recorder {
     }
 
     /// Records the invocation of an operation and returns its id.
-    pub fn invoke(&self, process: &str, call: Call) -> u64 {
+    pub fn invoke(&self, process: &str, call: Invocation) -> u64 {
         self.record(process, |inner| {
             let op = inner.next_op;
             inner.next_op += 1;
-            (Event::Invoke { op, call }, op)
+            (HistoryEvent::Invoke { op, call }, op)
         })
     }
 
     /// Records the success of an operation.
-    pub fn ok(&self, process: &str, op: u64, result: Outcome) {
-        self.record(process, |_| (Event::Ok { op, result }, ()));
+    pub fn ok(&self, process: &str, op: u64, result: OperationResult) {
+        self.record(process, |_| (HistoryEvent::Ok { op, result }, ()));
     }
 
     /// Records the definite failure of an operation.
@@ -303,12 +303,12 @@ impl Recorder {
 
     /// Records the definite failure of an append, with the next offset if that was the reason.
     pub fn refused(&self, process: &str, op: u64, reason: impl Into<String>, next: Option<u64>) {
-        self.record(process, |_| (Event::Fail { op, reason: reason.into(), next }, ()));
+        self.record(process, |_| (HistoryEvent::Fail { op, reason: reason.into(), next }, ()));
     }
 
     /// Records that the effect of an operation cannot be known.
     pub fn unknown(&self, process: &str, op: u64, reason: impl Into<String>) {
-        self.record(process, |_| (Event::Unknown { op, reason: reason.into() }, ()));
+        self.record(process, |_| (HistoryEvent::Unknown { op, reason: reason.into() }, ()));
     }
 
     /// Records the start of a fault and returns its id.
@@ -316,23 +316,23 @@ impl Recorder {
         self.record("faults", |inner| {
             let id = inner.next_fault;
             inner.next_fault += 1;
-            (Event::Fault { id, fault, phase: Phase::Begin }, id)
+            (HistoryEvent::Fault { id, fault, phase: Phase::Begin }, id)
         })
     }
 
     /// Records that the effect of a fault was observed.
     pub fn fault_confirmed(&self, id: u64, fault: Fault) {
-        self.record("faults", |_| (Event::Fault { id, fault, phase: Phase::Confirmed }, ()));
+        self.record("faults", |_| (HistoryEvent::Fault { id, fault, phase: Phase::Confirmed }, ()));
     }
 
     /// Records that the system has recovered from a fault.
     pub fn fault_end(&self, id: u64, fault: Fault) {
-        self.record("faults", |_| (Event::Fault { id, fault, phase: Phase::End }, ()));
+        self.record("faults", |_| (HistoryEvent::Fault { id, fault, phase: Phase::End }, ()));
     }
 
     /// Returns all lines recorded so far.
     #[must_use]
-    pub fn lines(&self) -> Vec<Line> {
+    pub fn lines(&self) -> Vec<HistoryLine> {
         self.inner.lock().lines.clone()
     }
 
@@ -348,19 +348,23 @@ impl Recorder {
         write().with_context(|| format!("write the history to {}", path.display()))
     }
 
-    fn record<T>(&self, process: &str, event: impl FnOnce(&mut RecorderState) -> (Event, T)) -> T {
+    fn record<T>(
+        &self,
+        process: &str,
+        event: impl FnOnce(&mut RecorderState) -> (HistoryEvent, T),
+    ) -> T {
         let mut inner = self.inner.lock();
         let elapsed = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         inner.last_ns = inner.last_ns.max(elapsed);
         let (event, result) = event(&mut inner);
-        let line = Line { t_ns: inner.last_ns, process: process.to_owned(), event };
+        let line = HistoryLine { t_ns: inner.last_ns, process: process.to_owned(), event };
         inner.lines.push(line);
         result
     }
 }
 
 /// Reads a history that [`Recorder::write`] wrote.
-pub fn read(path: &Path) -> anyhow::Result<Vec<Line>> {
+pub fn read(path: &Path) -> anyhow::Result<Vec<HistoryLine>> {
     let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
     let mut lines = Vec::new();
     for (number, text) in BufReader::new(file).lines().enumerate() {
@@ -410,7 +414,7 @@ mod tests {
         let producer = Some(Producer { id: 1 << 52, epoch: 2, sequence: 9 });
         let op = recorder.invoke(
             "appender-1",
-            Call::Append {
+            Invocation::Append {
                 stream: "orders".into(),
                 session: 1,
                 records: vec![u64::MAX, 0],
@@ -418,8 +422,10 @@ mod tests {
                 producer,
             },
         );
-        let tail = recorder.invoke("reader", Call::Tail { stream: "orders".into(), session: 2 });
-        let appended = Outcome::Appended { first: Some(5), next: Some(7), duplicate: false };
+        let tail =
+            recorder.invoke("reader", Invocation::Tail { stream: "orders".into(), session: 2 });
+        let appended =
+            OperationResult::Appended { first: Some(5), next: Some(7), duplicate: false };
         recorder.ok("appender-1", op, appended);
         recorder.unknown("reader", tail, "the connection broke");
         let fault = recorder.fault_start(Fault::KillWriter);

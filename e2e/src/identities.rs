@@ -8,7 +8,7 @@ use std::time::Duration;
 use pyramid_protocol::net::{Connect, TcpConnect};
 use pyramid_protocol::pb::v1::StreamRights;
 use pyramid_protocol::{SpiffeId, SystemClock};
-use pyramid_tls::authority::{Authority, Request, Usage};
+use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{Tls, write_directory};
 
 const TRUST_DOMAIN: &str = "e2e.pyramid";
@@ -46,11 +46,11 @@ impl Identities {
         };
         let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST)];
         let writer = SpiffeId::writer(TRUST_DOMAIN, NAMESPACE, "writer")?;
-        let writer = issue("writer", writer, Usage::ServerAndClient, &loopback)?;
-        let pusher = issue("pusher", account("pusher")?, Usage::Client, &[])?;
+        let writer = issue("writer", writer, LeafUsage::ServerAndClient, &loopback)?;
+        let pusher = issue("pusher", account("pusher")?, LeafUsage::Client, &[])?;
         let operator = SpiffeId::operator(TRUST_DOMAIN)?;
-        let operator = issue("operator", operator, Usage::Client, &[])?;
-        let user = issue("user", account("user")?, Usage::Client, &[])?;
+        let operator = issue("operator", operator, LeafUsage::Client, &[])?;
+        let user = issue("user", account("user")?, LeafUsage::Client, &[])?;
         let open = |directory: &Path| Tls::open(directory, Arc::new(SystemClock));
         Ok(Self { writer, pusher, operator: open(&operator)?, user: open(&user)? })
     }

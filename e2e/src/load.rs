@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::history::{Call, Outcome, Producer, Recorder, record_body};
+use crate::history::{Invocation, OperationResult, Producer, Recorder, record_body};
 
 /// The time after which an appender abandons a connection that does not respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,14 +44,14 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The size limits of generated appends.
 #[derive(Clone, Debug)]
-pub struct Sizes {
+pub struct AppendSizes {
     /// The maximum number of records per append.
     pub records_max: u32,
     /// The range of value lengths.
     pub value_bytes: Range<usize>,
 }
 
-impl Default for Sizes {
+impl Default for AppendSizes {
     fn default() -> Self {
         Self { records_max: 40, value_bytes: 64..800 }
     }
@@ -255,13 +255,19 @@ impl Appender {
         // it does not restart at 0.
         let first = self.items.front().map_or(self.next_sequence, |item| item.sequence);
         let resume_sequence = self.producer.map(|_| first);
-        let op = recorder
-            .invoke(&self.name, Call::InitProducer { stream: stream.clone(), name: name.clone() });
+        let op = recorder.invoke(
+            &self.name,
+            Invocation::InitProducer { stream: stream.clone(), name: name.clone() },
+        );
         let request = InitProducerRequest { stream, name, resume_sequence };
         match timeout(RESPONSE_TIMEOUT, client.init_producer(request)).await {
             Ok(Ok(response)) => {
                 let pb::InitProducerResponse { id, epoch, next_sequence, known, .. } = response;
-                recorder.ok(&self.name, op, Outcome::InitProducer { id, epoch, next_sequence });
+                recorder.ok(
+                    &self.name,
+                    op,
+                    OperationResult::InitProducer { id, epoch, next_sequence },
+                );
                 ensure!(
                     known == self.producer.is_some() || self.producer.is_none(),
                     ProtocolViolation(format!("the Writer forgot a known producer: {response:?}"))
@@ -296,12 +302,12 @@ impl Appender {
 
     async fn tail(&mut self, client: &Client) -> anyhow::Result<(u64, u32)> {
         let recorder = &self.load.recorder;
-        let call = Call::Tail { stream: self.stream.clone(), session: 0 };
+        let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
         let op = recorder.invoke(&self.name, call);
         let request = GetStreamRequest { stream: self.stream.clone(), min_next_offset: None };
         match timeout(RESPONSE_TIMEOUT, client.get_stream(request)).await {
             Ok(Ok(stream)) => {
-                recorder.ok(&self.name, op, Outcome::Tail { next: stream.next_offset });
+                recorder.ok(&self.name, op, OperationResult::Tail { next: stream.next_offset });
                 Ok((stream.next_offset, stream.epoch))
             }
             lost => {
@@ -338,7 +344,7 @@ impl Appender {
     }
 
     fn generate_item(&mut self, expected: Option<(u64, u32)>) -> PendingAppend {
-        let Sizes { records_max, value_bytes } = self.load.sizes.clone();
+        let AppendSizes { records_max, value_bytes } = self.load.sizes.clone();
         let count = u64::from(self.rng.random_range(1..=records_max));
         let first = self.load.next_number.fetch_add(count, Ordering::Relaxed);
         let numbers: Vec<u64> = (first..first + count).collect();
@@ -374,7 +380,7 @@ impl Appender {
     fn invoke(&self, item: &PendingAppend) -> u64 {
         let producer =
             self.producer.map(|(id, epoch)| Producer { id, epoch, sequence: item.sequence });
-        let call = Call::Append {
+        let call = Invocation::Append {
             stream: self.stream.clone(),
             session: 0,
             records: item.numbers.clone(),
@@ -398,7 +404,7 @@ impl Appender {
                     self.end = next_offset.map(|next| (next, epoch));
                 }
                 let outcome =
-                    Outcome::Appended { first: first_offset, next: next_offset, duplicate };
+                    OperationResult::Appended { first: first_offset, next: next_offset, duplicate };
                 recorder.ok(&self.name, attempt.op, outcome);
                 self.load.responses_lost.fetch_add(u64::from(duplicate), Ordering::Relaxed);
                 let records = attempt.numbers.len() as u64;
@@ -561,7 +567,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Load {
     pub recorder: Arc<Recorder>,
-    sizes: Sizes,
+    sizes: AppendSizes,
     /// The next unused record number.
     next_number: AtomicU64,
     /// The number of records that may still be sent. It keeps the history small enough to check.
@@ -579,7 +585,7 @@ pub struct Load {
 impl Load {
     /// Creates a load that sends nothing until permits are added to `allowance`.
     #[must_use]
-    pub fn new(recorder: Arc<Recorder>, sizes: Sizes) -> Arc<Self> {
+    pub fn new(recorder: Arc<Recorder>, sizes: AppendSizes) -> Arc<Self> {
         Arc::new(Self {
             recorder,
             sizes,

@@ -20,7 +20,7 @@ use futures::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use pyramid_client::connection::Options;
-use pyramid_client::read::{self, Item, Start};
+use pyramid_client::read::{self, ReadEvent, Start};
 use pyramid_client::{AppendSession, Client, Reader, append};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, TRUST_BUNDLE_KEY};
 use pyramid_protocol::net::{self, BoxIo, Connect, TcpConnect};
@@ -31,7 +31,7 @@ use pyramid_protocol::pb::v1::{
     AppendRequest, AttachHello, AttachRequest, IssueRequest, Record, Refusal,
 };
 use pyramid_protocol::{Clock, Offset, Records, SpiffeId, SystemClock};
-use pyramid_tls::authority::{BACKDATED, Issued};
+use pyramid_tls::authority::{BACKDATED, IssuedCertificate};
 use pyramid_tls::{Tls, connect_without_identity, write_directory};
 use rcgen::string::Ia5String;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
@@ -73,14 +73,14 @@ impl BootstrapDir {
 /// The result of a probe command.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Outcome {
+pub enum ProbeOutcome {
     /// The content of a successful response.
     Done(Value),
     /// The reason and message of a refusal.
     Refused(Value),
 }
 
-impl Outcome {
+impl ProbeOutcome {
     fn refused(refusal: &Refusal) -> Self {
         let (reason, message) = (refusal.reason().as_str_name(), &refusal.message);
         Self::Refused(json!({"reason": reason, "message": message}))
@@ -104,7 +104,7 @@ fn read_all(path: &Path) -> anyhow::Result<Vec<u8>> {
 
 /// Requests a certificate from the issuer.
 #[derive(Clone, Debug, Args)]
-pub struct Issue {
+pub struct IssueArgs {
     #[command(flatten)]
     bootstrap_dir: BootstrapDir,
     /// File that contains the token, or - for standard input.
@@ -124,9 +124,9 @@ pub struct Issue {
     authority: bool,
 }
 
-impl Issue {
+impl IssueArgs {
     /// Sends the request and returns the fields of the issued certificate.
-    pub async fn run(self) -> anyhow::Result<Outcome> {
+    pub async fn run(self) -> anyhow::Result<ProbeOutcome> {
         let config = self.bootstrap_dir.config()?;
         let bundle_pem = self.bootstrap_dir.bundle_pem()?;
         let token = String::from_utf8(read_all(&self.token)?)?.trim().to_owned();
@@ -144,18 +144,18 @@ impl Issue {
         let response = IssuerClient::new(channel).issue(IssueRequest { token, csr_pem }).await;
         let response = match response {
             Ok(response) => response.into_inner(),
-            Err(status) => return Ok(Outcome::refused(&Refusal::from_status(&status))),
+            Err(status) => return Ok(ProbeOutcome::refused(&Refusal::from_status(&status))),
         };
         let granted = fields(&response.certificate_pem)?;
         if let Some(dir) = self.into {
-            let issued = Issued {
+            let issued = IssuedCertificate {
                 key_pem: key.serialize_pem(),
                 chain_pem: response.certificate_pem,
                 not_after_ms: response.not_after_ms,
             };
             write_directory(&dir, &issued, &response.trust_bundle_pem)?;
         }
-        Ok(Outcome::Done(granted))
+        Ok(ProbeOutcome::Done(granted))
     }
 
     fn request(&self, key: &KeyPair) -> anyhow::Result<String> {
@@ -205,7 +205,7 @@ const WRITER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A call to a Writer with a given identity.
 #[derive(Clone, Debug, Args)]
-pub struct Call {
+pub struct CallArgs {
     #[command(flatten)]
     bootstrap_dir: BootstrapDir,
     /// Directory that contains the key, certificate and trust bundle.
@@ -218,7 +218,7 @@ pub struct Call {
     name: String,
 }
 
-impl Call {
+impl CallArgs {
     fn client(&self) -> anyhow::Result<Client> {
         let config = self.bootstrap_dir.config()?;
         let writer = config.writers.get(&self.writer).context("unknown Writer")?;
@@ -229,7 +229,7 @@ impl Call {
     }
 
     /// Appends one record.
-    pub async fn append(self) -> anyhow::Result<Outcome> {
+    pub async fn append(self) -> anyhow::Result<ProbeOutcome> {
         let session = AppendSession::new(self.client()?, append::Options::default());
         let record = Record { value: "probed".into(), ..Record::default() };
         let request = AppendRequest {
@@ -240,34 +240,36 @@ impl Call {
         let response =
             timeout(WRITER_TIMEOUT, async { session.append(request).await.await }).await?;
         Ok(match response {
-            Ok(appended) => Outcome::Done(json!({"offset": appended.first_offset})),
-            Err(refusal) => Outcome::refused(&refusal),
+            Ok(appended) => ProbeOutcome::Done(json!({"offset": appended.first_offset})),
+            Err(refusal) => ProbeOutcome::refused(&refusal),
         })
     }
 
     /// Reads the whole stream and counts its records.
-    pub async fn read(self) -> anyhow::Result<Outcome> {
+    pub async fn read(self) -> anyhow::Result<ProbeOutcome> {
         let stream = self.name.parse()?;
         let options = read::Options::new(stream, Start::Offset(Offset::new(0)));
         let mut reader = Reader::new(self.client()?, options);
         let mut records = 0;
         while let Some(item) = timeout(WRITER_TIMEOUT, reader.next()).await? {
             match item {
-                Ok(Item::Batches(batches)) => {
+                Ok(ReadEvent::Batches(batches)) => {
                     for batch in &batches.batches {
                         records += batch.next_offset().get() - batch.base_offset.get();
                     }
                 }
-                Ok(Item::Started { .. } | Item::CaughtUp(_) | Item::Interrupted(_)) => {}
-                Err(read::Error::Refused(refusal)) => return Ok(Outcome::refused(&refusal)),
+                Ok(
+                    ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) | ReadEvent::Interrupted(_),
+                ) => {}
+                Err(read::Error::Refused(refusal)) => return Ok(ProbeOutcome::refused(&refusal)),
                 Err(error @ read::Error::NoAnswer { .. }) => return Err(error.into()),
             }
         }
-        Ok(Outcome::Done(json!({"records": records})))
+        Ok(ProbeOutcome::Done(json!({"records": records})))
     }
 
     /// Attaches to a subscription like a pusher and returns the first response.
-    pub async fn attach(self) -> anyhow::Result<Outcome> {
+    pub async fn attach(self) -> anyhow::Result<ProbeOutcome> {
         let client = self.client()?;
         let hello = AttachHello { subscription: self.name, ..AttachHello::default() };
         let hello = AttachRequest { message: Some(ToWriter::Hello(hello)) };
@@ -281,15 +283,15 @@ impl Call {
             Ok(response) => response
                 .and_then(|response| response.message)
                 .context("attach response is empty")?,
-            Err(status) => return Ok(Outcome::refused(&Refusal::from_status(&status))),
+            Err(status) => return Ok(ProbeOutcome::refused(&Refusal::from_status(&status))),
         };
         Ok(match message {
             FromWriter::Assignment(assignment) => {
                 let names: Vec<_> =
                     assignment.streams.into_iter().map(|stream| stream.stream).collect();
-                Outcome::Done(json!({"streams": names}))
+                ProbeOutcome::Done(json!({"streams": names}))
             }
-            FromWriter::Refused(refusal) => Outcome::refused(&refusal),
+            FromWriter::Refused(refusal) => ProbeOutcome::refused(&refusal),
         })
     }
 }
@@ -313,7 +315,7 @@ fn connect(
 
 /// Sends a request to the webhook.
 #[derive(Clone, Debug, Args)]
-pub struct Post {
+pub struct PostArgs {
     #[command(flatten)]
     bootstrap_dir: BootstrapDir,
     /// Address of the webhook, as host:port.
@@ -333,9 +335,9 @@ pub struct Post {
     endless: bool,
 }
 
-impl Post {
+impl PostArgs {
     /// Sends the request and returns the status and the body, parsed as JSON if possible.
-    pub async fn run(self) -> anyhow::Result<Outcome> {
+    pub async fn run(self) -> anyhow::Result<ProbeOutcome> {
         let connect = connect(&self.bootstrap_dir, Arc::new(TcpConnect))?;
         let mut channel = net::channel(connect, &self.address)?;
         let frame = Ok::<_, tonic::Status>(Frame::data(Bytes::from(read_all(&self.body)?)));
@@ -358,13 +360,13 @@ impl Post {
                 .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&body).into_owned()));
             anyhow::Ok(json!({"status": head.status.as_u16(), "body": body}))
         };
-        Ok(Outcome::Done(timeout(WEBHOOK_TIMEOUT, response).await??))
+        Ok(ProbeOutcome::Done(timeout(WEBHOOK_TIMEOUT, response).await??))
     }
 }
 
 /// Opens requests to the webhook and never completes them.
 #[derive(Clone, Debug, Args)]
-pub struct Flood {
+pub struct FloodArgs {
     #[command(flatten)]
     bootstrap_dir: BootstrapDir,
     /// Address of the webhook, as host:port.
@@ -388,9 +390,9 @@ impl Connect for FixedAddress {
     }
 }
 
-impl Flood {
+impl FloodArgs {
     /// Floods the webhook and returns the number of opened requests.
-    pub async fn run(self) -> anyhow::Result<Outcome> {
+    pub async fn run(self) -> anyhow::Result<ProbeOutcome> {
         let address = lookup_host(&self.address).await?.next().context("webhook host not found")?;
         let connect = connect(&self.bootstrap_dir, Arc::new(FixedAddress(address)))?;
         let mut pace = interval(Duration::from_secs(1) / self.rate);
@@ -402,7 +404,7 @@ impl Flood {
                 .spawn(send_partial_request(net::channel(Arc::clone(&connect), &self.address)?));
             while requests.try_join_next().is_some() {}
         }
-        Ok(Outcome::Done(json!({"started": count})))
+        Ok(ProbeOutcome::Done(json!({"started": count})))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures::StreamExt;
-use pyramid_client::read::{Item, Options, Start};
+use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader, connection};
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request;
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-use crate::history::{Call, Outcome, Piece, ReadPath, Recorder, record_number};
+use crate::history::{Invocation, OperationResult, ReadPath, RecordRun, Recorder, record_number};
 use crate::load::{Endpoint, PROGRESS_TIMEOUT};
 
 /// The delay between attempts to start a read.
@@ -49,20 +49,20 @@ pub struct ReaderConfig {
 
 /// A stream that readers consume.
 #[derive(Clone)]
-pub struct Source {
+pub struct SourceStream {
     stream: String,
     reader_config: ReaderConfig,
     recorder: Arc<Recorder>,
 }
 
-impl Source {
+impl SourceStream {
     #[must_use]
     pub fn new(stream: &str, reader_config: ReaderConfig, recorder: &Arc<Recorder>) -> Self {
         Self { stream: stream.to_owned(), reader_config, recorder: Arc::clone(recorder) }
     }
 
-    fn call(&self, path: ReadPath, session: u64, from: u64, complete: bool) -> Call {
-        Call::Read { stream: self.stream.clone(), session, from, path, complete }
+    fn call(&self, path: ReadPath, session: u64, from: u64, complete: bool) -> Invocation {
+        Invocation::Read { stream: self.stream.clone(), session, from, path, complete }
     }
 
     fn request(&self, from: u64, follow: bool) -> ReadRequest {
@@ -114,7 +114,7 @@ impl Source {
             }
             let (pieces, caught_up) = decode_item(item)?;
             *next_offset = pieces.last().map_or(*next_offset, next_of);
-            self.recorder.ok(name, op, Outcome::Read { pieces, caught_up });
+            self.recorder.ok(name, op, OperationResult::Read { pieces, caught_up });
         }
     }
 
@@ -123,13 +123,13 @@ impl Source {
         let name = format!("watcher-{}", self.stream);
         let mut writer = self.writer()?;
         loop {
-            let call = Call::Tail { stream: self.stream.clone(), session: 0 };
+            let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
             let op = self.recorder.invoke(&name, call);
             let request = GetStreamRequest { stream: self.stream.clone(), min_next_offset: None };
             match writer.get_stream(request).await {
                 Ok(info) => {
                     let next = info.into_inner().next_offset;
-                    self.recorder.ok(&name, op, Outcome::Tail { next });
+                    self.recorder.ok(&name, op, OperationResult::Tail { next });
                 }
                 Err(status) => self.recorder.fail(&name, op, status.message()),
             }
@@ -150,14 +150,14 @@ impl Source {
             let op = self.recorder.invoke(&name, self.call(ReadPath::Chunks, 0, from, false));
             let (pieces, end) = self.read_via_chunks(from).await?;
             reach = reach.max(end);
-            self.recorder.ok(&name, op, Outcome::Read { pieces, caught_up: Some(end) });
+            self.recorder.ok(&name, op, OperationResult::Read { pieces, caught_up: Some(end) });
             sleep(READ_DELAY).await;
         }
     }
 
     /// Reads from an offset to the end with the chunk-fetching client. It retries indefinitely
     /// while the Writer is unavailable.
-    async fn read_via_chunks(&self, from: u64) -> anyhow::Result<(Vec<Piece>, u64)> {
+    async fn read_via_chunks(&self, from: u64) -> anyhow::Result<(Vec<RecordRun>, u64)> {
         let ReaderConfig { writer, fetcher, entropy, .. } = &self.reader_config;
         let client = Client::new(connection::Options {
             connect: Arc::clone(&writer.connect),
@@ -170,13 +170,13 @@ impl Source {
         let mut pieces = Vec::new();
         while let Some(item) = reader.next().await {
             match item? {
-                Item::Batches(batches) => {
+                ReadEvent::Batches(batches) => {
                     for batch in &batches.batches {
                         pieces.push(piece(batch)?);
                     }
                 }
-                Item::CaughtUp(end) => return Ok((pieces, end.get())),
-                Item::Started { .. } | Item::Interrupted(_) => {}
+                ReadEvent::CaughtUp(end) => return Ok((pieces, end.get())),
+                ReadEvent::Started { .. } | ReadEvent::Interrupted(_) => {}
             }
         }
         bail!("the read ended before it caught up")
@@ -212,7 +212,7 @@ impl Source {
         };
         let read = timeout(PROGRESS_TIMEOUT, read).await;
         let (pieces, end) = read.with_context(|| format!("read via {path:?}"))??;
-        self.recorder.ok(name, op, Outcome::Read { pieces, caught_up: Some(end) });
+        self.recorder.ok(name, op, OperationResult::Read { pieces, caught_up: Some(end) });
         Ok(())
     }
 
@@ -221,7 +221,7 @@ impl Source {
     async fn read_to_end(
         &self,
         read: impl AsyncFn(ReadRequest) -> Result<Response<Streaming<ReadResponse>>, Status>,
-    ) -> anyhow::Result<(Vec<Piece>, u64)> {
+    ) -> anyhow::Result<(Vec<RecordRun>, u64)> {
         let mut all = Vec::new();
         loop {
             let next_offset = all.last().map_or(0, next_of);
@@ -243,7 +243,7 @@ impl Source {
 /// Collects the pieces of one call and returns the end offset if the read caught up.
 async fn read_call(
     responses: Result<Response<Streaming<ReadResponse>>, Status>,
-    all: &mut Vec<Piece>,
+    all: &mut Vec<RecordRun>,
 ) -> anyhow::Result<Option<u64>> {
     let mut responses = responses?.into_inner();
     while let Some(ReadResponse { item: Some(item) }) = responses.message().await? {
@@ -269,7 +269,7 @@ fn is_damage(item: &read_response::Item) -> bool {
 }
 
 /// Decodes an item into its pieces, and the end offset if the read caught up.
-fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<Piece>, Option<u64>)> {
+fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<RecordRun>, Option<u64>)> {
     match item {
         read_response::Item::Start(_) | read_response::Item::Moved(_) => Ok((vec![], None)),
         read_response::Item::Batches(batches) => {
@@ -288,7 +288,7 @@ fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<Piece>, Option<
 }
 
 /// Verifies a batch and extracts its record numbers.
-pub fn piece(batch: &Batch) -> anyhow::Result<Piece> {
+pub fn piece(batch: &Batch) -> anyhow::Result<RecordRun> {
     batch.verify()?;
     let first = batch.base_offset.get();
     let records = batch
@@ -298,9 +298,9 @@ pub fn piece(batch: &Batch) -> anyhow::Result<Piece> {
             record_number(&record.value).with_context(|| format!("record {offset} is corrupt"))
         })
         .collect::<anyhow::Result<_>>()?;
-    Ok(Piece { first, records })
+    Ok(RecordRun { first, records })
 }
 
-fn next_of(piece: &Piece) -> u64 {
+fn next_of(piece: &RecordRun) -> u64 {
     piece.first + piece.records.len() as u64
 }

@@ -8,7 +8,7 @@ use pyramid_protocol::text::error_chain;
 use tokio::sync::watch;
 
 use crate::metrics::Metrics;
-use crate::pki::Trust;
+use crate::pki::CaSecretData;
 use crate::settings::Settings;
 use crate::writer_client::Writers;
 
@@ -19,7 +19,7 @@ pub(crate) struct Context {
     /// The operator's own namespace.
     pub(crate) namespace: String,
     /// The CA and the trust bundle, updated whenever the CA Secret changes.
-    pub(crate) trust: watch::Receiver<Arc<Trust>>,
+    pub(crate) trust: watch::Receiver<Arc<CaSecretData>>,
     pub(crate) writers: Writers,
     pub(crate) recorder: Recorder,
     pub(crate) metrics: Metrics,
@@ -65,10 +65,10 @@ mod tests {
     use super::*;
 
     /// A connector that refuses every connection.
-    struct Unreachable;
+    struct RefusingConnector;
 
     #[tonic::async_trait]
-    impl Connect for Unreachable {
+    impl Connect for RefusingConnector {
         async fn connect(&self, _: &str) -> io::Result<BoxIo> {
             Err(io::ErrorKind::ConnectionRefused.into())
         }
@@ -79,13 +79,13 @@ mod tests {
         pub(crate) fn for_tests(client: kube::Client, settings: Settings) -> Self {
             let life = Duration::from_secs(1 << 20);
             let authority = Authority::generate("test.local", life, &SystemClock).unwrap();
-            let (_trusts, trust) = watch::channel(Arc::new(Trust::of(authority)));
+            let (_trusts, trust) = watch::channel(Arc::new(CaSecretData::of(authority)));
             Self {
                 client: client.clone(),
                 settings,
                 namespace: "pyramid-system".to_owned(),
                 trust,
-                writers: Writers::plain(Arc::new(Unreachable)),
+                writers: Writers::plain(Arc::new(RefusingConnector)),
                 recorder: Recorder::new(client, Reporter::from("test")),
                 metrics: Metrics::default(),
             }

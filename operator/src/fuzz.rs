@@ -17,14 +17,14 @@ use tower::ServiceExt as _;
 use crate::metrics::Metrics;
 use crate::settings::Pusher;
 use crate::webhook::inject::Template;
-use crate::webhook::review::{State, router};
+use crate::webhook::review::{HandlerState, router};
 use crate::webhook::subscriptions::{SubscriptionAccess, Subscriptions};
 
 /// A fuzz target. It accepts arbitrary bytes and panics if an invariant is violated.
-pub type Target = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// The fuzz targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, Target); 2] = [("review", review), ("annotations", annotations)];
+pub const TARGETS: [(&str, FuzzTarget); 2] = [("review", review), ("annotations", annotations)];
 
 /// The injection annotations, in the order of the input lines.
 const ANNOTATIONS: [&str; 9] = [
@@ -40,9 +40,9 @@ const ANNOTATIONS: [&str; 9] = [
 ];
 
 /// A cache that contains only the Subscription `orders`.
-struct Orders;
+struct FakeSubscriptions;
 
-impl Subscriptions for Orders {
+impl Subscriptions for FakeSubscriptions {
     fn access(&self, _namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         match (name, account) {
             ("orders", "default") => SubscriptionAccess::Allowed,
@@ -60,7 +60,8 @@ static WEBHOOK: LazyLock<(Runtime, Router)> = LazyLock::new(|| {
         resources: ResourceRequirements::default(),
         image_pull_secrets: vec!["registry".to_owned()],
     };
-    let state = State::new(Template::new("0.1.0", pusher), Orders, Metrics::default());
+    let state =
+        HandlerState::new(Template::new("0.1.0", pusher), FakeSubscriptions, Metrics::default());
     let runtime = Builder::new_current_thread().enable_time().build();
     (runtime.expect("the runtime should start"), router(state))
 });

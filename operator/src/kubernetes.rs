@@ -233,14 +233,14 @@ mod tests {
 
     /// What the API server sends before it stops responding.
     #[derive(Clone, Copy)]
-    enum Sent {
+    enum PartialResponse {
         Nothing,
         Part(&'static str),
     }
 
-    fn config_maps(sent: Sent) -> Api<ConfigMap> {
+    fn config_maps(sent: PartialResponse) -> Api<ConfigMap> {
         let service = tower::service_fn(move |_request: Request<Body>| async move {
-            let Sent::Part(part) = sent else { return pending().await };
+            let PartialResponse::Part(part) = sent else { return pending().await };
             let part = Ok::<_, Infallible>(Frame::data(Bytes::from_static(part.as_bytes())));
             let body = StreamBody::new(stream::iter([part]).chain(stream::pending()));
             Ok::<_, Infallible>(Response::new(body))
@@ -250,7 +250,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lost_response_times_out() {
-        for sent in [Sent::Nothing, Sent::Part("{")] {
+        for sent in [PartialResponse::Nothing, PartialResponse::Part("{")] {
             let start = Instant::now();
             let error = config_maps(sent).get("a").await.unwrap_err();
             assert!(start.elapsed() >= CALL_TIMEOUT, "{:?}", start.elapsed());
@@ -307,8 +307,8 @@ mod tests {
             Ok::<_, kube::Error>(timeout(10 * CALL_TIMEOUT, silent).await.is_err())
         };
         let event = "{\"type\":\"ADDED\",\"object\":{\"metadata\":{\"name\":\"a\"}}}\n";
-        assert!(watch(Sent::Part(event)).await.unwrap());
-        assert!(watch(Sent::Nothing).await.is_err());
+        assert!(watch(PartialResponse::Part(event)).await.unwrap());
+        assert!(watch(PartialResponse::Nothing).await.is_err());
     }
 
     /// Returns an object in which every tenant-controlled field is large.

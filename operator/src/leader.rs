@@ -36,7 +36,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The lease was lost. The process must stop acting as leader immediately.
 #[derive(Debug, thiserror::Error)]
-pub enum Lost {
+pub enum LeadershipLost {
     /// Another replica holds the lease.
     #[error("{holder:?} holds the lease {LEASE}")]
     Taken {
@@ -125,13 +125,13 @@ impl Candidate {
         let decision = decide(last.as_ref(), &self.identity, since.elapsed());
         *observation = Some(LeaseObservation { version, since, last });
         let taken = match (decision, lease) {
-            (Decision::Wait, _) => return Ok(None),
-            (Decision::Take { transitions }, Some(lease)) => {
+            (ElectionAction::Wait, _) => return Ok(None),
+            (ElectionAction::Take { transitions }, Some(lease)) => {
                 let spec = self.spec(transitions, None);
                 let lease = Lease { spec: Some(spec), ..lease };
                 self.leases.replace(LEASE, &PostParams::default(), &lease).await
             }
-            (Decision::Take { transitions }, None) => {
+            (ElectionAction::Take { transitions }, None) => {
                 let metadata = ObjectMeta { name: Some(LEASE.to_owned()), ..ObjectMeta::default() };
                 let lease = Lease { metadata, spec: Some(self.spec(transitions, None)) };
                 let params =
@@ -185,7 +185,7 @@ impl Leadership {
     }
 
     /// Renews the lease until it is lost. Drop the future to stop renewing.
-    pub async fn renew_until_lost(&mut self) -> Lost {
+    pub async fn renew_until_lost(&mut self) -> LeadershipLost {
         let deadline = self.candidate.duration * 2 / 3;
         let mut last = None;
         loop {
@@ -197,7 +197,7 @@ impl Leadership {
             if remaining.is_zero() {
                 let no_response = || "the API server does not respond".to_owned();
                 let cause = last.unwrap_or_else(no_response);
-                return Lost::Expired { after: self.renewed.elapsed(), cause };
+                return LeadershipLost::Expired { after: self.renewed.elapsed(), cause };
             }
             let started = Instant::now();
             // The client's own retries outlast the lease, and a lost request would hang forever.
@@ -208,8 +208,10 @@ impl Leadership {
                     self.renewed = started;
                     last = None;
                 }
-                Ok(Ok(RenewOutcome::Taken { holder })) => return Lost::Taken { holder },
-                Ok(Err(kube::Error::Api(status))) if status.is_not_found() => return Lost::Deleted,
+                Ok(Ok(RenewOutcome::Taken { holder })) => return LeadershipLost::Taken { holder },
+                Ok(Err(kube::Error::Api(status))) if status.is_not_found() => {
+                    return LeadershipLost::Deleted;
+                }
                 Ok(Err(error)) => {
                     let cause = error_message(&error);
                     tracing::warn!("renewing lease {LEASE} failed, retrying: {cause}");
@@ -287,7 +289,7 @@ enum RenewOutcome {
 
 /// A candidate's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Decision {
+enum ElectionAction {
     /// Another replica holds the lease.
     Wait,
     /// Acquire the lease with this transition count.
@@ -295,9 +297,9 @@ enum Decision {
 }
 
 /// Decides whether to acquire a lease that has been observed `unchanged` for the given time.
-fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> Decision {
+fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> ElectionAction {
     let Some(spec) = lease.and_then(|lease| lease.spec.as_ref()) else {
-        return Decision::Take { transitions: 1 };
+        return ElectionAction::Take { transitions: 1 };
     };
     let LeaseSpec { holder_identity, lease_duration_seconds, lease_transitions, .. } = spec;
     let holder = holder_identity.as_deref().unwrap_or_default();
@@ -307,9 +309,9 @@ fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> Decisio
     let is_free =
         holder.is_empty() || holder == identity || unchanged >= Duration::from_secs(duration);
     if is_free {
-        Decision::Take { transitions: lease_transitions.unwrap_or(0).saturating_add(1) }
+        ElectionAction::Take { transitions: lease_transitions.unwrap_or(0).saturating_add(1) }
     } else {
-        Decision::Wait
+        ElectionAction::Wait
     }
 }
 
@@ -339,10 +341,10 @@ mod tests {
 
     /// A fake API server that stores at most one Lease.
     #[derive(Clone, Default)]
-    struct LeaseServer(Arc<Mutex<State>>);
+    struct LeaseServer(Arc<Mutex<LeaseServerState>>);
 
     #[derive(Default)]
-    struct State {
+    struct LeaseServerState {
         lease: Option<Lease>,
         /// The latest resource version. Versions are never reused.
         version: u64,
@@ -531,7 +533,7 @@ mod tests {
         assert_holds(&mut first, LONG).await;
         connection.set_fault(Fault::Silence);
         let lost = first.renew_until_lost().await;
-        let Lost::Expired { after, cause } = lost else { panic!("{lost}") };
+        let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
         assert_eq!(after.as_secs(), DEADLINE_SECONDS);
         assert_eq!(cause, "the API server does not respond");
         assert!(waiting.try_join_next().is_none(), "two leaders at the same time");
@@ -541,7 +543,7 @@ mod tests {
         // After reconnecting, the old leader still reports the loss, and its writes are refused.
         connection.set_fault(Fault::None);
         let lost = first.renew_until_lost().await;
-        assert!(matches!(lost, Lost::Expired { .. }), "{lost}");
+        assert!(matches!(lost, LeadershipLost::Expired { .. }), "{lost}");
         let before = server.lease();
         first.release().await;
         assert_eq!(server.lease(), before);
@@ -554,7 +556,7 @@ mod tests {
         assert_holds(&mut leadership, LONG).await;
         connection.set_fault(Fault::Forbidden);
         let lost = leadership.renew_until_lost().await;
-        let Lost::Expired { after, cause } = lost else { panic!("{lost}") };
+        let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
         assert_eq!((after.as_secs(), cause.as_str()), (DEADLINE_SECONDS, FORBIDDEN));
     }
 
@@ -594,7 +596,7 @@ mod tests {
 
         server.change(|lease| lease.spec.as_mut().unwrap().holder_identity = Some("b".to_owned()));
         let lost = leadership.renew_until_lost().await;
-        assert!(matches!(&lost, Lost::Taken { holder } if holder == "b"), "{lost}");
+        assert!(matches!(&lost, LeadershipLost::Taken { holder } if holder == "b"), "{lost}");
         assert_eq!(server.holder(), ("b".to_owned(), 1));
     }
 
@@ -607,7 +609,7 @@ mod tests {
         let deleted = Instant::now();
         server.delete();
         let lost = first.renew_until_lost().await;
-        assert!(matches!(lost, Lost::Deleted), "{lost}");
+        assert!(matches!(lost, LeadershipLost::Deleted), "{lost}");
         assert_eq!(deleted.elapsed().as_secs(), POLL_INTERVAL.as_secs());
         let second = next(&mut waiting).await;
         let waited = deleted.elapsed();
@@ -659,9 +661,9 @@ mod tests {
     fn lease_is_acquired_after_full_duration_unchanged() {
         let held = lease(Some("other"), Some(4));
         let at = |ms| decide(Some(&held), "me", Duration::from_millis(ms));
-        assert_eq!(at(0), Decision::Wait);
-        assert_eq!(at(14_999), Decision::Wait);
-        assert_eq!(at(15_000), Decision::Take { transitions: 5 });
+        assert_eq!(at(0), ElectionAction::Wait);
+        assert_eq!(at(14_999), ElectionAction::Wait);
+        assert_eq!(at(15_000), ElectionAction::Take { transitions: 5 });
     }
 
     #[test]
@@ -676,8 +678,11 @@ mod tests {
             (Some(lease(None, Some(i32::MAX))), i32::MAX),
         ] {
             let decision = decide(free.as_ref(), "me", Duration::ZERO);
-            assert_eq!(decision, Decision::Take { transitions }, "{free:?}");
+            assert_eq!(decision, ElectionAction::Take { transitions }, "{free:?}");
         }
-        assert_eq!(decide(Some(&lease(Some("m"), Some(4))), "me", Duration::ZERO), Decision::Wait);
+        assert_eq!(
+            decide(Some(&lease(Some("m"), Some(4))), "me", Duration::ZERO),
+            ElectionAction::Wait
+        );
     }
 }

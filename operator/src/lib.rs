@@ -27,5 +27,5 @@ mod writer_client;
 
 pub use checks::self_test::{SelfTest, SelfTestError};
 pub use metrics::{IssueOutcome, Metrics};
-pub use pki::Trust;
+pub use pki::CaSecretData;
 pub use run::{Config, Error, run};

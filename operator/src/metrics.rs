@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_telemetry::metrics::{
-    Certificate, Collector, Counter, Counters, Gauge, Histogram, Histograms, Key, Label, Registry,
-    Scrape, Unit, register, register_certificate,
+    Certificate, Collector, Counter, Counters, Gauge, Histogram, Histograms, Label, Registry,
+    Scrape, SeriesKey, Unit, register, register_certificate,
 };
-use pyramid_tls::{Status, Tls};
+use pyramid_tls::{Tls, TlsStatus};
 
 use self::objects::ObjectMetrics;
 
@@ -41,7 +41,7 @@ macro_rules! outcome_enum {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         $vis enum $type { $($(#[$variant_doc])* $variant),+ }
 
-        impl Key for $type {
+        impl SeriesKey for $type {
             fn all() -> Vec<Self> {
                 vec![$(Self::$variant),+]
             }
@@ -255,7 +255,7 @@ impl Metrics {
         operator.register("webhook_bundle_writes", help, self.bundle_writes.clone());
         let watched = tls.clone();
         let certificate = move || {
-            let Status { not_after_ms, reloads, reload_failures, .. } = watched.status();
+            let TlsStatus { not_after_ms, reloads, reload_failures, .. } = watched.status();
             Some(Certificate { not_after_ms, reloads, reload_failures })
         };
         register_certificate(operator, Arc::new(certificate));
@@ -277,7 +277,7 @@ impl<F: Fn() -> u64 + Send + Sync + 'static> Collector for TlsCollector<F> {
             "Version of the operator",
             &[("version", env!("CARGO_PKG_VERSION"))],
         )?;
-        let Status { handshakes, refused, .. } = self.tls.status();
+        let TlsStatus { handshakes, refused, .. } = self.tls.status();
         let help = "Completed TLS handshakes of the webhook and the issuer";
         scrape.counter("handshakes", None, help, handshakes)?;
         scrape.counters(
@@ -301,7 +301,7 @@ mod tests {
 
     use pyramid_protocol::{SpiffeId, SystemClock};
     use pyramid_telemetry::metrics;
-    use pyramid_tls::authority::{Request, Usage};
+    use pyramid_tls::authority::{LeafUsage, Request};
     use pyramid_tls::{Authority, write_directory};
 
     use super::*;
@@ -311,7 +311,7 @@ mod tests {
         let authority = Authority::generate("test.local", life, &SystemClock).unwrap();
         let identity = SpiffeId::operator("test.local").unwrap();
         let (dns_names, ip_addresses) = (Vec::new(), Vec::new());
-        let request = Request { identity, usage: Usage::Client, dns_names, ip_addresses, life };
+        let request = Request { identity, usage: LeafUsage::Client, dns_names, ip_addresses, life };
         let issued = authority.issue(&request, &SystemClock).unwrap();
         let directory = tempfile::TempDir::new().unwrap();
         write_directory(directory.path(), &issued, authority.bundle_pem()).unwrap();
@@ -377,8 +377,8 @@ mod tests {
 
     #[test]
     fn each_outcome_has_distinct_labels() {
-        fn check<K: Key>() {
-            let labels: BTreeSet<_> = K::all().into_iter().map(Key::labels).collect();
+        fn check<K: SeriesKey>() {
+            let labels: BTreeSet<_> = K::all().into_iter().map(SeriesKey::labels).collect();
             assert_eq!(labels.len(), K::all().len());
         }
         check::<IssueOutcome>();

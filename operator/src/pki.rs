@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pyramid_crds::label;
 use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
-use pyramid_tls::authority::{Issued, Recognized, Request, Usage};
+use pyramid_tls::authority::{IssuedCertificate, LeafUsage, RecognizedLeaf, Request};
 use pyramid_tls::{Validity, bundle};
 
-pub use self::authority::Trust;
+pub use self::authority::CaSecretData;
 use self::authority::{BUNDLE, CERTIFICATE, KEY, TLS_TYPE, WRITER_SECRET_SUFFIX};
 use crate::settings::Settings;
 
@@ -68,7 +68,7 @@ impl WriterKey<'_> {
 ///
 /// See [`Error`].
 pub(crate) fn writer_secret(
-    trust: &Trust,
+    trust: &CaSecretData,
     settings: &Settings,
     writer: WriterKey<'_>,
     existing: Option<&Secret>,
@@ -86,9 +86,9 @@ pub(crate) fn writer_secret(
         Some((key, chain)) => (key.clone(), chain.clone()),
         None => {
             let life = Duration::from_secs(settings.pki.writer_lifetime_seconds.into());
-            let usage = Usage::ServerAndClient;
+            let usage = LeafUsage::ServerAndClient;
             let request = Request { identity, usage, dns_names, ip_addresses: Vec::new(), life };
-            let Issued { key_pem, chain_pem, .. } =
+            let IssuedCertificate { key_pem, chain_pem, .. } =
                 trust.authority.issue(&request, clock).map_err(Error::Issue)?;
             (ByteString(key_pem.into()), ByteString(chain_pem.into()))
         }
@@ -112,7 +112,7 @@ pub(crate) fn writer_secret(
 
 /// Returns the key and leaf of the Secret if they are still usable.
 fn reusable_pair<'a>(
-    trust: &Trust,
+    trust: &CaSecretData,
     secret: &'a Secret,
     identity: &SpiffeId,
     dns_names: &[String],
@@ -121,7 +121,7 @@ fn reusable_pair<'a>(
     let (key, chain) = (value(secret, KEY)?, value(secret, CERTIFICATE)?);
     let leaf = trust.authority.recognize(&key.0, &chain.0, clock)?;
     let matches_writer = leaf.identity == *identity && leaf.dns_names == dns_names;
-    let Recognized { not_before_ms, not_after_ms, .. } = leaf;
+    let RecognizedLeaf { not_before_ms, not_after_ms, .. } = leaf;
     let validity = Validity { not_before_ms, not_after_ms };
     let is_due = validity.is_due(validity.renewal_ms(), clock.wall_ms());
     (matches_writer && !is_due).then_some((key, chain))
@@ -175,21 +175,21 @@ mod tests {
         settings
     }
 
-    fn trust(clock: &TestClock) -> Trust {
-        Trust::of(Authority::generate("test.local", 100 * DAY, clock).unwrap())
+    fn trust(clock: &TestClock) -> CaSecretData {
+        CaSecretData::of(Authority::generate("test.local", 100 * DAY, clock).unwrap())
     }
 
-    fn next(trust: &Trust, clock: &TestClock, existing: Option<&Secret>) -> Option<Secret> {
+    fn next(trust: &CaSecretData, clock: &TestClock, existing: Option<&Secret>) -> Option<Secret> {
         writer_secret(trust, &settings(), WRITER, existing, clock).unwrap()
     }
 
-    fn stored_secret(trust: &Trust, clock: &TestClock) -> Secret {
+    fn stored_secret(trust: &CaSecretData, clock: &TestClock) -> Secret {
         let mut secret = next(trust, clock, None).unwrap();
         secret.metadata.uid = Some("uid-1".to_owned());
         secret
     }
 
-    fn leaf(trust: &Trust, clock: &TestClock, secret: &Secret) -> Recognized {
+    fn leaf(trust: &CaSecretData, clock: &TestClock, secret: &Secret) -> RecognizedLeaf {
         let pem = |key| &value(secret, key).unwrap().0;
         trust.authority.recognize(pem(KEY), pem(CERTIFICATE), clock).unwrap()
     }
@@ -199,7 +199,7 @@ mod tests {
         let clock = TestClock::now();
         let trust = trust(&clock);
         let secret = next(&trust, &clock, None).unwrap();
-        let expected = Recognized {
+        let expected = RecognizedLeaf {
             identity: SpiffeId::writer("test.local", "shop", "main").unwrap(),
             dns_names: [
                 "*.main-writer-peers.shop.svc.cluster.local",
@@ -274,8 +274,8 @@ mod tests {
         let (old, new) = (trust(&clock), trust(&clock));
         let secret = stored_secret(&old, &clock);
         let both = bundle::join(&[&old.bundle_pem, &new.bundle_pem]).unwrap();
-        let old = Trust { bundle_pem: both.clone(), ..old };
-        let new = Trust { bundle_pem: both, ..new };
+        let old = CaSecretData { bundle_pem: both.clone(), ..old };
+        let new = CaSecretData { bundle_pem: both, ..new };
         let published = next(&old, &clock, Some(&secret)).unwrap();
         assert_eq!(next(&old, &clock, Some(&published)), None);
         let switched = next(&new, &clock, Some(&published)).unwrap();

@@ -35,11 +35,11 @@ use crate::kubernetes;
 use crate::kubernetes::MANAGER;
 use crate::leader::{Candidate, Leadership};
 use crate::metrics::Metrics;
-use crate::pki::Trust;
-use crate::pki::issuer::{self, Access, Issuer};
+use crate::pki::CaSecretData;
+use crate::pki::issuer::{self, AccessCache, Issuer};
 use crate::pki::{authority, identity};
 use crate::settings::{self, Settings};
-use crate::webhook::ca_bundle::{self, BundleReady};
+use crate::webhook::ca_bundle::{self, BundleReadyFlag};
 use crate::webhook::inject::Template;
 use crate::webhook::{self, review, subscriptions};
 use crate::writer_client::Writers;
@@ -216,7 +216,7 @@ async fn trust(
     settings: &Settings,
     clock: &dyn Clock,
     shutdown: &CancellationToken,
-) -> Result<Option<Trust>, Error> {
+) -> Result<Option<CaSecretData>, Error> {
     loop {
         let loading =
             authority::load_or_create(client, &config.namespace, settings, clock, &SystemEntropy);
@@ -260,11 +260,11 @@ async fn serve(
 
     let template = Template::new(env!("CARGO_PKG_VERSION"), context.settings.pusher.clone());
     let router =
-        review::router(review::State::new(template, subscriptions.clone(), metrics.clone()));
+        review::router(review::HandlerState::new(template, subscriptions.clone(), metrics.clone()));
     let listener = tls.accept_anonymous(bind(config.webhook_listen).await?, Protocols::Http);
     spawn(tasks, "webhook", webhook::serve(listener, router, metrics.clone(), stopped()));
 
-    let (access, watch) = Access::new(subscriptions.clone());
+    let (access, watch) = AccessCache::new(subscriptions.clone());
     spawn(tasks, "Stream cache", watch.run(context.client.clone(), stopped()));
     let issuer = Issuer {
         client: context.client.clone(),
@@ -278,7 +278,7 @@ async fn serve(
     let serving = issuer::serve(listener, issuer, stopped());
     tasks.spawn(async move { serving.await.map(|()| "issuer").map_err(Error::Issuer) });
 
-    let bundle = BundleReady::default();
+    let bundle = BundleReadyFlag::default();
     let filling = ca_bundle::fill(Arc::clone(context), bundle.clone(), stop.all.clone());
     spawn(tasks, "initial CA bundle", filling);
 
@@ -304,7 +304,7 @@ fn spawn(tasks: &mut JoinSet<TaskResult>, name: &'static str, task: impl Future 
 fn spawn_certificate_tasks(
     tasks: &mut JoinSet<TaskResult>,
     context: &Arc<Context>,
-    sender: watch::Sender<Arc<Trust>>,
+    sender: watch::Sender<Arc<CaSecretData>>,
     tls: Tls,
     clock: &Arc<dyn Clock>,
     stop: &Shutdown,
@@ -322,15 +322,15 @@ fn spawn_certificate_tasks(
 
 /// The state behind the health probes once the webhook and the issuer are listening.
 struct ProbeState {
-    access: Access,
-    bundle: BundleReady,
+    access: AccessCache,
+    bundle: BundleReadyFlag,
     shutdown: CancellationToken,
     pulse: Pulse,
     monitor: Monitor,
 }
 
 impl ProbeState {
-    fn new(access: Access, bundle: BundleReady, shutdown: CancellationToken) -> Self {
+    fn new(access: AccessCache, bundle: BundleReadyFlag, shutdown: CancellationToken) -> Self {
         let pulse = Pulse::default();
         let monitor = Monitor::new(pulse.beats());
         Self { access, bundle, shutdown, pulse, monitor }
@@ -532,10 +532,10 @@ mod tests {
     #[tokio::test]
     async fn readiness_requires_caches_and_ca_bundle() {
         let shutdown = CancellationToken::new();
-        let bundle = BundleReady::default();
-        let empty = ProbeState::new(Access::unsynced(), bundle.clone(), shutdown.clone());
+        let bundle = BundleReadyFlag::default();
+        let empty = ProbeState::new(AccessCache::unsynced(), bundle.clone(), shutdown.clone());
         assert!(empty.ready().unwrap_err().starts_with("Streams and Subscriptions"));
-        let access = Access::filled(Vec::new(), Vec::new());
+        let access = AccessCache::filled(Vec::new(), Vec::new());
         let filled = ProbeState::new(access, bundle.clone(), shutdown.clone());
         assert!(filled.ready().unwrap_err().starts_with("the webhook has no CA bundle"));
         bundle.set();

@@ -51,7 +51,7 @@ pub struct Settings {
     pub pki: Pki,
     /// Intervals and timeouts.
     #[serde(default)]
-    pub waits: Waits,
+    pub waits: TimingSettings,
 }
 
 /// The Writer `default` in the operator's namespace, which is created when the first Stream without
@@ -141,7 +141,7 @@ impl Pki {
 /// The operator's intervals and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Waits {
+pub struct TimingSettings {
     /// The interval at which a stable object is reconciled again.
     pub resync_seconds: u32,
     /// The interval at which an object that is making progress is reconciled again.
@@ -158,7 +158,7 @@ pub struct Waits {
     pub chunk_url_seconds: u32,
 }
 
-impl Default for Waits {
+impl Default for TimingSettings {
     fn default() -> Self {
         Self {
             resync_seconds: 300,
@@ -171,7 +171,7 @@ impl Default for Waits {
     }
 }
 
-impl Waits {
+impl TimingSettings {
     /// Returns `resync_seconds` as a duration.
     #[must_use]
     pub fn resync(self) -> Duration {
@@ -330,7 +330,7 @@ pusher:
                 pod_lifetime_seconds: 86_400,
                 unbound_lifetime_seconds: 3_600,
             },
-            waits: Waits {
+            waits: TimingSettings {
                 resync_seconds: 300,
                 progress_seconds: 5,
                 stats_seconds: 30,
@@ -403,7 +403,7 @@ waits:
                 pod_lifetime_seconds: 363,
                 unbound_lifetime_seconds: 360,
             },
-            waits: Waits {
+            waits: TimingSettings {
                 resync_seconds: 1,
                 progress_seconds: 2,
                 stats_seconds: 3,
@@ -419,7 +419,7 @@ waits:
     fn sections_can_be_set_partially() {
         let settings = read(&format!("{MINIMAL}waits: {{leaseSeconds: 3}}\npki: {{}}\n")).unwrap();
         let expected = Settings {
-            waits: Waits { lease_seconds: 3, ..Waits::default() },
+            waits: TimingSettings { lease_seconds: 3, ..TimingSettings::default() },
             ..read(MINIMAL).unwrap()
         };
         assert_eq!(settings, expected);

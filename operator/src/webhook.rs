@@ -27,7 +27,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use pyramid_protocol::net::{self, Accept, Accepted, Age};
+use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ pub(crate) async fn serve(
     metrics: Metrics,
     shutdown: CancellationToken,
 ) {
-    let age = Age::default();
+    let age = ConnectionAge::default();
     let mut incoming = std::pin::pin!(net::incoming_limited(accept, age, CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
@@ -88,7 +88,7 @@ struct Service {
 }
 
 async fn serve_connection(
-    connection: Accepted,
+    connection: AcceptedConnection,
     service: Service,
     max_age: Duration,
     shutdown: CancellationToken,
@@ -163,14 +163,14 @@ mod tests {
 
     const DEADLINE: Duration = Duration::from_secs(120);
 
-    struct Running {
+    struct RunningWebhook {
         address: SocketAddr,
         metrics: Metrics,
         shutdown: CancellationToken,
         tasks: JoinSet<()>,
     }
 
-    async fn start() -> Running {
+    async fn start() -> RunningWebhook {
         let router = Router::new()
             .route("/ok", get(|| async { "fine" }))
             .route("/panic", get(|| async { if true { panic!("a bug") } else { "never" } }));
@@ -179,7 +179,7 @@ mod tests {
         let (metrics, shutdown) = (Metrics::default(), CancellationToken::new());
         let mut tasks = JoinSet::new();
         tasks.spawn(serve(tcp, router, metrics.clone(), shutdown.clone()));
-        Running { address, metrics, shutdown, tasks }
+        RunningWebhook { address, metrics, shutdown, tasks }
     }
 
     /// Sends one request on a new connection and returns the response.

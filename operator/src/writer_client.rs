@@ -47,11 +47,11 @@ const OBJECTS_MAX: usize = 200_000;
 /// A pool of connections to Writer replicas. Clones share the pool.
 #[derive(Clone)]
 pub(crate) struct Writers {
-    shared: Arc<Shared>,
+    shared: Arc<WritersInner>,
 }
 
-struct Shared {
-    dial: Dial,
+struct WritersInner {
+    dial: Dialer,
     cluster_domain: String,
     metrics: Metrics,
     term: Term,
@@ -75,7 +75,7 @@ impl Interceptor for Term {
 }
 
 /// The method of connecting to a replica.
-enum Dial {
+enum Dialer {
     /// Mutual TLS with the operator's identity. The peer must be the expected Writer.
     Tls(Tls),
     /// No authentication, for tests.
@@ -108,19 +108,19 @@ impl fmt::Debug for Writers {
 impl Writers {
     /// Creates a pool that authenticates with `tls` and resolves names under `cluster_domain`.
     pub(crate) fn new(tls: &Tls, cluster_domain: &str, metrics: Metrics) -> Self {
-        Self::of(Dial::Tls(tls.clone()), cluster_domain, metrics)
+        Self::of(Dialer::Tls(tls.clone()), cluster_domain, metrics)
     }
 
     /// Creates a pool that uses `connect` without authentication.
     #[cfg(test)]
     pub(crate) fn plain(connect: Arc<dyn Connect>) -> Self {
-        Self::of(Dial::Plain(connect), "k8s.test", Metrics::default())
+        Self::of(Dialer::Plain(connect), "k8s.test", Metrics::default())
     }
 
-    fn of(dial: Dial, cluster_domain: &str, metrics: Metrics) -> Self {
+    fn of(dial: Dialer, cluster_domain: &str, metrics: Metrics) -> Self {
         let (term, channels) = (Term::default(), Mutex::default());
         let cluster_domain = cluster_domain.to_owned();
-        Self { shared: Arc::new(Shared { dial, cluster_domain, metrics, term, channels }) }
+        Self { shared: Arc::new(WritersInner { dial, cluster_domain, metrics, term, channels }) }
     }
 
     /// Attaches `term` to all later calls. Called when this process becomes the leader.
@@ -168,13 +168,13 @@ impl Writers {
 
     fn connect(&self, namespace: &str, writer: &str) -> Option<Arc<dyn Connect>> {
         match &self.shared.dial {
-            Dial::Tls(tls) => {
+            Dialer::Tls(tls) => {
                 let domain = tls.identity().trust_domain().to_owned();
                 let identity = SpiffeId::writer(&domain, namespace, writer).ok()?;
                 Some(Arc::new(tls.connect(Arc::new(TcpConnect)).expecting(identity)))
             }
             #[cfg(test)]
-            Dial::Plain(connect) => Some(Arc::clone(connect)),
+            Dialer::Plain(connect) => Some(Arc::clone(connect)),
         }
     }
 

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::Metrics;
-use crate::status::Board;
+use crate::status::StatusBoard;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// The time the Writer has to send the first assignment.
@@ -34,7 +34,7 @@ const REQUESTS_LEN_MAX: usize = 4;
 /// Keeps one subscription attached.
 pub(crate) struct Attachment {
     pub(crate) client: Client,
-    pub(crate) board: Board,
+    pub(crate) board: StatusBoard,
     pub(crate) subscription: Arc<str>,
     pub(crate) pod: String,
     /// The TLS configuration whose trust bundle is reported.

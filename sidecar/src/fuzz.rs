@@ -8,13 +8,13 @@ use pyramid_protocol::Offset;
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffset};
 
-use crate::negotiation::{PushSummary, Step, next_step};
+use crate::negotiation::{PushAction, PushSummary, next_step};
 
 /// A fuzz target. It accepts any bytes and panics if they expose a bug.
-pub type Target = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// The targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, Target); 1] = [("answer", answer)];
+pub const TARGETS: [(&str, FuzzTarget); 1] = [("answer", answer)];
 
 /// Checks that for any response to any push, the pusher either continues at the position that the
 /// application reported or returns an error.
@@ -40,7 +40,7 @@ fn answer(mut bytes: &[u8]) {
         })),
     };
     match next_step(&pushed, answer) {
-        Ok(Step::Accepted(position)) => {
+        Ok(PushAction::Accepted(position)) => {
             assert_eq!(
                 Some(Position::from(position)),
                 stored,
@@ -49,18 +49,18 @@ fn answer(mut bytes: &[u8]) {
             assert!(position.offset <= next.offset, "accepted beyond the end of the push");
             assert!(!has_base || position.offset >= base.offset, "accepted backwards");
         }
-        Ok(Step::Resume(position)) => assert_eq!(Some(Position::from(position)), stored),
-        Ok(Step::Halt(halt)) => {
+        Ok(PushAction::Resume(position)) => assert_eq!(Some(Position::from(position)), stored),
+        Ok(PushAction::Halt(halt)) => {
             assert!(Offset::new(offset) < next.offset, "halted at what was not pushed");
             assert!(halt.to_string().len() < 2_000, "the halt message is too long");
         }
-        Ok(Step::PushBefore(rejected)) => {
+        Ok(PushAction::PushBefore(rejected)) => {
             assert!(
                 base.offset < rejected && rejected < next.offset,
                 "no record precedes the rejected one"
             );
         }
-        Ok(Step::AcceptedNothing | Step::StartOver | Step::Wait(_)) => {}
+        Ok(PushAction::AcceptedNothing | PushAction::StartOver | PushAction::Wait(_)) => {}
         Err(violation) => assert!(!violation.to_string().is_empty()),
     }
 }

@@ -1,4 +1,4 @@
-//! The pusher's health checks. [`Vitals`] collects the inputs, and pure functions evaluate them.
+//! The pusher's health checks. [`HealthSampler`] collects the inputs, and pure functions evaluate them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::routes::Routes;
 use crate::source::StreamEnd;
-use crate::status::{Board, LinkStatus};
+use crate::status::{LinkStatus, StatusBoard};
 
 /// The time for which a lost attachment is tolerated, to cover an election or a Writer restart.
 const ATTACH_LOSS_MAX: Duration = Duration::from_secs(10);
@@ -103,9 +103,9 @@ fn all_caught_up(inputs: &HealthInputs) -> bool {
 }
 
 /// Collects the inputs to the health checks.
-pub(crate) struct Vitals {
+pub(crate) struct HealthSampler {
     readiness: Readiness,
-    board: Board,
+    board: StatusBoard,
     routes: watch::Receiver<Arc<Routes>>,
     stop: CancellationToken,
     runtime: Pulse,
@@ -114,10 +114,10 @@ pub(crate) struct Vitals {
     was_caught_up: AtomicBool,
 }
 
-impl Vitals {
+impl HealthSampler {
     pub(crate) fn new(
         readiness: Readiness,
-        board: Board,
+        board: StatusBoard,
         routes: watch::Receiver<Arc<Routes>>,
         stop: CancellationToken,
     ) -> Self {
@@ -171,7 +171,7 @@ impl Vitals {
     }
 }
 
-impl Health for Vitals {
+impl Health for HealthSampler {
     fn started(&self) -> ProbeResult {
         if self.serving.load(Ordering::Acquire) {
             Ok(())

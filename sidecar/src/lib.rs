@@ -37,4 +37,4 @@ mod subscription;
 
 pub use config::Config;
 pub use error::Error;
-pub use pusher::{Environment, Ports, Ready, run, run_with};
+pub use pusher::{Environment, ListenAddresses, Ports, run, run_with};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
-use pyramid_client::read::{self, Item};
+use pyramid_client::read::{self, ReadEvent};
 use pyramid_client::{AppendSession, ByteBudget, Reader, append};
 use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::net::{self, Accept};
@@ -30,7 +30,7 @@ use tonic_health::server::health_reporter;
 use crate::drain::Drain;
 use crate::error::Error;
 use crate::routes::{Routes, Upstream};
-use crate::status::{Board, Status as StreamStatus};
+use crate::status::{PushStatus as StreamStatus, StatusBoard};
 
 /// The maximum timeout for `WaitApplied`.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub(crate) struct Service {
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
     /// The memory budget shared by all local reads.
     pub(crate) memory: ByteBudget,
-    pub(crate) board: Board,
+    pub(crate) board: StatusBoard,
     pub(crate) drain: Drain,
 }
 
@@ -293,11 +293,13 @@ fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse,
         let mut reader = reader?;
         loop {
             let item = match reader.next().await? {
-                Ok(Item::Interrupted(_)) => continue,
-                Ok(Item::Started { position, .. }) if epoch == Some(position.epoch) => continue,
+                Ok(ReadEvent::Interrupted(_)) => continue,
+                Ok(ReadEvent::Started { position, .. }) if epoch == Some(position.epoch) => {
+                    continue;
+                }
                 // Otherwise the caller would store positions of the old epoch, which are refused
                 // later.
-                Ok(Item::Started { position, .. }) if epoch.is_some() => {
+                Ok(ReadEvent::Started { position, .. }) if epoch.is_some() => {
                     let message = format!(
                         "the Writer was recovered and the stream is now in epoch {}; read \
                          again from the position you have reached",
@@ -306,7 +308,7 @@ fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse,
                     let refusal = Refusal::new(Reason::Unavailable, message);
                     return Some((read_response(PbItem::Refused(refusal)), (None, epoch)));
                 }
-                Ok(Item::Started { position, first_offset, next_offset }) => {
+                Ok(ReadEvent::Started { position, first_offset, next_offset }) => {
                     epoch = Some(position.epoch);
                     PbItem::Start(pb::ReadStart {
                         position: Some(position.into()),
@@ -314,10 +316,10 @@ fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse,
                         next_offset: next_offset.get(),
                     })
                 }
-                Ok(Item::Batches(batches)) => PbItem::Batches(pb::ReadBatches {
+                Ok(ReadEvent::Batches(batches)) => PbItem::Batches(pb::ReadBatches {
                     batches: batches.batches.iter().map(Batch::encode).collect(),
                 }),
-                Ok(Item::CaughtUp(next)) => {
+                Ok(ReadEvent::CaughtUp(next)) => {
                     PbItem::CaughtUp(pb::CaughtUp { next_offset: next.get() })
                 }
                 Err(read::Error::Refused(refusal)) => PbItem::Refused(*refusal),
@@ -352,10 +354,10 @@ struct Sessions {
 }
 
 /// An append whose response has not been sent yet.
-enum Pending {
+enum PendingAppend {
     /// The append was queued. It keeps its session alive after the request stream has ended.
     Sent {
-        pending: append::Pending,
+        pending: append::PendingAppend,
         _session: Arc<AppendSession>,
     },
     Refused(Refusal),
@@ -368,14 +370,14 @@ impl Sessions {
 
     /// Queues an append once its session has capacity. Fails if the call has used too many unknown
     /// streams.
-    async fn append(&mut self, mut request: pb::AppendRequest) -> Result<Pending, Status> {
+    async fn append(&mut self, mut request: pb::AppendRequest) -> Result<PendingAppend, Status> {
         let (name, upstream) = match self.service.route(&request.stream) {
             Ok(route) => route,
             Err(refusal) => return self.refuse(request.stream, refusal),
         };
         if self.refused.contains(&request.stream) {
             let message = "an earlier append to this stream was refused; start a new session";
-            return Ok(Pending::Refused(Refusal::new(Reason::SessionBroken, message)));
+            return Ok(PendingAppend::Refused(Refusal::new(Reason::SessionBroken, message)));
         }
         request.stream = name;
         let session = self.open.entry(Arc::clone(&upstream.writer)).or_insert_with(|| {
@@ -383,19 +385,19 @@ impl Sessions {
             Arc::new(AppendSession::new(client, append::Options::default()))
         });
         let pending = session.append(request).await;
-        Ok(Pending::Sent { pending, _session: Arc::clone(session) })
+        Ok(PendingAppend::Sent { pending, _session: Arc::clone(session) })
     }
 
-    fn refuse(&mut self, stream: String, refusal: Refusal) -> Result<Pending, Status> {
+    fn refuse(&mut self, stream: String, refusal: Refusal) -> Result<PendingAppend, Status> {
         if self.refused.len() >= REFUSED_MAX && !self.refused.contains(&stream) {
             return Err(refusal.into());
         }
         self.refused.insert(stream);
-        Ok(Pending::Refused(refusal))
+        Ok(PendingAppend::Refused(refusal))
     }
 }
 
-impl Pending {
+impl PendingAppend {
     async fn into_response(self) -> pb::AppendResponse {
         let answer = match self {
             Self::Sent { pending, _session } => match pending.await {

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Parser;
 use pyramid_protocol::open_files;
-use pyramid_sidecar::{Config, Ready, config, drain, pod};
+use pyramid_sidecar::{Config, ListenAddresses, config, drain, pod};
 use pyramid_telemetry::logs;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -30,7 +30,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 )]
 struct Command {
     #[command(subcommand)]
-    mode: Option<Mode>,
+    mode: Option<RunMode>,
     #[command(flatten)]
     config: config::Args,
     #[command(flatten)]
@@ -38,7 +38,7 @@ struct Command {
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Mode {
+enum RunMode {
     /// Run as an injected sidecar in a Kubernetes pod.
     Run(Box<PodArgs>),
     /// Stop the pushes of the pusher in this pod, and wait for them to finish.
@@ -81,28 +81,28 @@ async fn run(command: Command) -> anyhow::Result<()> {
             let pusher = pyramid_sidecar::run(config, sender, shutdown.clone());
             run_until_signal(pusher, ready, shutdown).await
         }
-        Some(Mode::Run(in_pod)) => {
+        Some(RunMode::Run(in_pod)) => {
             logs::start(&in_pod.logs)?;
             let config = pod::Config::try_from(in_pod.config)?;
             let environment = pod::Environment::default();
             let pusher = pod::run(config, environment, sender, shutdown.clone());
             run_until_signal(pusher, ready, shutdown).await
         }
-        Some(Mode::Drain(args)) => Ok(drain::run(&args).await?),
+        Some(RunMode::Drain(args)) => Ok(drain::run(&args).await?),
     }
 }
 
 /// Runs a pusher until the process receives SIGTERM or SIGINT.
 async fn run_until_signal(
     pusher: impl Future<Output = Result<(), pyramid_sidecar::Error>>,
-    ready: oneshot::Receiver<Ready>,
+    ready: oneshot::Receiver<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     open_files::raise_limit();
     let mut terminate = signal(SignalKind::terminate()).context("install the SIGTERM handler")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("install the SIGINT handler")?;
     let signals = async {
-        if let Ok(Ready { local, ops }) = ready.await {
+        if let Ok(ListenAddresses { local, ops }) = ready.await {
             let named = |name, address: Option<SocketAddr>| {
                 address.map(|address| format!(" {name}={address}")).unwrap_or_default()
             };
@@ -132,8 +132,8 @@ mod tests {
         let command = Command::try_parse_from([&["pyramid-pusher"], arguments].concat());
         command.map_err(|error| error.kind()).map(|command| match command.mode {
             None => "flags",
-            Some(Mode::Run(_)) => "run",
-            Some(Mode::Drain(_)) => "drain",
+            Some(RunMode::Run(_)) => "run",
+            Some(RunMode::Drain(_)) => "drain",
         })
     }
 

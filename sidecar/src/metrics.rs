@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use pyramid_client::read::Origin;
+use pyramid_client::read::BatchOrigin;
 use pyramid_protocol::pb::v1::PushState;
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_telemetry::metrics::{
@@ -13,8 +13,8 @@ use pyramid_telemetry::metrics::{
 };
 
 use crate::application;
-use crate::negotiation::{ProtocolViolation, PushSummary, Step, next_step};
-use crate::status::Board;
+use crate::negotiation::{ProtocolViolation, PushAction, PushSummary, next_step};
+use crate::status::StatusBoard;
 
 /// The prefix of all metric names.
 const PREFIX: &str = "pyramid_pusher";
@@ -102,12 +102,12 @@ impl From<&application::Error> for PushFailure {
 
 /// The source from which batches were read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ReadFrom {
+enum ReadSource {
     Writer,
     Chunk,
 }
 
-impl Label for ReadFrom {
+impl Label for ReadSource {
     const NAME: &'static str = "source";
     const ALL: &'static [Self] = &[Self::Writer, Self::Chunk];
 
@@ -130,17 +130,17 @@ pub(crate) struct Metrics {
     push_latency: Histogram,
     pushed_records: Counter,
     pushed_bytes: Counter,
-    read: Counters<ReadFrom>,
+    read: Counters<ReadSource>,
     pub(crate) read_failures: Counter,
     pub(crate) attach_failures: Counter,
 }
 
 impl Metrics {
     /// Records that batches were read.
-    pub(crate) fn read(&self, origin: Origin, bytes: usize) {
+    pub(crate) fn read(&self, origin: BatchOrigin, bytes: usize) {
         let from = match origin {
-            Origin::Writer => ReadFrom::Writer,
-            Origin::Chunk => ReadFrom::Chunk,
+            BatchOrigin::Writer => ReadSource::Writer,
+            BatchOrigin::Chunk => ReadSource::Chunk,
         };
         self.read.inc_by(from, u64::try_from(bytes).unwrap_or(u64::MAX));
     }
@@ -157,7 +157,7 @@ impl Metrics {
         pushed: &PushSummary,
         took: Duration,
         answer: Option<Answer>,
-    ) -> Result<Step, ProtocolViolation> {
+    ) -> Result<PushAction, ProtocolViolation> {
         let classified = PushOutcome::from(answer.as_ref());
         let step = next_step(pushed, answer);
         let outcome = if step.is_ok() { classified } else { PushOutcome::Invalid };
@@ -171,7 +171,7 @@ impl Metrics {
     }
 
     /// Builds the registry with all metrics of the pusher.
-    pub(crate) fn registry(&self, board: Board, certificate: WatchCertificate) -> Registry {
+    pub(crate) fn registry(&self, board: StatusBoard, certificate: WatchCertificate) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
         self.register(&mut registry);
         register(&mut registry, BoardCollector(board));
@@ -232,7 +232,7 @@ impl Metrics {
 }
 
 /// Collects the gauges from the status board at scrape time.
-struct BoardCollector(Board);
+struct BoardCollector(StatusBoard);
 
 impl Collector for BoardCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {

@@ -52,7 +52,7 @@ impl PushSummary {
 
 /// The action to take after a push response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum PushAction {
     /// The application stored this position. Continue from there.
     Accepted(Position),
     /// The application accepted none of the records. Retry them after a backoff.
@@ -67,7 +67,7 @@ pub(crate) enum Step {
     /// it first, so that the halt does not hold them back.
     PushBefore(Offset),
     /// Halt the stream.
-    Halt(Halt),
+    Halt(HaltReason),
 }
 
 /// A response that violates the push protocol, which indicates a bug in the application.
@@ -117,7 +117,7 @@ pub(crate) enum ProtocolViolation {
 /// The reason why a stream is halted until a user intervenes. A halt ends when the application's
 /// stored position changes. The pusher never skips records or resets the position by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Halt {
+pub(crate) enum HaltReason {
     /// The name now belongs to a different stream, as confirmed by the leader.
     StreamReplaced {
         stored: Position,
@@ -151,7 +151,7 @@ pub(crate) enum Halt {
     },
 }
 
-impl Halt {
+impl HaltReason {
     /// Returns the state to report for this halt.
     pub(crate) fn state(&self) -> PushState {
         match self {
@@ -164,7 +164,7 @@ impl Halt {
     }
 }
 
-impl fmt::Display for Halt {
+impl fmt::Display for HaltReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::StreamReplaced { stored, now } => write!(
@@ -208,22 +208,25 @@ impl fmt::Display for Halt {
 pub(crate) fn next_step(
     pushed: &PushSummary,
     answer: Option<Answer>,
-) -> Result<Step, ProtocolViolation> {
+) -> Result<PushAction, ProtocolViolation> {
     match answer.ok_or(ProtocolViolation::Empty)? {
         Answer::Accepted(pb::Accepted { next }) => accepted(pushed, next),
         Answer::WrongOffset(pb::WrongOffset { stored }) => wrong_offset(pushed, stored),
-        Answer::NotReady(pb::NotReady { retry_after_ms: 0 }) => Ok(Step::Wait(None)),
+        Answer::NotReady(pb::NotReady { retry_after_ms: 0 }) => Ok(PushAction::Wait(None)),
         Answer::NotReady(pb::NotReady { retry_after_ms }) => {
-            Ok(Step::Wait(Some(Duration::from_millis(retry_after_ms.into()))))
+            Ok(PushAction::Wait(Some(Duration::from_millis(retry_after_ms.into()))))
         }
         Answer::Rejected(pb::Rejected { offset, reason }) => {
             let offset = Offset::new(offset);
             if !(pushed.first()..pushed.next.offset).contains(&offset) {
                 Err(ProtocolViolation::RejectedOutside { offset })
             } else if offset == pushed.first() {
-                Ok(Step::Halt(Halt::Rejected { offset, reason: truncate_reason(reason) }))
+                Ok(PushAction::Halt(HaltReason::Rejected {
+                    offset,
+                    reason: truncate_reason(reason),
+                }))
             } else {
-                Ok(Step::PushBefore(offset))
+                Ok(PushAction::PushBefore(offset))
             }
         }
     }
@@ -232,12 +235,12 @@ pub(crate) fn next_step(
 fn accepted(
     pushed: &PushSummary,
     accepted: Option<pb::Position>,
-) -> Result<Step, ProtocolViolation> {
+) -> Result<PushAction, ProtocolViolation> {
     let accepted = accepted.ok_or(ProtocolViolation::MissingPosition)?;
     let accepted =
         Position::try_from(accepted).map_err(|_invalid| ProtocolViolation::MissingPosition)?;
     if pushed.base == Some(accepted) && pushed.records > 0 {
-        return Ok(Step::AcceptedNothing);
+        return Ok(PushAction::AcceptedNothing);
     }
     // A new epoch is introduced through `next`, so every position after the base has its epoch.
     let PushSummary { base, next, .. } = *pushed;
@@ -250,7 +253,7 @@ fn accepted(
         None => accepted == next,
     };
     if in_range || base == Some(accepted) {
-        Ok(Step::Accepted(accepted))
+        Ok(PushAction::Accepted(accepted))
     } else {
         Err(ProtocolViolation::AcceptedOutside { accepted, next })
     }
@@ -259,9 +262,9 @@ fn accepted(
 fn wrong_offset(
     pushed: &PushSummary,
     stored: Option<pb::Position>,
-) -> Result<Step, ProtocolViolation> {
+) -> Result<PushAction, ProtocolViolation> {
     match (stored, pushed.base) {
-        (None, Some(_)) => Ok(Step::StartOver),
+        (None, Some(_)) => Ok(PushAction::StartOver),
         (None, None) => Err(ProtocolViolation::FirstNotStored { next: pushed.next }),
         (Some(stored), base) => {
             let stored = Position::try_from(stored).map_err(|invalid| {
@@ -269,14 +272,14 @@ fn wrong_offset(
             })?;
             match base {
                 Some(base) if base == stored => Err(ProtocolViolation::OffsetNotWrong { base }),
-                Some(_) | None => Ok(Step::Resume(stored)),
+                Some(_) | None => Ok(PushAction::Resume(stored)),
             }
         }
     }
 }
 
 /// Returns the start position for an application that has no stored position.
-pub(crate) fn first_position(start_from: StartFrom, stream: Stream) -> Position {
+pub(crate) fn first_position(start_from: StartFrom, stream: StreamView) -> Position {
     let offset = match start_from {
         StartFrom::Unspecified | StartFrom::Earliest if Canary::SkipsAtFirstPush.is_planted() => {
             stream.next_offset
@@ -289,7 +292,7 @@ pub(crate) fn first_position(start_from: StartFrom, stream: Stream) -> Position 
 
 /// The leader's view of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stream {
+pub(crate) struct StreamView {
     /// The id of the stream that currently has the name.
     pub(crate) stream_id: StreamId,
     /// The current epoch.
@@ -300,7 +303,7 @@ pub(crate) struct Stream {
     pub(crate) next_offset: Offset,
 }
 
-impl TryFrom<&pb::StreamInfo> for Stream {
+impl TryFrom<&pb::StreamInfo> for StreamView {
     type Error = pyramid_protocol::offset::InvalidStreamId;
 
     fn try_from(info: &pb::StreamInfo) -> Result<Self, Self::Error> {
@@ -317,9 +320,9 @@ impl TryFrom<&pb::StreamInfo> for Stream {
 
 /// The action to take after a read at the application's position was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum RefusalAction {
     /// Halt the stream.
-    Halt(Halt),
+    Halt(HaltReason),
     /// The refusal may come from a stale replica. Query the leader and use [`check_against_leader`].
     QueryLeader,
     /// Retry the read after a backoff.
@@ -327,23 +330,23 @@ pub(crate) enum Verdict {
 }
 
 /// Decides how to handle a read that was refused at `stored`.
-pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Verdict {
+pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> RefusalAction {
     match refusal.reason() {
         Reason::Trimmed => {
             let first = match refusal.detail {
                 Some(Detail::FirstOffset(first)) => Some(Offset::new(first)),
                 _ => None,
             };
-            Verdict::Halt(Halt::Trimmed { stored, first })
+            RefusalAction::Halt(HaltReason::Trimmed { stored, first })
         }
         Reason::EpochChanged => {
             let safe = match refusal.detail {
                 Some(Detail::SafeOffset(safe)) => Some(Offset::new(safe)),
                 _ => None,
             };
-            Verdict::Halt(Halt::EpochChanged { stored, safe })
+            RefusalAction::Halt(HaltReason::EpochChanged { stored, safe })
         }
-        Reason::BeyondNext | Reason::StreamRecreated => Verdict::QueryLeader,
+        Reason::BeyondNext | Reason::StreamRecreated => RefusalAction::QueryLeader,
         Reason::Unspecified
         | Reason::Invalid
         | Reason::NotFound
@@ -365,14 +368,14 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Verd
         | Reason::Damaged
         | Reason::Internal
         | Reason::Unimplemented
-        | Reason::Denied => Verdict::Retry,
+        | Reason::Denied => RefusalAction::Retry,
     }
 }
 
 /// Checks a stored position against the leader's view, and returns the resulting halt, if any.
-pub(crate) fn check_against_leader(stored: Position, stream: Stream) -> Option<Halt> {
+pub(crate) fn check_against_leader(stored: Position, stream: StreamView) -> Option<HaltReason> {
     if stored.stream_id != stream.stream_id && !Canary::IgnoresStreamId.is_planted() {
-        return Some(Halt::StreamReplaced { stored, now: stream.stream_id });
+        return Some(HaltReason::StreamReplaced { stored, now: stream.stream_id });
     }
     if stored.epoch > stream.epoch {
         // The leader does not know this epoch yet.
@@ -380,9 +383,9 @@ pub(crate) fn check_against_leader(stored: Position, stream: Stream) -> Option<H
     }
     if stored.offset > stream.next_offset {
         return Some(if stored.epoch < stream.epoch {
-            Halt::EpochChanged { stored, safe: None }
+            HaltReason::EpochChanged { stored, safe: None }
         } else {
-            Halt::AheadOfStream { stored, next: stream.next_offset }
+            HaltReason::AheadOfStream { stored, next: stream.next_offset }
         });
     }
     None
@@ -394,7 +397,7 @@ mod tests {
 
     use super::*;
 
-    fn at(offset: u64) -> Position {
+    fn position_at(offset: u64) -> Position {
         in_epoch(1, offset)
     }
 
@@ -403,29 +406,29 @@ mod tests {
     }
 
     fn in_stream(stream_id: u64, offset: u64) -> Position {
-        Position { stream_id: StreamId::new(stream_id).unwrap(), ..at(offset) }
+        Position { stream_id: StreamId::new(stream_id).unwrap(), ..position_at(offset) }
     }
 
     /// The number of records in [`push`], which starts at offset 10.
     const RECORDS: u64 = 4;
 
     fn push() -> PushSummary {
-        PushSummary { base: Some(at(10)), next: at(14), records: RECORDS }
+        PushSummary { base: Some(position_at(10)), next: position_at(14), records: RECORDS }
     }
 
     fn position_check() -> PushSummary {
-        PushSummary { base: Some(at(10)), next: at(10), records: 0 }
+        PushSummary { base: Some(position_at(10)), next: position_at(10), records: 0 }
     }
 
     fn first_push() -> PushSummary {
-        PushSummary { base: None, next: at(10), records: 0 }
+        PushSummary { base: None, next: position_at(10), records: 0 }
     }
 
     fn accepted(next: Position) -> Option<Answer> {
         Some(Answer::Accepted(Accepted { next: Some(next.into()) }))
     }
 
-    fn wrong(stored: Option<Position>) -> Option<Answer> {
+    fn wrong_position(stored: Option<Position>) -> Option<Answer> {
         Some(Answer::WrongOffset(WrongOffset { stored: stored.map(pb::Position::from) }))
     }
 
@@ -433,7 +436,7 @@ mod tests {
         Some(Answer::Rejected(Rejected { offset, reason: "poison".to_owned() }))
     }
 
-    fn outside(pushed: &PushSummary, accepted: Position) -> Result<Step, ProtocolViolation> {
+    fn outside(pushed: &PushSummary, accepted: Position) -> Result<PushAction, ProtocolViolation> {
         Err(ProtocolViolation::AcceptedOutside { accepted, next: pushed.next })
     }
 
@@ -441,10 +444,15 @@ mod tests {
     fn accepted_position_must_be_within_the_push() {
         let push = push();
         for offset in 11..=14 {
-            assert_eq!(next_step(&push, accepted(at(offset))), Ok(Step::Accepted(at(offset))));
+            assert_eq!(
+                next_step(&push, accepted(position_at(offset))),
+                Ok(PushAction::Accepted(position_at(offset)))
+            );
         }
-        assert_eq!(next_step(&push, accepted(at(10))), Ok(Step::AcceptedNothing));
-        for wrong in [at(9), at(15), in_epoch(2, 12), in_epoch(0, 12), in_stream(8, 12)] {
+        assert_eq!(next_step(&push, accepted(position_at(10))), Ok(PushAction::AcceptedNothing));
+        for wrong in
+            [position_at(9), position_at(15), in_epoch(2, 12), in_epoch(0, 12), in_stream(8, 12)]
+        {
             assert_eq!(next_step(&push, accepted(wrong)), outside(&push, wrong), "{wrong}");
         }
     }
@@ -454,21 +462,24 @@ mod tests {
         let push = PushSummary { next: in_epoch(2, 14), ..push() };
         for offset in 10..=14 {
             let next = in_epoch(2, offset);
-            assert_eq!(next_step(&push, accepted(next)), Ok(Step::Accepted(next)));
+            assert_eq!(next_step(&push, accepted(next)), Ok(PushAction::Accepted(next)));
         }
         // A position in the old epoch would attribute the records to the wrong history.
-        assert_eq!(next_step(&push, accepted(at(12))), outside(&push, at(12)));
-        assert_eq!(next_step(&push, accepted(at(10))), Ok(Step::AcceptedNothing));
+        assert_eq!(next_step(&push, accepted(position_at(12))), outside(&push, position_at(12)));
+        assert_eq!(next_step(&push, accepted(position_at(10))), Ok(PushAction::AcceptedNothing));
     }
 
     #[test]
     fn position_check_must_return_the_same_offset() {
-        assert_eq!(next_step(&position_check(), accepted(at(10))), Ok(Step::Accepted(at(10))));
+        assert_eq!(
+            next_step(&position_check(), accepted(position_at(10))),
+            Ok(PushAction::Accepted(position_at(10)))
+        );
         let raised = PushSummary { next: in_epoch(2, 10), ..position_check() };
-        for key in [at(10), in_epoch(2, 10)] {
-            assert_eq!(next_step(&raised, accepted(key)), Ok(Step::Accepted(key)));
+        for key in [position_at(10), in_epoch(2, 10)] {
+            assert_eq!(next_step(&raised, accepted(key)), Ok(PushAction::Accepted(key)));
         }
-        for wrong in [at(9), at(11), in_epoch(2, 10)] {
+        for wrong in [position_at(9), position_at(11), in_epoch(2, 10)] {
             assert_eq!(
                 next_step(&position_check(), accepted(wrong)),
                 outside(&position_check(), wrong)
@@ -478,57 +489,76 @@ mod tests {
 
     #[test]
     fn first_push_is_accepted_exactly() {
-        assert_eq!(next_step(&first_push(), accepted(at(10))), Ok(Step::Accepted(at(10))));
-        for wrong in [at(9), at(11), in_epoch(2, 10), in_stream(8, 10)] {
+        assert_eq!(
+            next_step(&first_push(), accepted(position_at(10))),
+            Ok(PushAction::Accepted(position_at(10)))
+        );
+        for wrong in [position_at(9), position_at(11), in_epoch(2, 10), in_stream(8, 10)] {
             assert_eq!(next_step(&first_push(), accepted(wrong)), outside(&first_push(), wrong));
         }
     }
 
     #[test]
     fn wrong_offset_resumes_at_the_stored_position() {
-        for stored in [at(0), at(9), at(11), at(99), in_epoch(2, 10), in_stream(8, 10)] {
-            assert_eq!(next_step(&push(), wrong(Some(stored))), Ok(Step::Resume(stored)));
-            assert_eq!(next_step(&position_check(), wrong(Some(stored))), Ok(Step::Resume(stored)));
+        for stored in [
+            position_at(0),
+            position_at(9),
+            position_at(11),
+            position_at(99),
+            in_epoch(2, 10),
+            in_stream(8, 10),
+        ] {
+            assert_eq!(
+                next_step(&push(), wrong_position(Some(stored))),
+                Ok(PushAction::Resume(stored))
+            );
+            assert_eq!(
+                next_step(&position_check(), wrong_position(Some(stored))),
+                Ok(PushAction::Resume(stored))
+            );
         }
-        assert_eq!(next_step(&first_push(), wrong(Some(at(10)))), Ok(Step::Resume(at(10))));
+        assert_eq!(
+            next_step(&first_push(), wrong_position(Some(position_at(10)))),
+            Ok(PushAction::Resume(position_at(10)))
+        );
     }
 
     #[test]
     fn wrong_offset_equal_to_base_is_a_violation() {
-        let violation = Err(ProtocolViolation::OffsetNotWrong { base: at(10) });
-        assert_eq!(next_step(&push(), wrong(Some(at(10)))), violation);
-        assert_eq!(next_step(&position_check(), wrong(Some(at(10)))), violation);
+        let violation = Err(ProtocolViolation::OffsetNotWrong { base: position_at(10) });
+        assert_eq!(next_step(&push(), wrong_position(Some(position_at(10)))), violation);
+        assert_eq!(next_step(&position_check(), wrong_position(Some(position_at(10)))), violation);
     }
 
     #[test]
     fn lost_database_starts_over() {
-        assert_eq!(next_step(&push(), wrong(None)), Ok(Step::StartOver));
-        assert_eq!(next_step(&position_check(), wrong(None)), Ok(Step::StartOver));
+        assert_eq!(next_step(&push(), wrong_position(None)), Ok(PushAction::StartOver));
+        assert_eq!(next_step(&position_check(), wrong_position(None)), Ok(PushAction::StartOver));
     }
 
     #[test]
     fn unstored_first_position_is_a_violation() {
-        let violation = Err(ProtocolViolation::FirstNotStored { next: at(10) });
-        assert_eq!(next_step(&first_push(), wrong(None)), violation);
+        let violation = Err(ProtocolViolation::FirstNotStored { next: position_at(10) });
+        assert_eq!(next_step(&first_push(), wrong_position(None)), violation);
     }
 
     #[test]
     fn not_ready_causes_a_wait() {
         let not_ready = |retry_after_ms| Some(Answer::NotReady(NotReady { retry_after_ms }));
         for pushed in [push(), position_check(), first_push()] {
-            assert_eq!(next_step(&pushed, not_ready(0)), Ok(Step::Wait(None)));
+            assert_eq!(next_step(&pushed, not_ready(0)), Ok(PushAction::Wait(None)));
             let wait = Some(Duration::from_millis(1));
-            assert_eq!(next_step(&pushed, not_ready(1)), Ok(Step::Wait(wait)));
+            assert_eq!(next_step(&pushed, not_ready(1)), Ok(PushAction::Wait(wait)));
         }
     }
 
     #[test]
     fn only_a_pushed_record_can_be_rejected() {
-        let halt = Halt::Rejected { offset: Offset::new(10), reason: "poison".to_owned() };
-        assert_eq!(next_step(&push(), rejected(10)), Ok(Step::Halt(halt)));
+        let halt = HaltReason::Rejected { offset: Offset::new(10), reason: "poison".to_owned() };
+        assert_eq!(next_step(&push(), rejected(10)), Ok(PushAction::Halt(halt)));
         // The records before it are not accepted yet.
         for offset in 11..14 {
-            let step = Step::PushBefore(Offset::new(offset));
+            let step = PushAction::PushBefore(Offset::new(offset));
             assert_eq!(next_step(&push(), rejected(offset)), Ok(step));
         }
         for (pushed, offset) in [
@@ -547,9 +577,11 @@ mod tests {
     fn long_reason_is_truncated_at_a_char_boundary() {
         for (reason, kept) in [("é".repeat(350), 700), (format!("x{}", "é".repeat(350)), 699)] {
             let answer = Answer::Rejected(Rejected { offset: 4, reason: reason.clone() });
-            let pushed = PushSummary { base: Some(at(4)), next: at(5), records: 1 };
-            let halt = Halt::Rejected { offset: Offset::new(4), reason: reason[..kept].to_owned() };
-            assert_eq!(next_step(&pushed, Some(answer)), Ok(Step::Halt(halt)));
+            let pushed =
+                PushSummary { base: Some(position_at(4)), next: position_at(5), records: 1 };
+            let halt =
+                HaltReason::Rejected { offset: Offset::new(4), reason: reason[..kept].to_owned() };
+            assert_eq!(next_step(&pushed, Some(answer)), Ok(PushAction::Halt(halt)));
         }
     }
 
@@ -567,8 +599,8 @@ mod tests {
         assert_eq!(next_step(&push(), None), Err(ProtocolViolation::Empty));
     }
 
-    fn stream() -> Stream {
-        Stream {
+    fn stream() -> StreamView {
+        StreamView {
             stream_id: StreamId::new(7).unwrap(),
             epoch: 2,
             first_offset: Offset::new(5),
@@ -589,14 +621,14 @@ mod tests {
         for (detail, first) in [(Some(Detail::FirstOffset(5)), Some(Offset::new(5))), (None, None)]
         {
             assert_eq!(
-                classify_refused_read(at(4), &refusal(Reason::Trimmed, detail)),
-                Verdict::Halt(Halt::Trimmed { stored: at(4), first })
+                classify_refused_read(position_at(4), &refusal(Reason::Trimmed, detail)),
+                RefusalAction::Halt(HaltReason::Trimmed { stored: position_at(4), first })
             );
         }
         for (detail, safe) in [(Some(Detail::SafeOffset(3)), Some(Offset::new(3))), (None, None)] {
             assert_eq!(
-                classify_refused_read(at(4), &refusal(Reason::EpochChanged, detail)),
-                Verdict::Halt(Halt::EpochChanged { stored: at(4), safe })
+                classify_refused_read(position_at(4), &refusal(Reason::EpochChanged, detail)),
+                RefusalAction::Halt(HaltReason::EpochChanged { stored: position_at(4), safe })
             );
         }
     }
@@ -605,12 +637,15 @@ mod tests {
     fn possibly_stale_refusals_are_checked_with_the_leader() {
         for reason in [Reason::BeyondNext, Reason::StreamRecreated] {
             assert_eq!(
-                classify_refused_read(at(4), &Refusal::new(reason, "test")),
-                Verdict::QueryLeader
+                classify_refused_read(position_at(4), &Refusal::new(reason, "test")),
+                RefusalAction::QueryLeader
             );
         }
         for reason in [Reason::NotFound, Reason::Unavailable, Reason::Internal, Reason::Damaged] {
-            assert_eq!(classify_refused_read(at(4), &Refusal::new(reason, "test")), Verdict::Retry);
+            assert_eq!(
+                classify_refused_read(position_at(4), &Refusal::new(reason, "test")),
+                RefusalAction::Retry
+            );
         }
     }
 
@@ -621,14 +656,20 @@ mod tests {
             (in_epoch(2, 20), None),
             (
                 in_epoch(2, 21),
-                Some(Halt::AheadOfStream { stored: in_epoch(2, 21), next: Offset::new(20) }),
+                Some(HaltReason::AheadOfStream { stored: in_epoch(2, 21), next: Offset::new(20) }),
             ),
             // The next read checks the position against the safe offset.
             (in_epoch(1, 20), None),
-            (in_epoch(1, 21), Some(Halt::EpochChanged { stored: in_epoch(1, 21), safe: None })),
+            (
+                in_epoch(1, 21),
+                Some(HaltReason::EpochChanged { stored: in_epoch(1, 21), safe: None }),
+            ),
             // The leader does not know this epoch yet.
             (in_epoch(3, 21), None),
-            (replaced, Some(Halt::StreamReplaced { stored: replaced, now: stream().stream_id })),
+            (
+                replaced,
+                Some(HaltReason::StreamReplaced { stored: replaced, now: stream().stream_id }),
+            ),
         ] {
             assert_eq!(check_against_leader(stored, stream()), halt, "{stored}");
         }
@@ -637,14 +678,14 @@ mod tests {
     #[test]
     fn error_names_the_records_that_were_pushed() {
         assert_eq!(push().describe("slow"), "records at offsets 10 to 13: slow");
-        let single = PushSummary { next: at(11), records: 1, ..push() };
+        let single = PushSummary { next: position_at(11), records: 1, ..push() };
         assert_eq!(single.describe("slow"), "record at offset 10: slow");
         assert_eq!(position_check().describe("slow"), "slow");
     }
 
     #[test]
     fn advice_for_a_rejected_record_skips_only_this_record() {
-        let halt = Halt::Rejected { offset: Offset::new(2), reason: "poison".to_owned() };
+        let halt = HaltReason::Rejected { offset: Offset::new(2), reason: "poison".to_owned() };
         let text = halt.to_string();
         assert!(text.ends_with("store offset 3 to skip only this record"), "{text}");
     }
@@ -653,20 +694,23 @@ mod tests {
     fn each_halt_has_a_state_and_advice() {
         let halts = [
             (
-                Halt::StreamReplaced { stored: at(4), now: StreamId::new(8).unwrap() },
+                HaltReason::StreamReplaced {
+                    stored: position_at(4),
+                    now: StreamId::new(8).unwrap(),
+                },
                 PushState::HaltedStreamReplaced,
             ),
             (
-                Halt::EpochChanged { stored: at(4), safe: Some(Offset::new(3)) },
+                HaltReason::EpochChanged { stored: position_at(4), safe: Some(Offset::new(3)) },
                 PushState::HaltedEpochChanged,
             ),
-            (Halt::Trimmed { stored: at(4), first: None }, PushState::HaltedTrimmed),
+            (HaltReason::Trimmed { stored: position_at(4), first: None }, PushState::HaltedTrimmed),
             (
-                Halt::AheadOfStream { stored: at(4), next: Offset::new(3) },
+                HaltReason::AheadOfStream { stored: position_at(4), next: Offset::new(3) },
                 PushState::HaltedAheadOfStream,
             ),
             (
-                Halt::Rejected { offset: Offset::new(4), reason: "poison".to_owned() },
+                HaltReason::Rejected { offset: Offset::new(4), reason: "poison".to_owned() },
                 PushState::HaltedRejected,
             ),
         ];

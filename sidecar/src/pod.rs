@@ -32,7 +32,7 @@ use self::bootstrap::ConfigState;
 pub use self::config::{Config, Timing};
 use self::identity::Identity;
 use crate::error::Error;
-use crate::pusher::{Parts, Ports, Ready, certificate, listen, serve};
+use crate::pusher::{ListenAddresses, Ports, PusherParts, certificate, listen, serve};
 use crate::routes::{Delivery, Routes, Upstream};
 
 /// The dependencies of a pusher in a pod, which tests can replace.
@@ -71,7 +71,7 @@ impl Default for Environment {
 pub async fn run(
     config: Config,
     environment: Environment,
-    ready: oneshot::Sender<Ready>,
+    ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let local = listen(Some(config.local), std::convert::identity).await?;
@@ -110,7 +110,7 @@ pub async fn run(
     tasks.spawn(until(stop.clone(), renewing));
     tasks.spawn(until(stop.clone(), routing));
     let qualified_name = |name: &String| qualified_name(&config.namespace, name).into();
-    let parts = Parts {
+    let parts = PusherParts {
         routes,
         subscriptions: config.subscriptions.iter().map(qualified_name).collect(),
         connect_application: environment.connect,

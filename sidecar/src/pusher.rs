@@ -15,7 +15,7 @@ use pyramid_protocol::{Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_telemetry::metrics::{Certificate, Registry, WatchCertificate};
 use pyramid_telemetry::ops;
-use pyramid_tls::{Status, Tls};
+use pyramid_tls::{Tls, TlsStatus};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -23,12 +23,12 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, Timing};
 use crate::drain::Drain;
 use crate::error::Error;
-use crate::health::{Readiness, Vitals};
+use crate::health::{HealthSampler, Readiness};
 use crate::local;
 use crate::metrics::Metrics;
 use crate::push_size::{IN_FLIGHT_BYTES_MAX, InFlight};
 use crate::routes::{Delivery, Routes, Upstream};
-use crate::status::Board;
+use crate::status::StatusBoard;
 use crate::subscription::SubscriptionTask;
 
 /// The part of the pusher's memory that is set aside for connection windows and for chunk frames
@@ -77,7 +77,7 @@ impl fmt::Debug for Environment {
 
 /// The addresses of a pusher that has started serving.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ready {
+pub struct ListenAddresses {
     /// The address of the `Local` service, or `None` if it is disabled.
     pub local: Option<SocketAddr>,
     /// The address for health checks and metrics, or `None` if they are disabled.
@@ -91,7 +91,7 @@ pub struct Ready {
 /// Returns any fatal [`Error`]. An unreachable Writer or application is retried instead.
 pub async fn run(
     config: Config,
-    ready: oneshot::Sender<Ready>,
+    ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let http = HttpSettings {
@@ -162,7 +162,7 @@ pub async fn run_with(
     config: Config,
     environment: Environment,
     ports: Ports,
-    ready: oneshot::Sender<Ready>,
+    ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let Config { writers, subscriptions, pod, timing, pushes_max, readiness, .. } = config;
@@ -181,7 +181,7 @@ pub async fn run_with(
         deliveries.push((name, Delivery { upstream, application: subscription.application }));
     }
     let (_fixed, routes) = watch::channel(Arc::new(Routes::fixed(upstream, deliveries)));
-    let mut parts = Parts {
+    let mut parts = PusherParts {
         routes,
         subscriptions: names,
         connect_application,
@@ -207,7 +207,7 @@ pub async fn run_with(
 }
 
 /// The inputs from which [`serve`] assembles a pusher.
-pub(crate) struct Parts {
+pub(crate) struct PusherParts {
     /// The current routes. The sender lives as long as the pusher.
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
     /// The names of all subscriptions, including those without a route yet.
@@ -226,18 +226,24 @@ pub(crate) struct Parts {
 
 /// Runs a pusher until `shutdown`.
 pub(crate) async fn serve(
-    parts: Parts,
+    parts: PusherParts,
     ports: Ports,
-    ready: oneshot::Sender<Ready>,
+    ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let Parts { routes, subscriptions, readiness, pushes_max, timing, mut tasks, stop, .. } = parts;
+    let PusherParts {
+        routes, subscriptions, readiness, pushes_max, timing, mut tasks, stop, ..
+    } = parts;
     let Ports { local, ops } = ports;
     let metrics = Metrics::default();
-    let board = Board::new(subscriptions.iter().cloned());
+    let board = StatusBoard::new(subscriptions.iter().cloned());
     let drain = Drain::new(&stop, subscriptions.len(), timing.drain);
-    let vitals =
-        Arc::new(Vitals::new(readiness, board.clone(), routes.clone(), drain.pushing().clone()));
+    let vitals = Arc::new(HealthSampler::new(
+        readiness,
+        board.clone(),
+        routes.clone(),
+        drain.pushing().clone(),
+    ));
     let registry = metrics.registry(board.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
     let budget = ByteBudget::new(bytes(READ_AHEAD_BYTES));
@@ -274,7 +280,7 @@ pub(crate) async fn serve(
         address
     });
     // The caller may have dropped the receiver.
-    drop(ready.send(Ready { local, ops }));
+    drop(ready.send(ListenAddresses { local, ops }));
     vitals.set_serving();
     let mut outcome = Ok(());
     if tasks.is_empty() {
@@ -293,7 +299,7 @@ pub(crate) async fn serve(
 /// which happens after everything else has stopped.
 fn serve_ops(
     ops: Option<Port>,
-    vitals: &Arc<Vitals>,
+    vitals: &Arc<HealthSampler>,
     registry: Registry,
 ) -> (JoinSet<()>, Option<SocketAddr>) {
     let mut watching = JoinSet::new();
@@ -308,7 +314,7 @@ fn serve_ops(
 
 /// Returns the metrics for the current certificate.
 pub(crate) fn certificate(tls: &Tls) -> Certificate {
-    let Status { not_after_ms, reloads, reload_failures, .. } = tls.status();
+    let TlsStatus { not_after_ms, reloads, reload_failures, .. } = tls.status();
     Certificate { not_after_ms, reloads, reload_failures }
 }
 

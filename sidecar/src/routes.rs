@@ -39,13 +39,13 @@ impl PartialEq for Delivery {
 #[derive(Clone, Debug)]
 pub(crate) struct Routes {
     deliveries: BTreeMap<Arc<str>, Delivery>,
-    streams: Streams,
+    streams: StreamRoutes,
     /// The reason why there are no routes yet. It is one line and contains no object names.
     waiting_for: Option<String>,
 }
 
 #[derive(Clone, Debug)]
-enum Streams {
+enum StreamRoutes {
     /// One Writer serves all streams, under the names that the application uses.
     Single(Arc<Upstream>),
     /// The streams that a namespace may use, keyed as in the bootstrap configuration.
@@ -60,7 +60,7 @@ impl Routes {
     ) -> Self {
         Self {
             deliveries: deliveries.into_iter().collect(),
-            streams: Streams::Single(upstream),
+            streams: StreamRoutes::Single(upstream),
             waiting_for: None,
         }
     }
@@ -68,7 +68,7 @@ impl Routes {
     /// Creates empty routes for a namespace whose configuration is not available yet.
     pub(crate) fn waiting(namespace: &str, waiting_for: String) -> Self {
         let streams =
-            Streams::Namespace { namespace: namespace.to_owned(), upstreams: BTreeMap::new() };
+            StreamRoutes::Namespace { namespace: namespace.to_owned(), upstreams: BTreeMap::new() };
         Self { deliveries: BTreeMap::new(), streams, waiting_for: Some(waiting_for) }
     }
 
@@ -79,7 +79,7 @@ impl Routes {
         deliveries: BTreeMap<Arc<str>, Delivery>,
         upstreams: BTreeMap<String, Arc<Upstream>>,
     ) -> Self {
-        let streams = Streams::Namespace { namespace: namespace.to_owned(), upstreams };
+        let streams = StreamRoutes::Namespace { namespace: namespace.to_owned(), upstreams };
         Self { deliveries, streams, waiting_for: None }
     }
 
@@ -97,18 +97,20 @@ impl Routes {
     /// none.
     pub(crate) fn qualified_name(&self, stream: &str) -> String {
         match &self.streams {
-            Streams::Namespace { namespace, .. } if !stream.is_empty() && !stream.contains('/') => {
+            StreamRoutes::Namespace { namespace, .. }
+                if !stream.is_empty() && !stream.contains('/') =>
+            {
                 format!("{namespace}/{stream}")
             }
-            Streams::Namespace { .. } | Streams::Single(_) => stream.to_owned(),
+            StreamRoutes::Namespace { .. } | StreamRoutes::Single(_) => stream.to_owned(),
         }
     }
 
     /// Returns the Writer of a stream by its qualified name, or a refusal if it is not known (yet).
     pub(crate) fn upstream(&self, qualified_name: &str) -> Result<&Arc<Upstream>, Refusal> {
         let (namespace, upstreams) = match &self.streams {
-            Streams::Single(upstream) => return Ok(upstream),
-            Streams::Namespace { namespace, upstreams } => (namespace, upstreams),
+            StreamRoutes::Single(upstream) => return Ok(upstream),
+            StreamRoutes::Namespace { namespace, upstreams } => (namespace, upstreams),
         };
         if let Some(waiting_for) = &self.waiting_for {
             let message = format!("this pod has no Writer yet: {waiting_for}; retry later");

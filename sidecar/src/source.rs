@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use pyramid_client::budget::BytePermit;
-use pyramid_client::read::{self, Batches, Item};
+use pyramid_client::read::{self, Batches, ReadEvent};
 use pyramid_client::{ByteBudget, Client, Reader};
 use pyramid_protocol::limits::PUSH_BYTES_MAX;
 use pyramid_protocol::{Batch, Offset, Position, StreamName, batch};
@@ -23,7 +23,7 @@ const FIELD_LEN_MAX: usize = 6;
 const READ_AHEAD_BYTES: usize = 3 * PUSH_BYTES_MAX;
 
 /// Reads one stream, starting at a position.
-pub(crate) struct Source {
+pub(crate) struct StreamSource {
     reader: Reader,
     budget: ByteBudget,
     /// The start of the first buffered batch, in the stream's current epoch.
@@ -74,7 +74,7 @@ pub(crate) struct ReadContext {
     pub(crate) metrics: Metrics,
 }
 
-impl Source {
+impl StreamSource {
     /// Creates a source that starts reading at `position` when it is first polled.
     pub(crate) fn open(
         read_context: &ReadContext,
@@ -105,20 +105,20 @@ impl Source {
     /// Reads the next item into the buffer. This method is cancel safe.
     pub(crate) async fn fill(&mut self) {
         match self.reader.next().await {
-            Some(Ok(Item::Started { position, first_offset: _, next_offset })) => {
+            Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset })) => {
                 self.interrupted = None;
                 // Everything buffered is at or below a position that is valid in this epoch.
                 self.position.epoch = position.epoch;
                 self.is_live = false;
                 self.observe_end(next_offset);
             }
-            Some(Ok(Item::Batches(batches))) => {
+            Some(Ok(ReadEvent::Batches(batches))) => {
                 if let Err(error) = self.buffer(batches) {
                     self.end = Some(read::Error::NoAnswer { last: error.to_string() });
                 }
             }
-            Some(Ok(Item::CaughtUp(next))) => self.caught_up(next),
-            Some(Ok(Item::Interrupted(message))) => {
+            Some(Ok(ReadEvent::CaughtUp(next))) => self.caught_up(next),
+            Some(Ok(ReadEvent::Interrupted(message))) => {
                 self.metrics.read_failures.inc();
                 self.is_live = false;
                 self.interrupted = Some(message);
@@ -278,13 +278,13 @@ mod tests {
     use std::time::Duration;
 
     use pyramid_client::connection;
-    use pyramid_client::read::Origin;
+    use pyramid_client::read::BatchOrigin;
     use pyramid_protocol::limits::APPEND_BYTES_MAX;
     use pyramid_protocol::{Records, StreamId};
 
     use super::*;
 
-    fn at(offset: u64) -> Position {
+    fn position_at(offset: u64) -> Position {
         Position { stream_id: StreamId::new(7).unwrap(), epoch: 1, offset: Offset::new(offset) }
     }
 
@@ -297,7 +297,7 @@ mod tests {
     }
 
     /// Returns a source at offset 10 that has buffered these batches, and its budget.
-    async fn source(batches: Vec<Batch>) -> (Source, ByteBudget) {
+    async fn source(batches: Vec<Batch>) -> (StreamSource, ByteBudget) {
         let client = Client::new(connection::Options::tcp(vec!["127.0.0.1:1".to_owned()])).unwrap();
         let budget = ByteBudget::new(64 << 20);
         let read_context = ReadContext {
@@ -306,9 +306,9 @@ mod tests {
             budget: budget.clone(),
             metrics: Metrics::default(),
         };
-        let mut source = Source::open(&read_context, &"a".parse().unwrap(), at(10));
+        let mut source = StreamSource::open(&read_context, &"a".parse().unwrap(), position_at(10));
         let permit = budget.share().hold(batches.iter().map(Batch::encoded_len).sum()).await;
-        source.buffer(Batches { batches, permit, origin: Origin::Writer }).unwrap();
+        source.buffer(Batches { batches, permit, origin: BatchOrigin::Writer }).unwrap();
         (source, budget)
     }
 
@@ -330,7 +330,7 @@ mod tests {
         ] {
             let load = source.load(bytes_max, u64::MAX).unwrap();
             assert_eq!(offsets(&load), base_offsets, "at most {bytes_max}");
-            assert_eq!((load.records, load.next), (next - 10, at(next)));
+            assert_eq!((load.records, load.next), (next - 10, position_at(next)));
         }
     }
 
@@ -346,37 +346,37 @@ mod tests {
             assert!(batches.iter().all(|batch| batch.verify().is_ok()));
             assert_eq!(batches.iter().map(|batch| batch.record_count).collect::<Vec<_>>(), counts);
             let records = records_max.min(5);
-            assert_eq!((load.records, load.next), (records, at(10 + records)));
+            assert_eq!((load.records, load.next), (records, position_at(10 + records)));
         }
     }
 
     #[tokio::test]
     async fn accepted_batches_are_released() {
         let (mut source, budget) = source(vec![batch(10, 2, 100), batch(12, 2, 100)]).await;
-        assert_eq!(source.advance(at(12)), Ok(true));
+        assert_eq!(source.advance(position_at(12)), Ok(true));
         assert_eq!(offsets(&source.load(usize::MAX, u64::MAX).unwrap()), [12]);
-        assert_eq!(source.advance(at(13)), Ok(true));
+        assert_eq!(source.advance(position_at(13)), Ok(true));
         let load = source.load(usize::MAX, u64::MAX).unwrap();
-        assert_eq!((offsets(&load), load.records, load.next), (vec![13], 1, at(14)));
+        assert_eq!((offsets(&load), load.records, load.next), (vec![13], 1, position_at(14)));
         Batch::decode(load.batches[0].clone()).unwrap().verify().unwrap();
-        assert_eq!(source.advance(at(14)), Ok(true));
+        assert_eq!(source.advance(position_at(14)), Ok(true));
         assert_eq!((source.is_empty(), source.buffered_bytes, budget.free()), (true, 0, 64 << 20));
     }
 
     #[tokio::test]
     async fn position_outside_the_buffer_needs_a_new_read() {
         let elsewhere = [
-            at(9),
-            at(15),
-            Position { epoch: 2, ..at(12) },
-            Position { stream_id: StreamId::new(8).unwrap(), ..at(12) },
+            position_at(9),
+            position_at(15),
+            Position { epoch: 2, ..position_at(12) },
+            Position { stream_id: StreamId::new(8).unwrap(), ..position_at(12) },
         ];
         let (mut source, _budget) = source(vec![batch(10, 4, 100)]).await;
         for stored in elsewhere {
             assert_eq!(source.advance(stored), Ok(false), "{stored}");
         }
-        assert_eq!(source.advance(at(10)), Ok(true));
-        assert_eq!(source.load(usize::MAX, u64::MAX).unwrap().next, at(14));
+        assert_eq!(source.advance(position_at(10)), Ok(true));
+        assert_eq!(source.load(usize::MAX, u64::MAX).unwrap().next, position_at(14));
     }
 
     fn large(base: u64) -> Batch {
@@ -385,7 +385,7 @@ mod tests {
 
     async fn more(base: u64, budget: &ByteBudget) -> Batches {
         let permit = budget.share().hold(1).await;
-        Batches { batches: vec![large(base)], permit, origin: Origin::Writer }
+        Batches { batches: vec![large(base)], permit, origin: BatchOrigin::Writer }
     }
 
     #[tokio::test]
@@ -415,7 +415,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(source.end_of_stream(), stream_end(20, started));
         // The buffer is empty, but the Writer has not reported that the read has caught up.
-        source.advance(at(12)).unwrap();
+        source.advance(position_at(12)).unwrap();
         assert_eq!(source.end_of_stream(), stream_end(20, started));
         source.caught_up(Offset::new(12));
         tokio::time::advance(Duration::from_secs(3)).await;

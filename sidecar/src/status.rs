@@ -1,4 +1,4 @@
-//! [`Board`]: the shared status of all streams, for reports, metrics and the `Local` service.
+//! [`StatusBoard`]: the shared status of all streams, for reports, metrics and the `Local` service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct StreamKey {
 
 /// The push status of one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Status {
+pub(crate) struct PushStatus {
     /// The position that the application last stored, if known.
     pub(crate) accepted: Option<Position>,
     pub(crate) state: PushState,
@@ -64,24 +64,25 @@ impl FailedPush {
 
 /// The status board that all tasks of a pusher share. Clones are cheap.
 #[derive(Clone, Debug)]
-pub(crate) struct Board(Arc<Inner>);
+pub(crate) struct StatusBoard(Arc<BoardInner>);
 
 #[derive(Debug)]
-struct Inner {
-    statuses: Mutex<BTreeMap<StreamKey, Status>>,
+struct BoardInner {
+    statuses: Mutex<BTreeMap<StreamKey, PushStatus>>,
     /// A counter that increases with every status change.
     version: watch::Sender<u64>,
     /// The attachment state of each subscription. The set of subscriptions is fixed.
-    links: BTreeMap<Arc<str>, Link>,
+    links: BTreeMap<Arc<str>, AttachmentState>,
     /// The streams that have caught up at least once.
     caught_up: Mutex<BTreeSet<StreamKey>>,
 }
 
-impl Board {
+impl StatusBoard {
     /// Creates a board for these subscriptions.
     pub(crate) fn new(subscriptions: impl IntoIterator<Item = Arc<str>>) -> Self {
-        let links = subscriptions.into_iter().map(|name| (name, Link::default())).collect();
-        Self(Arc::new(Inner {
+        let links =
+            subscriptions.into_iter().map(|name| (name, AttachmentState::default())).collect();
+        Self(Arc::new(BoardInner {
             statuses: Mutex::default(),
             version: watch::Sender::new(0),
             links,
@@ -90,7 +91,7 @@ impl Board {
     }
 
     /// Updates the status of a stream, adding it if necessary. Returns whether the status changed.
-    pub(crate) fn update(&self, key: &StreamKey, change: impl FnOnce(&mut Status)) -> bool {
+    pub(crate) fn update(&self, key: &StreamKey, change: impl FnOnce(&mut PushStatus)) -> bool {
         let mut statuses = self.0.statuses.lock();
         let status = statuses.entry(key.clone()).or_default();
         let before = status.clone();
@@ -155,7 +156,7 @@ impl Board {
     }
 
     /// Returns the status of a stream in every subscription that includes it.
-    pub(crate) fn statuses_of(&self, stream: &str) -> Vec<Status> {
+    pub(crate) fn statuses_of(&self, stream: &str) -> Vec<PushStatus> {
         self.0
             .statuses
             .lock()
@@ -223,7 +224,7 @@ impl Board {
     pub(crate) fn lagging(&self) -> (usize, usize) {
         let statuses = self.0.statuses.lock();
         let caught_up = self.0.caught_up.lock();
-        let is_lagging = |(key, status): &(&StreamKey, &Status)| {
+        let is_lagging = |(key, status): &(&StreamKey, &PushStatus)| {
             status.state != PushState::Standby && !caught_up.contains(*key)
         };
         let lagging = statuses.iter().filter(is_lagging).count();
@@ -252,7 +253,7 @@ impl Board {
 
 /// The attachment state of one subscription.
 #[derive(Debug, Default)]
-struct Link {
+struct AttachmentState {
     attached: AtomicBool,
     last: LastTrue,
     /// The sequence numbers of the last received and the last applied assignment.
@@ -270,9 +271,9 @@ pub(crate) struct LinkStatus {
     pub(crate) knows_streams: bool,
 }
 
-/// The guard returned by [`Board::attach`].
+/// The guard returned by [`StatusBoard::attach`].
 pub(crate) struct AttachGuard {
-    board: Board,
+    board: StatusBoard,
     subscription: Arc<str>,
 }
 
@@ -286,7 +287,7 @@ impl Drop for AttachGuard {
     }
 }
 
-fn report(key: &StreamKey, status: &Status) -> pb::StreamReport {
+fn report(key: &StreamKey, status: &PushStatus) -> pb::StreamReport {
     let retrying = status.retrying_since.map(|since| since.elapsed());
     pb::StreamReport {
         stream: key.stream.to_string(),
@@ -305,7 +306,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn report_includes_the_retry_duration() {
         let subscription: Arc<str> = "s".into();
-        let board = Board::new([Arc::clone(&subscription)]);
+        let board = StatusBoard::new([Arc::clone(&subscription)]);
         let key = StreamKey { subscription, stream: "a".parse().unwrap() };
         let mut retrying = Vec::new();
         for (state, push_records) in [

@@ -21,11 +21,12 @@ use crate::health::has_caught_up;
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
 use crate::negotiation::{
-    Halt, PushSummary, Step, Stream, Verdict, check_against_leader, classify_refused_read,
+    HaltReason, PushAction, PushSummary, RefusalAction, StreamView, check_against_leader,
+    classify_refused_read,
 };
 use crate::push_size::{InFlight, PushSize};
-use crate::source::{PushContent, ReadContext, Source};
-use crate::status::{Board, FailedPush, StreamKey};
+use crate::source::{PushContent, ReadContext, StreamSource};
+use crate::status::{FailedPush, StatusBoard, StreamKey};
 
 /// The number of consecutive failures after which the read-ahead buffer is released for other
 /// streams. It is refilled when the application recovers.
@@ -45,9 +46,9 @@ pub(crate) struct Settings {
 
 /// The state that the workers of a subscription share.
 #[derive(Clone, Debug)]
-pub(crate) struct Shared {
+pub(crate) struct WorkerContext {
     pub(crate) read_context: ReadContext,
-    pub(crate) board: Board,
+    pub(crate) board: StatusBoard,
     /// Limits the concurrent pushes to one application.
     pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) in_flight: InFlight,
@@ -57,7 +58,7 @@ pub(crate) struct Shared {
 
 /// Pushes one stream.
 pub(crate) struct StreamWorker {
-    shared: Shared,
+    shared: WorkerContext,
     key: StreamKey,
     application: Application,
     settings: watch::Receiver<Settings>,
@@ -70,8 +71,8 @@ pub(crate) struct StreamWorker {
     /// Whether the application's position must be checked before more records are pushed.
     needs_check: bool,
     /// The reason why the stream is halted, if it is.
-    halt: Option<Halt>,
-    source: Option<Source>,
+    halt: Option<HaltReason>,
+    source: Option<StreamSource>,
     delays: RetryDelays,
     size: PushSize,
     /// The last push with records that failed, until the application accepts records.
@@ -92,7 +93,7 @@ enum PushResult {
 
 impl StreamWorker {
     pub(crate) fn new(
-        shared: Shared,
+        shared: WorkerContext,
         key: StreamKey,
         application: Application,
         settings: watch::Receiver<Settings>,
@@ -154,7 +155,7 @@ impl StreamWorker {
         if self.disconnects.has_changed().unwrap_or(false) {
             self.disconnects.mark_unchanged();
             self.needs_check = true;
-            self.halt.take_if(|halt| matches!(halt, Halt::Rejected { .. }));
+            self.halt.take_if(|halt| matches!(halt, HaltReason::Rejected { .. }));
         }
     }
 
@@ -180,7 +181,7 @@ impl StreamWorker {
         }
         // A position check can also introduce a new epoch, once a read has confirmed it at this
         // offset.
-        let confirmed = self.source.as_ref().map(Source::position).filter(|position| {
+        let confirmed = self.source.as_ref().map(StreamSource::position).filter(|position| {
             (position.stream_id, position.offset) == (stored.stream_id, stored.offset)
         });
         let next = confirmed.unwrap_or(stored);
@@ -199,7 +200,8 @@ impl StreamWorker {
     /// attention.
     async fn deliver(&mut self, stored: Position) -> Result<(), WorkerStopped> {
         if self.source.is_none() {
-            self.source = Some(Source::open(&self.shared.read_context, &self.key.stream, stored));
+            self.source =
+                Some(StreamSource::open(&self.shared.read_context, &self.key.stream, stored));
         }
         let Some(source) = &mut self.source else { return Ok(()) };
         if let Some(error) = source.end().cloned() {
@@ -281,7 +283,7 @@ impl StreamWorker {
         }
         if load.records > 0 {
             self.report_progress(PushState::Pushing);
-            let known = self.source.as_ref().map_or(load.next.offset, Source::stream_next);
+            let known = self.source.as_ref().map_or(load.next.offset, StreamSource::stream_next);
             self.shared.board.update(&self.key, |status| {
                 status.push_records = load.records;
                 status.stream_next = status.stream_next.max(known);
@@ -338,7 +340,7 @@ impl StreamWorker {
     }
 
     fn request(&self, base: Option<Position>, load: PushContent) -> pb::PushRequest {
-        let known = self.source.as_ref().map_or(Offset::START, Source::stream_next);
+        let known = self.source.as_ref().map_or(Offset::START, StreamSource::stream_next);
         pb::PushRequest {
             subscription: self.key.subscription.to_string(),
             stream: self.key.stream.to_string(),
@@ -368,11 +370,11 @@ impl StreamWorker {
         };
         self.needs_check = false;
         match step {
-            Step::Accepted(position) => {
+            PushAction::Accepted(position) => {
                 self.accepted(pushed, took, position);
                 Ok(PushResult::At(position))
             }
-            Step::Resume(position) => {
+            PushAction::Resume(position) => {
                 tracing::info!(
                     stream = %self.key.stream, subscription = &*self.key.subscription,
                     "resuming at the application's position {position}"
@@ -384,7 +386,7 @@ impl StreamWorker {
                 self.pause(Some(wait)).await?;
                 Ok(PushResult::At(position))
             }
-            Step::StartOver => {
+            PushAction::StartOver => {
                 tracing::warn!(
                     stream = %self.key.stream, subscription = &*self.key.subscription,
                     "the application has lost its position; starting over"
@@ -398,13 +400,13 @@ impl StreamWorker {
                 self.pause(Some(wait)).await?;
                 Ok(PushResult::Failed)
             }
-            Step::AcceptedNothing => {
+            PushAction::AcceptedNothing => {
                 let message = "the application accepted none of the records; it should return NotReady if \
                  it cannot process them now";
                 self.size.failed(pushed.records, false);
                 self.push_failed(pushed, PushOutcome::Invalid.text(), message).await
             }
-            Step::Wait(advised) => {
+            PushAction::Wait(advised) => {
                 // `NotReady` is unrelated to the records, so the push size stays the same.
                 let message = "the application is not ready";
                 let error = self.remember_failure(pushed, PushOutcome::NotReady.text(), message);
@@ -412,11 +414,11 @@ impl StreamWorker {
                     self.delays.not_ready(advised, self.shared.read_context.client.entropy());
                 self.retry_after(wait, error).await
             }
-            Step::PushBefore(rejected) => {
+            PushAction::PushBefore(rejected) => {
                 self.size.rejected(pushed.records, rejected);
                 Ok(PushResult::Failed)
             }
-            Step::Halt(halt) => {
+            PushAction::Halt(halt) => {
                 self.halt(halt);
                 Ok(PushResult::Failed)
             }
@@ -457,7 +459,7 @@ impl StreamWorker {
         });
     }
 
-    fn halt(&mut self, halt: Halt) {
+    fn halt(&mut self, halt: HaltReason) {
         self.failed_push = None;
         let (state, message) = (halt.state(), halt.to_string());
         if self.set_state(state, message.clone()) {
@@ -614,13 +616,13 @@ impl StreamWorker {
             read::Error::NoAnswer { last } => return self.back_off(last).await.map(drop),
         };
         let halt = match classify_refused_read(stored, &refusal) {
-            Verdict::Halt(halt) => Some(halt),
-            Verdict::QueryLeader => {
+            RefusalAction::Halt(halt) => Some(halt),
+            RefusalAction::QueryLeader => {
                 let Some(stream) = self.fetch_from_leader().await? else { return Ok(()) };
                 self.set_stream_next(stream.next_offset);
                 check_against_leader(stored, stream)
             }
-            Verdict::Retry => None,
+            RefusalAction::Retry => None,
         };
         let Some(halt) = halt else { return self.back_off(refusal.message).await.map(drop) };
         self.halt(halt);
@@ -628,7 +630,7 @@ impl StreamWorker {
     }
 
     /// Fetches the leader's view of the stream. On failure, backs off and returns `None`.
-    async fn fetch_from_leader(&mut self) -> Result<Option<Stream>, WorkerStopped> {
+    async fn fetch_from_leader(&mut self) -> Result<Option<StreamView>, WorkerStopped> {
         let request =
             pb::GetStreamRequest { stream: self.key.stream.to_string(), min_next_offset: None };
         let client = self.shared.read_context.client.clone();
@@ -637,7 +639,7 @@ impl StreamWorker {
             () = self.stop.cancelled() => return Err(WorkerStopped),
             answer = client.get_stream(request) => answer,
         };
-        let message = match answer.as_ref().map(Stream::try_from) {
+        let message = match answer.as_ref().map(StreamView::try_from) {
             Ok(Ok(stream)) => return Ok(Some(stream)),
             Ok(Err(no_id)) => no_id.to_string(),
             Err(connection::Error::Refused(refusal)) => {
@@ -678,7 +680,7 @@ impl StreamWorker {
 }
 
 /// Reads ahead into `source`. Without a source, the future never completes.
-async fn fill(source: Option<&mut Source>) {
+async fn fill(source: Option<&mut StreamSource>) {
     match source {
         Some(source) => source.fill().await,
         None => std::future::pending().await,

@@ -23,8 +23,8 @@ use crate::metrics::Metrics;
 use crate::push_size::InFlight;
 use crate::routes::{Delivery, Routes};
 use crate::source::ReadContext;
-use crate::status::{Board, StreamKey};
-use crate::stream_worker::{Settings, Shared, StreamWorker};
+use crate::status::{StatusBoard, StreamKey};
+use crate::stream_worker::{Settings, StreamWorker, WorkerContext};
 
 /// Keeps one subscription attached and pushes its streams.
 pub(crate) struct SubscriptionTask {
@@ -34,7 +34,7 @@ pub(crate) struct SubscriptionTask {
     /// The transport to the application.
     pub(crate) connect: Arc<dyn Connect>,
     pub(crate) pod: String,
-    pub(crate) board: Board,
+    pub(crate) board: StatusBoard,
     pub(crate) metrics: Metrics,
     pub(crate) memory: ByteBudget,
     pub(crate) push_slots: Arc<Semaphore>,
@@ -103,7 +103,7 @@ impl SubscriptionTask {
             assignment,
             metrics: self.metrics.clone(),
         };
-        let shared = Shared {
+        let shared = WorkerContext {
             read_context: ReadContext {
                 client: upstream.client.clone(),
                 fetcher: upstream.fetcher.clone(),
@@ -135,7 +135,7 @@ impl SubscriptionTask {
 
 /// The workers of one subscription.
 pub(crate) struct Workers {
-    shared: Shared,
+    shared: WorkerContext,
     subscription: Arc<str>,
     application: Application,
     running: BTreeMap<StreamName, RunningWorker>,
@@ -149,7 +149,11 @@ struct RunningWorker {
 }
 
 impl Workers {
-    pub(crate) fn new(shared: Shared, subscription: Arc<str>, application: Application) -> Self {
+    pub(crate) fn new(
+        shared: WorkerContext,
+        subscription: Arc<str>,
+        application: Application,
+    ) -> Self {
         Self { shared, subscription, application, running: BTreeMap::new(), tasks: JoinSet::new() }
     }
 

@@ -1,7 +1,7 @@
 //! Tests that `lastTransitionTime` changes only with the status.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use pyramid_crds::condition::{ConditionStatus, Observation, is_true, reasons, types};
+use pyramid_crds::condition::{ConditionContext, ConditionStatus, is_true, reasons, types};
 use serde_json::json;
 
 fn time(text: &str) -> Time {
@@ -22,7 +22,7 @@ fn ready(status: &str) -> Vec<Condition> {
 
 fn ready_now(previous: &[Condition]) -> Condition {
     let now = time("2030-01-02T12:00:00Z");
-    Observation { previous, generation: 2, now }.condition(
+    ConditionContext { previous, generation: 2, now }.condition(
         types::READY,
         ConditionStatus::True,
         reasons::READY,

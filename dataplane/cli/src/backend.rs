@@ -9,7 +9,7 @@ use pyramid_protocol::StreamName;
 
 use crate::admin::Admin;
 use crate::cluster;
-use crate::connection::{Args, Target, managed_by_operator};
+use crate::connection::{Args, WriterTarget, managed_by_operator};
 
 /// The flags that select a Writer or a cluster.
 #[derive(Clone, Debug, clap::Args)]
@@ -28,7 +28,7 @@ pub(crate) struct BackendArgs {
 
 /// The system that hosts the streams.
 pub(crate) enum Backend {
-    Writer(Box<Target>),
+    Writer(Box<WriterTarget>),
     Cluster(cluster::Args),
 }
 
@@ -56,7 +56,10 @@ impl BackendArgs {
     }
 
     /// Returns the Writer of a stream and the name of the stream on that Writer.
-    pub(crate) async fn target_of(self, name: StreamName) -> anyhow::Result<(Target, StreamName)> {
+    pub(crate) async fn target_of(
+        self,
+        name: StreamName,
+    ) -> anyhow::Result<(WriterTarget, StreamName)> {
         match self.resolve()? {
             Backend::Writer(target) => Ok((*target, name)),
             Backend::Cluster(cluster) => cluster.open().await?.target_of(&name).await,

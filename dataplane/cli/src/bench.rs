@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use futures::StreamExt;
-use pyramid_client::read::{Item, Options, Origin, Start};
+use pyramid_client::read::{BatchOrigin, Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
 use pyramid_protocol::limits::APPEND_RECORDS_MAX;
 use pyramid_protocol::{Offset, StreamName};
@@ -18,10 +18,10 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::harness::{BenchResult, Latency, Rate, StopCondition, TempStream, Workload};
-use crate::connection::{self, Access, ChunkArgs, Target};
-use crate::output::{Output, Progress, pluralize, print_notice};
-use crate::signals::{Interrupt, Interrupted};
+use self::harness::{BenchResult, Latency, StopCondition, TempStream, Throughput, Workload};
+use crate::connection::{self, AccessMethod, ChunkArgs, WriterTarget};
+use crate::output::{Output, ProgressIndicator, pluralize, print_notice};
+use crate::signals::{InterruptedError, ShutdownSignal};
 use crate::stream::control::seal_stream;
 
 #[derive(Debug, clap::Args)]
@@ -66,12 +66,12 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         "all traffic goes through the API server, which a benchmark would overload",
     )?;
     let target = connection.target()?;
-    let interrupt = Interrupt::listen()?;
+    let interrupt = ShutdownSignal::listen()?;
     let seal_manually = matches!(command, WriterBenchmark::Read(_));
     let mut temp = TempStream::create(&target, seal_manually).await?;
     let result = tokio::select! {
         biased;
-        () = interrupt.requested() => Err(Interrupted.into()),
+        () = interrupt.requested() => Err(InterruptedError.into()),
         result = measure(command, &target, &mut temp) => result,
     };
     let removed = temp.remove().await;
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 
 async fn measure(
     command: WriterBenchmark,
-    target: &Target,
+    target: &WriterTarget,
     temp: &mut TempStream,
 ) -> anyhow::Result<BenchResult> {
     match command {
@@ -146,7 +146,7 @@ struct AppendArgs {
 
 async fn run_append(
     args: AppendArgs,
-    target: &Target,
+    target: &WriterTarget,
     temp: &TempStream,
 ) -> anyhow::Result<BenchResult> {
     let AppendArgs { producers, records, record_bytes, in_flight, seconds, appends, shipped } =
@@ -154,11 +154,11 @@ async fn run_append(
     let (end, progress) = match appends {
         Some(appends) => (
             StopCondition::Appends(appends),
-            Progress::records(appends.saturating_mul(records.into())),
+            ProgressIndicator::records(appends.saturating_mul(records.into())),
         ),
         None => {
             let time = Duration::from_secs(seconds.into());
-            (StopCondition::After(time), Progress::records_for(time))
+            (StopCondition::After(time), ProgressIndicator::records_for(time))
         }
     };
     let load = Workload {
@@ -178,7 +178,7 @@ async fn run_append(
     }
 
     let written = u64::try_from(appended.latencies.len())?;
-    let rate = Rate::new(written * u64::from(records), load.record_bytes, appended.elapsed);
+    let rate = Throughput::new(written * u64::from(records), load.record_bytes, appended.elapsed);
     let latency = Latency::of(appended.latencies);
     let mut text = format!("{}: {rate}", pluralize(written, "append"));
     if let Some(latency) = latency {
@@ -239,7 +239,7 @@ struct ReadArgs {
 
 async fn run_read(
     args: ReadArgs,
-    target: &Target,
+    target: &WriterTarget,
     temp: &TempStream,
 ) -> anyhow::Result<BenchResult> {
     let ReadArgs { megabytes, record_bytes, readers, chunks } = args;
@@ -255,14 +255,14 @@ async fn run_read(
     };
     let client = target.client().await?;
     let (stream, fetcher) = (&temp.stream, target.fetcher(chunks)?);
-    let appended = load.run(&client, stream, &Progress::records(records)).await?;
+    let appended = load.run(&client, stream, &ProgressIndicator::records(records)).await?;
     ensure!(appended.refusals.is_empty(), "appends were refused: {:?}", appended.refusals);
 
-    let rate = |(count, elapsed)| Rate::new(count, load.record_bytes, elapsed);
+    let rate = |(count, elapsed)| Throughput::new(count, load.record_bytes, elapsed);
     let source =
         |fetcher| ReadTask { client: client.clone(), stream: stream.clone(), fetcher, records };
     let live = rate(read_concurrently(readers, source(None)).await?);
-    seal_stream(&client, stream, Access::Direct, true).await?;
+    seal_stream(&client, stream, AccessMethod::Direct, true).await?;
     let chunks = read_concurrently(readers, source(Some(fetcher))).await;
     let chunks = rate(chunks.context("read from the object store")?);
     let text = format!(
@@ -290,7 +290,7 @@ struct ReadTask {
 
 /// Runs concurrent readers. Returns the total number of records read and the elapsed time.
 async fn read_concurrently(readers: u32, source: ReadTask) -> anyhow::Result<(u64, Duration)> {
-    let (progress, start) = (Progress::records_for(READ_DURATION), Instant::now());
+    let (progress, start) = (ProgressIndicator::records_for(READ_DURATION), Instant::now());
     let mut reading = JoinSet::new();
     for _ in 0..readers {
         reading.spawn(source.clone().read_repeatedly(progress.clone()));
@@ -304,7 +304,7 @@ async fn read_concurrently(readers: u32, source: ReadTask) -> anyhow::Result<(u6
 
 impl ReadTask {
     /// Reads the whole stream repeatedly and returns the number of records read.
-    async fn read_repeatedly(self, progress: Progress) -> anyhow::Result<u64> {
+    async fn read_repeatedly(self, progress: ProgressIndicator) -> anyhow::Result<u64> {
         let Self { client, stream, fetcher, records } = self;
         let start = Instant::now();
         let mut all = 0;
@@ -316,8 +316,8 @@ impl ReadTask {
             let mut reader = Reader::new(client.clone(), options);
             let mut read = 0;
             while let Some(item) = reader.next().await {
-                let Item::Batches(batches) = item? else { continue };
-                let is_expected = fetcher.is_none() || batches.origin == Origin::Chunk;
+                let ReadEvent::Batches(batches) = item? else { continue };
+                let is_expected = fetcher.is_none() || batches.origin == BatchOrigin::Chunk;
                 ensure!(is_expected, "expected chunks, but the Writer sent the records itself");
                 let count = batches.batches.iter().map(|batch| u64::from(batch.record_count)).sum();
                 read += count;

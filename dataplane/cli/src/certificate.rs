@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use clap::Subcommand;
 use pyramid_protocol::{SpiffeId, SystemClock};
 use pyramid_tls::Tls;
-use pyramid_tls::authority::{Request, Usage};
+use pyramid_tls::authority::{LeafUsage, Request};
 use serde_json::json;
 
 use crate::dev_dir::DATA_DIR;
@@ -80,7 +80,7 @@ pub(crate) fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
     let is_server = !dns_names.is_empty() || !ip_addresses.is_empty();
     let request = Request {
         identity: identity.clone(),
-        usage: if is_server { Usage::ServerAndClient } else { Usage::Client },
+        usage: if is_server { LeafUsage::ServerAndClient } else { LeafUsage::Client },
         dns_names,
         ip_addresses,
         life: days(life_days),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use pyramid_protocol::{Batch, StreamId};
-use pyramid_storage::chunk::{DigestChain, Header, Outline, outline};
+use pyramid_storage::chunk::{ChunkOutline, DigestChain, Header, outline};
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
@@ -111,7 +111,7 @@ struct VerifiedChunk {
 fn verify(
     name: &str,
     bytes: &[u8],
-    outline: &Outline,
+    outline: &ChunkOutline,
     stream: &KeyObject,
 ) -> anyhow::Result<VerifiedChunk> {
     let chunk = Chunk::open(name, &stream.key, bytes).context(
@@ -172,8 +172,8 @@ fn open_key(candidates: &[PathBuf], header: &Header, keks: &Keks) -> anyhow::Res
     }
 }
 
-fn to_text(outline: &Outline) -> String {
-    let Outline { header, head_len, frames } = outline;
+fn to_text(outline: &ChunkOutline) -> String {
+    let ChunkOutline { header, head_len, frames } = outline;
     let rows = [
         ("cluster", header.cluster_id.to_string()),
         ("stream id", header.stream_id.to_string()),
@@ -205,8 +205,8 @@ fn span(first_ms: u64, last_ms: u64) -> String {
     format!("{} to {}", format_time(first_ms), format_time(last_ms))
 }
 
-fn to_json(outline: &Outline, verified: Option<&VerifiedChunk>) -> Value {
-    let Outline { header, head_len, frames } = outline;
+fn to_json(outline: &ChunkOutline, verified: Option<&VerifiedChunk>) -> Value {
+    let ChunkOutline { header, head_len, frames } = outline;
     let frames = frames.iter().map(|frame| {
         json!({
             "first_offset": frame.first_offset.get(),

@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::admin::{Admin, Caller};
-use crate::dev_dir::certificates::Directories;
+use crate::dev_dir::certificates::CertificateDirs;
 use crate::dev_dir::{self, DATA_DIR, DevInfo};
 use crate::output::shell_quote;
 
@@ -108,7 +108,7 @@ impl ChunkArgs {
 }
 
 /// A resolved Writer and the credentials for it.
-pub(crate) struct Target {
+pub(crate) struct WriterTarget {
     writers: Vec<String>,
     /// `None` if no address was specified. A default could belong to a different Writer.
     admin: Option<String>,
@@ -116,7 +116,7 @@ pub(crate) struct Target {
     dev: Option<DevInfo>,
     /// Set if the Writer is reached from outside its cluster.
     route: Option<ClusterRoute>,
-    access: Access,
+    access: AccessMethod,
 }
 
 /// The route to a Writer from outside its cluster.
@@ -139,7 +139,7 @@ struct Credentials {
 impl Credentials {
     /// Detects the layout of `pyramid dev`. Otherwise uses `directory` for both certificates.
     fn find(directory: &Path) -> Self {
-        let Directories { user, operator, .. } = Directories::in_dir(directory);
+        let CertificateDirs { user, operator, .. } = CertificateDirs::in_dir(directory);
         if !directory.join("tls.crt").exists() && user.is_dir() {
             return Self { user, operator };
         }
@@ -178,42 +178,42 @@ impl Args {
     }
 
     /// Resolves the flags to a Writer.
-    pub(crate) fn target(self) -> anyhow::Result<Target> {
+    pub(crate) fn target(self) -> anyhow::Result<WriterTarget> {
         if let Some(url) = self.pusher() {
-            return Target::for_pusher(url);
+            return WriterTarget::for_pusher(url);
         }
         let Self { writer, admin, tls, data_dir, pusher: _, kubernetes: _ } = self;
         let tls = tls.as_deref().map(Credentials::find);
         if !writer.is_empty() {
             let is_default = writer.iter().all(|address| address == WRITER);
             let admin = admin.or_else(|| is_default.then(|| ADMIN.to_owned()));
-            return Ok(Target { admin, tls, ..Target::plain(writer) });
+            return Ok(WriterTarget { admin, tls, ..WriterTarget::plain(writer) });
         }
         let is_named = data_dir.is_some();
         let data_dir = data_dir.unwrap_or_else(|| DATA_DIR.into());
         Ok(match running(&data_dir, is_named)? {
             Some(dev) => {
                 let writers = vec![dev.writer.to_string()];
-                Target {
+                WriterTarget {
                     admin: admin.or_else(|| Some(dev.admin.to_string())),
                     tls: tls.or_else(|| Some(Credentials::find(&dev.tls))),
                     dev: Some(dev),
-                    ..Target::plain(writers)
+                    ..WriterTarget::plain(writers)
                 }
             }
-            None => Target {
+            None => WriterTarget {
                 admin: admin.or_else(|| Some(ADMIN.to_owned())),
                 tls,
-                ..Target::plain(vec![WRITER.to_owned()])
+                ..WriterTarget::plain(vec![WRITER.to_owned()])
             },
         })
     }
 }
 
-impl Target {
+impl WriterTarget {
     /// Returns a target without credentials or an Admin address.
     fn plain(writers: Vec<String>) -> Self {
-        let access = Access::Direct;
+        let access = AccessMethod::Direct;
         Self { writers, admin: None, tls: None, dev: None, route: None, access }
     }
 
@@ -222,7 +222,7 @@ impl Target {
         expect(dead_code, reason = "this build has no Kubernetes support")
     )]
     pub(crate) fn for_cluster(writers: Vec<String>, route: ClusterRoute) -> Self {
-        Self { route: Some(route), access: Access::ServiceAccount, ..Self::plain(writers) }
+        Self { route: Some(route), access: AccessMethod::ServiceAccount, ..Self::plain(writers) }
     }
 
     /// Returns a target for the pusher of this pod. The URL must point to localhost.
@@ -233,10 +233,10 @@ impl Target {
                 "--pusher {url} must be an HTTP URL on localhost, such as http://127.0.0.1:7410"
             )
         })?;
-        Ok(Self { access: Access::Pusher, ..Self::plain(vec![address.to_owned()]) })
+        Ok(Self { access: AccessMethod::Pusher, ..Self::plain(vec![address.to_owned()]) })
     }
 
-    pub(crate) fn access(&self) -> Access {
+    pub(crate) fn access(&self) -> AccessMethod {
         self.access
     }
 
@@ -261,9 +261,9 @@ impl Target {
             }
         }
         probed.map_err(|error| match self.access {
-            Access::Direct => hint_start_dev(error, ""),
-            Access::Pusher => hint_missing_pusher(&error),
-            Access::ServiceAccount => {
+            AccessMethod::Direct => hint_start_dev(error, ""),
+            AccessMethod::Pusher => hint_missing_pusher(&error),
+            AccessMethod::ServiceAccount => {
                 anyhow!(
                     "cannot reach the Writer: {error:#}; run `pyramid install-check` to diagnose"
                 )
@@ -292,7 +292,7 @@ impl Target {
 
     /// Connects to the Admin service after checking that it accepts the caller.
     pub(crate) async fn admin(&self) -> anyhow::Result<Admin> {
-        if self.access != Access::Direct {
+        if self.access != AccessMethod::Direct {
             return Err(managed_by_operator());
         }
         let admin = self.admin.as_ref().context(
@@ -541,7 +541,7 @@ fn is_disconnect(error: &io::Error) -> bool {
 
 /// How the CLI reaches the Writer, which determines the hints in error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum AccessMethod {
     /// The CLI connects directly and can manage streams itself.
     Direct,
     /// The CLI runs in a pod and connects through its pusher.
@@ -553,7 +553,7 @@ pub(crate) enum Access {
 /// Converts the error of a stream RPC, adding a hint if the Writer refused it.
 pub(crate) fn explain(
     stream: &StreamName,
-    access: Access,
+    access: AccessMethod,
     error: connection::Error,
 ) -> anyhow::Error {
     match error {
@@ -565,26 +565,26 @@ pub(crate) fn explain(
 /// Converts a refusal into an error with a hint on how to fix it.
 pub(crate) fn explain_refusal(
     stream: &StreamName,
-    access: Access,
+    access: AccessMethod,
     refusal: &Refusal,
 ) -> anyhow::Error {
     let message = &refusal.message;
     let quoted = shell_quote(stream.as_str());
     match (access, refusal.reason()) {
-        (Access::Pusher, Reason::Denied) => {
+        (AccessMethod::Pusher, Reason::Denied) => {
             anyhow!("{message}; check the permissions with `kubectl get stream -o yaml`")
         }
         // The bootstrap ConfigMap lists the stream, so `NotFound` means a missing permission.
-        (Access::ServiceAccount, Reason::Denied | Reason::NotFound) => anyhow!(
+        (AccessMethod::ServiceAccount, Reason::Denied | Reason::NotFound) => anyhow!(
             "{message}; list the allowed service accounts with `kubectl get stream -o yaml` and \
              choose one with --service-account"
         ),
         // The Writer does not distinguish a missing stream from one the caller cannot access.
-        (Access::Direct, Reason::NotFound) => anyhow!(
+        (AccessMethod::Direct, Reason::NotFound) => anyhow!(
             "{message}; create it with `pyramid stream create {quoted}`, or grant access with \
              `pyramid stream grant {quoted} --append NAME --read NAME`"
         ),
-        (Access::Direct, Reason::Denied) => {
+        (AccessMethod::Direct, Reason::Denied) => {
             anyhow!("{message}; grant it with `pyramid stream grant {quoted}`")
         }
         _ => anyhow!("{message}"),
@@ -697,7 +697,7 @@ mod tests {
 
     #[test]
     fn missing_ca_file_is_an_error() {
-        let target = Target::plain(Vec::new());
+        let target = WriterTarget::plain(Vec::new());
         assert!(target.fetcher(ChunkArgs::default()).is_ok());
         let dir = tempfile::tempdir().unwrap();
         let missing = ChunkArgs {
@@ -742,7 +742,7 @@ mod tests {
         let target = args(&[], None, Some("http://127.0.0.1:7410/")).target().unwrap();
         assert_eq!(
             (target.writers, target.access),
-            (vec!["127.0.0.1:7410".to_owned()], Access::Pusher)
+            (vec!["127.0.0.1:7410".to_owned()], AccessMethod::Pusher)
         );
         for url in
             ["127.0.0.1:7410", "https://127.0.0.1:7410", "http://10.0.0.1:7410", "http://", ""]
@@ -770,8 +770,8 @@ mod tests {
             let target = args.target().unwrap();
             (target.writers, target.access)
         };
-        let pusher = (vec!["127.0.0.1:7410".to_owned()], Access::Pusher);
-        let writer = (vec!["127.0.0.1:7400".to_owned()], Access::Direct);
+        let pusher = (vec!["127.0.0.1:7410".to_owned()], AccessMethod::Pusher);
+        let writer = (vec!["127.0.0.1:7400".to_owned()], AccessMethod::Direct);
         assert_eq!(target(args(true)), pusher);
         assert_eq!(target(args(false)), writer);
         for named in [

@@ -215,14 +215,14 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         probed = store.probe(&*environment.store, &label) => probed?,
     }
     store.record(&dir.path)?;
-    let mut components = Components::default();
+    let mut components = ComponentTasks::default();
     let identities = Identities::open(&certificates)?;
     components.certificates.spawn(certificates.run_renewal(components.stop_certificates.clone()));
     let served = components.start_writer(config, environment);
     let outcome = tokio::select! {
         biased;
         () = signals.next() => Ok(()),
-        exited = Components::exited(&mut components.writer, "the Writer") => exited,
+        exited = ComponentTasks::exited(&mut components.writer, "the Writer") => exited,
         outcome = async {
             if served.await.is_err() {
                 // The Writer has exited, and the branch above returns its error.
@@ -230,7 +230,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             }
             let (dir, store, subscribe) = (&dir, &store, &subscribe);
             let listen = (local_listen, pusher_ops_listen);
-            let start = Startup { dir, store, label, identities, subscribe, addresses, listen };
+            let start = StartupContext { dir, store, label, identities, subscribe, addresses, listen };
             start.finish_startup(&mut components.pusher, &components.stop_pusher, output).await
         } => outcome,
     };
@@ -245,7 +245,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 
 /// Stops all components. A second signal exits the process without waiting for them.
 async fn finish(
-    components: &mut Components,
+    components: &mut ComponentTasks,
     signals: &mut Signals,
     outcome: anyhow::Result<()>,
 ) -> anyhow::Result<()> {
@@ -295,7 +295,7 @@ fn reject_duplicates(subscribe: &[SubscribeArg]) -> anyhow::Result<()> {
 }
 
 /// The inputs of the startup steps that run after the Writer starts serving.
-struct Startup<'a> {
+struct StartupContext<'a> {
     dir: &'a DevDir,
     store: &'a Store,
     /// The object store, formatted for display.
@@ -307,7 +307,7 @@ struct Startup<'a> {
     listen: (SocketAddr, SocketAddr),
 }
 
-impl Startup<'_> {
+impl StartupContext<'_> {
     async fn finish_startup(
         self,
         pusher: &mut JoinSet<anyhow::Result<()>>,
@@ -351,7 +351,7 @@ impl Startup<'_> {
         let (local, pusher_ops) = match serves.await {
             Ok(ready) => (ready.local.context("the pusher has no local listener")?, ready.ops),
             // The pusher has exited, so return its error.
-            Err(_closed) => return Components::exited(pusher, "the pusher").await,
+            Err(_closed) => return ComponentTasks::exited(pusher, "the pusher").await,
         };
         let running = DevInfo {
             pid: std::process::id(),
@@ -426,7 +426,7 @@ fn reachable(address: SocketAddr) -> SocketAddr {
 
 /// The tasks of the Writer, the pusher and certificate renewal.
 #[derive(Default)]
-struct Components {
+struct ComponentTasks {
     writer: JoinSet<anyhow::Result<()>>,
     pusher: JoinSet<anyhow::Result<()>>,
     certificates: JoinSet<()>,
@@ -435,7 +435,7 @@ struct Components {
     stop_certificates: CancellationToken,
 }
 
-impl Components {
+impl ComponentTasks {
     /// Waits until the component exits on its own, which is always an error.
     async fn exited(part: &mut JoinSet<anyhow::Result<()>>, name: &str) -> anyhow::Result<()> {
         match part.join_next().await {

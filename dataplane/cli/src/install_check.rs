@@ -38,7 +38,7 @@ pub(crate) struct Args {
 /// The outcome of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
+enum CheckStatus {
     Ok,
     /// The result is informational, or the caller lacks the permission to run the check.
     Info,
@@ -49,7 +49,7 @@ enum State {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Finding {
     check: &'static str,
-    state: State,
+    state: CheckStatus,
     message: String,
     /// A command that fixes the problem or shows more details.
     fix: Option<String>,
@@ -57,23 +57,23 @@ struct Finding {
 
 impl Finding {
     fn ok(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: State::Ok, message: message.into(), fix: None }
+        Self { check, state: CheckStatus::Ok, message: message.into(), fix: None }
     }
 
     fn info(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, state: State::Info, message: message.into(), fix: None }
+        Self { check, state: CheckStatus::Info, message: message.into(), fix: None }
     }
 
     fn failed(check: &'static str, message: impl Into<String>, fix: String) -> Self {
-        Self { check, state: State::Failed, message: message.into(), fix: Some(fix) }
+        Self { check, state: CheckStatus::Failed, message: message.into(), fix: Some(fix) }
     }
 
     fn to_text(&self) -> String {
         let Self { check, state, message, fix } = self;
         let state = match state {
-            State::Ok => "ok",
-            State::Info => "info",
-            State::Failed => "FAILED",
+            CheckStatus::Ok => "ok",
+            CheckStatus::Info => "info",
+            CheckStatus::Failed => "FAILED",
         };
         let fix = fix.as_ref().map(|command| format!("\n{:23}-> {command}", ""));
         format!("{state:<8}{check:<15}{message}{}", fix.unwrap_or_default())
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let mut failed = 0;
     let mut report = |findings: Vec<Finding>| -> anyhow::Result<()> {
         for finding in findings {
-            failed += u64::from(finding.state == State::Failed);
+            failed += u64::from(finding.state == CheckStatus::Failed);
             ignore_closed(match output.format() {
                 Format::Text => output.line(finding.to_text()),
                 Format::Json => output.json(&finding),
@@ -95,7 +95,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         ignore_closed(output.flush())
     };
     let crds = checker.crds().await?;
-    let is_installed = crds.state != State::Failed;
+    let is_installed = crds.state != CheckStatus::Failed;
     report(vec![crds])?;
     if is_installed {
         report(vec![checker.operator().await])?;
@@ -296,7 +296,7 @@ impl Checker {
                 );
                 // Users who only append and read need neither of these roles.
                 if [Role::VIEW, Role::EDIT].contains(&role) {
-                    finding.state = State::Info;
+                    finding.state = CheckStatus::Info;
                 }
                 findings.push(finding);
             }
@@ -425,7 +425,9 @@ impl Checker {
         };
         let mut findings = Vec::new();
         for stream in &found {
-            let streams::State::NotReady(cause) = streams::state(stream) else { continue };
+            let streams::StreamReadiness::NotReady(cause) = streams::state(stream) else {
+                continue;
+            };
             let name = stream.metadata.name.as_deref().unwrap_or_default();
             let reason = cause.split(':').next().unwrap_or_default();
             let fix = stream_fix(namespace, name, reason, &self.system);

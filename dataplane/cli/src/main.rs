@@ -39,7 +39,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::output::{Format, Output, OutputClosed};
-use crate::signals::{INTERRUPTED, Interrupted};
+use crate::signals::{INTERRUPTED, InterruptedError};
 
 /// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]
@@ -87,7 +87,7 @@ enum Command {
     /// Manage streams, and append and read records.
     Stream(Box<stream::Args>),
     /// Print the last records of a stream (alias for `pyramid stream tail`).
-    Tail(Box<stream::Tail>),
+    Tail(Box<stream::TailCommand>),
     /// Show subscriptions and their lag.
     Sub(sub::Args),
     /// Issue certificates from the CA of `pyramid dev`.
@@ -149,7 +149,7 @@ fn main() -> ExitCode {
 fn fail(error: &anyhow::Error) -> ExitCode {
     // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "error: {error:#}"));
-    if error.is::<Interrupted>() {
+    if error.is::<InterruptedError>() {
         return ExitCode::from(INTERRUPTED);
     }
     let writer_error = error.downcast_ref::<pyramid_writer::replica::Error>();

@@ -5,7 +5,7 @@ use anyhow::bail;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 
-use crate::connection::Target;
+use crate::connection::WriterTarget;
 use crate::output::Output;
 
 /// An empty set of flags.
@@ -35,7 +35,10 @@ impl Args {
 pub(crate) enum Cluster {}
 
 impl Cluster {
-    pub(crate) async fn target_of(&self, _: &StreamName) -> anyhow::Result<(Target, StreamName)> {
+    pub(crate) async fn target_of(
+        &self,
+        _: &StreamName,
+    ) -> anyhow::Result<(WriterTarget, StreamName)> {
         match *self {}
     }
 

@@ -195,9 +195,9 @@ const INFALLIBLE_WRITE: &str = "writing to a String cannot fail";
 
 /// A progress bar on standard error. It is shown only on a terminal, and is cleared when dropped.
 #[derive(Clone)]
-pub(crate) struct Progress(ProgressBar);
+pub(crate) struct ProgressIndicator(ProgressBar);
 
-impl Progress {
+impl ProgressIndicator {
     pub(crate) fn hidden() -> Self {
         Self(ProgressBar::hidden())
     }

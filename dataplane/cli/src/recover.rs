@@ -11,18 +11,18 @@ use anyhow::{Context, ensure};
 use pyramid_protocol::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::ObjectArgs;
-use pyramid_writer::log::data_dir::{self, Contents, DataDir, Identity};
+use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, Identity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::wal;
 use pyramid_writer::objects::recover::{
-    Error, LostStream, Options, Progress, Recovery, Report, Source,
+    Error, LostStream, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::dev_dir::{self, DATA_DIR, store};
 use crate::output::{self, Output, format_time, ignore_closed, pluralize, shell_quote, table};
-use crate::signals::{Interrupt, Interrupted};
+use crate::signals::{InterruptedError, ShutdownSignal};
 use crate::verify;
 
 /// The exit code for objects that are missing from the object store.
@@ -110,7 +110,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     if args.dry_run {
         return job.plan(store, args.verify, output).await;
     }
-    let store = settings.open().await.map_err(anyhow::Error::from).context(verify::Unreadable)?;
+    let store = settings
+        .open()
+        .await
+        .map_err(anyhow::Error::from)
+        .context(verify::StoreUnavailableError)?;
     let report = job.build(store, &args, &prefix).await?;
     ignore_closed(print_report(&report, &job.names, Some(&next_command(&args)), output))?;
     Ok(0)
@@ -127,9 +131,9 @@ impl RecoveryJob {
     async fn open(
         &self,
         store: Arc<dyn ObjectStore>,
-        progress: watch::Sender<Progress>,
+        progress: watch::Sender<RecoveryProgress>,
     ) -> anyhow::Result<Recovery> {
-        let source = Source {
+        let source = RecoverySource {
             store,
             names: self.names.clone(),
             keks: self.keks.clone(),
@@ -168,12 +172,12 @@ impl RecoveryJob {
         store: Arc<dyn ObjectStore>,
         args: &Args,
         prefix: &str,
-    ) -> anyhow::Result<Report> {
+    ) -> anyhow::Result<RecoveryReport> {
         let locked = dev_dir::lock(&args.data_dir).await?;
         let path = &locked.path;
         let disk = RealDisk::open(path).context("open the data directory")?;
         let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
-        if let Contents::Member(Identity { node_id, .. }) = directory.contents() {
+        if let DataDirState::Member(Identity { node_id, .. }) = directory.contents() {
             return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }).into());
         }
         with_progress(|progress| async move {
@@ -195,21 +199,23 @@ impl RecoveryJob {
 }
 
 /// Runs `work` with a progress bar until it completes or a signal arrives.
-async fn with_progress<T, W>(work: impl FnOnce(watch::Sender<Progress>) -> W) -> anyhow::Result<T>
+async fn with_progress<T, W>(
+    work: impl FnOnce(watch::Sender<RecoveryProgress>) -> W,
+) -> anyhow::Result<T>
 where
     W: Future<Output = anyhow::Result<T>>,
 {
-    let (progress, mut changes) = watch::channel(Progress::default());
-    let (line, interrupt) = (output::Progress::steps(), Interrupt::listen()?);
+    let (progress, mut changes) = watch::channel(RecoveryProgress::default());
+    let (line, interrupt) = (output::ProgressIndicator::steps(), ShutdownSignal::listen()?);
     let mut work = Box::pin(work(progress));
     let mut step = None;
     loop {
         tokio::select! {
             biased;
-            () = interrupt.requested() => return Err(Interrupted.into()),
+            () = interrupt.requested() => return Err(InterruptedError.into()),
             done = &mut work => return done,
             Ok(()) = changes.changed() => {
-                let Progress { phase, done, total } = *changes.borrow_and_update();
+                let RecoveryProgress { phase, done, total } = *changes.borrow_and_update();
                 if step.replace((phase, total)) != Some((phase, total)) {
                     line.step(phase.text(), u64::try_from(total).ok().filter(|total| *total > 0));
                 }
@@ -221,7 +227,7 @@ where
 
 fn explain(error: Error) -> anyhow::Error {
     if error.is_store_failure() {
-        return anyhow::Error::from(error).context(verify::Unreadable);
+        return anyhow::Error::from(error).context(verify::StoreUnavailableError);
     }
     error.into()
 }
@@ -281,7 +287,7 @@ fn next_command(args: &Args) -> String {
 
 /// Prints the report. `next` is the command that starts the Writer, or `None` after a dry run.
 fn print_report(
-    report: &Report,
+    report: &RecoveryReport,
     names: &ObjectNames,
     next: Option<&str>,
     output: &mut Output,
@@ -289,7 +295,7 @@ fn print_report(
     output.print_all(to_text(report, names, next), [to_json(report, names, next)])
 }
 
-fn to_text(report: &Report, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
+fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Vec<String> {
     let time = |ms: Option<u64>| ms.map_or_else(|| "-".to_owned(), format_time);
     let rows: Vec<Vec<String>> = report
         .streams
@@ -330,7 +336,7 @@ fn lost(stream: &LostStream) -> String {
     format!("{name} is lost: its key is missing or it was deleted; its objects are left in place")
 }
 
-fn to_json(report: &Report, names: &ObjectNames, next: Option<&str>) -> Value {
+fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Value {
     let streams = report.streams.iter().map(|stream| {
         let missing = stream.missing.iter();
         let missing =

@@ -11,7 +11,7 @@ pub(crate) const INTERRUPTED: u8 = 130;
 /// A signal arrived before the command completed.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("interrupted")]
-pub(crate) struct Interrupted;
+pub(crate) struct InterruptedError;
 
 /// A listener for SIGINT and SIGTERM.
 pub(crate) struct Signals {
@@ -42,12 +42,12 @@ impl Signals {
 
 /// A graceful shutdown request, for commands that need to clean up. A second signal exits the
 /// process immediately.
-pub(crate) struct Interrupt {
+pub(crate) struct ShutdownSignal {
     requested: CancellationToken,
     _listener: JoinSet<()>,
 }
 
-impl Interrupt {
+impl ShutdownSignal {
     pub(crate) fn listen() -> anyhow::Result<Self> {
         let mut signals = Signals::listen()?;
         let requested = CancellationToken::new();

@@ -26,7 +26,7 @@ pub(crate) struct Args {
 Examples:
   pyramid tail orders                          # Print the last 10 records
   pyramid tail orders -n 1 -f                  # Print the last record, then follow")]
-pub(crate) struct Tail {
+pub(crate) struct TailCommand {
     #[command(flatten)]
     backend: BackendArgs,
 
@@ -84,6 +84,6 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 }
 
 /// Runs `pyramid tail`, the alias for `pyramid stream tail`.
-pub(crate) async fn tail(args: Tail, output: &mut Output) -> anyhow::Result<()> {
+pub(crate) async fn tail(args: TailCommand, output: &mut Output) -> anyhow::Result<()> {
     read::tail(args.args, args.backend, output).await
 }

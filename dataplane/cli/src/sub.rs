@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::admin::status_error;
 use crate::backend::{Backend, BackendArgs};
-use crate::connection::Target;
+use crate::connection::WriterTarget;
 use crate::output::{Output, pluralize, table};
 
 #[derive(Debug, clap::Args)]
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 }
 
 /// Returns the subscriptions of a Writer with the current reports of their pushers.
-async fn list_from_writer(target: &Target) -> anyhow::Result<Vec<Subscription>> {
+async fn list_from_writer(target: &WriterTarget) -> anyhow::Result<Vec<Subscription>> {
     let mut admin = target.admin().await?;
     let configured = admin.list_config("subscription").await?;
     let request = pb::WatchStatsRequest { interval_ms: 0 };
@@ -97,21 +97,21 @@ struct Pusher {
     pod: String,
     /// `None` on a cluster, where the status does not include it.
     version: Option<String>,
-    positions: Vec<Position>,
+    positions: Vec<StreamProgress>,
 }
 
 /// The progress of one application in one stream.
-struct Position {
+struct StreamProgress {
     stream: String,
     state: Option<String>,
     accepted: Option<u64>,
     next: Option<u64>,
     message: String,
-    retry: Option<Retry>,
+    retry: Option<PushRetryInfo>,
 }
 
 /// Details about failing pushes. These are not available on a cluster.
-struct Retry {
+struct PushRetryInfo {
     seconds: u64,
     /// The number of records in the latest push, or 0 if none has been pushed yet.
     push_records: u64,
@@ -124,7 +124,7 @@ impl Subscription {
             Some(Pusher {
                 pod: hello.pod.clone(),
                 version: Some(hello.version.clone()),
-                positions: pusher.streams.iter().filter_map(Position::new).collect(),
+                positions: pusher.streams.iter().filter_map(StreamProgress::new).collect(),
             })
         });
         let pushers: Vec<_> = pushers.collect();
@@ -137,7 +137,7 @@ impl Subscription {
             json!({
                 "pod": pusher.pod,
                 "version": pusher.version,
-                "streams": pusher.positions.iter().map(Position::to_json).collect::<Vec<_>>(),
+                "streams": pusher.positions.iter().map(StreamProgress::to_json).collect::<Vec<_>>(),
             })
         });
         let pushers: Vec<_> = pushers.collect();
@@ -159,7 +159,8 @@ impl Subscription {
             if positions.is_empty() {
                 rows.push((row(pod, "-", dashes()), "no streams yet".to_owned()));
             }
-            let position_row = |position: &Position| row(pod, &position.stream, position.cells());
+            let position_row =
+                |position: &StreamProgress| row(pod, &position.stream, position.cells());
             rows.extend(
                 positions.iter().map(|position| (position_row(position), position.details())),
             );
@@ -168,10 +169,10 @@ impl Subscription {
     }
 }
 
-impl Position {
+impl StreamProgress {
     fn new(stream: &pb::AttachedStream) -> Option<Self> {
         let report = stream.report.as_ref()?;
-        let retry = (report.state() == pb::PushState::Retrying).then_some(Retry {
+        let retry = (report.state() == pb::PushState::Retrying).then_some(PushRetryInfo {
             seconds: report.retrying_ms / 1_000,
             push_records: report.push_records,
         });
@@ -190,8 +191,10 @@ impl Position {
         let message = &self.message;
         match &self.retry {
             None => message.clone(),
-            Some(Retry { seconds, push_records: 0 }) => format!("for {seconds} s: {message}"),
-            Some(Retry { seconds, push_records }) => {
+            Some(PushRetryInfo { seconds, push_records: 0 }) => {
+                format!("for {seconds} s: {message}")
+            }
+            Some(PushRetryInfo { seconds, push_records }) => {
                 let records = pluralize(*push_records, "record");
                 format!("for {seconds} s, pushing {records}; last error: {message}")
             }
@@ -252,7 +255,7 @@ mod objects {
     use pyramid_crds::condition::{find, types};
     use pyramid_crds::subscription::SubscriptionStatus;
 
-    use super::{Position, Pusher, Subscription};
+    use super::{Pusher, StreamProgress, Subscription};
     use crate::cluster::streams::reason;
     use crate::cluster::{Cluster, Role, explain};
     use crate::output::print_notice;
@@ -277,12 +280,12 @@ mod objects {
         fn from(object: &pyramid_crds::Subscription) -> Self {
             let status = object.status.clone().unwrap_or_default();
             let message = message(&status);
-            let mut by_pod = BTreeMap::<String, Vec<Position>>::new();
+            let mut by_pod = BTreeMap::<String, Vec<StreamProgress>>::new();
             for stream in status.streams {
                 let number = |number: Option<i64>| number.and_then(|it| u64::try_from(it).ok());
                 let (accepted, lag) = (number(stream.accepted_offset), number(stream.lag_records));
                 let pod = stream.active_pod.unwrap_or_else(|| "-".to_owned());
-                by_pod.entry(pod).or_default().push(Position {
+                by_pod.entry(pod).or_default().push(StreamProgress {
                     stream: format!("{}/{}", stream.namespace, stream.name),
                     state: stream.state,
                     accepted,

@@ -16,8 +16,8 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_storage::object_store::StoreSettings;
 use pyramid_storage::verify::{
-    self, Expected, Finding, Head, Kind, Note, NoteKind, Options, Report, Span, StreamLabel,
-    WriterView,
+    self, ExpectedStream, Finding, FindingKind, Note, NoteKind, Options, ReferencedChunk, Report,
+    Span, StreamLabel, WriterView,
 };
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::ObjectArgs;
@@ -27,8 +27,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::connection;
 use crate::dev_dir::{self, store};
-use crate::output::{Output, Progress, bytes, ignore_closed, pluralize, print_notice, table};
-use crate::signals::{Interrupt, Interrupted};
+use crate::output::{
+    Output, ProgressIndicator, bytes, ignore_closed, pluralize, print_notice, table,
+};
+use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// The exit code for damaged or missing objects, and for other failures.
 const FAILED: u8 = 1;
@@ -83,11 +85,11 @@ pub(crate) struct Args {
 /// The object store is unavailable. This implies nothing about the integrity of its contents.
 #[derive(Debug, thiserror::Error)]
 #[error("the object store could not be read, so its contents were not checked")]
-pub(crate) struct Unreadable;
+pub(crate) struct StoreUnavailableError;
 
 /// Returns the exit code for a failed command.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
-    if error.is::<Unreadable>() { UNREADABLE } else { FAILED }
+    if error.is::<StoreUnavailableError>() { UNREADABLE } else { FAILED }
 }
 
 /// The objects to verify and their keys.
@@ -129,7 +131,7 @@ pub(crate) async fn open(
         bail!("directory {} does not exist; check --object-store", directory.display());
     }
     let store = settings.open_to_read().await;
-    let store = store.map_err(anyhow::Error::from).context(Unreadable)?;
+    let store = store.map_err(anyhow::Error::from).context(StoreUnavailableError)?;
     let cluster = match cluster {
         Some(cluster) => cluster,
         None => only_cluster(Arc::clone(&store), prefix, settings).await?,
@@ -163,7 +165,9 @@ pub(crate) async fn verify_recovery(
 
 /// Returns whether the finding is about missing objects that are no longer referenced.
 fn is_trimmed(finding: &Finding, now: &WriterView) -> bool {
-    let Finding { kind: Kind::Missing, stream: Some(stream), offsets: Some(offsets), .. } = finding
+    let Finding {
+        kind: FindingKind::Missing, stream: Some(stream), offsets: Some(offsets), ..
+    } = finding
     else {
         return false;
     };
@@ -172,7 +176,7 @@ fn is_trimmed(finding: &Finding, now: &WriterView) -> bool {
 }
 
 fn report_exit_code(report: &Report) -> u8 {
-    let is_unreadable = |kind: &Kind| matches!(kind, Kind::Unreadable { .. });
+    let is_unreadable = |kind: &FindingKind| matches!(kind, FindingKind::Unreadable { .. });
     if report.is_clean() {
         0
     } else if report.findings.iter().all(|finding| is_unreadable(&finding.kind)) {
@@ -256,7 +260,7 @@ async fn verify_all(
     streams: Vec<String>,
     writer: Option<WriterView>,
 ) -> anyhow::Result<Report> {
-    let progress = Progress::bytes();
+    let progress = ProgressIndicator::bytes();
     let mut total = JoinSet::new();
     if !progress.is_hidden() && streams.is_empty() {
         let (store, prefix) = (Arc::clone(&store), names.root_prefix());
@@ -269,11 +273,11 @@ async fn verify_all(
         });
     }
     let options = Options { streams, writer, ..Options::default() };
-    let mut on_progress = |done: verify::Progress| progress.set(done.bytes);
-    let interrupt = Interrupt::listen()?;
+    let mut on_progress = |done: verify::VerifyProgress| progress.set(done.bytes);
+    let interrupt = ShutdownSignal::listen()?;
     tokio::select! {
         biased;
-        () = interrupt.requested() => Err(Interrupted.into()),
+        () = interrupt.requested() => Err(InterruptedError.into()),
         verified = verify::verify(store, names, keks, &options, &mut on_progress) => {
             verified.map_err(explain)
         }
@@ -300,7 +304,7 @@ async fn stored_bytes(
 fn explain(error: verify::Error) -> anyhow::Error {
     match error {
         verify::Error::Store(_) | verify::Error::Aborted { .. } => {
-            anyhow::Error::from(error).context(Unreadable)
+            anyhow::Error::from(error).context(StoreUnavailableError)
         }
         verify::Error::NoStream { .. } | verify::Error::NoObjects { .. } => error.into(),
     }
@@ -351,9 +355,9 @@ async fn expected_chunks(
     client: &Client,
     info: &pb::StreamInfo,
     cluster_id: ClusterId,
-) -> anyhow::Result<Option<Expected>> {
+) -> anyhow::Result<Option<ExpectedStream>> {
     let mut first = info.first_offset;
-    let mut heads: Vec<Head> = Vec::new();
+    let mut heads: Vec<ReferencedChunk> = Vec::new();
     let mut failures = 0;
     loop {
         let from = heads.last().map_or(first, |head| head.next_offset.get());
@@ -390,7 +394,7 @@ async fn expected_chunks(
             _ => bail!("query the Writer for the chunks of {}: {}", info.name, refusal.message),
         }
     }
-    Ok(Some(Expected {
+    Ok(Some(ExpectedStream {
         name: info.name.clone(),
         first_offset: Offset::new(first),
         shipped_offset: Offset::new(info.shipped_offset.max(first)),
@@ -404,7 +408,7 @@ async fn read_locations(
     info: &pb::StreamInfo,
     from: u64,
     cluster_id: ClusterId,
-    heads: &mut Vec<Head>,
+    heads: &mut Vec<ReferencedChunk>,
 ) -> anyhow::Result<Result<(), Refusal>> {
     let request = pb::ReadRequest {
         stream: info.name.clone(),
@@ -459,7 +463,7 @@ async fn read_locations(
 
 /// Returns whether `head` continues the sequence. Without this check, a bad chunk would be
 /// requested forever.
-fn follows(last: Option<&Head>, from: u64, head: &Head) -> bool {
+fn follows(last: Option<&ReferencedChunk>, from: u64, head: &ReferencedChunk) -> bool {
     let (base, next) = (head.base_offset.get(), head.next_offset.get());
     match last {
         Some(last) => base == last.next_offset.get() && base < next,
@@ -472,7 +476,7 @@ fn head(
     location: &pb::ChunkLocation,
     info: &pb::StreamInfo,
     cluster_id: ClusterId,
-) -> anyhow::Result<Head> {
+) -> anyhow::Result<ReferencedChunk> {
     let found = ClusterId::from_slice(&location.cluster_id);
     if found != Some(cluster_id) {
         let found = found.map_or_else(|| "unknown".to_owned(), |found| found.to_string());
@@ -485,7 +489,7 @@ fn head(
     let head_sha256 = head_sha256.map_err(|_length| {
         anyhow!("the Writer returned a chunk of {} without a hash", info.name)
     })?;
-    Ok(Head {
+    Ok(ReferencedChunk {
         base_offset: Offset::new(location.base_offset),
         next_offset: Offset::new(location.next_offset),
         head_sha256,
@@ -600,52 +604,52 @@ fn describe(stream: Option<&StreamLabel>, offsets: Option<Span>, object: Option<
 }
 
 /// Explains a finding and how to fix it.
-fn advice(kind: &Kind) -> String {
+fn advice(kind: &FindingKind) -> String {
     let restore = "restore it from an older version or a backup of the bucket";
     match kind {
-        Kind::Damaged => format!("the object is corrupted; {restore}"),
-        Kind::Misplaced => {
+        FindingKind::Damaged => format!("the object is corrupted; {restore}"),
+        FindingKind::Misplaced => {
             format!("the object is intact, but stored under the wrong name; {restore}")
         }
-        Kind::Missing => {
+        FindingKind::Missing => {
             "no object contains these offsets; restore the objects from an older version or a \
              backup of the bucket"
                 .to_owned()
         }
-        Kind::BrokenChain => {
+        FindingKind::BrokenChain => {
             "the chunk does not continue the previous one, so one of them is from a different \
              history; restore the correct one from a backup of the bucket"
                 .to_owned()
         }
-        Kind::MissingKey => {
+        FindingKind::MissingKey => {
             "the stream's key object k/<stream id>-*.pyk is missing, so its chunks cannot be \
              decrypted; restore it from a backup of the bucket"
                 .to_owned()
         }
-        Kind::WrongKek { kek_id, is_known: true } => format!(
+        FindingKind::WrongKek { kek_id, is_known: true } => format!(
             "key {kek_id:?} in the key file cannot decrypt the object; pass this Writer's key \
              file with --kek-file"
         ),
-        Kind::WrongKek { kek_id, is_known: false } => {
+        FindingKind::WrongKek { kek_id, is_known: false } => {
             format!(
                 "the key file has no key {kek_id:?}; use --kek-file to pass a key file that \
                  contains it"
             )
         }
-        Kind::MissingClusterFile => {
+        FindingKind::MissingClusterFile => {
             "the cluster file is missing, and a Writer cannot run without it; restore it from a \
              backup of the bucket, or start the Writer once with --take-over"
                 .to_owned()
         }
-        Kind::Foreign => {
+        FindingKind::Foreign => {
             "the object does not belong to this cluster; find out what wrote it".to_owned()
         }
-        Kind::UnknownVersion => {
+        FindingKind::UnknownVersion => {
             "the object is damaged or has an unknown format version; run the same version of \
              pyramid as the Writer"
                 .to_owned()
         }
-        Kind::Unreadable { reason } => format!("the object could not be read: {reason}"),
+        FindingKind::Unreadable { reason } => format!("the object could not be read: {reason}"),
     }
 }
 
@@ -732,8 +736,8 @@ fn finding_json(
 mod tests {
     use super::*;
 
-    fn chunk(base: u64, next: u64) -> Head {
-        Head {
+    fn chunk(base: u64, next: u64) -> ReferencedChunk {
+        ReferencedChunk {
             base_offset: Offset::new(base),
             next_offset: Offset::new(next),
             head_sha256: [0; 32],

@@ -27,7 +27,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, TryFutureExt};
 use parking_lot::Mutex;
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
-use pyramid_protocol::net::Age;
+use pyramid_protocol::net::ConnectionAge;
 use pyramid_protocol::pb::v1::append_response::Answer as PbResponse;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
 pub use crate::append::queue::AppendResult;
-use crate::append::queue::{Entry, Queue};
+use crate::append::queue::{AppendQueue, UnackedAppend};
 use crate::connection::{Client, RETRY, Writer, retry_delay};
 
 /// The limits of an [`AppendSession`].
@@ -49,10 +49,10 @@ pub struct Options {
     /// The time after which an append fails. Each successful append of the session restarts the
     /// timeout of all appends that have not been refused.
     pub timeout: Duration,
-    /// The age at which a call is drained and replaced. A Writer aborts a connection [`Age::grace`]
+    /// The age at which a call is drained and replaced. A Writer aborts a connection [`ConnectionAge::grace`]
     /// after sending `GOAWAY`, so calls that are younger than that are never aborted.
     ///
-    /// [`Age::grace`]: pyramid_protocol::net::Age::grace
+    /// [`ConnectionAge::grace`]: pyramid_protocol::net::ConnectionAge::grace
     pub call_age: Duration,
 }
 
@@ -63,7 +63,7 @@ impl Default for Options {
             in_flight_bytes_max: 16 << 20,
             timeout: Duration::from_secs(30),
             // This leaves time for the responses to in-flight appends.
-            call_age: Age::default().grace / 2,
+            call_age: ConnectionAge::default().grace / 2,
         }
     }
 }
@@ -72,7 +72,7 @@ impl Default for Options {
 /// may still be written.
 #[derive(Debug)]
 pub struct AppendSession {
-    queue: mpsc::Sender<Entry>,
+    queue: mpsc::Sender<UnackedAppend>,
     slots: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     options: Options,
@@ -82,7 +82,7 @@ pub struct AppendSession {
 
 /// An in-flight append. Dropping it does not cancel the append.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingAppend {
     result: oneshot::Receiver<AppendResult>,
     has_producer: bool,
 }
@@ -93,7 +93,7 @@ impl AppendSession {
     pub fn new(client: Client, options: Options) -> Self {
         let (sender, incoming) = mpsc::channel(options.in_flight_max.max(1));
         let mut tasks = JoinSet::new();
-        tasks.spawn(Driver::new(client, incoming, &options).run());
+        tasks.spawn(SessionDriver::new(client, incoming, &options).run());
         Self {
             queue: sender,
             slots: Arc::new(Semaphore::new(options.in_flight_max.max(1))),
@@ -111,7 +111,7 @@ impl AppendSession {
     /// # Cancel safety
     ///
     /// If the future is dropped before it completes, nothing was sent.
-    pub async fn append(&self, request: pb::AppendRequest) -> Pending {
+    pub async fn append(&self, request: pb::AppendRequest) -> PendingAppend {
         self.reserve(request.records.len()).await.append(request)
     }
 
@@ -138,19 +138,19 @@ pub(crate) struct Reservation<'a> {
 
 impl Reservation<'_> {
     /// Queues the append without waiting.
-    pub(crate) fn append(self, request: pb::AppendRequest) -> Pending {
+    pub(crate) fn append(self, request: pb::AppendRequest) -> PendingAppend {
         let (result, pending) = oneshot::channel();
         let has_producer = request.producer.is_some();
         let deadline = Instant::now() + self.session.options.timeout;
-        let entry = Entry::new(request, result, deadline, self.permits);
+        let entry = UnackedAppend::new(request, result, deadline, self.permits);
         // The channel has one slot per permit, so sending only fails if the driver has exited. The
-        // entry is then dropped, and its `Pending` reports the error.
+        // entry is then dropped, and its `PendingAppend` reports the error.
         drop(self.session.queue.try_send(entry));
-        Pending { result: pending, has_producer }
+        PendingAppend { result: pending, has_producer }
     }
 }
 
-impl Future for Pending {
+impl Future for PendingAppend {
     type Output = AppendResult;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AppendResult> {
@@ -167,10 +167,10 @@ const OUTGOING_LEN_MAX: usize = 16;
 
 /// The task behind a session. It sends queued appends, dispatches the responses and reconnects
 /// until the session is dropped.
-struct Driver {
+struct SessionDriver {
     client: Client,
-    incoming: mpsc::Receiver<Entry>,
-    queue: Queue,
+    incoming: mpsc::Receiver<UnackedAppend>,
+    queue: AppendQueue,
     timeout: Duration,
     call_age: Duration,
 }
@@ -195,10 +195,10 @@ struct ReceivedResponses {
     appended: bool,
 }
 
-impl Driver {
-    fn new(client: Client, incoming: mpsc::Receiver<Entry>, options: &Options) -> Self {
+impl SessionDriver {
+    fn new(client: Client, incoming: mpsc::Receiver<UnackedAppend>, options: &Options) -> Self {
         let Options { timeout, call_age, .. } = *options;
-        Self { client, incoming, queue: Queue::default(), timeout, call_age }
+        Self { client, incoming, queue: AppendQueue::default(), timeout, call_age }
     }
 
     async fn run(mut self) {
@@ -213,7 +213,7 @@ impl Driver {
             }
             let writer = self.client.writer();
             let (outgoing, queued) = mpsc::channel(OUTGOING_LEN_MAX);
-            let requests = Requests::new(queued);
+            let requests = RequestStream::new(queued);
             let mut responses = Box::pin(call(&writer, requests.clone()));
             let mut received = ReceivedResponses::default();
             let end = self.drive_call(outgoing, &mut responses, &mut received).await;
@@ -332,20 +332,20 @@ impl Driver {
 }
 
 /// The request stream of one call. The connection pulls from it whenever it has capacity, even
-/// after the response stream is dropped, until [`Requests::close`] is called.
+/// after the response stream is dropped, until [`RequestStream::close`] is called.
 #[derive(Clone)]
-struct Requests(Arc<Mutex<Outgoing>>);
+struct RequestStream(Arc<Mutex<OutgoingRequests>>);
 
-struct Outgoing {
+struct OutgoingRequests {
     /// The buffered requests, or `None` after closing.
     queued: Option<mpsc::Receiver<pb::AppendRequest>>,
     /// The number of requests that the connection has taken. Any of them may reach the Writer.
     taken: usize,
 }
 
-impl Requests {
+impl RequestStream {
     fn new(queued: mpsc::Receiver<pb::AppendRequest>) -> Self {
-        Self(Arc::new(Mutex::new(Outgoing { queued: Some(queued), taken: 0 })))
+        Self(Arc::new(Mutex::new(OutgoingRequests { queued: Some(queued), taken: 0 })))
     }
 
     /// Discards the buffered requests and returns the number that the connection has taken.
@@ -356,7 +356,7 @@ impl Requests {
     }
 }
 
-impl Stream for Requests {
+impl Stream for RequestStream {
     type Item = pb::AppendRequest;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -371,7 +371,7 @@ impl Stream for Requests {
 /// Starts an `Append` call and returns its responses. If connecting fails, no requests are taken.
 fn call(
     writer: &Writer,
-    requests: Requests,
+    requests: RequestStream,
 ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + use<> {
     let mut calls = writer.calls();
     async move { calls.append(requests).await }

@@ -19,27 +19,27 @@ const CHUNKS_MAX: usize = 4;
 /// A limit on buffered bytes. Clones are cheap and share the limit.
 #[derive(Clone, Debug)]
 pub struct ByteBudget {
-    pool: Pool,
-    reserve: Pool,
+    pool: BytePool,
+    reserve: BytePool,
     chunks: Arc<Semaphore>,
     chunks_max: usize,
 }
 
 #[derive(Clone, Debug)]
-struct Pool {
+struct BytePool {
     free: Arc<Semaphore>,
     max: u32,
 }
 
 /// One reader's account in a [`ByteBudget`].
 #[derive(Debug)]
-pub struct Share {
+pub struct BudgetShare {
     budget: ByteBudget,
-    usage: Arc<Usage>,
+    usage: Arc<ShareUsage>,
 }
 
 #[derive(Debug, Default)]
-struct Usage {
+struct ShareUsage {
     bytes: AtomicUsize,
     /// Notified when `bytes` drops to 0.
     emptied: Notify,
@@ -50,7 +50,7 @@ struct Usage {
 pub struct BytePermit {
     permit: OwnedSemaphorePermit,
     bytes: usize,
-    usage: Arc<Usage>,
+    usage: Arc<ShareUsage>,
 }
 
 /// A permit for one open chunk.
@@ -59,7 +59,7 @@ pub(crate) struct OpenChunk {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Pool {
+impl BytePool {
     fn new(bytes: u32) -> Self {
         let free = Semaphore::new(usize::try_from(bytes).unwrap_or(Semaphore::MAX_PERMITS));
         Self { free: Arc::new(free), max: bytes }
@@ -77,7 +77,7 @@ impl ByteBudget {
     /// Creates a budget of `bytes` with a single partition and no reserve.
     #[must_use]
     pub fn new(bytes: u32) -> Self {
-        let pool = Pool::new(bytes);
+        let pool = BytePool::new(bytes);
         let chunks = Arc::new(Semaphore::new(CHUNKS_MAX));
         Self { reserve: pool.clone(), pool, chunks, chunks_max: CHUNKS_MAX }
     }
@@ -89,7 +89,7 @@ impl ByteBudget {
         let chunks_max = chunks_max.max(1);
         Self {
             pool: self.pool.clone(),
-            reserve: Pool::new(reserve_bytes.max(1)),
+            reserve: BytePool::new(reserve_bytes.max(1)),
             chunks: Arc::new(Semaphore::new(chunks_max)),
             chunks_max,
         }
@@ -97,8 +97,8 @@ impl ByteBudget {
 
     /// Creates an empty account for one reader.
     #[must_use]
-    pub fn share(&self) -> Share {
-        Share { budget: self.clone(), usage: Arc::default() }
+    pub fn share(&self) -> BudgetShare {
+        BudgetShare { budget: self.clone(), usage: Arc::default() }
     }
 
     /// Returns whether at least half of the pool is free.
@@ -130,7 +130,7 @@ impl ByteBudget {
     }
 }
 
-impl Share {
+impl BudgetShare {
     /// Waits until `bytes` are free and reserves them.
     ///
     /// # Panics
@@ -185,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    fn now(share: &Share, bytes: usize) -> Option<BytePermit> {
+    fn now(share: &BudgetShare, bytes: usize) -> Option<BytePermit> {
         share.hold(bytes).now_or_never()
     }
 

@@ -93,16 +93,16 @@ impl Error {
 /// A client for a Writer. Clones are cheap and share connections.
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<ClientInner>,
 }
 
-struct Shared {
+struct ClientInner {
     options: Options,
-    target: Mutex<Target>,
+    target: Mutex<CurrentReplica>,
 }
 
 /// The replica that calls are currently sent to.
-struct Target {
+struct CurrentReplica {
     /// The `host:port` of the replicas to try in turn.
     addresses: Vec<String>,
     address: String,
@@ -138,8 +138,9 @@ impl Client {
         let addresses = options.addresses.clone();
         let channels = channels(&options.connect, &addresses)?;
         let address = addresses.first().cloned().unwrap_or_default();
-        let target = Mutex::new(Target { addresses, address, generation: 0, next: 1, channels });
-        Ok(Self { shared: Arc::new(Shared { options, target }) })
+        let target =
+            Mutex::new(CurrentReplica { addresses, address, generation: 0, next: 1, channels });
+        Ok(Self { shared: Arc::new(ClientInner { options, target }) })
     }
 
     /// Replaces the replica addresses. The current replica remains the target if it is still
@@ -275,7 +276,7 @@ impl Client {
         }
     }
 
-    fn target(&self) -> MutexGuard<'_, Target> {
+    fn target(&self) -> MutexGuard<'_, CurrentReplica> {
         self.shared.target.lock()
     }
 
@@ -296,7 +297,7 @@ impl Client {
         };
         if let Some((address, channel)) = leader {
             if target.channels.len() >= CHANNELS_MAX {
-                let Target { channels, addresses, .. } = &mut *target;
+                let CurrentReplica { channels, addresses, .. } = &mut *target;
                 channels.retain(|kept, _| addresses.contains(kept));
             }
             target.channels.entry(address.clone()).or_insert(channel);

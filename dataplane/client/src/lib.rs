@@ -17,7 +17,7 @@
 //!
 //! ```no_run
 //! use futures::StreamExt;
-//! use pyramid_client::producer::Resume;
+//! use pyramid_client::producer::ResumeState;
 //! use pyramid_client::{Client, Producer, Reader, append, connection, read};
 //! use pyramid_protocol::{Offset, Records, StreamName, pb::v1::Record};
 //!
@@ -26,7 +26,7 @@
 //! let stream: StreamName = "orders".parse()?;
 //!
 //! let options = append::Options::default();
-//! let mut producer = Producer::open(&client, stream.clone(), "shop", Resume::New, options).await?;
+//! let mut producer = Producer::open(&client, stream.clone(), "shop", ResumeState::New, options).await?;
 //! let records = Records::encode(&[Record { value: "order 1".into(), headers: vec![] }])?;
 //! // The first await queues the append. The second waits until it is durable.
 //! let appended = producer.append(&records).await.await.map_err(|refusal| refusal.message)?;
@@ -35,7 +35,7 @@
 //! let options = read::Options::new(stream, read::Start::Offset(Offset::START));
 //! let mut reader = Reader::new(client, options);
 //! while let Some(item) = reader.next().await {
-//!     let read::Item::Batches(item) = item? else { continue };
+//!     let read::ReadEvent::Batches(item) = item? else { continue };
 //!     for batch in &item.batches {
 //!         for record in batch.iter() {
 //!             let (offset, record) = record?;

@@ -3,14 +3,14 @@
 use pyramid_protocol::pb::v1::{self as pb};
 use pyramid_protocol::{Records, StreamName};
 
-use crate::append::{self, AppendSession, Pending};
+use crate::append::{self, AppendSession, PendingAppend};
 use crate::connection::{Client, Error};
 
 /// Assigns sequence numbers to the appends of one producer name on one stream.
 ///
 /// The producer keeps as many appends in flight as the Writer can deduplicate, and resends them
 /// with the same sequence numbers until they complete. After a failed append, all later ones are
-/// refused. To continue, open a new producer with [`Resume::From`] and the first sequence number
+/// refused. To continue, open a new producer with [`ResumeState::From`] and the first sequence number
 /// that is not known to be written.
 #[derive(Debug)]
 pub struct Producer {
@@ -24,7 +24,7 @@ pub struct Producer {
 
 /// Whether a producer name has been used before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resume {
+pub enum ResumeState {
     /// Nothing has been sent under this name. An unknown name starts at sequence 0.
     New,
     /// Resumes at the first sequence number that is not known to be written. An unknown name is
@@ -44,15 +44,15 @@ impl Producer {
         client: &Client,
         stream: StreamName,
         name: &str,
-        resume: Resume,
+        resume: ResumeState,
         options: append::Options,
     ) -> Result<Self, Error> {
         let request = pb::InitProducerRequest {
             stream: stream.to_string(),
             name: name.to_owned(),
             resume_sequence: match resume {
-                Resume::New => None,
-                Resume::From(sequence) => Some(sequence),
+                ResumeState::New => None,
+                ResumeState::From(sequence) => Some(sequence),
             },
         };
         let ready = client.init_producer(request).await?;
@@ -85,7 +85,7 @@ impl Producer {
     ///
     /// If the future is dropped before it completes, nothing was sent and no sequence number was
     /// used.
-    pub async fn append(&mut self, records: &Records) -> Pending {
+    pub async fn append(&mut self, records: &Records) -> PendingAppend {
         let slot = self.session.reserve(records.bytes().len()).await;
         let sequence = self.next_sequence;
         self.next_sequence += u64::from(records.count());

@@ -23,14 +23,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-use crate::budget::{BytePermit, OpenChunk, Share};
+use crate::budget::{BudgetShare, BytePermit, OpenChunk};
 use crate::connection::{Client, RETRY, Writer, retry_delay};
 pub use crate::read::options::{Options, Start};
-use crate::read::progress::{BatchVerdict, Progress, Violation};
+use crate::read::progress::{BatchVerdict, ReadProgress, Violation};
 
 /// An event in a read.
 #[derive(Debug)]
-pub enum Item {
+pub enum ReadEvent {
     /// The read has started or resumed. This is the first item, and is repeated after a reconnect.
     Started {
         /// The start position, in the stream's current epoch.
@@ -56,12 +56,12 @@ pub struct Batches {
     /// The budget that the batches occupy. Drop it together with them.
     pub permit: BytePermit,
     /// Where the batches came from.
-    pub origin: Origin,
+    pub origin: BatchOrigin,
 }
 
 /// The source of a group of batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum BatchOrigin {
     /// The Writer sent them.
     Writer,
     /// They were fetched from a chunk in the object store.
@@ -85,7 +85,7 @@ pub enum Error {
 
 /// Reads one stream. It only makes progress while it is polled.
 pub struct Reader {
-    items: mpsc::Receiver<Result<Item, Error>>,
+    items: mpsc::Receiver<Result<ReadEvent, Error>>,
     /// The future that fills `items`, or `None` once it has finished.
     session: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
@@ -107,7 +107,7 @@ impl Reader {
 
 /// `next()` is cancel safe: dropping it loses no items.
 impl Stream for Reader {
-    type Item = Result<Item, Error>;
+    type Item = Result<ReadEvent, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if let Poll::Ready(Some(item)) = self.items.poll_recv(cx) {
@@ -130,10 +130,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Drives a read, repeating the `Read` call until the read is complete.
 struct Session {
     client: Client,
-    progress: Progress,
+    progress: ReadProgress,
     /// This reader's account in the budget.
-    share: Share,
-    items: mpsc::Sender<Result<Item, Error>>,
+    share: BudgetShare,
+    items: mpsc::Sender<Result<ReadEvent, Error>>,
     backoff: Backoff,
     /// The start of the current run of failures.
     failing_since: Option<Instant>,
@@ -145,7 +145,7 @@ struct Session {
 const CHUNK_FAILURES_MAX: u32 = 3;
 
 /// The responses of one call, with one item of lookahead.
-struct Responses {
+struct PeekableResponses {
     messages: Streaming<pb::ReadResponse>,
     /// The next chunk, which is already being prefetched.
     chunk: Option<(pb::ChunkLocation, ChunkBatches)>,
@@ -168,12 +168,16 @@ enum CallEnd {
 }
 
 /// A result whose error ends the current call.
-type Step<T> = Result<T, CallEnd>;
+type CallResult<T> = Result<T, CallEnd>;
 
 impl Session {
-    fn new(client: Client, options: Options, items: mpsc::Sender<Result<Item, Error>>) -> Self {
+    fn new(
+        client: Client,
+        options: Options,
+        items: mpsc::Sender<Result<ReadEvent, Error>>,
+    ) -> Self {
         let share = options.budget.share();
-        let progress = Progress::new(options);
+        let progress = ReadProgress::new(options);
         Self {
             client,
             progress,
@@ -211,7 +215,7 @@ impl Session {
                 drop(self.items.send(Err(Error::NoAnswer { last })).await);
                 return;
             }
-            if self.deliver(Item::Interrupted(refusal.message.clone())).await.is_err() {
+            if self.deliver(ReadEvent::Interrupted(refusal.message.clone())).await.is_err() {
                 return;
             }
             sleep(retry_delay(&refusal, &mut self.backoff, self.client.entropy())).await;
@@ -219,7 +223,7 @@ impl Session {
     }
 
     /// Runs one `Read` call until it ends.
-    async fn call(&mut self, writer: &Writer) -> Step<std::convert::Infallible> {
+    async fn call(&mut self, writer: &Writer) -> CallResult<std::convert::Infallible> {
         let request = self.progress.request();
         let timed = request.min_next_offset.is_none();
         let mut calls = writer.calls();
@@ -235,7 +239,7 @@ impl Session {
         };
         let (first, messages) =
             opened.map_err(|status| end_for_refusal(Refusal::from_status(&status)))?;
-        let mut messages = Responses { messages, chunk: None, peeked: None };
+        let mut messages = PeekableResponses { messages, chunk: None, peeked: None };
         self.handle_item(first, &mut messages).await?;
         loop {
             if let Some((location, chunk)) = messages.chunk.take() {
@@ -251,12 +255,16 @@ impl Session {
         }
     }
 
-    async fn handle_item(&mut self, item: Option<PbItem>, messages: &mut Responses) -> Step<()> {
+    async fn handle_item(
+        &mut self,
+        item: Option<PbItem>,
+        messages: &mut PeekableResponses,
+    ) -> CallResult<()> {
         match item {
             Some(PbItem::Start(start)) => {
                 let (first_offset, next_offset) = (start.first_offset, start.next_offset);
                 let position = self.progress.started(start).map_err(violation)?;
-                self.deliver(Item::Started {
+                self.deliver(ReadEvent::Started {
                     position,
                     first_offset: Offset::new(first_offset),
                     next_offset: Offset::new(next_offset),
@@ -274,7 +282,7 @@ impl Session {
                     .collect::<Result<_, _>>()
                     .map_err(|error| violation(error.into()))?;
                 let permit = self.share.hold(bytes).await;
-                self.deliver_batches(Batches { batches, permit, origin: Origin::Writer }).await
+                self.deliver_batches(Batches { batches, permit, origin: BatchOrigin::Writer }).await
             }
             Some(PbItem::Chunk(location)) => {
                 let open = self.progress.options().budget.open_chunk().await;
@@ -285,7 +293,7 @@ impl Session {
                 let next_offset = Offset::new(next_offset);
                 self.progress.expect(next_offset).map_err(violation)?;
                 self.record_progress();
-                self.deliver(Item::CaughtUp(next_offset)).await?;
+                self.deliver(ReadEvent::CaughtUp(next_offset)).await?;
                 if self.progress.options().follow { Ok(()) } else { Err(CallEnd::Finished) }
             }
             Some(PbItem::Moved(pb::Moved { offset })) => {
@@ -302,7 +310,7 @@ impl Session {
     }
 
     /// Validates and delivers the next batches.
-    async fn deliver_batches(&mut self, batches: Batches) -> Step<()> {
+    async fn deliver_batches(&mut self, batches: Batches) -> CallResult<()> {
         let Batches { batches, permit, origin } = batches;
         let mut admitted = Vec::with_capacity(batches.len());
         let mut over = false;
@@ -317,7 +325,7 @@ impl Session {
                 Err(error) => {
                     if !admitted.is_empty() {
                         let batches = Batches { batches: admitted, permit, origin };
-                        self.deliver(Item::Batches(batches)).await?;
+                        self.deliver(ReadEvent::Batches(batches)).await?;
                     }
                     return Err(violation(error));
                 }
@@ -325,13 +333,13 @@ impl Session {
         }
         if !admitted.is_empty() {
             self.record_progress();
-            self.deliver(Item::Batches(Batches { batches: admitted, permit, origin })).await?;
+            self.deliver(ReadEvent::Batches(Batches { batches: admitted, permit, origin })).await?;
         }
         if over || self.progress.is_done() { Err(CallEnd::Finished) } else { Ok(()) }
     }
 
     /// Opens a chunk at the current offset, or at its start if that is later.
-    fn open(&self, location: &pb::ChunkLocation, open: OpenChunk) -> Step<ChunkBatches> {
+    fn open(&self, location: &pb::ChunkLocation, open: OpenChunk) -> CallResult<ChunkBatches> {
         let reached = self.progress.reached().ok_or(violation(Violation::NotStarted))?;
         let Some(fetcher) = &self.progress.options().fetcher else {
             return Err(lost("the Writer sent a chunk location that was not requested"));
@@ -344,8 +352,8 @@ impl Session {
         &mut self,
         location: pb::ChunkLocation,
         mut chunk: ChunkBatches,
-        messages: &mut Responses,
-    ) -> Step<()> {
+        messages: &mut PeekableResponses,
+    ) -> CallResult<()> {
         let end = Offset::new(location.next_offset);
         loop {
             self.prefetch(end, messages)?;
@@ -370,7 +378,7 @@ impl Session {
 
     /// Prefetches the chunk that starts at `end`, if its location has arrived and a permit is free.
     /// This hides the object store's time to first byte.
-    fn prefetch(&self, end: Offset, ahead: &mut Responses) -> Step<()> {
+    fn prefetch(&self, end: Offset, ahead: &mut PeekableResponses) -> CallResult<()> {
         if ahead.chunk.is_some() || ahead.peeked.is_some() {
             return Ok(());
         }
@@ -393,7 +401,7 @@ impl Session {
         self.chunk_failures = 0;
     }
 
-    async fn deliver(&self, item: Item) -> Step<()> {
+    async fn deliver(&self, item: ReadEvent) -> CallResult<()> {
         self.items.send(Ok(item)).await.map_err(|_gone| CallEnd::Finished)
     }
 }
@@ -472,12 +480,12 @@ struct ChunkBatches {
 
 impl ChunkBatches {
     fn open(fetcher: &Fetcher, location: pb::ChunkLocation, from: Offset, open: OpenChunk) -> Self {
-        let chunk = ChunkReader::located(fetcher, location, chunk::Start::Offset(from));
+        let chunk = ChunkReader::located(fetcher, location, chunk::StartPosition::Offset(from));
         Self { chunk, from, _open: open }
     }
 
     /// Returns the next batches, or `None` at the end. The first batch starts at `from`.
-    async fn next(&mut self, share: &Share) -> Result<Option<Batches>, ChunkError> {
+    async fn next(&mut self, share: &BudgetShare) -> Result<Option<Batches>, ChunkError> {
         let Some(mut batches) = self.chunk.next().await? else { return Ok(None) };
         if let Some(first) = batches.first_mut()
             && first.base_offset < self.from
@@ -485,6 +493,6 @@ impl ChunkBatches {
             *first = first.skip_to(self.from)?;
         }
         let permit = share.hold(batches.iter().map(Batch::encoded_len).sum()).await;
-        Ok(Some(Batches { batches, permit, origin: Origin::Chunk }))
+        Ok(Some(Batches { batches, permit, origin: BatchOrigin::Chunk }))
     }
 }

@@ -21,19 +21,19 @@ use tokio::sync::oneshot;
 #[derive(Clone, Debug)]
 pub struct FairLimit {
     units_max: usize,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FairLimitState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FairLimitState {
     units: usize,
     next: u64,
-    sources: HashMap<IpAddr, Source>,
+    sources: HashMap<IpAddr, SourcePermits>,
 }
 
 /// The permits held by the clients at one address.
 #[derive(Debug, Default)]
-struct Source {
+struct SourcePermits {
     units: usize,
     /// The units of each permit, oldest first. Dropping the sender revokes the permit.
     permits: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
@@ -79,7 +79,7 @@ impl FairLimit {
         Some(self.add(&mut state, source, 1))
     }
 
-    fn add(&self, state: &mut State, address: IpAddr, units: usize) -> Permit {
+    fn add(&self, state: &mut FairLimitState, address: IpAddr, units: usize) -> Permit {
         let (sender, revocation) = oneshot::channel();
         let number = state.next;
         state.next += 1;
@@ -92,10 +92,10 @@ impl FairLimit {
     }
 }
 
-impl State {
+impl FairLimitState {
     /// Returns the address with the most units, and that number. The oldest permit breaks ties.
     fn largest(&self) -> Option<(IpAddr, usize)> {
-        let age = |source: &Source| Reverse(source.permits.keys().next().copied());
+        let age = |source: &SourcePermits| Reverse(source.permits.keys().next().copied());
         let largest = self.sources.iter().max_by_key(|(_, source)| (source.units, age(source)));
         largest.map(|(address, source)| (*address, source.units))
     }

@@ -12,10 +12,10 @@ use crate::pb::v1::Refusal;
 use crate::{Batch, Grantee, Records, SpiffeId, StreamName, records, refusal};
 
 /// A fuzz target. It accepts any bytes and panics if they expose a bug.
-pub type Target = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// The targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, Target); 4] = [
+pub const TARGETS: [(&str, FuzzTarget); 4] = [
     ("records", validated_records),
     ("batch", batch),
     ("names", names),

@@ -22,7 +22,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 
 use crate::SpiffeId;
 use crate::fair_limit::{FairLimit, Permit};
-use crate::open_files::{self, Clients};
+use crate::open_files::{self, ClientKind};
 
 /// A client's HTTP/2 stream window, large enough for one stream to saturate a fast local link.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -69,14 +69,14 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// connection. At `max + grace`, remaining calls are aborted. Clients resume long-lived streams
 /// where they left off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Age {
+pub struct ConnectionAge {
     /// The age at which the server sends `GOAWAY`.
     pub max: Duration,
     /// The additional time that calls have to finish.
     pub grace: Duration,
 }
 
-impl Default for Age {
+impl Default for ConnectionAge {
     fn default() -> Self {
         Self { max: Duration::from_secs(3600), grace: Duration::from_secs(300) }
     }
@@ -109,12 +109,12 @@ pub trait Accept: Send + Sync + 'static {
     /// # Errors
     ///
     /// Returns the network error. The caller should keep accepting.
-    async fn accept(&self) -> io::Result<Accepted>;
+    async fn accept(&self) -> io::Result<AcceptedConnection>;
 }
 
 #[tonic::async_trait]
 impl Accept for Box<dyn Accept> {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         (**self).accept().await
     }
 }
@@ -176,7 +176,7 @@ impl<T> Connection<T> {
 }
 
 /// An accepted connection and its peer.
-pub type Accepted = Connection<Peer>;
+pub type AcceptedConnection = Connection<Peer>;
 
 impl<T: fmt::Debug> fmt::Debug for Connection<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -211,7 +211,7 @@ impl Peer {
     }
 }
 
-impl Accepted {
+impl AcceptedConnection {
     /// Returns the remote end of the connection.
     #[must_use]
     pub fn peer(&self) -> &Peer {
@@ -219,7 +219,7 @@ impl Accepted {
     }
 }
 
-impl Connected for Accepted {
+impl Connected for AcceptedConnection {
     type ConnectInfo = Peer;
 
     fn connect_info(&self) -> Peer {
@@ -309,7 +309,7 @@ impl Connect for TcpConnect {
 #[derive(Debug)]
 pub struct TcpAccept {
     listener: TcpListener,
-    clients: Clients,
+    clients: ClientKind,
 }
 
 impl TcpAccept {
@@ -329,13 +329,13 @@ impl TcpAccept {
             }
             bound => bound,
         };
-        Ok(Self { listener: bound?, clients: Clients::Any })
+        Ok(Self { listener: bound?, clients: ClientKind::Any })
     }
 
     /// Reserves extra capacity for this listener, so probes still work when clients are refused.
     #[must_use]
     pub fn for_probes(self) -> Self {
-        Self { clients: Clients::Probes, ..self }
+        Self { clients: ClientKind::Probes, ..self }
     }
 
     /// Returns the bound address.
@@ -350,7 +350,7 @@ impl TcpAccept {
 
 #[tonic::async_trait]
 impl Accept for TcpAccept {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let accepted = self.listener.accept().await.and_then(|(stream, address)| {
             open_files::check(stream.as_raw_fd(), self.clients)?;
             Ok((stream, address))
@@ -360,7 +360,7 @@ impl Accept for TcpAccept {
         // A dual-stack listener reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let peer = Peer { address: address.to_string(), ..Peer::default() };
-        Ok(Accepted::new(Box::new(stream), peer))
+        Ok(AcceptedConnection::new(Box::new(stream), peer))
     }
 }
 
@@ -400,12 +400,12 @@ pub fn channel(
 /// Creates a server with the settings shared by all Pyramid ports.
 #[must_use]
 pub fn server() -> Server {
-    server_with_age(Age::default())
+    server_with_age(ConnectionAge::default())
 }
 
 /// Like [`server`], but with a custom connection lifetime. Use it with [`incoming_with_age`].
 #[must_use]
-pub fn server_with_age(age: Age) -> Server {
+pub fn server_with_age(age: ConnectionAge) -> Server {
     Server::builder()
         // Setting tonic's grace period would abort connections without sending GOAWAY first.
         .max_connection_age(age.max)
@@ -421,15 +421,15 @@ pub fn server_with_age(age: Age) -> Server {
 
 /// Returns an endless stream of connections for `serve_with_incoming`. An error affects only one
 /// connection.
-pub fn incoming(accept: impl Accept) -> impl Stream<Item = io::Result<Accepted>> {
-    incoming_with_age(accept, Age::default())
+pub fn incoming(accept: impl Accept) -> impl Stream<Item = io::Result<AcceptedConnection>> {
+    incoming_with_age(accept, ConnectionAge::default())
 }
 
 /// Like [`incoming`], but with a custom connection lifetime.
 pub fn incoming_with_age(
     accept: impl Accept,
-    age: Age,
-) -> impl Stream<Item = io::Result<Accepted>> {
+    age: ConnectionAge,
+) -> impl Stream<Item = io::Result<AcceptedConnection>> {
     AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, Admission::FairShare)
 }
 
@@ -438,9 +438,9 @@ pub fn incoming_with_age(
 /// connections. A client that sends nothing within 5 s is disconnected.
 pub fn incoming_limited(
     accept: impl Accept,
-    age: Age,
+    age: ConnectionAge,
     connections_max: usize,
-) -> impl Stream<Item = io::Result<Accepted>> {
+) -> impl Stream<Item = io::Result<AcceptedConnection>> {
     AcceptStream::new(accept, FairLimit::new(connections_max), age, Admission::AlwaysAdmit)
 }
 
@@ -457,9 +457,9 @@ enum Admission {
 async fn next(
     accept: Arc<impl Accept>,
     limit: FairLimit,
-    age: Age,
+    age: ConnectionAge,
     admission: Admission,
-) -> io::Result<Accepted> {
+) -> io::Result<AcceptedConnection> {
     match accept.accept().await {
         Ok(Connection { io, attachment: peer, closing, .. }) => {
             let (permit, first_bytes) = match admission {
@@ -487,13 +487,13 @@ async fn next(
 struct AcceptStream<A> {
     accept: Arc<A>,
     limit: FairLimit,
-    age: Age,
+    age: ConnectionAge,
     admission: Admission,
-    next: Pin<Box<dyn Future<Output = io::Result<Accepted>> + Send>>,
+    next: Pin<Box<dyn Future<Output = io::Result<AcceptedConnection>> + Send>>,
 }
 
 impl<A: Accept> AcceptStream<A> {
-    fn new(accept: A, limit: FairLimit, age: Age, admission: Admission) -> Self {
+    fn new(accept: A, limit: FairLimit, age: ConnectionAge, admission: Admission) -> Self {
         let accept = Arc::new(accept);
         let next = Box::pin(next(Arc::clone(&accept), limit.clone(), age, admission));
         Self { accept, limit, age, admission, next }
@@ -501,7 +501,7 @@ impl<A: Accept> AcceptStream<A> {
 }
 
 impl<A: Accept> Stream for AcceptStream<A> {
-    type Item = io::Result<Accepted>;
+    type Item = io::Result<AcceptedConnection>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let accepted = std::task::ready!(self.next.as_mut().poll(cx));
@@ -524,10 +524,10 @@ mod tests {
 
     #[tonic::async_trait]
     impl Accept for EndlessAccept {
-        async fn accept(&self) -> io::Result<Accepted> {
+        async fn accept(&self) -> io::Result<AcceptedConnection> {
             let address = (*self.0.lock()).to_owned();
             let (local, _remote) = tokio::io::duplex(1);
-            Ok(Accepted::new(Box::new(local), Peer { address, ..Peer::default() }))
+            Ok(AcceptedConnection::new(Box::new(local), Peer { address, ..Peer::default() }))
         }
     }
 
@@ -576,7 +576,7 @@ mod tests {
     async fn limited_port_always_admits_a_new_client() {
         let address = Arc::new(Mutex::new(""));
         let accept = EndlessAccept(Arc::clone(&address));
-        let mut incoming = std::pin::pin!(incoming_limited(accept, Age::default(), 3));
+        let mut incoming = std::pin::pin!(incoming_limited(accept, ConnectionAge::default(), 3));
         let mut clients = Vec::new();
         for client in ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1", "10.0.0.4:1"] {
             *address.lock() = client;
@@ -589,11 +589,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_client_is_disconnected() {
-        let Age { max, grace } = Age::default();
+        let ConnectionAge { max, grace } = ConnectionAge::default();
         for (sends, expected) in [(false, FIRST_BYTES_TIMEOUT), (true, max + grace)] {
             let (pipe, mut remote) = tokio::io::duplex(64);
             let pipes = SingleAccept(Mutex::new(Some(pipe)));
-            let mut incoming = std::pin::pin!(incoming_limited(pipes, Age::default(), 1));
+            let mut incoming = std::pin::pin!(incoming_limited(pipes, ConnectionAge::default(), 1));
             let mut local = incoming.next().await.unwrap().unwrap();
             let start = tokio::time::Instant::now();
             if sends {
@@ -609,7 +609,7 @@ mod tests {
     async fn close_when_aborts_the_connection() {
         let (local, _remote) = tokio::io::duplex(1);
         let (close, closed) = tokio::sync::oneshot::channel::<()>();
-        let accepted = Accepted::new(Box::new(local), Peer::default());
+        let accepted = AcceptedConnection::new(Box::new(local), Peer::default());
         let mut accepted = accepted.close_when(async { drop(closed.await) });
         assert_eq!(accepted.write(&[0]).await.unwrap(), 1);
         let mut bytes = [0];
@@ -620,7 +620,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reads_return_eof_after_max_age_and_grace() {
-        let age = Age { max: Duration::from_secs(60), grace: Duration::from_secs(5) };
+        let age = ConnectionAge { max: Duration::from_secs(60), grace: Duration::from_secs(5) };
         let (pipe, mut remote) = tokio::io::duplex(64);
         let pipes = SingleAccept(Mutex::new(Some(pipe)));
         let mut incoming = std::pin::pin!(incoming_with_age(pipes, age));
@@ -649,10 +649,10 @@ mod tests {
 
     #[tonic::async_trait]
     impl Accept for SingleAccept {
-        async fn accept(&self) -> io::Result<Accepted> {
+        async fn accept(&self) -> io::Result<AcceptedConnection> {
             let pipe = self.0.lock().take();
             match pipe {
-                Some(pipe) => Ok(Accepted::new(Box::new(pipe), Peer::default())),
+                Some(pipe) => Ok(AcceptedConnection::new(Box::new(pipe), Peer::default())),
                 None => std::future::pending().await,
             }
         }

@@ -27,7 +27,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The kind of clients that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Clients {
+pub(crate) enum ClientKind {
     /// Ordinary clients, which may not use the reserve.
     Any,
     /// Probes and Prometheus, which may use half of the reserve.
@@ -50,7 +50,7 @@ pub fn raise_limit() {
 /// # Errors
 ///
 /// Returns `EMFILE` if it would leave the process too few file descriptors.
-pub(crate) fn check(connection: RawFd, clients: Clients) -> io::Result<()> {
+pub(crate) fn check(connection: RawFd, clients: ClientKind) -> io::Result<()> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let open = u64::try_from(connection).unwrap_or_default();
     if open < usable(limit, clients) { Ok(()) } else { Err(Errno::EMFILE.into()) }
@@ -78,11 +78,11 @@ pub(crate) fn log_refused(error: &io::Error) {
 }
 
 /// Returns the number of open files at which new connections are refused.
-fn usable(limit: u64, clients: Clients) -> u64 {
+fn usable(limit: u64, clients: ClientKind) -> u64 {
     let reserved = (limit / RESERVED_DIVISOR).min(RESERVED_MAX);
     match clients {
-        Clients::Any => limit - reserved,
-        Clients::Probes => limit - reserved / 2,
+        ClientKind::Any => limit - reserved,
+        ClientKind::Probes => limit - reserved / 2,
     }
 }
 
@@ -95,7 +95,8 @@ mod tests {
         for (limit, any, probes) in
             [(64, 48, 56), (1024, 768, 896), (4096, 3072, 3584), (1 << 20, 1_047_552, 1_048_064)]
         {
-            let usable = [Clients::Any, Clients::Probes].map(|clients| usable(limit, clients));
+            let usable =
+                [ClientKind::Any, ClientKind::Probes].map(|clients| usable(limit, clients));
             assert_eq!(usable, [any, probes], "{limit}");
         }
     }

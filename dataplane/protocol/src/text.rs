@@ -28,12 +28,12 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
-    struct Outer(&'static str, #[source] io::Error);
+    struct OuterError(&'static str, #[source] io::Error);
 
     #[test]
     fn error_chain_prints_each_source_once() {
         for text in ["upload", "upload: reset"] {
-            assert_eq!(error_chain(&Outer(text, io::Error::other("reset"))), "upload: reset");
+            assert_eq!(error_chain(&OuterError(text, io::Error::other("reset"))), "upload: reset");
         }
     }
 

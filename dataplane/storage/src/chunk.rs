@@ -10,7 +10,7 @@
 //!
 //! [`seal`] creates a chunk, [`SealedChunk::verify`] checks it before the upload, [`location()`]
 //! returns its URL and keys, and [`ChunkReader`] reads it back. Every kind of corruption is
-//! reported as [`Damaged`] without a reason, so an attacker who modifies objects learns nothing
+//! reported as [`DamagedError`] without a reason, so an attacker who modifies objects learns nothing
 //! from the errors.
 //!
 //! A chunk deliberately exposes no unkeyed digest or checksum of the plaintext. Batches carry a
@@ -31,8 +31,8 @@ pub use self::{
     decode::Chunk,
     encode::{Identity, SealError, SealedChunk, head_len, lost, seal},
     format::{
-        DIGEST_LEN, DIGEST_START, Damaged, DigestChain, FRAMES_MAX, Frame, HEADER_LEN, Header,
-        Outline, PLAIN_BYTES_MAX, outline,
+        ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, FRAMES_MAX, Frame,
+        HEADER_LEN, Header, PLAIN_BYTES_MAX, outline,
     },
-    reader::{ChunkReader, FRAMES_AHEAD_MAX, LocateError, ReadError, Start, location},
+    reader::{ChunkReader, FRAMES_AHEAD_MAX, LocateError, ReadError, StartPosition, location},
 };

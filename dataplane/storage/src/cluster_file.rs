@@ -63,7 +63,7 @@ pub enum Error {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Json {
+struct ClusterFileJson {
     cluster_id: String,
     epoch: u32,
     incarnation: String,
@@ -138,7 +138,7 @@ pub async fn read(
 impl ClusterFile {
     fn encode(&self) -> Vec<u8> {
         let Self { cluster_id, epoch, incarnation, holder, challenger } = self;
-        let json = Json {
+        let json = ClusterFileJson {
             cluster_id: cluster_id.to_string(),
             epoch: *epoch,
             incarnation: hex::encode(incarnation),
@@ -157,7 +157,7 @@ impl ClusterFile {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let Json { cluster_id, epoch, incarnation, holder, challenger, format } =
+        let ClusterFileJson { cluster_id, epoch, incarnation, holder, challenger, format } =
             serde_json::from_slice(bytes).ok()?;
         if format != FORMAT {
             return None;

@@ -121,12 +121,12 @@ impl Fetcher {
                     "this reader has no object directory; configure one to read file: URLs",
                 ));
             };
-            Ok(Body(Kind::File(open_file(directory, name, range).await?)))
+            Ok(Body(BodyKind::File(open_file(directory, name, range).await?)))
         } else if name.starts_with("https:") || name.starts_with("http:") {
             let Some(http) = &self.http else {
                 return Err(refused(name, "this reader is not configured for HTTP or HTTPS"));
             };
-            Ok(Body(Kind::Http(Box::new(http.open(url, name, range).await?))))
+            Ok(Body(BodyKind::Http(Box::new(http.open(url, name, range).await?))))
         } else {
             Err(refused(name, "only https:, http:, file: and mem: URLs are supported"))
         }
@@ -143,9 +143,9 @@ fn within_url(url: &str, range: Range<u64>) -> Option<Range<u64>> {
 }
 
 /// A streaming response body. Data is downloaded only as fast as it is consumed.
-pub struct Body(Kind);
+pub struct Body(BodyKind);
 
-enum Kind {
+enum BodyKind {
     File(FileBody),
     Http(Box<HttpBody>),
     Stored { store: Arc<dyn ObjectStore>, key: ObjectKey, range: Range<u64> },
@@ -155,7 +155,7 @@ impl Body {
     /// Creates a body that reads a range of an object directly from `store`.
     #[must_use]
     pub fn stored(store: Arc<dyn ObjectStore>, key: ObjectKey, range: Range<u64>) -> Self {
-        Self(Kind::Stored { store, key, range })
+        Self(BodyKind::Stored { store, key, range })
     }
 
     /// Returns the next piece, or `None` at the end of the range or object.
@@ -167,9 +167,9 @@ impl Body {
     /// Returns the store's error. The body must not be used afterwards.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         match &mut self.0 {
-            Kind::File(body) => body.next().await,
-            Kind::Http(body) => body.next().await,
-            Kind::Stored { store, key, range } => {
+            BodyKind::File(body) => body.next().await,
+            BodyKind::Http(body) => body.next().await,
+            BodyKind::Stored { store, key, range } => {
                 if range.start >= range.end {
                     return Ok(None);
                 }
@@ -185,9 +185,9 @@ impl Body {
 impl fmt::Debug for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Kind::File(body) => write!(f, "{} bytes of {}", body.left, body.name),
-            Kind::Http(body) => fmt::Debug::fmt(body, f),
-            Kind::Stored { key, range, .. } => write!(f, "bytes {range:?} of {key}"),
+            BodyKind::File(body) => write!(f, "{} bytes of {}", body.left, body.name),
+            BodyKind::Http(body) => fmt::Debug::fmt(body, f),
+            BodyKind::Stored { key, range, .. } => write!(f, "bytes {range:?} of {key}"),
         }
     }
 }
@@ -255,7 +255,7 @@ mod tests {
     use std::{fs, os::unix::fs::symlink};
 
     use super::*;
-    use crate::object_store::{Call, Condition, Fault, MemoryStore};
+    use crate::object_store::{Condition, Fault, MemoryStore, StoreOperation};
 
     async fn read(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, Error> {
         let piece_len_max =
@@ -411,7 +411,7 @@ mod tests {
         assert_eq!(read(&fetcher, &url, 4_999_999..u64::MAX / 2).await, Ok(content.slice(..1)));
         assert!(matches!(read(&fetcher, "mem:../x", 0..1).await, Err(Error::Refused { .. })));
         assert!(matches!(read(&fetcher, "mem:absent", 0..1).await, Err(Error::NotFound { .. })));
-        store.fail_next(Call::Get, Fault::FailBefore);
+        store.fail_next(StoreOperation::Get, Fault::FailBefore);
         assert!(matches!(read(&fetcher, &url, 0..1).await, Err(Error::Unavailable { .. })));
     }
 }

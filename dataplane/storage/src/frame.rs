@@ -46,11 +46,11 @@ const NOT_COMPRESSED: u32 = 1;
 
 /// Verification failed. The error deliberately has no details that an attacker could learn from.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Corrupt;
+pub(crate) struct CorruptError;
 
 /// One row of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Row {
+pub(crate) struct FrameRow {
     pub(crate) first_offset: u64,
     pub(crate) first_time_ms: u64,
     pub(crate) batch_count: u32,
@@ -80,11 +80,11 @@ pub(crate) struct FrameBinding<'a> {
     pub(crate) keys: &'a FrameKeys,
 }
 
-impl Row {
+impl FrameRow {
     /// Decodes a row, and rejects frames larger than `plain_len_max` bytes.
-    pub(crate) fn decode(mut bytes: &[u8], plain_len_max: usize) -> Result<Self, Corrupt> {
+    pub(crate) fn decode(mut bytes: &[u8], plain_len_max: usize) -> Result<Self, CorruptError> {
         if bytes.len() != ROW_LEN {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
         let first_offset = bytes.get_u64_le();
         let first_time_ms = bytes.get_u64_le();
@@ -92,7 +92,7 @@ impl Row {
         let plain_len = bytes.get_u32_le();
         let packed_len = bytes.get_u32_le();
         let flags = bytes.get_u32_le();
-        let (iv, tag) = bytes.split_at_checked(IV_LEN).ok_or(Corrupt)?;
+        let (iv, tag) = bytes.split_at_checked(IV_LEN).ok_or(CorruptError)?;
         let row = Self {
             first_offset,
             first_time_ms,
@@ -100,8 +100,8 @@ impl Row {
             plain_len,
             packed_len,
             compressed: flags & NOT_COMPRESSED == 0,
-            iv: iv.try_into().map_err(|_| Corrupt)?,
-            tag: tag.try_into().map_err(|_| Corrupt)?,
+            iv: iv.try_into().map_err(|_| CorruptError)?,
+            tag: tag.try_into().map_err(|_| CorruptError)?,
         };
         let packed_len_is_valid =
             if row.compressed { packed_len < plain_len } else { packed_len == plain_len };
@@ -110,7 +110,7 @@ impl Row {
             && packed_len > 0
             && packed_len_is_valid
             && plain_len_is_valid;
-        if row_is_valid { Ok(row) } else { Err(Corrupt) }
+        if row_is_valid { Ok(row) } else { Err(CorruptError) }
     }
 
     pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
@@ -146,13 +146,13 @@ pub(crate) fn seal(
     compressor: &mut Compressor,
     entropy: &dyn Entropy,
     object: &mut Vec<u8>,
-) -> Row {
+) -> FrameRow {
     let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a frame is below 4 GiB");
     let packed = compressor.compress(plain.bytes);
     let packed_bytes = packed.unwrap_or(plain.bytes);
     let mut iv = [0; IV_LEN];
     entropy.fill(&mut iv);
-    let row = Row {
+    let row = FrameRow {
         first_offset: plain.first_offset,
         first_time_ms: plain.first_time_ms,
         batch_count: plain.batch_count,
@@ -167,11 +167,11 @@ pub(crate) fn seal(
 
 /// Encrypts already compressed bytes and stores the tag in the row.
 fn seal_packed(
-    mut row: Row,
+    mut row: FrameRow,
     packed: &[u8],
     binding: &FrameBinding<'_>,
     object: &mut Vec<u8>,
-) -> Row {
+) -> FrameRow {
     let start = object.len();
     pyramid_cipher::encrypt(binding.keys.encryption(), &row.iv, packed, object);
     let (_, ciphertext) = object.split_at(start);
@@ -181,20 +181,21 @@ fn seal_packed(
 
 /// Authenticates, decrypts and decompresses one frame.
 pub(crate) fn open(
-    row: &Row,
+    row: &FrameRow,
     binding: &FrameBinding<'_>,
     ciphertext: &[u8],
     decompressor: &mut Decompressor,
-) -> Result<Vec<u8>, Corrupt> {
+) -> Result<Vec<u8>, CorruptError> {
     if u64::try_from(ciphertext.len()) != Ok(row.cipher_len()) {
-        return Err(Corrupt);
+        return Err(CorruptError);
     }
     tag(row, binding, ciphertext).verify(&row.tag)?;
     decompressor.with_buffer(ciphertext.len(), |buffer, decompressor| {
         let key = binding.keys.encryption();
-        let packed = pyramid_cipher::decrypt(key, &row.iv, ciphertext, buffer).ok_or(Corrupt)?;
+        let packed =
+            pyramid_cipher::decrypt(key, &row.iv, ciphertext, buffer).ok_or(CorruptError)?;
         if u32::try_from(packed.len()) != Ok(row.packed_len) {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
         if row.compressed {
             decompressor.decompress(packed, row.plain_len)
@@ -204,7 +205,7 @@ pub(crate) fn open(
     })
 }
 
-fn tag(row: &Row, binding: &FrameBinding<'_>, ciphertext: &[u8]) -> Mac {
+fn tag(row: &FrameRow, binding: &FrameBinding<'_>, ciphertext: &[u8]) -> Mac {
     let mut covered = Vec::with_capacity(ROW_LEN);
     row.encode_without_tag_to(&mut covered);
     let mut mac = Mac::new(binding.keys.mac());
@@ -221,14 +222,14 @@ const HEAD_CONTEXT: &[u8] = b"PYRH1";
 
 /// The rows of an object and the positions of their frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Table {
-    rows: Vec<Row>,
+pub(crate) struct FrameTable {
+    rows: Vec<FrameRow>,
     /// The byte position of each frame, followed by the end of the object.
     positions: Vec<u64>,
 }
 
 /// The limits that a table must satisfy.
-pub(crate) struct Bounds {
+pub(crate) struct TableBounds {
     /// The maximum plaintext size of a frame in bytes.
     pub(crate) frame_len_max: usize,
     /// The exact plaintext size of all frames in bytes.
@@ -246,26 +247,30 @@ pub(crate) fn head_len(header_len: usize, frame_count: u32) -> Option<usize> {
         .checked_add(TAG_LEN)
 }
 
-impl Table {
+impl FrameTable {
     /// Decodes the table between the header and the MAC. The caller must have sized `head` from a
     /// bounded frame count.
-    pub(crate) fn decode(head: &[u8], header_len: usize, bounds: &Bounds) -> Result<Self, Corrupt> {
-        let table_end = head.len().checked_sub(TAG_LEN).ok_or(Corrupt)?;
-        let table = head.get(header_len..table_end).ok_or(Corrupt)?;
+    pub(crate) fn decode(
+        head: &[u8],
+        header_len: usize,
+        bounds: &TableBounds,
+    ) -> Result<Self, CorruptError> {
+        let table_end = head.len().checked_sub(TAG_LEN).ok_or(CorruptError)?;
+        let table = head.get(header_len..table_end).ok_or(CorruptError)?;
         let rows = table
             .chunks(ROW_LEN)
-            .map(|row| Row::decode(row, bounds.frame_len_max))
+            .map(|row| FrameRow::decode(row, bounds.frame_len_max))
             .collect::<Result<Vec<_>, _>>()?;
-        let table = Self::new(head.len(), rows).ok_or(Corrupt)?;
+        let table = Self::new(head.len(), rows).ok_or(CorruptError)?;
         let plain_len: u64 = table.rows.iter().map(|row| u64::from(row.plain_len)).sum();
         if plain_len == bounds.plain_len && table.end() == bounds.total_len {
             Ok(table)
         } else {
-            Err(Corrupt)
+            Err(CorruptError)
         }
     }
 
-    fn new(head_len: usize, rows: Vec<Row>) -> Option<Self> {
+    fn new(head_len: usize, rows: Vec<FrameRow>) -> Option<Self> {
         let mut end = u64::try_from(head_len).ok()?;
         let mut positions = Vec::with_capacity(rows.len().checked_add(1)?);
         positions.push(end);
@@ -276,11 +281,11 @@ impl Table {
         Some(Self { rows, positions })
     }
 
-    pub(crate) fn rows(&self) -> &[Row] {
+    pub(crate) fn rows(&self) -> &[FrameRow] {
         &self.rows
     }
 
-    pub(crate) fn row(&self, frame: usize) -> Option<&Row> {
+    pub(crate) fn row(&self, frame: usize) -> Option<&FrameRow> {
         self.rows.get(frame)
     }
 
@@ -320,7 +325,7 @@ pub(crate) fn put_head(head: &[u8], object: &mut [u8]) {
 }
 
 /// Encodes the head of an object: the header, the table and their MAC.
-pub(crate) fn seal_head(header: &[u8], rows: &[Row], keys: &FrameKeys) -> Vec<u8> {
+pub(crate) fn seal_head(header: &[u8], rows: &[FrameRow], keys: &FrameKeys) -> Vec<u8> {
     let mut head = Vec::with_capacity(header.len() + rows.len() * ROW_LEN + TAG_LEN);
     head.extend_from_slice(header);
     for row in rows {
@@ -332,9 +337,9 @@ pub(crate) fn seal_head(header: &[u8], rows: &[Row], keys: &FrameKeys) -> Vec<u8
 }
 
 /// Verifies the MAC at the end of `head` in constant time.
-pub(crate) fn verify_head(head: &[u8], keys: &FrameKeys) -> Result<(), Corrupt> {
-    let covered_len = head.len().checked_sub(TAG_LEN).ok_or(Corrupt)?;
-    let (covered, tag) = head.split_at_checked(covered_len).ok_or(Corrupt)?;
+pub(crate) fn verify_head(head: &[u8], keys: &FrameKeys) -> Result<(), CorruptError> {
+    let covered_len = head.len().checked_sub(TAG_LEN).ok_or(CorruptError)?;
+    let (covered, tag) = head.split_at_checked(covered_len).ok_or(CorruptError)?;
     head_mac(covered, keys).verify(tag)
 }
 
@@ -370,9 +375,9 @@ impl Mac {
     }
 
     /// Compares `tag` with the tag of the input in constant time.
-    pub(crate) fn verify(&self, tag: &[u8]) -> Result<(), Corrupt> {
+    pub(crate) fn verify(&self, tag: &[u8]) -> Result<(), CorruptError> {
         // `blake3::Hash` compares in constant time, but its byte array does not.
-        if self.0.finalize() == *tag { Ok(()) } else { Err(Corrupt) }
+        if self.0.finalize() == *tag { Ok(()) } else { Err(CorruptError) }
     }
 }
 
@@ -455,19 +460,24 @@ impl Decompressor {
 
     /// Decompresses exactly one zstd frame that has no dictionary and exactly `plain_len` bytes of
     /// content. Never allocates more than that, regardless of what the frame claims.
-    pub(crate) fn decompress(&mut self, packed: &[u8], plain_len: u32) -> Result<Vec<u8>, Corrupt> {
+    pub(crate) fn decompress(
+        &mut self,
+        packed: &[u8],
+        plain_len: u32,
+    ) -> Result<Vec<u8>, CorruptError> {
         let is_valid = packed.starts_with(&MAGIC)
             && zstd_safe::get_dict_id_from_frame(packed).is_none()
             && zstd_safe::find_frame_compressed_size(packed) == Ok(packed.len())
             && zstd_safe::get_frame_content_size(packed)
                 .is_ok_and(|len| len == Some(u64::from(plain_len)));
         if !is_valid {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
-        let plain_len = usize::try_from(plain_len).map_err(|_| Corrupt)?;
+        let plain_len = usize::try_from(plain_len).map_err(|_| CorruptError)?;
         let mut plain = Vec::with_capacity(plain_len);
-        let written = self.context.decompress_to_buffer(packed, &mut plain).map_err(|_| Corrupt)?;
-        if written == plain_len && plain.len() == plain_len { Ok(plain) } else { Err(Corrupt) }
+        let written =
+            self.context.decompress_to_buffer(packed, &mut plain).map_err(|_| CorruptError)?;
+        if written == plain_len && plain.len() == plain_len { Ok(plain) } else { Err(CorruptError) }
     }
 }
 
@@ -491,9 +501,9 @@ pub(crate) fn seal_forged(
     forged: &ForgedFrame,
     binding: &FrameBinding<'_>,
     object: &mut Vec<u8>,
-) -> Row {
+) -> FrameRow {
     let len = u32::try_from(forged.packed.len()).expect("a frame is below 4 GiB");
-    let row = Row {
+    let row = FrameRow {
         first_offset: forged.first_offset,
         first_time_ms: forged.first_time_ms,
         batch_count: forged.batch_count,
@@ -544,17 +554,17 @@ mod tests {
         mac.update(b"input");
         let mut tag = mac.clone().finish();
         assert_eq!(mac.verify(&tag), Ok(()));
-        assert_eq!(mac.verify(&tag[..31]), Err(Corrupt));
-        assert_eq!(mac.verify(&[]), Err(Corrupt));
+        assert_eq!(mac.verify(&tag[..31]), Err(CorruptError));
+        assert_eq!(mac.verify(&[]), Err(CorruptError));
         tag[31] ^= 1;
-        assert_eq!(mac.verify(&tag), Err(Corrupt));
+        assert_eq!(mac.verify(&tag), Err(CorruptError));
     }
 
     fn keys(seed: u64) -> FrameKeys {
         ChunkKey::random(&SeededEntropy::new(seed)).frame_keys("chunk")
     }
 
-    fn sealed(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (Row, Vec<u8>) {
+    fn sealed(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (FrameRow, Vec<u8>) {
         let mut ciphertext = Vec::new();
         let entropy = SeededEntropy::new(9);
         let row = seal(plain, binding, &mut Compressor::new(), &entropy, &mut ciphertext);
@@ -596,7 +606,7 @@ mod tests {
             FrameBinding { keys: &other, ..binding },
         ] {
             let opened = open(&row, &elsewhere, &ciphertext, &mut Decompressor::default());
-            assert_eq!(opened, Err(Corrupt), "{elsewhere:?}");
+            assert_eq!(opened, Err(CorruptError), "{elsewhere:?}");
         }
         // A valid tag with the wrong encryption key does not reveal the plaintext.
         let wrong = FrameBinding { keys: &mixed, ..binding };
@@ -612,33 +622,41 @@ mod tests {
         let plain =
             PlainFrame { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
         let (row, _) = sealed(&plain, &binding);
-        let encode = |row: &Row| {
+        let encode = |row: &FrameRow| {
             let mut bytes = Vec::new();
             row.encode_to(&mut bytes);
             bytes
         };
         let bytes = encode(&row);
         assert_eq!(bytes.len(), ROW_LEN);
-        assert_eq!(Row::decode(&bytes, 1000), Ok(row.clone()));
-        assert_eq!(Row::decode(&bytes, 999), Err(Corrupt));
+        assert_eq!(FrameRow::decode(&bytes, 1000), Ok(row.clone()));
+        assert_eq!(FrameRow::decode(&bytes, 999), Err(CorruptError));
         for impossible in [
-            Row { plain_len: u32::MAX, ..row.clone() },
-            Row { packed_len: u32::MAX, ..row.clone() },
-            Row { packed_len: 0, ..row.clone() },
-            Row { packed_len: 1000, ..row.clone() },
-            Row { compressed: false, ..row.clone() },
-            Row { compressed: false, packed_len: 0, plain_len: 0, ..row.clone() },
+            FrameRow { plain_len: u32::MAX, ..row.clone() },
+            FrameRow { packed_len: u32::MAX, ..row.clone() },
+            FrameRow { packed_len: 0, ..row.clone() },
+            FrameRow { packed_len: 1000, ..row.clone() },
+            FrameRow { compressed: false, ..row.clone() },
+            FrameRow { compressed: false, packed_len: 0, plain_len: 0, ..row.clone() },
         ] {
-            assert_eq!(Row::decode(&encode(&impossible), 1000), Err(Corrupt), "{impossible:?}");
+            assert_eq!(
+                FrameRow::decode(&encode(&impossible), 1000),
+                Err(CorruptError),
+                "{impossible:?}"
+            );
         }
         let mut unknown_flag = bytes.clone();
         unknown_flag[28] |= 2;
-        assert_eq!(Row::decode(&unknown_flag, 1000), Err(Corrupt));
-        assert_eq!(Row::decode(&bytes[1..], 1000), Err(Corrupt));
+        assert_eq!(FrameRow::decode(&unknown_flag, 1000), Err(CorruptError));
+        assert_eq!(FrameRow::decode(&bytes[1..], 1000), Err(CorruptError));
     }
 
     /// Encrypts blocks without adding padding and computes a valid tag, which requires the keys.
-    fn sealed_blocks(blocks: &[u8], packed_len: u32, binding: &FrameBinding<'_>) -> (Row, Vec<u8>) {
+    fn sealed_blocks(
+        blocks: &[u8],
+        packed_len: u32,
+        binding: &FrameBinding<'_>,
+    ) -> (FrameRow, Vec<u8>) {
         let plain = PlainFrame { bytes: &[0; 15], ..PlainFrame::default() };
         let (mut row, _) = sealed(&plain, binding);
         row.packed_len = packed_len;
@@ -669,7 +687,7 @@ mod tests {
                 let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 let expected =
-                    if last == right { Ok(vec![0xaa; content_len]) } else { Err(Corrupt) };
+                    if last == right { Ok(vec![0xaa; content_len]) } else { Err(CorruptError) };
                 assert_eq!(opened, expected, "{content_len} bytes, last byte {last}");
             }
             // This padding is well-formed, but belongs to a different length.
@@ -679,7 +697,7 @@ mod tests {
                 let packed_len = u32::try_from(content_len).unwrap();
                 let (row, ciphertext) = sealed_blocks(&blocks, packed_len, &binding);
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
-                assert_eq!(opened, Err(Corrupt), "{content_len} bytes, padding {other}");
+                assert_eq!(opened, Err(CorruptError), "{content_len} bytes, padding {other}");
             }
         }
     }
@@ -691,19 +709,19 @@ mod tests {
         let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
         let plain = PlainFrame { bytes: &[b'x'; 64], ..PlainFrame::default() };
         let (row, ciphertext) = sealed(&plain, &binding);
-        let open = |row: &Row, ciphertext: &[u8]| {
+        let open = |row: &FrameRow, ciphertext: &[u8]| {
             open(row, &binding, ciphertext, &mut Decompressor::default())
         };
         assert_eq!(open(&row, &ciphertext), Ok(plain.bytes.to_vec()));
         for at in 0..16 {
             let mut changed = row.clone();
             changed.iv[at] ^= 1;
-            assert_eq!(open(&changed, &ciphertext), Err(Corrupt), "IV {at}");
+            assert_eq!(open(&changed, &ciphertext), Err(CorruptError), "IV {at}");
         }
         for at in 0..ciphertext.len() {
             let mut changed = ciphertext.clone();
             changed[at] ^= 1;
-            assert_eq!(open(&row, &changed), Err(Corrupt), "ciphertext {at}");
+            assert_eq!(open(&row, &changed), Err(CorruptError), "ciphertext {at}");
         }
     }
 }

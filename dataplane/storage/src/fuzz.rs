@@ -21,16 +21,16 @@ use crate::{
     keys::Keks,
     object_names::ObjectNames,
     object_store::{MemoryStore, ObjectKey},
-    sealed_object::{self, Kind, Name},
+    sealed_object::{self, ObjectIdentity, ObjectKind},
     snapshot_object::{self, SnapshotId},
     transport::ContentRange,
 };
 
 /// A function that accepts arbitrary bytes and panics if they expose a bug.
-pub type Target = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// The fuzz targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, Target); 6] = [
+pub const TARGETS: [(&str, FuzzTarget); 6] = [
     ("chunk", chunk::fuzz::chunk),
     ("location", chunk::fuzz::location),
     ("sealed", sealed),
@@ -54,7 +54,11 @@ fn sealed(bytes: &[u8]) {
     assert!(open(bytes).is_err(), "the fuzzer cannot guess the key");
     let id = SnapshotId { index: 5, term: 2 };
     assert!(snapshot_object::open("s", bytes, CLUSTER, id, &keks).is_err());
-    let name = Name { kind: Kind::StreamKey, cluster_id: CLUSTER, ident: [stream_id.get(), 0] };
+    let name = ObjectIdentity {
+        kind: ObjectKind::StreamKey,
+        cluster_id: CLUSTER,
+        ident: [stream_id.get(), 0],
+    };
     let Some(object) = sealed_object::seal(&name, bytes, &keks, &entropy) else { return };
     assert_eq!(sealed_object::peek_header(&object), Some((name, "k1".to_owned())));
     if let Ok(key) = open(&object)

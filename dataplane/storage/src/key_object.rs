@@ -13,10 +13,10 @@ use pyramid_protocol::{
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::{
-    chunk::Damaged,
+    chunk::DamagedError,
     cluster_id::ClusterId,
     keys::{Keks, StreamKey},
-    sealed_object::{self, Kind, Name},
+    sealed_object::{self, ObjectIdentity, ObjectKind},
 };
 
 /// The maximum size of a key object in bytes. Request one extra byte to detect an oversized object.
@@ -50,7 +50,7 @@ pub enum OpenError {
     /// The object is corrupt, or belongs to another stream or cluster. If the stream has other key
     /// objects, the caller should try them.
     #[error(transparent)]
-    Damaged(#[from] Damaged),
+    Damaged(#[from] DamagedError),
 }
 
 impl OpenError {
@@ -60,7 +60,7 @@ impl OpenError {
         match error {
             sealed_object::OpenError::UnknownKek { kek_id } => Self::UnknownKek { object, kek_id },
             sealed_object::OpenError::WrongKek { kek_id } => Self::WrongKek { object, kek_id },
-            sealed_object::OpenError::Damaged => Self::Damaged(Damaged { object }),
+            sealed_object::OpenError::Damaged => Self::Damaged(DamagedError { object }),
         }
     }
 }
@@ -98,7 +98,7 @@ impl KeyObject {
         stream_id: StreamId,
         keks: &Keks,
     ) -> Result<Self, OpenError> {
-        let damaged = || Damaged { object: object.to_owned() };
+        let damaged = || DamagedError { object: object.to_owned() };
         let content = sealed_object::open(&name(cluster_id, stream_id), bytes, keks);
         let content = content.map_err(|error| OpenError::of(object, error))?;
         // Decoding from a slice gives the message its own copy of the key, which can be wiped.
@@ -120,8 +120,8 @@ pub fn sealing_kek_id(bytes: &[u8]) -> Option<String> {
     sealed_object::peek_header(bytes).map(|(_, kek_id)| kek_id)
 }
 
-fn name(cluster_id: ClusterId, stream_id: StreamId) -> Name {
-    Name { kind: Kind::StreamKey, cluster_id, ident: [stream_id.get(), 0] }
+fn name(cluster_id: ClusterId, stream_id: StreamId) -> ObjectIdentity {
+    ObjectIdentity { kind: ObjectKind::StreamKey, cluster_id, ident: [stream_id.get(), 0] }
 }
 
 /// Zeroes a buffer that is not shared.
@@ -171,7 +171,7 @@ mod tests {
     }
 
     fn damaged() -> OpenError {
-        OpenError::Damaged(Damaged { object: "k/1.pyk".to_owned() })
+        OpenError::Damaged(DamagedError { object: "k/1.pyk".to_owned() })
     }
 
     #[test]

@@ -34,7 +34,7 @@ mod test_server;
 mod transport;
 pub mod verify;
 
-pub use chunk::{Chunk, ChunkReader, Damaged, SealedChunk};
+pub use chunk::{Chunk, ChunkReader, DamagedError, SealedChunk};
 pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use fetcher::{Body, Fetcher, HttpSettings};
 pub use keys::{Keks, StreamKey};

@@ -19,11 +19,11 @@ use std::sync::Arc;
 pub use self::s3::S3Store;
 pub use self::{
     api::{
-        Condition, Error, InvalidKey, KEY_BYTES_MAX, LISTING_LEN_MAX, Listed, Listing, Object,
-        ObjectKey, ObjectStore, Version,
+        Condition, Error, InvalidKey, KEY_BYTES_MAX, LISTING_LEN_MAX, ListedObject, Listing,
+        Object, ObjectKey, ObjectStore, Version,
     },
     directory::DirectoryStore,
-    memory::{Call, Fault, FaultRates, MemoryStore},
+    memory::{Fault, FaultRates, MemoryStore, StoreOperation},
     retrying::RetryingStore,
     settings::{
         Endpoint, OpenError, ProbeError, S3Options, S3Settings, SettingsError, StoreSettings, probe,

@@ -23,7 +23,10 @@ use zeroize::Zeroizing;
 
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Bounds, Compressor, Corrupt, Decompressor, FrameBinding, PlainFrame, Table},
+    frame::{
+        self, Compressor, CorruptError, Decompressor, FrameBinding, FrameTable, PlainFrame,
+        TableBounds,
+    },
     keys::{ChunkKey, FrameKeys, KEK_ID_BYTES_MAX, Keks, UnwrapError, WRAPPED_KEY_LEN},
 };
 
@@ -35,14 +38,14 @@ const VERSION: u16 = 1;
 
 /// The type of a sealed object's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ObjectKind {
     /// A stream's key and name: `stored.v1.StreamKey`.
     StreamKey,
     /// An image of the Writer's whole state: `stored.v1.State`.
     Snapshot,
 }
 
-impl Kind {
+impl ObjectKind {
     fn number(self) -> u32 {
         match self {
             Self::StreamKey => 1,
@@ -76,8 +79,8 @@ const _: () = assert!(frame::TARGET_LEN == 256 << 10, "the two constants must be
 
 /// The identity that a sealed object is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Name {
-    pub(crate) kind: Kind,
+pub(crate) struct ObjectIdentity {
+    pub(crate) kind: ObjectKind,
     pub(crate) cluster_id: ClusterId,
     pub(crate) ident: [u64; 2],
 }
@@ -95,15 +98,15 @@ pub(crate) enum OpenError {
     Damaged,
 }
 
-impl From<Corrupt> for OpenError {
-    fn from(Corrupt: Corrupt) -> Self {
+impl From<CorruptError> for OpenError {
+    fn from(CorruptError: CorruptError) -> Self {
         Self::Damaged
     }
 }
 
 #[derive(Debug)]
 struct Header {
-    name: Name,
+    name: ObjectIdentity,
     frame_count: u32,
     plain_bytes: u64,
     total_len: u64,
@@ -114,7 +117,7 @@ struct Header {
 /// Seals `content` under a new random key. Returns `None` if the content is empty or too large for
 /// its kind.
 pub(crate) fn seal(
-    name: &Name,
+    name: &ObjectIdentity,
     content: &[u8],
     keks: &Keks,
     entropy: &dyn Entropy,
@@ -153,19 +156,19 @@ pub(crate) fn seal(
 
 /// Authenticates and decrypts a whole object. It never returns partial content.
 pub(crate) fn open(
-    name: &Name,
+    name: &ObjectIdentity,
     object: &[u8],
     keks: &Keks,
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-    let sealed = Sealed::open(name, object, keks)?;
+    let sealed = SealedObject::open(name, object, keks)?;
     if u64::try_from(object.len()) != Ok(sealed.table.end()) {
         return Err(OpenError::Damaged);
     }
     let mut content = Zeroizing::new(Vec::with_capacity(
-        usize::try_from(sealed.plain_bytes).map_err(|_| Corrupt)?,
+        usize::try_from(sealed.plain_bytes).map_err(|_| CorruptError)?,
     ));
     for frame in 0..sealed.table.rows().len() {
-        let ciphertext = sealed.table.ciphertext(frame, object).ok_or(Corrupt)?;
+        let ciphertext = sealed.table.ciphertext(frame, object).ok_or(CorruptError)?;
         content.extend_from_slice(&sealed.open_frame(frame, ciphertext)?);
     }
     Ok(content)
@@ -174,19 +177,23 @@ pub(crate) fn open(
 /// A sealed object with an authenticated head. Its frames are opened one at a time, so an object
 /// larger than memory can still be verified.
 #[derive(Clone, Debug)]
-pub(crate) struct Sealed {
+pub(crate) struct SealedObject {
     keys: FrameKeys,
     context: Vec<u8>,
-    pub(crate) table: Table,
+    pub(crate) table: FrameTable,
     plain_bytes: u64,
 }
 
-impl Sealed {
+impl SealedObject {
     /// Opens the head at the start of `bytes`, which must belong to the object `name`.
-    pub(crate) fn open(name: &Name, bytes: &[u8], keks: &Keks) -> Result<Self, OpenError> {
+    pub(crate) fn open(
+        name: &ObjectIdentity,
+        bytes: &[u8],
+        keks: &Keks,
+    ) -> Result<Self, OpenError> {
         let header = Header::decode(bytes)?;
-        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Corrupt)?;
-        let head = bytes.get(..head_len).ok_or(Corrupt)?;
+        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
+        let head = bytes.get(..head_len).ok_or(CorruptError)?;
         if header.name != *name {
             return Err(OpenError::Damaged);
         }
@@ -199,12 +206,12 @@ impl Sealed {
             )?;
         let keys = key.frame_keys(name.kind.name());
         frame::verify_head(head, &keys)?;
-        let bounds = Bounds {
+        let bounds = TableBounds {
             frame_len_max: frame::TARGET_LEN,
             plain_len: header.plain_bytes,
             total_len: header.total_len,
         };
-        let table = Table::decode(head, HEADER_LEN, &bounds)?;
+        let table = FrameTable::decode(head, HEADER_LEN, &bounds)?;
         Ok(Self { keys, context: name.frame_context(), table, plain_bytes: header.plain_bytes })
     }
 
@@ -214,14 +221,14 @@ impl Sealed {
         frame::head_len(HEADER_LEN, Header::decode(bytes).ok()?.frame_count)
     }
 
-    /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`Table::range`].
+    /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`FrameTable::range`].
     pub(crate) fn open_frame(
         &self,
         frame: usize,
         ciphertext: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-        let row = self.table.row(frame).ok_or(Corrupt)?;
-        let number = u32::try_from(frame).map_err(|_| Corrupt)?;
+        let row = self.table.row(frame).ok_or(CorruptError)?;
+        let number = u32::try_from(frame).map_err(|_| CorruptError)?;
         let is_last = frame.checked_add(1) == Some(self.table.rows().len());
         let is_next = row.first_offset == u64::from(number) * TARGET_LEN
             && (is_last || u64::from(row.plain_len) == TARGET_LEN);
@@ -235,7 +242,7 @@ impl Sealed {
 
 /// Returns the unauthenticated name and KEK id from the header, to diagnose an object that fails to
 /// open.
-pub(crate) fn peek_header(bytes: &[u8]) -> Option<(Name, String)> {
+pub(crate) fn peek_header(bytes: &[u8]) -> Option<(ObjectIdentity, String)> {
     let Header { name, kek_id, .. } = Header::decode(bytes).ok()?;
     Some((name, kek_id))
 }
@@ -249,10 +256,10 @@ pub(crate) fn has_unknown_version(bytes: &[u8]) -> bool {
     let version = rest.get_u16_le();
     let _header_len = rest.get_u16_le();
     let kind = rest.get_u32_le();
-    version != VERSION || Kind::of(kind).is_none()
+    version != VERSION || ObjectKind::of(kind).is_none()
 }
 
-impl Name {
+impl ObjectIdentity {
     fn frame_context(&self) -> Vec<u8> {
         let mut context = self.kind.name().as_bytes().to_vec();
         context.put_slice(self.cluster_id.as_bytes());
@@ -280,37 +287,37 @@ impl Header {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
-        let mut rest = bytes.get(..HEADER_LEN).ok_or(Corrupt)?;
+    fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
+        let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
         let known = rest.starts_with(MAGIC);
         rest.advance(MAGIC.len());
         if !known || rest.get_u16_le() != VERSION || usize::from(rest.get_u16_le()) != HEADER_LEN {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
         let number = rest.get_u32_le();
-        let kind = Kind::of(number).ok_or(Corrupt)?;
-        let cluster_id =
-            ClusterId::from_slice(rest.get(..ClusterId::LEN).ok_or(Corrupt)?).ok_or(Corrupt)?;
+        let kind = ObjectKind::of(number).ok_or(CorruptError)?;
+        let cluster_id = ClusterId::from_slice(rest.get(..ClusterId::LEN).ok_or(CorruptError)?)
+            .ok_or(CorruptError)?;
         rest.advance(ClusterId::LEN);
         let ident = [rest.get_u64_le(), rest.get_u64_le()];
         let frame_count = rest.get_u32_le();
         let zero = rest.get_u32_le();
         let plain_bytes = rest.get_u64_le();
         let total_len = rest.get_u64_le();
-        let (kek_id, wrapped_key) = rest.split_at_checked(KEK_ID_BYTES_MAX).ok_or(Corrupt)?;
+        let (kek_id, wrapped_key) = rest.split_at_checked(KEK_ID_BYTES_MAX).ok_or(CorruptError)?;
         let is_valid = zero == 0
             && (1..=kind.plain_bytes_max()).contains(&plain_bytes)
             && u64::from(frame_count) == plain_bytes.div_ceil(TARGET_LEN);
         if !is_valid {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
         Ok(Self {
-            name: Name { kind, cluster_id, ident },
+            name: ObjectIdentity { kind, cluster_id, ident },
             frame_count,
             plain_bytes,
             total_len,
-            kek_id: decode_kek_id(kek_id).ok_or(Corrupt)?,
-            wrapped_key: wrapped_key.try_into().map_err(|_| Corrupt)?,
+            kek_id: decode_kek_id(kek_id).ok_or(CorruptError)?,
+            wrapped_key: wrapped_key.try_into().map_err(|_| CorruptError)?,
         })
     }
 }
@@ -332,20 +339,23 @@ mod tests {
 
     use super::*;
 
-    const NAME: Name =
-        Name { kind: Kind::StreamKey, cluster_id: ClusterId::new([0xc1; 16]), ident: [77, 0] };
+    const NAME: ObjectIdentity = ObjectIdentity {
+        kind: ObjectKind::StreamKey,
+        cluster_id: ClusterId::new([0xc1; 16]),
+        ident: [77, 0],
+    };
 
     fn keks() -> Keks {
         Keks::parse(&Keks::generate("k1", &SeededEntropy::new(9))).unwrap()
     }
 
-    fn sealed(name: &Name, content: &[u8]) -> Vec<u8> {
+    fn sealed(name: &ObjectIdentity, content: &[u8]) -> Vec<u8> {
         seal(name, content, &keks(), &SeededEntropy::new(1)).unwrap().to_vec()
     }
 
     #[test]
     fn content_of_any_length_round_trips() {
-        let snapshot = Name { kind: Kind::Snapshot, ident: [5, 2], ..NAME };
+        let snapshot = ObjectIdentity { kind: ObjectKind::Snapshot, ident: [5, 2], ..NAME };
         for len in [1, 15, 16, 17, 262_143, 262_144, 262_145, 1_000_000] {
             for random in [true, false] {
                 let mut content = vec![0; len];
@@ -389,10 +399,10 @@ mod tests {
     fn object_is_bound_to_its_name() {
         let object = sealed(&NAME, b"content");
         let others = [
-            Name { kind: Kind::Snapshot, ..NAME },
-            Name { cluster_id: ClusterId::new([0xc2; 16]), ..NAME },
-            Name { ident: [78, 0], ..NAME },
-            Name { ident: [77, 1], ..NAME },
+            ObjectIdentity { kind: ObjectKind::Snapshot, ..NAME },
+            ObjectIdentity { cluster_id: ClusterId::new([0xc2; 16]), ..NAME },
+            ObjectIdentity { ident: [78, 0], ..NAME },
+            ObjectIdentity { ident: [77, 1], ..NAME },
         ];
         for other in others {
             assert_eq!(open(&other, &object, &keks()), Err(OpenError::Damaged), "{other:?}");
@@ -424,7 +434,7 @@ mod tests {
     #[test]
     fn swapped_wrapped_keys_and_frames_are_detected() {
         let content = vec![0; 600_000];
-        let name = Name { kind: Kind::Snapshot, ..NAME };
+        let name = ObjectIdentity { kind: ObjectKind::Snapshot, ..NAME };
         let entropy = SeededEntropy::new(1);
         let [one, two] =
             [(); 2].map(|()| seal(&name, &content, &keks(), &entropy).unwrap().to_vec());
@@ -434,7 +444,7 @@ mod tests {
         // The two full frames of zeros have ciphertexts of equal length.
         let head_len = HEADER_LEN + 3 * 80 + 32;
         let frame_len =
-            usize::try_from(frame::Row::decode(&one[144..224], 1 << 20).unwrap().cipher_len());
+            usize::try_from(frame::FrameRow::decode(&one[144..224], 1 << 20).unwrap().cipher_len());
         let frame_len = frame_len.unwrap();
         let mut swapped = one.clone();
         let (first, second) = swapped[head_len..head_len + 2 * frame_len].split_at_mut(frame_len);

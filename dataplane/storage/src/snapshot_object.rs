@@ -11,7 +11,7 @@ use crate::{
     cluster_id::ClusterId,
     key_object::OpenError,
     keys::Keks,
-    sealed_object::{self, Kind, Name},
+    sealed_object::{self, ObjectIdentity, ObjectKind},
 };
 
 /// Identifies the last log entry that a snapshot includes.
@@ -50,8 +50,8 @@ pub fn open(
         .map_err(|error| OpenError::of(object, error))
 }
 
-fn name(cluster_id: ClusterId, id: SnapshotId) -> Name {
-    Name { kind: Kind::Snapshot, cluster_id, ident: [id.index, id.term] }
+fn name(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity {
+    ObjectIdentity { kind: ObjectKind::Snapshot, cluster_id, ident: [id.index, id.term] }
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ const TEXT_LEN_MAX: usize = 200;
 
 /// The cause of a connection failure. Each variant has its own advice for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum FailureCause {
     /// The DNS lookup failed.
     DnsFailure,
     /// No server is listening on the port.
@@ -49,7 +49,7 @@ pub(crate) enum Cause {
     Other(String),
 }
 
-impl Cause {
+impl FailureCause {
     /// Returns whether retries will keep failing until a setting, certificate or clock is changed.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
@@ -107,7 +107,7 @@ impl Cause {
 }
 
 /// Classifies a connection error by walking its source chain.
-pub(crate) fn cause(error: &(dyn Error + 'static)) -> Cause {
+pub(crate) fn cause(error: &(dyn Error + 'static)) -> FailureCause {
     let mut fallback = None;
     let mut last = error;
     for error in sources(error) {
@@ -118,7 +118,7 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> Cause {
         fallback = socket_cause(error).or(fallback);
         last = error;
     }
-    fallback.unwrap_or_else(|| Cause::Other(sanitize(&last.to_string())))
+    fallback.unwrap_or_else(|| FailureCause::Other(sanitize(&last.to_string())))
 }
 
 /// Iterates over an error and its sources. Unlike `Error::source`, it includes the error that an
@@ -134,18 +134,18 @@ pub(crate) fn sources<'a>(
     })
 }
 
-fn tls_cause(error: &(dyn Error + 'static)) -> Option<Cause> {
+fn tls_cause(error: &(dyn Error + 'static)) -> Option<FailureCause> {
     let error = error.downcast_ref::<rustls::Error>()?;
     if let rustls::Error::InvalidCertificate(error) = error {
         // A CA with the right name but a different key results in a bad signature.
         if matches!(error, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
-            return Some(Cause::UntrustedIssuer);
+            return Some(FailureCause::UntrustedIssuer);
         }
         if matches!(
             error,
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
         ) {
-            return Some(Cause::HostnameMismatch);
+            return Some(FailureCause::HostnameMismatch);
         }
         if matches!(
             error,
@@ -154,26 +154,26 @@ fn tls_cause(error: &(dyn Error + 'static)) -> Option<Cause> {
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. }
         ) {
-            return Some(Cause::OutsideValidity);
+            return Some(FailureCause::OutsideValidity);
         }
     }
     if matches!(error, rustls::Error::InvalidMessage(_)) {
-        return Some(Cause::NotTls);
+        return Some(FailureCause::NotTls);
     }
-    Some(Cause::Tls(sanitize(&error.to_string())))
+    Some(FailureCause::Tls(sanitize(&error.to_string())))
 }
 
-fn socket_cause(error: &(dyn Error + 'static)) -> Option<Cause> {
+fn socket_cause(error: &(dyn Error + 'static)) -> Option<FailureCause> {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         let kind = error.kind();
         if kind == ErrorKind::ConnectionRefused {
-            return Some(Cause::ConnectRefused);
+            return Some(FailureCause::ConnectRefused);
         }
         if matches!(kind, ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) {
-            return Some(Cause::Unreachable);
+            return Some(FailureCause::Unreachable);
         }
         if kind == ErrorKind::TimedOut {
-            return Some(Cause::Timeout);
+            return Some(FailureCause::Timeout);
         }
         if matches!(
             kind,
@@ -182,24 +182,24 @@ fn socket_cause(error: &(dyn Error + 'static)) -> Option<Cause> {
                 | ErrorKind::BrokenPipe
                 | ErrorKind::UnexpectedEof
         ) {
-            return Some(Cause::Closed);
+            return Some(FailureCause::Closed);
         }
         return None;
     }
     if let Some(error) = error.downcast_ref::<hyper::Error>() {
         if error.is_parse() {
-            return Some(Cause::NotHttp);
+            return Some(FailureCause::NotHttp);
         }
         if error.is_timeout() {
-            return Some(Cause::Timeout);
+            return Some(FailureCause::Timeout);
         }
         if error.is_incomplete_message() || error.is_closed() || error.is_canceled() {
-            return Some(Cause::Closed);
+            return Some(FailureCause::Closed);
         }
         return None;
     }
     // The connector's error type is private, so match on its message.
-    error.to_string().starts_with("dns error").then_some(Cause::DnsFailure)
+    error.to_string().starts_with("dns error").then_some(FailureCause::DnsFailure)
 }
 
 /// Truncates remote text and puts it on one line.

@@ -32,12 +32,14 @@ use pyramid_protocol::{Offset, StreamId};
 use tokio::task::JoinSet;
 
 use self::objects::{
-    Candidate, Context, FetchedKeyObject, KeyTable, StoreReader, StreamKeys, check_chunk,
-    check_snapshot, unreadable,
+    CandidateChunk, FetchedKeyObject, KeyTable, StoreReader, StreamKeys, VerifyContext,
+    check_chunk, check_snapshot, unreadable,
 };
 pub use self::{
-    chain::{Expected, Head, WriterView},
-    report::{Finding, Kind, LISTED_MAX, Note, NoteKind, Report, Span, StreamLabel, StreamTotal},
+    chain::{ExpectedStream, ReferencedChunk, WriterView},
+    report::{
+        Finding, FindingKind, LISTED_MAX, Note, NoteKind, Report, Span, StreamLabel, StreamTotal,
+    },
 };
 use crate::{
     cluster_file::{self, ClusterFile},
@@ -45,7 +47,7 @@ use crate::{
     key_object::KEY_OBJECT_BYTES_MAX,
     keys::Keks,
     object_names::{ChunkName, ObjectNames},
-    object_store::{self, Listed, ObjectKey, ObjectStore},
+    object_store::{self, ListedObject, ObjectKey, ObjectStore},
 };
 
 /// The default number of objects that are read concurrently.
@@ -74,7 +76,7 @@ impl Default for Options {
 
 /// The progress of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct VerifyProgress {
     /// The number of objects checked.
     pub objects: u64,
     /// The total size of the checked objects in bytes.
@@ -113,7 +115,7 @@ pub async fn verify(
     names: &ObjectNames,
     keks: &Keks,
     options: &Options,
-    progress: &mut (dyn FnMut(Progress) + Send),
+    progress: &mut (dyn FnMut(VerifyProgress) + Send),
 ) -> Result<Report, Error> {
     let store = StoreReader::new(store);
     let mut recorder = Recorder::new(names.cluster_id(), progress);
@@ -125,7 +127,7 @@ pub async fn verify(
             recorder.add_key_objects(&keys.label(stream_id), stream);
         }
     }
-    let context = Arc::new(Context { store, names: names.clone(), keys });
+    let context = Arc::new(VerifyContext { store, names: names.clone(), keys });
     let mut run = Verifier {
         context,
         keks: keks.clone(),
@@ -159,7 +161,7 @@ async fn check_cluster_file(
             bytes
         }
         Ok(None) => {
-            recorder.add_object_finding(&key, Kind::MissingClusterFile);
+            recorder.add_object_finding(&key, FindingKind::MissingClusterFile);
             return Ok(false);
         }
         Err(error) => {
@@ -173,11 +175,11 @@ async fn check_cluster_file(
         Some(file) if file.cluster_id == names.cluster_id() => {
             recorder.report.epoch = Some(file.epoch);
         }
-        Some(_) => recorder.add_object_finding(&key, Kind::Foreign),
+        Some(_) => recorder.add_object_finding(&key, FindingKind::Foreign),
         None if ClusterFile::has_unknown_format(&bytes) => {
-            recorder.add_object_finding(&key, Kind::UnknownVersion);
+            recorder.add_object_finding(&key, FindingKind::UnknownVersion);
         }
-        None => recorder.add_object_finding(&key, Kind::Damaged),
+        None => recorder.add_object_finding(&key, FindingKind::Damaged),
     }
     Ok(true)
 }
@@ -199,8 +201,8 @@ async fn read_keys(
         objects.push(object);
         Ok(())
     };
-    let mut pages = Pages::new(names.all_key_objects_prefix());
-    while let Some(Listed { key, len }) = pages.next(store).await? {
+    let mut pages = ListPaginator::new(names.all_key_objects_prefix());
+    while let Some(ListedObject { key, len }) = pages.next(store).await? {
         // Unrecognised names are reported later, by the full listing.
         let Some(stream_id) = names.parse_key_object(&key) else { continue };
         if tasks.len() >= options.parallel.max(1)
@@ -246,19 +248,19 @@ fn wanted(keys: &KeyTable, options: &Options) -> Result<Option<BTreeSet<StreamId
 }
 
 /// Iterates over a paginated listing.
-struct Pages {
+struct ListPaginator {
     prefix: String,
-    page: VecDeque<Listed>,
+    page: VecDeque<ListedObject>,
     after: Option<ObjectKey>,
     more: bool,
 }
 
-impl Pages {
+impl ListPaginator {
     fn new(prefix: String) -> Self {
         Self { prefix, page: VecDeque::new(), after: None, more: true }
     }
 
-    async fn next(&mut self, store: &StoreReader) -> Result<Option<Listed>, Error> {
+    async fn next(&mut self, store: &StoreReader) -> Result<Option<ListedObject>, Error> {
         while self.page.is_empty() && self.more {
             let listing = store.list(&self.prefix, self.after.as_ref()).await;
             let listing = listing.map_err(Error::Store)?;
@@ -272,21 +274,21 @@ impl Pages {
 
 /// The result of one verification task.
 enum TaskResult {
-    Chunk(StreamId, Option<Box<Candidate>>),
-    Snapshot(ObjectKey, Option<Kind>),
+    Chunk(StreamId, Option<Box<CandidateChunk>>),
+    Snapshot(ObjectKey, Option<FindingKind>),
 }
 
 /// A stream whose chunks are being read.
 #[derive(Default)]
 struct PendingStream {
-    candidates: Vec<Candidate>,
+    candidates: Vec<CandidateChunk>,
     outstanding: u64,
     /// Whether all chunks of the stream have been listed.
     is_listed: bool,
 }
 
 struct Verifier<'a, 'p> {
-    context: Arc<Context>,
+    context: Arc<VerifyContext>,
     keks: Keks,
     options: &'a Options,
     recorder: Recorder<'p>,
@@ -298,7 +300,7 @@ struct Verifier<'a, 'p> {
 
 impl Verifier<'_, '_> {
     async fn verify_prefix(&mut self, prefix: &str) -> Result<(), Error> {
-        let mut pages = Pages::new(prefix.to_owned());
+        let mut pages = ListPaginator::new(prefix.to_owned());
         let mut current = None;
         while let Some(listed) = pages.next(&self.context.store).await? {
             let names = &self.context.names;
@@ -314,21 +316,21 @@ impl Verifier<'_, '_> {
                 && listed.key != names.cluster_file()
             {
                 self.recorder.count_object(listed.len);
-                self.recorder.add_object_finding(&listed.key, Kind::Foreign);
+                self.recorder.add_object_finding(&listed.key, FindingKind::Foreign);
             }
         }
         self.listed(current);
         Ok(())
     }
 
-    async fn chunk(&mut self, listed: Listed, name: ChunkName) -> Result<(), Error> {
-        let Listed { key, len } = listed;
+    async fn chunk(&mut self, listed: ListedObject, name: ChunkName) -> Result<(), Error> {
+        let ListedObject { key, len } = listed;
         let stream_id = name.stream_id;
         if self.context.keys.of(stream_id).is_empty() {
             // The chunk cannot be opened without a key. This is reported once per stream.
             self.recorder.count_object(len);
-            let problem = Some(Kind::MissingKey);
-            let lost = Candidate { key, name, info: None, problem, claimed_next: None };
+            let problem = Some(FindingKind::MissingKey);
+            let lost = CandidateChunk { key, name, info: None, problem, claimed_next: None };
             let open = self.open.entry(stream_id).or_default();
             if open.candidates.is_empty() {
                 open.candidates.push(lost);
@@ -345,12 +347,12 @@ impl Verifier<'_, '_> {
         Ok(())
     }
 
-    async fn snapshot(&mut self, listed: Listed, id: (u64, u64)) -> Result<(), Error> {
-        let Listed { key, len } = listed;
+    async fn snapshot(&mut self, listed: ListedObject, id: (u64, u64)) -> Result<(), Error> {
+        let ListedObject { key, len } = listed;
         self.wait_for_slot().await?;
         let (context, keks) = (Arc::clone(&self.context), self.keks.clone());
         self.tasks.spawn(async move {
-            let Context { store, names, .. } = &*context;
+            let VerifyContext { store, names, .. } = &*context;
             let problem = check_snapshot(store, names, &keks, &key, id).await;
             (TaskResult::Snapshot(key, problem), len)
         });
@@ -403,7 +405,7 @@ impl Verifier<'_, '_> {
         }
     }
 
-    fn check_chain(&mut self, stream_id: StreamId, candidates: Vec<Candidate>) {
+    fn check_chain(&mut self, stream_id: StreamId, candidates: Vec<CandidateChunk>) {
         self.done.insert(stream_id);
         let expected = self.expected(stream_id).cloned();
         let mut label = self.context.keys.label(stream_id);
@@ -420,7 +422,7 @@ impl Verifier<'_, '_> {
         self.recorder.report.streams.push(outcome.total);
     }
 
-    fn expected(&self, stream_id: StreamId) -> Option<&Expected> {
+    fn expected(&self, stream_id: StreamId) -> Option<&ExpectedStream> {
         self.options.writer.as_ref()?.streams.get(&stream_id)
     }
 
@@ -428,8 +430,8 @@ impl Verifier<'_, '_> {
     fn report_missing_key(
         &mut self,
         label: &StreamLabel,
-        candidates: &[Candidate],
-        expected: Option<&Expected>,
+        candidates: &[CandidateChunk],
+        expected: Option<&ExpectedStream>,
     ) {
         if self.context.keys.holds(label.id) {
             // The key object has already been reported.
@@ -442,7 +444,12 @@ impl Verifier<'_, '_> {
             let kind = NoteKind::DeletedStream;
             self.recorder.note(Note { kind, object, stream, offsets });
         } else {
-            self.recorder.add_finding(Finding { kind: Kind::MissingKey, object, stream, offsets });
+            self.recorder.add_finding(Finding {
+                kind: FindingKind::MissingKey,
+                object,
+                stream,
+                offsets,
+            });
         }
     }
 
@@ -486,11 +493,11 @@ struct Recorder<'p> {
     report: Report,
     /// The number of objects that could not be read.
     unreadable: u64,
-    progress: &'p mut (dyn FnMut(Progress) + Send),
+    progress: &'p mut (dyn FnMut(VerifyProgress) + Send),
 }
 
 impl<'p> Recorder<'p> {
-    fn new(cluster_id: ClusterId, progress: &'p mut (dyn FnMut(Progress) + Send)) -> Self {
+    fn new(cluster_id: ClusterId, progress: &'p mut (dyn FnMut(VerifyProgress) + Send)) -> Self {
         let report = Report {
             cluster_id,
             epoch: None,
@@ -509,13 +516,13 @@ impl<'p> Recorder<'p> {
         let report = &mut self.report;
         report.objects += 1;
         report.bytes = report.bytes.saturating_add(len);
-        (self.progress)(Progress { objects: report.objects, bytes: report.bytes });
+        (self.progress)(VerifyProgress { objects: report.objects, bytes: report.bytes });
     }
 
     /// Counts an unreadable object, and fails once there are so many that the store itself must be
     /// down.
-    fn count_unreadable(&mut self, problem: Option<&Kind>) -> Result<(), Error> {
-        if let Some(Kind::Unreadable { reason }) = problem {
+    fn count_unreadable(&mut self, problem: Option<&FindingKind>) -> Result<(), Error> {
+        if let Some(FindingKind::Unreadable { reason }) = problem {
             self.unreadable += 1;
             if self.unreadable >= UNREADABLE_MAX {
                 return Err(Error::Aborted { reason: reason.clone() });
@@ -531,7 +538,7 @@ impl<'p> Recorder<'p> {
         }
     }
 
-    fn add_object_finding(&mut self, key: &ObjectKey, kind: Kind) {
+    fn add_object_finding(&mut self, key: &ObjectKey, kind: FindingKind) {
         self.add_finding(Finding {
             kind,
             object: Some(key.to_string()),

@@ -151,9 +151,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<u8>>>);
+    struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Lines {
+    impl io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -165,7 +165,7 @@ mod tests {
 
     /// Returns the log output of `emit`.
     fn capture(filter: &str, format: LogFormat, emit: impl FnOnce()) -> String {
-        let lines = Lines::default();
+        let lines = LogBuffer::default();
         let writer = lines.clone();
         let subscriber = subscriber(filter, format, move || writer.clone()).unwrap();
         tracing::subscriber::with_default(subscriber, emit);

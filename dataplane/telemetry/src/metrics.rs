@@ -25,7 +25,8 @@ pub use prometheus_client::{
 
 pub use self::{
     families::{
-        Counters, Family, GaugeGuard, Gauges, Histogram, Histograms, Key, LATENCY_BOUNDS_US, Label,
+        Counters, Family, GaugeGuard, Gauges, Histogram, Histograms, LATENCY_BOUNDS_US, Label,
+        SeriesKey,
     },
     reference::reference,
 };
@@ -226,12 +227,12 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Copy, Debug, PartialEq)]
-    enum Kind {
+    enum TestLabel {
         Live,
         Chunk,
     }
 
-    impl Label for Kind {
+    impl Label for TestLabel {
         const NAME: &'static str = "kind";
         const ALL: &'static [Self] = &[Self::Live, Self::Chunk];
 
@@ -246,10 +247,10 @@ mod tests {
     #[test]
     fn counters_export_every_series_from_the_start() {
         let mut registry = Registry::with_prefix("p");
-        let counters = Counters::<Kind>::default();
+        let counters = Counters::<TestLabel>::default();
         registry.register_with_unit("sent", "Bytes sent", Unit::Bytes, counters.clone());
-        counters.inc_by(Kind::Chunk, 5);
-        counters.inc(Kind::Chunk);
+        counters.inc_by(TestLabel::Chunk, 5);
+        counters.inc(TestLabel::Chunk);
         let expected = "# HELP p_sent_bytes Bytes sent.\n\
                         # TYPE p_sent_bytes counter\n\
                         # UNIT p_sent_bytes bytes\n\
@@ -282,9 +283,9 @@ mod tests {
     #[test]
     fn histograms_have_one_series_per_label() {
         let mut registry = Registry::default();
-        let histograms = Histograms::<Kind>::default();
+        let histograms = Histograms::<TestLabel>::default();
         registry.register_with_unit("took", "Time taken", Unit::Seconds, histograms.clone());
-        histograms.observe(Kind::Live, Duration::from_secs(1));
+        histograms.observe(TestLabel::Live, Duration::from_secs(1));
         let text = text(&registry);
         assert!(text.contains("took_seconds_count{kind=\"live\"} 1\n"), "{text}");
         assert!(text.contains("took_seconds_count{kind=\"chunk\"} 0\n"), "{text}");
@@ -325,14 +326,18 @@ mod tests {
     #[test]
     fn gauge_counts_live_guards() {
         let mut registry = Registry::default();
-        let gauges = Gauges::<Kind>::default();
+        let gauges = Gauges::<TestLabel>::default();
         registry.register("open", "Open reads", gauges.clone());
         let series = || {
             let text = text(&registry);
             let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned);
             lines.collect::<Vec<_>>()
         };
-        let held = (gauges.hold(Kind::Live), gauges.hold(Kind::Live), gauges.hold(Kind::Chunk));
+        let held = (
+            gauges.hold(TestLabel::Live),
+            gauges.hold(TestLabel::Live),
+            gauges.hold(TestLabel::Chunk),
+        );
         assert_eq!(series(), ["open{kind=\"live\"} 2", "open{kind=\"chunk\"} 1"]);
         drop(held);
         assert_eq!(series(), ["open{kind=\"live\"} 0", "open{kind=\"chunk\"} 0"]);

@@ -20,7 +20,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use pyramid_protocol::{
     fair_limit::{FairLimit, Permit},
-    net::{Accept, Accepted},
+    net::{Accept, AcceptedConnection},
 };
 use tokio::{
     task::JoinSet,
@@ -97,7 +97,7 @@ pub async fn serve(
     }
 }
 
-async fn serve_connection(ops: Arc<Ops>, connection: Accepted, mut permit: Permit) {
+async fn serve_connection(ops: Arc<Ops>, connection: AcceptedConnection, mut permit: Permit) {
     let service = service_fn(move |request: Request<Incoming>| {
         let response = ops.handle(request.method(), request.uri().path());
         async move { Ok::<_, Infallible>(response) }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use pyramid_protocol::fair_limit::{FairLimit, Permit};
-use pyramid_protocol::net::{Accept, Accepted, BoxIo, Peer};
+use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, Peer};
 use pyramid_protocol::text::error_chain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::sync::Mutex;
@@ -16,8 +16,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::leaf;
-use crate::tls::{self, Clients, Protocols, Tls};
-use crate::verifier::Reason;
+use crate::tls::{self, ClientPolicy, Protocols, Tls};
+use crate::verifier::RefusalReason;
 
 /// The limit of concurrent handshakes, including refused clients that have not closed yet. One more
 /// evicts the oldest handshake of the address with the most.
@@ -37,20 +37,20 @@ const LINGER_BYTES_MAX: u64 = 64 << 10;
 /// skipped rather than returned as an error of [`Accept::accept`].
 pub struct TlsAccept<A> {
     tls: Tls,
-    clients: Clients,
+    clients: ClientPolicy,
     inner: Arc<A>,
     limit: FairLimit,
-    state: Mutex<State>,
+    state: Mutex<AcceptState>,
 }
 
-struct State {
-    handshakes: JoinSet<Option<Accepted>>,
+struct AcceptState {
+    handshakes: JoinSet<Option<AcceptedConnection>>,
     /// The pending accept on the inner listener. It is kept between calls so that cancelling
     /// `accept` does not lose a connection.
     next: Option<PendingAccept>,
 }
 
-type PendingAccept = Pin<Box<dyn Future<Output = io::Result<Accepted>> + Send>>;
+type PendingAccept = Pin<Box<dyn Future<Output = io::Result<AcceptedConnection>> + Send>>;
 
 impl<A: fmt::Debug> fmt::Debug for TlsAccept<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -61,19 +61,19 @@ impl<A: fmt::Debug> fmt::Debug for TlsAccept<A> {
 impl Tls {
     /// Wraps `inner` with mutual TLS.
     pub fn accept<A: Accept>(&self, inner: A) -> TlsAccept<A> {
-        TlsAccept::new(self.clone(), Clients::Authenticated, inner)
+        TlsAccept::new(self.clone(), ClientPolicy::Authenticated, inner)
     }
 
     /// Wraps `inner` with server-only TLS, for clients without a certificate. Any client
     /// authentication is up to the application protocol.
     pub fn accept_anonymous<A: Accept>(&self, inner: A, protocols: Protocols) -> TlsAccept<A> {
-        TlsAccept::new(self.clone(), Clients::Anonymous(protocols), inner)
+        TlsAccept::new(self.clone(), ClientPolicy::Anonymous(protocols), inner)
     }
 }
 
 impl<A> TlsAccept<A> {
-    fn new(tls: Tls, clients: Clients, inner: A) -> Self {
-        let state = Mutex::new(State { handshakes: JoinSet::new(), next: None });
+    fn new(tls: Tls, clients: ClientPolicy, inner: A) -> Self {
+        let state = Mutex::new(AcceptState { handshakes: JoinSet::new(), next: None });
         Self { tls, clients, inner: Arc::new(inner), limit: FairLimit::new(HANDSHAKES_MAX), state }
     }
 
@@ -88,9 +88,9 @@ impl<A: Accept> Accept for TlsAccept<A> {
     /// # Cancel safety
     ///
     /// This method is cancel safe: the handshakes and the pending accept outlive the call.
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let mut state = self.state.lock().await;
-        let State { handshakes, next } = &mut *state;
+        let AcceptState { handshakes, next } = &mut *state;
         loop {
             // An evicted handshake takes a moment to finish, so allow one above the limit.
             let has_capacity = handshakes.len() <= HANDSHAKES_MAX;
@@ -125,19 +125,23 @@ impl<A: Accept> Accept for TlsAccept<A> {
 async fn unless_revoked(
     mut permit: Permit,
     tls: Tls,
-    handshake: impl Future<Output = Option<Accepted>>,
-) -> Option<Accepted> {
+    handshake: impl Future<Output = Option<AcceptedConnection>>,
+) -> Option<AcceptedConnection> {
     tokio::select! {
         biased;
         () = permit.revoked() => {
-            tls.count_refusal(Reason::Overloaded);
+            tls.count_refusal(RefusalReason::Overloaded);
             None
         }
         accepted = handshake => accepted,
     }
 }
 
-async fn handshake(tls: Tls, clients: Clients, connection: Accepted) -> Option<Accepted> {
+async fn handshake(
+    tls: Tls,
+    clients: ClientPolicy,
+    connection: AcceptedConnection,
+) -> Option<AcceptedConnection> {
     let peer = connection.peer().address.clone();
     let acceptor = TlsAcceptor::from(tls.server_config(clients));
     let accepting = acceptor.accept(connection).into_fallible();
@@ -146,7 +150,7 @@ async fn handshake(tls: Tls, clients: Clients, connection: Accepted) -> Option<A
             Ok(client) => {
                 tls.count_handshake();
                 let peer = Peer { address: peer, ..client };
-                return Some(Accepted::new(Box::new(stream), peer));
+                return Some(AcceptedConnection::new(Box::new(stream), peer));
             }
             Err(reason) => {
                 let connection: BoxIo = Box::new(stream);
@@ -155,9 +159,9 @@ async fn handshake(tls: Tls, clients: Clients, connection: Accepted) -> Option<A
         },
         Ok(Err((error, connection))) => {
             let connection: BoxIo = Box::new(connection);
-            (Reason::of(&error), error_chain(&error), Some(connection))
+            (RefusalReason::of(&error), error_chain(&error), Some(connection))
         }
-        Err(_elapsed) => (Reason::Timeout, String::new(), None),
+        Err(_elapsed) => (RefusalReason::Timeout, String::new(), None),
     };
     tls.count_refusal(reason);
     // A higher level would let any client flood the log. Alerts use the counter.
@@ -185,19 +189,20 @@ async fn close_gracefully(mut connection: BoxIo) {
 
 /// Checks the negotiated protocol and extracts the client's identity, if one is required. The
 /// verifier has already accepted the certificate. The caller fills in the address.
-fn authenticate<IO>(stream: &TlsStream<IO>, clients: Clients) -> Result<Peer, Reason> {
+fn authenticate<IO>(stream: &TlsStream<IO>, clients: ClientPolicy) -> Result<Peer, RefusalReason> {
     let (_, session) = stream.get_ref();
     let is_http2 = session.alpn_protocol() == Some(tls::ALPN);
     match clients {
-        Clients::Anonymous(Protocols::Http) => return Ok(Peer::default()),
-        Clients::Authenticated | Clients::Anonymous(Protocols::Grpc) if !is_http2 => {
-            return Err(Reason::Protocol);
+        ClientPolicy::Anonymous(Protocols::Http) => return Ok(Peer::default()),
+        ClientPolicy::Authenticated | ClientPolicy::Anonymous(Protocols::Grpc) if !is_http2 => {
+            return Err(RefusalReason::Protocol);
         }
-        Clients::Anonymous(Protocols::Grpc) => return Ok(Peer::default()),
-        Clients::Authenticated => {}
+        ClientPolicy::Anonymous(Protocols::Grpc) => return Ok(Peer::default()),
+        ClientPolicy::Authenticated => {}
     }
-    let leaf = session.peer_certificates().and_then(<[_]>::first).ok_or(Reason::NoCertificate)?;
-    let leaf = leaf::read(leaf).map_err(|_unreadable| Reason::Identity)?;
+    let leaf =
+        session.peer_certificates().and_then(<[_]>::first).ok_or(RefusalReason::NoCertificate)?;
+    let leaf = leaf::read(leaf).map_err(|_unreadable| RefusalReason::Identity)?;
     let namespace_uid = leaf.namespace_uid().map(Arc::from);
     Ok(Peer { identity: Some(leaf.identity), namespace_uid, ..Peer::default() })
 }

@@ -29,11 +29,11 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::directory::{Content, Material, Purpose};
-use crate::files::{self, DIRECTORY_MODE, Mode};
+use crate::directory::{PemFiles, TlsMaterial, TlsRole};
+use crate::files::{self, DIRECTORY_MODE, FileMode};
 use crate::leaf::{self, NAMES_MAX, Timestamp};
 
-pub use crate::directory::Issued;
+pub use crate::directory::IssuedCertificate;
 pub use crate::leaf::{BACKDATED, namespace_uid_name};
 
 /// How far a root is backdated. Other programs, such as the API server when it calls the webhook,
@@ -138,7 +138,7 @@ pub enum Error {
 
 /// The extended key usage of a leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Usage {
+pub enum LeafUsage {
     /// For Writers, which serve clients and connect to other replicas.
     ServerAndClient,
     /// For programs that only connect to servers.
@@ -151,7 +151,7 @@ pub struct Request {
     /// The identity of the holder.
     pub identity: SpiffeId,
     /// The purposes that the certificate is valid for.
-    pub usage: Usage,
+    pub usage: LeafUsage,
     /// The DNS names of the server, empty for clients. The first label may be the wildcard `*`.
     pub dns_names: Vec<String>,
     /// The IP addresses of the server, empty for clients.
@@ -173,14 +173,14 @@ pub struct IssuedChain {
 /// out every certificate holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the CA is damaged: {reason}; restore it from a backup")]
-pub struct Damaged {
+pub struct InvalidCaError {
     /// A description of the damage.
     pub reason: &'static str,
 }
 
 /// A currently valid leaf that this CA has signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recognized {
+pub struct RecognizedLeaf {
     /// The identity of the holder.
     pub identity: SpiffeId,
     /// The DNS names, in certificate order.
@@ -269,10 +269,10 @@ impl Authority {
     /// # Errors
     ///
     /// Fails if either is invalid or if they do not match.
-    pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, Damaged> {
+    pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, InvalidCaError> {
         let key = KeyPair::from_pem(key_pem)
-            .map_err(|_damaged| Damaged { reason: "its key is not PKCS#8 PEM" })?;
-        Self::new(certificate_pem, key).map_err(|reason| Damaged { reason })
+            .map_err(|_damaged| InvalidCaError { reason: "its key is not PKCS#8 PEM" })?;
+        Self::new(certificate_pem, key).map_err(|reason| InvalidCaError { reason })
     }
 
     /// Returns the root's private key in PKCS#8 PEM; [`Authority::bundle_pem`] returns the
@@ -290,12 +290,12 @@ impl Authority {
         key_pem: &[u8],
         chain_pem: &[u8],
         clock: &dyn Clock,
-    ) -> Option<Recognized> {
-        let content = Content::new(key_pem, chain_pem, self.certificate_pem.as_bytes());
+    ) -> Option<RecognizedLeaf> {
+        let content = PemFiles::new(key_pem, chain_pem, self.certificate_pem.as_bytes());
         // The error is dropped because the caller reissues the leaf in every case.
-        let checked = Material::check(&content, Purpose::Client, Path::new(""), clock).ok()?;
+        let checked = TlsMaterial::check(&content, TlsRole::Client, Path::new(""), clock).ok()?;
         let leaf = checked.leaf;
-        Some(Recognized {
+        Some(RecognizedLeaf {
             identity: leaf.identity,
             dns_names: leaf.dns_names,
             not_before_ms: leaf.validity.not_before_ms,
@@ -349,8 +349,8 @@ impl Authority {
         create_directory(&temporary, DIRECTORY_MODE).map_err(in_directory)?;
         let key = self.issuer.key().serialize_pem();
         for (name, text, mode) in [
-            (KEY_FILE, key.as_str(), Mode::Private),
-            (CERTIFICATE_FILE, self.certificate_pem.as_str(), Mode::Public),
+            (KEY_FILE, key.as_str(), FileMode::Private),
+            (CERTIFICATE_FILE, self.certificate_pem.as_str(), FileMode::Public),
         ] {
             let path = temporary.join(name);
             files::write_new(&path, text.as_bytes(), mode)
@@ -400,10 +400,10 @@ impl Authority {
     /// # Errors
     ///
     /// Fails if the identity or the names are not acceptable, or if the root is about to expire.
-    pub fn issue(&self, request: &Request, clock: &dyn Clock) -> Result<Issued, Error> {
+    pub fn issue(&self, request: &Request, clock: &dyn Clock) -> Result<IssuedCertificate, Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Generate)?;
         let IssuedChain { chain_pem, not_after_ms } = self.sign(&key, request, clock)?;
-        Ok(Issued { key_pem: key.serialize_pem(), chain_pem, not_after_ms })
+        Ok(IssuedCertificate { key_pem: key.serialize_pem(), chain_pem, not_after_ms })
     }
 
     /// Issues a leaf for the key in a CSR, after verifying the CSR's signature. The rest of the CSR
@@ -468,10 +468,10 @@ impl Authority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match usage {
-            Usage::ServerAndClient => {
+            LeafUsage::ServerAndClient => {
                 vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth]
             }
-            Usage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
+            LeafUsage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(key, &self.issuer).map_err(Error::Generate)?;

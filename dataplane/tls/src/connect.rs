@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use crate::bundle;
 use crate::leaf::Timestamp;
 use crate::tls::{self, Tls};
-use crate::verifier::Refused;
+use crate::verifier::PeerRefusal;
 
 /// The timeout for the handshake. It is shorter than the callers' 5 s call timeout, so that they
 /// see this more specific error.
@@ -163,7 +163,7 @@ pub enum Error {
     #[error("the server is not trusted: {source}")]
     Refused {
         /// The check that failed.
-        source: Refused,
+        source: PeerRefusal,
     },
     /// The server does not trust the client's CA.
     #[error(
@@ -291,7 +291,7 @@ impl TlsConnect {
     }
 
     fn explain_certificate(&self, error: &CertificateError) -> Error {
-        if let Some(refused) = Refused::in_rustls(error) {
+        if let Some(refused) = PeerRefusal::in_rustls(error) {
             return Error::Refused { source: refused.clone() };
         }
         if let CertificateError::ExpiredContext { time, not_after } = error {

@@ -38,7 +38,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 use sha2::{Digest as _, Sha256};
 
-use crate::files::{self, DIRECTORY_MODE, Mode};
+use crate::files::{self, DIRECTORY_MODE, FileMode};
 use crate::leaf::{self, INTERMEDIATES_MAX, Leaf, Timestamp};
 use crate::{bundle, verifier};
 
@@ -181,7 +181,7 @@ pub enum Error {
 }
 
 /// A leaf certificate and its private key. The `Debug` output omits the key.
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The private key in PKCS#8 PEM.
     pub key_pem: String,
     /// The leaf in PEM. The root is distributed in the bundle.
@@ -190,20 +190,20 @@ pub struct Issued {
     pub not_after_ms: u64,
 }
 
-impl fmt::Debug for Issued {
+impl fmt::Debug for IssuedCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Issued").field("not_after_ms", &self.not_after_ms).finish_non_exhaustive()
     }
 }
 
 /// The raw content of the three files. It has no `Debug` implementation because it holds the key.
-pub(crate) struct Content {
+pub(crate) struct PemFiles {
     key: Vec<u8>,
     chain: Vec<u8>,
     bundle: Vec<u8>,
 }
 
-impl Content {
+impl PemFiles {
     pub(crate) fn new(key: &[u8], chain: &[u8], bundle: &[u8]) -> Self {
         Self { key: key.to_vec(), chain: chain.to_vec(), bundle: bundle.to_vec() }
     }
@@ -254,7 +254,7 @@ impl Content {
 }
 
 /// The parsed and validated content of a TLS directory.
-pub(crate) struct Material {
+pub(crate) struct TlsMaterial {
     pub(crate) leaf: Leaf,
     pub(crate) pair: Arc<CertifiedKey>,
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
@@ -264,22 +264,22 @@ pub(crate) struct Material {
 
 /// The role that a TLS directory must be valid for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum TlsRole {
     /// The holder only connects to servers.
     Client,
     /// The holder also serves as a Writer.
     Writer,
 }
 
-impl Material {
+impl TlsMaterial {
     /// Checks that the files match each other and are currently valid.
     ///
     /// # Errors
     ///
     /// Returns any [`Error`] that is not an I/O error.
     pub(crate) fn check(
-        content: &Content,
-        purpose: Purpose,
+        content: &PemFiles,
+        purpose: TlsRole,
         directory: &Path,
         clock: &dyn Clock,
     ) -> Result<Self, Error> {
@@ -327,7 +327,7 @@ impl Material {
                 Error::Untrusted { directory, source }
             }
         })?;
-        if purpose == Purpose::Writer && !(leaf.is_for_servers && leaf.identity.is_writer()) {
+        if purpose == TlsRole::Writer && !(leaf.is_for_servers && leaf.identity.is_writer()) {
             return Err(Error::NotWriter { directory, identity: leaf.identity });
         }
         Ok(Self { leaf, pair: Arc::new(pair), clients, servers, bundle_sha256 })
@@ -359,7 +359,11 @@ const HIDDEN_PREFIX: &str = "..";
 /// # Errors
 ///
 /// Returns any I/O error. The old content stays in place.
-pub fn write_directory(directory: &Path, issued: &Issued, bundle_pem: &str) -> io::Result<()> {
+pub fn write_directory(
+    directory: &Path,
+    issued: &IssuedCertificate,
+    bundle_pem: &str,
+) -> io::Result<()> {
     write(directory, &content(issued, bundle_pem))
 }
 
@@ -371,7 +375,7 @@ pub fn write_directory(directory: &Path, issued: &Issued, bundle_pem: &str) -> i
 /// Fails if the content is invalid or cannot be written. The old content stays in place.
 pub fn write_checked_directory(
     directory: &Path,
-    issued: &Issued,
+    issued: &IssuedCertificate,
     bundle_pem: &str,
     clock: &dyn Clock,
 ) -> Result<SpiffeId, Error> {
@@ -387,33 +391,33 @@ pub fn write_checked_directory(
 /// [`Error`]. The old content stays in place.
 pub fn replace_bundle(directory: &Path, bundle_pem: &str, clock: &dyn Clock) -> Result<(), Error> {
     let bundle = bundle_pem.as_bytes().to_vec();
-    let content = Content { bundle, ..Content::read(directory)? };
+    let content = PemFiles { bundle, ..PemFiles::read(directory)? };
     write_checked(directory, &content, clock).map(drop)
 }
 
-fn content(issued: &Issued, bundle_pem: &str) -> Content {
-    Content::new(issued.key_pem.as_bytes(), issued.chain_pem.as_bytes(), bundle_pem.as_bytes())
+fn content(issued: &IssuedCertificate, bundle_pem: &str) -> PemFiles {
+    PemFiles::new(issued.key_pem.as_bytes(), issued.chain_pem.as_bytes(), bundle_pem.as_bytes())
 }
 
 fn write_checked(
     directory: &Path,
-    content: &Content,
+    content: &PemFiles,
     clock: &dyn Clock,
 ) -> Result<SpiffeId, Error> {
-    let checked = Material::check(content, Purpose::Client, directory, clock)?;
+    let checked = TlsMaterial::check(content, TlsRole::Client, directory, clock)?;
     write(directory, content)
         .map_err(|source| Error::Unwritable { directory: directory.to_owned(), source })?;
     Ok(checked.leaf.identity)
 }
 
-fn write(directory: &Path, content: &Content) -> io::Result<()> {
+fn write(directory: &Path, content: &PemFiles) -> io::Result<()> {
     create_directory(directory, DIRECTORY_MODE)?;
     let version = format!("{HIDDEN_PREFIX}{:016x}", SystemEntropy.u64());
     let target = directory.join(&version);
     DirBuilder::new().mode(DIRECTORY_MODE).create(&target)?;
-    files::write_new(&target.join(KEY_FILE), &content.key, Mode::Private)?;
-    files::write_new(&target.join(CHAIN_FILE), &content.chain, Mode::Public)?;
-    files::write_new(&target.join(BUNDLE_FILE), &content.bundle, Mode::Public)?;
+    files::write_new(&target.join(KEY_FILE), &content.key, FileMode::Private)?;
+    files::write_new(&target.join(CHAIN_FILE), &content.chain, FileMode::Public)?;
+    files::write_new(&target.join(BUNDLE_FILE), &content.bundle, FileMode::Public)?;
     sync_directory(&target)?;
     replace_link(directory, NEXT_LINK, Path::new(&version), VERSION_LINK)?;
     for name in [KEY_FILE, CHAIN_FILE, BUNDLE_FILE] {

@@ -13,7 +13,7 @@ pub(crate) const DIRECTORY_MODE: u32 = 0o700;
 
 /// The permissions of a new file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Mode {
+pub(crate) enum FileMode {
     /// Only the owner can read the file.
     Private,
     /// Any user with access to the directory can read the file.
@@ -38,10 +38,10 @@ pub(crate) fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// Creates a new file and syncs its content to disk.
-pub(crate) fn write_new(path: &Path, content: &[u8], mode: Mode) -> io::Result<()> {
+pub(crate) fn write_new(path: &Path, content: &[u8], mode: FileMode) -> io::Result<()> {
     let mode = match mode {
-        Mode::Private => 0o600,
-        Mode::Public => 0o644,
+        FileMode::Private => 0o600,
+        FileMode::Public => 0o644,
     };
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(content)?;

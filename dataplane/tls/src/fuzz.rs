@@ -8,14 +8,14 @@ use std::time::Duration;
 use pyramid_protocol::{SpiffeId, SystemClock};
 use rustls::pki_types::CertificateDer;
 
-use crate::authority::{Request, Usage};
+use crate::authority::{LeafUsage, Request};
 use crate::{Authority, NAMES_MAX, bundle, leaf};
 
 /// A fuzz target. It accepts arbitrary bytes and panics if an invariant is violated.
-pub type Target = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// The fuzz targets of this crate, named after their corpus directories.
-pub const TARGETS: [(&str, Target); 3] =
+pub const TARGETS: [(&str, FuzzTarget); 3] =
     [("certificate", certificate), ("roots", roots), ("request", request)];
 
 static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| {
@@ -41,7 +41,7 @@ fn request(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     let request = Request {
         identity: SpiffeId::service_account("td", "a", "b").expect("the identity is valid"),
-        usage: Usage::Client,
+        usage: LeafUsage::Client,
         dns_names: Vec::new(),
         ip_addresses: Vec::new(),
         life: Duration::from_secs(3_600),

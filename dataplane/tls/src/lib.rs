@@ -57,5 +57,5 @@ pub use leaf::{
     Error as LeafError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, NAMES_MAX, Timestamp, Validity,
 };
 pub use request::{CertificateRequest, Error as RequestError};
-pub use tls::{Protocols, Status, Tls, WATCH_INTERVAL};
-pub use verifier::{Reason, Refused};
+pub use tls::{Protocols, Tls, TlsStatus, WATCH_INTERVAL};
+pub use verifier::{PeerRefusal, RefusalReason};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 
-use crate::directory::Issued;
+use crate::directory::IssuedCertificate;
 
 /// `rcgen` could not generate the key or sign the CSR. No caller input causes this.
 #[derive(Debug, thiserror::Error)]
@@ -47,8 +47,8 @@ impl CertificateRequest {
 
     /// Combines the key with the certificate that the CA issued for it.
     #[must_use]
-    pub fn into_issued(self, chain_pem: String, not_after_ms: u64) -> Issued {
-        Issued { key_pem: self.key_pem, chain_pem, not_after_ms }
+    pub fn into_issued(self, chain_pem: String, not_after_ms: u64) -> IssuedCertificate {
+        IssuedCertificate { key_pem: self.key_pem, chain_pem, not_after_ms }
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
     use pyramid_protocol::{SpiffeId, SystemClock};
 
     use super::*;
-    use crate::authority::{Request, Usage};
+    use crate::authority::{LeafUsage, Request};
     use crate::{Authority, Tls, write_checked_directory};
 
     #[test]
@@ -70,7 +70,7 @@ mod tests {
         let identity = SpiffeId::service_account("test.local", "shop", "projector").unwrap();
         let wanted = Request {
             identity: identity.clone(),
-            usage: Usage::Client,
+            usage: LeafUsage::Client,
             dns_names: vec![],
             ip_addresses: vec![],
             life: life / 2,

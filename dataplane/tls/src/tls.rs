@@ -17,9 +17,9 @@ use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::{Content, Error, Material, Purpose};
+use crate::directory::{Error, PemFiles, TlsMaterial, TlsRole};
 use crate::leaf::{Timestamp, Validity};
-use crate::verifier::{self, Reason, RefusalCounters, ServerVerifier, Time};
+use crate::verifier::{self, ClockAdapter, RefusalCounters, RefusalReason, ServerVerifier};
 
 /// The default interval at which programs poll their TLS directory.
 pub const WATCH_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub enum Protocols {
 
 /// The clients that a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Clients {
+pub(crate) enum ClientPolicy {
     /// Clients with a certificate from the server's trust domain.
     Authenticated,
     /// Any client. No certificate is requested, and `Peer::identity` stays empty.
@@ -52,12 +52,12 @@ pub(crate) enum Clients {
 /// A loaded TLS directory. Clones share the same state.
 #[derive(Clone)]
 pub struct Tls {
-    shared: Arc<Shared>,
+    shared: Arc<TlsInner>,
 }
 
-struct Shared {
+struct TlsInner {
     directory: PathBuf,
-    purpose: Purpose,
+    purpose: TlsRole,
     clock: Arc<dyn Clock>,
     identity: SpiffeId,
     current: ArcSwap<ActiveConfig>,
@@ -70,7 +70,7 @@ struct Shared {
 /// The configuration for new connections.
 struct ActiveConfig {
     content_sha256: [u8; 32],
-    material: Material,
+    material: TlsMaterial,
     mutual: Arc<ServerConfig>,
     /// The server configuration for [`Protocols::Grpc`].
     grpc: Arc<ServerConfig>,
@@ -80,7 +80,7 @@ struct ActiveConfig {
 
 /// A snapshot of the TLS state, for metrics and status reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct TlsStatus {
     /// The identity in the current certificate.
     pub identity: SpiffeId,
     /// The start of the certificate's validity, in milliseconds since the Unix epoch.
@@ -98,10 +98,10 @@ pub struct Status {
     /// The number of completed server handshakes.
     pub handshakes: u64,
     /// The number of refused server handshakes, by reason.
-    pub refused: Vec<(Reason, u64)>,
+    pub refused: Vec<(RefusalReason, u64)>,
 }
 
-impl Status {
+impl TlsStatus {
     /// Returns the validity period of the current certificate.
     #[must_use]
     pub fn validity(&self) -> Validity {
@@ -125,7 +125,7 @@ impl Tls {
     ///
     /// See [`Error`].
     pub fn open(directory: &Path, clock: Arc<dyn Clock>) -> Result<Self, Error> {
-        Self::open_for(Purpose::Client, directory, clock)
+        Self::open_for(TlsRole::Client, directory, clock)
     }
 
     /// Loads the TLS directory of a Writer, which also needs a valid server certificate.
@@ -134,15 +134,15 @@ impl Tls {
     ///
     /// Returns [`Error::NotWriter`] or any error of [`Tls::open`].
     pub fn open_writer(directory: &Path, clock: Arc<dyn Clock>) -> Result<Self, Error> {
-        Self::open_for(Purpose::Writer, directory, clock)
+        Self::open_for(TlsRole::Writer, directory, clock)
     }
 
-    fn open_for(purpose: Purpose, directory: &Path, clock: Arc<dyn Clock>) -> Result<Self, Error> {
-        let content = Content::read(directory)?;
-        let material = Material::check(&content, purpose, directory, &*clock)?;
+    fn open_for(purpose: TlsRole, directory: &Path, clock: Arc<dyn Clock>) -> Result<Self, Error> {
+        let content = PemFiles::read(directory)?;
+        let material = TlsMaterial::check(&content, purpose, directory, &*clock)?;
         let identity = material.leaf.identity.clone();
         let current = ActiveConfig::new(&content, material, &clock);
-        let shared = Shared {
+        let shared = TlsInner {
             directory: directory.to_owned(),
             purpose,
             clock,
@@ -170,11 +170,11 @@ impl Tls {
 
     /// Returns the details of the current certificate and the counters.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> TlsStatus {
         let shared = &*self.shared;
         let current = shared.current.load();
-        let Material { leaf, bundle_sha256, .. } = &current.material;
-        Status {
+        let TlsMaterial { leaf, bundle_sha256, .. } = &current.material;
+        TlsStatus {
             identity: leaf.identity.clone(),
             not_before_ms: leaf.validity.not_before_ms,
             not_after_ms: leaf.validity.not_after_ms,
@@ -249,12 +249,12 @@ impl Tls {
 
     fn reload_blocking(&self) -> Result<bool, Error> {
         let shared = &*self.shared;
-        let content = Content::read(&shared.directory)?;
+        let content = PemFiles::read(&shared.directory)?;
         if content.digest() == shared.current.load().content_sha256 {
             return Ok(false);
         }
         let material =
-            Material::check(&content, shared.purpose, &shared.directory, &*shared.clock)?;
+            TlsMaterial::check(&content, shared.purpose, &shared.directory, &*shared.clock)?;
         if material.leaf.identity != shared.identity {
             return Err(Error::IdentityChanged {
                 directory: shared.directory.clone(),
@@ -300,12 +300,12 @@ impl Tls {
         watch.warned = Some(warned);
     }
 
-    pub(crate) fn server_config(&self, clients: Clients) -> Arc<ServerConfig> {
+    pub(crate) fn server_config(&self, clients: ClientPolicy) -> Arc<ServerConfig> {
         let current = self.shared.current.load();
         Arc::clone(match clients {
-            Clients::Authenticated => &current.mutual,
-            Clients::Anonymous(Protocols::Grpc) => &current.grpc,
-            Clients::Anonymous(Protocols::Http) => &current.http,
+            ClientPolicy::Authenticated => &current.mutual,
+            ClientPolicy::Anonymous(Protocols::Grpc) => &current.grpc,
+            ClientPolicy::Anonymous(Protocols::Http) => &current.http,
         })
     }
 
@@ -318,7 +318,7 @@ impl Tls {
         self.shared.handshakes.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn count_refusal(&self, reason: Reason) {
+    pub(crate) fn count_refusal(&self, reason: RefusalReason) {
         self.shared.refusals.count(reason);
     }
 }
@@ -357,7 +357,7 @@ impl Expiry {
 }
 
 impl ActiveConfig {
-    fn new(content: &Content, material: Material, clock: &Arc<dyn Clock>) -> Self {
+    fn new(content: &PemFiles, material: TlsMaterial, clock: &Arc<dyn Clock>) -> Self {
         let clients = verifier::ClientVerifier {
             chain: Arc::clone(&material.clients),
             trust_domain: material.leaf.identity.trust_domain().to_owned(),
@@ -384,7 +384,7 @@ impl ActiveConfig {
     }
 
     fn client_config(&self, clock: &Arc<dyn Clock>, expected: Option<SpiffeId>) -> ClientConfig {
-        let Material { leaf, pair, servers, .. } = &self.material;
+        let TlsMaterial { leaf, pair, servers, .. } = &self.material;
         let servers = ServerVerifier {
             chain: Arc::clone(servers),
             trust_domain: leaf.identity.trust_domain().to_owned(),
@@ -423,8 +423,8 @@ fn with_client_defaults(mut client: ClientConfig) -> ClientConfig {
     client
 }
 
-fn time(clock: &Arc<dyn Clock>) -> Arc<Time> {
-    Arc::new(Time(Arc::clone(clock)))
+fn time(clock: &Arc<dyn Clock>) -> Arc<ClockAdapter> {
+    Arc::new(ClockAdapter(Arc::clone(clock)))
 }
 
 fn only_tls13<S: rustls::ConfigSide>(

@@ -25,7 +25,7 @@ use crate::leaf;
 
 /// The reason why a peer is refused although its certificate chain is trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum PeerRefusal {
     /// The certificate has no usable identity.
     #[error(transparent)]
     Leaf(#[from] leaf::Error),
@@ -61,13 +61,13 @@ pub enum Refused {
     },
 }
 
-impl Refused {
+impl PeerRefusal {
     /// Wraps the error so that it can pass through rustls.
     fn into_rustls(self) -> rustls::Error {
         CertificateError::Other(OtherError(Arc::new(self))).into()
     }
 
-    /// Extracts an error that [`Refused::into_rustls`] has wrapped.
+    /// Extracts an error that [`PeerRefusal::into_rustls`] has wrapped.
     pub(crate) fn in_rustls(error: &CertificateError) -> Option<&Self> {
         if let CertificateError::Other(OtherError(inner)) = error {
             inner.downcast_ref()
@@ -113,15 +113,15 @@ pub(crate) fn is_not_yet_valid(error: &CertificateError) -> bool {
 }
 
 /// Adapts a [`Clock`] for rustls.
-pub(crate) struct Time(pub(crate) Arc<dyn Clock>);
+pub(crate) struct ClockAdapter(pub(crate) Arc<dyn Clock>);
 
-impl fmt::Debug for Time {
+impl fmt::Debug for ClockAdapter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Time")
     }
 }
 
-impl TimeProvider for Time {
+impl TimeProvider for ClockAdapter {
     fn current_time(&self) -> Option<UnixTime> {
         Some(unix_time(&*self.0))
     }
@@ -167,15 +167,15 @@ fn identity(
     trust_domain: &str,
     purpose: &'static str,
     is_for: impl Fn(&leaf::Leaf) -> bool,
-) -> Result<SpiffeId, Refused> {
+) -> Result<SpiffeId, PeerRefusal> {
     let leaf = leaf::read(end_entity)?;
     let is_for = is_for(&leaf);
     let identity = leaf.identity;
     if !is_for {
-        return Err(Refused::Purpose { identity, purpose });
+        return Err(PeerRefusal::Purpose { identity, purpose });
     }
     if identity.trust_domain() != trust_domain {
-        return Err(Refused::TrustDomain { identity, trust_domain: trust_domain.to_owned() });
+        return Err(PeerRefusal::TrustDomain { identity, trust_domain: trust_domain.to_owned() });
     }
     Ok(identity)
 }
@@ -192,11 +192,11 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         leaf::check_size(end_entity, intermediates)
-            .map_err(|error| Refused::Leaf(error).into_rustls())?;
+            .map_err(|error| PeerRefusal::Leaf(error).into_rustls())?;
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
         // rustls accepts a certificate that has no extended key usage at all.
         identity(end_entity, &self.trust_domain, "clients", |leaf| leaf.is_for_clients)
-            .map_err(Refused::into_rustls)?;
+            .map_err(PeerRefusal::into_rustls)?;
         Ok(verified)
     }
 
@@ -222,7 +222,7 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         leaf::check_size(end_entity, intermediates)
-            .map_err(|error| Refused::Leaf(error).into_rustls())?;
+            .map_err(|error| PeerRefusal::Leaf(error).into_rustls())?;
         let verified = self.chain.verify_server_cert(
             end_entity,
             intermediates,
@@ -232,12 +232,12 @@ impl ServerCertVerifier for ServerVerifier {
         )?;
         let identity =
             identity(end_entity, &self.trust_domain, "servers", |leaf| leaf.is_for_servers)
-                .map_err(Refused::into_rustls)?;
+                .map_err(PeerRefusal::into_rustls)?;
         let refused = match &self.expected {
             Some(expected) if *expected == identity => return Ok(verified),
-            Some(expected) => Refused::Unexpected { identity, expected: expected.clone() },
+            Some(expected) => PeerRefusal::Unexpected { identity, expected: expected.clone() },
             None if identity.is_writer() => return Ok(verified),
-            None => Refused::NotWriter { identity },
+            None => PeerRefusal::NotWriter { identity },
         };
         Err(refused.into_rustls())
     }
@@ -247,7 +247,7 @@ impl ServerCertVerifier for ServerVerifier {
 
 /// The reason why a server refused a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Reason {
+pub enum RefusalReason {
     /// The client does not speak TLS, most likely because it has no TLS directory configured.
     NotTls,
     /// The client supports no compatible TLS version or algorithm.
@@ -276,7 +276,7 @@ pub enum Reason {
     Overloaded,
 }
 
-impl Reason {
+impl RefusalReason {
     /// All reasons, in declaration order.
     pub const ALL: [Self; 13] = [
         Self::NotTls,
@@ -370,33 +370,35 @@ impl Reason {
         if is_purpose {
             return Self::Purpose;
         }
-        match Refused::in_rustls(error) {
+        match PeerRefusal::in_rustls(error) {
             None => Self::Untrusted,
-            Some(Refused::Purpose { .. }) => Self::Purpose,
-            Some(Refused::TrustDomain { .. }) => Self::TrustDomain,
-            Some(Refused::Leaf(_) | Refused::NotWriter { .. } | Refused::Unexpected { .. }) => {
-                Self::Identity
-            }
+            Some(PeerRefusal::Purpose { .. }) => Self::Purpose,
+            Some(PeerRefusal::TrustDomain { .. }) => Self::TrustDomain,
+            Some(
+                PeerRefusal::Leaf(_)
+                | PeerRefusal::NotWriter { .. }
+                | PeerRefusal::Unexpected { .. },
+            ) => Self::Identity,
         }
     }
 }
 
-/// A counter for each [`Reason`].
+/// A counter for each [`RefusalReason`].
 #[derive(Debug, Default)]
 pub(crate) struct RefusalCounters {
-    counts: [AtomicU64; Reason::ALL.len()],
+    counts: [AtomicU64; RefusalReason::ALL.len()],
 }
 
 impl RefusalCounters {
-    pub(crate) fn count(&self, reason: Reason) {
-        let all = Reason::ALL.iter().zip(&self.counts);
+    pub(crate) fn count(&self, reason: RefusalReason) {
+        let all = RefusalReason::ALL.iter().zip(&self.counts);
         for (_, count) in all.filter(|(counted, _)| **counted == reason) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn counts(&self) -> Vec<(Reason, u64)> {
+    pub(crate) fn counts(&self) -> Vec<(RefusalReason, u64)> {
         let counts = self.counts.iter().map(|count| count.load(Ordering::Relaxed));
-        Reason::ALL.into_iter().zip(counts).collect()
+        RefusalReason::ALL.into_iter().zip(counts).collect()
     }
 }

@@ -13,7 +13,7 @@ use crate::log::admission;
 use crate::log::raft::Timing;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::checkpointer::CHECKPOINT_BYTES;
-use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY, Defaults};
+use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY, ShipperSettings};
 
 /// The maximum bytes in flight per stream.
 const STREAM_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
@@ -240,7 +240,7 @@ pub struct Config {
     /// The directory with key, certificate and trust bundle. Without it, only loopback is served.
     pub tls: Option<PathBuf>,
     /// The settings for sealing, uploading and deleting chunks.
-    pub chunks: Defaults,
+    pub chunks: ShipperSettings,
     /// The lifetime of a chunk URL.
     pub url_life: Duration,
     /// The WAL budget, or `None` to derive it from the size of the volume.
@@ -313,7 +313,7 @@ impl ReplicaArgs {
             take_over: claim.take_over,
             kek_file,
             tls,
-            chunks: Defaults {
+            chunks: ShipperSettings {
                 chunk_bytes,
                 chunk_bytes_max: chunk_bytes_max(memory.uploads, chunk_bytes),
                 chunk_age: Duration::from_millis(chunk_age_ms),

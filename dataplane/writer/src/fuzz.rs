@@ -18,17 +18,17 @@ use crate::log::disk::Disk;
 use crate::log::disk::sim::SimDisk;
 use crate::log::wal::block::{self, Header, Placement};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
-use crate::log::wal::{self, Config, LogEntry, Purged, Vote, Wal};
+use crate::log::wal::{self, Config, LogEntry, PurgeMark, Vote, Wal};
 use crate::objects::checkpoint::{self, Checkpoint};
-use crate::state::entry::{self, Entry, Kind, LogId, Op, Stamp};
+use crate::state::entry::{self, Entry, EntryKind, LogId, Op, Stamp};
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, State};
 
 /// A fuzz target, which accepts any bytes and panics if they expose a bug.
-pub type Target = fn(&[u8]);
+pub type FuzzTarget = fn(&[u8]);
 
 /// The fuzz targets of this crate, with the names of their corpus directories.
-pub const TARGETS: [(&str, Target); 5] = [
+pub const TARGETS: [(&str, FuzzTarget); 5] = [
     ("entry", entry),
     ("checkpoint", checkpoint),
     ("wal", written),
@@ -220,7 +220,7 @@ impl<'a> BlockWriter<'a> {
             }
             5 => Frame::TruncateAfter(None),
             6 => {
-                let purged = Purged { upto: self.log_id(), complete_at: self.number() };
+                let purged = PurgeMark { upto: self.log_id(), complete_at: self.number() };
                 self.head.purged = Some(purged);
                 Frame::Purged(purged)
             }
@@ -309,12 +309,12 @@ fn entry(bytes: &[u8]) {
     if let Ok(append) = entry::stored_append(&payload, 0) {
         assert_eq!(u32::try_from(append.records.len()), Ok(append.op.data_len));
     }
-    let kind = Kind::of(&payload);
+    let kind = EntryKind::of(&payload);
     let Ok(entry) = Entry::decode(&payload) else { return };
     assert!(kind.is_ok() && entry.encode() == payload, "an entry has two encodings");
     assert_eq!(
         entry::stamp_of(&payload).is_some(),
-        matches!(kind, Ok(Kind::Batch | Kind::Control))
+        matches!(kind, Ok(EntryKind::Batch | EntryKind::Control))
     );
     // Fix the stamp, because the entry would otherwise be voided.
     let entry = match entry {

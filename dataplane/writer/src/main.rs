@@ -35,17 +35,17 @@ fn main() -> ExitCode {
     }
 }
 
-type Failure = (u8, Box<dyn Error + Send + Sync>);
+type ExitError = (u8, Box<dyn Error + Send + Sync>);
 
-async fn run(args: Args) -> Result<(), Failure> {
-    let failed = |error: replica::Error| -> Failure { (error.exit_code(), error.into()) };
+async fn run(args: Args) -> Result<(), ExitError> {
+    let failed = |error: replica::Error| -> ExitError { (error.exit_code(), error.into()) };
     let config =
-        args.replica.into_config().map_err(|error| -> Failure { (EX_CONFIG, error.into()) })?;
+        args.replica.into_config().map_err(|error| -> ExitError { (EX_CONFIG, error.into()) })?;
     if let Some(warning) = config.object_store.warning() {
         tracing::warn!("{warning}");
     }
     let mut terminate = signal(SignalKind::terminate())
-        .map_err(|error| -> Failure { (EX_CONFIG, error.into()) })?;
+        .map_err(|error| -> ExitError { (EX_CONFIG, error.into()) })?;
     let (environment, addresses) =
         Environment::open(&config, args.listen, args.admin_listen, Some(args.ops_listen))
             .await

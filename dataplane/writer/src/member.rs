@@ -22,7 +22,7 @@ use crate::log::appender::{AppenderHandle, EntryClass};
 use crate::log::data_dir::Identity;
 use crate::log::disk::Disk;
 use crate::log::raft::Consensus;
-use crate::log::wal::{Usage, Wal};
+use crate::log::wal::{Wal, WalUsage};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::chunks::Chunks;
@@ -133,7 +133,7 @@ impl Member {
 
     /// Returns the usage of the WAL budget. See [`ShipperHandle::usage`].
     #[must_use]
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> WalUsage {
         self.shipper.usage(&self.wal)
     }
 

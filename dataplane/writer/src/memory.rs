@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::net::{Accepted, Peer};
+use pyramid_protocol::net::{AcceptedConnection, Peer};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -154,7 +154,7 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// A share of the memory limit that clients use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Share {
+pub enum MemoryShare {
     /// Covers connections, sessions and unprocessed requests.
     Calls,
     /// Covers open `Read` and `Watch` calls, and the chunks that are read for them.
@@ -163,7 +163,7 @@ pub enum Share {
     Responses,
 }
 
-/// A byte count for each [`Share`].
+/// A byte count for each [`MemoryShare`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ShareBytes {
     calls: usize,
@@ -222,7 +222,7 @@ pub struct Account {
 #[derive(Debug)]
 pub struct Reservation {
     account: Account,
-    share: Share,
+    share: MemoryShare,
     bytes: usize,
 }
 
@@ -234,7 +234,7 @@ pub struct Reservation {
 )]
 pub struct MemoryExhausted {
     /// The exhausted share.
-    pub share: Share,
+    pub share: MemoryShare,
     /// The amount of the share that all clients use together.
     pub used_bytes: usize,
 }
@@ -246,7 +246,7 @@ impl From<MemoryExhausted> for Refusal {
     }
 }
 
-impl fmt::Display for Share {
+impl fmt::Display for MemoryShare {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Calls => "calls",
@@ -257,15 +257,15 @@ impl fmt::Display for Share {
 }
 
 impl ShareBytes {
-    fn of(mut self, share: Share) -> usize {
+    fn of(mut self, share: MemoryShare) -> usize {
         *self.of_mut(share)
     }
 
-    fn of_mut(&mut self, share: Share) -> &mut usize {
+    fn of_mut(&mut self, share: MemoryShare) -> &mut usize {
         match share {
-            Share::Calls => &mut self.calls,
-            Share::Reads => &mut self.reads,
-            Share::Responses => &mut self.responses,
+            MemoryShare::Calls => &mut self.calls,
+            MemoryShare::Reads => &mut self.reads,
+            MemoryShare::Responses => &mut self.responses,
         }
     }
 
@@ -290,7 +290,7 @@ impl ClientMemory {
 
     /// Returns the used bytes and the limit of a share.
     #[must_use]
-    pub fn used_bytes(&self, share: Share) -> (usize, usize) {
+    pub fn used_bytes(&self, share: MemoryShare) -> (usize, usize) {
         (self.state.lock().used.of(share), self.bytes_max.of(share))
     }
 
@@ -299,8 +299,12 @@ impl ClientMemory {
     /// # Errors
     ///
     /// Fails if there is not enough memory for the connection.
-    pub fn accept(self: &Arc<Self>, accepted: Accepted) -> Result<Accepted, MemoryExhausted> {
-        let reservation = self.account(accepted.peer()).reserve(Share::Calls, CONNECTION_BYTES)?;
+    pub fn accept(
+        self: &Arc<Self>,
+        accepted: AcceptedConnection,
+    ) -> Result<AcceptedConnection, MemoryExhausted> {
+        let reservation =
+            self.account(accepted.peer()).reserve(MemoryShare::Calls, CONNECTION_BYTES)?;
         let closed = reservation.account.closed.clone();
         Ok(accepted.close_when(async move {
             closed.cancelled().await;
@@ -340,7 +344,11 @@ impl Account {
     /// # Errors
     ///
     /// Fails without reserving anything if the share is exhausted.
-    pub fn reserve(&self, share: Share, bytes: usize) -> Result<Reservation, MemoryExhausted> {
+    pub fn reserve(
+        &self,
+        share: MemoryShare,
+        bytes: usize,
+    ) -> Result<Reservation, MemoryExhausted> {
         let mut reservation = Reservation { account: self.clone(), share, bytes: 0 };
         reservation.grow(bytes)?;
         Ok(reservation)
@@ -349,7 +357,7 @@ impl Account {
     /// Charges memory that is already allocated. This never fails, but may cause later reservations
     /// to be refused.
     #[must_use]
-    pub fn track(&self, share: Share, bytes: usize) -> Reservation {
+    pub fn track(&self, share: MemoryShare, bytes: usize) -> Reservation {
         let mut state = self.memory.state.lock();
         // The memory of an evicted connection is about to be freed and does not count.
         let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
@@ -361,12 +369,12 @@ impl Account {
     /// with the most unsent bytes is evicted.
     #[must_use]
     pub fn track_response(&self, bytes: usize) -> Reservation {
-        let reservation = self.track(Share::Responses, bytes);
+        let reservation = self.track(MemoryShare::Responses, bytes);
         let mut state = self.memory.state.lock();
         while state.used.responses > self.memory.bytes_max.responses
             && let Some((ip, address)) = state.slowest()
         {
-            state.evict(ip, &address, Share::Responses);
+            state.evict(ip, &address, MemoryShare::Responses);
         }
         reservation
     }
@@ -426,7 +434,7 @@ impl Drop for Reservation {
 }
 
 impl Ledger {
-    fn add(&mut self, account: &Account, share: Share, bytes: usize) {
+    fn add(&mut self, account: &Account, share: MemoryShare, bytes: usize) {
         if bytes == 0 {
             return;
         }
@@ -444,7 +452,7 @@ impl Ledger {
         *self.used.of_mut(share) += bytes;
     }
 
-    fn remove(&mut self, account: &Account, share: Share, bytes: usize) {
+    fn remove(&mut self, account: &Account, share: MemoryShare, bytes: usize) {
         let Some(client) = self.clients.get_mut(&account.ip) else { return };
         let Some(connection) = client.connections.get_mut(&account.address) else { return };
         *connection.used.of_mut(share) -= bytes;
@@ -464,13 +472,13 @@ impl Ledger {
     fn make_space(
         &mut self,
         account: &Account,
-        share: Share,
+        share: MemoryShare,
         bytes: usize,
     ) -> Result<(), MemoryExhausted> {
         let bytes_max = account.memory.bytes_max.of(share);
         let is_open = !account.closed.is_cancelled();
         while !is_open || self.used.of(share) + bytes > bytes_max {
-            let victim = self.victim(account, share, bytes).filter(|_| is_open);
+            let victim = self.eviction_candidate(account, share, bytes).filter(|_| is_open);
             let Some((ip, address)) = victim else {
                 return Err(MemoryExhausted { share, used_bytes: self.used.of(share) });
             };
@@ -484,7 +492,12 @@ impl Ledger {
     ///
     /// An unauthorized account may only evict a victim that uses more than twice as much.
     /// Otherwise, clients with equal needs would evict each other repeatedly.
-    fn victim(&self, account: &Account, share: Share, bytes: usize) -> Option<(IpAddr, Arc<str>)> {
+    fn eviction_candidate(
+        &self,
+        account: &Account,
+        share: MemoryShare,
+        bytes: usize,
+    ) -> Option<(IpAddr, Arc<str>)> {
         let (ip, largest) =
             self.clients.iter().max_by_key(|(_, client)| client.unauthorized.of(share))?;
         let others = largest.connections.iter().filter(|(_, connection)| !connection.is_authorized);
@@ -514,7 +527,7 @@ impl Ledger {
         Some((*ip, Arc::clone(address)))
     }
 
-    fn evict(&mut self, ip: IpAddr, address: &str, share: Share) {
+    fn evict(&mut self, ip: IpAddr, address: &str, share: MemoryShare) {
         let Some(client) = self.clients.get_mut(&ip) else { return };
         let Some(connection) = client.connections.remove(address) else { return };
         self.used = self.used.minus(connection.used);
@@ -592,7 +605,8 @@ mod tests {
         assert_eq!(total_memory("MemFree: 1 kB\n"), None);
     }
 
-    const SHARES: [Share; 3] = [Share::Calls, Share::Reads, Share::Responses];
+    const SHARES: [MemoryShare; 3] =
+        [MemoryShare::Calls, MemoryShare::Reads, MemoryShare::Responses];
 
     /// Returns a client memory with 100 bytes per share.
     fn memory() -> Arc<ClientMemory> {
@@ -617,20 +631,20 @@ mod tests {
         let reservation: Vec<_> = flood
             .iter()
             .zip([30, 40, 30])
-            .map(|(one, bytes)| one.reserve(Share::Calls, bytes).unwrap())
+            .map(|(one, bytes)| one.reserve(MemoryShare::Calls, bytes).unwrap())
             .collect();
         let other = connection(&memory, "10.0.0.3:1");
         // The client at 10.0.0.1 uses the most, and its second connection is the larger one.
-        let _first = other.reserve(Share::Calls, 30).unwrap();
+        let _first = other.reserve(MemoryShare::Calls, 30).unwrap();
         assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [false, true, false]);
         // All clients now use the same amount.
-        let refused = other.reserve(Share::Calls, 11).unwrap_err();
-        assert_eq!(refused, MemoryExhausted { share: Share::Calls, used_bytes: 90 });
+        let refused = other.reserve(MemoryShare::Calls, 11).unwrap_err();
+        assert_eq!(refused, MemoryExhausted { share: MemoryShare::Calls, used_bytes: 90 });
         other.mark_authorized();
-        let _second = other.reserve(Share::Calls, 70).unwrap();
+        let _second = other.reserve(MemoryShare::Calls, 70).unwrap();
         assert_eq!(flood.each_ref().map(|one| one.closed.is_cancelled()), [true; 3]);
         assert!(
-            flood[0].reserve(Share::Reads, 1).is_err(),
+            flood[0].reserve(MemoryShare::Reads, 1).is_err(),
             "an evicted connection must be refused"
         );
         drop(reservation);
@@ -642,12 +656,12 @@ mod tests {
         let memory = memory();
         let [first, second] =
             ["10.0.0.1:1", "10.0.0.2:1"].map(|address| connection(&memory, address));
-        let _held = first.reserve(Share::Reads, 100).unwrap();
+        let _held = first.reserve(MemoryShare::Reads, 100).unwrap();
         first.mark_authorized();
-        assert!(second.reserve(Share::Reads, 1).is_err());
-        let _another = second.reserve(Share::Calls, 1).unwrap();
+        assert!(second.reserve(MemoryShare::Reads, 1).is_err());
+        let _another = second.reserve(MemoryShare::Calls, 1).unwrap();
         second.mark_authorized();
-        assert!(second.reserve(Share::Reads, 1).is_err());
+        assert!(second.reserve(MemoryShare::Reads, 1).is_err());
         assert!(!first.closed.is_cancelled());
     }
 
@@ -656,7 +670,7 @@ mod tests {
         let memory = memory();
         let [slow, active] =
             ["10.0.0.1:1", "10.0.0.2:1"].map(|address| connection(&memory, address));
-        let _reads = active.reserve(Share::Reads, 90).unwrap();
+        let _reads = active.reserve(MemoryShare::Reads, 90).unwrap();
         let _slow = [slow.track_response(40), slow.track_response(20)];
         active.mark_authorized();
         slow.mark_authorized();
@@ -672,14 +686,14 @@ mod tests {
     fn reservation_is_released_on_drop() {
         let memory = memory();
         let account = connection(&memory, "10.0.0.1:1");
-        let mut reservation = account.reserve(Share::Calls, 10).unwrap();
+        let mut reservation = account.reserve(MemoryShare::Calls, 10).unwrap();
         reservation.grow(100).unwrap();
         assert!(reservation.grow(101).is_err());
-        let kept = account.track(Share::Calls, 1);
+        let kept = account.track(MemoryShare::Calls, 1);
         assert_eq!(used(&memory), [101, 0, 0]);
         drop(reservation);
         assert!(
-            account.reserve(Share::Calls, 100).is_err(),
+            account.reserve(MemoryShare::Calls, 100).is_err(),
             "tracked memory must count against the limit"
         );
         drop(kept);
@@ -693,7 +707,7 @@ mod tests {
         let memory = ClientMemory::new(&shares);
         let accepted = |address: &str| {
             let peer = Peer { address: address.to_owned(), ..Peer::default() };
-            Accepted::new(Box::new(tokio::io::duplex(1).0), peer)
+            AcceptedConnection::new(Box::new(tokio::io::duplex(1).0), peer)
         };
         let open = memory.accept(accepted("10.0.0.1:1")).unwrap();
         assert!(memory.accept(accepted("10.0.0.2:1")).is_err());

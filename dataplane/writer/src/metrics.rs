@@ -51,7 +51,7 @@ label! {
 
 label! {
     /// The source of the records that were sent to a reader.
-    SentFrom = "from" {
+    ReadSource = "source" {
         /// The records came from the log.
         Live = "live",
         /// The Writer read the records from a chunk on behalf of the reader.
@@ -146,7 +146,7 @@ metrics! {
         "Number of refused requests, by call and by the reason shown in the error";
     open_calls: Gauges<Call> = "open_calls", "Number of open streaming calls, by call";
     connections: Gauges<Port> = "connections", "Number of open connections, by port";
-    sent: Counters<SentFrom> = "sent" in Bytes,
+    sent: Counters<ReadSource> = "sent" in Bytes,
         "Size of the batches that the Writer sent to readers, by source";
     locations: Counter = "locations",
         "Number of chunk locations returned to readers that fetch chunks directly";

@@ -7,20 +7,20 @@ pub(crate) mod observed;
 use std::fmt;
 use std::sync::Arc;
 
-use pyramid_protocol::net::{Accept, Accepted, Connection};
+use pyramid_protocol::net::{Accept, AcceptedConnection, Connection};
 use pyramid_storage::ObjectStore;
 use pyramid_telemetry::metrics::{
     Certificate, Collector, Gauges, Registry, Scrape, register, register_certificate,
 };
 use pyramid_telemetry::ops;
-use pyramid_tls::{Reason, Status, Tls};
+use pyramid_tls::{RefusalReason, Tls, TlsStatus};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 use self::collector::ReplicaCollector;
-use self::health::Vitals;
+use self::health::HealthSampler;
 use self::observed::{ObservedDisk, ObservedStore};
 use crate::log::disk::Disk;
 use crate::member::Phase;
@@ -31,7 +31,7 @@ pub(crate) struct Ops {
     /// The metrics that components update directly.
     pub(crate) metrics: Arc<Metrics>,
     /// The inputs of the health probes.
-    pub(crate) vitals: Arc<Vitals>,
+    pub(crate) vitals: Arc<HealthSampler>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
 }
@@ -45,7 +45,7 @@ impl Ops {
         shutdown: &CancellationToken,
     ) -> Self {
         let metrics = Arc::new(Metrics::default());
-        let vitals = Vitals::new(phase.clone(), shutdown.clone());
+        let vitals = HealthSampler::new(phase.clone(), shutdown.clone());
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         if let Some(accept) = accept {
@@ -91,7 +91,7 @@ impl Ops {
 }
 
 fn certificate(tls: &Tls) -> Certificate {
-    let Status { not_after_ms, reloads, reload_failures, .. } = tls.status();
+    let TlsStatus { not_after_ms, reloads, reload_failures, .. } = tls.status();
     Certificate { not_after_ms, reloads, reload_failures }
 }
 
@@ -102,7 +102,7 @@ impl Collector for Handshakes {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let status = self.0.as_ref().map(Tls::status);
         let (done, refused) = status.map_or_else(
-            || (0, Reason::ALL.map(|reason| (reason, 0)).to_vec()),
+            || (0, RefusalReason::ALL.map(|reason| (reason, 0)).to_vec()),
             |status| (status.handshakes, status.refused),
         );
         scrape.counter("handshakes", None, "Number of completed TLS handshakes", done)?;
@@ -123,10 +123,10 @@ struct CountedAccept {
 
 #[tonic::async_trait]
 impl Accept for CountedAccept {
-    async fn accept(&self) -> std::io::Result<Accepted> {
+    async fn accept(&self) -> std::io::Result<AcceptedConnection> {
         let accepted = self.accept.accept().await?;
         let peer = accepted.connect_info();
         let counted = Connection::new(Box::new(accepted), self.open.hold(self.port));
-        Ok(Accepted::new(Box::new(counted), peer))
+        Ok(AcceptedConnection::new(Box::new(counted), peer))
     }
 }

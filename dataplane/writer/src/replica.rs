@@ -35,17 +35,19 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::Error;
 use self::error::settings;
-use self::running::{Parts, RunningMember, failed};
+use self::running::{MemberParts, RunningMember, failed};
 use crate::api::admin::{BootstrapCall, Bootstrapper};
 use crate::api::ports;
 use crate::config::Config;
-use crate::log::data_dir::{self, Contents, DataDir};
+use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::log::disk::{Disk, RealDisk};
 use crate::log::wal;
 use crate::member::Phase;
 use crate::memory::Memory;
 use crate::objects::keks::SharedKeks;
-use crate::objects::recover::{self, Options, Progress, Recovery, Report, Source};
+use crate::objects::recover::{
+    self, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
+};
 use crate::ops::Ops;
 
 /// The id of the node that bootstraps a cluster. Later nodes get their ids from the log.
@@ -71,7 +73,7 @@ pub async fn run(
     let mut directory = DataDir::open(Arc::clone(&disk)).map_err(Error::DataDir)?;
     let (phase, phases) = watch::channel(initial_phase(directory.contents()));
     let ops = Ops::start(phases.clone(), ops, tls.clone(), &shutdown);
-    let parts = Parts {
+    let parts = MemberParts {
         memory: Memory::new(config.memory),
         wal: wal_config(&config, &*disk),
         lock_location: lock_location(&directory, &*entropy),
@@ -137,21 +139,21 @@ pub async fn run(
     outcome
 }
 
-fn initial_phase(contents: Contents) -> Phase {
+fn initial_phase(contents: DataDirState) -> Phase {
     match contents {
-        Contents::Member(identity) => Phase::Starting(identity),
-        Contents::Empty => Phase::Empty,
+        DataDirState::Member(identity) => Phase::Starting(identity),
+        DataDirState::Empty => Phase::Empty,
     }
 }
 
 /// Starts the member that owns the directory. Returns `None` if the directory is empty.
 async fn start(
-    contents: Contents,
-    parts: &Parts,
+    contents: DataDirState,
+    parts: &MemberParts,
     phase: &watch::Sender<Phase>,
     shutdown: &CancellationToken,
 ) -> Result<Option<RunningMember>, Error> {
-    let Contents::Member(identity) = contents else { return Ok(None) };
+    let DataDirState::Member(identity) = contents else { return Ok(None) };
     phase.send_replace(Phase::Starting(identity));
     let running = RunningMember::start(parts, identity, shutdown).await?;
     phase.send_replace(Phase::Serving(Arc::clone(&running.member)));
@@ -327,13 +329,13 @@ fn bootstrap(
     directory: &mut DataDir,
     to_recover: Option<RecoveryRequest>,
     cluster_id: [u8; 16],
-    parts: &Parts,
+    parts: &MemberParts,
 ) -> Result<Result<u64, Refusal>, Error> {
     if to_recover.is_some() {
         return Ok(Ok(0));
     }
     // A recovered member has a different node id than the first node.
-    if let Contents::Member(identity) = directory.contents()
+    if let DataDirState::Member(identity) = directory.contents()
         && identity.cluster_id == cluster_id
     {
         return Ok(Ok(identity.node_id));
@@ -372,7 +374,7 @@ type RecoveryRequest = ([u8; 16], Options);
 async fn recover(
     to_recover: Option<RecoveryRequest>,
     directory: &mut DataDir,
-    parts: &Parts,
+    parts: &MemberParts,
     status: &watch::Sender<pb::Recovery>,
 ) -> pb::Recovery {
     let Some((cluster_id, options)) = to_recover else { return pending().await };
@@ -397,12 +399,12 @@ async fn try_recover(
     cluster_id: [u8; 16],
     options: Options,
     directory: &mut DataDir,
-    parts: &Parts,
+    parts: &MemberParts,
     status: &watch::Sender<pb::Recovery>,
-) -> Result<Report, recover::Error> {
-    let Parts { config, store, keks, entropy, threads, wal, .. } = parts;
+) -> Result<RecoveryReport, recover::Error> {
+    let MemberParts { config, store, keks, entropy, threads, wal, .. } = parts;
     let names = ObjectNames::new(&config.object_prefix, ClusterId::new(cluster_id));
-    let source = Source {
+    let source = RecoverySource {
         store: Arc::clone(store),
         names: names.expect("the prefix was checked when the settings were read"),
         keks: (*keks.current()).clone(),
@@ -410,11 +412,11 @@ async fn try_recover(
         threads: *threads,
     };
     let options = Options { take_over: config.take_over, ..options };
-    let (progress, mut changes) = watch::channel(Progress::default());
-    let publish = |progress: Progress| {
+    let (progress, mut changes) = watch::channel(RecoveryProgress::default());
+    let publish = |progress: RecoveryProgress| {
         status.send_modify(|recovery| recovery.step = progress.to_string());
     };
-    publish(Progress::default());
+    publish(RecoveryProgress::default());
     let follow = async {
         while changes.changed().await.is_ok() {
             publish(*changes.borrow_and_update());
@@ -427,7 +429,7 @@ async fn try_recover(
 }
 
 /// Logs every recovered stream and returns a summary, with the streams that lost data first.
-fn summary(report: &Report) -> pb::Recovery {
+fn summary(report: &RecoveryReport) -> pb::Recovery {
     let lost = report.lost_streams.iter().map(|lost| pb::RecoveredStream {
         name: lost.name.clone().unwrap_or_else(|| lost.stream_id.to_string()),
         loss: "all records: no key can decrypt the stream, or it was deleted".to_owned(),
@@ -474,7 +476,7 @@ mod tests {
             missing: missing.clone(),
             known_offset: Offset::new(200),
         };
-        let report = Report {
+        let report = RecoveryReport {
             epoch: 1,
             snapshot: None,
             unreadable_snapshots: Vec::new(),

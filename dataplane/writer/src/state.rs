@@ -1,7 +1,7 @@
 //! [`State`] is the replicated state machine.
 //!
 //! [`State::apply`] makes every decision. It uses no clock, randomness or I/O, so replicas that
-//! apply the same entries are equal. A refusal is an [`Outcome`] and changes nothing.
+//! apply the same entries are equal. A refusal is an [`AppendOutcome`] and changes nothing.
 //!
 //! An append is checked in this order: stream id, duplicate, revision and closed flag, producer,
 //! expectation. If all checks pass, it is written.
@@ -43,12 +43,12 @@ pub use self::data::{CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, State};
 use self::entry::{Entry, LogId, Op, Stamp};
 pub use self::image::ImageError;
 pub use self::outcome::{
-    Appended, Applied, Change, ControlOutcome, ControlRefused, GrownStream, Outcome, ProducerReady,
-    Refused, WrittenBatch,
+    AppendOutcome, AppendPosition, AppendRefusal, ApplyResult, ControlOutcome, ControlRefusal,
+    GrownStream, ProducerSession, StateChange, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
 pub use self::producers::{Producer, Producers};
-pub use self::stream::{Chunks, DIGEST_LEN, Deleting, FIRST_DIGEST, FIRST_REVISION, Stream};
+pub use self::stream::{Chunks, DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream};
 
 impl State {
     /// Applies the next entry of the log.
@@ -56,7 +56,7 @@ impl State {
     /// # Panics
     ///
     /// Panics if `at` does not directly follow the last applied entry.
-    pub fn apply(&mut self, at: LogId, entry: &Entry) -> Applied {
+    pub fn apply(&mut self, at: LogId, entry: &Entry) -> ApplyResult {
         if let Some(last) = self.applied {
             assert!(
                 at.term >= last.term && last.index.checked_add(1) == Some(at.index),
@@ -64,7 +64,7 @@ impl State {
             );
         }
         self.applied = Some(at);
-        let mut applied = Applied {
+        let mut applied = ApplyResult {
             at,
             voided: false,
             outcomes: Vec::new(),
@@ -79,7 +79,8 @@ impl State {
                     self.append_all(ops, &mut applied);
                 } else {
                     applied.voided = true;
-                    applied.outcomes = vec![Outcome::Refused(Refused::Voided); ops.len()];
+                    applied.outcomes =
+                        vec![AppendOutcome::Refused(AppendRefusal::Voided); ops.len()];
                 }
             }
             Entry::Control { stamp, command } => {
@@ -87,7 +88,7 @@ impl State {
                     self.control(at, command, &mut applied.change)
                 } else {
                     applied.voided = true;
-                    Err(ControlRefused::Voided)
+                    Err(ControlRefusal::Voided)
                 };
                 applied.control = Some(outcome.unwrap_or_else(ControlOutcome::Refused));
             }
@@ -125,22 +126,22 @@ impl State {
 }
 
 /// The result of checking an append.
-enum Verdict {
+enum AppendCheck {
     /// Write the append. The stream then ends at `next`.
     Write { next: Offset },
     /// The append was already written.
     Duplicate(Option<ProducerBatch>),
     /// The append must not be written.
-    Refuse(Refused),
+    Refuse(AppendRefusal),
 }
 
 impl State {
-    fn append_all(&mut self, ops: &[Op], applied: &mut Applied) {
+    fn append_all(&mut self, ops: &[Op], applied: &mut ApplyResult) {
         applied.outcomes.reserve_exact(ops.len());
         let mut ends: BTreeMap<StreamId, Offset> = BTreeMap::new();
         for (place, op) in (0..).zip(ops) {
             let outcome = self.append(op);
-            if let Outcome::Appended(Appended { first, next, time_ms, .. }) = outcome {
+            if let AppendOutcome::Appended(AppendPosition { first, next, time_ms, .. }) = outcome {
                 applied.written.push(WrittenBatch {
                     stream_id: op.stream_id,
                     op: place,
@@ -157,15 +158,15 @@ impl State {
             ends.into_iter().map(|(stream_id, next)| GrownStream { stream_id, next }).collect();
     }
 
-    fn append(&mut self, op: &Op) -> Outcome {
+    fn append(&mut self, op: &Op) -> AppendOutcome {
         let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms, self.running_ms);
         let Some(stream) = self.streams.stream(op.stream_id) else {
-            return Outcome::Refused(Refused::NoStream);
+            return AppendOutcome::Refused(AppendRefusal::NoStream);
         };
         let next = match verdict(stream, op, epoch) {
-            Verdict::Write { next } => next,
-            Verdict::Duplicate(batch) => {
-                return Outcome::Duplicate(batch.map(|batch| Appended {
+            AppendCheck::Write { next } => next,
+            AppendCheck::Duplicate(batch) => {
+                return AppendOutcome::Duplicate(batch.map(|batch| AppendPosition {
                     first: Offset::new(batch.first_offset),
                     next: Offset::new(batch.first_offset.saturating_add(batch.record_count.into())),
                     // A recovery drops all producers, so the batch is from the current epoch.
@@ -173,10 +174,10 @@ impl State {
                     time_ms: batch.append_time_ms,
                 }));
             }
-            Verdict::Refuse(refused) => return Outcome::Refused(refused),
+            AppendCheck::Refuse(refused) => return AppendOutcome::Refused(refused),
         };
         let Some(stream) = self.streams.stream_mut(op.stream_id) else {
-            return Outcome::Refused(Refused::NoStream);
+            return AppendOutcome::Refused(AppendRefusal::NoStream);
         };
         let first = stream.next;
         stream.next = next;
@@ -192,49 +193,52 @@ impl State {
             };
             Arc::make_mut(&mut stream.producers).remember(producer.id(), op, batch, running_ms);
         }
-        Outcome::Appended(Appended { first, next, epoch, time_ms })
+        AppendOutcome::Appended(AppendPosition { first, next, epoch, time_ms })
     }
 }
 
 /// Runs the checks that follow the stream lookup. Their order determines which refusal is returned.
-fn verdict(stream: &Stream, op: &Op, epoch: u32) -> Verdict {
+fn verdict(stream: &Stream, op: &Op, epoch: u32) -> AppendCheck {
     if let Some(producer) = op.producer {
         match stream.producers.check_duplicate(producer, op) {
-            DuplicateCheck::Recent(batch) => return Verdict::Duplicate(Some(batch)),
-            DuplicateCheck::Old => return Verdict::Duplicate(None),
+            DuplicateCheck::Recent(batch) => return AppendCheck::Duplicate(Some(batch)),
+            DuplicateCheck::Old => return AppendCheck::Duplicate(None),
             DuplicateCheck::New => {}
         }
     }
     match check_append(stream, op, epoch) {
-        Ok(next) => Verdict::Write { next },
-        Err(refused) => Verdict::Refuse(refused),
+        Ok(next) => AppendCheck::Write { next },
+        Err(refused) => AppendCheck::Refuse(refused),
     }
 }
 
-fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, Refused> {
+fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, AppendRefusal> {
     if op.stream_revision != stream.revision {
-        return Err(Refused::StaleRevision { revision: stream.revision });
+        return Err(AppendRefusal::StaleRevision { revision: stream.revision });
     }
     if stream.closed {
-        return Err(Refused::Closed);
+        return Err(AppendRefusal::Closed);
     }
     if let Some(producer) = op.producer {
         stream.producers.check(producer, op)?;
-        producer.first_sequence().checked_add(op.record_count.into()).ok_or(Refused::Overflow)?;
+        producer
+            .first_sequence()
+            .checked_add(op.record_count.into())
+            .ok_or(AppendRefusal::Overflow)?;
     }
     if let Some(expectation) = op.expectation {
         if expectation.epoch() > epoch {
-            return Err(Refused::EpochAhead { epoch });
+            return Err(AppendRefusal::EpochAhead { epoch });
         }
         match stream.safe_since(expectation.epoch()) {
             Some(safe) if expectation.offset() > safe => {
-                return Err(Refused::EpochChanged { safe });
+                return Err(AppendRefusal::EpochChanged { safe });
             }
             Some(_) | None => {}
         }
         if expectation.offset() != stream.next {
-            return Err(Refused::WrongOffset { next: stream.next });
+            return Err(AppendRefusal::WrongOffset { next: stream.next });
         }
     }
-    stream.next.advance(op.record_count.into()).ok_or(Refused::Overflow)
+    stream.next.advance(op.record_count.into()).ok_or(AppendRefusal::Overflow)
 }

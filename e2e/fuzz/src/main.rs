@@ -9,9 +9,9 @@ use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
 
-type Target = fn(&[u8]);
+type FuzzTarget = fn(&[u8]);
 
-static TARGET: LazyLock<Target> = LazyLock::new(|| {
+static TARGET: LazyLock<FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var_os("PYRAMID_FUZZ").unwrap_or_default();
     let found = all().find(|(target, _)| *target == name);
     found.map_or_else(
@@ -24,7 +24,7 @@ static TARGET: LazyLock<Target> = LazyLock::new(|| {
     )
 });
 
-fn all() -> impl Iterator<Item = (&'static str, Target)> {
+fn all() -> impl Iterator<Item = (&'static str, FuzzTarget)> {
     pyramid_protocol::fuzz::TARGETS
         .into_iter()
         .chain(pyramid_tls::fuzz::TARGETS)

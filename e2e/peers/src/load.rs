@@ -25,7 +25,7 @@ const READ: Duration = Duration::from_secs(1);
 const CREATED_AT_ONCE: usize = 128;
 
 /// Resolves when the records are as durable as the peer makes them.
-pub(crate) type Answer = BoxFuture<'static, anyhow::Result<()>>;
+pub(crate) type AckFuture = BoxFuture<'static, anyhow::Result<()>>;
 
 pub(crate) trait Peer {
     type Producer: Producer;
@@ -46,11 +46,11 @@ pub(crate) trait Producer: Send + 'static {
     fn append(
         &mut self,
         records: Vec<Bytes>,
-    ) -> impl Future<Output = anyhow::Result<Answer>> + Send;
+    ) -> impl Future<Output = anyhow::Result<AckFuture>> + Send;
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Append {
+pub(crate) struct AppendArgs {
     #[arg(long, default_value_t = 1)]
     producers: usize,
     #[arg(long, default_value_t = 1)]
@@ -65,7 +65,7 @@ pub(crate) struct Append {
     seconds: u64,
 }
 
-impl Append {
+impl AppendArgs {
     pub(crate) async fn run(self, peer: impl Peer) -> anyhow::Result<Value> {
         let stream = create(&peer).await?;
         let count = if self.seconds == 0 { 1 } else { usize::MAX };
@@ -115,7 +115,7 @@ async fn produce(
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Push {
+pub(crate) struct PushArgs {
     /// Records per second.
     #[arg(long, default_value_t = 1000)]
     rate: u32,
@@ -125,7 +125,7 @@ pub(crate) struct Push {
     seconds: u32,
 }
 
-impl Push {
+impl PushArgs {
     pub(crate) async fn run(self, peer: impl Peer) -> anyhow::Result<Value> {
         let stream = create(&peer).await?;
         let mut producer = peer.producer(&stream).await?;
@@ -180,7 +180,7 @@ fn calls(count: u64, due: impl Fn(u64) -> Instant + Send + 'static) -> mpsc::Rec
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Read {
+pub(crate) struct ReadArgs {
     #[arg(long, default_value_t = 60)]
     megabytes: usize,
     #[arg(long, default_value_t = 1024)]
@@ -190,7 +190,7 @@ pub(crate) struct Read {
     readers: usize,
 }
 
-impl Read {
+impl ReadArgs {
     pub(crate) async fn run(self, peer: impl Peer) -> anyhow::Result<Value> {
         const RECORDS: usize = 500;
         let stream = create(&peer).await?;
@@ -235,12 +235,12 @@ async fn read_all(
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateArgs {
     #[arg(long, default_value_t = 10_000)]
     streams: usize,
 }
 
-impl Create {
+impl CreateArgs {
     pub(crate) async fn run(self, peer: impl Peer) -> anyhow::Result<Value> {
         let names = (0..self.streams).map(|number| format!("idle-{number:08}"));
         let begin = Instant::now();

@@ -10,12 +10,12 @@ mod s2;
 use clap::{Parser, Subcommand, ValueEnum};
 use serde_json::Value;
 
-use crate::load::{Append, Create, Peer, Push, Read};
+use crate::load::{AppendArgs, CreateArgs, Peer, PushArgs, ReadArgs};
 
 /// Appends to, and reads from, a NATS or s2-lite server.
 #[derive(Parser)]
 struct Args {
-    peer: Kind,
+    peer: PeerKind,
     /// Where the server listens, as `127.0.0.1:4222`.
     address: String,
     #[command(subcommand)]
@@ -23,7 +23,7 @@ struct Args {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Kind {
+enum PeerKind {
     /// NATS JetStream, each record published alone.
     Nats,
     /// NATS JetStream, all records of an append published as one atomic batch.
@@ -34,22 +34,22 @@ enum Kind {
 #[derive(Subcommand)]
 enum Workload {
     /// Append as fast as the server acknowledges.
-    Append(Append),
+    Append(AppendArgs),
     /// Append at a steady rate, and measure the latency to a consumer.
-    Push(Push),
+    Push(PushArgs),
     /// Append a history, then read it from the start.
-    Read(Read),
+    Read(ReadArgs),
     /// Create many streams.
-    Create(Create),
+    Create(CreateArgs),
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let Args { peer, address, workload } = Args::parse();
     let measured = match peer {
-        Kind::Nats => run(nats::Nats::connect(&address, false).await?, workload).await?,
-        Kind::NatsAtomic => run(nats::Nats::connect(&address, true).await?, workload).await?,
-        Kind::S2 => run(s2::S2::connect(&address).await?, workload).await?,
+        PeerKind::Nats => run(nats::Nats::connect(&address, false).await?, workload).await?,
+        PeerKind::NatsAtomic => run(nats::Nats::connect(&address, true).await?, workload).await?,
+        PeerKind::S2 => run(s2::S2::connect(&address).await?, workload).await?,
     };
     println!("{measured}");
     Ok(())

@@ -10,7 +10,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use jetstream_extra::batch_publish::BatchPublishExt;
 
-use crate::load::{Answer, Peer, Producer};
+use crate::load::{AckFuture, Peer, Producer};
 
 pub(crate) struct Nats {
     address: String,
@@ -76,7 +76,7 @@ pub(crate) struct NatsProducer {
 }
 
 impl Producer for NatsProducer {
-    async fn append(&mut self, mut records: Vec<Bytes>) -> anyhow::Result<Answer> {
+    async fn append(&mut self, mut records: Vec<Bytes>) -> anyhow::Result<AckFuture> {
         if self.is_atomic {
             let last = records.pop().context("an append has a record")?;
             let mut batch = self.context.batch_publish().ack_first(false).build();

@@ -12,7 +12,7 @@ use s2_sdk::types::{
     ReadFrom, ReadInput, ReadSessionConfig, ReadStart, S2Config, S2Endpoints,
 };
 
-use crate::load::{Answer, Peer, Producer};
+use crate::load::{AckFuture, Peer, Producer};
 
 /// The maximum size of one append in bytes, less a margin for per-record overhead.
 const APPEND_BYTES_MAX: usize = 1_000_000;
@@ -63,7 +63,7 @@ pub(crate) struct S2Producer {
 
 impl Producer for S2Producer {
     /// Splits the records into several appends if they are too large for one.
-    async fn append(&mut self, records: Vec<Bytes>) -> anyhow::Result<Answer> {
+    async fn append(&mut self, records: Vec<Bytes>) -> anyhow::Result<AckFuture> {
         let record_bytes = records.first().map_or(1, |record| record.len() + 8);
         let mut tickets = Vec::new();
         for part in records.chunks((APPEND_BYTES_MAX / record_bytes).clamp(1, 1000)) {

@@ -33,12 +33,12 @@ struct Args {
     #[arg(long, default_value = "localhost/pyramid-probe:0.1.0")]
     probe: String,
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Output {
+enum OutputFormat {
     Text,
     Json,
 }
@@ -74,12 +74,12 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let figures = figures::measure_all(&cluster, &settings).await?;
     let mut out = std::io::stdout().lock();
     match args.output {
-        Output::Text => {
+        OutputFormat::Text => {
             for figure in &figures {
                 writeln!(out, "{figure}")?;
             }
         }
-        Output::Json => writeln!(out, "{}", serde_json::to_string_pretty(&figures)?)?,
+        OutputFormat::Json => writeln!(out, "{}", serde_json::to_string_pretty(&figures)?)?,
     }
     let above = figures.iter().filter(|figure| figure.exceeds_limit()).count();
     anyhow::ensure!(above == 0, "{above} figures exceed their limits");

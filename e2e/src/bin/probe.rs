@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use pyramid_e2e::probe::latency::{Consume, Produce};
-use pyramid_e2e::probe::{Call, Flood, Issue, Mesh, Post};
+use pyramid_e2e::probe::latency::{ConsumeArgs, ProduceArgs};
+use pyramid_e2e::probe::{CallArgs, FloodArgs, IssueArgs, Mesh, PostArgs};
 use pyramid_e2e::process::log_line;
 
 /// Test client that runs inside a Pod.
@@ -13,23 +13,23 @@ enum Probe {
     /// Sleep until the process is terminated.
     Wait,
     /// Request a certificate from the issuer.
-    Issue(Issue),
+    Issue(IssueArgs),
     /// Append one record to a stream.
-    Append(Call),
+    Append(CallArgs),
     /// Read a stream.
-    Read(Call),
+    Read(CallArgs),
     /// Attach to a subscription.
-    Attach(Call),
+    Attach(CallArgs),
     /// Send a request to the webhook.
-    Post(Post),
+    Post(PostArgs),
     /// Open requests to the webhook and never complete them.
-    Flood(Flood),
+    Flood(FloodArgs),
     /// Act as a service mesh proxy.
     Mesh(Mesh),
     /// Append at a steady rate and print the acknowledgement latency.
-    LatencyProduce(Box<Produce>),
+    LatencyProduce(Box<ProduceArgs>),
     /// Accept pushes and print the end-to-end latency.
-    LatencyConsume(Consume),
+    LatencyConsume(ConsumeArgs),
 }
 
 #[tokio::main]

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::history::{Call, Event, Line, Outcome, Piece};
+use crate::history::{HistoryEvent, HistoryLine, Invocation, OperationResult, RecordRun};
 
 use super::report::{Report, Rule};
 
 /// The reason why a history is malformed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum MalformedHistory {
     #[error("line {line}: timestamp goes backwards")]
     ClockWentBack { line: usize },
     #[error("line {line}: operation {op} is invoked twice")]
@@ -25,8 +25,8 @@ pub enum Malformed {
 
 /// How an operation completed.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum End<'h> {
-    Ok(&'h Outcome),
+pub(super) enum Completion<'h> {
+    Ok(&'h OperationResult),
     Fail {
         /// The stream's next offset, if a conditional append was refused because of it.
         next: Option<u64>,
@@ -40,11 +40,11 @@ pub(super) enum End<'h> {
 pub(super) struct Operation<'h> {
     pub op: u64,
     pub process: &'h str,
-    pub call: &'h Call,
+    pub call: &'h Invocation,
     pub invoked: usize,
     /// The line of the completion, or `usize::MAX` if the operation never completed.
     pub ended: usize,
-    pub end: End<'h>,
+    pub end: Completion<'h>,
 }
 
 /// All attempts to append the same records.
@@ -62,7 +62,8 @@ impl<'h> Append<'h> {
         &self,
     ) -> impl Iterator<Item = (&Operation<'h>, Option<u64>, Option<u64>, bool)> {
         self.attempts.iter().filter_map(|attempt| {
-            let End::Ok(Outcome::Appended { first, next, duplicate }) = attempt.end else {
+            let Completion::Ok(OperationResult::Appended { first, next, duplicate }) = attempt.end
+            else {
                 return None;
             };
             Some((attempt, *first, *next, *duplicate))
@@ -74,7 +75,7 @@ impl<'h> Append<'h> {
     }
 
     pub(super) fn refused(&self) -> bool {
-        self.attempts.iter().all(|attempt| matches!(attempt.end, End::Fail { .. }))
+        self.attempts.iter().all(|attempt| matches!(attempt.end, Completion::Fail { .. }))
     }
 
     /// Returns the line of the first attempt.
@@ -98,7 +99,7 @@ pub(super) struct Operations<'h> {
 }
 
 impl<'h> Operations<'h> {
-    pub(super) fn collect(lines: &'h [Line]) -> Result<Self, Malformed> {
+    pub(super) fn collect(lines: &'h [HistoryLine]) -> Result<Self, MalformedHistory> {
         let mut operations = Self { all: pair(lines)?, ..Self::default() };
         for operation in operations.all.clone() {
             operations.group(operation)?;
@@ -111,21 +112,21 @@ impl<'h> Operations<'h> {
         self.appends.get(*self.owner.get(&record)?)
     }
 
-    fn group(&mut self, operation: Operation<'h>) -> Result<(), Malformed> {
-        let Call::Append { stream, records, .. } = operation.call else { return Ok(()) };
+    fn group(&mut self, operation: Operation<'h>) -> Result<(), MalformedHistory> {
+        let Invocation::Append { stream, records, .. } = operation.call else { return Ok(()) };
         let Some(first) = records.first() else {
-            return Err(Malformed::EmptyAppend { line: operation.invoked });
+            return Err(MalformedHistory::EmptyAppend { line: operation.invoked });
         };
         if let Some(append) = self.owner.get(first).and_then(|index| self.appends.get_mut(*index)) {
             if append.stream != stream || append.records != records.as_slice() {
-                return Err(Malformed::RecordOfTwoAppends { record: *first });
+                return Err(MalformedHistory::RecordOfTwoAppends { record: *first });
             }
             append.attempts.push(operation);
             return Ok(());
         }
         for record in records {
             if self.owner.insert(*record, self.appends.len()).is_some() {
-                return Err(Malformed::RecordOfTwoAppends { record: *record });
+                return Err(MalformedHistory::RecordOfTwoAppends { record: *record });
             }
         }
         self.appends.push(Append { stream, records, attempts: vec![operation] });
@@ -133,38 +134,38 @@ impl<'h> Operations<'h> {
     }
 }
 
-fn pair(lines: &[Line]) -> Result<Vec<Operation<'_>>, Malformed> {
+fn pair(lines: &[HistoryLine]) -> Result<Vec<Operation<'_>>, MalformedHistory> {
     let mut all: Vec<Operation<'_>> = Vec::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
     let mut known: HashMap<u64, usize> = HashMap::new();
     let mut now = 0;
-    for (line, Line { t_ns, process, event }) in lines.iter().enumerate() {
+    for (line, HistoryLine { t_ns, process, event }) in lines.iter().enumerate() {
         if *t_ns < now {
-            return Err(Malformed::ClockWentBack { line });
+            return Err(MalformedHistory::ClockWentBack { line });
         }
         now = *t_ns;
         let (op, end) = match event {
-            Event::Invoke { op, call } => {
+            HistoryEvent::Invoke { op, call } => {
                 if known.insert(*op, line).is_some() {
-                    return Err(Malformed::DuplicateInvoke { line, op: *op });
+                    return Err(MalformedHistory::DuplicateInvoke { line, op: *op });
                 }
                 open.insert(*op, all.len());
-                let (end, ended) = (End::Unknown, usize::MAX);
+                let (end, ended) = (Completion::Unknown, usize::MAX);
                 all.push(Operation { op: *op, process, call, invoked: line, ended, end });
                 continue;
             }
-            Event::Ok { op, result } => (*op, End::Ok(result)),
-            Event::Fail { op, next, .. } => (*op, End::Fail { next: *next }),
-            Event::Unknown { op, .. } => (*op, End::Unknown),
-            Event::Fault { .. } => continue,
+            HistoryEvent::Ok { op, result } => (*op, Completion::Ok(result)),
+            HistoryEvent::Fail { op, next, .. } => (*op, Completion::Fail { next: *next }),
+            HistoryEvent::Unknown { op, .. } => (*op, Completion::Unknown),
+            HistoryEvent::Fault { .. } => continue,
         };
         let Some(operation) = open.remove(&op).and_then(|index| all.get_mut(index)) else {
-            return Err(Malformed::UnmatchedCompletion { line, op });
+            return Err(MalformedHistory::UnmatchedCompletion { line, op });
         };
-        if let End::Ok(result) = end
+        if let Completion::Ok(result) = end
             && !matches_call(operation.call, result)
         {
-            return Err(Malformed::WrongResult { line, op });
+            return Err(MalformedHistory::WrongResult { line, op });
         }
         operation.end = end;
         operation.ended = line;
@@ -172,15 +173,15 @@ fn pair(lines: &[Line]) -> Result<Vec<Operation<'_>>, Malformed> {
     Ok(all)
 }
 
-fn matches_call(call: &Call, result: &Outcome) -> bool {
+fn matches_call(call: &Invocation, result: &OperationResult) -> bool {
     match call {
-        Call::Append { .. } => matches!(result, Outcome::Appended { .. }),
-        Call::Read { .. } => matches!(result, Outcome::Read { .. }),
-        Call::Tail { .. } => matches!(result, Outcome::Tail { .. }),
-        Call::InitProducer { .. } => matches!(result, Outcome::InitProducer { .. }),
-        Call::Push { .. } => matches!(result, Outcome::Accepted { .. }),
-        Call::Effects { .. } => matches!(result, Outcome::Effects { .. }),
-        Call::Chunks { .. } => matches!(result, Outcome::Chunks { .. }),
+        Invocation::Append { .. } => matches!(result, OperationResult::Appended { .. }),
+        Invocation::Read { .. } => matches!(result, OperationResult::Read { .. }),
+        Invocation::Tail { .. } => matches!(result, OperationResult::Tail { .. }),
+        Invocation::InitProducer { .. } => matches!(result, OperationResult::InitProducer { .. }),
+        Invocation::Push { .. } => matches!(result, OperationResult::Accepted { .. }),
+        Invocation::Effects { .. } => matches!(result, OperationResult::Effects { .. }),
+        Invocation::Chunks { .. } => matches!(result, OperationResult::Chunks { .. }),
     }
 }
 
@@ -227,12 +228,12 @@ impl<'h> FinalLogs<'h> {
     pub(super) fn collect(operations: &Operations<'h>, report: &mut Report) -> Self {
         let mut logs = Self::default();
         for operation in &operations.all {
-            let (Call::Read { stream, complete: true, path, .. }, End::Ok(result)) =
+            let (Invocation::Read { stream, complete: true, path, .. }, Completion::Ok(result)) =
                 (operation.call, operation.end)
             else {
                 continue;
             };
-            let Outcome::Read { pieces, caught_up } = result else { continue };
+            let OperationResult::Read { pieces, caught_up } = result else { continue };
             let records = concatenate(stream, pieces, report);
             let end = records.len() as u64;
             if *caught_up != Some(end) {
@@ -278,7 +279,7 @@ impl<'h> FinalLogs<'h> {
 }
 
 /// Concatenates the records of a complete read up to its first gap or overlap.
-fn concatenate(stream: &str, pieces: &[Piece], report: &mut Report) -> Vec<u64> {
+fn concatenate(stream: &str, pieces: &[RecordRun], report: &mut Report) -> Vec<u64> {
     let mut records = Vec::new();
     for piece in pieces {
         let next = records.len() as u64;

@@ -60,7 +60,7 @@ pub struct MinActivity {
 
 /// The statistics of a run. Fields count records unless they state another unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct RunStats {
     /// Records of appends that were acknowledged at least once.
     pub acknowledged: u64,
     /// Records with an unknown outcome that are in the log.
@@ -104,7 +104,7 @@ pub struct Counts {
 /// The result of checking a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    pub counts: Counts,
+    pub counts: RunStats,
     /// The shortfalls against [`MinActivity`]. The list is empty if the run was active enough.
     pub too_quiet: Vec<String>,
     /// The first violations of each rule.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::operations::{Append, End, FinalLog, FinalLogs, Operation, Operations};
+use super::operations::{Append, Completion, FinalLog, FinalLogs, Operation, Operations};
 use super::report::{Report, Rule};
-use crate::history::{Call, Outcome, Producer};
+use crate::history::{Invocation, OperationResult, Producer};
 
 /// C2, C3 and C5: compares the appends with the final log.
 pub(super) fn check_appends(
@@ -156,8 +156,10 @@ fn check_read(
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {
-    let (Call::Read { stream, from, .. }, End::Ok(Outcome::Read { pieces, caught_up })) =
-        (operation.call, operation.end)
+    let (
+        Invocation::Read { stream, from, .. },
+        Completion::Ok(OperationResult::Read { pieces, caught_up }),
+    ) = (operation.call, operation.end)
     else {
         return;
     };
@@ -221,7 +223,7 @@ fn check_read(
 fn newest_chunk_counts(operations: &Operations<'_>) -> u64 {
     let mut newest = BTreeMap::new();
     for operation in &operations.all {
-        if let (Call::Chunks { stream }, End::Ok(Outcome::Chunks { count })) =
+        if let (Invocation::Chunks { stream }, Completion::Ok(OperationResult::Chunks { count })) =
             (operation.call, operation.end)
         {
             newest.insert(stream, *count);
@@ -232,7 +234,7 @@ fn newest_chunk_counts(operations: &Operations<'_>) -> u64 {
 
 /// The position of an operation in the linearization order of its stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Position {
+struct LinearizationPoint {
     /// The stream's next offset after the operation.
     end: u64,
     /// Whether the operation only observed that offset. Observers sort after the append that
@@ -243,7 +245,7 @@ struct Position {
 /// An operation that took effect at `position`, between its invocation and its response.
 struct PositionedOperation {
     op: u64,
-    position: Position,
+    position: LinearizationPoint,
     invoked: usize,
     /// The line of the response, or `usize::MAX` if no response confirms the effect.
     responded: usize,
@@ -278,7 +280,7 @@ pub(super) fn check_real_time(
         }
         streams.entry(stream).or_default().push(PositionedOperation {
             op: operation.op,
-            position: Position { end, is_observer: true },
+            position: LinearizationPoint { end, is_observer: true },
             invoked: operation.invoked,
             responded: operation.ended,
         });
@@ -303,7 +305,7 @@ fn position_of_append(
     let writer = append.acknowledgements().find(|(_, _, _, duplicate)| !duplicate);
     let writer = writer.map(|(attempt, ..)| attempt.op);
     let can_have_written = |attempt: &&Operation<'_>| {
-        !matches!(attempt.end, End::Fail { .. })
+        !matches!(attempt.end, Completion::Fail { .. })
             && writer.is_none_or(|writer| writer == attempt.op)
             && expected(attempt).is_none_or(|expected| expected == first)
     };
@@ -316,7 +318,10 @@ fn position_of_append(
     let responses = append.acknowledgements().map(|(attempt, ..)| attempt.ended);
     Some(PositionedOperation {
         op: attempt.op,
-        position: Position { end: first.saturating_add(append.len()), is_observer: false },
+        position: LinearizationPoint {
+            end: first.saturating_add(append.len()),
+            is_observer: false,
+        },
         invoked: attempt.invoked,
         responded: responses.min().unwrap_or(usize::MAX),
     })
@@ -324,15 +329,17 @@ fn position_of_append(
 
 /// Returns the next offset that a conditional append expects.
 fn expected(operation: &Operation<'_>) -> Option<u64> {
-    let Call::Append { expected, .. } = operation.call else { return None };
+    let Invocation::Append { expected, .. } = operation.call else { return None };
     *expected
 }
 
 /// Returns the stream and tail that a tail query or a refused conditional append observed.
 fn observed_tail<'h>(operation: &Operation<'h>) -> Option<(&'h str, u64)> {
     match (operation.call, operation.end) {
-        (Call::Tail { stream, .. }, End::Ok(Outcome::Tail { next })) => Some((stream, *next)),
-        (Call::Append { stream, .. }, End::Fail { next }) => Some((stream, next?)),
+        (Invocation::Tail { stream, .. }, Completion::Ok(OperationResult::Tail { next })) => {
+            Some((stream, *next))
+        }
+        (Invocation::Append { stream, .. }, Completion::Fail { next }) => Some((stream, next?)),
         _ => None,
     }
 }
@@ -381,14 +388,14 @@ fn check_order(stream: &str, mut positioned: Vec<PositionedOperation>, report: &
 
 impl PositionedOperation {
     fn describe(&self) -> String {
-        let Position { end, is_observer } = self.position;
+        let LinearizationPoint { end, is_observer } = self.position;
         let what = if is_observer { "observed tail" } else { "wrote up to" };
         format!("operation {} {what} {end}", self.op)
     }
 }
 
 /// What one operation of a session observed about the length of a stream.
-struct Observation<'h> {
+struct LengthObservation<'h> {
     operation: Operation<'h>,
     /// A lower bound on the length of the stream.
     reach: u64,
@@ -402,17 +409,17 @@ struct Observation<'h> {
 /// Each response sets a lower bound on the length of the stream. The bound applies only to
 /// operations that the session invokes after that response arrived.
 pub(super) fn check_sessions(operations: &Operations<'_>, report: &mut Report) {
-    let mut sessions: BTreeMap<(&str, u64, &str), Vec<Observation<'_>>> = BTreeMap::new();
+    let mut sessions: BTreeMap<(&str, u64, &str), Vec<LengthObservation<'_>>> = BTreeMap::new();
     for operation in &operations.all {
-        let End::Ok(result) = operation.end else { continue };
-        let (Call::Append { stream, session, .. }
-        | Call::Read { stream, session, .. }
-        | Call::Tail { stream, session }) = operation.call
+        let Completion::Ok(result) = operation.end else { continue };
+        let (Invocation::Append { stream, session, .. }
+        | Invocation::Read { stream, session, .. }
+        | Invocation::Tail { stream, session }) = operation.call
         else {
             continue;
         };
         if let Some((reach, end)) = observed(operation.call, result) {
-            let observations = Observation { operation: *operation, reach, end };
+            let observations = LengthObservation { operation: *operation, reach, end };
             sessions.entry((operation.process, *session, stream)).or_default().push(observations);
         }
     }
@@ -422,20 +429,20 @@ pub(super) fn check_sessions(operations: &Operations<'_>, report: &mut Report) {
 }
 
 /// Returns a lower bound on the stream's length, and the tail if the response reports it.
-fn observed(call: &Call, result: &Outcome) -> Option<(u64, Option<u64>)> {
+fn observed(call: &Invocation, result: &OperationResult) -> Option<(u64, Option<u64>)> {
     match (call, result) {
-        (Call::Append { .. }, Outcome::Appended { first, next, duplicate }) => {
+        (Invocation::Append { .. }, OperationResult::Appended { first, next, duplicate }) => {
             // A duplicate reports an old offset, not the current tail.
             let end = if *duplicate { None } else { *first };
             Some(((*next)?, end))
         }
-        (Call::Read { from, .. }, Outcome::Read { pieces, caught_up }) => {
+        (Invocation::Read { from, .. }, OperationResult::Read { pieces, caught_up }) => {
             let ends =
                 pieces.iter().map(|piece| piece.first.saturating_add(piece.records.len() as u64));
             let reach = ends.max().unwrap_or(*from);
             Some((caught_up.map_or(reach, |end| end.max(reach)), *caught_up))
         }
-        (Call::Tail { .. }, Outcome::Tail { next }) => Some((*next, Some(*next))),
+        (Invocation::Tail { .. }, OperationResult::Tail { next }) => Some((*next, Some(*next))),
         _ => None,
     }
 }
@@ -444,15 +451,15 @@ fn check_session(
     process: &str,
     session: u64,
     stream: &str,
-    observations: &[Observation<'_>],
+    observations: &[LengthObservation<'_>],
     report: &mut Report,
 ) {
     // `observations` is in invocation order, and `ended` supplies the bounds that apply by then.
-    let mut ended: Vec<&Observation<'_>> = observations.iter().collect();
+    let mut ended: Vec<&LengthObservation<'_>> = observations.iter().collect();
     ended.sort_by_key(|observations| observations.operation.ended);
     let mut ended = ended.into_iter().peekable();
     let mut bound = 0;
-    for Observation { operation, end, .. } in observations {
+    for LengthObservation { operation, end, .. } in observations {
         while let Some(earlier) = ended.next_if(|e| e.operation.ended < operation.invoked) {
             bound = bound.max(earlier.reach);
         }
@@ -512,7 +519,7 @@ pub(super) fn check_producers(
 }
 
 fn producer_of(operation: &Operation<'_>) -> Option<Producer> {
-    let Call::Append { producer, .. } = operation.call else { return None };
+    let Invocation::Append { producer, .. } = operation.call else { return None };
     *producer
 }
 
@@ -595,9 +602,11 @@ fn check_fencing(operations: &Operations<'_>, report: &mut Report) {
     // An epoch is known once its `InitProducer` or its first append has completed.
     let mut known: BTreeMap<(u64, u32), usize> = BTreeMap::new();
     for operation in &operations.all {
-        let End::Ok(result) = operation.end else { continue };
+        let Completion::Ok(result) = operation.end else { continue };
         let epoch = match (operation.call, result) {
-            (Call::InitProducer { .. }, Outcome::InitProducer { id, epoch, .. }) => (*id, *epoch),
+            (Invocation::InitProducer { .. }, OperationResult::InitProducer { id, epoch, .. }) => {
+                (*id, *epoch)
+            }
             _ => match producer_of(operation) {
                 Some(producer) => (producer.id, producer.epoch),
                 None => continue,
@@ -649,8 +658,8 @@ pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, re
     ended.sort_by_key(|operation| operation.ended);
     for operation in ended {
         let (
-            Call::Push { subscription, stream, base, next, records },
-            End::Ok(Outcome::Accepted { next: accepted }),
+            Invocation::Push { subscription, stream, base, next, records },
+            Completion::Ok(OperationResult::Accepted { next: accepted }),
         ) = (operation.call, operation.end)
         else {
             continue;
@@ -689,8 +698,8 @@ pub(super) fn check_effects(
     let none = FinalLog::default();
     for operation in &operations.all {
         let (
-            Call::Effects { application, stream, complete },
-            End::Ok(Outcome::Effects { rows, position }),
+            Invocation::Effects { application, stream, complete },
+            Completion::Ok(OperationResult::Effects { rows, position }),
         ) = (operation.call, operation.end)
         else {
             continue;

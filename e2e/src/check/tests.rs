@@ -9,8 +9,11 @@ mod random;
 use std::collections::BTreeMap;
 
 use super::{MinActivity, Report, Rule, check};
-use crate::check::{Loss, Malformed};
-use crate::history::{Call, Event, Fault, Line, Outcome, Phase, Piece, Producer, ReadPath};
+use crate::check::{Loss, MalformedHistory};
+use crate::history::{
+    Fault, HistoryEvent, HistoryLine, Invocation, OperationResult, Phase, Producer, ReadPath,
+    RecordRun,
+};
 
 const STREAM: &str = "orders";
 
@@ -18,28 +21,28 @@ const STREAM: &str = "orders";
 /// one starts.
 #[derive(Clone, Default)]
 struct History {
-    lines: Vec<Line>,
+    lines: Vec<HistoryLine>,
     next_op: u64,
 }
 
 impl History {
-    fn line(&mut self, process: &str, event: Event) {
+    fn line(&mut self, process: &str, event: HistoryEvent) {
         let t_ns = self.lines.len() as u64;
-        self.lines.push(Line { t_ns, process: process.to_owned(), event });
+        self.lines.push(HistoryLine { t_ns, process: process.to_owned(), event });
     }
 
-    fn invoke(&mut self, process: &str, call: Call) -> u64 {
+    fn invoke(&mut self, process: &str, call: Invocation) -> u64 {
         let op = self.next_op;
         self.next_op += 1;
-        self.line(process, Event::Invoke { op, call });
+        self.line(process, HistoryEvent::Invoke { op, call });
         op
     }
 
-    fn succeed(&mut self, op: u64, result: Outcome) {
-        self.line("client", Event::Ok { op, result });
+    fn succeed(&mut self, op: u64, result: OperationResult) {
+        self.line("client", HistoryEvent::Ok { op, result });
     }
 
-    fn operation(mut self, process: &str, call: Call, result: Outcome) -> Self {
+    fn operation(mut self, process: &str, call: Invocation, result: OperationResult) -> Self {
         let op = self.invoke(process, call);
         self.succeed(op, result);
         self
@@ -53,21 +56,25 @@ impl History {
     /// Adds an append that is definitely refused.
     fn refused(mut self, records: &[u64]) -> Self {
         let op = self.invoke("producer", append(records));
-        self.line("producer", Event::Fail { op, reason: "FENCED".into(), next: None });
+        self.line("producer", HistoryEvent::Fail { op, reason: "FENCED".into(), next: None });
         self
     }
 
     /// Adds an append whose outcome is unknown.
     fn unknown(mut self, records: &[u64]) -> Self {
         let op = self.invoke("producer", append(records));
-        self.line("producer", Event::Unknown { op, reason: "cut off".into() });
+        self.line("producer", HistoryEvent::Unknown { op, reason: "cut off".into() });
         self
     }
 
     /// Adds a read in the middle of the run.
     fn read(self, from: u64, records: &[u64]) -> Self {
-        let pieces = vec![Piece { first: from, records: records.to_vec() }];
-        self.operation("reader", read(from, false), Outcome::Read { pieces, caught_up: None })
+        let pieces = vec![RecordRun { first: from, records: records.to_vec() }];
+        self.operation(
+            "reader",
+            read(from, false),
+            OperationResult::Read { pieces, caught_up: None },
+        )
     }
 
     /// Adds the complete read at the end of the run.
@@ -78,10 +85,11 @@ impl History {
     /// Adds a complete read. Each read path has its own session.
     fn complete_by(self, path: ReadPath, records: &[u64]) -> Self {
         let session = 1 + path as u64;
-        let call = Call::Read { stream: STREAM.into(), session, from: 0, path, complete: true };
-        let pieces = vec![Piece { first: 0, records: records.to_vec() }];
+        let call =
+            Invocation::Read { stream: STREAM.into(), session, from: 0, path, complete: true };
+        let pieces = vec![RecordRun { first: 0, records: records.to_vec() }];
         let caught_up = Some(records.len() as u64);
-        self.operation("checker", call, Outcome::Read { pieces, caught_up })
+        self.operation("checker", call, OperationResult::Read { pieces, caught_up })
     }
 
     fn report(&self) -> Report {
@@ -96,23 +104,23 @@ impl History {
     }
 }
 
-fn append(records: &[u64]) -> Call {
+fn append(records: &[u64]) -> Invocation {
     append_with(records, None)
 }
 
-fn append_with(records: &[u64], producer: Option<Producer>) -> Call {
+fn append_with(records: &[u64], producer: Option<Producer>) -> Invocation {
     let records = records.to_vec();
-    Call::Append { stream: STREAM.into(), session: 0, records, expected: None, producer }
+    Invocation::Append { stream: STREAM.into(), session: 0, records, expected: None, producer }
 }
 
-fn appended(records: &[u64], first: u64) -> Outcome {
+fn appended(records: &[u64], first: u64) -> OperationResult {
     let next = Some(first + records.len() as u64);
-    Outcome::Appended { first: Some(first), next, duplicate: false }
+    OperationResult::Appended { first: Some(first), next, duplicate: false }
 }
 
-fn read(from: u64, complete: bool) -> Call {
+fn read(from: u64, complete: bool) -> Invocation {
     let path = ReadPath::Writer;
-    Call::Read { stream: STREAM.into(), session: 0, from, path, complete }
+    Invocation::Read { stream: STREAM.into(), session: 0, from, path, complete }
 }
 
 /// Expects exactly one violation of `rule` and none of any other.
@@ -156,7 +164,7 @@ fn lost_and_reordered_records_are_detected() {
 
 #[test]
 fn acknowledgement_of_wrong_length_is_detected() {
-    let outcome = Outcome::Appended { first: Some(0), next: Some(1), duplicate: false };
+    let outcome = OperationResult::Appended { first: Some(0), next: Some(1), duplicate: false };
     let history = History::default().operation("producer", append(&[10, 11]), outcome);
     assert_eq!(history.complete(&[10, 11]).violated(), only(Rule::Acknowledged));
 }
@@ -164,7 +172,7 @@ fn acknowledgement_of_wrong_length_is_detected() {
 #[test]
 fn only_duplicates_may_omit_offsets() {
     for (duplicate, violated) in [(true, none()), (false, only(Rule::Acknowledged))] {
-        let outcome = Outcome::Appended { first: None, next: None, duplicate };
+        let outcome = OperationResult::Appended { first: None, next: None, duplicate };
         let history = History::default().operation("producer", append(&[10]), outcome);
         assert_eq!(history.complete(&[10]).violated(), violated, "duplicate: {duplicate}");
     }
@@ -172,7 +180,7 @@ fn only_duplicates_may_omit_offsets() {
 
 #[test]
 fn lost_duplicate_without_offsets_is_detected() {
-    let outcome = Outcome::Appended { first: None, next: None, duplicate: true };
+    let outcome = OperationResult::Appended { first: None, next: None, duplicate: true };
     let history = History::default().operation("producer", append(&[10]), outcome);
     assert_eq!(history.complete(&[]).violated(), only(Rule::Acknowledged));
 }
@@ -193,7 +201,7 @@ fn record_that_was_never_sent_is_detected() {
 
 #[test]
 fn record_of_another_stream_is_detected() {
-    let call = Call::Append {
+    let call = Invocation::Append {
         stream: "others".into(),
         session: 0,
         records: vec![99],
@@ -201,9 +209,12 @@ fn record_of_another_stream_is_detected() {
         producer: None,
     };
     let path = ReadPath::Writer;
-    let others = Call::Read { stream: "others".into(), session: 0, from: 0, path, complete: true };
-    let all =
-        Outcome::Read { pieces: vec![Piece { first: 0, records: vec![99] }], caught_up: Some(1) };
+    let others =
+        Invocation::Read { stream: "others".into(), session: 0, from: 0, path, complete: true };
+    let all = OperationResult::Read {
+        pieces: vec![RecordRun { first: 0, records: vec![99] }],
+        caught_up: Some(1),
+    };
     let history = two_appends()
         .operation("producer", call, appended(&[99], 0))
         .operation("checker", others, all);
@@ -278,31 +289,40 @@ fn malformed_history_is_rejected() {
     let minimum =
         &MinActivity { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
     let mut twice = History::default();
-    twice.line("a", Event::Invoke { op: 1, call: append(&[1]) });
-    twice.line("a", Event::Invoke { op: 1, call: append(&[2]) });
-    assert_eq!(check(&twice.lines, minimum), Err(Malformed::DuplicateInvoke { line: 1, op: 1 }));
+    twice.line("a", HistoryEvent::Invoke { op: 1, call: append(&[1]) });
+    twice.line("a", HistoryEvent::Invoke { op: 1, call: append(&[2]) });
+    assert_eq!(
+        check(&twice.lines, minimum),
+        Err(MalformedHistory::DuplicateInvoke { line: 1, op: 1 })
+    );
 
     let mut unmatched = History::default();
     unmatched.succeed(7, appended(&[1], 0));
     assert_eq!(
         check(&unmatched.lines, minimum),
-        Err(Malformed::UnmatchedCompletion { line: 0, op: 7 })
+        Err(MalformedHistory::UnmatchedCompletion { line: 0, op: 7 })
     );
 
-    let wrong = History::default().operation("a", append(&[1]), Outcome::Tail { next: 1 });
-    assert_eq!(check(&wrong.lines, minimum), Err(Malformed::WrongResult { line: 1, op: 0 }));
+    let wrong = History::default().operation("a", append(&[1]), OperationResult::Tail { next: 1 });
+    assert_eq!(check(&wrong.lines, minimum), Err(MalformedHistory::WrongResult { line: 1, op: 0 }));
 
     let empty = History::default().append(&[], 0);
-    assert_eq!(check(&empty.lines, minimum), Err(Malformed::EmptyAppend { line: 0 }));
+    assert_eq!(check(&empty.lines, minimum), Err(MalformedHistory::EmptyAppend { line: 0 }));
 
     let shared = History::default().append(&[1, 2], 0).append(&[2, 3], 2);
-    assert_eq!(check(&shared.lines, minimum), Err(Malformed::RecordOfTwoAppends { record: 2 }));
+    assert_eq!(
+        check(&shared.lines, minimum),
+        Err(MalformedHistory::RecordOfTwoAppends { record: 2 })
+    );
     let shared = History::default().append(&[1, 2], 0).append(&[3, 2], 2);
-    assert_eq!(check(&shared.lines, minimum), Err(Malformed::RecordOfTwoAppends { record: 2 }));
+    assert_eq!(
+        check(&shared.lines, minimum),
+        Err(MalformedHistory::RecordOfTwoAppends { record: 2 })
+    );
 
     let mut back = History::default().append(&[1], 0);
     back.lines[0].t_ns = 2;
-    assert_eq!(check(&back.lines, minimum), Err(Malformed::ClockWentBack { line: 1 }));
+    assert_eq!(check(&back.lines, minimum), Err(MalformedHistory::ClockWentBack { line: 1 }));
 }
 
 fn three_records() -> History {
@@ -311,12 +331,15 @@ fn three_records() -> History {
 
 const LOG: [u64; 3] = [10, 11, 12];
 
-fn complete_read(pieces: &[(u64, &[u64])], caught_up: Option<u64>) -> (Call, Outcome) {
+fn complete_read(
+    pieces: &[(u64, &[u64])],
+    caught_up: Option<u64>,
+) -> (Invocation, OperationResult) {
     let pieces = pieces
         .iter()
-        .map(|(first, records)| Piece { first: *first, records: records.to_vec() })
+        .map(|(first, records)| RecordRun { first: *first, records: records.to_vec() })
         .collect();
-    (read(0, true), Outcome::Read { pieces, caught_up })
+    (read(0, true), OperationResult::Read { pieces, caught_up })
 }
 
 #[test]
@@ -386,8 +409,8 @@ fn read_that_diverges_from_the_log_is_detected() {
 fn read_that_skips_or_repeats_offsets_is_detected() {
     let pieces = |first: u64, second: u64| {
         vec![
-            Piece { first, records: vec![10 + first] },
-            Piece { first: second, records: vec![10 + second] },
+            RecordRun { first, records: vec![10 + first] },
+            RecordRun { first: second, records: vec![10 + second] },
         ]
     };
     for (first, second, expected) in [
@@ -396,7 +419,7 @@ fn read_that_skips_or_repeats_offsets_is_detected() {
         (1, 2, only(Rule::Prefix)),
         (0, 0, only(Rule::Prefix)),
     ] {
-        let outcome = Outcome::Read { pieces: pieces(first, second), caught_up: None };
+        let outcome = OperationResult::Read { pieces: pieces(first, second), caught_up: None };
         let history = three_records().operation("reader", read(0, false), outcome).complete(&LOG);
         assert_eq!(history.violated(), expected, "{first}, {second}");
     }
@@ -418,8 +441,8 @@ fn record_read_before_it_was_sent_is_detected() {
 #[test]
 fn read_that_reports_wrong_end_is_detected() {
     for (caught_up, expected) in [(3, none()), (2, only(Rule::Prefix)), (4, only(Rule::Prefix))] {
-        let outcome = Outcome::Read {
-            pieces: vec![Piece { first: 1, records: vec![11, 12] }],
+        let outcome = OperationResult::Read {
+            pieces: vec![RecordRun { first: 1, records: vec![11, 12] }],
             caught_up: Some(caught_up),
         };
         let history = three_records().operation("reader", read(1, false), outcome).complete(&LOG);
@@ -433,14 +456,14 @@ fn run(records: u64, chunks: u64, faults: &[Fault]) -> History {
     let mut history = History::default();
     for (id, fault) in (0_u64..).zip(faults) {
         for phase in [Phase::Begin, Phase::Confirmed, Phase::End] {
-            history.line("faults", Event::Fault { id, fault: *fault, phase });
+            history.line("faults", HistoryEvent::Fault { id, fault: *fault, phase });
         }
     }
-    let call = Call::Chunks { stream: STREAM.into() };
+    let call = Invocation::Chunks { stream: STREAM.into() };
     history.append(&log, 0).complete(&log).operation(
         "checker",
         call,
-        Outcome::Chunks { count: chunks },
+        OperationResult::Chunks { count: chunks },
     )
 }
 
@@ -482,7 +505,7 @@ fn run_below_minimum_activity_fails() {
 fn unconfirmed_fault_does_not_count() {
     let mut history = run(10_000, 10, &Fault::KILLS);
     for line in &mut history.lines {
-        if let Event::Fault { fault: Fault::KillPusher, phase, .. } = &mut line.event {
+        if let HistoryEvent::Fault { fault: Fault::KillPusher, phase, .. } = &mut line.event {
             *phase = Phase::Begin;
         }
     }
@@ -493,14 +516,14 @@ fn unconfirmed_fault_does_not_count() {
 fn fault_confirmed_twice_counts_once() {
     let mut history = run(1, 0, &[Fault::KillWriter]);
     let phase = Phase::Confirmed;
-    history.line("faults", Event::Fault { id: 0, fault: Fault::KillWriter, phase });
+    history.line("faults", HistoryEvent::Fault { id: 0, fault: Fault::KillWriter, phase });
     assert_eq!(history.report().counts.faults, BTreeMap::from([(Fault::KillWriter, 1)]));
 }
 
 #[test]
 fn latest_chunk_count_is_used() {
-    let call = Call::Chunks { stream: STREAM.into() };
-    let history = run(1, 3, &[]).operation("checker", call, Outcome::Chunks { count: 5 });
+    let call = Invocation::Chunks { stream: STREAM.into() };
+    let history = run(1, 3, &[]).operation("checker", call, OperationResult::Chunks { count: 5 });
     assert_eq!(history.report().counts.sealed_chunks, 5);
 }
 
@@ -529,15 +552,16 @@ fn only_first_violations_are_reported_in_full() {
 fn push(history: History, base: u64, records: &[u64]) -> History {
     let next = base + records.len() as u64;
     let (subscription, stream) = ("till".to_owned(), STREAM.to_owned());
-    let call = Call::Push { subscription, stream, base: Some(base), next, records: records.into() };
-    history.operation("application", call, Outcome::Accepted { next })
+    let call =
+        Invocation::Push { subscription, stream, base: Some(base), next, records: records.into() };
+    history.operation("application", call, OperationResult::Accepted { next })
 }
 
 /// Adds the initial push to an application that has no position yet.
 fn first_push(history: History) -> History {
     let (subscription, stream) = ("till".to_owned(), STREAM.to_owned());
-    let call = Call::Push { subscription, stream, base: None, next: 0, records: Vec::new() };
-    history.operation("application", call, Outcome::Accepted { next: 0 })
+    let call = Invocation::Push { subscription, stream, base: None, next: 0, records: Vec::new() };
+    history.operation("application", call, OperationResult::Accepted { next: 0 })
 }
 
 /// Builds three appends that are read and pushed, and a recovery that truncates at `cut`.

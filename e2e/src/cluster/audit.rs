@@ -29,7 +29,7 @@ pub(super) const FILES_MAX: usize = 4;
 
 /// An API call by a service account.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Call {
+pub struct ApiCall {
     /// The time of receipt, such as `2026-01-02T03:04:05.678901Z`. Timestamps have a fixed length,
     /// so they sort as text.
     pub time: String,
@@ -54,7 +54,7 @@ pub struct Call {
     pub is_forbidden: bool,
 }
 
-impl Call {
+impl ApiCall {
     /// Returns whether the call modifies a stored object. Reviews are never stored, and leases are
     /// excluded because the leader renews its lease continuously.
     #[must_use]
@@ -79,7 +79,7 @@ impl Call {
 }
 
 /// Reads all calls from the audit log, oldest first.
-pub(super) fn read_calls(layout: &Layout) -> anyhow::Result<Vec<Call>> {
+pub(super) fn read_calls(layout: &Layout) -> anyhow::Result<Vec<ApiCall>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir(layout)).context("read the audit log directory")? {
         files.push(entry?.path());
@@ -106,13 +106,13 @@ pub(super) fn file(layout: &Layout) -> PathBuf {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Event {
+struct AuditEvent {
     stage: String,
     verb: String,
     user: User,
     #[serde(default)]
-    object_ref: Object,
-    response_status: Option<Status>,
+    object_ref: ObjectRef,
+    response_status: Option<ResponseStatus>,
     request_received_timestamp: String,
     #[serde(default)]
     annotations: Annotations,
@@ -131,7 +131,7 @@ struct User {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Object {
+struct ObjectRef {
     api_group: String,
     resource: String,
     subresource: String,
@@ -140,16 +140,16 @@ struct Object {
 }
 
 #[derive(Deserialize)]
-struct Status {
+struct ResponseStatus {
     code: u16,
 }
 
 /// Parses the calls in one file. An incomplete last line is still being written and is skipped.
-fn read(text: &str) -> anyhow::Result<Vec<Call>> {
+fn read(text: &str) -> anyhow::Result<Vec<ApiCall>> {
     let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
     let mut calls = Vec::new();
     for line in whole.lines() {
-        let event: Event =
+        let event: AuditEvent =
             serde_json::from_str(line).with_context(|| format!("invalid audit event: {line}"))?;
         // A successful watch is logged both when it starts and when it ends.
         if event.verb == "watch" && event.stage == "ResponseComplete" {
@@ -158,7 +158,7 @@ fn read(text: &str) -> anyhow::Result<Vec<Call>> {
                 continue;
             }
         }
-        calls.push(Call {
+        calls.push(ApiCall {
             time: event.request_received_timestamp,
             user: event.user.username,
             verb: event.verb,
@@ -196,7 +196,7 @@ impl Grant {
     /// Returns whether this grant permits the call. A server-side apply that creates an object uses
     /// both the patch and the create permission.
     #[must_use]
-    pub fn covers(&self, call: &Call) -> bool {
+    pub fn covers(&self, call: &ApiCall) -> bool {
         let is_created = call.verb == "patch" && call.code == 201;
         let resource = self.resource.split_once('/').unwrap_or((&self.resource, ""));
         self.user == call.user
@@ -225,8 +225,8 @@ pub(super) struct RbacObject {
     kind: String,
     metadata: Metadata,
     #[serde(default)]
-    rules: Option<Vec<Rule>>,
-    role_ref: Option<Reference>,
+    rules: Option<Vec<PolicyRule>>,
+    role_ref: Option<RoleRef>,
     #[serde(default)]
     subjects: Vec<Subject>,
 }
@@ -239,7 +239,7 @@ struct Metadata {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Rule {
+struct PolicyRule {
     api_groups: Vec<String>,
     resources: Vec<String>,
     verbs: Vec<String>,
@@ -247,7 +247,7 @@ struct Rule {
 }
 
 #[derive(Deserialize)]
-struct Reference {
+struct RoleRef {
     kind: String,
     name: String,
 }
@@ -292,7 +292,7 @@ pub(super) fn collect_grants(all: &[RbacObject], namespace: &str) -> Vec<Grant> 
 }
 
 /// Expands a rule into one grant per group, resource and verb.
-fn expand_rule(rule: &Rule, template: &Grant) -> Vec<Grant> {
+fn expand_rule(rule: &PolicyRule, template: &Grant) -> Vec<Grant> {
     let mut grants = Vec::new();
     for group in &rule.api_groups {
         for resource in &rule.resources {
@@ -317,8 +317,8 @@ mod tests {
         )
     }
 
-    fn call(verb: &str, group: &str, resource: &str, code: u16) -> Call {
-        Call {
+    fn call(verb: &str, group: &str, resource: &str, code: u16) -> ApiCall {
+        ApiCall {
             time: "2026-01-02T03:04:05.678901Z".into(),
             user: "u".into(),
             verb: verb.into(),
@@ -348,8 +348,10 @@ mod tests {
 
     #[test]
     fn kind_is_formatted_like_kubectl() {
-        let status =
-            Call { subresource: "status".into(), ..call("patch", "pyramid.dev", "streams", 200) };
+        let status = ApiCall {
+            subresource: "status".into(),
+            ..call("patch", "pyramid.dev", "streams", 200)
+        };
         assert_eq!(status.kind(), "streams.pyramid.dev/status");
         assert_eq!(call("get", "", "pods", 200).kind(), "pods");
     }
@@ -385,9 +387,9 @@ mod tests {
         assert!(call("update", "coordination.k8s.io", "others", 200).is_write());
     }
 
-    fn request(verb: &str, resource: &str, namespace: &str, name: &str, code: u16) -> Call {
+    fn request(verb: &str, resource: &str, namespace: &str, name: &str, code: u16) -> ApiCall {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        Call {
+        ApiCall {
             user: "system:serviceaccount:sys:op".into(),
             subresource: subresource.into(),
             namespace: namespace.into(),
@@ -419,8 +421,8 @@ mod tests {
             request("create", "secrets/eviction", "sys", "a", 201),
             request("create", "pods/eviction", "shop", "a", 201),
             request("create", "pods/eviction", "sys", "b", 201),
-            Call { user: "system:serviceaccount:sys:other".into(), ..good.clone() },
-            Call { group: "apps".into(), ..good },
+            ApiCall { user: "system:serviceaccount:sys:other".into(), ..good.clone() },
+            ApiCall { group: "apps".into(), ..good },
         ] {
             assert!(!evict.covers(&bad), "{bad:?}");
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::cluster::audit;
 use crate::cluster::layout::{API_PORT, Family, Layout};
 use crate::cluster::tools::Tools;
-use crate::cluster::unit::{Part, Unit};
+use crate::cluster::unit::{Unit, UnitProgram};
 
 /// The name of the unit.
 pub(super) const UNIT: &str = "control-plane";
@@ -36,7 +36,7 @@ pub(super) const ACCOUNT_ISSUER: &str = "https://kubernetes.default.svc.cluster.
 pub(super) fn unit(layout: &Layout, tools: &Tools) -> anyhow::Result<Unit> {
     std::fs::write(layout.path("Corefile"), corefile(layout))?;
     std::fs::write(layout.path(AUDIT_POLICY_FILE), audit::POLICY)?;
-    let part = |name, arguments| Part { name, program: tools.program(name), arguments };
+    let part = |name, arguments| UnitProgram { name, program: tools.program(name), arguments };
     Ok(Unit {
         name: UNIT.to_owned(),
         network: layout.plane_namespace(),

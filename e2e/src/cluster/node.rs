@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::cluster::certificates::write_json;
 use crate::cluster::layout::{Family, Layout, PRIVATE_DIRS, node_name};
 use crate::cluster::tools::Tools;
-use crate::cluster::unit::{Part, Unit, quoted};
+use crate::cluster::unit::{Unit, UnitProgram, quoted};
 
 /// The number of `PersistentVolume`s per node. Spare ones replace volumes that a claim has lost.
 pub(super) const VOLUMES: u8 = 12;
@@ -50,12 +50,12 @@ pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result
         network: layout.node_namespace(number),
         setup,
         parts: vec![
-            Part {
+            UnitProgram {
                 name: "containerd",
                 program: "containerd".into(),
                 arguments: vec![flag("config", text(file("containerd.toml")))],
             },
-            Part {
+            UnitProgram {
                 name: "kubelet",
                 program: tools.program("kubelet"),
                 arguments: vec![
@@ -65,7 +65,7 @@ pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result
                     flag("node-ip", layout.list(|family| family.node(number))),
                 ],
             },
-            Part {
+            UnitProgram {
                 name: "kube-proxy",
                 program: tools.program("kube-proxy"),
                 arguments: vec![flag("config", text(file("proxy.json")))],

@@ -9,7 +9,7 @@ use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
 use crate::cluster::layout::Layout;
-use crate::cluster::unit::{self, Part, Unit, quoted};
+use crate::cluster::unit::{self, Unit, UnitProgram, quoted};
 use crate::process::{DEADLINE, wait_until};
 use crate::seaweed::signed::Request;
 use crate::seaweed::{self, Credentials, REGION};
@@ -59,7 +59,7 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
         name: UNIT.to_owned(),
         network: layout.plane_namespace(),
         setup,
-        parts: vec![Part { name: "weed", program: "/run/weed".into(), arguments }],
+        parts: vec![UnitProgram { name: "weed", program: "/run/weed".into(), arguments }],
     })
 }
 

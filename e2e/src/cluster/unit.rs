@@ -48,7 +48,7 @@ const LOG_FILES: std::ops::RangeInclusive<u8> = 3..=9;
 
 /// One program of a unit.
 #[derive(Clone, Debug)]
-pub(super) struct Part {
+pub(super) struct UnitProgram {
     pub(super) name: &'static str,
     pub(super) program: PathBuf,
     pub(super) arguments: Vec<String>,
@@ -61,7 +61,7 @@ pub(super) struct Unit {
     pub(super) network: String,
     /// Shell commands that run first, in the unit's mount namespace.
     pub(super) setup: String,
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<UnitProgram>,
 }
 
 impl Unit {

@@ -12,7 +12,7 @@ use crate::seaweed::{Credentials, Seaweed};
 /// The object size, which exceeds a single socket read.
 const LEN: usize = 300_000;
 
-struct World {
+struct ProxyFixture {
     server: &'static Seaweed,
     proxy: FaultProxy,
     object: String,
@@ -20,7 +20,7 @@ struct World {
 
 type HttpResult = anyhow::Result<(StatusCode, Vec<u8>)>;
 
-impl World {
+impl ProxyFixture {
     /// Starts a proxy and stores an object with [`content`].
     async fn new() -> Self {
         let server = Seaweed::shared().await.unwrap();
@@ -70,14 +70,14 @@ fn flipped_bits(one: &[u8], other: &[u8]) -> u32 {
 
 #[tokio::test]
 async fn traffic_without_faults_is_forwarded_and_counted() {
-    let world = World::new().await;
+    let world = ProxyFixture::new().await;
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
     assert_eq!(world.get().await.unwrap(), (StatusCode::OK, content().to_vec()));
     assert_eq!(world.stored("a").await.unwrap(), content());
     let len = u64::try_from(LEN).unwrap();
     let expected = BTreeMap::from([
-        (Call::Put, Traffic { requests: 1, to_server: len, to_client: 0 }),
-        (Call::Get, Traffic { requests: 1, to_server: 0, to_client: len }),
+        (S3Operation::Put, Traffic { requests: 1, to_server: len, to_client: 0 }),
+        (S3Operation::Get, Traffic { requests: 1, to_server: 0, to_client: len }),
     ]);
     assert_eq!(world.proxy.traffic(), expected);
     assert_eq!(world.proxy.injected_faults(), BTreeMap::new());
@@ -85,7 +85,7 @@ async fn traffic_without_faults_is_forwarded_and_counted() {
 
 #[tokio::test]
 async fn error_responses_do_not_reach_the_server() {
-    let world = World::new().await;
+    let world = ProxyFixture::new().await;
     for (fault, status) in [
         (Fault::InternalError, StatusCode::INTERNAL_SERVER_ERROR),
         (Fault::SlowDown, StatusCode::SERVICE_UNAVAILABLE),
@@ -93,7 +93,7 @@ async fn error_responses_do_not_reach_the_server() {
         (Fault::TooManyRequests, StatusCode::TOO_MANY_REQUESTS),
         (Fault::Conflict, StatusCode::CONFLICT),
     ] {
-        world.proxy.fail_next(Call::Put, fault);
+        world.proxy.fail_next(S3Operation::Put, fault);
         assert_eq!(world.send(world.put("a")).await.unwrap().0, status, "{fault:?}");
         assert_eq!((world.stored("a").await, world.injected(fault)), (None, 1), "{fault:?}");
     }
@@ -102,12 +102,12 @@ async fn error_responses_do_not_reach_the_server() {
 
 #[tokio::test]
 async fn connection_is_reset_before_or_after_the_put() {
-    let world = World::new().await;
+    let world = ProxyFixture::new().await;
     for (fault, stored) in
         [(Fault::Reset, false), (Fault::HoldBefore, false), (Fault::HoldAfter, true)]
     {
         let name = format!("{fault:?}");
-        world.proxy.fail_next(Call::Put, fault);
+        world.proxy.fail_next(S3Operation::Put, fault);
         assert!(world.send(world.put(&name)).await.is_err(), "{name}");
         assert_eq!(
             (world.stored(&name).await.is_some(), world.injected(fault)),
@@ -119,8 +119,8 @@ async fn connection_is_reset_before_or_after_the_put() {
 
 #[tokio::test]
 async fn successful_put_can_be_reported_as_failed() {
-    let world = World::new().await;
-    world.proxy.fail_next(Call::Put, Fault::FailedAfterSuccess);
+    let world = ProxyFixture::new().await;
+    world.proxy.fail_next(S3Operation::Put, Fault::FailedAfterSuccess);
     let (status, _) = world.send(world.put("a")).await.unwrap();
     assert_eq!(
         (status, world.injected(Fault::FailedAfterSuccess)),
@@ -131,12 +131,12 @@ async fn successful_put_can_be_reported_as_failed() {
 
 #[tokio::test]
 async fn bodies_are_cut_flipped_and_slowed() {
-    let world = World::new().await;
-    world.proxy.fail_next(Call::Get, Fault::CutBody);
+    let world = ProxyFixture::new().await;
+    world.proxy.fail_next(S3Operation::Get, Fault::CutBody);
     assert!(world.get().await.is_err());
-    world.proxy.fail_next(Call::Get, Fault::FlipResponse);
+    world.proxy.fail_next(S3Operation::Get, Fault::FlipResponse);
     assert_eq!(flipped_bits(&world.get().await.unwrap().1, &content()), 1);
-    world.proxy.fail_next(Call::Get, Fault::SlowBody);
+    world.proxy.fail_next(S3Operation::Get, Fault::SlowBody);
     let start = tokio::time::Instant::now();
     assert_eq!(world.get().await.unwrap().1, content());
     assert!(start.elapsed() >= Duration::from_millis(450), "{:?}", start.elapsed());
@@ -147,14 +147,14 @@ async fn bodies_are_cut_flipped_and_slowed() {
 
 #[tokio::test]
 async fn corrupted_put_is_stored_unless_checksummed() {
-    let world = World::new().await;
-    world.proxy.fail_next(Call::Put, Fault::FlipPut);
+    let world = ProxyFixture::new().await;
+    world.proxy.fail_next(S3Operation::Put, Fault::FlipPut);
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
     assert_eq!(flipped_bits(&world.stored("a").await.unwrap(), &content()), 1);
 
     // The header is the CRC-32C of the content in base64.
     let checked = || world.put("b").header("x-amz-checksum-crc32c", "bhUrcQ==");
-    world.proxy.fail_next(Call::Put, Fault::FlipPut);
+    world.proxy.fail_next(S3Operation::Put, Fault::FlipPut);
     assert_eq!(world.send(checked()).await.unwrap().0, StatusCode::BAD_REQUEST);
     assert_eq!((world.stored("b").await, world.injected(Fault::FlipPut)), (None, 2));
     assert_eq!(world.send(checked()).await.unwrap().0, StatusCode::OK);
@@ -163,7 +163,7 @@ async fn corrupted_put_is_stored_unless_checksummed() {
 
 #[tokio::test]
 async fn connections_are_refused_until_accepted_again() {
-    let world = World::new().await;
+    let world = ProxyFixture::new().await;
     world.proxy.refuse_connections().await;
     assert!(world.get().await.is_err());
     world.proxy.accept_connections().await.unwrap();
@@ -172,8 +172,8 @@ async fn connections_are_refused_until_accepted_again() {
 
 #[tokio::test]
 async fn held_request_blocks_all_later_requests() {
-    let world = World::new().await;
-    for (side, stored) in [(Side::Before, false), (Side::After, true)] {
+    let world = ProxyFixture::new().await;
+    for (side, stored) in [(HoldPoint::Before, false), (HoldPoint::After, true)] {
         let name = format!("{side:?}");
         world.proxy.hold_at(2, side);
         assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
@@ -191,8 +191,8 @@ async fn held_request_blocks_all_later_requests() {
 
 #[tokio::test]
 async fn only_matching_requests_are_held() {
-    let world = World::new().await;
-    world.proxy.hold_next(Call::Put, |path| path.ends_with("held"), Side::Before);
+    let world = ProxyFixture::new().await;
+    world.proxy.hold_next(S3Operation::Put, |path| path.ends_with("held"), HoldPoint::Before);
     let get = Request::new(Method::GET, format!("{}-held", world.object));
     assert_eq!(world.send(get).await.unwrap().0, StatusCode::NOT_FOUND);
     assert_eq!(world.send(world.put("other")).await.unwrap().0, StatusCode::OK);
@@ -205,8 +205,8 @@ async fn only_matching_requests_are_held() {
 
 #[tokio::test]
 async fn other_requests_proceed_while_puts_are_held() {
-    let world = World::new().await;
-    world.proxy.hold_call_at(Call::Put, 1, Side::After);
+    let world = ProxyFixture::new().await;
+    world.proxy.hold_call_at(S3Operation::Put, 1, HoldPoint::After);
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
     tokio::select! {
         response = world.send(world.put("held")) => panic!("{response:?}"),
@@ -217,7 +217,7 @@ async fn other_requests_proceed_while_puts_are_held() {
 
 #[tokio::test]
 async fn random_faults_follow_the_configured_rate() {
-    let world = World::new().await;
+    let world = ProxyFixture::new().await;
     world.proxy.fail_at_random(300, &[Fault::SlowDown, Fault::Conflict]);
     let mut slowed = 0;
     for _ in 0..100 {
@@ -254,5 +254,5 @@ async fn host_header_is_preserved() {
     assert_eq!(response.unwrap().into_body().collect().await.unwrap().to_bytes().len(), 0);
     let host = format!("\r\nhost: {}\r\n", proxy.address());
     assert!(head.to_lowercase().contains(&host), "{head}");
-    assert_eq!(proxy.traffic().keys().copied().collect::<Vec<_>>(), [Call::List]);
+    assert_eq!(proxy.traffic().keys().copied().collect::<Vec<_>>(), [S3Operation::List]);
 }

@@ -70,7 +70,7 @@ pub struct ProducerStats {
 
 /// Appends one record at a time at a steady rate.
 #[derive(Clone, Debug, Args)]
-pub struct Produce {
+pub struct ProduceArgs {
     /// Append endpoint of this Pod's pusher.
     #[arg(long, env = "PYRAMID_APPEND_ENDPOINT", default_value = "http://127.0.0.1:7410")]
     endpoint: Endpoint,
@@ -91,7 +91,7 @@ pub struct Produce {
     bytes: usize,
 }
 
-impl Produce {
+impl ProduceArgs {
     /// Sends the appends and prints [`ProducerStats`] as one line of JSON.
     pub async fn run(self) -> anyhow::Result<()> {
         ensure!(self.bytes >= HEAD_BYTES, "--bytes must be at least {HEAD_BYTES}");
@@ -176,7 +176,7 @@ impl Produce {
 
 /// Accepts pushes like an application and keeps its position in memory.
 #[derive(Clone, Debug, Args)]
-pub struct Consume {
+pub struct ConsumeArgs {
     /// Address to accept pushes on.
     #[arg(long, default_value = "127.0.0.1:50051")]
     listen: SocketAddr,
@@ -185,7 +185,7 @@ pub struct Consume {
     count: usize,
 }
 
-impl Consume {
+impl ConsumeArgs {
     /// Serves pushes, and prints [`Percentiles`] as one line of JSON once all records have arrived.
     pub async fn run(self) -> anyhow::Result<()> {
         let accept = TcpAccept::bind(self.listen).await?;

@@ -17,13 +17,13 @@ const ORDERS_MIN: u64 = 50;
 
 /// A shell block of a page, with the heading above it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Step<'a> {
+pub(crate) struct ShellBlock<'a> {
     pub(crate) heading: &'a str,
     pub(crate) lines: String,
 }
 
 /// Extracts the shell blocks of a page in order.
-pub(crate) fn steps(page: &str) -> Vec<Step<'_>> {
+pub(crate) fn steps(page: &str) -> Vec<ShellBlock<'_>> {
     let mut steps = Vec::new();
     let mut heading = "";
     let mut block: Option<String> = None;
@@ -32,7 +32,7 @@ pub(crate) fn steps(page: &str) -> Vec<Step<'_>> {
             (None, "```sh") => block = Some(String::new()),
             (None, _) => heading = line.strip_prefix("## ").unwrap_or(heading),
             (Some(_), "```") => {
-                steps.extend(block.take().map(|lines| Step { heading, lines }));
+                steps.extend(block.take().map(|lines| ShellBlock { heading, lines }));
             }
             (Some(lines), _) => {
                 lines.push_str(line);
@@ -46,7 +46,7 @@ pub(crate) fn steps(page: &str) -> Vec<Step<'_>> {
 #[test]
 fn shell_blocks_are_extracted_with_their_headings() {
     let page = "## A\n\n```sh\none\ntwo\n```\ntext\n## B\n```text\nx\n```\n```sh\nthree\n```\n";
-    let step = |heading, lines: &str| Step { heading, lines: lines.to_owned() };
+    let step = |heading, lines: &str| ShellBlock { heading, lines: lines.to_owned() };
     assert_eq!(steps(page), [step("A", "one\ntwo\n"), step("B", "three\n")]);
 }
 
@@ -61,7 +61,7 @@ async fn follow(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop { cluster, namespace: "shop" };
     let mut installed = None;
     let mut complete = None;
-    for Step { heading, lines } in steps(PAGE) {
+    for ShellBlock { heading, lines } in steps(PAGE) {
         if heading == "Install" {
             installed = Some(Instant::now());
         }

@@ -10,7 +10,7 @@ use tokio::process::Command;
 
 use crate::languages::example;
 use crate::scan::files_below;
-use crate::world::{World, WorldOptions};
+use crate::world::{TestEnv, TestEnvOptions};
 
 const STREAM: &str = "orders";
 
@@ -20,8 +20,8 @@ const CHUNK_BYTES: u64 = 4 << 20;
 #[tokio::test]
 async fn python_reader_prints_the_same_records_as_the_cli() {
     let options =
-        WorldOptions { flags: vec![("--chunk-bytes", CHUNK_BYTES)], ..WorldOptions::default() };
-    let mut world = World::bootstrap(options, &[STREAM]).await.unwrap();
+        TestEnvOptions { flags: vec![("--chunk-bytes", CHUNK_BYTES)], ..TestEnvOptions::default() };
+    let mut world = TestEnv::bootstrap(options, &[STREAM]).await.unwrap();
     let mut next_offset = 0;
     // The digest of the second chunk continues that of the first one.
     for _ in 0..2 {
@@ -51,7 +51,7 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
 }
 
 /// Appends records that cover every case that a reader must handle.
-async fn append(world: &World) -> anyhow::Result<()> {
+async fn append(world: &TestEnv) -> anyhow::Result<()> {
     let header = |value: &'static [u8]| Header {
         name: "source".to_owned(),
         value: Bytes::from_static(value),

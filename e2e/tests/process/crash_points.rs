@@ -14,15 +14,15 @@ use nix::sys::fanotify::{
     Response,
 };
 use pyramid_e2e::check::MinActivity;
-use pyramid_e2e::fault_proxy::{Call, Side};
+use pyramid_e2e::fault_proxy::{HoldPoint, S3Operation};
 use pyramid_e2e::history::Fault;
 use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::process::wait_until;
 use rand::RngExt;
 use tokio::io::unix::AsyncFd;
 
-use crate::run::{ORDERS, Run, Suite, count_from_env};
-use crate::world::{World, WorldOptions};
+use crate::run::{ORDERS, Suite, TestRun, count_from_env};
+use crate::world::{TestEnv, TestEnvOptions};
 
 /// The default number of kills per run.
 const KILLS: u32 = 5;
@@ -79,12 +79,12 @@ async fn acknowledged_records_survive_every_crash_point() {
     let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 5, faults };
     let mut suite = Suite::new("crash points", minimum);
     let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS), ("--chunk-bytes", CHUNK_BYTES)];
-    suite.options = WorldOptions { has_bucket: true, flags, ..WorldOptions::default() };
+    suite.options = TestEnvOptions { has_bucket: true, flags, ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;
-    let kill_all = async |run: &mut Run| {
+    let kill_all = async |run: &mut TestRun| {
         run.world.put_streams((0..STREAMS).map(|number| format!("other-{number}"))).await?;
         for (number, crash_point) in crash_points().enumerate() {
-            let side = if number.is_multiple_of(2) { Side::Before } else { Side::After };
+            let side = if number.is_multiple_of(2) { HoldPoint::Before } else { HoldPoint::After };
             let killed = kill_at(run, crash_point, side).await;
             killed.with_context(|| format!("kill {number}, {crash_point:?}, {side:?}"))?;
             run.check_tasks()?;
@@ -95,10 +95,10 @@ async fn acknowledged_records_survive_every_crash_point() {
 }
 
 /// Kills the Writer while the proxy or the kernel holds it at this crash point.
-async fn kill_at(run: &mut Run, crash_point: Fault, side: Side) -> anyhow::Result<()> {
+async fn kill_at(run: &mut TestRun, crash_point: Fault, side: HoldPoint) -> anyhow::Result<()> {
     let proxy = &run.world.bucket.as_ref().context("the run has no bucket")?.proxy;
     if crash_point == Fault::KillInUpload {
-        proxy.hold_call_at(Call::Put, run.rng.random_range(PUTS), side);
+        proxy.hold_call_at(S3Operation::Put, run.rng.random_range(PUTS), side);
     }
     let gate = tokio::select! {
         biased;
@@ -118,7 +118,7 @@ async fn kill_at(run: &mut Run, crash_point: Fault, side: Side) -> anyhow::Resul
 
 /// Appends at the pace of the uploads, because unshipped records keep the WAL from being purged.
 /// Returns once any crash point should have been reached.
-async fn keep_appending(run: &Run) -> anyhow::Result<()> {
+async fn keep_appending(run: &TestRun) -> anyhow::Result<()> {
     for _ in 0..PARTS_MAX {
         run.load.allowance.add_permits(RECORDS);
         run.load.wait_acknowledged(RECORDS as u64 / 2).await?;
@@ -133,10 +133,10 @@ async fn keep_appending(run: &Run) -> anyhow::Result<()> {
 
 /// Waits until the Writer is held at the crash point. Returns the gate, unless the proxy holds it.
 async fn wait_for_crash_point(
-    world: &World,
+    world: &TestEnv,
     crash_point: Fault,
-    side: Side,
-) -> anyhow::Result<Option<Gate>> {
+    side: HoldPoint,
+) -> anyhow::Result<Option<OpenGate>> {
     if crash_point == Fault::KillInUpload {
         world.bucket.as_ref().context("the run has no bucket")?.proxy.held().await;
         return Ok(None);
@@ -149,15 +149,15 @@ async fn wait_for_crash_point(
 
 /// Holds the Writer before it writes a new checkpoint file, or between the rename and the directory
 /// sync, for which it opens the directory.
-async fn hold_at_checkpoint(dir: &Path, side: Side) -> anyhow::Result<Gate> {
+async fn hold_at_checkpoint(dir: &Path, side: HoldPoint) -> anyhow::Result<OpenGate> {
     // The directory is created with the first checkpoint.
     wait_until("a checkpoint is written", PROGRESS_TIMEOUT, async || Ok(dir.exists())).await?;
-    let gate = Gate::new(dir)?;
+    let gate = OpenGate::new(dir)?;
     let has_started = Cell::new(false);
     gate.hold(|name| {
         let starts = name.ends_with(UNFINISHED);
         has_started.set(has_started.get() || starts);
-        if side == Side::Before { starts } else { has_started.get() && name == CHECKPOINTS }
+        if side == HoldPoint::Before { starts } else { has_started.get() && name == CHECKPOINTS }
     })
     .await?;
     Ok(gate)
@@ -165,7 +165,7 @@ async fn hold_at_checkpoint(dir: &Path, side: Side) -> anyhow::Result<Gate> {
 
 /// Holds the Writer between purging its oldest segment and the directory sync, for which it opens
 /// the directory.
-async fn hold_at_purge(log: &Path) -> anyhow::Result<Gate> {
+async fn hold_at_purge(log: &Path) -> anyhow::Result<OpenGate> {
     loop {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(log)? {
@@ -173,7 +173,7 @@ async fn hold_at_purge(log: &Path) -> anyhow::Result<Gate> {
         }
         files.retain(|name| !name.to_string_lossy().starts_with(SPARE));
         let oldest = log.join(files.iter().min().context("the WAL has no segment")?);
-        let gate = Gate::new(log)?;
+        let gate = OpenGate::new(log)?;
         // Start over if the segment was purged before the gate was in place.
         if oldest.exists() {
             gate.hold(|_| !oldest.exists()).await?;
@@ -183,13 +183,13 @@ async fn hold_at_purge(log: &Path) -> anyhow::Result<Gate> {
 }
 
 /// Blocks `open` calls with fanotify permission events. Dropping the gate releases them.
-pub(crate) struct Gate {
+pub(crate) struct OpenGate {
     fanotify: Fanotify,
     /// Becomes readable when an event is pending.
     ready: AsyncFd<OwnedFd>,
 }
 
-impl Gate {
+impl OpenGate {
     /// Watches a directory and its entries. This process must not open them, or it blocks itself.
     pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK;

@@ -6,8 +6,8 @@ use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::process::{ProcessSpec, TestDir, program, wait_until};
 use pyramid_e2e::volume::Volume;
 
-use crate::run::{ORDERS, Run, Suite, count_from_env, min_activity};
-use crate::world::WorldOptions;
+use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
+use crate::world::TestEnvOptions;
 
 /// The number of times that the disk is filled.
 const TIMES: u32 = 2;
@@ -28,9 +28,10 @@ const RECORDS: usize = 400;
 async fn full_disk_refuses_appends_and_recovers() {
     let minimum = min_activity(TIMES, [Fault::FullDisk, Fault::KillWriter]);
     let mut suite = Suite::new("full disk", minimum);
-    suite.options = WorldOptions { disk_bytes: Some(SMALL_DISK_BYTES), ..WorldOptions::default() };
+    suite.options =
+        TestEnvOptions { disk_bytes: Some(SMALL_DISK_BYTES), ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;
-    let fill_all = async |run: &mut Run| {
+    let fill_all = async |run: &mut TestRun| {
         for time in 0..TIMES {
             run.under_load().await?;
             fill(run).await.with_context(|| format!("fill {time}"))?;
@@ -66,7 +67,7 @@ async fn first_start_without_space_fails_cleanly() {
 }
 
 /// Keeps the disk full until appends are refused, also across a restart, and then frees it.
-async fn fill(run: &mut Run) -> anyhow::Result<()> {
+async fn fill(run: &mut TestRun) -> anyhow::Result<()> {
     let fault = run.recorder.fault_start(Fault::FullDisk);
     until_refused(run).await?;
     run.recorder.fault_confirmed(fault, Fault::FullDisk);
@@ -82,7 +83,7 @@ async fn fill(run: &mut Run) -> anyhow::Result<()> {
 }
 
 /// Keeps filling the disk, including space that the Writer frees, until appends are refused.
-async fn until_refused(run: &Run) -> anyhow::Result<()> {
+async fn until_refused(run: &TestRun) -> anyhow::Result<()> {
     let before = *run.load.refused.borrow();
     wait_until("appends are refused", PROGRESS_TIMEOUT, async || {
         disk(run)?.fill()?;
@@ -95,7 +96,7 @@ async fn until_refused(run: &Run) -> anyhow::Result<()> {
 }
 
 /// Checks that existing records are still readable on every read path.
-async fn read(run: &Run) -> anyhow::Result<()> {
+async fn read(run: &TestRun) -> anyhow::Result<()> {
     for path in [ReadPath::Writer, ReadPath::Chunks, ReadPath::Pusher] {
         run.source(ORDERS)
             .read_snapshot(path)
@@ -105,7 +106,7 @@ async fn read(run: &Run) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn disk(run: &Run) -> anyhow::Result<&Volume> {
+fn disk(run: &TestRun) -> anyhow::Result<&Volume> {
     run.world.disk.as_ref().context("the Writer has no private disk")
 }
 
@@ -123,8 +124,9 @@ async fn acknowledged_records_survive_power_loss() {
     let cuts = count_from_env(CUTS_VARIABLE, CUTS);
     let mut suite = Suite::new("power suite", min_activity(cuts, [Fault::PowerLoss]));
     let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS)];
-    suite.options = WorldOptions { disk_bytes: Some(DISK_BYTES), flags, ..WorldOptions::default() };
-    let cut_all = async |run: &mut Run| {
+    suite.options =
+        TestEnvOptions { disk_bytes: Some(DISK_BYTES), flags, ..TestEnvOptions::default() };
+    let cut_all = async |run: &mut TestRun| {
         let mut number = 0;
         while run.needs_round(number, cuts)? {
             run.under_load().await?;
@@ -138,7 +140,7 @@ async fn acknowledged_records_survive_power_loss() {
 }
 
 /// Cuts the power once. The fault counts only if unsynced data was actually lost.
-async fn cut(run: &mut Run) -> anyhow::Result<()> {
+async fn cut(run: &mut TestRun) -> anyhow::Result<()> {
     let (world, recorder) = (&mut run.world, &run.recorder);
     let disk = world.disk.as_ref().context("the Writer has no private disk")?;
     let writer = world.running.writer.take().context("the Writer is not running")?;

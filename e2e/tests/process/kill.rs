@@ -4,7 +4,7 @@ use anyhow::Context;
 use pyramid_e2e::history::Fault;
 use rand::seq::SliceRandom;
 
-use crate::run::{Run, Suite, count_from_env, min_activity};
+use crate::run::{Suite, TestRun, count_from_env, min_activity};
 
 /// The default number of rounds. Each round kills every program once.
 const ROUNDS: u32 = 8;
@@ -17,11 +17,11 @@ const ROUNDS_WITH_LOSS: [u32; 2] = [2, 5];
 async fn acknowledged_records_survive_sigkill() {
     let rounds = count_from_env(ROUNDS_VARIABLE, ROUNDS);
     let suite = Suite::new("kill suite", min_activity(rounds, Fault::KILLS));
-    let report = suite.run_and_check(async |run: &mut Run| kill_all(run, rounds).await).await;
+    let report = suite.run_and_check(async |run: &mut TestRun| kill_all(run, rounds).await).await;
     assert!(report.counts.pushed > 0, "nothing was pushed to the audit: {report}");
 }
 
-async fn kill_all(run: &mut Run, rounds: u32) -> anyhow::Result<()> {
+async fn kill_all(run: &mut TestRun, rounds: u32) -> anyhow::Result<()> {
     let mut round = 0;
     while run.needs_round(round, rounds)? {
         let mut faults = Fault::KILLS;
@@ -39,7 +39,11 @@ async fn kill_all(run: &mut Run, rounds: u32) -> anyhow::Result<()> {
 
 /// Kills a program and restarts it. Both pushers are killed together, and the application can lose
 /// its database while it is down.
-pub(crate) async fn kill(run: &mut Run, fault: Fault, loses_database: bool) -> anyhow::Result<()> {
+pub(crate) async fn kill(
+    run: &mut TestRun,
+    fault: Fault,
+    loses_database: bool,
+) -> anyhow::Result<()> {
     if fault == Fault::KillWriter {
         return run.kill_writer(fault).await;
     }

@@ -25,8 +25,8 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::kill::{ROUNDS_VARIABLE, kill};
-use crate::run::{ORDERS, Run, Suite, count_from_env, min_activity};
-use crate::world::{World, WorldOptions, application_spec};
+use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
+use crate::world::{TestEnv, TestEnvOptions, application_spec};
 
 /// The default number of kills per application.
 const KILLS: u32 = 3;
@@ -45,7 +45,7 @@ fn python() -> anyhow::Result<Vec<String>> {
     Ok(vec![example("python/bin/python")?, program.to_owned()])
 }
 
-fn go() -> anyhow::Result<Vec<String>> {
+fn go_command() -> anyhow::Result<Vec<String>> {
     Ok(vec![example("orders-go")?])
 }
 
@@ -63,14 +63,14 @@ async fn python_consumer_is_exactly_once_across_kills() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn go_consumer_is_exactly_once_across_kills() {
-    run_and_check("orders in Go", go().unwrap()).await;
+    run_and_check("orders in Go", go_command().unwrap()).await;
 }
 
 async fn run_and_check(name: &'static str, command: Vec<String>) {
     let kills = count_from_env(ROUNDS_VARIABLE, KILLS);
     let mut suite = Suite::new(name, min_activity(kills, [Fault::KillApplication]));
     suite.options.application = Some(command);
-    let kill_all = async |run: &mut Run| {
+    let kill_all = async |run: &mut TestRun| {
         for number in 0..kills {
             run.under_load().await?;
             kill(run, Fault::KillApplication, number == KILL_WITH_LOSS).await?;
@@ -87,7 +87,7 @@ async fn python_consumer_follows_the_protocol() {
 
 #[tokio::test]
 async fn go_consumer_follows_the_protocol() {
-    check_with_sqlite(&go().unwrap()).await.unwrap();
+    check_with_sqlite(&go_command().unwrap()).await.unwrap();
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn python_consumer_works_with_postgresql() {
 
 #[tokio::test]
 async fn go_consumer_works_with_postgresql() {
-    check_with_postgresql(&go().unwrap()).await.unwrap();
+    check_with_postgresql(&go_command().unwrap()).await.unwrap();
 }
 
 async fn check_with_postgresql(command: &[String]) -> anyhow::Result<()> {
@@ -132,20 +132,33 @@ async fn check_responses(command: &[String], database: &Path, dir: &TestDir) -> 
     let mut client =
         ConsumerClient::new(channel(Arc::new(TcpConnect), &format!("127.0.0.1:{port}"))?);
 
-    let three = push("orders", Some(at(0)), &[batch(0, &["a", ""]), batch(2, &["c"])], at(3));
-    let here = wrong_offset(Some(at(3)));
-    let other_epoch = Position { epoch: 2, ..at(3) };
-    let other_stream = Position { stream_id: 7, ..at(3) };
+    let three = push(
+        "orders",
+        Some(position_at(0)),
+        &[batch(0, &["a", ""]), batch(2, &["c"])],
+        position_at(3),
+    );
+    let here = wrong_offset(Some(position_at(3)));
+    let other_epoch = Position { epoch: 2, ..position_at(3) };
+    let other_stream = Position { stream_id: 7, ..position_at(3) };
     let cases = [
         ("records before any position", three.clone(), wrong_offset(None)),
-        ("the first empty push", push("orders", None, &[], at(0)), accepted(at(0))),
-        ("records", three.clone(), accepted(at(3))),
+        (
+            "the first empty push",
+            push("orders", None, &[], position_at(0)),
+            accepted(position_at(0)),
+        ),
+        ("records", three.clone(), accepted(position_at(3))),
         ("the same records", three.clone(), here.clone()),
-        ("the empty push of a new pusher", push("orders", None, &[], at(0)), here.clone()),
-        ("an empty push", push("orders", Some(at(3)), &[], at(3)), accepted(at(3))),
+        ("the empty push of a new pusher", push("orders", None, &[], position_at(0)), here.clone()),
+        (
+            "an empty push",
+            push("orders", Some(position_at(3)), &[], position_at(3)),
+            accepted(position_at(3)),
+        ),
         ("another epoch", push("orders", Some(other_epoch), &[], other_epoch), here.clone()),
         ("another stream", push("orders", Some(other_stream), &[], other_stream), here.clone()),
-        ("a second name", push("returns", None, &[], at(5)), accepted(at(5))),
+        ("a second name", push("returns", None, &[], position_at(5)), accepted(position_at(5))),
     ];
     for (what, push, expected) in cases {
         let response = client.push(push).await.context(what)?.into_inner().answer;
@@ -153,13 +166,13 @@ async fn check_responses(command: &[String], database: &Path, dir: &TestDir) -> 
     }
 
     // Of two concurrent pushes, as after a timeout, exactly one takes effect.
-    let fourth = push("orders", Some(at(3)), &[batch(3, &["d"])], at(4));
+    let fourth = push("orders", Some(position_at(3)), &[batch(3, &["d"])], position_at(4));
     let mut other = client.clone();
     let (one, two) = tokio::join!(client.push(fourth.clone()), other.push(fourth.clone()));
     let responses = [one?.into_inner().answer, two?.into_inner().answer];
-    let here = wrong_offset(Some(at(4)));
-    let is_once =
-        responses.contains(&Some(accepted(at(4)))) && responses.contains(&Some(here.clone()));
+    let here = wrong_offset(Some(position_at(4)));
+    let is_once = responses.contains(&Some(accepted(position_at(4))))
+        && responses.contains(&Some(here.clone()));
     ensure!(is_once, "two concurrent pushes: {responses:?}");
 
     // Simulate a lost response.
@@ -185,7 +198,7 @@ async fn go_producer_is_exactly_once_across_kills() {
 /// Kills a producer that appends through the pusher. A second producer of the same name continues
 /// directly at the Writer with the pusher's certificate, and then the Writer is killed.
 async fn check_producer(command: &[String]) -> anyhow::Result<()> {
-    let mut world = World::bootstrap(WorldOptions::default(), &[ORDERS]).await?;
+    let mut world = TestEnv::bootstrap(TestEnvOptions::default(), &[ORDERS]).await?;
     world.subscribe(ORDERS, &[ORDERS]).await?;
     let lines: Vec<String> = (0..LINES).map(|number| format!("order {number}\n")).collect();
     let (first, second) = lines.split_at(LINES / 2);
@@ -236,14 +249,14 @@ fn start_producer(command: &[String], flags: &[&str], dir: &TestDir) -> anyhow::
 }
 
 /// Waits until the stream has at least `len` records.
-async fn wait_for_end(world: &World, len: u64) -> anyhow::Result<()> {
+async fn wait_for_end(world: &TestEnv, len: u64) -> anyhow::Result<()> {
     wait_until("the producer appends", PROGRESS_TIMEOUT, async || {
         Ok(world.stream(ORDERS).await?.next_offset >= len)
     })
     .await
 }
 
-fn at(offset: u64) -> Position {
+fn position_at(offset: u64) -> Position {
     Position { stream_id: STREAM_ID, epoch: 1, offset }
 }
 

@@ -26,8 +26,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status, Streaming};
 
-use crate::run::{Run, Suite, min_activity};
-use crate::world::WorldOptions;
+use crate::run::{Suite, TestRun, min_activity};
+use crate::world::TestEnvOptions;
 
 /// The load as a multiple of the Writer's in-flight limit.
 const OVERLOAD: u64 = 10;
@@ -69,8 +69,8 @@ async fn overload_stays_within_all_limits() {
     let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 1, ..minimum };
     let mut suite = Suite::new("overload", minimum);
     let flags = vec![("--memory-bytes-max", MEMORY_BYTES), ("--wal-bytes-max", WAL_BYTES)];
-    suite.options = WorldOptions { flags, ..WorldOptions::default() };
-    let overload = async |run: &mut Run| {
+    suite.options = TestEnvOptions { flags, ..TestEnvOptions::default() };
+    let overload = async |run: &mut TestRun| {
         run.world.put_streams([FLOOD.to_owned()]).await?;
         run.under_load().await?;
         overload(run).await?;
@@ -79,7 +79,7 @@ async fn overload_stays_within_all_limits() {
     suite.run_and_check(overload).await;
 }
 
-async fn overload(run: &Run) -> anyhow::Result<()> {
+async fn overload(run: &TestRun) -> anyhow::Result<()> {
     let running = &run.world.running;
     let writer = running.writer.as_ref().context("the Writer is not running")?;
     let pusher = running.pusher.as_ref().context("the pusher is not running")?;
@@ -194,7 +194,11 @@ async fn send_flood(
 
 /// Checks that a stalled reader receives each record once and in order, up to `end`. Like every
 /// client, it resumes after a lost connection.
-async fn catch_up(run: &Run, responses: Streaming<ReadResponse>, end: u64) -> anyhow::Result<()> {
+async fn catch_up(
+    run: &TestRun,
+    responses: Streaming<ReadResponse>,
+    end: u64,
+) -> anyhow::Result<()> {
     let (mut responses, mut next_offset) = (Ok(responses), 0);
     while let Err(error) = read_upto(responses, end, &mut next_offset).await {
         let lost = error.downcast::<Status>()?;
@@ -237,17 +241,17 @@ async fn read_upto(
 }
 
 /// The divisor and the name of a display unit.
-type Unit = (u64, &'static str);
+type DisplayUnit = (u64, &'static str);
 
-const MIB: Unit = (1 << 20, "MiB");
-const FILES: Unit = (1, "files");
+const MIB: DisplayUnit = (1 << 20, "MiB");
+const FILES: DisplayUnit = (1, "files");
 
 /// The peak usage of a resource and its limit, in bytes or files.
 #[derive(Clone, Copy, Debug)]
 struct Peak {
     used: u64,
     max: u64,
-    unit: Unit,
+    unit: DisplayUnit,
 }
 
 /// The peak of each resource by name.
@@ -276,7 +280,7 @@ impl Peaks {
         Ok(())
     }
 
-    fn add(&mut self, name: &str, used: u64, max: u64, unit: Unit) {
+    fn add(&mut self, name: &str, used: u64, max: u64, unit: DisplayUnit) {
         let peak = self.0.entry(name.to_owned()).or_insert(Peak { used, max, unit });
         peak.used = peak.used.max(used);
     }

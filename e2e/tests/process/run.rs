@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering;
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use pyramid_e2e::check::{MinActivity, Report, check};
-use pyramid_e2e::history::{Call, Fault, Outcome, ReadPath, Recorder, record_number};
-use pyramid_e2e::load::{Appender, AppenderKind, Load, PROGRESS_TIMEOUT, Sizes};
+use pyramid_e2e::history::{Fault, Invocation, OperationResult, ReadPath, Recorder, record_number};
+use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, Load, PROGRESS_TIMEOUT};
 use pyramid_e2e::process::{log_line, wait_until};
-use pyramid_e2e::readers::{ReaderConfig, Source, piece};
+use pyramid_e2e::readers::{ReaderConfig, SourceStream, piece};
 use pyramid_protocol::net::{TcpAccept, incoming, server};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Answer;
@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use crate::world::{World, WorldOptions};
+use crate::world::{TestEnv, TestEnvOptions};
 
 /// The stream that is pushed to the application.
 pub(crate) const ORDERS: &str = "orders";
@@ -48,7 +48,7 @@ const MORE_ROUNDS_MAX: u32 = 40;
 pub(crate) struct Suite {
     /// The name used in messages, such as `kill suite`.
     pub(crate) name: &'static str,
-    pub(crate) options: WorldOptions,
+    pub(crate) options: TestEnvOptions,
     /// The range of value lengths.
     pub(crate) value_bytes: Range<usize>,
     /// The activity that a run needs in order to count.
@@ -58,13 +58,13 @@ pub(crate) struct Suite {
 impl Suite {
     /// Creates a suite with small records and no private disk.
     pub(crate) fn new(name: &'static str, minimum: MinActivity) -> Self {
-        Self { name, options: WorldOptions::default(), value_bytes: 64..800, minimum }
+        Self { name, options: TestEnvOptions::default(), value_bytes: 64..800, minimum }
     }
 
     /// Runs `faults` under load and checks the history.
     pub(crate) async fn run_and_check(
         self,
-        faults: impl AsyncFnOnce(&mut Run) -> anyhow::Result<()>,
+        faults: impl AsyncFnOnce(&mut TestRun) -> anyhow::Result<()>,
     ) -> Report {
         let (name, seed) = (self.name, SystemEntropy.u64());
         log_line(&format!("{name}: seed {seed} (determines the load but not the timing)"));
@@ -80,10 +80,10 @@ impl Suite {
     async fn run(
         self,
         seed: u64,
-        faults: impl AsyncFnOnce(&mut Run) -> anyhow::Result<()>,
+        faults: impl AsyncFnOnce(&mut TestRun) -> anyhow::Result<()>,
     ) -> anyhow::Result<Report> {
         let minimum = self.minimum;
-        let mut run = Run::start(self.options, self.value_bytes, seed).await?;
+        let mut run = TestRun::start(self.options, self.value_bytes, seed).await?;
         let through = async {
             faults(&mut run).await?;
             run.load.wait_acknowledged_total(minimum.acknowledged_records).await?;
@@ -123,8 +123,8 @@ pub(crate) fn min_activity(rounds: u32, faults: impl IntoIterator<Item = Fault>)
     }
 }
 
-pub(crate) struct Run {
-    pub(crate) world: World,
+pub(crate) struct TestRun {
+    pub(crate) world: TestEnv,
     pub(crate) load: Arc<Load>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) rng: StdRng,
@@ -136,16 +136,17 @@ pub(crate) struct Run {
     readers: JoinSet<anyhow::Result<()>>,
 }
 
-impl Run {
+impl TestRun {
     async fn start(
-        options: WorldOptions,
+        options: TestEnvOptions,
         value_bytes: Range<usize>,
         seed: u64,
     ) -> anyhow::Result<Self> {
-        let mut world = World::bootstrap(options, &STREAMS).await?;
+        let mut world = TestEnv::bootstrap(options, &STREAMS).await?;
         world.subscribe(ORDERS, &STREAMS).await?;
         let recorder = Arc::new(Recorder::start());
-        let load = Load::new(Arc::clone(&recorder), Sizes { value_bytes, ..Sizes::default() });
+        let load =
+            Load::new(Arc::clone(&recorder), AppendSizes { value_bytes, ..AppendSizes::default() });
         let (tasks, readers) = (JoinSet::new(), JoinSet::new());
         let mut rng = StdRng::seed_from_u64(seed);
         let audit = Audit::new(&recorder, rng.random());
@@ -195,8 +196,8 @@ impl Run {
         }
     }
 
-    pub(crate) fn source(&self, stream: &str) -> Source {
-        Source::new(stream, self.reader_config.clone(), &self.recorder)
+    pub(crate) fn source(&self, stream: &str) -> SourceStream {
+        SourceStream::new(stream, self.reader_config.clone(), &self.recorder)
     }
 
     /// Waits until the application has made progress since the last fault, and returns while
@@ -287,7 +288,8 @@ impl Run {
     }
 
     pub(crate) fn record_effects(&self, complete: bool) -> anyhow::Result<()> {
-        let call = Call::Effects { application: "till".into(), stream: ORDERS.into(), complete };
+        let call =
+            Invocation::Effects { application: "till".into(), stream: ORDERS.into(), complete };
         let op = self.recorder.invoke("checker", call);
         let (rows, position) = self.world.table(ORDERS)?;
         let rows = rows
@@ -297,7 +299,7 @@ impl Run {
                 Ok((*offset, number.with_context(|| format!("row {offset} is corrupt"))?))
             })
             .collect::<anyhow::Result<_>>()?;
-        self.recorder.ok("checker", op, Outcome::Effects { rows, position });
+        self.recorder.ok("checker", op, OperationResult::Effects { rows, position });
         Ok(())
     }
 
@@ -318,9 +320,9 @@ impl Run {
         }
         for stream in STREAMS {
             let info = self.world.ship(stream).await?;
-            let call = Call::Chunks { stream: stream.to_owned() };
+            let call = Invocation::Chunks { stream: stream.to_owned() };
             let op = self.recorder.invoke("checker", call);
-            self.recorder.ok("checker", op, Outcome::Chunks { count: info.chunk_count });
+            self.recorder.ok("checker", op, OperationResult::Chunks { count: info.chunk_count });
             for path in [ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher] {
                 // The pusher serves only the streams of its subscription.
                 if path != ReadPath::Pusher || stream == ORDERS {
@@ -387,7 +389,7 @@ impl Audit {
         for batch in push.batches {
             records.extend(piece(&Batch::decode(batch)?)?.records);
         }
-        let call = Call::Push {
+        let call = Invocation::Push {
             subscription: push.subscription,
             stream: push.stream.clone(),
             base: push.base.map(|base| base.offset),
@@ -413,7 +415,7 @@ impl Audit {
         };
         let accepted = Position { offset: next.offset.saturating_sub(left), ..next };
         inner.stored.insert(push.stream, accepted);
-        self.recorder.ok("audit", op, Outcome::Accepted { next: accepted.offset });
+        self.recorder.ok("audit", op, OperationResult::Accepted { next: accepted.offset });
         Ok(Answer::Accepted(Accepted { next: Some(accepted) }))
     }
 }

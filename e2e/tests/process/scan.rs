@@ -19,7 +19,7 @@ use pyramid_protocol::pb::v1::{
 use pyramid_protocol::{Batch, Entropy, SystemEntropy};
 use sha2::{Digest, Sha256};
 
-use crate::world::{World, WorldOptions};
+use crate::world::{TestEnv, TestEnvOptions};
 
 const STREAM: &str = "a-stream-whose-name-is-secret-too";
 
@@ -45,9 +45,9 @@ const PREFIX_BYTES: usize = 8;
 
 /// The byte strings that must not be found, indexed by their prefix.
 #[derive(Default)]
-struct Needles(HashMap<[u8; PREFIX_BYTES], Vec<(String, Vec<u8>)>>);
+struct ForbiddenPatterns(HashMap<[u8; PREFIX_BYTES], Vec<(String, Vec<u8>)>>);
 
-impl Needles {
+impl ForbiddenPatterns {
     fn add(&mut self, name: &str, bytes: &[u8]) {
         let prefix = *bytes.first_chunk().expect("a needle has at least 8 bytes");
         self.0.entry(prefix).or_default().push((name.to_owned(), bytes.to_vec()));
@@ -160,7 +160,7 @@ fn generate_records() -> Vec<Record> {
 
 /// Reads the whole stream, either as chunk locations or as batches.
 async fn read(
-    world: &World,
+    world: &TestEnv,
     want_locations: bool,
 ) -> anyhow::Result<(Vec<ChunkLocation>, Vec<Batch>)> {
     let (mut locations, mut batches) = (Vec::new(), Vec::new());
@@ -188,12 +188,12 @@ async fn read(
 }
 
 /// Returns the plaintexts and digests to search for, and the CRC-32C checksums.
-fn needles_of(batches: &[Batch]) -> (Needles, BTreeSet<u32>) {
-    let mut needles = Needles::default();
+fn needles_of(batches: &[Batch]) -> (ForbiddenPatterns, BTreeSet<u32>) {
+    let mut needles = ForbiddenPatterns::default();
     let mut checksums = BTreeSet::new();
     needles.add_encoded("the marker", MARKER.as_bytes());
     needles.add_encoded("the name of the stream", STREAM.as_bytes());
-    let mut digest = |needles: &mut Needles, name: &str, bytes: &[u8]| {
+    let mut digest = |needles: &mut ForbiddenPatterns, name: &str, bytes: &[u8]| {
         needles.add_encoded(&format!("SHA-256 of {name}"), &Sha256::digest(bytes));
         checksums.insert(crc32c::crc32c(bytes));
     };
@@ -214,7 +214,7 @@ fn needles_of(batches: &[Batch]) -> (Needles, BTreeSet<u32>) {
 
 #[tokio::test]
 async fn the_object_store_reveals_nothing() {
-    let mut world = World::bootstrap(WorldOptions::default(), &[STREAM]).await.unwrap();
+    let mut world = TestEnv::bootstrap(TestEnvOptions::default(), &[STREAM]).await.unwrap();
     world.append_all(STREAM, (0..APPENDS).map(|_| generate_records())).await.unwrap();
     world.ship(STREAM).await.unwrap();
     let (locations, none) = read(&world, true).await.unwrap();
@@ -279,7 +279,7 @@ fn with_extension<'a>(files: &'a BTreeMap<String, Vec<u8>>, extension: &str) -> 
 fn planted_secret_is_found_in_every_encoding() {
     let mut secret = [0; 32];
     SystemEntropy.fill(&mut secret);
-    let mut needles = Needles::default();
+    let mut needles = ForbiddenPatterns::default();
     needles.add_encoded("the secret", &secret);
     let forms = [
         ("the secret", secret.to_vec()),

@@ -39,9 +39,9 @@ const DATABASE: &str = "orders.db";
 const SUBSCRIPTION: &str = "till";
 const AUDIT: &str = "audit";
 
-/// The options of a [`World`].
+/// The options of a [`TestEnv`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WorldOptions {
+pub(crate) struct TestEnvOptions {
     /// The size of a private disk for the Writer's data, or `None` to use the test's directory.
     pub(crate) disk_bytes: Option<u64>,
     /// Whether objects go to an S3 server instead of a directory.
@@ -53,8 +53,8 @@ pub(crate) struct WorldOptions {
 }
 
 /// The directories, ports and processes of a run.
-pub(crate) struct World {
-    pub(crate) running: Running,
+pub(crate) struct TestEnv {
+    pub(crate) running: RunningProcesses,
     pub(crate) disk: Option<Volume>,
     pub(crate) bucket: Option<Bucket>,
     pub(crate) ports: Ports,
@@ -73,7 +73,7 @@ pub(crate) struct World {
 
 /// The running processes. A field is `None` while its process is down.
 #[derive(Default)]
-pub(crate) struct Running {
+pub(crate) struct RunningProcesses {
     pub(crate) writer: Option<Process>,
     pub(crate) pusher: Option<Process>,
     pub(crate) audit_pusher: Option<Process>,
@@ -83,9 +83,12 @@ pub(crate) struct Running {
 /// The offset and body of a row in the application's table.
 pub(crate) type Row = (u64, Vec<u8>);
 
-impl World {
+impl TestEnv {
     /// Starts a Writer, bootstraps its cluster and declares these streams.
-    pub(crate) async fn bootstrap(options: WorldOptions, streams: &[&str]) -> anyhow::Result<Self> {
+    pub(crate) async fn bootstrap(
+        options: TestEnvOptions,
+        streams: &[&str],
+    ) -> anyhow::Result<Self> {
         let mut world = Self::prepare(options).await?;
         world.start_writer().await?;
         let mut admin = world.admin()?;
@@ -130,8 +133,8 @@ impl World {
         Ok(())
     }
 
-    async fn prepare(options: WorldOptions) -> anyhow::Result<Self> {
-        let WorldOptions { disk_bytes, has_bucket, flags, application } = options;
+    async fn prepare(options: TestEnvOptions) -> anyhow::Result<Self> {
+        let TestEnvOptions { disk_bytes, has_bucket, flags, application } = options;
         let dir = TestDir::new()?;
         let ports = Ports::free()?;
         let kek = write_kek(&dir.join("kek"))?;
@@ -165,7 +168,7 @@ impl World {
             disk = Some(new);
         }
         Ok(Self {
-            running: Running::default(),
+            running: RunningProcesses::default(),
             disk,
             bucket,
             ports,

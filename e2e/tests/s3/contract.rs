@@ -11,7 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use pyramid_e2e::seaweed::signed::Request;
-use pyramid_storage::object_store::{Condition, Error, LISTING_LEN_MAX, Listed, Listing, Version};
+use pyramid_storage::object_store::{
+    Condition, Error, LISTING_LEN_MAX, ListedObject, Listing, Version,
+};
 use pyramid_storage::{ObjectKey, ObjectStore};
 use tokio::task::JoinSet;
 
@@ -83,7 +85,7 @@ async fn unsorted_listing_is_an_error() {
     assert!(error.to_string().contains("does not list the keys of"), "{error}");
     // A listing with a single key cannot be out of order.
     for (prefix, text) in [("a/", "a/b"), ("a-", "a-b")] {
-        assert_eq!(listed(&*store, prefix).await, [Listed { key: key(text), len: 5 }]);
+        assert_eq!(listed(&*store, prefix).await, [ListedObject { key: key(text), len: 5 }]);
     }
 }
 
@@ -108,8 +110,8 @@ async fn pagination_neither_skips_nor_repeats_keys() {
     for put in puts.join_all().await {
         assert_eq!(put.unwrap().0, StatusCode::OK);
     }
-    let expected: Vec<Listed> =
-        expected.into_iter().map(|(key, len)| Listed { key, len }).collect();
+    let expected: Vec<ListedObject> =
+        expected.into_iter().map(|(key, len)| ListedObject { key, len }).collect();
     assert_eq!(listed(&*store, "p/").await, expected);
 
     // A listing of exactly one page does not set `more`.

@@ -21,14 +21,14 @@ const CHUNK_BYTES: &str = "262144";
 /// a busy machine.
 const INTERRUPTED: &str = "read interrupted, ";
 
-pub(crate) struct Dev {
+pub(crate) struct DevProcess {
     pub(crate) dir: TestDir,
     /// The flags that configure the object store.
     store: Vec<String>,
     running: Option<Process>,
 }
 
-impl Dev {
+impl DevProcess {
     pub(crate) async fn start(bucket: &Bucket) -> Self {
         let dir = TestDir::new().unwrap();
         let path = |path: Option<&std::path::PathBuf>| path.unwrap().display().to_string();
@@ -113,7 +113,7 @@ fn input() -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn verify_detects_chunks_missing_from_the_bucket() {
     let bucket = Bucket::https().await;
-    let dev = Dev::start(&bucket).await;
+    let dev = DevProcess::start(&bucket).await;
     let (input, file) = (input(), dev.dir.join("input"));
     std::fs::write(&file, &input).unwrap();
     dev.ok(&["stream", "create", "orders"]).await;
@@ -162,7 +162,7 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn copied_data_directory_refuses_to_start() {
     let bucket = Bucket::https().await;
-    let mut dev = Dev::start(&bucket).await;
+    let mut dev = DevProcess::start(&bucket).await;
     dev.ok(&["stream", "create", "orders"]).await;
     dev.stop().await;
     let [data, copy] = ["data", "copy"].map(|name| dev.dir.join(name));

@@ -10,7 +10,7 @@ use pyramid_storage::object_store::{Condition, Error, S3Options};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
 use crate::contract::{bytes, key};
-use crate::world::{Bucket, DEADLINE, World, values};
+use crate::world::{Bucket, DEADLINE, TestEnv, values};
 
 /// Returns the results of a put, a get, a list and a delete.
 async fn try_operations(store: &dyn ObjectStore) -> [Result<(), Error>; 4] {
@@ -138,14 +138,14 @@ const AT_START: &str = "the object store is unavailable; the write-ahead log is 
 /// The log message for each failed upload.
 const AT_UPLOAD: &str = "chunk upload failed";
 
-async fn shipping_error(world: &World) -> anyhow::Result<String> {
+async fn shipping_error(world: &TestEnv) -> anyhow::Result<String> {
     let info = world.admin()?.get_info(pb::GetInfoRequest {}).await?.into_inner();
     Ok(info.shipping_error)
 }
 
 /// Checks that the Writer serves despite its broken store, logs the reason at startup and on
 /// upload, and returns it from the Admin service.
-async fn expect_shipping_error(world: &mut World, why: &str) {
+async fn expect_shipping_error(world: &mut TestEnv, why: &str) {
     world.start().await.unwrap();
     world.put_stream(STREAM, 1 << 20).await.unwrap();
     world.append(STREAM, &values(0)).await.unwrap();
@@ -166,7 +166,7 @@ async fn expect_shipping_error(world: &mut World, why: &str) {
 }
 
 /// Checks that after the fix, everything is shipped and readable and the error is cleared.
-async fn expect_shipped(world: &World) {
+async fn expect_shipped(world: &TestEnv) {
     world.seal(STREAM).await.unwrap();
     let info = world.shipped(STREAM).await.unwrap();
     assert_eq!((info.next_offset, info.chunk_count), (40, 2));
@@ -183,7 +183,7 @@ async fn expect_shipped(world: &World) {
 async fn bucket_created_late_receives_the_chunks() {
     let mut bucket = Bucket::http().await;
     bucket.name = format!("{}-late", bucket.name);
-    let mut world = World::prepare(bucket, 41).await.unwrap();
+    let mut world = TestEnv::prepare(bucket, 41).await.unwrap();
     let why = format!("the bucket {} does not exist at {}", world.bucket.name, world.proxy.url());
     expect_shipping_error(&mut world, &why).await;
     world.bucket.server.create_bucket(&world.bucket.name).await.unwrap();
@@ -193,7 +193,7 @@ async fn bucket_created_late_receives_the_chunks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_secret_can_be_fixed_without_a_restart() {
     let wrong = Credentials { secret_key: "wrong".to_owned(), ..Credentials::admin() };
-    let mut world = World::prepare(Bucket::http().await, 42).await.unwrap();
+    let mut world = TestEnv::prepare(Bucket::http().await, 42).await.unwrap();
     let dir = world.bucket.credentials("changing", &wrong);
     world.set("--s3-credentials", &dir.display().to_string());
     expect_shipping_error(&mut world, "the secret key does not match the access key").await;

@@ -1,6 +1,6 @@
 //! While the object store fails, nothing is lost, no append waits for it, and shipping resumes.
 
-use pyramid_e2e::fault_proxy::{Call, Fault, Side};
+use pyramid_e2e::fault_proxy::{Fault, HoldPoint, S3Operation};
 use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::world::{Bucket, DEADLINE, World, append_response};
+use crate::world::{Bucket, DEADLINE, TestEnv, append_response};
 
 const STREAMS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
@@ -48,7 +48,7 @@ struct Load {
 }
 
 impl Load {
-    fn new(world: &World, seed: u64, record_bytes: usize) -> Self {
+    fn new(world: &TestEnv, seed: u64, record_bytes: usize) -> Self {
         let mut noise = vec![0; NOISE_BYTES];
         StdRng::seed_from_u64(seed).fill(&mut noise[..]);
         let values = vec![Vec::new(); STREAMS.len()];
@@ -71,7 +71,7 @@ impl Load {
     }
 
     /// Ships everything, verifies both read paths and returns the number of chunks.
-    async fn check(&self, world: &World) -> anyhow::Result<u64> {
+    async fn check(&self, world: &TestEnv) -> anyhow::Result<u64> {
         let mut chunks = 0;
         for (stream, values) in STREAMS.iter().zip(&self.values) {
             world.seal(stream).await?;
@@ -96,8 +96,8 @@ async fn start_world(
     seed: u64,
     chunk_bytes: u64,
     flags: &[&str],
-) -> anyhow::Result<World> {
-    let world = World::bootstrap(bucket, seed, flags).await?;
+) -> anyhow::Result<TestEnv> {
+    let world = TestEnv::bootstrap(bucket, seed, flags).await?;
     for stream in STREAMS {
         world.put_stream(stream, chunk_bytes).await?;
     }
@@ -105,9 +105,13 @@ async fn start_world(
 }
 
 /// Counts the Writer's requests to the bucket.
-fn requests(world: &World) -> u64 {
+fn requests(world: &TestEnv) -> u64 {
     let traffic = world.proxy.traffic();
-    traffic.iter().filter(|(call, _)| **call != Call::Presigned).map(|(_, of)| of.requests).sum()
+    traffic
+        .iter()
+        .filter(|(call, _)| **call != S3Operation::Presigned)
+        .map(|(_, of)| of.requests)
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,7 +120,7 @@ async fn random_faults_lose_nothing_and_retries_are_bounded() {
     let mut load = Load::new(&world, 11, RECORD_BYTES);
     // Inject each fault at least once, regardless of the random draws.
     for fault in Fault::ALL {
-        for call in [Call::Put, Call::Get] {
+        for call in [S3Operation::Put, S3Operation::Get] {
             if fault.fits(call, true) {
                 world.proxy.fail_next(call, fault);
             }
@@ -132,8 +136,8 @@ async fn random_faults_lose_nothing_and_retries_are_bounded() {
     }
     let request_count = requests(&world);
     for fault in Fault::ALL {
-        if fault.fits(Call::Presigned, false) {
-            world.proxy.fail_next(Call::Presigned, fault);
+        if fault.fits(S3Operation::Presigned, false) {
+            world.proxy.fail_next(S3Operation::Presigned, fault);
         }
     }
     // Readers that fetch chunks directly are exposed to the faults too.
@@ -211,7 +215,7 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
     load.append().await.unwrap();
 
     // First, the store accepts requests and never responds.
-    world.proxy.hold_at(1, Side::Before);
+    world.proxy.hold_at(1, HoldPoint::Before);
     world.seal(STREAMS[0]).await.unwrap();
     timeout(DEADLINE, world.proxy.held()).await.expect("the Writer calls the store");
     let before = requests(&world);

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_e2e::fault_proxy::{Call, Fault, FaultProxy};
+use pyramid_e2e::fault_proxy::{Fault, FaultProxy, S3Operation};
 use pyramid_e2e::process::wait_until;
 use pyramid_e2e::seaweed::Credentials;
 use pyramid_storage::object_store::{Condition, Error};
@@ -110,15 +110,15 @@ async fn read_faults_yield_errors_and_never_wrong_bytes() {
         Fault::HoldAfter,
         Fault::CutBody,
     ] {
-        proxy.fail_next(Call::Presigned, fault);
+        proxy.fail_next(S3Operation::Presigned, fault);
         let result = fetched(&reader, &url, 0..10).await;
         assert!(matches!(result, Err(Error::Unavailable { .. })), "{fault:?}: {result:?}");
         assert_eq!(proxy.injected_faults().get(&fault), Some(&1), "{fault:?}");
     }
-    proxy.fail_next(Call::Presigned, Fault::Expired);
+    proxy.fail_next(S3Operation::Presigned, Fault::Expired);
     let result = fetched(&reader, &url, 0..10).await;
     assert!(matches!(result, Err(Error::Expired { .. })), "{result:?}");
-    proxy.fail_next(Call::Presigned, Fault::SlowBody);
+    proxy.fail_next(S3Operation::Presigned, Fault::SlowBody);
     assert_eq!(fetched(&reader, &url, 0..10).await, Ok(bytes("0123456789")));
 }
 
@@ -129,10 +129,10 @@ async fn put_faults_are_classified_by_remedy() {
     bucket.options.endpoint = Some(proxy.url());
     let store = bucket.open().await;
     for (number, fault) in (0..).zip(Fault::ALL) {
-        if !fault.fits(Call::Put, true) {
+        if !fault.fits(S3Operation::Put, true) {
             continue;
         }
-        proxy.fail_next(Call::Put, fault);
+        proxy.fail_next(S3Operation::Put, fault);
         let of = key(&format!("put-{number}"));
         let result = store.put(&of, bytes("0123456789"), Condition::Absent).await;
         let as_expected = if fault == Fault::FailedAfterSuccess {

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
-use pyramid_e2e::fault_proxy::{Call, Side};
+use pyramid_e2e::fault_proxy::{HoldPoint, S3Operation};
 use pyramid_e2e::process::log_line;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::{ClusterId, ObjectNames, cluster_file};
 use tokio::time::timeout;
 
-use crate::world::{Bucket, CLUSTER, DEADLINE, World, values};
+use crate::world::{Bucket, CLUSTER, DEADLINE, TestEnv, values};
 
 /// The requests of an upload: put the stream key, put the chunk, and read the chunk's header back.
 /// The first request of each process reads `cluster.json`.
-const CALLS: [(Call, PathFilter); 3] =
-    [(Call::Put, is_key), (Call::Put, is_chunk), (Call::Get, is_chunk)];
+const CALLS: [(S3Operation, PathFilter); 3] =
+    [(S3Operation::Put, is_key), (S3Operation::Put, is_chunk), (S3Operation::Get, is_chunk)];
 
 type PathFilter = fn(&str) -> bool;
 
@@ -27,7 +27,7 @@ fn is_chunk(path: &str) -> bool {
 }
 
 /// Returns the keys of the chunks that the Writer references for a stream.
-async fn referenced(world: &World, stream: &str) -> anyhow::Result<Vec<String>> {
+async fn referenced(world: &TestEnv, stream: &str) -> anyhow::Result<Vec<String>> {
     let request = pb::ReadRequest {
         stream: stream.to_owned(),
         start: Some(pb::read_request::Start::Offset(0)),
@@ -48,16 +48,16 @@ async fn referenced(world: &World, stream: &str) -> anyhow::Result<Vec<String>> 
     Ok(keys)
 }
 
-async fn killed_at_every_call(side: Side) {
-    let mut world = World::prepare(Bucket::http().await, 21).await.unwrap();
+async fn killed_at_every_call(side: HoldPoint) {
+    let mut world = TestEnv::prepare(Bucket::http().await, 21).await.unwrap();
     let store = world.bucket.open().await;
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER)).unwrap();
     // The first object of a new cluster is `cluster.json`.
-    world.proxy.hold_call_at(Call::Put, 1, side);
+    world.proxy.hold_call_at(S3Operation::Put, 1, side);
     world.start().await.unwrap();
     timeout(DEADLINE, world.proxy.held()).await.expect("the Writer puts cluster.json");
     let is_there = cluster_file::read(&*store, &names).await.is_ok();
-    assert_eq!(is_there, side == Side::After);
+    assert_eq!(is_there, side == HoldPoint::After);
     world.kill_writer().await.unwrap();
     world.proxy.release();
     world.start_writer().await.unwrap();
@@ -113,8 +113,8 @@ async fn killed_at_every_call(side: Side) {
     // The store has unreferenced objects: chunks from the put and the header read, and a key. There
     // are more if a request times out on a busy machine and is retried.
     let (orphans_min, keys_twice) = match side {
-        Side::Before => (1, 0),
-        Side::After => (2, 1),
+        HoldPoint::Before => (1, 0),
+        HoldPoint::After => (2, 1),
     };
     assert!(orphans >= orphans_min, "{orphans} orphans");
     assert!(keys_stored >= streams.len() + keys_twice, "{keys_stored} keys");
@@ -122,10 +122,10 @@ async fn killed_at_every_call(side: Side) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_before_any_request_loses_nothing() {
-    killed_at_every_call(Side::Before).await;
+    killed_at_every_call(HoldPoint::Before).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_after_any_request_loses_nothing() {
-    killed_at_every_call(Side::After).await;
+    killed_at_every_call(HoldPoint::After).await;
 }

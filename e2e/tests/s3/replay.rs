@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::world::{Bucket, CLUSTER, DEADLINE, World, append, object_ref};
+use crate::world::{Bucket, CLUSTER, DEADLINE, TestEnv, append, object_ref};
 
 /// The default size of the replayed values, which [`BYTES_VARIABLE`] overrides.
 const HISTORY_BYTES: usize = 128 << 20;
@@ -115,7 +115,7 @@ impl Consumer for Application {
 }
 
 /// Appends and ships the history part by part.
-async fn write_history(world: &World, noise: &[u8], record_count: usize) {
+async fn write_history(world: &TestEnv, noise: &[u8], record_count: usize) {
     world.put_stream("history", 8 << 20).await.unwrap();
     let options = Options { in_flight_max: 16, timeout: DEADLINE, ..Options::default() };
     let session = AppendSession::new(world.client().unwrap(), options);
@@ -139,7 +139,7 @@ async fn write_history(world: &World, noise: &[u8], record_count: usize) {
 }
 
 /// Subscribes the pusher's identity to the history.
-async fn subscribe(world: &World, pusher: String) {
+async fn subscribe(world: &TestEnv, pusher: String) {
     let subscription = pb::PutSubscription {
         object: Some(object_ref("replay")),
         name: "replay".to_owned(),
@@ -163,7 +163,7 @@ async fn replay_bypasses_the_writer() {
     let start = Instant::now();
     let bucket = Bucket::https().await;
     let store = CountingProxy::start(bucket.server.https_address()).await.unwrap();
-    let mut world = World::prepare(bucket, 31).await.unwrap();
+    let mut world = TestEnv::prepare(bucket, 31).await.unwrap();
     let ca = world.bucket.server.ca().display().to_string();
     world.set("--s3-endpoint", &format!("https://{}", store.address()));
     world.set("--s3-ca", &ca);

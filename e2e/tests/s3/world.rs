@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use futures::StreamExt;
-use pyramid_client::read::{Item, Options, Start};
+use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader, connection};
 use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 
 pub(crate) const CLUSTER: [u8; 16] = [9; 16];
 
-pub(crate) struct World {
+pub(crate) struct TestEnv {
     pub(crate) bucket: Bucket,
     pub(crate) proxy: FaultProxy,
     pub(crate) writer_port: u16,
@@ -40,7 +40,7 @@ pub(crate) struct World {
 /// A record's offset and value.
 pub(crate) type Row = (u64, Vec<u8>);
 
-impl World {
+impl TestEnv {
     /// Starts and bootstraps a Writer that reaches `bucket` through a proxy.
     pub(crate) async fn bootstrap(
         bucket: Bucket,
@@ -224,7 +224,7 @@ impl World {
         let mut reader = Reader::new(self.client()?, options);
         let mut rows = Vec::new();
         while let Some(item) = reader.next().await {
-            let Item::Batches(batches) = item? else { continue };
+            let ReadEvent::Batches(batches) = item? else { continue };
             for batch in &batches.batches {
                 batch.verify()?;
                 for record in batch.iter() {

@@ -15,7 +15,7 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    Fault, Run, Scenario, churn, cold_stream, idle_hour, simulate, simulate_with,
+    Fault, RunReport, Scenario, churn, cold_stream, idle_hour, simulate, simulate_with,
 };
 
 /// The default number of seeds.
@@ -34,7 +34,7 @@ fn setting(name: &str) -> Option<u64> {
 
 /// The totals over all runs.
 #[derive(Debug, Default)]
-struct Total {
+struct RunTotals {
     runs: u64,
     acknowledged: u64,
     pushed: u64,
@@ -49,8 +49,8 @@ struct Total {
     failed: Vec<(u64, String)>,
 }
 
-impl Total {
-    fn add(&mut self, run: &Run) {
+impl RunTotals {
+    fn add(&mut self, run: &RunReport) {
         self.runs += 1;
         self.acknowledged += run.report.counts.acknowledged;
         self.pushed += run.report.counts.pushed;
@@ -75,7 +75,7 @@ fn every_seed_upholds_all_guarantees() {
         let filter = filter.as_deref().unwrap_or("info,openraft=warn");
         logs::init(filter, LogFormat::Text).unwrap();
     }
-    let (next, total) = (AtomicU64::new(from), Mutex::new(Total::default()));
+    let (next, total) = (AtomicU64::new(from), Mutex::new(RunTotals::default()));
     thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
@@ -125,7 +125,7 @@ fn every_seed_upholds_all_guarantees() {
 #[test]
 fn lost_volume_loses_only_unshipped_records() {
     let from = setting("FROM").unwrap_or(1);
-    let (mut total, mut gone) = (Total::default(), 0);
+    let (mut total, mut gone) = (RunTotals::default(), 0);
     for seed in from..from + setting("LOSSES").unwrap_or(LOSSES) {
         let run = simulate_with(seed, Some(Scenario::LostVolume)).unwrap();
         gone += run.report.counts.unknown_not_found;

@@ -38,15 +38,15 @@ use tokio::runtime::{Builder, RngSeed};
 
 pub(crate) use self::churn::ChurnStats;
 pub(crate) use self::plan::{Fault, Scenario};
-use self::world::World;
+use self::world::SimEnv;
 use pyramid_e2e::check::Report;
-use pyramid_e2e::history::Line;
+use pyramid_e2e::history::HistoryLine;
 
 /// Everything that is observable about a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Trace {
     /// The requests and responses.
-    pub(crate) history: Vec<Line>,
+    pub(crate) history: Vec<HistoryLine>,
     /// The Writer's disk operations.
     pub(crate) disk: Vec<Operation>,
     /// The final contents of the object store.
@@ -88,7 +88,7 @@ impl Trace {
 
 /// A run that upheld all guarantees.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct RunReport {
     /// The checker's report on the history.
     pub(crate) report: Report,
     /// How often each kind of fault was injected.
@@ -100,18 +100,24 @@ pub(crate) struct Run {
 }
 
 /// Runs the simulation for this seed. An error describes the violated guarantee.
-pub(crate) fn simulate(seed: u64) -> anyhow::Result<Run> {
+pub(crate) fn simulate(seed: u64) -> anyhow::Result<RunReport> {
     simulate_with(seed, None)
 }
 
 /// Runs the simulation, optionally overriding the scenario that the seed selects.
-pub(crate) fn simulate_with(seed: u64, scenario: Option<Scenario>) -> anyhow::Result<Run> {
+pub(crate) fn simulate_with(seed: u64, scenario: Option<Scenario>) -> anyhow::Result<RunReport> {
     run_simulated(seed, async {
-        let mut world = World::new(seed, scenario)?;
+        let mut world = SimEnv::new(seed, scenario)?;
         let report = world.run().await?;
         let report = report.verdict().map_err(|report| anyhow!("\n{report}"))?;
         let (faults, takeovers) = (world.faults().clone(), world.takeovers());
-        Ok(Run { report, faults, scenario: world.scenario(), takeovers, trace: world.trace() })
+        Ok(RunReport {
+            report,
+            faults,
+            scenario: world.scenario(),
+            takeovers,
+            trace: world.trace(),
+        })
     })
 }
 

@@ -115,13 +115,13 @@ const SUBSCRIPTION_GRACE: Duration = Duration::from_secs(30);
 /// A problem with one Pod.
 #[derive(Clone, Debug, PartialEq)]
 struct Finding {
-    problem: Problem,
+    problem: PodProblem,
     pod: ObjectReference,
     owner: Option<ObjectReference>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Problem {
+enum PodProblem {
     SidecarMissing,
     SubscriptionMissing(String),
 }
@@ -129,19 +129,19 @@ enum Problem {
 impl Finding {
     fn reason(&self) -> &'static str {
         match &self.problem {
-            Problem::SidecarMissing => "SidecarMissing",
-            Problem::SubscriptionMissing(_) => "SubscriptionMissing",
+            PodProblem::SidecarMissing => "SidecarMissing",
+            PodProblem::SubscriptionMissing(_) => "SubscriptionMissing",
         }
     }
 
     fn note(&self) -> String {
         let pod = self.pod.name.as_deref().unwrap_or_default();
         match &self.problem {
-            Problem::SidecarMissing => format!(
+            PodProblem::SidecarMissing => format!(
                 "pod {pod} requests a pusher but has none because the webhook was unavailable \
                  when it was created; delete the pod or restart its workload"
             ),
-            Problem::SubscriptionMissing(name) => {
+            PodProblem::SubscriptionMissing(name) => {
                 format!("pod {pod} references Subscription {name}, which does not exist; create it")
             }
         }
@@ -151,8 +151,8 @@ impl Finding {
     /// Subscriptions of one Pod would be deduplicated.
     fn related(&self) -> Option<ObjectReference> {
         match &self.problem {
-            Problem::SidecarMissing => None,
-            Problem::SubscriptionMissing(name) => {
+            PodProblem::SidecarMissing => None,
+            PodProblem::SubscriptionMissing(name) => {
                 let namespace = self.pod.namespace.as_deref().unwrap_or_default();
                 Some(ObjectRef::<Subscription>::new(name).within(namespace).into())
             }
@@ -258,8 +258,8 @@ impl Pods {
                     return findings;
                 }
                 match &problem {
-                    Problem::SidecarMissing => tracked.sidecar_reported = true,
-                    Problem::SubscriptionMissing(name) => {
+                    PodProblem::SidecarMissing => tracked.sidecar_reported = true,
+                    PodProblem::SubscriptionMissing(name) => {
                         tracked.reported_subscriptions.insert(name.clone());
                     }
                 }
@@ -348,10 +348,14 @@ impl TrackedPod {
         namespaces: &ExcludedNamespaces,
         subscriptions: &dyn Subscriptions,
         now: Instant,
-    ) -> Vec<Problem> {
+    ) -> Vec<PodProblem> {
         if self.lacks_sidecar(namespaces) {
             // Missing Subscriptions are irrelevant while no pusher runs.
-            return if self.sidecar_reported { Vec::new() } else { vec![Problem::SidecarMissing] };
+            return if self.sidecar_reported {
+                Vec::new()
+            } else {
+                vec![PodProblem::SidecarMissing]
+            };
         }
         let is_overdue = now.saturating_duration_since(self.since) >= SUBSCRIPTION_GRACE;
         if !self.has_pusher || !is_overdue {
@@ -364,7 +368,7 @@ impl TrackedPod {
                 && subscriptions.access(namespace, name, "") == SubscriptionAccess::Missing
         };
         let missing = self.subscriptions.iter().filter(missing);
-        missing.map(|name| Problem::SubscriptionMissing(name.clone())).collect()
+        missing.map(|name| PodProblem::SubscriptionMissing(name.clone())).collect()
     }
 }
 
@@ -375,9 +379,9 @@ mod tests {
     use super::*;
 
     /// A cache that contains only the Subscription `shop/orders`.
-    struct Orders;
+    struct FakeSubscriptions;
 
-    impl Subscriptions for Orders {
+    impl Subscriptions for FakeSubscriptions {
         fn access(&self, namespace: &str, name: &str, _: &str) -> SubscriptionAccess {
             if (namespace, name) == ("shop", "orders") {
                 SubscriptionAccess::Allowed
@@ -418,7 +422,7 @@ mod tests {
 
     /// Returns the reason and note of each new finding.
     fn report(pods: &mut Pods, now: Instant) -> Vec<String> {
-        let findings = pods.findings(&namespaces(), &Orders, now, ALL);
+        let findings = pods.findings(&namespaces(), &FakeSubscriptions, now, ALL);
         findings.iter().map(|finding| format!("{}: {}", finding.reason(), finding.note())).collect()
     }
 
@@ -478,7 +482,8 @@ mod tests {
             { "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "rs", "uid": "u1",
               "controller": true },
         ]);
-        let findings = listed([metadata], now).findings(&namespaces(), &Orders, now, ALL);
+        let findings =
+            listed([metadata], now).findings(&namespaces(), &FakeSubscriptions, now, ALL);
         let objects: Vec<Value> = findings
             .iter()
             .flat_map(Finding::objects)
@@ -517,7 +522,8 @@ mod tests {
         });
         let annotated = metadata("b", &json!({ "pyramid.dev/append": "*" }));
         let mut pods = listed([metadata("a", &names), annotated], now);
-        let findings = pods.findings(&namespaces(), &Orders, now + SUBSCRIPTION_GRACE, ALL);
+        let findings =
+            pods.findings(&namespaces(), &FakeSubscriptions, now + SUBSCRIPTION_GRACE, ALL);
         let related: Vec<Value> = findings.iter().map(|finding| json!(finding.related())).collect();
         let missing = |name: &str| {
             json!({ "apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription",
@@ -565,7 +571,7 @@ mod tests {
         let now = Instant::now();
         let annotated = json!({ "pyramid.dev/append": "*" });
         let mut pods = listed(["a", "b", "c"].map(|uid| metadata(uid, &annotated)), now);
-        let mut count = || pods.findings(&namespaces(), &Orders, now, 2).len();
+        let mut count = || pods.findings(&namespaces(), &FakeSubscriptions, now, 2).len();
         assert_eq!([count(), count(), count()], [2, 1, 0]);
     }
 

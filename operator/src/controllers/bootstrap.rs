@@ -27,7 +27,9 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::render::{Issuer, Unresolved, WriterInfo, carry_over, fit_into, is_visible_in, render};
+use self::render::{
+    Issuer, UnresolvedObjects, WriterInfo, carry_over, fit_into, is_visible_in, render,
+};
 use crate::context::Context;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
@@ -98,7 +100,7 @@ impl Reconciler {
         let namespace = &*object.name_any();
         let cache = &self.cache;
         let before = cache.bootstrap_of(namespace).unwrap_or_default();
-        let mut unresolved = Unresolved::default();
+        let mut unresolved = UnresolvedObjects::default();
         // There may be thousands of Streams, so they are borrowed instead of cloned.
         let all_streams = cache.stores.streams.state();
         let mut streams: Vec<&Stream> = Vec::new();

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::declarations::{DeclarationCache, ObjectKey};
-use self::retries::Retries;
+use self::retries::RetryTracker;
 use self::writers::{Availability, StreamBindings, WriterName, WriterTarget};
 use crate::context::Context;
 use crate::writer_client::{AdminError, Replica};
@@ -36,7 +36,7 @@ pub(crate) struct Cache {
     pub(crate) stores: Stores,
     pub(crate) queues: Queues,
     pub(crate) declarations: DeclarationCache,
-    pub(crate) retries: Retries,
+    pub(crate) retries: RetryTracker,
     /// Deleted objects whose declarations may still exist in Writers.
     pub(crate) deleted: DeletedObjects,
     bound: Arc<StreamBindings>,
@@ -56,10 +56,10 @@ pub(crate) struct Stores {
 /// The objects that are waiting to be reconciled.
 #[derive(Default)]
 pub(crate) struct Queues {
-    pub(crate) streams: Arc<Queue<DeserializeGuard<Stream>>>,
-    pub(crate) subscriptions: Arc<Queue<DeserializeGuard<Subscription>>>,
+    pub(crate) streams: Arc<WorkQueue<DeserializeGuard<Stream>>>,
+    pub(crate) subscriptions: Arc<WorkQueue<DeserializeGuard<Subscription>>>,
     /// The namespaces whose `pyramid-bootstrap` may need an update.
-    pub(crate) namespaces: Arc<Queue<PartialObjectMeta<Namespace>>>,
+    pub(crate) namespaces: Arc<WorkQueue<PartialObjectMeta<Namespace>>>,
 }
 
 /// The set of deleted objects that the statistics controller has not cleaned up yet.
@@ -109,7 +109,7 @@ impl Cache {
             stores,
             queues: Queues::default(),
             declarations: DeclarationCache::default(),
-            retries: Retries::default(),
+            retries: RetryTracker::default(),
             deleted: DeletedObjects::default(),
             bootstraps: Mutex::default(),
         }
@@ -218,18 +218,18 @@ impl Cache {
 }
 
 /// A deduplicating work queue. It is bounded by the number of objects, so adding never blocks.
-pub(crate) struct Queue<K: Resource<DynamicType = ()>> {
+pub(crate) struct WorkQueue<K: Resource<DynamicType = ()>> {
     waiting: Mutex<HashSet<ObjectRef<K>>>,
     added: Notify,
 }
 
-impl<K: Resource<DynamicType = ()>> Default for Queue<K> {
+impl<K: Resource<DynamicType = ()>> Default for WorkQueue<K> {
     fn default() -> Self {
         Self { waiting: Mutex::default(), added: Notify::new() }
     }
 }
 
-impl<K: Resource<DynamicType = ()> + 'static> Queue<K> {
+impl<K: Resource<DynamicType = ()> + 'static> WorkQueue<K> {
     pub(crate) fn push(&self, object: ObjectRef<K>) {
         self.extend([object]);
     }
@@ -286,7 +286,7 @@ mod tests {
 
     #[tokio::test]
     async fn queue_deduplicates_objects() {
-        let queue = Arc::<Queue<ConfigMap>>::default();
+        let queue = Arc::<WorkQueue<ConfigMap>>::default();
         let [a, b] = ["a", "b"].map(|name| ObjectRef::<ConfigMap>::new(name).within("ns"));
         queue.extend([a.clone(), b.clone(), a.clone()]);
         let mut stream = pin!(Arc::clone(&queue).stream());

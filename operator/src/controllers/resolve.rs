@@ -14,14 +14,14 @@ use crate::controllers::cache::writers::WriterName;
 
 /// A source of Streams. They are shared instead of cloned because there may be thousands. A Stream
 /// that cannot be decoded counts as missing.
-pub(crate) trait Streams {
+pub(crate) trait StreamLookup {
     fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>>;
     fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>>;
 }
 
 /// The state of one resolved Stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedStream {
     /// The Stream's Writer, or `None` if it is not bound yet.
     pub(crate) writer: Option<WriterName>,
     /// Whether the Stream is declared in its Writer.
@@ -32,7 +32,7 @@ pub(crate) struct Resolved {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Resolution {
     /// The resolved Streams by namespace and name.
-    pub(crate) streams: BTreeMap<(String, String), Resolved>,
+    pub(crate) streams: BTreeMap<(String, String), ResolvedStream>,
     /// Referenced Streams that do not exist, as `namespace/name`.
     pub(crate) missing: BTreeSet<String>,
     /// Referenced Streams that do not permit this Subscription to read them.
@@ -62,7 +62,7 @@ impl Resolution {
 
 /// Returns the union of the referenced and the selected Streams. A Stream that is referenced both
 /// with and without its namespace counts once.
-pub(crate) fn resolve(subscription: &Subscription, streams: &impl Streams) -> Resolution {
+pub(crate) fn resolve(subscription: &Subscription, streams: &impl StreamLookup) -> Resolution {
     let own = subscription.namespace().unwrap_or_default();
     let mut resolution = Resolution::default();
     let named = subscription.spec.streams.iter().flatten();
@@ -98,10 +98,10 @@ pub(crate) fn resolve(subscription: &Subscription, streams: &impl Streams) -> Re
     resolution
 }
 
-fn resolved(stream: &Stream) -> Resolved {
+fn resolved(stream: &Stream) -> ResolvedStream {
     let writer = WriterName::bound_to(stream);
     let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
-    Resolved { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
+    ResolvedStream { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
 }
 
 /// Returns whether the Stream permits all of the Subscription's service accounts to read it. Any
@@ -123,7 +123,7 @@ fn permits(stream: &Stream, subscription: &Subscription) -> bool {
     accounts.contains(ANY_ACCOUNT) || names.is_some_and(|names| names.iter().all(is_listed))
 }
 
-impl Streams for Cache {
+impl StreamLookup for Cache {
     fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
         self.stream(namespace, name)
     }
@@ -137,9 +137,9 @@ impl Streams for Cache {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) struct Listed(pub(crate) Vec<Stream>);
+    pub(crate) struct StreamList(pub(crate) Vec<Stream>);
 
-    impl Streams for Listed {
+    impl StreamLookup for StreamList {
         fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
             self.of_namespace(namespace).into_iter().find(|stream| stream.name_any() == name)
         }
@@ -172,7 +172,7 @@ pub(crate) mod tests {
 
     #[test]
     fn named_and_selected_streams_are_merged() {
-        let streams = Listed(vec![
+        let streams = StreamList(vec![
             stream("shop", "orders", BOUND),
             stream("shop", "bills", BOUND),
             stream("shop", "other", BOUND),
@@ -191,7 +191,7 @@ pub(crate) mod tests {
     #[test]
     fn cross_namespace_stream_must_permit_all_accounts() {
         let resolve_with = |subscribers: &str, accounts: &str| {
-            let streams = Listed(vec![stream("web", "clicks", subscribers)]);
+            let streams = StreamList(vec![stream("web", "clicks", subscribers)]);
             let subscription = subscription(&format!(
                 "{{streams: [{{name: clicks, namespace: web}}] {accounts}}}"
             ));
@@ -214,7 +214,7 @@ pub(crate) mod tests {
     #[test]
     fn reports_missing_streams_and_multiple_writers() {
         let elsewhere = "{writerRef: {name: v, namespace: a}}";
-        let streams = Listed(vec![
+        let streams = StreamList(vec![
             stream("shop", "a", BOUND),
             stream("shop", "b", elsewhere),
             stream("shop", "c", "{}"),

@@ -20,9 +20,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::controllers::cache::declarations::{DeclarationState, ObjectKey};
-use crate::controllers::cache::retries::{Failure, retry_key};
+use crate::controllers::cache::retries::{FailureClass, retry_key};
 use crate::controllers::cache::writers::{Availability, WriterTarget};
-use crate::controllers::cache::{Cache, Queue};
+use crate::controllers::cache::{Cache, WorkQueue};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::kubernetes::MANAGER;
 use crate::metrics::Controller;
@@ -54,10 +54,10 @@ impl Error {
         move |source| Self::Kube { action: action.into(), source: Box::new(source) }
     }
 
-    pub(super) fn failure(&self) -> Failure {
+    pub(super) fn failure(&self) -> FailureClass {
         match self {
-            Self::Kube { source, .. } => Failure::from_api_error(source),
-            Self::Writer(error) => Failure::from_writer_error(error),
+            Self::Kube { source, .. } => FailureClass::from_api_error(source),
+            Self::Writer(error) => FailureClass::from_writer_error(error),
         }
     }
 }
@@ -65,7 +65,7 @@ impl Error {
 /// Reconciles the objects in `queue` until `shutdown`, and requeues failed ones with backoff.
 pub(super) async fn run<K>(
     cache: Arc<Cache>,
-    queue: Arc<Queue<K>>,
+    queue: Arc<WorkQueue<K>>,
     store: Store<K>,
     concurrency: u16,
     shutdown: CancellationToken,
@@ -110,15 +110,19 @@ pub(super) async fn track(
 
 /// The result of looking up an object's declaration in its Writer during this reconciliation.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Lookup {
+pub(super) enum DeclarationLookup {
     Pending,
     Done(DeclarationState),
     Failed(AdminError),
 }
 
-pub(super) async fn look_up(cache: &Cache, writer: &WriterTarget, name: &ObjectKey) -> Lookup {
+pub(super) async fn look_up(
+    cache: &Cache,
+    writer: &WriterTarget,
+    name: &ObjectKey,
+) -> DeclarationLookup {
     let known = cache.declarations.known(&cache.context.writers, writer, name).await;
-    known.map_or_else(Lookup::Failed, Lookup::Done)
+    known.map_or_else(DeclarationLookup::Failed, DeclarationLookup::Done)
 }
 
 pub(super) async fn report_drift(cache: &Cache, object: &impl Resource<DynamicType = ()>) {

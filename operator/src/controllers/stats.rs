@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use self::delivery::{Delivery, delivery, to_i64};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats};
-use crate::controllers::cache::retries::Failure;
+use crate::controllers::cache::retries::FailureClass;
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
 use crate::controllers::resolve::resolve;
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate, log_time};
@@ -57,12 +57,12 @@ type PusherReports = BTreeMap<WriterName, Option<Pushers>>;
 
 /// The group of Writers that one loop polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lane {
+enum PollGroup {
     Quick,
     Slow,
 }
 
-impl Lane {
+impl PollGroup {
     /// Returns the number of concurrent polls. A decoded response may take 50 MiB.
     fn concurrency(self) -> usize {
         match self {
@@ -83,9 +83,9 @@ struct PollState {
 }
 
 impl PollState {
-    fn lane(&self) -> Lane {
+    fn lane(&self) -> PollGroup {
         let is_slow = self.slow.is_some_and(|at| at.elapsed() < SLOW_LANE_PERIOD);
-        if is_slow { Lane::Slow } else { Lane::Quick }
+        if is_slow { PollGroup::Slow } else { PollGroup::Quick }
     }
 }
 
@@ -94,11 +94,11 @@ struct PollStates(Mutex<HashMap<WriterTarget, PollState>>);
 
 impl PollStates {
     /// Returns the Writers that belong to `lane`, and forgets those that no longer exist.
-    fn of_lane(&self, lane: Lane, mut bootstrapped: Vec<WriterTarget>) -> Vec<WriterTarget> {
+    fn of_lane(&self, lane: PollGroup, mut bootstrapped: Vec<WriterTarget>) -> Vec<WriterTarget> {
         let mut states = self.0.lock();
         states.retain(|writer, _| bootstrapped.contains(writer));
         bootstrapped
-            .retain(|writer| states.get(writer).map_or(Lane::Quick, PollState::lane) == lane);
+            .retain(|writer| states.get(writer).map_or(PollGroup::Quick, PollState::lane) == lane);
         bootstrapped
     }
 
@@ -115,8 +115,8 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
     tokio::select! {
         biased;
         () = shutdown.cancelled() => {}
-        () = poll_writers(&cache, &states, Lane::Quick, &sender) => {}
-        () = poll_writers(&cache, &states, Lane::Slow, &sender) => {}
+        () = poll_writers(&cache, &states, PollGroup::Quick, &sender) => {}
+        () = poll_writers(&cache, &states, PollGroup::Slow, &sender) => {}
         () = clean_up(&cache) => {}
         () = write_subscriptions(&cache, receiver.clone()) => {}
         () = write_writers(&cache, receiver.clone()) => {}
@@ -127,7 +127,7 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
 async fn poll_writers(
     cache: &Cache,
     states: &PollStates,
-    lane: Lane,
+    lane: PollGroup,
     sender: &watch::Sender<Arc<PusherReports>>,
 ) {
     let waits = cache.context.settings.waits;
@@ -139,7 +139,7 @@ async fn poll_writers(
         let bootstrapped = cache.bootstrapped();
         cache.declarations.retain(&bootstrapped);
         let writers = states.of_lane(lane, bootstrapped.clone());
-        if writers.is_empty() && lane == Lane::Slow {
+        if writers.is_empty() && lane == PollGroup::Slow {
             continue;
         }
         let responses: Vec<(WriterTarget, Option<_>)> = futures::stream::iter(writers)
@@ -164,12 +164,12 @@ async fn poll_writers(
 async fn poll_with_timeout(
     cache: &Cache,
     states: &PollStates,
-    lane: Lane,
+    lane: PollGroup,
     writer: &WriterTarget,
 ) -> Result<Option<Pushers>, Elapsed> {
     match lane {
-        Lane::Slow => Ok(poll_writer(cache, writer).await),
-        Lane::Quick => {
+        PollGroup::Slow => Ok(poll_writer(cache, writer).await),
+        PollGroup::Quick => {
             let polled = timeout(QUICK_POLL_TIMEOUT, Box::pin(poll_writer(cache, writer))).await;
             polled.inspect_err(|_elapsed| {
                 states.change(writer, |state| state.slow = Some(Instant::now()));
@@ -283,7 +283,7 @@ async fn clean_up_in(
     cache: &Cache,
     writer: &WriterTarget,
     name: ObjectKey,
-) -> Result<(), (Failure, Duration)> {
+) -> Result<(), (FailureClass, Duration)> {
     orphans::clean_up(cache, writer, &name).await.map_err(|error| {
         let failure = error.failure();
         let wait = cache.retries.failed(&cleanup_key(&name), failure);
@@ -297,14 +297,14 @@ async fn clean_up_in(
 /// first transient failure, because an unreachable server would fail for the rest too.
 async fn in_order<'a>(
     names: Vec<ObjectKey>,
-    clean_up: impl Fn(ObjectKey) -> BoxFuture<'a, Result<(), (Failure, Duration)>>,
+    clean_up: impl Fn(ObjectKey) -> BoxFuture<'a, Result<(), (FailureClass, Duration)>>,
 ) -> Vec<(ObjectKey, Duration)> {
     let mut pending = Vec::new();
     let mut names = names.into_iter();
     while let Some(name) = names.next() {
         let Err((failure, wait)) = clean_up(name.clone()).await else { continue };
         pending.push((name, wait));
-        if failure == Failure::Transient {
+        if failure == FailureClass::Transient {
             pending.extend(names.map(|name| (name, wait)));
             break;
         }
@@ -681,7 +681,7 @@ mod tests {
         let states = PollStates::default();
         let all = || vec![writer("quick"), writer("slow")];
         states.change(&writer("slow"), |state| state.slow = Some(Instant::now()));
-        let lanes = || [Lane::Quick, Lane::Slow].map(|lane| states.of_lane(lane, all()));
+        let lanes = || [PollGroup::Quick, PollGroup::Slow].map(|lane| states.of_lane(lane, all()));
         assert_eq!(lanes(), [vec![writer("quick")], vec![writer("slow")]]);
         advance(SLOW_LANE_PERIOD).await;
         assert_eq!(lanes(), [all(), vec![]]);
@@ -691,7 +691,7 @@ mod tests {
     async fn transient_failure_stops_cleanup_of_a_writer() {
         const WAIT: Duration = Duration::from_secs(7);
         let names = ["a", "b", "c"].map(|name| ObjectKey::stream("shop", name));
-        let tried = async |failure: Failure| {
+        let tried = async |failure: FailureClass| {
             let tried = Mutex::new(Vec::new());
             let pending = in_order(names.to_vec(), |name| {
                 let response = if name == names[1] { Err((failure, WAIT)) } else { Ok(()) };
@@ -703,8 +703,8 @@ mod tests {
         };
         let [_, b, c] = &names;
         let waits = |names: &[&ObjectKey]| names.iter().map(|&name| (name.clone(), WAIT)).collect();
-        assert_eq!(tried(Failure::Transient).await, (names[..2].to_vec(), waits(&[b, c])));
-        assert_eq!(tried(Failure::Permanent).await, (names.to_vec(), waits(&[b])));
+        assert_eq!(tried(FailureClass::Transient).await, (names[..2].to_vec(), waits(&[b, c])));
+        assert_eq!(tried(FailureClass::Permanent).await, (names.to_vec(), waits(&[b])));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Resource, ResourceExt};
-use pyramid_crds::condition::{ConditionStatus, Observation, find};
+use pyramid_crds::condition::{ConditionContext, ConditionStatus, find};
 use serde_json::{Map, Value, json};
 
 /// A condition without its generation and transition time.
@@ -115,7 +115,7 @@ fn changed<K: Resource<DynamicType = ()>>(
     now: Time,
 ) -> Option<Value> {
     let generation = current.object.meta().generation.unwrap_or_default();
-    let observation = Observation { previous: current.conditions, generation, now };
+    let observation = ConditionContext { previous: current.conditions, generation, now };
     let conditions: Vec<Condition> = update
         .desired
         .iter()

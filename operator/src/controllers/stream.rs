@@ -22,12 +22,12 @@ use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{Decision, Observed, Step, decide, known_id};
+use self::decide::{StreamAction, StreamDecision, StreamObservation, decide, known_id};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
-use crate::controllers::shell::{self, Error, Lookup};
+use crate::controllers::shell::{self, DeclarationLookup, Error};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::{BIND_MANAGER, MANAGER};
 use crate::metrics::Controller;
@@ -72,7 +72,7 @@ struct Reconciliation<'a> {
     name: ObjectKey,
     /// The availability of the bound Writer.
     availability: Availability,
-    lookup: Lookup,
+    lookup: DeclarationLookup,
     namespace_uid: Option<String>,
     objects_left: Option<u64>,
 }
@@ -88,7 +88,7 @@ impl<'a> Reconciliation<'a> {
             availability,
             namespace,
             name,
-            lookup: Lookup::Pending,
+            lookup: DeclarationLookup::Pending,
             namespace_uid: None,
             objects_left: None,
         }
@@ -102,22 +102,23 @@ impl<'a> Reconciliation<'a> {
         for _ in 0..STEPS_MAX {
             let decision = self.decide();
             match &decision.step {
-                Step::LookUp(writer) => {
+                StreamAction::LookUp(writer) => {
                     self.lookup = shell::look_up(self.cache, writer, &self.name).await;
                 }
-                Step::ReadNamespace => {
+                StreamAction::ReadNamespace => {
                     self.namespace_uid = Some(self.read_namespace_uid().await?);
                 }
-                Step::Put { writer, put, is_drift } => {
+                StreamAction::Put { writer, put, is_drift } => {
                     let done = self.put(writer, put, *is_drift).await;
                     self.refresh_lookup(writer, done).await;
                 }
-                Step::Open { writer, stream_id } | Step::Close { writer, stream_id } => {
-                    let closed = matches!(decision.step, Step::Close { .. });
+                StreamAction::Open { writer, stream_id }
+                | StreamAction::Close { writer, stream_id } => {
+                    let closed = matches!(decision.step, StreamAction::Close { .. });
                     let done = self.set_closed(writer, *stream_id, closed).await;
                     self.refresh_lookup(writer, done).await;
                 }
-                Step::Purge { writer, stream_id } => {
+                StreamAction::Purge { writer, stream_id } => {
                     // Persist the stream id first, because it is the only reference to the objects
                     // that remain in the bucket. Writing the status on every attempt would hide the
                     // last error and trigger another reconciliation immediately.
@@ -127,19 +128,19 @@ impl<'a> Reconciliation<'a> {
                     let done = self.purge(writer, *stream_id).await;
                     self.refresh_lookup(writer, done).await;
                 }
-                Step::Idle => {
+                StreamAction::Idle => {
                     self.write(&decision).await?;
                     // An idle Stream is woken by watch events, so a periodic resync is enough.
                     let resync = with_jitter(&retry_key(self.stream), 0, waits.resync());
                     return Ok(Action::requeue(self.availability.requeue_after(resync)));
                 }
-                Step::Requeue
-                | Step::Retry
-                | Step::Bind { .. }
-                | Step::CreateDefault(_)
-                | Step::AddFinalizer
-                | Step::RemoveFinalizer
-                | Step::ReleaseWithout(_) => {
+                StreamAction::Requeue
+                | StreamAction::Retry
+                | StreamAction::Bind { .. }
+                | StreamAction::CreateDefault(_)
+                | StreamAction::AddFinalizer
+                | StreamAction::RemoveFinalizer
+                | StreamAction::ReleaseWithout(_) => {
                     self.write(&decision).await?;
                     self.act(decision.step).await?;
                     break;
@@ -149,7 +150,7 @@ impl<'a> Reconciliation<'a> {
         Ok(Action::requeue(waits.progress()))
     }
 
-    fn decide(&self) -> Decision {
+    fn decide(&self) -> StreamDecision {
         let Self { cache, stream, namespace, .. } = self;
         let writers = cache.stores.writers.state();
         let writers: Vec<_> =
@@ -158,7 +159,7 @@ impl<'a> Reconciliation<'a> {
         let bound = WriterName::bound_to(stream).map(|name| name.to_string());
         let bootstrap = cache.bootstrap_of(namespace);
         let named = bootstrap.as_ref().and_then(|bootstrap| bootstrap.writer_of(&full_name));
-        decide(&Observed {
+        decide(&StreamObservation {
             stream,
             is_terminating: cache.is_terminating(namespace),
             namespace_uid: self.namespace_uid.as_deref(),
@@ -181,7 +182,7 @@ impl<'a> Reconciliation<'a> {
     async fn refresh_lookup(&mut self, writer: &WriterTarget, done: Result<(), AdminError>) {
         self.lookup = match done {
             Ok(()) => shell::look_up(self.cache, writer, &self.name).await,
-            Err(error) => Lookup::Failed(error),
+            Err(error) => DeclarationLookup::Failed(error),
         };
     }
 
@@ -192,10 +193,10 @@ impl<'a> Reconciliation<'a> {
         is_drift: bool,
     ) -> Result<(), AdminError> {
         let before = match &self.lookup {
-            Lookup::Done(known) => {
+            DeclarationLookup::Done(known) => {
                 known.declared.as_ref().map(|declared| declared.object.uid.clone())
             }
-            Lookup::Pending | Lookup::Failed(_) => None,
+            DeclarationLookup::Pending | DeclarationLookup::Failed(_) => None,
         };
         let replica = self.cache.replica(writer)?;
         let results = replica.put_streams(writer.cluster_id, vec![put.clone()]).await?;
@@ -244,7 +245,7 @@ impl<'a> Reconciliation<'a> {
         Ok(())
     }
 
-    async fn write(&self, decision: &Decision) -> Result<(), Error> {
+    async fn write(&self, decision: &StreamDecision) -> Result<(), Error> {
         let stream = self.stream;
         let status = stream.status.as_ref();
         let current = CurrentStatus {
@@ -262,30 +263,30 @@ impl<'a> Reconciliation<'a> {
         written.map(|_| ()).map_err(Error::kube("update status"))
     }
 
-    async fn act(&self, step: Step) -> Result<(), Error> {
+    async fn act(&self, step: StreamAction) -> Result<(), Error> {
         match step {
-            Step::Bind { writer, ignored } => self.bind(&writer, &ignored).await,
-            Step::CreateDefault(spec) => self.create_default(spec).await,
-            Step::AddFinalizer => self.patch_finalizers(true).await,
-            Step::RemoveFinalizer => self.patch_finalizers(false).await,
-            Step::ReleaseWithout(writer) => {
+            StreamAction::Bind { writer, ignored } => self.bind(&writer, &ignored).await,
+            StreamAction::CreateDefault(spec) => self.create_default(spec).await,
+            StreamAction::AddFinalizer => self.patch_finalizers(true).await,
+            StreamAction::RemoveFinalizer => self.patch_finalizers(false).await,
+            StreamAction::ReleaseWithout(writer) => {
                 if self.exists(&writer).await? {
                     return Ok(());
                 }
                 self.patch_finalizers(false).await
             }
-            Step::Retry => match &self.lookup {
-                Lookup::Failed(error) => Err(Error::Writer(error.clone())),
-                Lookup::Pending | Lookup::Done(_) => Ok(()),
+            StreamAction::Retry => match &self.lookup {
+                DeclarationLookup::Failed(error) => Err(Error::Writer(error.clone())),
+                DeclarationLookup::Pending | DeclarationLookup::Done(_) => Ok(()),
             },
-            Step::Idle
-            | Step::Requeue
-            | Step::LookUp(_)
-            | Step::ReadNamespace
-            | Step::Put { .. }
-            | Step::Open { .. }
-            | Step::Close { .. }
-            | Step::Purge { .. } => Ok(()),
+            StreamAction::Idle
+            | StreamAction::Requeue
+            | StreamAction::LookUp(_)
+            | StreamAction::ReadNamespace
+            | StreamAction::Put { .. }
+            | StreamAction::Open { .. }
+            | StreamAction::Close { .. }
+            | StreamAction::Purge { .. } => Ok(()),
         }
     }
 

@@ -16,14 +16,14 @@ use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{Decision, Observed, Step, decide};
+use self::decide::{SubscriptionAction, SubscriptionDecision, SubscriptionObservation, decide};
 use crate::controllers::bootstrap::route;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{Availability, WriterTarget};
 use crate::controllers::resolve::{Resolution, resolve};
-use crate::controllers::shell::{self, Error, Lookup};
+use crate::controllers::shell::{self, DeclarationLookup, Error};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::kubernetes::{MANAGER, STATS_MANAGER};
 use crate::metrics::Controller;
@@ -80,7 +80,7 @@ struct Reconciliation<'a> {
     /// The availability of the Writer that holds the Streams.
     availability: Availability,
     name: ObjectKey,
-    lookup: Lookup,
+    lookup: DeclarationLookup,
 }
 
 impl<'a> Reconciliation<'a> {
@@ -94,7 +94,7 @@ impl<'a> Reconciliation<'a> {
             resolution,
             bootstrapped: cache.bootstrapped(),
             name: ObjectKey::subscription(&namespace, &subscription.name_any()),
-            lookup: Lookup::Pending,
+            lookup: DeclarationLookup::Pending,
         }
     }
 
@@ -103,23 +103,25 @@ impl<'a> Reconciliation<'a> {
         for _ in 0..STEPS_MAX {
             let decision = self.decide();
             match &decision.step {
-                Step::LookUp(writer) => {
+                SubscriptionAction::LookUp(writer) => {
                     self.lookup = shell::look_up(self.cache, writer, &self.name).await;
                 }
-                Step::Put { writer, put, is_drift } => {
+                SubscriptionAction::Put { writer, put, is_drift } => {
                     self.lookup = match self.put(writer, put, *is_drift).await {
-                        Ok(()) => Lookup::Pending,
-                        Err(error) => Lookup::Failed(error),
+                        Ok(()) => DeclarationLookup::Pending,
+                        Err(error) => DeclarationLookup::Failed(error),
                     };
                 }
-                Step::Remove(writer) => {
+                SubscriptionAction::Remove(writer) => {
                     if let Err(error) = self.remove(writer).await {
-                        self.lookup = Lookup::Failed(error);
+                        self.lookup = DeclarationLookup::Failed(error);
                     }
                 }
-                Step::Idle | Step::Retry => {
+                SubscriptionAction::Idle | SubscriptionAction::Retry => {
                     self.write(&decision).await?;
-                    if let (Step::Retry, Lookup::Failed(error)) = (decision.step, self.lookup) {
+                    if let (SubscriptionAction::Retry, DeclarationLookup::Failed(error)) =
+                        (decision.step, self.lookup)
+                    {
                         return Err(Error::Writer(error));
                     }
                     let resync = with_jitter(&retry_key(self.subscription), 0, waits.resync());
@@ -131,7 +133,7 @@ impl<'a> Reconciliation<'a> {
         Ok(Action::requeue(waits.progress()))
     }
 
-    fn decide(&self) -> Decision {
+    fn decide(&self) -> SubscriptionDecision {
         let Self { cache, subscription, resolution, .. } = self;
         let writer = resolution.writer();
         let is_writer = |other: &&WriterTarget| Some(&other.name) == writer;
@@ -143,7 +145,7 @@ impl<'a> Reconciliation<'a> {
             bootstrap.as_ref().and_then(|bootstrap| bootstrap.subscriptions.get(&self.name.name));
         let wanted = writer.and_then(|writer| route(subscription, writer));
         let namespace_uid = cache.namespace_uid(&self.name.namespace);
-        decide(&Observed {
+        decide(&SubscriptionObservation {
             subscription,
             namespace_uid: &namespace_uid,
             resolution,
@@ -189,7 +191,7 @@ impl<'a> Reconciliation<'a> {
         Ok(())
     }
 
-    async fn write(&self, decision: &Decision) -> Result<(), Error> {
+    async fn write(&self, decision: &SubscriptionDecision) -> Result<(), Error> {
         let subscription = self.subscription;
         let status = subscription.status.as_ref();
         let conditions = status.map(|status| &*status.conditions).unwrap_or_default();

@@ -27,7 +27,7 @@ use kube::runtime::reflector::ObjectRef;
 use kube::{Api, Resource, ResourceExt};
 use parking_lot::Mutex;
 use pyramid_crds::condition::ConditionStatus::{False, True};
-use pyramid_crds::condition::{Observation, reasons, types};
+use pyramid_crds::condition::{ConditionContext, reasons, types};
 use pyramid_crds::{Writer, label};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Entropy, SystemEntropy};
@@ -40,7 +40,7 @@ use self::act::{AppliedChildren, Executor};
 use self::children::Parent;
 use self::error::Error;
 use self::observe::{LiveObjects, PassProgress, now};
-use self::plan::{Observed, StallReason, Step, WaitFor, plan};
+use self::plan::{ObservedState, StallReason, WaitReason, WriterAction, plan};
 use self::status::StatusInputs;
 use crate::context::Context;
 use crate::controllers::cache::retries;
@@ -75,7 +75,7 @@ struct ReconcilerState {
     applied: HashMap<ObjectRef<Writer>, Arc<AppliedChildren>>,
 }
 
-type Guarded = DeserializeGuard<Writer>;
+type GuardedWriter = DeserializeGuard<Writer>;
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(
@@ -84,7 +84,7 @@ pub(crate) async fn run(
     shutdown: CancellationToken,
 ) {
     let client = &context.client;
-    let mut controller = Controller::new(Api::<Guarded>::all(client.clone()), watch_config())
+    let mut controller = Controller::new(Api::<GuardedWriter>::all(client.clone()), watch_config())
         .with_config(controller::Config::default().concurrency(CONCURRENCY));
     let children = watch_config().labels(&format!("{}={}", label::MANAGED_BY, label::OPERATOR));
     for namespace in namespaces(&context.settings.writer_namespaces) {
@@ -145,7 +145,10 @@ where
     }
 }
 
-async fn reconcile(found: Arc<Guarded>, reconciler: Arc<Reconciler>) -> Result<Action, Error> {
+async fn reconcile(
+    found: Arc<GuardedWriter>,
+    reconciler: Arc<Reconciler>,
+) -> Result<Action, Error> {
     let (Some(namespace), name) = (found.namespace(), found.name_any()) else {
         return Ok(Action::await_change());
     };
@@ -168,7 +171,7 @@ async fn reconcile(found: Arc<Guarded>, reconciler: Arc<Reconciler>) -> Result<A
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
-fn error_policy(found: Arc<Guarded>, error: &Error, reconciler: Arc<Reconciler>) -> Action {
+fn error_policy(found: Arc<GuardedWriter>, error: &Error, reconciler: Arc<Reconciler>) -> Action {
     let name = found.name_any();
     let namespace = found.namespace().unwrap_or_default();
     let key = ObjectRef::new(&name).within(&namespace);
@@ -218,25 +221,30 @@ impl Reconciler {
             let live = Box::pin(observe::read(&self.context, &self.bound, parent)).await?;
             let observed = live.observed(parent, pass)?;
             let mut step = plan(&observed);
-            let is_eviction = matches!(step, Step::EvictPod { .. });
+            let is_eviction = matches!(step, WriterAction::EvictPod { .. });
             let _until_evicted = if is_eviction { Some(self.eviction.lock().await) } else { None };
             if is_eviction {
                 let is_pod_ready = observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
                 if is_pod_ready && let Some(writer) = self.blocker(&writer).await? {
-                    step = Step::Wait(WaitFor::Rollout { writer });
+                    step = WriterAction::Wait(WaitReason::Rollout { writer });
                 } else if is_pod_ready && !rollout::is_rolling(&writer) {
                     // Other Writers must see the rollout in the status before the Pod is evicted.
                     self.update_status(parent, &live, &observed, &step, key).await?;
                     continue;
                 }
             }
-            let is_final =
-                matches!(step, Step::Stall(_) | Step::Wait(_) | Step::Stable | Step::Deleted);
+            let is_final = matches!(
+                step,
+                WriterAction::Stall(_)
+                    | WriterAction::Wait(_)
+                    | WriterAction::Stable
+                    | WriterAction::Deleted
+            );
             if is_final {
                 self.update_status(parent, &live, &observed, &step, key).await?;
                 return Ok(self.requeue(&step));
             }
-            if matches!(step, Step::ApplyChildren | Step::ApplyTls) {
+            if matches!(step, WriterAction::ApplyChildren | WriterAction::ApplyTls) {
                 tracing::debug!(namespace, name, ?step, "executing Writer step");
             } else {
                 tracing::info!(namespace, name, ?step, "executing Writer step");
@@ -249,7 +257,7 @@ impl Reconciler {
                 // A step can fail for hours, for example while another webhook is down. Streams
                 // must not appear ready during that time if no replica leads.
                 if refused.is_some() || !(error.is_conflict() || observed.is_serving()) {
-                    let step = refused.map_or(step, Step::Stall);
+                    let step = refused.map_or(step, WriterAction::Stall);
                     let written = self.update_status(parent, &live, &observed, &step, key).await;
                     if let Err(write_error) = written {
                         let error = error_chain(&write_error);
@@ -268,12 +276,12 @@ impl Reconciler {
         &self,
         parent: Parent<'_>,
         live: &LiveObjects,
-        observed: &Observed,
-        step: &Step,
+        observed: &ObservedState,
+        step: &WriterAction,
         key: &ObjectRef<Writer>,
     ) -> Result<(), Error> {
         let Parent { writer, name, namespace } = parent;
-        if step == &Step::Deleted {
+        if step == &WriterAction::Deleted {
             self.forget(namespace, name, key);
             return Ok(());
         }
@@ -292,15 +300,19 @@ impl Reconciler {
     }
 
     /// Returns when to reconcile again if no watch event arrives.
-    fn requeue(&self, step: &Step) -> Action {
+    fn requeue(&self, step: &WriterAction) -> Action {
         let waits = self.context.settings.waits;
-        if step == &Step::Deleted {
+        if step == &WriterAction::Deleted {
             return Action::await_change();
         }
         // No watch reports changes in the reachability of the bucket, in referenced Secrets, or in
         // the rollout of another Writer, so idle Writers are polled.
-        let is_idle =
-            matches!(step, Step::Stable | Step::Stall(_) | Step::Wait(WaitFor::Rollout { .. }));
+        let is_idle = matches!(
+            step,
+            WriterAction::Stable
+                | WriterAction::Stall(_)
+                | WriterAction::Wait(WaitReason::Rollout { .. })
+        );
         let wait = if is_idle { waits.stats() } else { waits.progress() };
         Action::requeue(jittered(wait, &SystemEntropy))
     }
@@ -315,7 +327,7 @@ impl Reconciler {
         let generation = invalid.metadata.generation.unwrap_or_default();
         // The time must be stable, or each status update would trigger another one.
         let since = invalid.metadata.creation_timestamp.clone().unwrap_or_else(now);
-        let observation = Observation { previous: &[], generation, now: since };
+        let observation = ConditionContext { previous: &[], generation, now: since };
         let message = format!("Invalid spec: {}", invalid.error);
         let conditions = [(types::READY, False), (types::STALLED, True)].map(|(r#type, status)| {
             observation.condition(r#type, status, reasons::INVALID_SPEC, &*message)
@@ -327,7 +339,7 @@ impl Reconciler {
     /// Returns the Writer whose rollout must finish before a serving Pod of this one is evicted.
     async fn blocker(&self, writer: &Writer) -> Result<Option<WriterName>, Error> {
         let Context { client, settings, .. } = &*self.context;
-        let api = Api::<Guarded>::all(client.clone());
+        let api = Api::<GuardedWriter>::all(client.clone());
         let mut readable: Vec<Writer> = Vec::new();
         let mut page = ListParams::default().limit(PAGE_LEN);
         loop {

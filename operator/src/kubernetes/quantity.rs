@@ -6,6 +6,8 @@
 
 /// The maximum number of digits in a [`Quantity`]. The API server never writes more.
 const DIGITS_MAX: usize = 18;
+/// The number of fraction digits that [`bytes`] uses, so that a long fraction cannot overflow.
+const FRACTION_DIGITS_MAX: usize = 9;
 /// The number of billionths in one unit. Finer values are rounded up.
 const NANO: u128 = 1_000_000_000;
 
@@ -16,7 +18,8 @@ pub(crate) struct Quantity(u128);
 impl Quantity {
     /// Parses a quantity. Returns `None` if it is malformed or too large.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (digits, fraction_divisor, suffix) = split(text)?;
+        let (whole, fraction, suffix) = split(text)?;
+        let (digits, fraction_divisor) = join_digits(whole, fraction)?;
         if digits.len() > DIGITS_MAX {
             return None;
         }
@@ -35,23 +38,31 @@ impl Quantity {
     }
 }
 
-/// Parses a size such as `10Gi` as bytes, rounding down.
+/// Parses a size such as `10Gi` as bytes, rounding down. Fraction digits after the ninth are
+/// ignored.
 ///
 /// Returns `None` if the size is malformed, exceeds a `u64` or has a fractional unit such as `m`,
 /// which in a size is almost certainly a mistake.
 pub(crate) fn bytes(text: &str) -> Option<u64> {
-    let (digits, fraction_divisor, suffix) = split(text)?;
+    let (whole, fraction, suffix) = split(text)?;
+    let fraction = fraction.get(..FRACTION_DIGITS_MAX).unwrap_or(fraction);
+    let (digits, fraction_divisor) = join_digits(whole, fraction)?;
     let (multiplier, 1) = scale(suffix)? else { return None };
     u64::try_from(digits.parse::<u128>().ok()?.checked_mul(multiplier)? / fraction_divisor).ok()
 }
 
-/// Splits a quantity into its digits, the divisor that the decimal point implies, and its suffix.
-fn split(text: &str) -> Option<(String, u128, &str)> {
+/// Splits a quantity into its whole digits, its fraction digits and its suffix.
+fn split(text: &str) -> Option<(&str, &str, &str)> {
     let number_len = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, suffix) = text.split_at_checked(number_len)?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    (!fraction.contains('.')).then_some((whole, fraction, suffix))
+}
+
+/// Returns the digits without the decimal point, and the divisor that the point implies.
+fn join_digits(whole: &str, fraction: &str) -> Option<(String, u128)> {
     let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    Some((format!("{whole}{fraction}"), divisor, suffix))
+    Some((format!("{whole}{fraction}"), divisor))
 }
 
 /// Returns the multiplier and the divisor for a suffix.
@@ -153,6 +164,14 @@ mod tests {
         ] {
             assert_eq!(bytes(text), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn size_fraction_is_truncated_to_nine_digits() {
+        assert_eq!(bytes("1.000000001E"), Some(1_000_000_001_000_000_000));
+        assert_eq!(bytes("1.0000000019E"), Some(1_000_000_001_000_000_000));
+        assert_eq!(bytes(&format!("1.5{}Gi", "0".repeat(50))), Some(3 << 29));
+        assert_eq!(bytes("1.0000000000.1Gi"), None);
     }
 
     #[test]

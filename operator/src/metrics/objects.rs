@@ -39,7 +39,7 @@ const SUBSCRIPTION_TYPES: &[&str] =
     &[types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::DELIVERING, types::STALLED];
 
 /// An object that fails to deserialize is still counted.
-type Guarded<K> = DeserializeGuard<K>;
+type GuardedObject<K> = DeserializeGuard<K>;
 
 /// The status of each condition type of one object.
 type Statuses = Vec<(&'static str, ConditionStatus)>;
@@ -50,9 +50,9 @@ pub(crate) struct ObjectMetrics(Arc<Mutex<Option<Caches>>>);
 
 /// The leader's cluster-wide caches.
 pub(crate) struct Caches {
-    pub(crate) writers: Store<Guarded<Writer>>,
-    pub(crate) streams: Store<Guarded<Stream>>,
-    pub(crate) subscriptions: Store<Guarded<Subscription>>,
+    pub(crate) writers: Store<GuardedObject<Writer>>,
+    pub(crate) streams: Store<GuardedObject<Stream>>,
+    pub(crate) subscriptions: Store<GuardedObject<Subscription>>,
 }
 
 impl fmt::Debug for ObjectMetrics {
@@ -70,7 +70,7 @@ impl ObjectMetrics {
 
 impl Collector for ObjectMetrics {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        let summary = self.0.lock().as_ref().map(Summary::of).unwrap_or_default();
+        let summary = self.0.lock().as_ref().map(ObjectSummary::of).unwrap_or_default();
         summary.write(scrape)
     }
 }
@@ -85,13 +85,13 @@ struct WriterSummary {
 }
 
 #[derive(Default)]
-struct Summary {
+struct ObjectSummary {
     writers: Vec<WriterSummary>,
     /// The number of objects by kind, condition type and status.
     objects: BTreeMap<(&'static str, &'static str, &'static str), i64>,
 }
 
-impl Summary {
+impl ObjectSummary {
     fn of(caches: &Caches) -> Self {
         let mut summary = Self::default();
         summary.count("Writer", WRITER_TYPES, &caches.writers, writer_conditions);
@@ -117,7 +117,7 @@ impl Summary {
         &mut self,
         kind: &'static str,
         types: &[&'static str],
-        store: &Store<Guarded<K>>,
+        store: &Store<GuardedObject<K>>,
         conditions: impl Fn(&K) -> Option<&[Condition]>,
     ) where
         K: Resource<DynamicType = ()> + Clone + 'static,
@@ -190,7 +190,7 @@ fn writer_conditions(writer: &Writer) -> Option<&[Condition]> {
 /// Returns the status of each condition type of an object.
 fn object_statuses<K>(
     types: &[&'static str],
-    object: &Guarded<K>,
+    object: &GuardedObject<K>,
     conditions: impl Fn(&K) -> Option<&[Condition]>,
 ) -> Statuses {
     match &object.0 {
@@ -223,7 +223,7 @@ fn undecodable_statuses(types: &[&'static str]) -> Statuses {
     types.iter().map(|r#type| (*r#type, status(*r#type))).collect()
 }
 
-fn summarize(guarded: &Guarded<Writer>, statuses: Statuses) -> WriterSummary {
+fn summarize(guarded: &GuardedObject<Writer>, statuses: Statuses) -> WriterSummary {
     let writer = guarded.0.as_ref().ok();
     let ready = writer.and_then(|writer| writer.status.as_ref()?.ready_replicas);
     WriterSummary {
@@ -266,7 +266,7 @@ mod tests {
             "spec": {}, "status": {"conditions": conditions(statuses)}})
     }
 
-    fn store<K>(objects: &[Value]) -> Store<Guarded<K>>
+    fn store<K>(objects: &[Value]) -> Store<GuardedObject<K>>
     where
         K: Resource<DynamicType = ()> + Clone + DeserializeOwned + 'static,
     {

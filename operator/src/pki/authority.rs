@@ -25,7 +25,7 @@ use kube::{Api, Client};
 use pyramid_crds::{Writer, label};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy};
-use pyramid_tls::authority::{self, Damaged};
+use pyramid_tls::authority::{self, InvalidCaError};
 use pyramid_tls::{Authority, bundle};
 use serde_json::json;
 use tokio::sync::watch;
@@ -76,7 +76,7 @@ pub enum Error {
     },
     /// The key or certificate is invalid, and the Secret must be restored.
     #[error("load the Secret {SECRET}")]
-    Damaged(#[source] Damaged),
+    Damaged(#[source] InvalidCaError),
     /// A key is missing, and the Secret must be restored.
     #[error("the Secret {SECRET} has no {key}; restore it from a backup")]
     Incomplete {
@@ -110,7 +110,7 @@ impl Error {
 
 /// The contents of the CA Secret.
 #[derive(Debug)]
-pub struct Trust {
+pub struct CaSecretData {
     /// The CA that signs certificates.
     pub authority: Authority,
     /// The PEM trust bundle. It holds one root certificate, or two during a CA rotation.
@@ -119,8 +119,8 @@ pub struct Trust {
     pub trust_domain: String,
 }
 
-impl Trust {
-    /// Creates a `Trust` in which `authority` is the only root.
+impl CaSecretData {
+    /// Creates a `CaSecretData` in which `authority` is the only root.
     #[must_use]
     pub fn of(authority: Authority) -> Self {
         let bundle_pem = authority.bundle_pem().to_owned();
@@ -174,12 +174,12 @@ pub async fn load_or_create(
     settings: &Settings,
     clock: &dyn Clock,
     entropy: &dyn Entropy,
-) -> Result<Trust, Error> {
+) -> Result<CaSecretData, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let action = "read the Secret pyramid-ca";
     let found = secrets.get_opt(SECRET).await.map_err(Error::api(action))?;
     if let Some(secret) = found {
-        let trust = Trust::read(&secret, settings)?;
+        let trust = CaSecretData::read(&secret, settings)?;
         if let Some(valid_from) = trust.authority.valid_from(clock) {
             tracing::warn!(
                 "the CA in the Secret {SECRET} was created while the clock was more than a year \
@@ -189,7 +189,7 @@ pub async fn load_or_create(
         }
         return Ok(trust);
     }
-    if let Some(Evidence { place, removal }) = evidence(client, namespace, settings).await? {
+    if let Some(PriorCaEvidence { place, removal }) = evidence(client, namespace, settings).await? {
         return Err(Error::Gone { evidence: place, removal });
     }
     let trust_domain = new_trust_domain(settings, entropy);
@@ -199,12 +199,12 @@ pub async fn load_or_create(
     match secrets.create(&params, &secret_of(&authority)).await {
         Ok(_) => {
             tracing::info!(trust_domain, "created a new CA in the Secret {SECRET}; back it up");
-            Ok(Trust::of(authority))
+            Ok(CaSecretData::of(authority))
         }
         // Another replica won the race, so use its CA.
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
             let secret = secrets.get(SECRET).await.map_err(Error::api(action))?;
-            Trust::read(&secret, settings)
+            CaSecretData::read(&secret, settings)
         }
         Err(error) => Err(Error::api("create the Secret pyramid-ca")(error)),
     }
@@ -236,7 +236,7 @@ fn secret_of(authority: &Authority) -> Secret {
 
 /// An object left over from an earlier CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Evidence {
+struct PriorCaEvidence {
     /// A description of the object.
     place: String,
     /// Instructions for removing the object.
@@ -249,7 +249,7 @@ async fn evidence(
     client: &Client,
     namespace: &str,
     settings: &Settings,
-) -> Result<Option<Evidence>, Error> {
+) -> Result<Option<PriorCaEvidence>, Error> {
     if let Some(evidence) = find_writer_secret(client, namespace, settings).await? {
         return Ok(Some(evidence));
     }
@@ -267,7 +267,7 @@ async fn find_writer_secret(
     client: &Client,
     namespace: &str,
     settings: &Settings,
-) -> Result<Option<Evidence>, Error> {
+) -> Result<Option<PriorCaEvidence>, Error> {
     let action = "check for existing Writer certificates";
     let writers = Api::<Writer>::all(client.clone()).list_metadata(&ListParams::default()).await;
     let writers = match writers {
@@ -284,7 +284,7 @@ async fn find_writer_secret(
         let name = format!("{}{WRITER_SECRET_SUFFIX}", writer.metadata.name.unwrap_or_default());
         let secrets: Api<Secret> = Api::namespaced(client.clone(), &place);
         if secrets.get_opt(&name).await.map_err(Error::api(action))?.is_some() {
-            return Ok(Some(Evidence {
+            return Ok(Some(PriorCaEvidence {
                 place: format!("the Secret {place}/{name}"),
                 removal: format!("`kubectl delete secret --namespace {place} {name}`"),
             }));
@@ -299,11 +299,11 @@ pub(crate) fn has_root(webhook: &MutatingWebhook) -> bool {
 }
 
 /// Returns evidence if the webhook configuration already has a CA bundle.
-fn root_in(configuration: Option<&MutatingWebhookConfiguration>) -> Option<Evidence> {
+fn root_in(configuration: Option<&MutatingWebhookConfiguration>) -> Option<PriorCaEvidence> {
     let webhooks = configuration.and_then(|it| it.webhooks.as_deref()).unwrap_or_default();
     let at = webhooks.iter().position(has_root)?;
     let patch = json!([{"op": "remove", "path": format!("/webhooks/{at}/clientConfig/caBundle")}]);
-    Some(Evidence {
+    Some(PriorCaEvidence {
         place: format!("the caBundle of MutatingWebhookConfiguration {WEBHOOK}"),
         removal: format!(
             "`helm uninstall` of this release and `helm install` again, or `kubectl patch \
@@ -317,7 +317,7 @@ pub async fn watch(
     client: Client,
     namespace: String,
     settings: Settings,
-    trust: watch::Sender<Arc<Trust>>,
+    trust: watch::Sender<Arc<CaSecretData>>,
     shutdown: CancellationToken,
 ) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
@@ -345,8 +345,8 @@ pub async fn watch(
     }
 }
 
-fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<Trust>>) {
-    match Trust::read(secret, settings) {
+fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<CaSecretData>>) {
+    match CaSecretData::read(secret, settings) {
         Ok(new) => {
             let is_new = trust.send_if_modified(|current| {
                 let is_new = !current.is_same(&new);
@@ -385,7 +385,7 @@ mod tests {
     }
 
     fn read(secret: &Secret, settings: &Settings) -> Result<String, String> {
-        let trust = Trust::read(secret, settings).map_err(|error| error_chain(&error))?;
+        let trust = CaSecretData::read(secret, settings).map_err(|error| error_chain(&error))?;
         Ok(trust.trust_domain)
     }
 
@@ -395,9 +395,9 @@ mod tests {
 
     #[test]
     fn secret_round_trips() {
-        let generated = Trust::of(authority());
+        let generated = CaSecretData::of(authority());
         let secret = secret_of(&generated.authority);
-        assert!(Trust::read(&secret, &settings("")).unwrap().is_same(&generated));
+        assert!(CaSecretData::read(&secret, &settings("")).unwrap().is_same(&generated));
         // The Secret has no owner, so garbage collection never deletes it.
         let labels = [
             ("app.kubernetes.io/managed-by", "pyramid-operator"),
@@ -469,7 +469,7 @@ mod tests {
         let none = [MutatingWebhookConfiguration::default(), configuration(&[None, Some("")])];
         assert_eq!(root_in(None), None);
         assert_eq!(none.iter().find_map(|it| root_in(Some(it))), None);
-        let Evidence { place, removal } =
+        let PriorCaEvidence { place, removal } =
             root_in(Some(&configuration(&[None, Some("root")]))).unwrap();
         assert_eq!(place, "the caBundle of MutatingWebhookConfiguration pyramid-sidecar-injector");
         let expected = "`helm uninstall` of this release and `helm install` again, or `kubectl \
@@ -492,25 +492,25 @@ mod tests {
         let (old, new) = (authority(), authority());
         let mut secret = secret_of(&new);
         let settings = Settings::for_tests();
-        let alone = Trust::read(&secret, &settings).unwrap();
+        let alone = CaSecretData::read(&secret, &settings).unwrap();
         assert_eq!(bundle::fingerprints(&alone.bundle_pem).unwrap().len(), 1);
         let previous = ByteString(old.bundle_pem().as_bytes().to_vec());
         secret.data.as_mut().unwrap().insert("previous.crt".to_owned(), previous);
-        let both = Trust::read(&secret, &settings).unwrap();
+        let both = CaSecretData::read(&secret, &settings).unwrap();
         let expected = bundle::join(&[new.bundle_pem(), old.bundle_pem()]).unwrap();
         assert_eq!(both.bundle_pem, expected);
         assert!(!both.is_same(&alone));
         assert_eq!(both.authority.bundle_pem(), new.bundle_pem());
         let junk = ByteString(b"junk".to_vec());
         secret.data.as_mut().unwrap().insert("next.crt".to_owned(), junk);
-        assert!(matches!(Trust::read(&secret, &settings), Ok(_) | Err(Error::Bundle(_))));
+        assert!(matches!(CaSecretData::read(&secret, &settings), Ok(_) | Err(Error::Bundle(_))));
     }
 
     #[test]
     fn invalid_secret_update_is_ignored() {
         let (old, new) = (authority(), authority());
         let settings = Settings::for_tests();
-        let (sender, mut trust) = watch::channel(Arc::new(Trust::of(old)));
+        let (sender, mut trust) = watch::channel(Arc::new(CaSecretData::of(old)));
         apply_update(&secret_of(&new), &settings, &sender);
         assert!(trust.has_changed().unwrap());
         assert_eq!(trust.borrow_and_update().authority.bundle_pem(), new.bundle_pem());

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, ParseSpiffeIdError, SpiffeId};
-use pyramid_tls::authority::{self, Issued, Request, Usage};
+use pyramid_tls::authority::{self, IssuedCertificate, LeafUsage, Request};
 use pyramid_tls::{Tls, write_directory};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::pki::authority::Trust;
+use crate::pki::authority::CaSecretData;
 use crate::settings::Settings;
 
 /// The name of the Service for the webhook and the issuer.
@@ -52,7 +52,7 @@ pub(crate) struct Location<'a> {
 /// Issues a certificate and loads it. Blocks while writing and reading three small files.
 pub(crate) fn open(
     location: Location<'_>,
-    trust: &Trust,
+    trust: &CaSecretData,
     settings: &Settings,
     clock: Arc<dyn Clock>,
 ) -> Result<Tls, Error> {
@@ -62,19 +62,19 @@ pub(crate) fn open(
 
 fn write(
     Location { directory, namespace }: Location<'_>,
-    trust: &Trust,
+    trust: &CaSecretData,
     settings: &Settings,
     clock: &dyn Clock,
 ) -> Result<(), Error> {
     let host = format!("{SERVICE}.{namespace}.svc");
     let request = Request {
         identity: SpiffeId::operator(&trust.trust_domain).map_err(Error::Identity)?,
-        usage: Usage::ServerAndClient,
+        usage: LeafUsage::ServerAndClient,
         dns_names: vec![format!("{host}.{}", settings.cluster_domain), host],
         ip_addresses: Vec::new(),
         life: Duration::from_secs(settings.pki.operator_lifetime_seconds.into()),
     };
-    let issued: Issued = trust.authority.issue(&request, clock).map_err(Error::Issue)?;
+    let issued: IssuedCertificate = trust.authority.issue(&request, clock).map_err(Error::Issue)?;
     write_directory(directory, &issued, &trust.bundle_pem).map_err(Error::Write)
 }
 
@@ -82,7 +82,7 @@ fn write(
 pub(crate) async fn renew_periodically(
     tls: Tls,
     namespace: String,
-    mut trust: watch::Receiver<Arc<Trust>>,
+    mut trust: watch::Receiver<Arc<CaSecretData>>,
     settings: Settings,
     clock: Arc<dyn Clock>,
     shutdown: CancellationToken,
@@ -118,7 +118,7 @@ pub(crate) async fn renew_periodically(
 async fn renew(
     tls: &Tls,
     namespace: &str,
-    trust: Arc<Trust>,
+    trust: Arc<CaSecretData>,
     settings: Settings,
     clock: &Arc<dyn Clock>,
 ) -> Result<(), Error> {
@@ -160,7 +160,7 @@ mod tests {
             Authority::generate("test.local", 100 * DAY, &*self.clock).unwrap()
         }
 
-        fn open(&self, trust: &Trust) -> Tls {
+        fn open(&self, trust: &CaSecretData) -> Tls {
             let location =
                 Location { directory: self.directory.path(), namespace: "pyramid-system" };
             open(location, trust, &self.settings, self.clock.clone()).unwrap()
@@ -170,12 +170,12 @@ mod tests {
     #[test]
     fn certificate_names_the_operator_and_its_service() {
         let fixture = Fixture::new();
-        let trust = Trust::of(fixture.authority());
+        let trust = CaSecretData::of(fixture.authority());
         let tls = fixture.open(&trust);
         let read = |name: &str| std::fs::read(fixture.directory.path().join(name)).unwrap();
         let leaf =
             trust.authority.recognize(&read("tls.key"), &read("tls.crt"), &*fixture.clock).unwrap();
-        let expected = authority::Recognized {
+        let expected = authority::RecognizedLeaf {
             identity: SpiffeId::operator("test.local").unwrap(),
             dns_names: vec![
                 "pyramid-operator.pyramid-system.svc.cluster.local".to_owned(),
@@ -201,7 +201,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn renews_on_schedule_clock_change_and_new_root() {
         let fixture = Fixture::new();
-        let old = Trust::of(fixture.authority());
+        let old = CaSecretData::of(fixture.authority());
         let tls = fixture.open(&old);
         let first = tls.status().serial;
         let old_root = old.bundle_pem.clone();
@@ -229,9 +229,9 @@ mod tests {
         fixture.clock.set_seconds(0);
         let second = serial_other_than(&tls, &second).await;
 
-        let new = Trust::of(fixture.authority());
+        let new = CaSecretData::of(fixture.authority());
         let both = bundle::join(&[&old_root, &new.bundle_pem]).unwrap();
-        sender.send_replace(Arc::new(Trust { bundle_pem: both.clone(), ..new }));
+        sender.send_replace(Arc::new(CaSecretData { bundle_pem: both.clone(), ..new }));
         serial_other_than(&tls, &second).await;
         let digest = hex::encode(bundle::digest(&both).unwrap());
         assert_eq!(tls.status().bundle_sha256, digest);

@@ -29,11 +29,11 @@ use kube::{Api, Client};
 use parking_lot::Mutex;
 use pyramid_protocol::bootstrap::ISSUER_AUDIENCE;
 use pyramid_protocol::fair_limit::{FairLimit, Permit};
-use pyramid_protocol::net::{self, Accept, Age, Peer};
+use pyramid_protocol::net::{self, Accept, ConnectionAge, Peer};
 use pyramid_protocol::pb::v1::issuer_server::{self, IssuerServer};
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
 use pyramid_protocol::{Clock, SpiffeId};
-use pyramid_tls::authority::{self, IssuedChain, Usage};
+use pyramid_tls::authority::{self, IssuedChain, LeafUsage};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -44,13 +44,13 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
 use self::error::{Error, RECEIVE_TIMEOUT, REQUEST_BYTES_MAX};
-use self::holder::{Grant, Holder, grant};
+use self::holder::{Grant, TokenHolder, grant};
 use crate::kubernetes::error_message;
 use crate::metrics::{IssueOutcome, Metrics};
-use crate::pki::authority::Trust;
+use crate::pki::authority::CaSecretData;
 use crate::settings::Pki;
 
-pub use self::access::{Access, Watch};
+pub use self::access::{AccessCache, Watch};
 
 /// The number of complete requests that are processed concurrently; each causes two API requests. A
 /// request above the limit is refused, or evicts the oldest request of an address that has more in
@@ -70,9 +70,9 @@ pub struct Issuer {
     /// The client for token reviews and Pod lookups.
     pub client: Client,
     /// The signing CA and the current trust bundle.
-    pub trust: watch::Receiver<Arc<Trust>>,
+    pub trust: watch::Receiver<Arc<CaSecretData>>,
     /// The access lists of all Streams and Subscriptions.
-    pub access: Access,
+    pub access: AccessCache,
     /// The certificate lifetimes.
     pub lifetimes: Pki,
     /// The clock for certificate validity.
@@ -94,7 +94,7 @@ pub async fn serve(
     let metrics = issuer.metrics.clone();
     let (limit, requests) = (RateLimiter::default(), FairLimit::new(REQUESTS_MAX));
     let service = IssuerServer::new(IssuerService { issuer, limit, requests });
-    let incoming = net::incoming_limited(accept, Age::default(), CONNECTIONS_MAX);
+    let incoming = net::incoming_limited(accept, ConnectionAge::default(), CONNECTIONS_MAX);
     net::server()
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
@@ -183,7 +183,7 @@ impl IssuerService {
         // Read the UID before the review. The review then proves that the account existed
         // afterwards, so it belongs to this namespace and not to a deleted one with the same name.
         let namespace_uid = self.issuer.namespace_uid(namespace).await?;
-        let holder = Holder::read(self.issuer.review(token).await?)?;
+        let holder = TokenHolder::read(self.issuer.review(token).await?)?;
         if holder.namespace != namespace {
             let reason =
                 "its namespace differs from the one that the API server reports".to_owned();
@@ -219,7 +219,7 @@ impl Issuer {
 
     /// Determines which certificate the token holder may get. The Pod is read directly rather than
     /// from a cache, because the token of a deleted Pod passes review for a few more seconds.
-    async fn authorize(&self, holder: &Holder) -> Result<Grant, Error> {
+    async fn authorize(&self, holder: &TokenHolder) -> Result<Grant, Error> {
         let pod = match &holder.pod {
             None => None,
             Some(bound) => {
@@ -232,7 +232,7 @@ impl Issuer {
 
     fn issue(
         &self,
-        holder: &Holder,
+        holder: &TokenHolder,
         namespace_uid: &str,
         grant: Grant,
         csr_pem: &str,
@@ -251,14 +251,14 @@ impl Issuer {
 }
 
 /// Decides on a grant, based on the current state of the holder's Pod or on the access lists.
-fn decide(holder: &Holder, pod: Option<&Pod>, access: &Access) -> Result<Grant, Error> {
+fn decide(holder: &TokenHolder, pod: Option<&Pod>, access: &AccessCache) -> Result<Grant, Error> {
     if let Some(grant) = grant(holder, pod)? {
         return Ok(grant);
     }
     if !access.is_ready() {
         return Err(Error::NotReady);
     }
-    let Holder { namespace, account, .. } = holder;
+    let TokenHolder { namespace, account, .. } = holder;
     if access.allows(namespace, account) {
         return Ok(Grant::Unbound);
     }
@@ -267,10 +267,10 @@ fn decide(holder: &Holder, pod: Option<&Pod>, access: &Access) -> Result<Grant, 
 
 /// Issues the certificate for an authorized holder.
 fn issue_certificate(
-    trust: &Trust,
+    trust: &CaSecretData,
     lifetimes: Pki,
     clock: &dyn Clock,
-    Holder { namespace, account, .. }: &Holder,
+    TokenHolder { namespace, account, .. }: &TokenHolder,
     namespace_uid: &str,
     grant: Grant,
     csr_pem: &str,
@@ -288,7 +288,7 @@ fn issue_certificate(
     };
     let request = authority::Request {
         identity,
-        usage: Usage::Client,
+        usage: LeafUsage::Client,
         dns_names: vec![authority::namespace_uid_name(namespace_uid)],
         ip_addresses: Vec::new(),
         life: Duration::from_secs(lifetime_seconds.into()),
@@ -451,19 +451,19 @@ mod tests {
     ";
 
     /// Returns access lists that include no service account.
-    fn closed() -> Access {
-        Access::filled(Vec::new(), Vec::new())
+    fn closed() -> AccessCache {
+        AccessCache::filled(Vec::new(), Vec::new())
     }
 
     /// Returns access lists that include every service account in `shop`.
-    fn open() -> Access {
+    fn open() -> AccessCache {
         let stream = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Stream",
             "metadata": {"namespace": "shop", "name": "orders"},
             "spec": {},
         });
-        Access::filled(vec![serde_json::from_value(stream).unwrap()], Vec::new())
+        AccessCache::filled(vec![serde_json::from_value(stream).unwrap()], Vec::new())
     }
 
     /// Returns whether the certificate contains `text`.
@@ -480,18 +480,18 @@ mod tests {
         (left_ms + 1_800_000) / 3_600_000
     }
 
-    fn trust() -> Trust {
-        Trust::of(Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap())
+    fn trust() -> CaSecretData {
+        CaSecretData::of(Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap())
     }
 
-    fn unbound() -> Holder {
-        Holder { namespace: "shop".to_owned(), account: "web".to_owned(), pod: None }
+    fn unbound() -> TokenHolder {
+        TokenHolder { namespace: "shop".to_owned(), account: "web".to_owned(), pod: None }
     }
 
     /// Returns a holder that is bound to the Pod `web-0`.
-    fn bound() -> Holder {
+    fn bound() -> TokenHolder {
         let pod = Some(BoundPod { name: "web-0".to_owned(), uid: "uid-1".to_owned() });
-        Holder { pod, ..unbound() }
+        TokenHolder { pod, ..unbound() }
     }
 
     fn pod(annotations: &[&str]) -> Pod {
@@ -505,7 +505,7 @@ mod tests {
     }
 
     fn issue_with(
-        trust: &Trust,
+        trust: &CaSecretData,
         grant: Grant,
         csr: &str,
     ) -> Result<(IssueOutcome, IssueResponse), Error> {
@@ -561,10 +561,10 @@ mod tests {
         let cases = [
             (open(), Ok(Grant::Unbound)),
             (closed(), Err(not_authorized.to_owned())),
-            (Access::unsynced(), Err(not_read.to_owned())),
+            (AccessCache::unsynced(), Err(not_read.to_owned())),
         ];
         for (access, expected) in cases {
-            let decided = |holder: &Holder, pod: Option<&Pod>| {
+            let decided = |holder: &TokenHolder, pod: Option<&Pod>| {
                 decide(holder, pod, &access).map_err(|error| error.to_string())
             };
             assert_eq!(decided(&bound(), Some(&annotated)), Ok(Grant::Pod));

@@ -43,9 +43,9 @@ enum WriteMode {
 /// A flag that is set once the webhook configuration has a bundle or turns out not to exist. It is
 /// never cleared, because an unready replica would also stop issuing certificates. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BundleReady(Arc<AtomicBool>);
+pub(crate) struct BundleReadyFlag(Arc<AtomicBool>);
 
-impl BundleReady {
+impl BundleReadyFlag {
     pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -92,18 +92,22 @@ fn patch(
 
 /// Replaces outdated bundles until `shutdown`. Only the leader runs this.
 pub(crate) async fn run(context: Arc<Context>, shutdown: CancellationToken) {
-    reconcile(context, WriteMode::Replace, BundleReady::default(), shutdown).await;
+    reconcile(context, WriteMode::Replace, BundleReadyFlag::default(), shutdown).await;
 }
 
 /// Fills in missing bundles until `shutdown`, and sets `filled` once none is missing.
-pub(crate) async fn fill(context: Arc<Context>, filled: BundleReady, shutdown: CancellationToken) {
+pub(crate) async fn fill(
+    context: Arc<Context>,
+    filled: BundleReadyFlag,
+    shutdown: CancellationToken,
+) {
     reconcile(context, WriteMode::Fill, filled, shutdown).await;
 }
 
 async fn reconcile(
     context: Arc<Context>,
     mode: WriteMode,
-    filled: BundleReady,
+    filled: BundleReadyFlag,
     shutdown: CancellationToken,
 ) {
     if !context.settings.writes_webhook_bundle {

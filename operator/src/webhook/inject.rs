@@ -44,14 +44,14 @@ const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-
 /// The result for an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Injection {
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: InjectionOutcome,
     /// The admission warnings for the client that creates the Pod.
     pub(crate) warnings: Vec<String>,
 }
 
 /// What the webhook does with an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum InjectionOutcome {
     /// The pusher is added with this patch.
     Injected(Patch),
     /// The Pod already has a pusher.
@@ -62,7 +62,7 @@ pub(crate) enum Outcome {
     NotRequested,
 }
 
-impl Outcome {
+impl InjectionOutcome {
     fn without_warnings(self) -> Injection {
         Injection { outcome: self, warnings: Vec::new() }
     }
@@ -83,8 +83,8 @@ pub(crate) fn inject(
 ) -> Result<Injection, Refusal> {
     let pod = Pod::read(pod)?;
     let requested = match InjectionRequest::read(&pod.annotations)? {
-        InjectionMode::Disabled => return Ok(Outcome::NotRequested.without_warnings()),
-        InjectionMode::OptOut => return Ok(Outcome::OptedOut.without_warnings()),
+        InjectionMode::Disabled => return Ok(InjectionOutcome::NotRequested.without_warnings()),
+        InjectionMode::OptOut => return Ok(InjectionOutcome::OptedOut.without_warnings()),
         InjectionMode::Inject(requested) => requested,
     };
     let mut warnings = requested.unknown.iter().map(|name| annotations::warning(name)).collect();
@@ -99,11 +99,11 @@ pub(crate) fn inject(
                  version, remove annotation {INJECTED_BY} and container {CONTAINER}"
             ));
         }
-        return Ok(Injection { outcome: Outcome::Present, warnings });
+        return Ok(Injection { outcome: InjectionOutcome::Present, warnings });
     }
     check_compatible(&pod)?;
     let patch = patch(&pod, &requested, template)?;
-    Ok(Injection { outcome: Outcome::Injected(patch), warnings })
+    Ok(Injection { outcome: InjectionOutcome::Injected(patch), warnings })
 }
 
 fn add_subscription_warnings(

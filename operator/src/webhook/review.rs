@@ -29,7 +29,7 @@ use serde_json::value::RawValue;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::inject::{Injection, Outcome, Template, inject};
+use super::inject::{Injection, InjectionOutcome, Template, inject};
 use super::subscriptions::Subscriptions;
 use crate::metrics::{Metrics, ReviewOutcome};
 
@@ -56,9 +56,9 @@ const WARNING_LEN_MAX: usize = 256;
 
 /// The state of the handler. Clones share it.
 #[derive(Clone)]
-pub(crate) struct State(Arc<Inner>);
+pub(crate) struct HandlerState(Arc<HandlerInner>);
 
-struct Inner {
+struct HandlerInner {
     template: Template,
     subscriptions: Box<dyn Subscriptions>,
     metrics: Metrics,
@@ -66,7 +66,7 @@ struct Inner {
     decoders: Semaphore,
 }
 
-impl State {
+impl HandlerState {
     /// Creates the state. `subscriptions` must be a cache, because it is queried during each
     /// request.
     pub(crate) fn new(
@@ -74,7 +74,7 @@ impl State {
         subscriptions: impl Subscriptions + 'static,
         metrics: Metrics,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(HandlerInner {
             template,
             subscriptions: Box::new(subscriptions),
             metrics,
@@ -85,7 +85,7 @@ impl State {
 }
 
 /// Returns a router that serves `POST /inject`.
-pub(crate) fn router(state: State) -> Router {
+pub(crate) fn router(state: HandlerState) -> Router {
     Router::new().route("/inject", post(handle_review)).with_state(state)
 }
 
@@ -186,8 +186,8 @@ impl ReviewError {
 
 /// Handles one review. Any client can connect, so incomplete requests must not lock out the API
 /// server: above the memory budget, the oldest review of the address that uses the most is evicted.
-async fn handle_review(Extract(state): Extract<State>, request: HttpRequest) -> Response {
-    let Inner { metrics, reviews, .. } = &*state.0;
+async fn handle_review(Extract(state): Extract<HandlerState>, request: HttpRequest) -> Response {
+    let HandlerInner { metrics, reviews, .. } = &*state.0;
     let source = Peer::source_of(request.extensions());
     let body = request.into_body();
     let announced = body.size_hint().upper().and_then(|len| usize::try_from(len).ok());
@@ -252,7 +252,7 @@ impl Request<'_> {
     }
 }
 
-impl Inner {
+impl HandlerInner {
     /// Processes one review. `turn` limits each address to one slot in the decoding queue, so that
     /// one client's complete reviews cannot delay the API server either.
     async fn review(
@@ -276,10 +276,10 @@ impl Inner {
             }
         };
         let (outcome, patch) = match outcome {
-            Outcome::Injected(patch) => (ReviewOutcome::Injected, Some(patch)),
-            Outcome::Present => (ReviewOutcome::Present, None),
-            Outcome::OptedOut => (ReviewOutcome::OptedOut, None),
-            Outcome::NotRequested => (ReviewOutcome::NotRequested, None),
+            InjectionOutcome::Injected(patch) => (ReviewOutcome::Injected, Some(patch)),
+            InjectionOutcome::Present => (ReviewOutcome::Present, None),
+            InjectionOutcome::OptedOut => (ReviewOutcome::OptedOut, None),
+            InjectionOutcome::NotRequested => (ReviewOutcome::NotRequested, None),
         };
         Ok((outcome, allowed(request.uid, patch.as_ref(), warnings)))
     }
@@ -409,9 +409,9 @@ mod tests {
         }
     }
 
-    fn state() -> State {
+    fn state() -> HandlerState {
         let pusher = Settings::for_tests().pusher;
-        State::new(Template::new("0.1.0", pusher), NoSubscriptions, Metrics::default())
+        HandlerState::new(Template::new("0.1.0", pusher), NoSubscriptions, Metrics::default())
     }
 
     fn pod(annotations: &Value) -> Value {
@@ -445,7 +445,7 @@ mod tests {
         })
     }
 
-    async fn send_to(state: &State, body: Vec<u8>) -> (StatusCode, Vec<u8>) {
+    async fn send_to(state: &HandlerState, body: Vec<u8>) -> (StatusCode, Vec<u8>) {
         let request = http::Request::post("/inject")
             .header("content-type", "application/json")
             .body(Body::from(body))
@@ -455,7 +455,7 @@ mod tests {
         (status, to_bytes(response.into_body(), usize::MAX).await.unwrap().to_vec())
     }
 
-    async fn response_to(state: &State, review: &Value) -> Value {
+    async fn response_to(state: &HandlerState, review: &Value) -> Value {
         let (status, body) = send_to(state, serde_json::to_vec(review).unwrap()).await;
         assert_eq!(status, StatusCode::OK);
         let mut body: Value = serde_json::from_slice(&body).unwrap();
@@ -480,7 +480,7 @@ mod tests {
         });
         assert_eq!(response, expected);
         let decided = inject(&pod, "shop", &NoSubscriptions, &state.0.template).unwrap();
-        assert_eq!(decided.outcome, Outcome::Injected(patch));
+        assert_eq!(decided.outcome, InjectionOutcome::Injected(patch));
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Injected), 1);
     }
 
@@ -618,7 +618,7 @@ mod tests {
     }
 
     fn post_from(
-        state: &State,
+        state: &HandlerState,
         address: &str,
         body: Body,
     ) -> impl Future<Output = Response> + use<> {

@@ -29,13 +29,15 @@ pub(crate) enum SubscriptionAccess {
 }
 
 /// A Subscription that fails to deserialize still counts as existing.
-type Guarded = DeserializeGuard<Subscription>;
+type GuardedSubscription = DeserializeGuard<Subscription>;
 
 /// Returns the cache and the future that fills it. The webhook is ready once
 /// [`Store::wait_until_ready`] has returned.
-pub(crate) fn watch(client: kube::Client) -> (Store<Guarded>, impl Future<Output = ()> + Send) {
+pub(crate) fn watch(
+    client: kube::Client,
+) -> (Store<GuardedSubscription>, impl Future<Output = ()> + Send) {
     let (store, writer) = reflector::store();
-    let events = watcher(Api::<Guarded>::all(client), watch_config()).default_backoff();
+    let events = watcher(Api::<GuardedSubscription>::all(client), watch_config()).default_backoff();
     let events = events.modify(keep_accounts).reflect(writer);
     let fill = async move {
         let mut events = pin!(events);
@@ -51,7 +53,7 @@ pub(crate) fn watch(client: kube::Client) -> (Store<Guarded>, impl Future<Output
 
 /// Drops everything but the allowed service accounts. Every replica holds this cache, and tenants
 /// control the size of the other fields.
-fn keep_accounts(guarded: &mut Guarded) {
+fn keep_accounts(guarded: &mut GuardedSubscription) {
     strip_metadata(guarded);
     if let Ok(subscription) = &mut guarded.0 {
         subscription.status = None;
@@ -60,7 +62,7 @@ fn keep_accounts(guarded: &mut Guarded) {
     }
 }
 
-impl Subscriptions for Store<Guarded> {
+impl Subscriptions for Store<GuardedSubscription> {
     fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         let Some(guarded) = self.get(&ObjectRef::new(name).within(namespace)) else {
             return SubscriptionAccess::Missing;
@@ -83,7 +85,7 @@ mod tests {
 
     use super::*;
 
-    fn subscription(name: &str, spec: &Value) -> Guarded {
+    fn subscription(name: &str, spec: &Value) -> GuardedSubscription {
         let all = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Subscription",

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::MutexGuard;
 use prost::Message as _;
-use pyramid_protocol::net::{Accepted, BoxIo, Peer};
+use pyramid_protocol::net::{AcceptedConnection, BoxIo, Peer};
 use pyramid_protocol::pb::v1::admin_server::{Admin, AdminServer};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -19,7 +19,7 @@ const CLUSTER: [u8; 16] = [7; 16];
 
 /// The scripted responses and the recorded requests.
 #[derive(Default)]
-struct Script {
+struct AdminScript {
     infos: VecDeque<Result<pb::GetInfoResponse, Status>>,
     puts: VecDeque<pb::PutStreamsResponse>,
     put_subscriptions: VecDeque<pb::PutSubscriptionsResponse>,
@@ -36,10 +36,10 @@ struct Script {
 }
 
 #[derive(Clone, Default)]
-struct Fake(Arc<Mutex<Script>>);
+struct FakeAdmin(Arc<Mutex<AdminScript>>);
 
-impl Fake {
-    fn script(&self) -> MutexGuard<'_, Script> {
+impl FakeAdmin {
+    fn script(&self) -> MutexGuard<'_, AdminScript> {
         self.0.lock()
     }
 }
@@ -49,7 +49,7 @@ fn unexpected<T>() -> Result<Response<T>, Status> {
 }
 
 #[tonic::async_trait]
-impl Admin for Fake {
+impl Admin for FakeAdmin {
     type WatchStatsStream = ReceiverStream<Result<pb::WatchStatsResponse, Status>>;
 
     async fn get_info(
@@ -192,7 +192,7 @@ impl Admin for Fake {
 
 /// A connector that opens pipes to the fake service and counts them.
 struct Pipes {
-    pipes: mpsc::Sender<io::Result<Accepted>>,
+    pipes: mpsc::Sender<io::Result<AcceptedConnection>>,
     opened: AtomicUsize,
     address: Mutex<String>,
 }
@@ -202,7 +202,7 @@ impl Connect for Pipes {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         address.clone_into(&mut self.address.lock());
         let (here, there) = tokio::io::duplex(64 << 10);
-        let accepted = Accepted::new(Box::new(there), Peer::default());
+        let accepted = AcceptedConnection::new(Box::new(there), Peer::default());
         self.pipes.send(Ok(accepted)).await.map_err(|_gone| io::ErrorKind::ConnectionRefused)?;
         self.opened.fetch_add(1, Ordering::Relaxed);
         Ok(Box::new(here))
@@ -210,7 +210,7 @@ impl Connect for Pipes {
 }
 
 struct Fixture {
-    fake: Fake,
+    fake: FakeAdmin,
     pipes: Arc<Pipes>,
     writers: Writers,
     _server: JoinSet<()>,
@@ -218,7 +218,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let fake = Fake::default();
+        let fake = FakeAdmin::default();
         let (sender, receiver) = mpsc::channel(8);
         let service = AdminServer::new(fake.clone());
         let mut server = JoinSet::new();

@@ -10,7 +10,7 @@ use kube::Api;
 use kube::api::{DeleteParams, PostParams};
 use pyramid_crds::Writer;
 use pyramid_e2e::process::wait_until;
-use pyramid_operator::Trust;
+use pyramid_operator::CaSecretData;
 use pyramid_operator::pki::authority::{self, Error, SECRET};
 use pyramid_operator::settings::Settings;
 use pyramid_protocol::{SystemClock, SystemEntropy};
@@ -20,7 +20,7 @@ use tokio::sync::{Barrier, RwLock, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{DEADLINE, World, install_crds};
+use crate::world::{DEADLINE, TestEnv, install_crds};
 use crate::world::{Fault, FaultyClient};
 
 /// A cluster has a single webhook configuration, and creating a CA reads it. Tests that change it
@@ -38,10 +38,10 @@ fn settings(writer_namespaces: &[&str]) -> Settings {
 }
 
 async fn load(
-    world: &World,
+    world: &TestEnv,
     connection: &FaultyClient,
     settings: &Settings,
-) -> Result<Trust, Error> {
+) -> Result<CaSecretData, Error> {
     let client = connection.client();
     let loading = authority::load_or_create(
         &client,
@@ -53,7 +53,7 @@ async fn load(
     loading.await
 }
 
-async fn secret(world: &World) -> Option<Secret> {
+async fn secret(world: &TestEnv) -> Option<Secret> {
     world.get(SECRET).await
 }
 
@@ -66,7 +66,7 @@ fn writer_secret(name: &str) -> Value {
 #[tokio::test]
 async fn ca_is_created_once_and_then_loaded() {
     let _shared = WEBHOOK.read().await;
-    let world = World::new("authority-first").await;
+    let world = TestEnv::new("authority-first").await;
     // Unrelated Secrets do not prevent the creation.
     world.create::<Secret>(writer_secret("main-writer-kek")).await;
     let created = load(&world, &world.connection(), &settings(&[])).await.unwrap();
@@ -88,7 +88,7 @@ async fn ca_is_created_once_and_then_loaded() {
 async fn concurrent_replicas_agree_on_one_ca() {
     const REPLICAS: usize = 4;
     let _shared = WEBHOOK.read().await;
-    let world = Arc::new(World::new("authority-at-once").await);
+    let world = Arc::new(TestEnv::new("authority-at-once").await);
     // Every replica sees that the Secret is missing before any of them writes.
     let together = Arc::new(Barrier::new(REPLICAS));
     let mut tasks = JoinSet::new();
@@ -108,7 +108,7 @@ async fn concurrent_replicas_agree_on_one_ca() {
 #[tokio::test]
 async fn ca_is_loaded_after_lost_create_response() {
     let _shared = WEBHOOK.read().await;
-    let world = World::new("authority-unheard").await;
+    let world = TestEnv::new("authority-unheard").await;
     let connection = world.connection();
     connection.set_fault(Fault::LostResponse);
     let error = load(&world, &connection, &settings(&[])).await.unwrap_err();
@@ -124,7 +124,7 @@ async fn ca_is_loaded_after_lost_create_response() {
 #[tokio::test]
 async fn forbidden_read_is_not_treated_as_missing() {
     let _shared = WEBHOOK.read().await;
-    let world = World::new("authority-forbidden").await;
+    let world = TestEnv::new("authority-forbidden").await;
     let connection = world.connection();
     connection.set_fault(Fault::Forbidden);
     let error = load(&world, &connection, &settings(&[])).await.unwrap_err();
@@ -140,8 +140,8 @@ async fn forbidden_read_is_not_treated_as_missing() {
 #[tokio::test]
 async fn ca_is_not_recreated_while_writer_secret_exists() {
     let _shared = WEBHOOK.read().await;
-    let world = World::new("authority-gone").await;
-    let shop = World::new("authority-gone-shop").await;
+    let world = TestEnv::new("authority-gone").await;
+    let shop = TestEnv::new("authority-gone-shop").await;
     install_crds(&world.client).await;
     let spec = json!({"objectStorage": {"bucket": "events"}});
     shop.create::<Writer>(json!({"metadata": {"name": "main"}, "spec": spec})).await;
@@ -164,7 +164,7 @@ async fn ca_is_not_recreated_while_writer_secret_exists() {
 #[tokio::test]
 async fn ca_is_not_recreated_while_webhook_has_a_bundle() {
     let _exclusive = WEBHOOK.write().await;
-    let world = World::new("authority-webhook").await;
+    let world = TestEnv::new("authority-webhook").await;
     let root = Authority::generate("test.local", Duration::from_secs(86_400), &SystemClock);
     let configuration = |bundle: Value| {
         json!({
@@ -201,7 +201,7 @@ async fn ca_is_not_recreated_while_webhook_has_a_bundle() {
 #[tokio::test]
 async fn damaged_secret_is_reported_and_left_unchanged() {
     let _shared = WEBHOOK.read().await;
-    let world = World::new("authority-damaged").await;
+    let world = TestEnv::new("authority-damaged").await;
     load(&world, &world.connection(), &settings(&[])).await.unwrap();
     let good = secret(&world).await.unwrap();
     // The API server does not allow removing a key from a TLS Secret, so corrupt it instead.
@@ -217,7 +217,7 @@ async fn damaged_secret_is_reported_and_left_unchanged() {
 #[tokio::test]
 async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
     let _shared = WEBHOOK.read().await;
-    let world = World::new("authority-watched").await;
+    let world = TestEnv::new("authority-watched").await;
     let created = load(&world, &world.connection(), &settings(&[])).await.unwrap();
     let root = created.bundle_pem.clone();
     let next =

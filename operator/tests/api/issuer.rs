@@ -14,14 +14,14 @@ use kube::runtime::watcher;
 use kube::{Api, ResourceExt as _};
 use pyramid_crds::{Stream, Subscription};
 use pyramid_e2e::process::wait_until;
-use pyramid_operator::pki::issuer::{self, Access, Issuer};
+use pyramid_operator::pki::issuer::{self, AccessCache, Issuer};
 use pyramid_operator::settings::Pki;
-use pyramid_operator::{IssueOutcome, Metrics, Trust};
+use pyramid_operator::{CaSecretData, IssueOutcome, Metrics};
 use pyramid_protocol::net::{self, TcpAccept, TcpConnect};
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
 use pyramid_protocol::{Clock as _, SpiffeId, SystemClock};
-use pyramid_tls::authority::{Recognized, namespace_uid_name};
+use pyramid_tls::authority::{RecognizedLeaf, namespace_uid_name};
 use pyramid_tls::{Authority, CertificateRequest};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Response;
 use tonic::transport::Channel;
 
-use crate::world::{DEADLINE, World, install_crds};
+use crate::world::{DEADLINE, TestEnv, install_crds};
 use crate::world::{Fault, FaultyClient};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -41,28 +41,28 @@ const APPEND: &str = "pyramid.dev/append";
 /// An issuer that listens on its own port, without TLS.
 struct TestIssuer {
     connection: FaultyClient,
-    trust: watch::Sender<Arc<Trust>>,
+    trust: watch::Sender<Arc<CaSecretData>>,
     metrics: Metrics,
     client: IssuerClient<Channel>,
     tasks: JoinSet<()>,
 }
 
 /// The recorded outcome of a request, and its refusal if there was one.
-type Outcome = (IssueOutcome, Option<(Reason, String)>);
+type RecordedOutcome = (IssueOutcome, Option<(Reason, String)>);
 
 impl TestIssuer {
     /// Starts an issuer with empty access lists.
-    async fn open(world: &World) -> Self {
+    async fn open(world: &TestEnv) -> Self {
         let (subscriptions, mut writer) = reflector::store();
-        let (access, _streams) = Access::new(subscriptions);
+        let (access, _streams) = AccessCache::new(subscriptions);
         writer.apply_watcher_event(&watcher::Event::InitDone);
         Self::with(world, access).await
     }
 
-    async fn with(world: &World, access: Access) -> Self {
+    async fn with(world: &TestEnv, access: AccessCache) -> Self {
         let connection = world.connection();
         let authority = Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap();
-        let (sender, trust) = watch::channel(Arc::new(Trust::of(authority)));
+        let (sender, trust) = watch::channel(Arc::new(CaSecretData::of(authority)));
         let metrics = Metrics::default();
         let issuer = Issuer {
             client: connection.client(),
@@ -95,7 +95,7 @@ impl TestIssuer {
         }
     }
 
-    async fn outcome(&self, token: &str) -> Outcome {
+    async fn outcome(&self, token: &str) -> RecordedOutcome {
         let counts = || ALL.map(|issue| self.metrics.issuer_requests.get(issue));
         let before = counts();
         let response = self.request_certificate(token).await;
@@ -122,7 +122,7 @@ impl TestIssuer {
 
     /// Returns the first outcome that is not in `passing`. The API server observes changes with a
     /// delay.
-    async fn outcome_after(&self, token: &str, passing: &[IssueOutcome]) -> Outcome {
+    async fn outcome_after(&self, token: &str, passing: &[IssueOutcome]) -> RecordedOutcome {
         let mut last = None;
         wait_until("the API server has seen the change", DEADLINE, async || {
             let outcome = last.insert(self.outcome(token).await);
@@ -151,12 +151,12 @@ const ALL: [IssueOutcome; 13] = [
     IssueOutcome::NotReady,
 ];
 
-fn denied(issue: IssueOutcome, text: impl Into<String>) -> Outcome {
+fn denied(issue: IssueOutcome, text: impl Into<String>) -> RecordedOutcome {
     (issue, Some((Reason::Denied, text.into())))
 }
 
 /// Returns the expected outcome for a token that is refused with `message`.
-fn refused(issue: IssueOutcome, message: &str) -> Outcome {
+fn refused(issue: IssueOutcome, message: &str) -> RecordedOutcome {
     denied(
         issue,
         format!(
@@ -168,7 +168,7 @@ fn refused(issue: IssueOutcome, message: &str) -> Outcome {
 
 #[tokio::test]
 async fn pod_token_yields_service_account_certificate() {
-    let world = World::new("issuer-pod").await;
+    let world = TestEnv::new("issuer-pod").await;
     world.account().await;
     let pod = world.pod("web-0", &[APPEND]).await;
     let service = TestIssuer::open(&world).await;
@@ -183,7 +183,7 @@ async fn pod_token_yields_service_account_certificate() {
     let found = trust.authority.recognize(key, chain, &SystemClock).unwrap();
     let namespaces: Api<Namespace> = Api::all(world.client.clone());
     let namespace_uid = namespaces.get("issuer-pod").await.unwrap().uid().unwrap();
-    let expected = Recognized {
+    let expected = RecognizedLeaf {
         identity: SpiffeId::service_account("test.local", "issuer-pod", "web").unwrap(),
         dns_names: vec![namespace_uid_name(&namespace_uid)],
         ..found.clone()
@@ -195,7 +195,7 @@ async fn pod_token_yields_service_account_certificate() {
 
 #[tokio::test]
 async fn token_for_another_audience_is_refused() {
-    let world = World::new("issuer-audience").await;
+    let world = TestEnv::new("issuer-audience").await;
     world.account().await;
     let pod = world.pod("web-0", &[APPEND]).await;
     let service = TestIssuer::open(&world).await;
@@ -211,7 +211,7 @@ async fn token_for_another_audience_is_refused() {
 
 #[tokio::test]
 async fn token_needs_valid_times_and_signature() {
-    let world = World::new("issuer-times").await;
+    let world = TestEnv::new("issuer-times").await;
     let account = world.account().await;
     let service = TestIssuer::open(&world).await;
     let signed = |from, to| world.signed_token(&account, from, to);
@@ -240,7 +240,7 @@ async fn token_needs_valid_times_and_signature() {
 
 #[tokio::test]
 async fn token_of_a_deleted_pod_is_refused() {
-    let world = World::new("issuer-gone").await;
+    let world = TestEnv::new("issuer-gone").await;
     world.account().await;
     let service = TestIssuer::open(&world).await;
     let replaced = world.pod("web-0", &[APPEND]).await;
@@ -285,7 +285,7 @@ async fn token_of_a_deleted_pod_is_refused() {
 
 #[tokio::test]
 async fn token_of_a_deleted_account_is_refused() {
-    let world = World::new("issuer-account").await;
+    let world = TestEnv::new("issuer-account").await;
     let first = world.account().await;
     let service = TestIssuer::open(&world).await;
     let pod = world.pod("web-0", &[APPEND]).await;
@@ -312,7 +312,7 @@ async fn token_of_a_deleted_account_is_refused() {
 
 #[tokio::test]
 async fn finished_pod_is_refused() {
-    let world = World::new("issuer-finished").await;
+    let world = TestEnv::new("issuer-finished").await;
     world.account().await;
     let service = TestIssuer::open(&world).await;
     let pod = world.pod("web-0", &[APPEND]).await;
@@ -326,13 +326,13 @@ async fn finished_pod_is_refused() {
 
 #[tokio::test]
 async fn unannotated_holder_needs_an_access_list() {
-    let world = World::new("issuer-named").await;
+    let world = TestEnv::new("issuer-named").await;
     install_crds(&world.client).await;
     world.account().await;
     let (subscriptions, mut writer): (_, Writer<DeserializeGuard<Subscription>>) =
         reflector::store();
     writer.apply_watcher_event(&watcher::Event::InitDone);
-    let (access, streams) = Access::new(subscriptions);
+    let (access, streams) = AccessCache::new(subscriptions);
     let mut service = TestIssuer::with(&world, access.clone()).await;
     let unannotated = world.pod("web-0", &[]).await;
     let tokens =
@@ -372,7 +372,7 @@ async fn unannotated_holder_needs_an_access_list() {
 
 #[tokio::test]
 async fn holder_is_rate_limited_after_five_requests() {
-    let world = World::new("issuer-often").await;
+    let world = TestEnv::new("issuer-often").await;
     world.account().await;
     let service = TestIssuer::open(&world).await;
     let pods = [world.pod("web-0", &[APPEND]).await, world.pod("web-1", &[APPEND]).await];
@@ -404,7 +404,7 @@ async fn holder_is_rate_limited_after_five_requests() {
 
 #[tokio::test]
 async fn api_server_error_is_retryable() {
-    let world = World::new("issuer-forbidden").await;
+    let world = TestEnv::new("issuer-forbidden").await;
     world.account().await;
     let pod = world.pod("web-0", &[APPEND]).await;
     let service = TestIssuer::open(&world).await;
@@ -420,7 +420,7 @@ async fn api_server_error_is_retryable() {
 /// The audience that the issuer requires.
 pub(crate) const AUDIENCE: &str = "pyramid-issuer";
 
-impl World {
+impl TestEnv {
     /// Creates the service account `web`.
     pub(crate) async fn account(&self) -> ServiceAccount {
         self.create(json!({"metadata": {"name": "web"}})).await

@@ -15,14 +15,18 @@ use tokio::sync::Barrier;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{DEADLINE, World};
+use crate::world::{DEADLINE, TestEnv};
 use crate::world::{Fault, FaultyClient};
 
 /// The lease never expires during a test.
 const DURATION: Duration = Duration::from_secs(3600);
 
 /// Makes a single attempt to acquire the lease, by cancelling the candidate in advance.
-async fn try_once(world: &World, connection: &FaultyClient, identity: &str) -> Option<Leadership> {
+async fn try_once(
+    world: &TestEnv,
+    connection: &FaultyClient,
+    identity: &str,
+) -> Option<Leadership> {
     let candidate = Candidate {
         leases: kube::Api::namespaced(connection.client(), &world.namespace),
         identity: identity.to_owned(),
@@ -35,13 +39,13 @@ async fn try_once(world: &World, connection: &FaultyClient, identity: &str) -> O
 }
 
 /// Acquires a lease that is known to be free.
-async fn acquire(world: &World, identity: &str) -> Leadership {
+async fn acquire(world: &TestEnv, identity: &str) -> Leadership {
     try_once(world, &world.connection(), identity).await.unwrap()
 }
 
 /// Lets all candidates read the lease before any of them writes. Returns the winners with their
 /// transition counts.
-async fn race(world: &World, identities: &[&'static str]) -> Vec<(&'static str, u32)> {
+async fn race(world: &TestEnv, identities: &[&'static str]) -> Vec<(&'static str, u32)> {
     let barrier = Arc::new(Barrier::new(identities.len()));
     let attempts = identities.iter().map(|identity| {
         let connection = world.connection();
@@ -54,12 +58,12 @@ async fn race(world: &World, identities: &[&'static str]) -> Vec<(&'static str, 
     join_all(attempts).await.into_iter().flatten().collect()
 }
 
-async fn lease(world: &World) -> Lease {
+async fn lease(world: &TestEnv) -> Lease {
     world.get(LEASE).await.unwrap()
 }
 
 /// Returns the holder and the transition count.
-async fn holder(world: &World) -> (Option<String>, Option<i32>) {
+async fn holder(world: &TestEnv) -> (Option<String>, Option<i32>) {
     let spec = lease(world).await.spec.unwrap();
     (spec.holder_identity, spec.lease_transitions)
 }
@@ -70,7 +74,7 @@ fn held_by(identity: &str, transitions: i32) -> (Option<String>, Option<i32>) {
 
 #[tokio::test]
 async fn first_candidate_creates_the_lease() {
-    let world = World::new("lease-first").await;
+    let world = TestEnv::new("lease-first").await;
     let started_ms = SystemClock.wall_ms();
     let leadership = acquire(&world, "a").await;
     assert_eq!(leadership.transitions(), 1);
@@ -93,7 +97,7 @@ async fn first_candidate_creates_the_lease() {
 
 #[tokio::test]
 async fn one_candidate_wins_the_race_to_create() {
-    let world = World::new("lease-at-once").await;
+    let world = TestEnv::new("lease-at-once").await;
     let leaders = race(&world, &["a", "b", "c"]).await;
     let &[(leader, 1)] = &*leaders else { panic!("{leaders:?}") };
     assert_eq!(holder(&world).await, held_by(leader, 1));
@@ -101,7 +105,7 @@ async fn one_candidate_wins_the_race_to_create() {
 
 #[tokio::test]
 async fn one_candidate_wins_the_race_for_a_free_lease() {
-    let world = World::new("lease-free").await;
+    let world = TestEnv::new("lease-free").await;
     let free = json!({"metadata": {"name": LEASE}, "spec": {"leaseTransitions": 1}});
     world.create::<Lease>(free).await;
     let leaders = race(&world, &["a", "b", "c"]).await;
@@ -111,7 +115,7 @@ async fn one_candidate_wins_the_race_for_a_free_lease() {
 
 #[tokio::test]
 async fn released_lease_is_free_immediately() {
-    let world = World::new("lease-released").await;
+    let world = TestEnv::new("lease-released").await;
     let first = acquire(&world, "a").await;
     assert!(
         try_once(&world, &world.connection(), "b").await.is_none(),
@@ -129,7 +133,7 @@ async fn released_lease_is_free_immediately() {
 
 #[tokio::test]
 async fn candidate_reacquires_lease_after_lost_response() {
-    let world = World::new("lease-unheard").await;
+    let world = TestEnv::new("lease-unheard").await;
     let connection = world.connection();
     connection.set_fault(Fault::LostResponse);
     assert!(try_once(&world, &connection, "a").await.is_none());
@@ -140,7 +144,7 @@ async fn candidate_reacquires_lease_after_lost_response() {
 
 #[tokio::test]
 async fn former_leader_cannot_release_successors_lease() {
-    let world = World::new("lease-taken").await;
+    let world = TestEnv::new("lease-taken").await;
     let first = acquire(&world, "a").await;
     // Simulate the expiry of the first leader's lease.
     world.change::<Lease>(LEASE, json!({"spec": {"holderIdentity": "b"}})).await;
@@ -153,7 +157,7 @@ async fn former_leader_cannot_release_successors_lease() {
 
 #[tokio::test]
 async fn former_leader_does_not_recreate_a_deleted_lease() {
-    let world = World::new("lease-deleted").await;
+    let world = TestEnv::new("lease-deleted").await;
     let first = acquire(&world, "a").await;
     world.delete::<Lease>(LEASE).await;
     first.release().await;

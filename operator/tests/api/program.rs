@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use crate::authority::WEBHOOK;
-use crate::world::{DEADLINE, World, install_crds};
+use crate::world::{DEADLINE, TestEnv, install_crds};
 
 /// The launch configuration of an operator process. Dropping the returned child kills it.
 pub(crate) struct Operator<'a> {
@@ -55,7 +55,7 @@ const SETTINGS: &str = "{writerImage: 'writer:1', writerNamespaces: ['*'], \
                         pusher: {image: 'pusher:1'}, waits: {leaseSeconds: 140}}";
 
 /// Adds the value `Later` to an enum field in the spec of a CRD.
-async fn allow(world: &World, plural: &str, field: &str) {
+async fn allow(world: &TestEnv, plural: &str, field: &str) {
     let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
     let path = format!("{spec}/{field}/enum/-");
     let patch = json!([{"op": "add", "path": path, "value": "Later"}]);
@@ -66,16 +66,16 @@ async fn allow(world: &World, plural: &str, field: &str) {
 }
 
 /// Returns the API server's response, or `None` if the request fails.
-async fn send(world: &World, request: Request<Vec<u8>>) -> Option<Value> {
+async fn send(world: &TestEnv, request: Request<Vec<u8>>) -> Option<Value> {
     world.client.request(request).await.ok()
 }
 
-fn path(world: &World, plural: &str) -> String {
+fn path(world: &TestEnv, plural: &str) -> String {
     format!("/apis/pyramid.dev/v1alpha1/namespaces/{}/{plural}", world.namespace)
 }
 
 /// Returns the conditions of the object `later`.
-async fn conditions(world: &World, plural: &str) -> Vec<Value> {
+async fn conditions(world: &TestEnv, plural: &str) -> Vec<Value> {
     let request = Request::get(format!("{}/later", path(world, plural))).body(Vec::new()).unwrap();
     let object = send(world, request).await.unwrap_or_default();
     object["status"]["conditions"].as_array().cloned().unwrap_or_default()
@@ -84,7 +84,7 @@ async fn conditions(world: &World, plural: &str) -> Vec<Value> {
 #[tokio::test]
 async fn undecodable_object_is_reported_in_its_status() {
     let _exclusive = WEBHOOK.write().await;
-    let world = World::new("unreadable").await;
+    let world = TestEnv::new("unreadable").await;
     install_crds(&world.client).await;
     let streams = json!([{"name": "orders"}]);
     let storage = json!({"bucket": "events"});
@@ -145,7 +145,7 @@ async fn undecodable_object_is_reported_in_its_status() {
 }
 
 /// Sets values that the operator understands, and waits for the status to recover.
-async fn repair(world: &World) {
+async fn repair(world: &TestEnv) {
     for (plural, spec) in [
         ("streams", json!({"deletionPolicy": "Retain"})),
         ("subscriptions", json!({"state": "Active"})),

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 
 use crate::authority::WEBHOOK;
 use crate::program::Operator;
-use crate::world::{DEADLINE, World, install_crds};
+use crate::world::{DEADLINE, TestEnv, install_crds};
 
 /// The lease is long enough to survive a busy machine. No namespace allows Writers, so the Writer
 /// controller only writes status.
@@ -32,20 +32,20 @@ const SETTINGS: &str = "{writerImage: 'writer:1', writerNamespaces: [], \
 /// Each lost request delays the operator by 30 seconds.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
-type Lossy = Arc<Mutex<Vec<String>>>;
+type LossyPatterns = Arc<Mutex<Vec<String>>>;
 
 /// A proxy for the API server that drops selected requests.
 struct Proxy {
     address: SocketAddr,
     /// The next write to each of these paths is dropped.
-    lossy: Lossy,
+    lossy: LossyPatterns,
     /// The proxy stops when this is dropped.
     _serving: JoinSet<io::Result<()>>,
 }
 
 impl Proxy {
     async fn start(client: Client, lossy: Vec<String>) -> Self {
-        let lossy: Lossy = Arc::new(Mutex::new(lossy));
+        let lossy: LossyPatterns = Arc::new(Mutex::new(lossy));
         let paths = Arc::clone(&lossy);
         let router = Router::new().fallback(move |request: Request<Body>| {
             forward(client.clone(), Arc::clone(&paths), request)
@@ -59,14 +59,14 @@ impl Proxy {
 }
 
 /// Returns whether to drop this request, and if so removes its path from the list.
-fn take_loss(lossy: &Lossy, request: &Request<Body>) -> bool {
+fn take_loss(lossy: &LossyPatterns, request: &Request<Body>) -> bool {
     let mut lossy = lossy.lock().unwrap();
     let found = lossy.iter().position(|path| path == request.uri().path());
     let found = found.filter(|_| request.method() != Method::GET);
     found.map(|index| lossy.swap_remove(index)).is_some()
 }
 
-async fn forward(client: Client, lossy: Lossy, request: Request<Body>) -> Response {
+async fn forward(client: Client, lossy: LossyPatterns, request: Request<Body>) -> Response {
     if take_loss(&lossy, &request) {
         return pending().await;
     }
@@ -100,7 +100,7 @@ fn kubeconfig(directory: &TestDir, server: SocketAddr) -> PathBuf {
 #[tokio::test]
 async fn each_controller_continues_after_a_lost_request() {
     let _exclusive = WEBHOOK.write().await;
-    let world = World::new("silence").await;
+    let world = TestEnv::new("silence").await;
     install_crds(&world.client).await;
     let objects = [
         ("Writer", "writers", "main", json!({"objectStorage": {"bucket": "events"}})),

@@ -26,14 +26,14 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 /// How long the API server may take to become ready once it is listening.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(crate) struct World {
+pub(crate) struct TestEnv {
     pub(crate) server: &'static ApiServer,
     /// A client with administrator permissions.
     pub(crate) client: Client,
     pub(crate) namespace: String,
 }
 
-impl World {
+impl TestEnv {
     /// Creates the test's namespace.
     pub(crate) async fn new(namespace: &str) -> Self {
         let server = ApiServer::shared().await.unwrap();
@@ -61,27 +61,27 @@ impl World {
         FaultyClient::new(self.client.clone())
     }
 
-    pub(crate) fn api<K: Object>(&self) -> Api<K> {
+    pub(crate) fn api<K: TestObject>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    pub(crate) async fn create<K: Object>(&self, object: Value) -> K {
+    pub(crate) async fn create<K: TestObject>(&self, object: Value) -> K {
         let object = serde_json::from_value(object).unwrap();
         self.api().create(&PostParams::default(), &object).await.unwrap()
     }
 
-    pub(crate) async fn get<K: Object>(&self, name: &str) -> Option<K> {
+    pub(crate) async fn get<K: TestObject>(&self, name: &str) -> Option<K> {
         self.api().get_opt(name).await.unwrap()
     }
 
     /// Patches an object as another client would.
-    pub(crate) async fn change<K: Object>(&self, name: &str, change: Value) -> K {
+    pub(crate) async fn change<K: TestObject>(&self, name: &str, change: Value) -> K {
         let change = Patch::Merge(change);
         self.api().patch(name, &PatchParams::default(), &change).await.unwrap()
     }
 
     /// Deletes an object and waits until it is gone.
-    pub(crate) async fn delete<K: Object>(&self, name: &str) {
+    pub(crate) async fn delete<K: TestObject>(&self, name: &str) {
         let api: Api<K> = self.api();
         let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
         api.delete(name, &params).await.unwrap();
@@ -94,7 +94,7 @@ impl World {
 }
 
 /// The bounds for objects that tests write and read.
-pub(crate) trait Object:
+pub(crate) trait TestObject:
     Resource<Scope = NamespaceResourceScope, DynamicType = ()>
     + Clone
     + Debug
@@ -103,7 +103,7 @@ pub(crate) trait Object:
 {
 }
 
-impl<K> Object for K where
+impl<K> TestObject for K where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
         + Clone
         + Debug

@@ -21,14 +21,14 @@ use crate::fake_writer::{KillableAccept, Shared, value};
 
 pub(crate) struct FakeApplication {
     pub(crate) address: SocketAddr,
-    shared: Arc<Shared<State>>,
+    shared: Arc<Shared<ApplicationState>>,
     server: JoinSet<()>,
 }
 
-struct Service(Arc<Shared<State>>);
+struct Service(Arc<Shared<ApplicationState>>);
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct ApplicationState {
     pub(crate) database: Database,
     /// The injected fault for each stream. Streams without one behave correctly.
     pub(crate) faults: BTreeMap<String, Fault>,
@@ -102,11 +102,11 @@ impl FakeApplication {
         self.serve().await;
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ApplicationState) -> T) -> T {
         self.shared.change(change)
     }
 
-    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&ApplicationState) -> T) -> T {
         inspect(&self.shared.lock())
     }
 
@@ -122,7 +122,7 @@ impl FakeApplication {
         self.inspect(|state| state.values(stream))
     }
 
-    pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&State) -> bool) {
+    pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&ApplicationState) -> bool) {
         self.shared.wait_for(what, predicate).await;
     }
 
@@ -139,7 +139,7 @@ impl FakeApplication {
     }
 }
 
-impl State {
+impl ApplicationState {
     pub(crate) fn values(&self, stream: &str) -> Vec<String> {
         let table = self.database.tables.get(stream).cloned().unwrap_or_default();
         table.into_iter().map(|(_, value)| value).collect()
@@ -199,7 +199,7 @@ impl State {
 }
 
 /// Counts a push as finished when dropped, even if the caller disconnected.
-struct InFlight(Arc<Shared<State>>, String);
+struct InFlight(Arc<Shared<ApplicationState>>, String);
 
 impl Drop for InFlight {
     fn drop(&mut self) {
@@ -226,7 +226,7 @@ impl Consumer for Service {
             state.check_rules(&request, &batches);
             state.faults.get(&stream).cloned()
         });
-        let all = |state: &mut State| state.transact(&request, &batches, u64::MAX);
+        let all = |state: &mut ApplicationState| state.transact(&request, &batches, u64::MAX);
         let start = request.base.map_or(0, |base| base.offset);
         let answer = match fault {
             None => Some(self.0.change(all)),

@@ -22,7 +22,7 @@ use pyramid_protocol::net::TcpConnect;
 use pyramid_protocol::pb::v1::{PushState, StreamReport};
 use pyramid_sidecar::config::{Subscription, Timing};
 use pyramid_sidecar::health::Readiness;
-use pyramid_sidecar::{Config, Environment, Error, Ports, Ready, run_with};
+use pyramid_sidecar::{Config, Environment, Error, ListenAddresses, Ports, run_with};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -101,7 +101,7 @@ impl Pusher {
         let (sender, ready) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(run_with(config, environment, ports, sender, stop.clone()));
-        let Ready { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
+        let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
         Self { local: local.unwrap(), ops: ops.unwrap(), stop, task }
     }
 

@@ -13,7 +13,7 @@ use pyramid_sidecar::pod;
 use pyramid_tls::bundle;
 use tonic::Code;
 
-use self::world::{FakeIssuer, TOKEN, TRUST_DOMAIN, World, authority};
+use self::world::{FakeIssuer, TOKEN, TRUST_DOMAIN, TestEnv, authority};
 use crate::eventually;
 use crate::fake_application::FakeApplication;
 use crate::fake_writer::{FakeWriter, request};
@@ -24,7 +24,7 @@ const OK: (u16, &str) = (200, "ok\n");
 const ORDERS: &str = "shop/orders";
 
 /// Starts a Writer with the stream `shop/orders` and a subscription to it.
-async fn writer_with_orders(world: &mut World, application: &FakeApplication) -> FakeWriter {
+async fn writer_with_orders(world: &mut TestEnv, application: &FakeApplication) -> FakeWriter {
     let writer = world.writer("default", &[ORDERS]).await;
     writer.assign("shop/projector", &[ORDERS]);
     writer.append(ORDERS, &["1", "2", "3"]);
@@ -33,8 +33,8 @@ async fn writer_with_orders(world: &mut World, application: &FakeApplication) ->
 }
 
 /// Starts an application, a Writer and an issuer, and publishes their configuration.
-async fn published_world() -> (World, FakeApplication, FakeWriter, FakeIssuer) {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
+async fn published_world() -> (TestEnv, FakeApplication, FakeWriter, FakeIssuer) {
+    let (mut world, application) = (TestEnv::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let issuer = FakeIssuer::start(&mut world).await;
     world.publish();
@@ -43,7 +43,7 @@ async fn published_world() -> (World, FakeApplication, FakeWriter, FakeIssuer) {
 
 #[tokio::test]
 async fn pod_may_start_before_anything_else() {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
+    let (mut world, application) = (TestEnv::new(), FakeApplication::start().await);
     let config = world.config(&["projector"]);
     let pusher = world.pusher(config).await;
     wait_for_response(&pusher, "/startupz", OK).await;
@@ -122,7 +122,7 @@ async fn certificate_is_renewed_at_half_its_lifetime() {
 
 #[tokio::test]
 async fn trust_bundle_follows_the_configuration() {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
+    let (mut world, application) = (TestEnv::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let issuer = FakeIssuer::start(&mut world).await;
     let (old, new) = (world.authority.bundle_pem().to_owned(), authority());
@@ -161,7 +161,7 @@ async fn wait_for_hello(writer: &FakeWriter, bundle_pem: &str) {
 
 #[tokio::test]
 async fn certificate_untrusted_by_a_new_bundle_is_replaced() {
-    let mut world = World::new();
+    let mut world = TestEnv::new();
     let issuer = FakeIssuer::start(&mut world).await;
     let new = authority();
     world.publish();
@@ -193,7 +193,7 @@ async fn token_that_is_refused_is_read_again() {
 
 #[tokio::test]
 async fn token_is_only_sent_to_the_operator() {
-    let mut world = World::new();
+    let mut world = TestEnv::new();
     let operator = FakeIssuer::start(&mut world).await;
     let writer = SpiffeId::writer(TRUST_DOMAIN, "system", "default").unwrap();
     let another = FakeIssuer::start_as(&world, writer, crate::FREE).await;
@@ -216,7 +216,7 @@ async fn token_is_only_sent_to_the_operator() {
 
 #[tokio::test]
 async fn appends_go_to_the_writer_of_their_stream() {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
+    let (mut world, application) = (TestEnv::new(), FakeApplication::start().await);
     let default = writer_with_orders(&mut world, &application).await;
     let other = world.writer("other", &["stock/items"]).await;
     // A wildcard entry covers all streams of a namespace.
@@ -261,7 +261,7 @@ async fn appends_go_to_the_writer_of_their_stream() {
 
 #[tokio::test]
 async fn unknown_stream_stays_refused_until_a_new_session() {
-    let mut world = World::new();
+    let mut world = TestEnv::new();
     let _issuer = FakeIssuer::start(&mut world).await;
     world.publish();
     let pusher = world.pusher(world.config(&[])).await;
@@ -291,7 +291,7 @@ async fn unknown_stream_stays_refused_until_a_new_session() {
 
 #[tokio::test]
 async fn changes_of_the_configuration_need_no_restart() {
-    let (mut world, first) = (World::new(), FakeApplication::start().await);
+    let (mut world, first) = (TestEnv::new(), FakeApplication::start().await);
     let second = FakeApplication::start().await;
     let writer = writer_with_orders(&mut world, &first).await;
     let _issuer = FakeIssuer::start(&mut world).await;
@@ -335,7 +335,7 @@ async fn changes_of_the_configuration_need_no_restart() {
 
 #[tokio::test]
 async fn invalid_configuration_is_ignored() {
-    let (mut world, application) = (World::new(), FakeApplication::start().await);
+    let (mut world, application) = (TestEnv::new(), FakeApplication::start().await);
     let writer = writer_with_orders(&mut world, &application).await;
     let _issuer = FakeIssuer::start(&mut world).await;
     world.publish_with("not a bundle");

@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use crate::admin::{
     Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error, subscription_request,
 };
-use crate::connection::Target;
-use crate::output::Progress;
+use crate::connection::WriterTarget;
+use crate::output::ProgressIndicator;
 
 /// The amount of unique data that is appended before records repeat. It is large enough that
 /// compression does not benefit from the repetition.
@@ -58,7 +58,7 @@ impl Workload {
         &self,
         client: &Client,
         stream: &StreamName,
-        progress: &Progress,
+        progress: &ProgressIndicator,
     ) -> anyhow::Result<AppendStats> {
         let appends: Arc<[Records]> = self.appends()?.into();
         let mut producers = JoinSet::new();
@@ -150,7 +150,7 @@ struct Producer {
     options: Options,
     stream: StreamName,
     appends: Arc<[Records]>,
-    progress: Progress,
+    progress: ProgressIndicator,
 }
 
 impl Producer {
@@ -217,7 +217,7 @@ pub(super) struct TempStream {
 impl TempStream {
     /// Creates the stream. With `seal_manually`, its chunk limits are so high that only an explicit
     /// seal creates a chunk. Otherwise it uses the Writer's defaults.
-    pub(super) async fn create(target: &Target, seal_manually: bool) -> anyhow::Result<Self> {
+    pub(super) async fn create(target: &WriterTarget, seal_manually: bool) -> anyhow::Result<Self> {
         let mut admin = target.admin().await?;
         let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
         let mut rights = pb::StreamRights::default();
@@ -305,13 +305,13 @@ impl fmt::Display for Latency {
 
 /// The throughput of fixed-size records.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Rate {
+pub(super) struct Throughput {
     records_per_second: f64,
     /// Counts record values only. A megabyte is 1,000,000 bytes.
     megabytes_per_second: f64,
 }
 
-impl Rate {
+impl Throughput {
     pub(super) fn new(records: u64, record_bytes: usize, elapsed: Duration) -> Self {
         let records_per_second = records as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE);
         let megabytes_per_second = records_per_second * record_bytes as f64 / 1e6;
@@ -326,7 +326,7 @@ impl Rate {
     }
 }
 
-impl fmt::Display for Rate {
+impl fmt::Display for Throughput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.0} records/s, {:.1} MB/s", self.records_per_second, self.megabytes_per_second)
     }
@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn rate_reports_records_and_megabytes() {
-        let rate = Rate::new(3000, 1000, Duration::from_millis(1500));
+        let rate = Throughput::new(3000, 1000, Duration::from_millis(1500));
         let expected = json!({ "records_per_second": 2000.0, "megabytes_per_second": 2.0 });
         assert_eq!(rate.to_json(), expected);
         assert_eq!(rate.to_string(), "2000 records/s, 2.0 MB/s");

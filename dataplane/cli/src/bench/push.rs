@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::harness::{BenchResult, Latency, TempStream, value};
-use crate::connection::{ChunkArgs, Target};
-use crate::output::{Progress, pluralize};
+use crate::connection::{ChunkArgs, WriterTarget};
+use crate::output::{ProgressIndicator, pluralize};
 
 /// The maximum number of unacknowledged appends. Further records wait, which adds to their latency.
 const IN_FLIGHT_MAX: usize = 4096;
@@ -65,7 +65,7 @@ pub(super) struct Args {
 
 pub(super) async fn run(
     args: Args,
-    target: &Target,
+    target: &WriterTarget,
     temp: &mut TempStream,
 ) -> anyhow::Result<BenchResult> {
     let Args { rate, seconds, record_bytes, chunks } = args;
@@ -88,7 +88,7 @@ pub(super) async fn run(
     // The measurement starts once the pusher has queried the application's position.
     let measured = async {
         wait_for(&mut reached, 0).await?;
-        let progress = Progress::records(count);
+        let progress = ProgressIndicator::records(count);
         let schedule = Schedule { start: Instant::now(), rate, count };
         let acknowledged =
             append_all(target, temp, schedule, usize::try_from(record_bytes)?, &progress).await?;
@@ -155,11 +155,11 @@ impl Schedule {
 
 /// Appends each record when it is due. Returns the latencies of the acknowledgements.
 async fn append_all(
-    target: &Target,
+    target: &WriterTarget,
     temp: &TempStream,
     schedule: Schedule,
     record_bytes: usize,
-    progress: &Progress,
+    progress: &ProgressIndicator,
 ) -> anyhow::Result<Vec<Duration>> {
     let record = pb::Record { value: value(record_bytes).into(), headers: Vec::new() };
     let request = pb::AppendRequest {

@@ -24,13 +24,13 @@ use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE, WriterAddress};
 use pyramid_protocol::net::{BoxIo, Connect};
 use pyramid_protocol::pb::v1::Reason;
 use pyramid_protocol::{SpiffeId, SystemClock};
-use pyramid_tls::{Issuer, IssuerError, Status, Tls, TlsConnect, bundle};
+use pyramid_tls::{Issuer, IssuerError, Tls, TlsConnect, TlsStatus, bundle};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::{Cluster, Discovery, Role, explain};
-use crate::connection::{ClusterRoute, Target};
+use crate::connection::{ClusterRoute, WriterTarget};
 
 /// The shortest token lifetime that the API server allows.
 const TOKEN_LIFE_SECONDS: i64 = 600;
@@ -164,7 +164,7 @@ impl Account {
     }
 
     /// Returns whether the certificate is for this cluster and has at least half its lifetime left.
-    fn is_fresh(&self, status: &Status) -> bool {
+    fn is_fresh(&self, status: &TlsStatus) -> bool {
         let validity = status.validity();
         status.bundle_sha256 == self.bundle_sha256
             && !validity.is_due(validity.renewal_ms(), self.issuer.clock.wall_ms())
@@ -366,13 +366,13 @@ impl Cluster {
         &self,
         discovery: &Discovery,
         address: &WriterAddress,
-    ) -> anyhow::Result<Target> {
+    ) -> anyhow::Result<WriterTarget> {
         let route = ClusterRoute {
             connect: connect(self, discovery).await?,
             // An object store with a private CA or without TLS is assumed to be cluster-internal.
             can_reach_store: !address.object_store_http && address.object_store_ca.is_none(),
         };
-        Ok(Target::for_cluster(address.replicas.clone(), route))
+        Ok(WriterTarget::for_cluster(address.replicas.clone(), route))
     }
 }
 

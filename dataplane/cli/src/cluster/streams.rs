@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::connect::AccountNotAllowed;
 use super::{Cluster, Role, explain};
-use crate::connection::Target;
+use crate::connection::WriterTarget;
 use crate::output::{Output, print_notice};
 
 /// How long to wait for a new stream. The first one in a cluster waits for a Writer and its volume.
@@ -90,11 +90,11 @@ pub(super) async fn unavailable_reason(
             "stream {local_name} not found in namespace {namespace}; create it with `pyramid \
              stream create {name}`, or list streams with `pyramid stream ls`"
         ),
-        Some(State::NotReady(cause)) => format!(
+        Some(StreamReadiness::NotReady(cause)) => format!(
             "stream {namespace}/{local_name} is not ready: {cause}; run `pyramid install-check` to \
              diagnose"
         ),
-        Some(State::Ready) => format!(
+        Some(StreamReadiness::Ready) => format!(
             "stream {namespace}/{local_name} does not allow any service account from namespace {}; \
              choose another namespace with --namespace",
             cluster.namespace
@@ -104,22 +104,22 @@ pub(super) async fn unavailable_reason(
 
 /// The readiness of a Stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum StreamReadiness {
     Ready,
     NotReady(String),
 }
 
 /// Derives the readiness of the current generation from the Stream's conditions.
-pub(crate) fn state(stream: &Stream) -> State {
+pub(crate) fn state(stream: &Stream) -> StreamReadiness {
     let conditions = stream.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let Some(ready) = find(conditions, types::READY) else {
-        return State::NotReady("not yet reconciled by the operator".to_owned());
+        return StreamReadiness::NotReady("not yet reconciled by the operator".to_owned());
     };
     let is_current = ready.observed_generation == stream.metadata.generation;
     if is_current && condition::is_true(conditions, types::READY) {
-        return State::Ready;
+        return StreamReadiness::Ready;
     }
-    State::NotReady(reason(ready))
+    StreamReadiness::NotReady(reason(ready))
 }
 
 /// Formats a condition as `Reason: message`.
@@ -167,8 +167,8 @@ impl Cluster {
                 continue;
             }
             print_notice(&match state(object) {
-                State::NotReady(cause) => format!("{name} is not ready: {cause}"),
-                State::Ready => {
+                StreamReadiness::NotReady(cause) => format!("{name} is not ready: {cause}"),
+                StreamReadiness::Ready => {
                     format!("{name} is not shown: it does not allow the current service account")
                 }
             });
@@ -265,16 +265,18 @@ async fn ready(cluster: &Cluster, namespace: &str, name: &str) -> anyhow::Result
             bail!("stream {namespace}/{name} was deleted before it became ready");
         };
         match state(&stream) {
-            State::Ready => return Ok(stream),
-            State::NotReady(cause) if start.elapsed() >= READY_TIMEOUT => bail!(
+            StreamReadiness::Ready => return Ok(stream),
+            StreamReadiness::NotReady(cause) if start.elapsed() >= READY_TIMEOUT => bail!(
                 "stream {namespace}/{name} was created, but is not ready yet: {cause}; run \
                  `pyramid install-check` to diagnose"
             ),
-            State::NotReady(cause) if start.elapsed() >= NOTICE_DELAY && cause != last_notice => {
+            StreamReadiness::NotReady(cause)
+                if start.elapsed() >= NOTICE_DELAY && cause != last_notice =>
+            {
                 print_notice(&format!("waiting for {namespace}/{name} to become ready: {cause}"));
                 last_notice = cause;
             }
-            State::NotReady(_) => {}
+            StreamReadiness::NotReady(_) => {}
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -322,7 +324,7 @@ impl Cluster {
     pub(crate) async fn target_of(
         &self,
         name: &StreamName,
-    ) -> anyhow::Result<(Target, StreamName)> {
+    ) -> anyhow::Result<(WriterTarget, StreamName)> {
         let (namespace, local_name) = self.split_name(name);
         let full_name: StreamName = format!("{namespace}/{local_name}").parse()?;
         if let Some(discovery) = self.discovery().await?
@@ -360,12 +362,13 @@ mod tests {
 
     #[test]
     fn readiness_refers_to_the_current_generation() {
-        assert_eq!(state(&stream(&ready("True", 2))), State::Ready);
+        assert_eq!(state(&stream(&ready("True", 2))), StreamReadiness::Ready);
         for conditions in [ready("False", 2), ready("True", 1)] {
-            let not_ready = State::NotReady("Because: of this".to_owned());
+            let not_ready = StreamReadiness::NotReady("Because: of this".to_owned());
             assert_eq!(state(&stream(&conditions)), not_ready, "{conditions}");
         }
-        let unreconciled = State::NotReady("not yet reconciled by the operator".to_owned());
+        let unreconciled =
+            StreamReadiness::NotReady("not yet reconciled by the operator".to_owned());
         assert_eq!(state(&stream(&json!([]))), unreconciled);
     }
 

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pyramid_protocol::{Clock, Entropy, SpiffeId, SystemEntropy, millis};
-use pyramid_tls::authority::{self, Authority, ROOT_EXPIRY_MARGIN, Request, Usage};
+use pyramid_tls::authority::{self, Authority, LeafUsage, ROOT_EXPIRY_MARGIN, Request};
 use pyramid_tls::{Tls, bundle, write_directory};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -46,7 +46,7 @@ const TRUST_DOMAIN: &str = "trust-domain";
 
 /// The paths of the certificate directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Directories {
+pub(crate) struct CertificateDirs {
     pub(crate) authority: PathBuf,
     pub(crate) writer: PathBuf,
     pub(crate) operator: PathBuf,
@@ -54,7 +54,7 @@ pub(crate) struct Directories {
     pub(crate) pusher: PathBuf,
 }
 
-impl Directories {
+impl CertificateDirs {
     pub(crate) fn in_dir(tls: &Path) -> Self {
         Self {
             authority: tls.join("ca"),
@@ -83,7 +83,7 @@ pub(crate) fn pusher(trust_domain: &str) -> anyhow::Result<SpiffeId> {
 
 /// The CA of a data directory and the certificates that it keeps renewed.
 pub(crate) struct Certificates {
-    pub(crate) directories: Directories,
+    pub(crate) directories: CertificateDirs,
     authority: Authority,
     clock: Arc<dyn Clock>,
     managed: Vec<(PathBuf, Request)>,
@@ -96,12 +96,12 @@ impl Certificates {
         listen: &[SocketAddr],
         clock: Arc<dyn Clock>,
     ) -> anyhow::Result<Self> {
-        let directories = Directories::in_dir(&tls(data_dir));
+        let directories = CertificateDirs::in_dir(&tls(data_dir));
         let trust_domain = trust_domain(data_dir, &directories.authority)?;
         let authority = authority(&directories.authority, &trust_domain, &*clock)?;
         let client = |identity| Request {
             identity,
-            usage: Usage::Client,
+            usage: LeafUsage::Client,
             dns_names: Vec::new(),
             ip_addresses: Vec::new(),
             life: LEAF_LIFETIME,
@@ -109,7 +109,7 @@ impl Certificates {
         let (dns_names, ip_addresses) = names(listen);
         let writer = Request {
             identity: SpiffeId::writer(&trust_domain, DEV_NAMESPACE, "dev")?,
-            usage: Usage::ServerAndClient,
+            usage: LeafUsage::ServerAndClient,
             dns_names,
             ip_addresses,
             life: LEAF_LIFETIME,
@@ -258,7 +258,7 @@ fn authority(directory: &Path, trust_domain: &str, clock: &dyn Clock) -> anyhow:
 
 /// Loads the CA of a data directory without creating it.
 pub(crate) fn load_ca(data_dir: &Path) -> anyhow::Result<Authority> {
-    match Authority::load(&Directories::in_dir(&tls(data_dir)).authority) {
+    match Authority::load(&CertificateDirs::in_dir(&tls(data_dir)).authority) {
         Err(authority::Error::Missing { .. }) => bail!(
             "no CA found in {name}; run `pyramid dev --data-dir {name}` once to create it",
             name = data_dir.display()

@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use prost::{Message, length_delimiter_len};
-use pyramid_client::append::{self, Pending};
-use pyramid_client::producer::Resume;
+use pyramid_client::append::{self, PendingAppend};
+use pyramid_client::producer::ResumeState;
 use pyramid_client::{AppendSession, Client, Producer};
 use pyramid_protocol::limits::RECORD_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Effect};
@@ -20,11 +20,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::control::get_stream;
-use super::input::{Input, Line, LineRules, Source};
+use super::input::{InputLine, InputSource, LineRules, LineStream};
 use crate::backend::BackendArgs;
-use crate::connection::{Access, explain, explain_refusal};
-use crate::output::{self, Output, Progress, pluralize, print_notice};
-use crate::signals::{Interrupt, Interrupted};
+use crate::connection::{AccessMethod, explain, explain_refusal};
+use crate::output::{self, Output, ProgressIndicator, pluralize, print_notice};
+use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// How long to wait for acknowledgements after Ctrl-C before printing a notice.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
@@ -89,16 +89,16 @@ pub(super) async fn run(
     let (access, client) = (target.access(), target.client().await?);
     let progress = progress(file.as_ref(), records.is_empty());
     let source = match file {
-        Some(file) => Source::File(file),
-        None if records.is_empty() => Source::StandardInput,
-        None => Source::Lines(records),
+        Some(file) => InputSource::File(file),
+        None if records.is_empty() => InputSource::StandardInput,
+        None => InputSource::Lines(records),
     };
-    if matches!(source, Source::StandardInput) && std::io::stdin().is_terminal() {
+    if matches!(source, InputSource::StandardInput) && std::io::stdin().is_terminal() {
         print_notice("reading one record per line; press Ctrl-D to finish");
     }
     let (len_max, needs_newline) = (headers.value_len_max(), producer.is_some());
     let rules = LineRules { json: jsonl, len_max, needs_newline };
-    let input = Input::open(source, rules).await?;
+    let input = LineStream::open(source, rules).await?;
     let (appender, written) = Appender::open(&client, &name, producer.as_deref(), access).await?;
     let mut batches = Batches::new(input, headers, written);
     let start = Instant::now();
@@ -193,11 +193,12 @@ async fn append_all(
     mut appender: Appender,
     name: &StreamName,
     totals: &mut AppendTotals,
-    progress: &Progress,
-    access: Access,
+    progress: &ProgressIndicator,
+    access: AccessMethod,
 ) -> Result<(), AppendError> {
-    let (start, interrupt) = (Instant::now(), Interrupt::listen().map_err(AppendError::Input)?);
-    let mut waiting: VecDeque<(Batch, Pending)> = VecDeque::new();
+    let (start, interrupt) =
+        (Instant::now(), ShutdownSignal::listen().map_err(AppendError::Input)?);
+    let mut waiting: VecDeque<(Batch, PendingAppend)> = VecDeque::new();
     // The batch that is waiting for an in-flight slot.
     let mut next: Option<Batch> = None;
     let mut is_interrupted = false;
@@ -225,7 +226,7 @@ async fn append_all(
                 is_interrupted = true;
                 notice_at = Some(Instant::now() + NOTICE_DELAY);
                 if next.take().is_some() || input_end.is_none() {
-                    input_end = Some(Err(AppendError::Input(Interrupted.into())));
+                    input_end = Some(Err(AppendError::Input(InterruptedError.into())));
                 }
             }
             () = sleep_until(notice_at.unwrap_or(start)), if notice_at.is_some() => {
@@ -250,7 +251,7 @@ async fn append_all(
 }
 
 /// Sends the batch once there is an in-flight slot. Never completes without a batch.
-async fn send(appender: &mut Appender, batch: Option<&Batch>) -> Pending {
+async fn send(appender: &mut Appender, batch: Option<&Batch>) -> PendingAppend {
     match batch {
         Some(batch) => appender.append(&batch.records).await,
         None => std::future::pending().await,
@@ -258,7 +259,7 @@ async fn send(appender: &mut Appender, batch: Option<&Batch>) -> Pending {
 }
 
 /// Waits for the response to the oldest pending append.
-async fn oldest_response(waiting: &mut VecDeque<(Batch, Pending)>) -> append::AppendResult {
+async fn oldest_response(waiting: &mut VecDeque<(Batch, PendingAppend)>) -> append::AppendResult {
     match waiting.front_mut() {
         Some((_, pending)) => pending.await,
         None => std::future::pending().await,
@@ -277,7 +278,7 @@ impl AppendTotals {
 fn refusal_error(
     appender: &Appender,
     name: &StreamName,
-    access: Access,
+    access: AccessMethod,
     refusal: &pb::Refusal,
 ) -> anyhow::Error {
     let error = explain_refusal(name, access, refusal);
@@ -305,7 +306,7 @@ impl Appender {
         client: &Client,
         name: &StreamName,
         producer: Option<&str>,
-        access: Access,
+        access: AccessMethod,
     ) -> anyhow::Result<(Self, PriorProgress)> {
         let options =
             append::Options { in_flight_bytes_max: IN_FLIGHT_BYTES, ..append::Options::default() };
@@ -315,7 +316,8 @@ impl Appender {
             let plain = Self::Plain { session, stream: name.clone(), stream_id };
             return Ok((plain, PriorProgress::default()));
         };
-        let producer = Producer::open(client, name.clone(), producer, Resume::New, options).await;
+        let producer =
+            Producer::open(client, name.clone(), producer, ResumeState::New, options).await;
         let producer = producer.map_err(|error| explain(name, access, error))?;
         let written =
             PriorProgress { records: producer.next_sequence(), crc32c: producer.written_crc32c() };
@@ -323,7 +325,7 @@ impl Appender {
     }
 
     /// Sends the records once there is an in-flight slot.
-    async fn append(&mut self, records: &Records) -> Pending {
+    async fn append(&mut self, records: &Records) -> PendingAppend {
         match self {
             Self::ExactlyOnce(producer) => producer.append(records).await,
             Self::Plain { session, stream, stream_id } => {
@@ -341,15 +343,15 @@ impl Appender {
 }
 
 /// Returns a progress bar for a file or a pipe, and a hidden one for interactive input.
-fn progress(file: Option<&PathBuf>, is_standard_input: bool) -> Progress {
+fn progress(file: Option<&PathBuf>, is_standard_input: bool) -> ProgressIndicator {
     if let Some(file) = file {
-        let progress = Progress::bytes();
+        let progress = ProgressIndicator::bytes();
         progress.bytes_total(std::fs::metadata(file).map_or(0, |metadata| metadata.len()));
         progress
     } else if is_standard_input && !std::io::stdin().is_terminal() {
-        Progress::bytes()
+        ProgressIndicator::bytes()
     } else {
-        Progress::hidden()
+        ProgressIndicator::hidden()
     }
 }
 
@@ -378,17 +380,17 @@ pub(super) struct PriorProgress {
 
 /// Groups input lines into batches.
 pub(super) struct Batches {
-    input: Input,
+    input: LineStream,
     headers: Headers,
     /// The lines to skip at the start of the input.
     written: PriorProgress,
     skipped: u64,
     /// The CRC-32C of the skipped records.
     skipped_crc32c: u32,
-    /// The number of the first line with an [anomaly](Line::anomaly), and its description.
+    /// The number of the first line with an [anomaly](InputLine::anomaly), and its description.
     anomalous_line: Option<(u64, &'static str)>,
     /// The lines that are not in a batch yet.
-    lines: VecDeque<Line>,
+    lines: VecDeque<InputLine>,
     open: Vec<pb::Record>,
     /// The encoded size of the open batch.
     open_bytes: usize,
@@ -401,7 +403,7 @@ pub(super) struct Batches {
 
 impl Batches {
     /// The caller must ensure that every line fits into a record with these headers.
-    pub(super) fn new(input: Input, headers: Headers, written: PriorProgress) -> Self {
+    pub(super) fn new(input: LineStream, headers: Headers, written: PriorProgress) -> Self {
         Self {
             input,
             headers,
@@ -448,7 +450,7 @@ impl Batches {
     }
 
     /// Adds the line to the open batch. If that batch was full, returns it and opens a new one.
-    fn take(&mut self, line: &Line) -> Option<anyhow::Result<Batch>> {
+    fn take(&mut self, line: &InputLine) -> Option<anyhow::Result<Batch>> {
         let input_bytes = u64::try_from(line.value.len()).unwrap_or(0) + 1;
         if self.skipped < self.written.records {
             self.open_input_bytes += input_bytes;
@@ -486,7 +488,7 @@ impl Batches {
     }
 
     /// Skips a line. After the last one, checks that the skipped lines match what was written.
-    fn skip(&mut self, line: &Line) -> anyhow::Result<()> {
+    fn skip(&mut self, line: &InputLine) -> anyhow::Result<()> {
         let record = Records::encode(&[self.headers.record(line.value.clone())])?;
         let len = u32::try_from(record.bytes().len())?;
         self.skipped_crc32c = checksum::combine(self.skipped_crc32c, record.crc32c(), len);
@@ -571,7 +573,7 @@ mod tests {
         let headers = Headers::default();
         let len_max = headers.value_len_max();
         let rules = LineRules { json: false, len_max, needs_newline: false };
-        let input = Input::open(Source::Lines(lines), rules).await.unwrap();
+        let input = LineStream::open(InputSource::Lines(lines), rules).await.unwrap();
         let mut batches = Batches::new(input, headers, PriorProgress { records, crc32c: None });
         let mut all = Vec::new();
         loop {

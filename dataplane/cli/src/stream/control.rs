@@ -14,7 +14,7 @@ use super::read::offset;
 use crate::admin::{PutOutcome, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
-use crate::connection::{Access, explain, explain_missing};
+use crate::connection::{AccessMethod, explain, explain_missing};
 use crate::output::{Output, bytes, format_time, ignore_closed, pluralize, shortened, table};
 
 /// The maximum number of streams that one Admin call creates.
@@ -168,7 +168,7 @@ fn join_errors(refusals: &[String]) -> anyhow::Result<()> {
 pub(super) async fn get_stream(
     client: &Client,
     name: &StreamName,
-    access: Access,
+    access: AccessMethod,
 ) -> anyhow::Result<pb::StreamInfo> {
     let request = pb::GetStreamRequest { stream: name.to_string(), min_next_offset: None };
     client.get_stream(request).await.map_err(|error| explain(name, access, error))
@@ -209,7 +209,7 @@ pub(super) async fn seal(
 pub(crate) async fn seal_stream(
     client: &Client,
     name: &StreamName,
-    access: Access,
+    access: AccessMethod,
     wait: bool,
 ) -> anyhow::Result<u64> {
     let stream_id = get_stream(client, name, access).await?.stream_id;

@@ -37,7 +37,7 @@ const BINARY_FORMATS: [(&[u8], &str, &str); 7] = [
 ];
 
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum InputSource {
     Lines(Vec<String>),
     File(PathBuf),
     StandardInput,
@@ -56,13 +56,13 @@ pub(super) struct LineRules {
 
 /// One line without its newline.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Line {
+pub(super) struct InputLine {
     /// The line number, starting at 1.
     pub(super) number: u64,
     pub(super) value: Bytes,
 }
 
-impl Line {
+impl InputLine {
     /// Describes an encoding artifact that the user probably did not want in the record.
     pub(super) fn anomaly(&self) -> Option<&'static str> {
         if self.value.ends_with(b"\r") {
@@ -76,32 +76,32 @@ impl Line {
 }
 
 /// A stream of lines, delivered in blocks. It ends after the first error.
-pub(super) struct Input {
-    messages: mpsc::Receiver<anyhow::Result<Message>>,
+pub(super) struct LineStream {
+    messages: mpsc::Receiver<anyhow::Result<InputEvent>>,
     unfinished: Option<u64>,
 }
 
 /// A message from the reader thread.
-enum Message {
-    Lines(Vec<Line>),
+enum InputEvent {
+    Lines(Vec<InputLine>),
     /// The last line, which has this number, lacks a newline and was left out.
     Unfinished(u64),
 }
 
-impl Input {
+impl LineStream {
     /// Starts reading. Fails if a file is unreadable, or if a file or argument has an invalid line.
-    pub(super) async fn open(source: Source, rules: LineRules) -> anyhow::Result<Self> {
+    pub(super) async fn open(source: InputSource, rules: LineRules) -> anyhow::Result<Self> {
         let (sender, messages) = mpsc::channel(QUEUE_LEN_MAX);
         let read: Box<dyn FnOnce() + Send> = match source {
-            Source::Lines(lines) => {
+            InputSource::Lines(lines) => {
                 // Arguments are few and already in memory, so they are validated here.
                 let lines =
-                    (1..).zip(lines).map(|(number, line)| Line { number, value: line.into() });
+                    (1..).zip(lines).map(|(number, line)| InputLine { number, value: line.into() });
                 let lines: Vec<_> = lines.collect();
                 lines.iter().try_for_each(|line| rules.line(line))?;
-                Box::new(move || drop(sender.blocking_send(Ok(Message::Lines(lines)))))
+                Box::new(move || drop(sender.blocking_send(Ok(InputEvent::Lines(lines)))))
             }
-            Source::File(path) => {
+            InputSource::File(path) => {
                 let name = path.display().to_string();
                 let file = File::open(&path).with_context(|| format!("open {name}"))?;
                 // A pipe or other special file can only be read once.
@@ -114,7 +114,7 @@ impl Input {
                 }
                 Box::new(move || send(file, &name, rules, &sender))
             }
-            Source::StandardInput => {
+            InputSource::StandardInput => {
                 Box::new(move || send(io::stdin().lock(), "standard input", rules, &sender))
             }
         };
@@ -125,10 +125,10 @@ impl Input {
     }
 
     /// Returns the next block of lines. This method is cancel safe.
-    pub(super) async fn next(&mut self) -> Option<anyhow::Result<Vec<Line>>> {
+    pub(super) async fn next(&mut self) -> Option<anyhow::Result<Vec<InputLine>>> {
         match self.messages.recv().await? {
-            Ok(Message::Lines(lines)) => Some(Ok(lines)),
-            Ok(Message::Unfinished(number)) => {
+            Ok(InputEvent::Lines(lines)) => Some(Ok(lines)),
+            Ok(InputEvent::Unfinished(number)) => {
                 self.unfinished = Some(number);
                 None
             }
@@ -147,12 +147,12 @@ fn send(
     input: impl Read,
     name: &str,
     rules: LineRules,
-    to: &mpsc::Sender<anyhow::Result<Message>>,
+    to: &mpsc::Sender<anyhow::Result<InputEvent>>,
 ) {
-    let mut lines = Lines::new(input, rules);
+    let mut lines = LineSplitter::new(input, rules);
     loop {
         let (block, end) = lines.block();
-        if !block.is_empty() && to.blocking_send(Ok(Message::Lines(block))).is_err() {
+        if !block.is_empty() && to.blocking_send(Ok(InputEvent::Lines(block))).is_err() {
             return;
         }
         match end {
@@ -160,7 +160,7 @@ fn send(
             Some(Ok(())) => {
                 if let Some(number) = lines.unfinished {
                     // The receiver is gone if the command was interrupted.
-                    drop(to.blocking_send(Ok(Message::Unfinished(number))));
+                    drop(to.blocking_send(Ok(InputEvent::Unfinished(number))));
                 }
                 return;
             }
@@ -175,7 +175,7 @@ fn send(
 
 /// Validates the whole input without keeping it.
 fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
-    let mut lines = Lines::new(input, rules);
+    let mut lines = LineSplitter::new(input, rules);
     loop {
         if let (_, Some(end)) = lines.block() {
             return end;
@@ -185,8 +185,8 @@ fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
 
 impl LineRules {
     /// Validates a line. The error includes the line number.
-    fn line(self, line: &Line) -> anyhow::Result<()> {
-        let Line { number, value } = line;
+    fn line(self, line: &InputLine) -> anyhow::Result<()> {
+        let InputLine { number, value } = line;
         if value.len() > self.len_max {
             let max = self.len_max;
             return Err(anyhow!("line {number} is too long; a record holds at most {max} bytes"));
@@ -223,7 +223,7 @@ fn reject_binary_formats(first_line: &[u8]) -> anyhow::Result<()> {
     }
 }
 
-struct Lines<R> {
+struct LineSplitter<R> {
     input: BufReader<R>,
     rules: LineRules,
     number: u64,
@@ -231,7 +231,7 @@ struct Lines<R> {
     unfinished: Option<u64>,
 }
 
-impl<R: Read> Lines<R> {
+impl<R: Read> LineSplitter<R> {
     fn new(input: R, rules: LineRules) -> Self {
         let input = BufReader::with_capacity(BLOCK_LEN, input);
         Self { input, rules, number: 0, unfinished: None }
@@ -239,7 +239,7 @@ impl<R: Read> Lines<R> {
 
     /// Waits for one line and returns it with all further buffered lines. Also returns the final
     /// result if the input ends or fails after them.
-    fn block(&mut self) -> (Vec<Line>, Option<anyhow::Result<()>>) {
+    fn block(&mut self) -> (Vec<InputLine>, Option<anyhow::Result<()>>) {
         let mut lines = Vec::new();
         while lines.is_empty() || self.input.buffer().contains(&b'\n') {
             match self.line() {
@@ -251,7 +251,7 @@ impl<R: Read> Lines<R> {
         (lines, None)
     }
 
-    fn line(&mut self) -> anyhow::Result<Option<Line>> {
+    fn line(&mut self) -> anyhow::Result<Option<InputLine>> {
         let LineRules { json, len_max, needs_newline } = self.rules;
         let mut value = Vec::new();
         // Read just enough to detect a line that is too long.
@@ -278,7 +278,7 @@ impl<R: Read> Lines<R> {
             self.unfinished = Some(self.number);
             return Ok(None);
         }
-        let line = Line { number: self.number, value: value.into() };
+        let line = InputLine { number: self.number, value: value.into() };
         self.rules.line(&line)?;
         Ok(Some(line))
     }
@@ -297,10 +297,12 @@ mod tests {
     }
 
     /// Returns the lines of the input and its final result.
-    fn lines(input: &[u8], json: bool) -> (Vec<Line>, Result<(), String>) {
+    fn lines(input: &[u8], json: bool) -> (Vec<InputLine>, Result<(), String>) {
         let rules = rules(json);
-        let mut lines =
-            Lines { input: BufReader::with_capacity(8, input), ..Lines::new(input, rules) };
+        let mut lines = LineSplitter {
+            input: BufReader::with_capacity(8, input),
+            ..LineSplitter::new(input, rules)
+        };
         let mut all = Vec::new();
         loop {
             let (block, end) = lines.block();
@@ -311,8 +313,8 @@ mod tests {
         }
     }
 
-    fn line(number: u64, value: &[u8]) -> Line {
-        Line { number, value: Bytes::copy_from_slice(value) }
+    fn line(number: u64, value: &[u8]) -> InputLine {
+        InputLine { number, value: Bytes::copy_from_slice(value) }
     }
 
     #[test]
@@ -374,7 +376,7 @@ mod tests {
         let (plain, _) = lines(b"\xef\xbb\xbfa\nb\r\nc\n", false);
         let anomalies = ["starts with a byte order mark", "ends with a carriage return"].map(Some);
         assert_eq!(
-            plain.iter().map(Line::anomaly).collect::<Vec<_>>(),
+            plain.iter().map(InputLine::anomaly).collect::<Vec<_>>(),
             [anomalies[0], anomalies[1], None]
         );
     }
@@ -396,9 +398,10 @@ mod tests {
     #[tokio::test]
     async fn unterminated_last_line_can_be_deferred() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let path = || Source::File(file.path().to_owned());
+        let path = || InputSource::File(file.path().to_owned());
         let take_all = async |needs_newline: bool| {
-            let mut input = Input::open(path(), LineRules { needs_newline, ..rules(true) }).await?;
+            let mut input =
+                LineStream::open(path(), LineRules { needs_newline, ..rules(true) }).await?;
             let mut all = Vec::new();
             while let Some(lines) = input.next().await {
                 all.extend(lines?);
@@ -417,7 +420,7 @@ mod tests {
     #[tokio::test]
     async fn file_with_an_invalid_line_yields_nothing() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let open = || Input::open(Source::File(file.path().to_owned()), rules(true));
+        let open = || LineStream::open(InputSource::File(file.path().to_owned()), rules(true));
         file.as_file().write_all(b"{}\n").unwrap();
         let mut input = open().await.unwrap();
         assert_eq!(input.next().await.unwrap().unwrap(), [line(1, b"{}")]);

@@ -109,7 +109,7 @@ impl PermissionArgs {
 }
 
 /// Adds identities to a permission list, or removes them from it.
-type Change = fn(&mut Vec<String>, &[String]);
+type PermissionChange = fn(&mut Vec<String>, &[String]);
 
 fn remove(list: &mut Vec<String>, revoked: &[String]) {
     list.retain(|identity| !revoked.contains(identity));
@@ -147,7 +147,7 @@ pub(super) async fn show(
 async fn change(
     name: &StreamName,
     listed: &PermissionArgs,
-    change: Change,
+    change: PermissionChange,
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures::StreamExt;
-use pyramid_client::read::{Error, Item, Options, Start};
+use pyramid_client::read::{Error, Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1::{self as pb, Reason, refusal};
 use pyramid_protocol::{Batch, Offset, StreamName};
@@ -13,9 +13,11 @@ use pyramid_storage::Fetcher;
 use serde_json::{Map, Value};
 
 use crate::backend::BackendArgs;
-use crate::connection::{Access, ChunkArgs, explain_refusal};
-use crate::output::{Format, Output, OutputClosed, Progress, parse_time, print_notice, put_bytes};
-use crate::signals::{Interrupt, Interrupted};
+use crate::connection::{AccessMethod, ChunkArgs, explain_refusal};
+use crate::output::{
+    Format, Output, OutputClosed, ProgressIndicator, parse_time, print_notice, put_bytes,
+};
+use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// Without `--follow`, a read fails after being disconnected for this long.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
@@ -129,12 +131,12 @@ async fn print_stream(
     client: Client,
     options: Options,
     records_max: u64,
-    access: Access,
+    access: AccessMethod,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let name = options.stream.clone();
     let follow = options.follow;
-    let interrupt = Interrupt::listen()?;
+    let interrupt = ShutdownSignal::listen()?;
     let mut next = None;
     let mut remaining = records_max;
     let mut progress = None;
@@ -154,7 +156,7 @@ async fn print_stream(
         let Some(item) = item else { return Ok(()) };
         match item.map_err(|error| read_error(&name, access, error))? {
             // This item is repeated after each reconnect.
-            Item::Started { position, next_offset, .. } => {
+            ReadEvent::Started { position, next_offset, .. } => {
                 next = Some(position.offset);
                 notice_printed = false;
                 if follow || std::mem::replace(&mut has_started, true) {
@@ -166,9 +168,9 @@ async fn print_stream(
                     return Ok(());
                 }
                 // On a terminal, the progress bar would be mixed with the records.
-                progress = output.is_file().then(|| Progress::records(remaining));
+                progress = output.is_file().then(|| ProgressIndicator::records(remaining));
             }
-            Item::Batches(batches) => {
+            ReadEvent::Batches(batches) => {
                 for batch in &batches.batches {
                     let printed = print_batch(batch, remaining, output)?;
                     remaining -= printed;
@@ -182,7 +184,7 @@ async fn print_stream(
                     return Ok(());
                 }
             }
-            Item::Interrupted(reason) if !notice_printed => {
+            ReadEvent::Interrupted(reason) if !notice_printed => {
                 notice_printed = true;
                 let action = match follow {
                     true => "reconnecting".to_owned(),
@@ -190,15 +192,15 @@ async fn print_stream(
                 };
                 print_notice(&format!("read interrupted, {action}: {reason}"));
             }
-            Item::Interrupted(_) | Item::CaughtUp(_) => {}
+            ReadEvent::Interrupted(_) | ReadEvent::CaughtUp(_) => {}
         }
     }
     if follow {
         return Ok(());
     }
     Err(match next {
-        Some(next) => anyhow!("resume with --from {next}").context(Interrupted),
-        None => Interrupted.into(),
+        Some(next) => anyhow!("resume with --from {next}").context(InterruptedError),
+        None => InterruptedError.into(),
     })
 }
 
@@ -244,7 +246,7 @@ fn to_json(offset: Offset, time_ms: u64, record: &pb::Record) -> Value {
     Value::Object(object)
 }
 
-fn read_error(name: &StreamName, access: Access, error: Error) -> anyhow::Error {
+fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::Error {
     let Error::Refused(refusal) = error else { return error.into() };
     match (refusal.reason(), &refusal.detail) {
         (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {

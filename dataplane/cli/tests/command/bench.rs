@@ -4,9 +4,9 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, Dev, command, run};
+use crate::harness::{ChildGuard, DevProcess, command, run};
 
-fn run_bench(dev: &Dev, arguments: &[&str]) -> Value {
+fn run_bench(dev: &DevProcess, arguments: &[&str]) -> Value {
     let result = run(dev.command(["bench", "--output", "json"]).args(arguments)).json().remove(0);
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
     assert_eq!(dev.run(["sub", "status", "--output", "json"]).ok(), "");
@@ -20,7 +20,7 @@ fn assert_positive(value: &Value) {
 
 #[test]
 fn each_benchmark_uses_a_temporary_stream() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     let append = ["append", "--producers", "2", "--appends", "21", "--records", "10"];
     let appended = run_bench(&dev, &append);
     assert_eq!((&appended["appends"], &appended["refusals"]), (&json!(21), &json!({})));
@@ -59,7 +59,7 @@ fn machine_benchmark_needs_no_writer() {
 
 #[test]
 fn interrupted_benchmark_removes_its_stream() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     let mut bench = dev.command(["bench", "append", "--seconds", "3600"]);
     let bench = ChildGuard(bench.stderr(Stdio::piped()).spawn().unwrap());
     while dev.run(["stream", "ls", "--output", "json"]).ok().is_empty() {}
@@ -69,7 +69,7 @@ fn interrupted_benchmark_removes_its_stream() {
 
 #[test]
 fn oversized_append_is_rejected() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     let error = dev.run(["bench", "append", "--record-bytes", "100000"]).failed(1);
     assert!(error.contains("invalid append size"), "{error}");
 }

@@ -16,11 +16,13 @@ use pyramid_protocol::{Batch, Entropy, SeededEntropy};
 use serde_json::Value;
 use tonic::{Request, Response, Status};
 
-use crate::harness::{ChildGuard, DEADLINE, Dev, Lines, command, dev_command, run, text};
+use crate::harness::{
+    ChildGuard, DEADLINE, DevProcess, OutputLines, command, dev_command, run, text,
+};
 
 #[test]
 fn acknowledged_records_survive_sigkill() {
-    let mut dev = Dev::start();
+    let mut dev = DevProcess::start();
     dev.run(["stream", "create", "orders"]).ok();
     let cluster_id = dev.ready["cluster_id"].clone();
     let mut expected = String::new();
@@ -37,7 +39,7 @@ fn acknowledged_records_survive_sigkill() {
 
 #[test]
 fn signal_stops_cleanly_and_restart_resumes() {
-    let mut dev = Dev::start().with_orders(&["tea"]);
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         assert!(dev.data_dir().join("dev.json").exists());
         assert_eq!(dev.signal(signal), Some(0));
@@ -49,7 +51,7 @@ fn signal_stops_cleanly_and_restart_resumes() {
 
 #[test]
 fn data_is_readable_if_dev_json_cannot_be_written() {
-    let mut dev = Dev::start().with_orders(&["tea"]);
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::create_dir(dev.data_dir().join("dev.new")).unwrap();
     dev.restart();
@@ -66,7 +68,7 @@ fn clean_shutdown_is_reported() {
     let other = tempfile::tempdir().unwrap();
     let mut command = dev_command(other.path());
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let lines = Lines::new(child.stdout.take().unwrap());
+    let lines = OutputLines::new(child.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let pid = nix::unistd::Pid::from_raw(child.id().try_into().unwrap());
     nix::sys::signal::kill(pid, Signal::SIGTERM).unwrap();
@@ -99,7 +101,7 @@ fn soft_open_file_limit_is_raised() {
         };
     }
     let mut running = ChildGuard(limited.spawn().unwrap());
-    let lines = Lines::new(running.0.stdout.take().unwrap());
+    let lines = OutputLines::new(running.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", running.0.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
@@ -130,7 +132,7 @@ async fn closed_stdout_does_not_stop_dev() {
 
 #[test]
 fn second_instance_on_the_same_directory_fails() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     let error = run(&mut dev.dev()).failed(1);
     let (pid, writer) = (&dev.ready["pid"], dev.ready["writer"].as_str().unwrap());
     assert!(error.contains(&format!("is in use by process {pid} at {writer}")), "{error}");
@@ -140,7 +142,7 @@ fn second_instance_on_the_same_directory_fails() {
 
 #[test]
 fn port_in_use_is_reported_with_its_flag() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     let taken = dev.ready["writer"].as_str().unwrap();
     let other = tempfile::tempdir().unwrap();
     for flag in ["--listen", "--admin-listen", "--local-listen"] {
@@ -187,7 +189,7 @@ async fn load_stays_within_the_smallest_memory_limit() {
     let file = dir.path().join("lines");
     std::fs::write(&file, text_bytes).unwrap();
 
-    let dev = Dev::start_with(&["--memory-bytes-max", &MEMORY_BYTES.to_string()]);
+    let dev = DevProcess::start_with(&["--memory-bytes-max", &MEMORY_BYTES.to_string()]);
     let streams = ["a", "b", "c", "d", "e"];
     for stream in streams {
         dev.run(["stream", "create", stream]).ok();
@@ -215,7 +217,7 @@ async fn load_stays_within_the_smallest_memory_limit() {
 
 #[test]
 fn invalid_flags_are_rejected() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     for flags in [
         ["--subscribe", "orders"],
         ["--subscribe", "orders=0"],
@@ -264,7 +266,7 @@ async fn subscribed_streams_are_created_and_pushed() {
         format!("--subscribe={stream}={}", applications[application].0)
     };
     let (orders, clicks) = (subscribe("orders", 0), subscribe("clicks", 1));
-    let dev = Dev::start_with(&[&orders, &clicks]);
+    let dev = DevProcess::start_with(&[&orders, &clicks]);
     dev.run(["stream", "append", "orders", "tea", "coffee"]).ok();
     dev.run(["stream", "append", "clicks", "left"]).ok();
     let pushed = async {
@@ -328,7 +330,7 @@ fn unreachable_store_only_warns() {
     let dir = tempfile::tempdir().unwrap();
     let mut start = dev_at(dir.path(), &format!("http://{free}"));
     let mut dev = ChildGuard(start.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-    let lines = Lines::new(dev.0.stdout.take().unwrap());
+    let lines = OutputLines::new(dev.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
     let mut output = String::new();
     for arguments in [&["create", "orders"][..], &["append", "orders", "tea"], &["read", "orders"]]
@@ -347,7 +349,7 @@ fn unreachable_store_only_warns() {
 
 #[test]
 fn changing_the_object_store_fails_startup() {
-    let mut dev = Dev::start();
+    let mut dev = DevProcess::start();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     let error = run(dev.dev().args(["--object-store", "s3://orders"])).failed(1);
     assert!(error.contains("stores its chunks in file:objects"), "{error}");

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::harness::{Dev, Outcome, command, run, text};
+use crate::harness::{CommandOutput, DevProcess, command, run, text};
 
 #[test]
 fn unreachable_writer_suggests_pyramid_dev() {
@@ -32,9 +32,9 @@ fn unreachable_writer_suggests_pyramid_dev() {
 
 #[test]
 fn stopped_dev_never_falls_back_to_another_writer() {
-    let other = Dev::start();
+    let other = DevProcess::start();
     other.run(["stream", "create", "orders"]).ok();
-    let mut killed = Dev::start();
+    let mut killed = DevProcess::start();
     killed.signal(nix::sys::signal::Signal::SIGKILL);
     // Simulate another Writer taking over the ports of the killed one.
     let stale = killed.data_dir().join("dev.json");
@@ -92,7 +92,7 @@ fn writer_only_commands_fail_on_a_cluster() {
 
 #[test]
 fn missing_stream_suggests_stream_create() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     let hint = "; create it with `pyramid stream create orders`, or grant access with `pyramid \
                 stream grant orders --append NAME --read NAME`\n";
     for arguments in [
@@ -127,7 +127,7 @@ fn invalid_stream_name_is_a_usage_error() {
         let error = run(command().args(["stream", "create", name])).failed(2);
         assert!(error.contains("stream name"), "{error}");
     }
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     dev.run(["stream", "create", &long[1..]]).ok();
     let error = dev.run(["stream", "create", &long[1..]]).failed(1);
     assert!(error.contains("already exists"), "{error}");
@@ -136,10 +136,10 @@ fn invalid_stream_name_is_a_usage_error() {
 
 #[test]
 fn create_continues_after_a_failure() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     dev.run(["stream", "create", "b"]).ok();
     let outcome = dev.run(["stream", "create", "a", "b", "c"]);
-    let expected = Outcome {
+    let expected = CommandOutput {
         code: Some(1),
         stdout: "created stream a\ncreated stream c\n".to_owned(),
         stderr: "error: stream b already exists; choose another name, or pass --if-not-exists to \
@@ -153,7 +153,7 @@ fn create_continues_after_a_failure() {
 
 #[test]
 fn stdin_lines_before_an_invalid_one_are_written() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let large = [b"1\n2\n".as_slice(), &vec![b'9'; (1 << 20) + 1], b"\n3\n"].concat();
     let error = dev.run_with_input(["stream", "append", "orders"], &large).failed(1);
     let expected = "error: stopped after appending 2 records to orders (next offset 2): standard \
@@ -169,7 +169,7 @@ fn stdin_lines_before_an_invalid_one_are_written() {
 
 #[test]
 fn file_with_an_invalid_line_writes_nothing() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let path = dev.dir.path().join("orders.jsonl");
     std::fs::write(&path, "{}\n".repeat(5000) + "tea\n").unwrap();
     let file = text(&path);
@@ -184,7 +184,7 @@ fn file_with_an_invalid_line_writes_nothing() {
 
 #[test]
 fn invalid_offsets_are_explained() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let error = dev.run(["stream", "read", "orders", "--from", "1"]).failed(1);
     assert!(error.contains("beyond the end of stream orders, whose next offset is 0"), "{error}");
     for arguments in [&["read", "orders", "--from", "-1"][..], &["trim", "orders", "-1"]] {
@@ -195,7 +195,7 @@ fn invalid_offsets_are_explained() {
 
 #[test]
 fn largest_record_is_accepted() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     // The tag and the length prefix take four bytes.
     let mut line = vec![b'x'; (1 << 20) - 4];
     dev.run_with_input(["stream", "append", "orders"], &line).ok();

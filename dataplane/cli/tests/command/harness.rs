@@ -56,13 +56,13 @@ pub(crate) fn shell(script: &str, directory: &Path) -> Command {
 
 /// The exit code and output of a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct CommandOutput {
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Outcome {
+impl CommandOutput {
     /// Asserts success and returns standard output.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
@@ -84,7 +84,7 @@ impl Outcome {
     }
 }
 
-impl From<Output> for Outcome {
+impl From<Output> for CommandOutput {
     fn from(output: Output) -> Self {
         let text = |bytes| String::from_utf8(bytes).unwrap();
         Self {
@@ -96,14 +96,14 @@ impl From<Output> for Outcome {
 }
 
 /// Runs a command to completion.
-pub(crate) fn run(command: &mut Command) -> Outcome {
+pub(crate) fn run(command: &mut Command) -> CommandOutput {
     command.output().unwrap().into()
 }
 
 /// The output lines of a child process. Reading one fails after [`DEADLINE`].
-pub(crate) struct Lines(mpsc::Receiver<String>);
+pub(crate) struct OutputLines(mpsc::Receiver<String>);
 
-impl Lines {
+impl OutputLines {
     pub(crate) fn new(output: impl Read + Send + 'static) -> Self {
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
@@ -150,7 +150,7 @@ impl Drop for ChildGuard {
 }
 
 /// A `pyramid dev` process and its temporary directory.
-pub(crate) struct Dev {
+pub(crate) struct DevProcess {
     pub(crate) dir: TempDir,
     flags: Vec<String>,
     running: Option<ChildGuard>,
@@ -158,7 +158,7 @@ pub(crate) struct Dev {
     pub(crate) ready: Value,
 }
 
-impl Dev {
+impl DevProcess {
     pub(crate) fn start() -> Self {
         Self::start_with(&[])
     }
@@ -196,7 +196,7 @@ impl Dev {
     /// Starts the process and waits until it is ready.
     pub(crate) fn restart(&mut self) {
         let mut running = self.dev().stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
-        let ready = Lines::new(running.0.stdout.take().unwrap()).next();
+        let ready = OutputLines::new(running.0.stdout.take().unwrap()).next();
         self.ready = serde_json::from_str(&ready).unwrap();
         self.running = Some(running);
     }
@@ -234,7 +234,7 @@ impl Dev {
     }
 
     /// Runs a command to completion.
-    pub(crate) fn run<const N: usize>(&self, arguments: [&str; N]) -> Outcome {
+    pub(crate) fn run<const N: usize>(&self, arguments: [&str; N]) -> CommandOutput {
         run(&mut self.command(arguments))
     }
 
@@ -243,7 +243,7 @@ impl Dev {
         &self,
         arguments: [&str; N],
         input: &[u8],
-    ) -> Outcome {
+    ) -> CommandOutput {
         let mut command = self.command(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();

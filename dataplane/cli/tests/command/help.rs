@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::sync::Mutex;
 use std::thread;
 
-use crate::harness::{ChildGuard, Dev, Lines, Outcome, command, run, shell};
+use crate::harness::{ChildGuard, CommandOutput, DevProcess, OutputLines, command, run, shell};
 
 /// The files that the examples expect in the working directory.
 const FILES: [(&str, &str); 8] = [
@@ -21,13 +21,13 @@ const FILES: [(&str, &str); 8] = [
     (".zfunc/other", ""),
 ];
 
-struct Help {
+struct HelpPage {
     /// The arguments between `pyramid` and `--help`.
     words: Vec<String>,
     text: String,
 }
 
-impl Help {
+impl HelpPage {
     /// Returns the help of a command and of all its subcommands.
     fn all(words: Vec<String>) -> Vec<Self> {
         let help = Self { text: run(command().args(&words).arg("--help")).ok(), words };
@@ -65,12 +65,12 @@ impl Help {
 
 /// A working directory with a running `pyramid dev`, as the examples assume.
 struct Sandbox {
-    dev: Dev,
+    dev: DevProcess,
 }
 
 impl Sandbox {
     fn new() -> Self {
-        let dev = Dev::start_with(&["--subscribe", "orders=1"]);
+        let dev = DevProcess::start_with(&["--subscribe", "orders=1"]);
         let root = dev.dir.path();
         for (name, content) in FILES {
             std::fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
@@ -99,7 +99,7 @@ impl Sandbox {
         }
     }
 
-    fn shell(&self, line: &str) -> Outcome {
+    fn shell(&self, line: &str) -> CommandOutput {
         run(&mut shell(line, self.dev.dir.path()))
     }
 
@@ -116,7 +116,7 @@ impl Sandbox {
         }
         let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let mut child = ChildGuard(child);
-        Lines::new(child.0.stdout.take().unwrap()).next();
+        OutputLines::new(child.0.stdout.take().unwrap()).next();
         child.interrupt().0
     }
 
@@ -151,7 +151,7 @@ fn shortened(line: &str) -> String {
     if line == read { format!("{read} --megabytes 1") } else { line }
 }
 
-fn try_examples(help: &Help, sandbox: &Sandbox) {
+fn try_examples(help: &HelpPage, sandbox: &Sandbox) {
     let name_words =
         ["pyramid".to_owned()].into_iter().chain(help.words.clone()).collect::<Vec<_>>();
     let examples = help.examples();
@@ -167,7 +167,7 @@ fn try_examples(help: &Help, sandbox: &Sandbox) {
 
 #[test]
 fn every_help_example_runs() {
-    let helps = Help::all(Vec::new());
+    let helps = HelpPage::all(Vec::new());
     assert!(helps.len() > 20, "found only {} commands", helps.len());
     let helps = Mutex::new(helps);
     // Run the examples in parallel, because they mostly wait.

@@ -5,10 +5,10 @@ use std::process::Stdio;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, Dev, Lines, run, text};
+use crate::harness::{ChildGuard, DevProcess, OutputLines, run, text};
 
 /// Returns the permission lists of a stream, with each identity shortened to its last segment.
-fn permissions(dev: &Dev, stream: &str) -> Value {
+fn permissions(dev: &DevProcess, stream: &str) -> Value {
     let output = dev.run(["stream", "permissions", stream, "--output", "json"]).json().remove(0);
     let short = |list: &Value| {
         let names = list
@@ -25,7 +25,7 @@ const NONE: [[&str; 0]; 3] = [[], [], []];
 
 #[test]
 fn creator_and_pusher_get_default_permissions() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     dev.run(["stream", "create", "own"]).ok();
     assert_eq!(permissions(&dev, "own"), json!([["user", "pusher"], ["user", "pusher"], ["user"]]));
     let others = ["stream", "create", "others", "--no-default-permissions", "--append", "a"];
@@ -39,7 +39,7 @@ fn creator_and_pusher_get_default_permissions() {
 
 #[test]
 fn permissions_are_granted_and_revoked() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     dev.run(["stream", "create", "orders", "--no-default-permissions", "--chunk-bytes", "4096"])
         .ok();
     let output = dev.run(["stream", "permissions", "orders"]).ok();
@@ -67,7 +67,7 @@ fn permissions_are_granted_and_revoked() {
 
 #[test]
 fn concurrent_grants_are_all_applied() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     dev.run(["stream", "create", "orders", "--no-default-permissions"]).ok();
     let names: Vec<String> = (0..6).map(|n| format!("reader-{n}")).collect();
     let mut children: Vec<_> = names
@@ -88,7 +88,7 @@ fn concurrent_grants_are_all_applied() {
 
 #[test]
 fn pending_grants_are_applied_once() {
-    let mut dev = Dev::start();
+    let mut dev = DevProcess::start();
     dev.run(["stream", "create", "orders", "--no-default-permissions"]).ok();
     dev.run(["stream", "create", "clicks", "--no-default-permissions", "--read", "a"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
@@ -117,8 +117,8 @@ fn pending_grants_are_applied_once() {
 
 /// Returns a stream `orders` with the record `tea`, and the TLS directory of the identity
 /// `reports`.
-fn dev_with_reports() -> (Dev, String) {
-    let dev = Dev::start().with_orders(&["tea"]);
+fn dev_with_reports() -> (DevProcess, String) {
+    let dev = DevProcess::start().with_orders(&["tea"]);
     let reports = text(&dev.dir.path().join("reports")).to_owned();
     dev.run(["certificate", "issue", "--identity", "reports", "--out", &reports]).ok();
     (dev, reports)
@@ -168,7 +168,7 @@ fn revoke_terminates_a_following_read() {
     dev.run(["stream", "grant", "orders", "--read", "reports"]).ok();
     let mut tail = dev.command(["stream", "tail", "orders", "-f", "--tls", &reports]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
-    let lines = Lines::new(tail.0.stdout.take().unwrap());
+    let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "tea");
     dev.run(["stream", "revoke", "orders", "--read", "reports"]).ok();
     assert_eq!(tail.0.wait().unwrap().code(), Some(1));

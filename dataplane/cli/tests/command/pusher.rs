@@ -5,15 +5,15 @@ use std::net::TcpListener;
 use serde_json::{Value, json};
 use tokio::time::{interval, timeout};
 
-use crate::harness::{DEADLINE, Dev, Outcome, command, run};
+use crate::harness::{CommandOutput, DEADLINE, DevProcess, command, run};
 
 #[test]
 fn appends_and_reads_go_through_the_pusher() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let endpoint = format!("http://{}", dev.ready["local"].as_str().unwrap());
     // Use an empty working directory, so that only the endpoint leads to the Writer.
     let elsewhere = tempfile::tempdir().unwrap();
-    let via_pusher = |arguments: &[&str]| -> Outcome {
+    let via_pusher = |arguments: &[&str]| -> CommandOutput {
         let mut command = command();
         command.args(["--output", "json"]).args(arguments).current_dir(elsewhere.path());
         run(command.env("PYRAMID_APPEND_ENDPOINT", &endpoint))
@@ -28,7 +28,7 @@ fn appends_and_reads_go_through_the_pusher() {
     for skipped in [0, 1] {
         assert_eq!(via_pusher(&once).json()[0]["skipped"], json!(skipped));
     }
-    let values = |read: Outcome| -> Vec<String> {
+    let values = |read: CommandOutput| -> Vec<String> {
         let value = |record: &Value| record["value"].as_str().unwrap().to_owned();
         read.json().iter().map(value).collect()
     };
@@ -62,7 +62,7 @@ fn missing_pusher_suggests_the_annotation() {
 
 #[tokio::test]
 async fn status_shows_an_unreachable_application() {
-    let dev = Dev::start_with(&["--subscribe", "orders=1"]);
+    let dev = DevProcess::start_with(&["--subscribe", "orders=1"]);
     dev.run(["stream", "append", "orders", "tea", "coffee"]).ok();
     let status = || dev.run(["sub", "status", "dev-orders", "--output", "json"]).json().remove(0);
     let retries = async {

@@ -4,14 +4,14 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::{Dev, Outcome, run, shell, text};
+use crate::harness::{CommandOutput, DevProcess, run, shell, text};
 
 /// The commands on this page are run verbatim.
 const PAGE: &str = include_str!("../../../../docs/disaster-recovery.md");
 
 /// Returns a stopped Writer whose stream has one shipped and one unshipped record.
-fn stopped() -> Dev {
-    let mut dev = Dev::start().with_orders(&["tea"]);
+fn stopped() -> DevProcess {
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.run(["stream", "append", "orders", "late"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
@@ -61,7 +61,7 @@ fn lost_log_is_rebuilt_from_the_objects() {
 #[test]
 fn recovery_into_a_new_directory_copies_the_key() {
     let dev = stopped();
-    let mut other = Dev::start();
+    let mut other = DevProcess::start();
     assert_eq!(other.signal(Signal::SIGTERM), Some(0));
     std::fs::remove_dir_all(other.data_dir()).unwrap();
     let objects = format!("file:{}", text(&dev.data_dir().join("objects")));
@@ -95,13 +95,13 @@ fn blocks(heading: &str) -> Vec<String> {
 }
 
 /// Runs a script in `directory`, stopping at the first failure.
-fn run_script(directory: &Path, script: &str) -> Outcome {
+fn run_script(directory: &Path, script: &str) -> CommandOutput {
     run(&mut shell(&format!("set -e\n{script}"), directory))
 }
 
 #[test]
 fn documented_recovery_commands_work() {
-    let mut dev = Dev::start();
+    let mut dev = DevProcess::start();
     let dir = dev.dir.path().to_owned();
     std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
     let blocks = blocks("Recover a Writer");

@@ -8,7 +8,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, Dev, Lines, run, text};
+use crate::harness::{ChildGuard, DevProcess, OutputLines, run, text};
 
 fn without_times(mut records: Vec<Value>) -> Vec<Value> {
     for record in &mut records {
@@ -20,7 +20,7 @@ fn without_times(mut records: Vec<Value>) -> Vec<Value> {
 
 #[test]
 fn records_round_trip() {
-    let dev = Dev::start().with_orders(&["tea", "two words"]);
+    let dev = DevProcess::start().with_orders(&["tea", "two words"]);
     dev.run_with_input(["stream", "append", "orders"], b"line 1\n\nlast, \xff").ok();
     let file = dev.dir.path().join("orders.jsonl");
     std::fs::write(&file, "{\"n\":1}\n[2]\n").unwrap();
@@ -46,7 +46,7 @@ fn records_round_trip() {
 
 #[test]
 fn append_reports_its_offsets() {
-    let dev = Dev::start().with_orders(&["tea"]);
+    let dev = DevProcess::start().with_orders(&["tea"]);
     let output = dev.run(["stream", "append", "orders", "a", "b"]).ok();
     assert!(
         output.starts_with("appended 2 records (10 B) to orders, first offset 1, next offset 3"),
@@ -61,7 +61,7 @@ fn append_reports_its_offsets() {
 
 #[test]
 fn read_flags_select_the_range() {
-    let dev = Dev::start().with_orders(&["0", "1", "2", "3", "4"]);
+    let dev = DevProcess::start().with_orders(&["0", "1", "2", "3", "4"]);
     let time_ms =
         dev.run(["stream", "info", "orders", "--output", "json"]).json()[0]["last_time_ms"]
             .to_string();
@@ -91,10 +91,10 @@ fn read_flags_select_the_range() {
 
 #[test]
 fn tail_follows() {
-    let dev = Dev::start().with_orders(&["a", "b"]);
+    let dev = DevProcess::start().with_orders(&["a", "b"]);
     let mut command = dev.command(["stream", "tail", "orders", "-n", "1", "-f"]);
     let mut tail = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
-    let lines = Lines::new(tail.0.stdout.take().unwrap());
+    let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "b");
     for record in ["c", "d"] {
         dev.run(["stream", "append", "orders", record]).ok();
@@ -104,10 +104,10 @@ fn tail_follows() {
 
 #[test]
 fn lines_are_appended_as_they_arrive() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let mut tail = dev.command(["stream", "tail", "orders", "-f"]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
-    let lines = Lines::new(tail.0.stdout.take().unwrap());
+    let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null());
     let mut append = ChildGuard(append.spawn().unwrap());
@@ -123,7 +123,7 @@ fn lines_are_appended_as_they_arrive() {
 
 #[test]
 fn tail_exits_when_its_output_is_closed() {
-    let dev = Dev::start().with_orders(&["tea"]);
+    let dev = DevProcess::start().with_orders(&["tea"]);
     let mut tail = dev.command(["tail", "orders", "-f"]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     // Read one line and close the pipe, like `grep -m1`.
@@ -134,10 +134,10 @@ fn tail_exits_when_its_output_is_closed() {
 
 #[test]
 fn interrupted_append_reports_its_progress() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let mut tail = dev.command(["stream", "tail", "orders", "-f"]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
-    let lines = Lines::new(tail.0.stdout.take().unwrap());
+    let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut append = ChildGuard(append.spawn().unwrap());
@@ -152,7 +152,7 @@ fn interrupted_append_reports_its_progress() {
 
 #[test]
 fn read_without_follow_ends_on_a_busy_stream() {
-    let dev = Dev::start().with_orders(&["first"]);
+    let dev = DevProcess::start().with_orders(&["first"]);
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null());
     let mut append = ChildGuard(append.spawn().unwrap());
@@ -168,7 +168,7 @@ fn read_without_follow_ends_on_a_busy_stream() {
 
 #[test]
 fn interrupted_append_reports_pending_records() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let mut append = dev.command(["stream", "append", "orders"]);
     let append = append.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut append = ChildGuard(append.spawn().unwrap());
@@ -185,7 +185,7 @@ fn interrupted_append_reports_pending_records() {
     writeln!(append.0.stdin.as_mut().unwrap(), "{line}").unwrap();
     // Wait until the append has been sent.
     while written_bytes() < before + line.len() {}
-    let output = Lines::new(append.0.stderr.take().unwrap());
+    let output = OutputLines::new(append.0.stderr.take().unwrap());
     append.send(Signal::SIGINT);
     let notice = output.next();
     assert_eq!(
@@ -198,7 +198,7 @@ fn interrupted_append_reports_pending_records() {
 
 #[test]
 fn repeated_append_with_a_producer_is_idempotent() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let append = ["stream", "append", "orders", "--producer", "day-1", "--output", "json"];
     let counts = |input: &[u8]| {
         let output = dev.run_with_input(append, input).json().remove(0);
@@ -225,7 +225,7 @@ fn repeated_append_with_a_producer_is_idempotent() {
 
 #[test]
 fn ls_and_info_show_offsets_and_settings() {
-    let dev = Dev::start().with_orders(&["tea"]);
+    let dev = DevProcess::start().with_orders(&["tea"]);
     let create = ["stream", "create", "clicks", "--chunk-bytes", "65536", "--chunk-age-ms", "9000"];
     dev.run(create).ok();
     let listed = dev.run(["stream", "ls"]).ok();
@@ -250,7 +250,7 @@ fn ls_and_info_show_offsets_and_settings() {
 
 #[test]
 fn retention_is_set_and_cleared() {
-    let dev = Dev::start().with_orders(&["a"]);
+    let dev = DevProcess::start().with_orders(&["a"]);
     let error = dev.run(["stream", "set-retention", "orders"]).failed(1);
     assert!(error.contains("specify --max-age, --max-bytes or both, or --forever"), "{error}");
     let printed = dev.run(["stream", "set-retention", "orders", "--max-age", "7d"]).ok();
@@ -269,7 +269,7 @@ fn retention_is_set_and_cleared() {
 
 #[test]
 fn stream_is_trimmed_and_removed() {
-    let dev = Dev::start().with_orders(&["a", "b", "c"]);
+    let dev = DevProcess::start().with_orders(&["a", "b", "c"]);
     let trimmed = dev.run(["stream", "trim", "orders", "2"]).ok();
     assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
     assert!(trimmed.ends_with("only older records will be deleted\n"), "{trimmed}");
@@ -287,7 +287,7 @@ fn stream_is_trimmed_and_removed() {
 
 #[test]
 fn closed_output_pipe_is_not_a_failure() {
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     // The output must exceed the pipe buffer.
     let lines = "0123456789abcdef\n".repeat(50_000);
     dev.run_with_input(["stream", "append", "orders"], lines.as_bytes()).ok();
@@ -316,7 +316,7 @@ fn on_a_terminal(mut command: Command) -> String {
 #[test]
 fn progress_bar_shows_total_and_time_left() {
     const LINES: usize = 16_000;
-    let dev = Dev::start().with_orders(&[]);
+    let dev = DevProcess::start().with_orders(&[]);
     let file = dev.dir.path().join("orders.txt");
     std::fs::write(&file, format!("{}\n", "x".repeat(1023)).repeat(LINES)).unwrap();
     let append = ["stream", "append", "orders", "--file", text(&file)];

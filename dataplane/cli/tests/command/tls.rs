@@ -6,15 +6,15 @@ use std::os::unix::fs::PermissionsExt;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::{Dev, command, run, text};
+use crate::harness::{DevProcess, command, run, text};
 
-fn restart(dev: &mut Dev) {
+fn restart(dev: &mut DevProcess) {
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     dev.restart();
 }
 
 /// Reads the stream `orders` from the Writer at `address`.
-fn read(address: &str, tls: Option<&str>) -> crate::harness::Outcome {
+fn read(address: &str, tls: Option<&str>) -> crate::harness::CommandOutput {
     let mut command = command();
     command.args(["stream", "read", "orders", "--writer", address]);
     run(command.args(tls.map(|tls| ["--tls", tls]).into_iter().flatten()))
@@ -22,7 +22,7 @@ fn read(address: &str, tls: Option<&str>) -> crate::harness::Outcome {
 
 #[test]
 fn certificates_are_created_once() {
-    let mut dev = Dev::start().with_orders(&["tea"]);
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
     let tls = dev.data_dir().join("tls");
     let mode = |path: &str| std::fs::metadata(tls.join(path)).unwrap().permissions().mode() & 0o777;
     assert_eq!(["", "ca", "user"].map(mode), [0o700; 3]);
@@ -36,7 +36,7 @@ fn certificates_are_created_once() {
 
 #[test]
 fn lost_certificates_are_reissued_with_same_access() {
-    let mut dev = Dev::start().with_orders(&["tea"]);
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
     let permissions = dev.run(["stream", "permissions", "orders"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::remove_dir_all(dev.data_dir().join("tls")).unwrap();
@@ -47,7 +47,7 @@ fn lost_certificates_are_reissued_with_same_access() {
 
 #[test]
 fn damaged_ca_fails_startup_with_a_hint() {
-    let mut dev = Dev::start().with_orders(&["tea"]);
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::write(dev.data_dir().join("tls/ca/ca.key"), "no key").unwrap();
     let error = run(&mut dev.dev()).failed(1);
@@ -60,10 +60,11 @@ fn damaged_ca_fails_startup_with_a_hint() {
 
 #[test]
 fn writer_accepts_only_certificates_from_its_ca() {
-    let dev = Dev::start().with_orders(&["tea"]);
-    let other = Dev::start();
+    let dev = DevProcess::start().with_orders(&["tea"]);
+    let other = DevProcess::start();
     let writer = dev.ready["writer"].as_str().unwrap();
-    let tls = |dev: &Dev, name: &str| text(&dev.data_dir().join("tls").join(name)).to_owned();
+    let tls =
+        |dev: &DevProcess, name: &str| text(&dev.data_dir().join("tls").join(name)).to_owned();
     // Both the `tls` directory and the directory of a single identity work.
     for directory in [tls(&dev, ""), tls(&dev, "user")] {
         assert_eq!(read(writer, Some(&directory)).ok(), "tea\n");
@@ -80,7 +81,7 @@ fn writer_accepts_only_certificates_from_its_ca() {
 
 #[test]
 fn writer_hostname_is_verified() {
-    let dev = Dev::start_with(&["--listen", "0.0.0.0:0"]).with_orders(&["tea"]);
+    let dev = DevProcess::start_with(&["--listen", "0.0.0.0:0"]).with_orders(&["tea"]);
     let port = dev.ready["writer"].as_str().unwrap().rsplit_once(':').unwrap().1;
     let tls = dev.data_dir().join("tls");
     for name in ["127.0.0.1", "localhost"] {
@@ -92,7 +93,7 @@ fn writer_hostname_is_verified() {
 
 #[test]
 fn server_without_tls_is_reported() {
-    let dev = Dev::start();
+    let dev = DevProcess::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -116,7 +117,7 @@ fn remote_address_requires_tls() {
 
 #[test]
 fn certificate_issue_validates_identity_and_directory() {
-    let dev = Dev::start().with_orders(&["tea"]);
+    let dev = DevProcess::start().with_orders(&["tea"]);
     let out = dev.dir.path().join("reports");
     let issue = ["certificate", "issue", "--identity", "reports", "--out", text(&out)];
     let issued = run(dev.command(issue).args(["--output", "json"])).json().remove(0);

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{Dev, Outcome, command, run, text};
+use crate::harness::{CommandOutput, DevProcess, command, run, text};
 
 /// Returns a stream `orders` with three chunks of two records each, and the paths of the chunks.
-fn three_chunks() -> (Dev, Vec<PathBuf>) {
-    let dev = Dev::start().with_orders(&[]);
+fn three_chunks() -> (DevProcess, Vec<PathBuf>) {
+    let dev = DevProcess::start().with_orders(&[]);
     for day in ["mon", "tue", "wed"] {
         dev.run(["stream", "append", "orders", &format!("{day}-1"), &format!("{day}-2")]).ok();
         dev.run(["stream", "seal", "orders", "--wait"]).ok();
@@ -22,12 +22,12 @@ fn three_chunks() -> (Dev, Vec<PathBuf>) {
 
 /// Asserts the exit code and parses the report.
 #[track_caller]
-fn report(outcome: &Outcome, code: i32) -> Value {
+fn report(outcome: &CommandOutput, code: i32) -> Value {
     assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(code), ""), "{outcome:?}");
     serde_json::from_str(&outcome.stdout).unwrap()
 }
 
-fn verify(dev: &Dev) -> Outcome {
+fn verify(dev: &DevProcess) -> CommandOutput {
     dev.run(["verify", "--output", "json"])
 }
 
@@ -206,7 +206,7 @@ fn backup_is_verified_without_the_data_directory() {
 
 #[test]
 fn external_store_is_reported_with_its_location() {
-    let mut dev = Dev::start();
+    let mut dev = DevProcess::start();
     dev.signal(Signal::SIGTERM);
     fs::write(dev.data_dir().join("object-store"), "s3://orders below eu\n").unwrap();
     let error = verify(&dev).failed(1);
@@ -251,8 +251,8 @@ fn invalid_arguments_are_rejected() {
 }
 
 /// Returns a stream `orders` whose records are all in one chunk, and the path of that chunk.
-fn sealed() -> (Dev, PathBuf) {
-    let dev = Dev::start().with_orders(&["jasmine tea", "coffee"]);
+fn sealed() -> (DevProcess, PathBuf) {
+    let dev = DevProcess::start().with_orders(&["jasmine tea", "coffee"]);
     let output = dev.run(["stream", "seal", "orders", "--wait"]).ok();
     assert_eq!(output, "sealed and uploaded orders up to offset 2\n");
     let chunks = dev.objects("pyc");
@@ -353,7 +353,7 @@ fn inspect_reports_missing_keys() {
 
 #[test]
 fn old_key_decrypts_nothing_after_a_rotation() {
-    let dev = Dev::start().with_orders(&["tea"]);
+    let dev = DevProcess::start().with_orders(&["tea"]);
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     let kek_file = dev.data_dir().join("kek");
     let before = fs::read_to_string(&kek_file).unwrap();

@@ -13,7 +13,7 @@ pub type AppendResult = Result<pb::Appended, Refusal>;
 
 /// An unacknowledged append.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct UnackedAppend {
     request: pb::AppendRequest,
     result: oneshot::Sender<AppendResult>,
     deadline: Instant,
@@ -23,7 +23,7 @@ pub(crate) struct Entry {
     _permits: [OwnedSemaphorePermit; 2],
 }
 
-impl Entry {
+impl UnackedAppend {
     pub(crate) fn new(
         request: pb::AppendRequest,
         result: oneshot::Sender<AppendResult>,
@@ -48,14 +48,14 @@ impl Entry {
 
 /// The unacknowledged appends of a session. Those in flight on the current connection come first.
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
-    entries: VecDeque<Entry>,
+pub(crate) struct AppendQueue {
+    entries: VecDeque<UnackedAppend>,
     /// The number of `entries` that were handed to the current connection.
     sent: usize,
     sent_with_producer: usize,
     /// Appends that were refused on the current connection and will be resent on the next, in
     /// order.
-    resend: VecDeque<Entry>,
+    resend: VecDeque<UnackedAppend>,
     /// The streams in `resend`. Their appends are also resent after `SESSION_BROKEN`.
     retrying: HashSet<String>,
     /// Streams with a failed append. The session sends nothing more to them.
@@ -64,8 +64,8 @@ pub(crate) struct Queue {
     extended: Option<Instant>,
 }
 
-impl Queue {
-    pub(crate) fn push(&mut self, entry: Entry) {
+impl AppendQueue {
+    pub(crate) fn push(&mut self, entry: UnackedAppend) {
         if self.broken.contains(&entry.request.stream) {
             entry.complete(Err(session_broken()));
         } else {
@@ -107,7 +107,7 @@ impl Queue {
         (!full && !self.needs_new_connection()).then_some(request)
     }
 
-    /// Records that the append from [`Queue::next_to_send`] was handed to the connection.
+    /// Records that the append from [`AppendQueue::next_to_send`] was handed to the connection.
     pub(crate) fn mark_sent(&mut self) {
         if let Some(entry) = self.entries.get(self.sent) {
             self.sent += 1;
@@ -128,8 +128,10 @@ impl Queue {
             Err(refusal) if self.is_retryable(&entry, &refusal) => {
                 self.retrying.insert(entry.request.stream.clone());
                 let maybe_written = refusal.effect() != Effect::NoEffect;
-                self.resend
-                    .push_back(Entry { uncertain: entry.uncertain || maybe_written, ..entry });
+                self.resend.push_back(UnackedAppend {
+                    uncertain: entry.uncertain || maybe_written,
+                    ..entry
+                });
             }
             Err(refusal) => {
                 self.broken.insert(entry.request.stream.clone());
@@ -141,7 +143,7 @@ impl Queue {
     }
 
     /// Returns whether the append should be resent after this refusal.
-    fn is_retryable(&self, entry: &Entry, refusal: &Refusal) -> bool {
+    fn is_retryable(&self, entry: &UnackedAppend, refusal: &Refusal) -> bool {
         if refusal.effect() != Effect::NoEffect && entry.request.producer.is_none() {
             return false;
         }
@@ -245,13 +247,13 @@ mod tests {
     type Caller = oneshot::Receiver<AppendResult>;
 
     /// Creates a queue of appends. Those with an upper-case stream name have a producer.
-    fn queue_of(streams: &[&str]) -> (Queue, Vec<Caller>) {
-        let mut queue = Queue::default();
+    fn queue_of(streams: &[&str]) -> (AppendQueue, Vec<Caller>) {
+        let mut queue = AppendQueue::default();
         let callers = streams.iter().map(|stream| push(&mut queue, stream)).collect();
         (queue, callers)
     }
 
-    fn push(queue: &mut Queue, stream: &str) -> Caller {
+    fn push(queue: &mut AppendQueue, stream: &str) -> Caller {
         let (result, callers) = oneshot::channel();
         let producer = stream.starts_with(char::is_uppercase).then_some(pb::Producer {
             id: 1,
@@ -266,11 +268,11 @@ mod tests {
         let slots = Arc::new(Semaphore::new(2));
         let permit = || Arc::clone(&slots).try_acquire_owned().unwrap();
         let deadline = Instant::now() + Duration::from_secs(9);
-        queue.push(Entry::new(request, result, deadline, [permit(), permit()]));
+        queue.push(UnackedAppend::new(request, result, deadline, [permit(), permit()]));
         callers
     }
 
-    fn send_all(queue: &mut Queue) -> usize {
+    fn send_all(queue: &mut AppendQueue) -> usize {
         let mut sent = 0;
         while queue.next_to_send().is_some() {
             queue.mark_sent();
@@ -290,7 +292,7 @@ mod tests {
             .collect()
     }
 
-    fn refuse(queue: &mut Queue, reason: Reason) {
+    fn refuse(queue: &mut AppendQueue, reason: Reason) {
         assert!(queue.handle_response(Err(Refusal::new(reason, "test"))));
     }
 

@@ -24,7 +24,7 @@ pub(crate) enum Violation {
 
 /// The progress of a read.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ReadProgress {
     options: Options,
     /// The position of the next batch. Unset until the Writer has sent the start position.
     reached: Option<Position>,
@@ -43,7 +43,7 @@ pub(crate) enum BatchVerdict {
     OverLimit,
 }
 
-impl Progress {
+impl ReadProgress {
     pub(crate) fn new(options: Options) -> Self {
         let limit = |max: u64| (max > 0).then_some(max);
         Self {
@@ -188,8 +188,8 @@ mod tests {
         Batch::new(Offset::new(base), 1, &records)
     }
 
-    fn started(options: Options) -> Progress {
-        let mut progress = Progress::new(options);
+    fn started(options: Options) -> ReadProgress {
+        let mut progress = ReadProgress::new(options);
         progress.started(start(7, 2, 10)).unwrap();
         progress
     }
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn reconnect_resumes_at_the_last_offset_and_epoch() {
-        let mut progress = Progress::new(options());
+        let mut progress = ReadProgress::new(options());
         let request = progress.request();
         assert_eq!((request.stream_id, request.epoch), (Some(7), Some(2)));
         assert_eq!(request.start, Some(read_request::Start::Offset(10)));
@@ -227,11 +227,11 @@ mod tests {
 
     #[test]
     fn different_stream_id_is_a_violation() {
-        let mut progress = Progress::new(options());
+        let mut progress = ReadProgress::new(options());
         let other = Err(Violation::OtherStream { expected: 7, got: 8 });
         assert_eq!(progress.started(start(8, 2, 10)), other);
         let unpinned = Options { stream_id: None, ..options() };
-        let mut progress = Progress::new(unpinned);
+        let mut progress = ReadProgress::new(unpinned);
         assert!(progress.started(start(8, 2, 10)).is_ok());
         let other = Err(Violation::OtherStream { expected: 8, got: 7 });
         assert_eq!(progress.started(start(7, 2, 10)), other);
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn start_position_must_come_first() {
-        let mut progress = Progress::new(options());
+        let mut progress = ReadProgress::new(options());
         assert_eq!(progress.admit(batch(10, 1)), Err(Violation::NotStarted));
         assert_eq!(progress.started(pb::ReadStart::default()), Err(Violation::NotStarted));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use pyramid_client::append::{AppendSession, Options};
 use pyramid_client::{Client, connection};
-use pyramid_protocol::net::{Accept, Accepted, Age, BoxIo, Connect, Peer};
+use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, Connect, ConnectionAge, Peer};
 use pyramid_protocol::pb::v1::{Effect, Reason};
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
@@ -34,9 +34,9 @@ struct PipeAccept(Mutex<mpsc::Receiver<DuplexStream>>);
 
 #[tonic::async_trait]
 impl Accept for PipeAccept {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let pipe = self.0.lock().await.recv().await.ok_or(io::ErrorKind::NotConnected)?;
-        Ok(Accepted::new(Box::new(pipe), Peer::default()))
+        Ok(AcceptedConnection::new(Box::new(pipe), Peer::default()))
     }
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn in_memory(streams: &[&str]) -> (FakeWriter, Client) {
     let (sender, pipes) = mpsc::channel(1);
     let accept = PipeAccept(Mutex::new(pipes));
     let address = "127.0.0.1:1".parse().unwrap();
-    let writer = FakeWriter::start_on(accept, address, streams, Age::default());
+    let writer = FakeWriter::start_on(accept, address, streams, ConnectionAge::default());
     let options = connection::Options {
         connect: Arc::new(PipeConnect(sender)),
         ..connection::Options::tcp(writer.addresses())

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use pyramid_client::Reader;
-use pyramid_client::append::{self, AppendSession, Pending};
-use pyramid_client::read::{Item, Options, Start};
+use pyramid_client::append::{self, AppendSession, PendingAppend};
+use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_protocol::Offset;
-use pyramid_protocol::net::Age;
+use pyramid_protocol::net::ConnectionAge;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
 use tokio::time::{sleep, timeout};
 
@@ -21,7 +21,7 @@ const IN_FLIGHT: usize = 20;
 
 async fn writer(max: Duration, grace: Duration) -> FakeWriter {
     let address = "127.0.0.1:0".parse().unwrap();
-    FakeWriter::start_with_age(address, &["a"], Age { max, grace }).await
+    FakeWriter::start_with_age(address, &["a"], ConnectionAge { max, grace }).await
 }
 
 /// Keeps appending until `is_enough` holds for the session count or an append is refused. Returns
@@ -33,7 +33,7 @@ async fn append_until(
 ) -> Result<Vec<String>, pb::Refusal> {
     let options = append::Options { call_age, ..append_options() };
     let session = AppendSession::new(client(writer), options);
-    let mut pending: VecDeque<Pending> = VecDeque::new();
+    let mut pending: VecDeque<PendingAppend> = VecDeque::new();
     let mut values = Vec::new();
     while !is_enough(writer.inspect(|state| state.sessions)) {
         let value = values.len().to_string();
@@ -79,7 +79,7 @@ async fn read_resumes_after_its_connection_expires() {
             // Throttle, so that one connection does not carry thousands of records.
             sleep(Duration::from_millis(5)).await;
             writer.append("a", &[taken.len().to_string()]);
-            if let Item::Batches(batches) = reader.next().await.unwrap().unwrap() {
+            if let ReadEvent::Batches(batches) = reader.next().await.unwrap().unwrap() {
                 for record in batches.batches.iter().flat_map(|batch| batch.iter()) {
                     taken.push(value(&record.unwrap().1));
                 }

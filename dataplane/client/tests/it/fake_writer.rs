@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pyramid_protocol::net::{self, Accept, Accepted, Age, Peer, TcpAccept};
+use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, TcpAccept};
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId};
@@ -53,10 +53,11 @@ pub(crate) struct KillableAccept<A> {
 
 #[tonic::async_trait]
 impl<A: Accept> Accept for KillableAccept<A> {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let io = self.inner.accept().await?;
         let killed = self.network.0.lock().unwrap().clone();
-        Ok(Accepted::new(Box::new(io), Peer::default()).close_when(killed.cancelled_owned()))
+        Ok(AcceptedConnection::new(Box::new(io), Peer::default())
+            .close_when(killed.cancelled_owned()))
     }
 }
 
@@ -64,7 +65,7 @@ pub(crate) struct FakeWriter {
     pub(crate) address: SocketAddr,
     pub(crate) network: Network,
     pub(crate) store: Arc<MemoryStore>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     names: ObjectNames,
     entropy: SeededEntropy,
     server: JoinSet<()>,
@@ -72,13 +73,13 @@ pub(crate) struct FakeWriter {
 
 /// The state of a fake server, with change notifications that tests can wait for.
 #[derive(Default)]
-pub(crate) struct Shared<S = State> {
+pub(crate) struct SharedState<S = FakeWriterState> {
     state: Mutex<S>,
     pub(crate) changed: watch::Sender<u64>,
     pub(crate) network: Network,
 }
 
-impl<S> Shared<S> {
+impl<S> SharedState<S> {
     pub(crate) fn lock(&self) -> MutexGuard<'_, S> {
         self.state.lock().unwrap()
     }
@@ -105,7 +106,7 @@ impl<S> Shared<S> {
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct FakeWriterState {
     pub(crate) streams: BTreeMap<String, FakeStream>,
     pub(crate) assignments: BTreeMap<String, pb::Assignment>,
     /// The latest report for each subscription and stream.
@@ -219,11 +220,15 @@ impl FakeWriter {
 
     /// Starts a Writer that has these streams before it accepts connections.
     pub(crate) async fn start_at(address: SocketAddr, streams: &[&str]) -> Self {
-        Self::start_with_age(address, streams, Age::default()).await
+        Self::start_with_age(address, streams, ConnectionAge::default()).await
     }
 
     /// Starts a Writer with a custom connection lifetime.
-    pub(crate) async fn start_with_age(address: SocketAddr, streams: &[&str], age: Age) -> Self {
+    pub(crate) async fn start_with_age(
+        address: SocketAddr,
+        streams: &[&str],
+        age: ConnectionAge,
+    ) -> Self {
         let accept = TcpAccept::bind(address).await.unwrap();
         let address = accept.local_address().unwrap();
         Self::start_on(accept, address, streams, age)
@@ -234,9 +239,9 @@ impl FakeWriter {
         accept: impl Accept,
         address: SocketAddr,
         streams: &[&str],
-        age: Age,
+        age: ConnectionAge,
     ) -> Self {
-        let shared: Arc<Shared> = Arc::default();
+        let shared: Arc<SharedState> = Arc::default();
         let network = shared.network.clone();
         let service = WriterServer::new(Service(Arc::clone(&shared)))
             .max_decoding_message_size(4 << 20)
@@ -279,11 +284,11 @@ impl FakeWriter {
         Fetcher::new().with_memory(Arc::clone(&self.store) as Arc<dyn ObjectStore>)
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut FakeWriterState) -> T) -> T {
         self.shared.change(change)
     }
 
-    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&FakeWriterState) -> T) -> T {
         inspect(&self.shared.lock())
     }
 
@@ -420,7 +425,7 @@ impl FakeWriter {
     }
 
     /// Waits until the Writer's state satisfies the predicate.
-    pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&State) -> bool) {
+    pub(crate) async fn wait_for(&self, what: &str, predicate: impl Fn(&FakeWriterState) -> bool) {
         self.shared.wait_for(what, predicate).await;
     }
 }

@@ -3,20 +3,20 @@
 use futures::future::join_all;
 use pyramid_client::Producer;
 use pyramid_client::connection::Error;
-use pyramid_client::producer::Resume;
+use pyramid_client::producer::ResumeState;
 use pyramid_protocol::pb::v1::{Effect, Reason};
 
 use crate::fake_writer::{FakeWriter, records};
 use crate::{append_options, client, stream};
 
-async fn open(writer: &FakeWriter, resume: Resume) -> Result<Producer, Error> {
+async fn open(writer: &FakeWriter, resume: ResumeState) -> Result<Producer, Error> {
     Producer::open(&client(writer), stream("a"), "p", resume, append_options()).await
 }
 
 #[tokio::test]
 async fn each_append_is_written_once_while_connections_break() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    let mut producer = open(&writer, Resume::New).await.unwrap();
+    let mut producer = open(&writer, ResumeState::New).await.unwrap();
     let mut pending = Vec::new();
     let mut expected = Vec::new();
     for n in 0..300_usize {
@@ -41,9 +41,9 @@ async fn each_append_is_written_once_while_connections_break() {
 #[tokio::test]
 async fn producer_that_was_taken_over_is_fenced() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    let mut old = open(&writer, Resume::New).await.unwrap();
+    let mut old = open(&writer, ResumeState::New).await.unwrap();
     old.append(&records(&["1"])).await.await.unwrap();
-    let mut new = open(&writer, Resume::From(1)).await.unwrap();
+    let mut new = open(&writer, ResumeState::From(1)).await.unwrap();
     assert_eq!(new.next_sequence(), 1);
     new.append(&records(&["2"])).await.await.unwrap();
     let refused = old.append(&records(&["3", "4"])).await.await.unwrap_err();
@@ -54,9 +54,9 @@ async fn producer_that_was_taken_over_is_fenced() {
 #[tokio::test]
 async fn unknown_producer_cannot_be_resumed() {
     let writer = FakeWriter::with_streams(&["a"]).await;
-    let Err(Error::Refused(refusal)) = open(&writer, Resume::From(0)).await else {
+    let Err(Error::Refused(refusal)) = open(&writer, ResumeState::From(0)).await else {
         panic!("an unknown producer was resumed");
     };
     assert_eq!(refusal.reason(), Reason::UnknownProducer);
-    assert!(open(&writer, Resume::New).await.is_ok());
+    assert!(open(&writer, ResumeState::New).await.is_ok());
 }

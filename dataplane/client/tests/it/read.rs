@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use pyramid_client::read::{Batches, Error, Item, Options, Start};
+use pyramid_client::read::{Batches, Error, Options, ReadEvent, Start};
 use pyramid_client::{ByteBudget, Reader};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamId};
 use pyramid_storage::Fetcher;
-use pyramid_storage::object_store::{Call, Fault};
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use tokio::time::timeout;
 
 use crate::fake_writer::DEADLINE;
@@ -27,7 +27,7 @@ fn reader(writer: &FakeWriter, options: Options) -> Reader {
     Reader::new(client(writer), options)
 }
 
-async fn next(reader: &mut Reader) -> Option<Result<Item, Error>> {
+async fn next(reader: &mut Reader) -> Option<Result<ReadEvent, Error>> {
     timeout(DEADLINE, reader.next()).await.unwrap()
 }
 
@@ -40,7 +40,7 @@ fn numbered_records(batches: &Batches) -> impl Iterator<Item = (u64, String)> {
 async fn take(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
     let mut taken = Vec::new();
     while taken.len() < count {
-        if let Item::Batches(batches) = next(reader).await.unwrap().unwrap() {
+        if let ReadEvent::Batches(batches) = next(reader).await.unwrap().unwrap() {
             taken.extend(numbered_records(&batches));
         }
     }
@@ -181,7 +181,7 @@ async fn read_can_start_at_a_time_or_near_the_end() {
         (Start::TimeMs(TIME_MS + 1), 15),
     ] {
         let mut reader = reader(&writer, Options { start, ..options(&writer) });
-        let Some(Ok(Item::Started { position, .. })) = next(&mut reader).await else {
+        let Some(Ok(ReadEvent::Started { position, .. })) = next(&mut reader).await else {
             panic!("{start:?} did not start");
         };
         assert_eq!(position.offset.get(), offset, "{start:?}");
@@ -257,7 +257,7 @@ async fn reader_below_the_safe_offset_enters_the_new_epoch() {
     );
     writer.lose("a", 2);
     writer.append("a", &["another 2"]);
-    let Some(Ok(Item::Started { position, .. })) = next(&mut reader).await else {
+    let Some(Ok(ReadEvent::Started { position, .. })) = next(&mut reader).await else {
         panic!("the read did not start");
     };
     assert_eq!((position.epoch, position.offset.get()), (2, 2));
@@ -272,8 +272,8 @@ async fn corrupt_chunk_is_detected_and_not_returned() {
     *bad.last_mut().unwrap() ^= 1;
     writer.store.tamper(&key, bad.into());
     let mut reader = reader(&writer, options(&writer));
-    assert!(matches!(next(&mut reader).await, Some(Ok(Item::Started { .. }))));
-    let Some(Ok(Item::Interrupted(message))) = next(&mut reader).await else {
+    assert!(matches!(next(&mut reader).await, Some(Ok(ReadEvent::Started { .. }))));
+    let Some(Ok(ReadEvent::Interrupted(message))) = next(&mut reader).await else {
         panic!("the corruption was not detected");
     };
     assert!(message.contains("damage") || message.contains("chunk"), "{message}");
@@ -289,12 +289,12 @@ async fn expired_location_is_refreshed() {
     // Expire the location of the second chunk, which was issued at the start of the read.
     let mut reader = reader(&writer, options(&writer));
     let mut taken = take(&mut reader, 1).await;
-    writer.store.fail_next(Call::Get, Fault::Expire);
+    writer.store.fail_next(StoreOperation::Get, Fault::Expire);
     while taken.len() < all.len() {
         match next(&mut reader).await.unwrap().unwrap() {
-            Item::Batches(batches) => taken.extend(numbered_records(&batches)),
-            Item::Started { .. } | Item::CaughtUp(_) => {}
-            Item::Interrupted(message) => panic!("the location was not refreshed: {message}"),
+            ReadEvent::Batches(batches) => taken.extend(numbered_records(&batches)),
+            ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) => {}
+            ReadEvent::Interrupted(message) => panic!("the location was not refreshed: {message}"),
         }
     }
     assert_eq!(taken, all);
@@ -305,15 +305,15 @@ async fn expired_location_is_refreshed() {
 async fn refused_new_location_is_retried_with_backoff() {
     let writer = filled(1).await;
     for _ in 0..2 {
-        writer.store.fail_next(Call::Get, Fault::Expire);
+        writer.store.fail_next(StoreOperation::Get, Fault::Expire);
     }
     let mut reader = reader(&writer, options(&writer));
     let mut reported = Vec::new();
     loop {
         match next(&mut reader).await.unwrap().unwrap() {
-            Item::Batches(_) => break,
-            Item::Interrupted(message) => reported.push(message),
-            Item::Started { .. } | Item::CaughtUp(_) => {}
+            ReadEvent::Batches(_) => break,
+            ReadEvent::Interrupted(message) => reported.push(message),
+            ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) => {}
         }
     }
     let expected = "a newly issued chunk location was refused: injected expiry; check the Writer's \
@@ -344,7 +344,7 @@ async fn readers_hold_no_more_than_their_budget() {
         // The reader blocks once the budget is exhausted. Before that, it may just be slow.
         let wait = if held.is_empty() { DEADLINE } else { Duration::from_millis(200) };
         match timeout(wait, reader.next()).await {
-            Ok(Some(Ok(Item::Batches(batches)))) => held.push(batches),
+            Ok(Some(Ok(ReadEvent::Batches(batches)))) => held.push(batches),
             Ok(Some(item)) => drop(item.unwrap()),
             Ok(None) | Err(_) => break,
         }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use pyramid_protocol::net::{Accept, Accepted, TcpAccept};
+use pyramid_protocol::net::{Accept, AcceptedConnection, TcpAccept};
 use pyramid_protocol::open_files;
 use tokio::net::TcpStream;
 
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 const LIMIT: u64 = 128;
 
 /// Opens both ends of a connection, which uses two descriptors of this process.
-async fn connect(accept: &TcpAccept) -> std::io::Result<(TcpStream, Accepted)> {
+async fn connect(accept: &TcpAccept) -> std::io::Result<(TcpStream, AcceptedConnection)> {
     let client = TcpStream::connect(accept.local_address()?).await?;
     Ok((client, accept.accept().await?))
 }

@@ -8,10 +8,10 @@ use pyramid_protocol::{
 };
 use sha2::{Digest, Sha256};
 
-use super::format::{Damaged, Frame, HEADER_LEN, Header, KIND, decode_batches, table_frames};
+use super::format::{DamagedError, Frame, HEADER_LEN, Header, KIND, decode_batches, table_frames};
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Corrupt, Decompressor, FrameBinding, Row, Table},
+    frame::{self, CorruptError, Decompressor, FrameBinding, FrameRow, FrameTable},
     keys::{FrameKeys, StreamKey},
     object_names::ObjectNames,
 };
@@ -21,7 +21,7 @@ use crate::{
 pub struct Chunk {
     object: String,
     header: Header,
-    pub(crate) table: Table,
+    pub(crate) table: FrameTable,
     keys: FrameKeys,
     context: Vec<u8>,
 }
@@ -45,18 +45,18 @@ impl Chunk {
     /// # Errors
     ///
     /// Fails if the head does not match the location.
-    pub fn open_location(location: &pb::ChunkLocation, head: &[u8]) -> Result<Self, Damaged> {
+    pub fn open_location(location: &pb::ChunkLocation, head: &[u8]) -> Result<Self, DamagedError> {
         let object = object_of(&location.url);
-        Self::try_open_location(object, location, head).map_err(Damaged::for_object(object))
+        Self::try_open_location(object, location, head).map_err(DamagedError::for_object(object))
     }
 
     fn try_open_location(
         object: &str,
         location: &pb::ChunkLocation,
         head: &[u8],
-    ) -> Result<Self, Corrupt> {
+    ) -> Result<Self, CorruptError> {
         let expected = ExpectedHead {
-            cluster_id: ClusterId::from_slice(&location.cluster_id).ok_or(Corrupt)?,
+            cluster_id: ClusterId::from_slice(&location.cluster_id).ok_or(CorruptError)?,
             stream_id: location.stream_id,
             base_offset: location.base_offset,
             next_offset: location.next_offset,
@@ -67,8 +67,8 @@ impl Chunk {
         };
         let head = expected.check_hash(head)?;
         let header = expected.check_header(Header::decode(head)?)?;
-        let keys =
-            FrameKeys::from_slices(&location.encryption_key, &location.mac_key).ok_or(Corrupt)?;
+        let keys = FrameKeys::from_slices(&location.encryption_key, &location.mac_key)
+            .ok_or(CorruptError)?;
         Self::authenticate(object, header, head, keys)
     }
 
@@ -84,7 +84,7 @@ impl Chunk {
         chunk: &stored::ChunkRef,
         stream_key: &StreamKey,
         head: &[u8],
-    ) -> Result<Self, Damaged> {
+    ) -> Result<Self, DamagedError> {
         let object = names.chunk_of(stream_id, chunk);
         let open = || {
             let expected = ExpectedHead {
@@ -106,12 +106,12 @@ impl Chunk {
                 && header.plain_bytes == chunk.plain_bytes
                 && chunk.wrapped_key == header.wrapped_key.as_slice();
             if !matches_name {
-                return Err(Corrupt);
+                return Err(CorruptError);
             }
-            let keys = stream_key.unwrap(&chunk.wrapped_key).ok_or(Corrupt)?.frame_keys(KIND);
+            let keys = stream_key.unwrap(&chunk.wrapped_key).ok_or(CorruptError)?.frame_keys(KIND);
             Self::authenticate(object.as_str(), header, head, keys)
         };
-        open().map_err(Damaged::for_object(object.as_str()))
+        open().map_err(DamagedError::for_object(object.as_str()))
     }
 
     /// Opens the head at the start of `bytes` without a reference. This is for `chunk inspect` and
@@ -120,15 +120,15 @@ impl Chunk {
     /// # Errors
     ///
     /// Fails if the bytes are not a chunk, or if it was sealed under another stream key.
-    pub fn open(object: &str, stream_key: &StreamKey, bytes: &[u8]) -> Result<Self, Damaged> {
+    pub fn open(object: &str, stream_key: &StreamKey, bytes: &[u8]) -> Result<Self, DamagedError> {
         let open = || {
             let header = Header::decode(bytes)?;
-            let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Corrupt)?;
-            let head = bytes.get(..head_len).ok_or(Corrupt)?;
-            let keys = stream_key.unwrap(&header.wrapped_key).ok_or(Corrupt)?.frame_keys(KIND);
+            let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
+            let head = bytes.get(..head_len).ok_or(CorruptError)?;
+            let keys = stream_key.unwrap(&header.wrapped_key).ok_or(CorruptError)?.frame_keys(KIND);
             Self::authenticate(object, header, head, keys)
         };
-        open().map_err(Damaged::for_object(object))
+        open().map_err(DamagedError::for_object(object))
     }
 
     fn authenticate(
@@ -136,14 +136,14 @@ impl Chunk {
         header: Header,
         head: &[u8],
         keys: FrameKeys,
-    ) -> Result<Self, Corrupt> {
+    ) -> Result<Self, CorruptError> {
         if Some(head.len()) != frame::head_len(HEADER_LEN, header.frame_count) {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
         frame::verify_head(head, &keys)?;
         let table = header.table(head)?;
         if !rows_agree(&header, table.rows()) {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
         let context = header.frame_context();
         Ok(Self { object: object.to_owned(), header, table, keys, context })
@@ -205,9 +205,9 @@ impl Chunk {
     /// # Errors
     ///
     /// Fails if the frame does not match the head.
-    pub fn open_frame(&self, frame: usize, ciphertext: &[u8]) -> Result<Vec<Batch>, Damaged> {
+    pub fn open_frame(&self, frame: usize, ciphertext: &[u8]) -> Result<Vec<Batch>, DamagedError> {
         self.try_open_frame(frame, ciphertext, &mut Decompressor::default())
-            .map_err(Damaged::for_object(&self.object))
+            .map_err(DamagedError::for_object(&self.object))
     }
 
     /// Returns all batches. `bytes` must be exactly the whole chunk.
@@ -215,7 +215,7 @@ impl Chunk {
     /// # Errors
     ///
     /// Fails if a frame or the total length does not match the head.
-    pub fn open_all(&self, bytes: &[u8]) -> Result<Vec<Batch>, Damaged> {
+    pub fn open_all(&self, bytes: &[u8]) -> Result<Vec<Batch>, DamagedError> {
         let mut all = Vec::new();
         self.open_each(bytes, |batches| all.extend(batches))?;
         Ok(all)
@@ -227,19 +227,19 @@ impl Chunk {
         &self,
         bytes: &[u8],
         mut take: impl FnMut(Vec<Batch>),
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), DamagedError> {
         let mut open = || {
             if u64::try_from(bytes.len()) != Ok(self.header.total_len) {
-                return Err(Corrupt);
+                return Err(CorruptError);
             }
             let mut decompressor = Decompressor::default();
             for frame in 0..self.frame_count() {
-                let ciphertext = self.table.ciphertext(frame, bytes).ok_or(Corrupt)?;
+                let ciphertext = self.table.ciphertext(frame, bytes).ok_or(CorruptError)?;
                 take(self.try_open_frame(frame, ciphertext, &mut decompressor)?);
             }
             Ok(())
         };
-        open().map_err(Damaged::for_object(&self.object))
+        open().map_err(DamagedError::for_object(&self.object))
     }
 
     fn try_open_frame(
@@ -247,17 +247,17 @@ impl Chunk {
         frame: usize,
         ciphertext: &[u8],
         decompressor: &mut Decompressor,
-    ) -> Result<Vec<Batch>, Corrupt> {
-        let row = self.table.row(frame).ok_or(Corrupt)?;
-        let number = u32::try_from(frame).map_err(|_| Corrupt)?;
+    ) -> Result<Vec<Batch>, CorruptError> {
+        let row = self.table.row(frame).ok_or(CorruptError)?;
+        let number = u32::try_from(frame).map_err(|_| CorruptError)?;
         let binding = FrameBinding { number, context: &self.context, keys: &self.keys };
         let plain = frame::open(row, &binding, ciphertext, decompressor)?;
         let batches = decode_batches(plain.into())?;
-        if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(Corrupt) }
+        if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(CorruptError) }
     }
 
     /// Returns whether the batches of a frame are consistent with its row and the next row.
-    fn batches_agree(&self, frame: usize, row: &Row, batches: &[Batch]) -> bool {
+    fn batches_agree(&self, frame: usize, row: &FrameRow, batches: &[Batch]) -> bool {
         let next_row = frame.checked_add(1).and_then(|next| self.table.row(next));
         let (next_offset, last_time_is_valid) = match next_row {
             Some(next) => (
@@ -286,26 +286,31 @@ impl Chunk {
 
 impl ExpectedHead<'_> {
     /// Returns the head at the start of `bytes` if its SHA-256 matches.
-    fn check_hash<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], Corrupt> {
-        let head =
-            bytes.get(..usize::try_from(self.head_len).map_err(|_| Corrupt)?).ok_or(Corrupt)?;
-        if Sha256::digest(head).as_slice() == self.head_sha256 { Ok(head) } else { Err(Corrupt) }
+    fn check_hash<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], CorruptError> {
+        let head = bytes
+            .get(..usize::try_from(self.head_len).map_err(|_| CorruptError)?)
+            .ok_or(CorruptError)?;
+        if Sha256::digest(head).as_slice() == self.head_sha256 {
+            Ok(head)
+        } else {
+            Err(CorruptError)
+        }
     }
 
-    fn check_header(&self, header: Header) -> Result<Header, Corrupt> {
+    fn check_header(&self, header: Header) -> Result<Header, CorruptError> {
         let matches_name = header.cluster_id == self.cluster_id
             && header.stream_id.get() == self.stream_id
             && header.base_offset.get() == self.base_offset
             && header.next_offset.get() == self.next_offset
             && header.generation == self.generation
             && header.total_len == self.total_len;
-        if matches_name { Ok(header) } else { Err(Corrupt) }
+        if matches_name { Ok(header) } else { Err(CorruptError) }
     }
 }
 
 /// Returns whether the header and the table are consistent. Both are already authenticated, so a
 /// mismatch indicates a bug in the sealing code, and the chunk must not be read.
-fn rows_agree(header: &Header, rows: &[Row]) -> bool {
+fn rows_agree(header: &Header, rows: &[FrameRow]) -> bool {
     let batch_count: u64 = rows.iter().map(|row| u64::from(row.batch_count)).sum();
     let starts = rows.first().is_some_and(|first| {
         first.first_offset == header.base_offset.get()

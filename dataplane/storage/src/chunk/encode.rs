@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::{
     decode::Chunk,
     format::{
-        BATCH_LEN_MAX, DIGEST_LEN, Damaged, DigestChain, FRAMES_MAX, HEADER_LEN, Header, KIND,
+        BATCH_LEN_MAX, DIGEST_LEN, DamagedError, DigestChain, FRAMES_MAX, HEADER_LEN, Header, KIND,
         PLAIN_BYTES_MAX, encode_batch, field_len,
     },
 };
@@ -281,7 +281,7 @@ impl SealedChunk {
     ///
     /// Fails if the chunk cannot be opened or its content differs. The caller should seal the range
     /// again.
-    pub fn verify(&self, identity: &Identity<'_>) -> Result<(), Damaged> {
+    pub fn verify(&self, identity: &Identity<'_>) -> Result<(), DamagedError> {
         let Identity { names, stream_id, stream_key, .. } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
         let mut digest = DigestChain::new(stream_key, self.digest_before);
@@ -292,7 +292,7 @@ impl SealedChunk {
         let is_whole = digest.digest() == self.digest_after
             && header.digest_after == self.digest_after
             && header.digest_before == self.digest_before;
-        if is_whole { Ok(()) } else { Err(Damaged::new(self.key.as_str())) }
+        if is_whole { Ok(()) } else { Err(DamagedError::new(self.key.as_str())) }
     }
 
     /// Compares the length and head that were read back from the store with the uploaded chunk.
@@ -300,12 +300,12 @@ impl SealedChunk {
     /// # Errors
     ///
     /// Fails if either differs.
-    pub fn verify_read_back(&self, head: &[u8], total_len: u64) -> Result<(), Damaged> {
+    pub fn verify_read_back(&self, head: &[u8], total_len: u64) -> Result<(), DamagedError> {
         let head_len = usize::try_from(self.chunk_ref.head_len).unwrap_or(usize::MAX);
         if total_len == self.chunk_ref.total_len && self.bytes.get(..head_len) == Some(head) {
             Ok(())
         } else {
-            Err(Damaged::new(self.key.as_str()))
+            Err(DamagedError::new(self.key.as_str()))
         }
     }
 }
@@ -368,13 +368,13 @@ mod tests {
     use super::*;
     use crate::chunk::{
         Chunk, DIGEST_START, DigestChain, HEADER_LEN,
-        fixture::{Stream, batch, run},
+        fixture::{TestStream, batch, run},
         outline,
     };
 
     #[test]
     fn verify_detects_any_flipped_bit() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let sealed =
             stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])]);
         sealed.verify(&stream.identity()).unwrap();
@@ -389,7 +389,7 @@ mod tests {
     #[test]
     fn verify_detects_wrong_content_under_valid_macs() {
         let (stream, right, wrong) =
-            (Stream::new(1), batch(7, 1_000, &["right"]), batch(7, 1_000, &["wrong"]));
+            (TestStream::new(1), batch(7, 1_000, &["right"]), batch(7, 1_000, &["wrong"]));
         let identity = stream.identity();
         let digest_after = identity.digest_after(std::slice::from_ref(&right));
         let verified = |batch| {
@@ -403,7 +403,7 @@ mod tests {
 
     #[test]
     fn reference_is_rebuilt_from_chunk_head() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let sealed = stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["3"])]);
         let head_len = head_len(sealed.bytes()).unwrap();
         assert_eq!(head_len, sealed.head_len());
@@ -416,20 +416,20 @@ mod tests {
 
     #[test]
     fn lost_chunk_placeholder_has_valid_key() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let range = Offset::new(3)..Offset::new(9);
         let lost = lost(&range, 2, 1_000, &stream.key, &stream.entropy);
         assert!(stream.key.unwrap(&lost.wrapped_key).is_some());
         assert_eq!((lost.base_offset, lost.next_offset, lost.epoch), (3, 9, 2));
     }
 
-    fn open(stream: &Stream, bytes: &[u8]) -> Chunk {
+    fn open(stream: &TestStream, bytes: &[u8]) -> Chunk {
         Chunk::open("chunk", &stream.key, bytes).unwrap()
     }
 
     #[test]
     fn header_and_reference_describe_the_batches() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let batches = run(100, 50, 20_000);
         let sealed = stream.seal(&batches);
         let header = open(&stream, sealed.bytes()).header().clone();
@@ -459,7 +459,7 @@ mod tests {
 
     #[test]
     fn frames_hold_about_256_kib_of_whole_batches() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let mut batches = run(0, 60, 20_000);
         batches.push(batch(120, 9_000, &[vec![1; 1_000_000], vec![2; 1_000_000]]));
         batches.extend([batch(122, 9_001, &["small"]), batch(123, 9_001, &["smaller"])]);
@@ -485,7 +485,7 @@ mod tests {
 
     #[test]
     fn content_is_protobuf_and_digest_chains_over_it() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let batches = run(0, 20, 30_000);
         let sealed = stream.seal(&batches);
         let mut plain = Vec::new();
@@ -510,7 +510,7 @@ mod tests {
 
     #[test]
     fn ivs_and_chunk_keys_are_unique() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let batches = run(0, 40, 30_000);
         let chunks = [stream.seal(&batches), stream.seal(&batches)];
         let mut ivs: Vec<_> = chunks
@@ -533,7 +533,7 @@ mod tests {
 
     #[test]
     fn read_back_detects_a_changed_head() {
-        let sealed = Stream::new(1).seal(&run(0, 10, 100));
+        let sealed = TestStream::new(1).seal(&run(0, 10, 100));
         let head_len = usize::try_from(sealed.head_len()).unwrap();
         let (head, total_len) = (sealed.bytes().slice(..head_len), sealed.chunk_ref().total_len);
         sealed.verify_read_back(&head, total_len).unwrap();
@@ -546,7 +546,7 @@ mod tests {
 
     #[test]
     fn seal_rejects_invalid_ranges() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let sealed = |batches: Vec<Batch>| {
             let sealed = seal(&stream.identity(), &batches, DIGEST_START, &stream.entropy);
             sealed.map(|sealed| sealed.bytes().len())
@@ -579,7 +579,7 @@ mod tests {
 
     #[test]
     fn offsets_and_times_map_to_frames() {
-        let stream = Stream::new(1);
+        let stream = TestStream::new(1);
         let batches = run(100, 60, 20_000);
         let sealed = stream.seal(&batches);
         let chunk = open(&stream, sealed.bytes());
@@ -615,7 +615,7 @@ mod tests {
             ),
             seed: u64,
         ) {
-            let stream = Stream::new(seed);
+            let stream = TestStream::new(seed);
             let (mut batches, mut next, mut time) = (Vec::new(), base, 0);
             for (pause, lengths) in &appends {
                 time += pause;
@@ -635,7 +635,7 @@ mod tests {
 
         #[test]
         fn arbitrary_bytes_are_rejected(bytes: Vec<u8>, header in any::<bool>()) {
-            let stream = Stream::new(1);
+            let stream = TestStream::new(1);
             let bytes = if header { [b"PYRCHNK1\x01\0\xe0\0\0\0\0\0".to_vec(), bytes].concat() } else { bytes };
             prop_assert!(Chunk::open("chunk", &stream.key, &bytes).is_err());
             prop_assert!(outline("chunk", &bytes).is_err());

@@ -7,13 +7,13 @@ use super::{DIGEST_START, Identity, SealedChunk, seal};
 use crate::{cluster_id::ClusterId, keys::StreamKey, object_names::ObjectNames};
 
 /// A test stream with its own key and object names.
-pub(crate) struct Stream {
+pub(crate) struct TestStream {
     pub(crate) names: ObjectNames,
     pub(crate) key: StreamKey,
     pub(crate) entropy: SeededEntropy,
 }
 
-impl Stream {
+impl TestStream {
     pub(crate) fn new(seed: u64) -> Self {
         let entropy = SeededEntropy::new(seed);
         let names = ObjectNames::new("test", ClusterId::new([0xc1; 16])).unwrap();

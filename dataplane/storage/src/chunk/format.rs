@@ -7,7 +7,7 @@ use pyramid_protocol::{Batch, Offset, StreamId, batch::FIXED_LEN, limits::APPEND
 
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Bounds, Corrupt, Mac, Table},
+    frame::{self, CorruptError, FrameTable, Mac, TableBounds},
     keys::{StreamKey, WRAPPED_KEY_LEN},
 };
 
@@ -106,19 +106,19 @@ impl Header {
     }
 
     /// Decodes the first 224 bytes. The result is range-checked, but not yet authenticated.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
-        let mut rest = bytes.get(..HEADER_LEN).ok_or(Corrupt)?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
+        let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
         let known = take::<8>(&mut rest)? == *MAGIC
             && rest.get_u16_le() == VERSION
             && usize::from(rest.get_u16_le()) == HEADER_LEN
             && rest.get_u32_le() == 0;
         if !known {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
         let cluster_id = ClusterId::new(take(&mut rest)?);
         let epoch = rest.get_u32_le();
         let stream_key_id = rest.get_u32_le();
-        let stream_id = StreamId::new(rest.get_u64_le()).ok_or(Corrupt)?;
+        let stream_id = StreamId::new(rest.get_u64_le()).ok_or(CorruptError)?;
         let base_offset = Offset::new(rest.get_u64_le());
         let next_offset = Offset::new(rest.get_u64_le());
         let batch_count = rest.get_u32_le();
@@ -150,7 +150,7 @@ impl Header {
             && codec == CODEC_ZSTD
             && cipher == CIPHER_AES_256_CBC_BLAKE3
             && zero == 0;
-        if known && header.is_valid() { Ok(header) } else { Err(Corrupt) }
+        if known && header.is_valid() { Ok(header) } else { Err(CorruptError) }
     }
 
     /// Returns whether `bytes` look like a chunk with a version, codec or cipher that this build
@@ -177,13 +177,13 @@ impl Header {
     }
 
     /// Decodes the frame table that follows this header in `head`.
-    pub(super) fn table(&self, head: &[u8]) -> Result<Table, Corrupt> {
-        let bounds = Bounds {
+    pub(super) fn table(&self, head: &[u8]) -> Result<FrameTable, CorruptError> {
+        let bounds = TableBounds {
             frame_len_max: FRAME_LEN_MAX,
             plain_len: self.plain_bytes,
             total_len: self.total_len,
         };
-        Table::decode(head, HEADER_LEN, &bounds)
+        FrameTable::decode(head, HEADER_LEN, &bounds)
     }
 
     /// Returns the context that binds frame tags to this chunk's position in its stream.
@@ -197,8 +197,8 @@ impl Header {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Corrupt> {
-    let (taken, after) = rest.split_first_chunk::<N>().ok_or(Corrupt)?;
+fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], CorruptError> {
+    let (taken, after) = rest.split_first_chunk::<N>().ok_or(CorruptError)?;
     *rest = after;
     Ok(*taken)
 }
@@ -208,18 +208,18 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Corrupt> {
 /// The error does not distinguish truncation, modification, substitution, replay or a wrong key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{object} is damaged: it failed verification, so its content is not used")]
-pub struct Damaged {
+pub struct DamagedError {
     /// The object key, or the URL without its signature.
     pub object: String,
 }
 
-impl Damaged {
+impl DamagedError {
     pub(super) fn new(object: &str) -> Self {
         Self { object: object.to_owned() }
     }
 
-    pub(super) fn for_object(object: &str) -> impl Fn(Corrupt) -> Self + '_ {
-        |Corrupt| Self::new(object)
+    pub(super) fn for_object(object: &str) -> impl Fn(CorruptError) -> Self + '_ {
+        |CorruptError| Self::new(object)
     }
 }
 
@@ -256,18 +256,18 @@ pub(super) fn encode_batch(batch: &Batch, content: &mut Vec<u8>) {
 }
 
 /// Decodes the batches of a frame. Verifies their checksums, but not their offsets.
-pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, Corrupt> {
+pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, CorruptError> {
     let mut batches = Vec::new();
     while content.has_remaining() {
         if content.get_u8() != BATCHES_TAG {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
-        let len = prost::decode_length_delimiter(&mut content).map_err(|_| Corrupt)?;
+        let len = prost::decode_length_delimiter(&mut content).map_err(|_| CorruptError)?;
         if len > content.remaining() {
-            return Err(Corrupt);
+            return Err(CorruptError);
         }
-        let batch = Batch::decode(content.split_to(len)).map_err(|_| Corrupt)?;
-        batch.verify().map_err(|_| Corrupt)?;
+        let batch = Batch::decode(content.split_to(len)).map_err(|_| CorruptError)?;
+        batch.verify().map_err(|_| CorruptError)?;
         batches.push(batch);
     }
     Ok(batches)
@@ -320,7 +320,7 @@ impl DigestChain {
 
 /// The unauthenticated layout of a chunk. It can be read without a key and is for diagnostics only.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outline {
+pub struct ChunkOutline {
     pub header: Header,
     /// The length of the header, table and MAC in bytes.
     pub head_len: usize,
@@ -344,17 +344,17 @@ pub struct Frame {
 /// # Errors
 ///
 /// Fails if the bytes are not a chunk.
-pub fn outline(object: &str, bytes: &[u8]) -> Result<Outline, Damaged> {
+pub fn outline(object: &str, bytes: &[u8]) -> Result<ChunkOutline, DamagedError> {
     let read = || {
         let header = Header::decode(bytes)?;
-        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(Corrupt)?;
-        let table = header.table(bytes.get(..head_len).ok_or(Corrupt)?)?;
-        Ok(Outline { header, head_len, frames: table_frames(&table).collect() })
+        let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
+        let table = header.table(bytes.get(..head_len).ok_or(CorruptError)?)?;
+        Ok(ChunkOutline { header, head_len, frames: table_frames(&table).collect() })
     };
-    read().map_err(Damaged::for_object(object))
+    read().map_err(DamagedError::for_object(object))
 }
 
-pub(super) fn table_frames(table: &Table) -> impl Iterator<Item = Frame> {
+pub(super) fn table_frames(table: &FrameTable) -> impl Iterator<Item = Frame> {
     table.rows().iter().enumerate().filter_map(|(frame, row)| {
         Some(Frame {
             first_offset: Offset::new(row.first_offset),

@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{
     decode::{Chunk, object_of},
-    format::{Damaged, FRAMES_MAX, HEADER_LEN, KIND},
+    format::{DamagedError, FRAMES_MAX, HEADER_LEN, KIND},
 };
 use crate::{
     fetcher::{Body, Fetcher},
@@ -36,7 +36,7 @@ const SKIP_LEN_MAX: u64 = 1 << 20;
 
 /// The position in a chunk at which reading starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartPosition {
     /// Starts with the batch that contains this offset; use [`Batch::skip_to`] to drop its earlier
     /// records. An offset before the chunk selects the first batch.
     Offset(Offset),
@@ -49,7 +49,7 @@ pub enum Start {
 pub enum ReadError {
     /// The bytes differ from what was stored. A retry helps only if they were corrupted in transit.
     #[error(transparent)]
-    Damaged(#[from] Damaged),
+    Damaged(#[from] DamagedError),
     /// The request to the object store failed. The source error determines whether to retry.
     #[error("read a chunk")]
     Store(#[source] object_store::Error),
@@ -63,14 +63,14 @@ pub struct ChunkReader {
     frames: mpsc::Receiver<Result<JoinHandle<FrameResult>, ReadError>>,
     /// The frame that `next` is waiting for. Storing it here makes `next` cancel safe.
     current: Option<JoinHandle<FrameResult>>,
-    start: Start,
+    start: StartPosition,
     object: String,
     /// The download task, which is aborted when the reader is dropped.
     _task: JoinSet<()>,
 }
 
 /// The source of a chunk's bytes.
-enum Source {
+enum ChunkSource {
     Located {
         fetcher: Fetcher,
         location: pb::ChunkLocation,
@@ -88,8 +88,8 @@ enum Source {
 impl ChunkReader {
     /// Starts reading the chunk at a location received from a Writer. Requires a tokio runtime.
     #[must_use]
-    pub fn located(fetcher: &Fetcher, location: pb::ChunkLocation, start: Start) -> Self {
-        Self::spawn(Source::Located { fetcher: fetcher.clone(), location }, start)
+    pub fn located(fetcher: &Fetcher, location: pb::ChunkLocation, start: StartPosition) -> Self {
+        Self::spawn(ChunkSource::Located { fetcher: fetcher.clone(), location }, start)
     }
 
     /// Starts reading a chunk directly from the store. The Writer uses this to serve readers that
@@ -101,15 +101,15 @@ impl ChunkReader {
         stream_id: StreamId,
         chunk: stored::ChunkRef,
         stream_key: &StreamKey,
-        start: Start,
+        start: StartPosition,
         threads: Threads,
     ) -> Self {
         let (names, stream_key) = (names.clone(), stream_key.clone());
-        let source = Source::Stored { store, names, stream_id, chunk, stream_key, threads };
+        let source = ChunkSource::Stored { store, names, stream_id, chunk, stream_key, threads };
         Self::spawn(source, start)
     }
 
-    fn spawn(source: Source, start: Start) -> Self {
+    fn spawn(source: ChunkSource, start: StartPosition) -> Self {
         let object = source.object();
         // Two frames are outside the queue: one in the blocked task and one in `current`.
         let (sender, frames) = mpsc::channel(FRAMES_AHEAD_MAX - 2);
@@ -140,15 +140,20 @@ impl ChunkReader {
                 },
             };
             // A join error means that the decoder panicked, which it never should.
-            let opened = current.await.unwrap_or_else(|_| Err(Damaged::new(&self.object).into()));
+            let opened =
+                current.await.unwrap_or_else(|_| Err(DamagedError::new(&self.object).into()));
             self.current = None;
             let mut batches = opened.inspect_err(|_| {
                 self.frames.close();
                 while self.frames.try_recv().is_ok() {}
             })?;
             match self.start {
-                Start::Offset(offset) => batches.retain(|batch| batch.next_offset() > offset),
-                Start::Time(time_ms) => batches.retain(|batch| batch.append_time_ms >= time_ms),
+                StartPosition::Offset(offset) => {
+                    batches.retain(|batch| batch.next_offset() > offset)
+                }
+                StartPosition::Time(time_ms) => {
+                    batches.retain(|batch| batch.append_time_ms >= time_ms)
+                }
             }
             if !batches.is_empty() {
                 return Ok(Some(batches));
@@ -159,8 +164,8 @@ impl ChunkReader {
 
 /// Downloads the head and the frames, and queues a decryption task for each frame.
 async fn read(
-    source: &Source,
-    start: Start,
+    source: &ChunkSource,
+    start: StartPosition,
     frames: &mpsc::Sender<Result<JoinHandle<FrameResult>, ReadError>>,
 ) -> Result<(), ReadError> {
     let head_len = source.head_len()?;
@@ -169,9 +174,9 @@ async fn read(
     let chunk = Arc::new(source.open(&head)?);
 
     let first = match start {
-        Start::Offset(offset) if offset <= chunk.header().base_offset => Some(0),
-        Start::Offset(offset) => chunk.frame_of_offset(offset),
-        Start::Time(time_ms) => chunk.frame_of_time(time_ms),
+        StartPosition::Offset(offset) if offset <= chunk.header().base_offset => Some(0),
+        StartPosition::Offset(offset) => chunk.frame_of_offset(offset),
+        StartPosition::Time(time_ms) => chunk.frame_of_time(time_ms),
     };
     let Some(first) = first else { return Ok(()) };
     let position = chunk.frame_range(first).ok_or_else(|| source.damaged())?.start;
@@ -196,7 +201,7 @@ async fn read(
     Ok(())
 }
 
-impl Source {
+impl ChunkSource {
     /// Returns the head length in bytes, or an error if no valid chunk has a head that long.
     fn head_len(&self) -> Result<u64, ReadError> {
         let head_len = match self {
@@ -233,7 +238,7 @@ impl Source {
         }
     }
 
-    fn open(&self, head: &[u8]) -> Result<Chunk, Damaged> {
+    fn open(&self, head: &[u8]) -> Result<Chunk, DamagedError> {
         match self {
             Self::Located { location, .. } => Chunk::open_location(location, head),
             Self::Stored { names, stream_id, chunk, stream_key, .. } => {
@@ -252,7 +257,7 @@ impl Source {
     }
 
     fn damaged(&self) -> ReadError {
-        Damaged { object: self.object() }.into()
+        DamagedError { object: self.object() }.into()
     }
 }
 
@@ -305,7 +310,7 @@ pub enum LocateError {
     Store(#[source] object_store::Error),
     /// The stream key cannot unwrap the chunk key, so the state and the key do not match.
     #[error("locate a chunk")]
-    WrongStreamKey(#[source] Damaged),
+    WrongStreamKey(#[source] DamagedError),
 }
 
 /// Returns the URL of a chunk and the keys that open only this chunk, so that a reader needs no
@@ -325,7 +330,7 @@ pub async fn location(
     let key = names.chunk_of(stream_id, chunk);
     let chunk_key = stream_key
         .unwrap(&chunk.wrapped_key)
-        .ok_or_else(|| LocateError::WrongStreamKey(Damaged::new(key.as_str())))?;
+        .ok_or_else(|| LocateError::WrongStreamKey(DamagedError::new(key.as_str())))?;
     let keys = chunk_key.frame_keys(KIND);
     let url = store.locate(&key, 0..chunk.total_len, life).await.map_err(LocateError::Store)?;
     Ok(pb::ChunkLocation {
@@ -349,16 +354,18 @@ mod tests {
     use crate::{
         chunk::{
             SealedChunk,
-            fixture::{Stream, run},
+            fixture::{TestStream, run},
         },
-        object_store::{Call, Condition, DirectoryStore, Error, Fault, FaultRates, MemoryStore},
+        object_store::{
+            Condition, DirectoryStore, Error, Fault, FaultRates, MemoryStore, StoreOperation,
+        },
     };
 
     const LIFE: Duration = Duration::from_secs(60);
 
     /// A chunk of about 3 MiB that has been uploaded to a store.
     struct StoredChunk<S> {
-        stream: Stream,
+        stream: TestStream,
         store: Arc<S>,
         sealed: SealedChunk,
         batches: Vec<Batch>,
@@ -367,7 +374,7 @@ mod tests {
 
     impl<S: ObjectStore> StoredChunk<S> {
         async fn new(store: S) -> Self {
-            let stream = Stream::new(1);
+            let stream = TestStream::new(1);
             let batches = run(100, 80, 30_000);
             let sealed = stream.seal(&batches);
             store.put(sealed.key(), sealed.bytes().clone(), Condition::Absent).await.unwrap();
@@ -378,7 +385,7 @@ mod tests {
             Self { store: Arc::new(store), sealed, batches, location, stream }
         }
 
-        fn stored(&self, start: Start) -> ChunkReader {
+        fn stored(&self, start: StartPosition) -> ChunkReader {
             let (store, names) = (Arc::clone(&self.store), &self.stream.names);
             let (stream_id, chunk) = (self.stream.identity().stream_id, self.sealed.chunk_ref());
             let (chunk, key) = (chunk.clone(), &self.stream.key);
@@ -387,14 +394,14 @@ mod tests {
     }
 
     impl StoredChunk<MemoryStore> {
-        fn located(&self, start: Start) -> ChunkReader {
+        fn located(&self, start: StartPosition) -> ChunkReader {
             let fetcher =
                 Fetcher::new().with_memory(Arc::clone(&self.store) as Arc<dyn ObjectStore>);
             ChunkReader::located(&fetcher, self.location.clone(), start)
         }
     }
 
-    const FRONT: Start = Start::Offset(Offset::START);
+    const FRONT: StartPosition = StartPosition::Offset(Offset::START);
 
     async fn all(mut reader: ChunkReader) -> Result<Vec<Batch>, ReadError> {
         let mut batches = Vec::new();
@@ -426,7 +433,7 @@ mod tests {
         for offset in [0, 99, 100, 101, 102, 131, 180, 258, 259, 260, 1000] {
             let mut expected = stored.batches.clone();
             expected.retain(|batch| batch.next_offset().get() > offset);
-            let start = Start::Offset(Offset::new(offset));
+            let start = StartPosition::Offset(Offset::new(offset));
             assert_eq!(all(stored.located(start)).await, Ok(expected), "offset {offset}");
         }
     }
@@ -437,7 +444,11 @@ mod tests {
         for time_ms in [0, 1_000, 1_001, 1_010, 1_395, 1_400, 1_790, 1_791] {
             let mut expected = stored.batches.clone();
             expected.retain(|batch| batch.append_time_ms >= time_ms);
-            assert_eq!(all(stored.located(Start::Time(time_ms))).await, Ok(expected), "{time_ms}");
+            assert_eq!(
+                all(stored.located(StartPosition::Time(time_ms))).await,
+                Ok(expected),
+                "{time_ms}"
+            );
         }
     }
 
@@ -480,7 +491,7 @@ mod tests {
                 }
             };
             let object = format!("mem:{}", stored.sealed.key());
-            assert_eq!(error, ReadError::Damaged(Damaged { object }), "byte {at}");
+            assert_eq!(error, ReadError::Damaged(DamagedError { object }), "byte {at}");
             assert_eq!(reader.next().await, Ok(None), "no batches follow an error");
             assert_eq!(good, stored.batches[..good.len()], "earlier batches must be intact");
         }
@@ -504,13 +515,13 @@ mod tests {
     #[tokio::test]
     async fn store_errors_reach_the_reader() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
-        stored.store.fail_next(Call::Get, Fault::NotFound);
+        stored.store.fail_next(StoreOperation::Get, Fault::NotFound);
         let key = stored.sealed.key().to_string();
         assert_eq!(
             all(stored.located(FRONT)).await,
             Err(ReadError::Store(Error::NotFound { key }))
         );
-        stored.store.fail_next(Call::Get, Fault::FailBefore);
+        stored.store.fail_next(StoreOperation::Get, Fault::FailBefore);
         let unavailable = all(stored.located(FRONT)).await;
         assert!(matches!(unavailable, Err(ReadError::Store(Error::Unavailable { .. }))));
         let refusing = ChunkReader::located(&Fetcher::new(), stored.location.clone(), FRONT);
@@ -522,7 +533,7 @@ mod tests {
     #[tokio::test]
     async fn oversized_head_is_rejected_before_any_request() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
-        stored.store.fail_next(Call::Get, Fault::Hang);
+        stored.store.fail_next(StoreOperation::Get, Fault::Hang);
         let location = pb::ChunkLocation { head_len: u32::MAX, ..stored.location.clone() };
         let fetcher = Fetcher::new().with_memory(stored.store.clone());
         let reader = ChunkReader::located(&fetcher, location, FRONT);

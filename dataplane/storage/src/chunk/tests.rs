@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 
 use super::{
     Chunk, HEADER_LEN, Header, Identity, SealedChunk,
-    fixture::{Stream, batch, run},
-    format::{BATCH_LEN_MAX, Damaged, FRAME_LEN_MAX, PLAIN_BYTES_MAX, encode_batch},
+    fixture::{TestStream, batch, run},
+    format::{BATCH_LEN_MAX, DamagedError, FRAME_LEN_MAX, PLAIN_BYTES_MAX, encode_batch},
     fuzz::forge_chunk,
     location, seal,
 };
@@ -22,17 +22,17 @@ use crate::{
     object_store::MemoryStore,
 };
 
-type OpenResult = Result<Vec<Batch>, Damaged>;
+type OpenResult = Result<Vec<Batch>, DamagedError>;
 
 /// Opens a chunk through all three entry points, each of which must reject damage.
 struct Readers {
-    stream: Stream,
+    stream: TestStream,
     chunk_ref: stored::ChunkRef,
     location: pb::ChunkLocation,
 }
 
 impl Readers {
-    async fn new(stream: Stream, sealed: &SealedChunk) -> Self {
+    async fn new(stream: TestStream, sealed: &SealedChunk) -> Self {
         let store = MemoryStore::new();
         let (id, life) = (stream.identity().stream_id, std::time::Duration::from_secs(60));
         let location = location(&store, &stream.names, id, sealed.chunk_ref(), &stream.key, life);
@@ -41,7 +41,7 @@ impl Readers {
     }
 
     fn open(&self, bytes: &[u8]) -> [OpenResult; 3] {
-        let Stream { names, key, .. } = &self.stream;
+        let TestStream { names, key, .. } = &self.stream;
         let stream_id = self.stream.identity().stream_id;
         [
             Chunk::open("chunk", key, bytes).and_then(|chunk| chunk.open_all(bytes)),
@@ -60,7 +60,7 @@ impl Readers {
 }
 
 async fn small() -> (Readers, Bytes) {
-    let stream = Stream::new(1);
+    let stream = TestStream::new(1);
     let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
     let sealed = stream.seal(&batches);
     let readers = Readers::new(stream, &sealed).await;
@@ -96,7 +96,7 @@ async fn truncation_and_trailing_bytes_are_detected() {
 
 /// Builds a chunk whose frames have equal ciphertext lengths, and splits it into head and frames.
 async fn with_equal_frames() -> (Readers, Vec<Bytes>) {
-    let stream = Stream::new(1);
+    let stream = TestStream::new(1);
     // Random bytes do not compress, and each batch is large enough to get its own frame.
     let batches: Vec<_> = (0..4)
         .map(|number| {
@@ -178,7 +178,7 @@ async fn frames_moved_with_their_rows_are_detected() {
 #[tokio::test]
 async fn chunk_cannot_be_substituted_for_another() {
     let (readers, own) = small().await;
-    let Stream { names, key, entropy } = &readers.stream;
+    let TestStream { names, key, entropy } = &readers.stream;
     let other_names = ObjectNames::new("test", ClusterId::new([0xc2; 16])).unwrap();
     let identity = readers.stream.identity();
     let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
@@ -227,7 +227,7 @@ async fn old_generation_is_rejected() {
     let (readers, old) = small().await;
     let stream_id = readers.stream.identity().stream_id;
     let expected = stored::ChunkRef { generation: 1, ..readers.chunk_ref.clone() };
-    let Stream { names, key, .. } = &readers.stream;
+    let TestStream { names, key, .. } = &readers.stream;
     assert!(Chunk::open_ref(names, stream_id, &expected, key, &old).is_err());
     let expected = pb::ChunkLocation { generation: 1, ..readers.location.clone() };
     assert!(Chunk::open_location(&expected, &old).is_err());
@@ -238,7 +238,7 @@ async fn old_generation_is_rejected() {
 #[tokio::test]
 async fn swapped_or_unrelated_keys_are_rejected() {
     let (readers, bytes) = small().await;
-    let Stream { names, key, entropy } = &readers.stream;
+    let TestStream { names, key, entropy } = &readers.stream;
     let stream_id = readers.stream.identity().stream_id;
     let other = readers.stream.seal(&run(100, 2, 50));
 
@@ -285,7 +285,7 @@ async fn chunk_keys_cannot_forge_a_referenced_head() {
     let head_len = usize::try_from(readers.chunk_ref.head_len).unwrap();
     let mut header = bytes[..HEADER_LEN].to_vec();
     header[160] ^= 1;
-    let row = frame::Row::decode(&bytes[HEADER_LEN..HEADER_LEN + 80], 1 << 20).unwrap();
+    let row = frame::FrameRow::decode(&bytes[HEADER_LEN..HEADER_LEN + 80], 1 << 20).unwrap();
     let mut forged = frame::seal_head(&header, &[row], &keys);
     forged.extend_from_slice(&bytes[head_len..]);
     let [by_itself, by_ref, by_location] = readers.open(&forged);
@@ -300,7 +300,7 @@ fn damage_error_omits_url_signature() {
         ..pb::ChunkLocation::default()
     };
     let damaged = Chunk::open_location(&location, b"").unwrap_err();
-    assert_eq!(damaged, Damaged { object: "https://host/bucket/a.pyc".to_owned() });
+    assert_eq!(damaged, DamagedError { object: "https://host/bucket/a.pyc".to_owned() });
     assert_eq!(
         damaged.to_string(),
         "https://host/bucket/a.pyc is damaged: it failed verification, so its content is not used"
@@ -343,7 +343,7 @@ fn valid_frame() -> ForgedFrame {
     }
 }
 
-fn raw(plain: &[u8]) -> ForgedFrame {
+fn uncompressed_frame(plain: &[u8]) -> ForgedFrame {
     ForgedFrame {
         plain_len: len(plain),
         compressed: false,
@@ -358,7 +358,7 @@ fn packed(packed: Vec<u8>, plain_len: u32) -> ForgedFrame {
 
 /// Forges a chunk from `frames`, applies `change` to its otherwise correct header, and opens it.
 fn open(frames: &[ForgedFrame], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch>, ()> {
-    let stream = Stream::new(1);
+    let stream = TestStream::new(1);
     let sealed = stream.seal(&batches());
     let header = Header::decode(sealed.bytes()).unwrap();
     let bytes = forge_chunk(header, frames, &stream.key, &stream.entropy, change);
@@ -372,7 +372,7 @@ fn unchanged(_: &mut Header) {}
 #[test]
 fn well_formed_forged_chunk_opens() {
     assert_eq!(open(&[valid_frame()], unchanged), Ok(batches().to_vec()));
-    assert_eq!(open(&[raw(&plain(&batches()))], unchanged), Ok(batches().to_vec()));
+    assert_eq!(open(&[uncompressed_frame(&plain(&batches()))], unchanged), Ok(batches().to_vec()));
 }
 
 /// Covers invariant I9 for decompression bombs with a valid MAC.
@@ -435,7 +435,7 @@ fn row_that_contradicts_its_frame_is_rejected() {
         ForgedFrame { plain_len: u32::MAX, ..valid_frame() },
         ForgedFrame { plain_len: 0, ..valid_frame() },
         ForgedFrame { compressed: false, ..valid_frame() },
-        ForgedFrame { compressed: true, ..raw(&plain(&batches())) },
+        ForgedFrame { compressed: true, ..uncompressed_frame(&plain(&batches())) },
         ForgedFrame { batch_count: 1, ..valid_frame() },
         ForgedFrame { batch_count: 3, ..valid_frame() },
         ForgedFrame { batch_count: 0, ..valid_frame() },
@@ -484,7 +484,7 @@ fn header_that_contradicts_its_table_is_rejected() {
 /// is read, even if the object ends right after the header.
 #[test]
 fn header_with_oversized_fields_is_rejected() {
-    let stream = Stream::new(1);
+    let stream = TestStream::new(1);
     let sealed = stream.seal(&batches());
     let good = sealed.bytes();
     assert!(
@@ -539,7 +539,7 @@ fn malformed_frame_content_is_rejected() {
         ("an empty batch", [&[0x0a, 0x00][..], &good].concat()),
         ("no message", vec![0xff; 50]),
     ] {
-        assert_eq!(open(&[raw(&content)], unchanged), Err(()), "{what}");
+        assert_eq!(open(&[uncompressed_frame(&content)], unchanged), Err(()), "{what}");
     }
 }
 
@@ -551,7 +551,7 @@ fn decreasing_times_within_a_frame_are_rejected() {
             batch(8, middle, &["second"]),
             batch(9, 1_001, &["third"]),
         ];
-        let frame = ForgedFrame { batch_count: 3, ..raw(&plain(&batches)) };
+        let frame = ForgedFrame { batch_count: 3, ..uncompressed_frame(&plain(&batches)) };
         open(&[frame], |header| header.batch_count = 3).map(|opened| opened == batches)
     };
     assert_eq!([run(1_000), run(1_001)], [Ok(true), Ok(true)]);
@@ -568,7 +568,7 @@ fn non_contiguous_frames_are_rejected() {
             first_offset: batch.base_offset.get(),
             first_time_ms: batch.append_time_ms,
             batch_count: 1,
-            ..raw(&plain)
+            ..uncompressed_frame(&plain)
         }
     };
     assert_eq!(open(&[frame(&first), frame(&second)], unchanged), Ok(batches().to_vec()));
@@ -594,7 +594,7 @@ fn non_contiguous_frames_are_rejected() {
 
 #[test]
 fn largest_append_fits_in_one_frame() {
-    let stream = Stream::new(1);
+    let stream = TestStream::new(1);
     let value = vec![b'x'; (1 << 20) - 8];
     let records = [&value, &value].map(|value| pyramid_protocol::pb::v1::Record {
         value: Bytes::copy_from_slice(value),

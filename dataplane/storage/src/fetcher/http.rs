@@ -42,7 +42,7 @@ use tower::Service;
 use crate::{
     object_store::Error,
     transport::{
-        Cause, ContentRange, TrustError, cause, client_config, empty_trust_config,
+        ContentRange, FailureCause, TrustError, cause, client_config, empty_trust_config,
         is_allowed_address, read_ca_file, sources,
     },
 };
@@ -79,10 +79,10 @@ pub struct HttpSettings {
 pub(super) struct Client {
     allows_plain_http: bool,
     ca_file: Option<PathBuf>,
-    state: Mutex<Pool>,
+    state: Mutex<ConnectionPool>,
 }
 
-struct Pool {
+struct ConnectionPool {
     client: HttpClient,
     ca_stamp: Option<FileStamp>,
     checked_at: Instant,
@@ -102,14 +102,14 @@ impl Client {
         let HttpSettings { ca_file, allows_plain_http } = settings;
         let ca_stamp = ca_file.as_ref().and_then(stamp);
         let client = client_from_file(ca_file.as_ref())?;
-        let state = Pool { client, ca_stamp, checked_at: Instant::now() };
+        let state = ConnectionPool { client, ca_stamp, checked_at: Instant::now() };
         Ok(Self { allows_plain_http, ca_file, state: Mutex::new(state) })
     }
 
     /// Trusts only the CAs in `ca_pem`, which are never reloaded.
     pub(super) fn with_ca_pem(ca_pem: &str, allows_plain_http: bool) -> Result<Self, TrustError> {
         let client = client(Some(ca_pem.as_bytes()))?;
-        let state = Pool { client, ca_stamp: None, checked_at: Instant::now() };
+        let state = ConnectionPool { client, ca_stamp: None, checked_at: Instant::now() };
         Ok(Self { allows_plain_http, ca_file: None, state: Mutex::new(state) })
     }
 
@@ -178,7 +178,7 @@ impl Client {
                 }
                 return Err(transport_error(name, &server, &cause(&error)));
             }
-            Err(_elapsed) => return Err(transport_error(name, &server, &Cause::Timeout)),
+            Err(_elapsed) => return Err(transport_error(name, &server, &FailureCause::Timeout)),
         };
         let (head, body) = response.into_parts();
         match classify_head(&head, &range) {
@@ -220,7 +220,7 @@ fn request(uri: Uri, range: &Range<u64>) -> Option<Request<Empty<Bytes>>> {
         .ok()
 }
 
-fn transport_error(name: &str, server: &str, cause: &Cause) -> Error {
+fn transport_error(name: &str, server: &str, cause: &FailureCause) -> Error {
     let reason = cause.text(server, CA_SETTING);
     if cause.is_permanent() {
         refused(name, &reason)
@@ -269,11 +269,11 @@ impl HttpBody {
                         self.rest = data;
                         continue;
                     }
-                    Cause::Other("the body is longer than announced".to_owned())
+                    FailureCause::Other("the body is longer than announced".to_owned())
                 }
-                Ok(None) => Cause::Closed,
+                Ok(None) => FailureCause::Closed,
                 Ok(Some(Err(error))) => cause(&error),
-                Err(_elapsed) => Cause::Timeout,
+                Err(_elapsed) => FailureCause::Timeout,
             };
             self.body = None;
             // The connection worked until now, so the failure is treated as transient.

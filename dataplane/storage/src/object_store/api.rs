@@ -57,7 +57,7 @@ pub struct Object {
 
 /// One object in a [`Listing`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedObject {
     pub key: ObjectKey,
     /// The length of the object in bytes.
     pub len: u64,
@@ -67,7 +67,7 @@ pub struct Listed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
     /// At most [`LISTING_LEN_MAX`] objects, sorted bytewise by key.
-    pub objects: Vec<Listed>,
+    pub objects: Vec<ListedObject>,
     /// Whether more objects follow. To fetch them, list again after the last key.
     pub more: bool,
 }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use super::{Condition, Error, LISTING_LEN_MAX, Listed, Listing, ObjectKey, ObjectStore, Version};
+use super::{
+    Condition, Error, LISTING_LEN_MAX, ListedObject, Listing, ObjectKey, ObjectStore, Version,
+};
 
 pub(crate) fn key(text: &str) -> ObjectKey {
     text.parse().unwrap()
@@ -27,10 +29,10 @@ fn not_found<T>(key: &str) -> Result<T, Error> {
 }
 
 /// Lists all objects under `prefix`, following pagination.
-pub(crate) async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<Listed> {
+pub(crate) async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<ListedObject> {
     let mut listed = Vec::new();
     loop {
-        let after = listed.last().map(|last: &Listed| last.key.clone());
+        let after = listed.last().map(|last: &ListedObject| last.key.clone());
         let Listing { objects, more } = store.list(prefix, after.as_ref()).await.unwrap();
 
         assert!(!more || objects.len() == LISTING_LEN_MAX, "only the last page may be short");
@@ -148,7 +150,7 @@ pub(crate) async fn check_listing(store: Arc<dyn ObjectStore>, keys: &[&str], pr
         let expected: Vec<_> = sorted
             .iter()
             .filter(|key| key.starts_with(*prefix))
-            .map(|text| Listed { key: key(text), len: 5 })
+            .map(|text| ListedObject { key: key(text), len: 5 })
             .collect();
         assert_eq!(listed(&*store, prefix).await, expected, "prefix {prefix:?}");
     }

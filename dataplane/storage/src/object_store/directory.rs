@@ -33,7 +33,8 @@ use pyramid_protocol::{create_directory, sync_directory};
 use tokio::sync::Semaphore;
 
 use super::api::{
-    Condition, Error, LISTING_LEN_MAX, Listed, Listing, Object, ObjectKey, ObjectStore, Version,
+    Condition, Error, LISTING_LEN_MAX, ListedObject, Listing, Object, ObjectKey, ObjectStore,
+    Version,
 };
 use crate::file_url;
 
@@ -45,7 +46,7 @@ const CONCURRENT_CALLS_MAX: usize = 64;
 /// An object store that keeps each object in a file under one directory.
 #[derive(Clone, Debug)]
 pub struct DirectoryStore {
-    root: Arc<Root>,
+    root: Arc<RootDir>,
     calls: Arc<Semaphore>,
 }
 
@@ -58,7 +59,7 @@ impl DirectoryStore {
     pub async fn open(root: impl Into<PathBuf>) -> Result<Self, Error> {
         let root = root.into();
         let key = root.display().to_string();
-        let root = blocking("open", &key, move || Root::open(&root)).await?;
+        let root = blocking("open", &key, move || RootDir::open(&root)).await?;
         Ok(Self::new(root))
     }
 
@@ -71,11 +72,11 @@ impl DirectoryStore {
     pub async fn open_to_read(root: impl Into<PathBuf>) -> Result<Self, Error> {
         let root = root.into();
         let key = root.display().to_string();
-        let root = blocking("open", &key, move || Root::open_to_read(&root)).await?;
+        let root = blocking("open", &key, move || RootDir::open_to_read(&root)).await?;
         Ok(Self::new(root))
     }
 
-    fn new(root: Root) -> Self {
+    fn new(root: RootDir) -> Self {
         Self { root: Arc::new(root), calls: Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX)) }
     }
 
@@ -90,7 +91,7 @@ impl DirectoryStore {
         &self,
         action: &'static str,
         key: &str,
-        work: impl FnOnce(&Root) -> Result<T, Error> + Send + 'static,
+        work: impl FnOnce(&RootDir) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         // The semaphore is never closed.
         let permit = Arc::clone(&self.calls).acquire_owned().await;
@@ -159,7 +160,7 @@ const METADATA_DIR: &str = ".pyramid-store";
 
 /// The root directory of a store. All methods block.
 #[derive(Debug)]
-struct Root {
+struct RootDir {
     path: PathBuf,
     /// A counter for the names of temporary files.
     next_file: AtomicU64,
@@ -171,7 +172,7 @@ struct Root {
     has_metadata_dir: bool,
 }
 
-impl Root {
+impl RootDir {
     fn open(path: &Path) -> Result<Self, Error> {
         let failed =
             |source: io::Error| Error::refused("open", &path.display().to_string(), source);
@@ -443,7 +444,7 @@ fn collect(
             if listing.objects.len() == LISTING_LEN_MAX {
                 listing.more = true;
             } else if let Some(len) = file_len(&path.join(&name))? {
-                listing.objects.push(Listed { key: parsed, len });
+                listing.objects.push(ListedObject { key: parsed, len });
             }
         }
         if listing.more {

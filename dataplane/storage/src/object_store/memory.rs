@@ -13,8 +13,8 @@ use pyramid_protocol::{Entropy, SeededEntropy};
 use tokio::time::Instant;
 
 use super::api::{
-    Condition, Error, LISTING_LEN_MAX, Listed, Listing, Object, ObjectKey, ObjectStore, Version,
-    part,
+    Condition, Error, LISTING_LEN_MAX, ListedObject, Listing, Object, ObjectKey, ObjectStore,
+    Version, part,
 };
 use crate::file_url::range_fragment;
 
@@ -22,12 +22,12 @@ use crate::file_url::range_fragment;
 /// `mem:<key>#range=<start>..<end>`.
 #[derive(Debug, Default)]
 pub struct MemoryStore {
-    content: Mutex<Content>,
+    content: Mutex<StoreContents>,
     faults: Mutex<Faults>,
 }
 
 #[derive(Debug, Default)]
-struct Content {
+struct StoreContents {
     objects: BTreeMap<ObjectKey, (Bytes, Version)>,
     /// The number of successful puts. It also serves as the version counter.
     puts: u64,
@@ -42,7 +42,7 @@ impl MemoryStore {
     }
 
     /// Injects `fault` into the next call of this kind. Faults are queued in order.
-    pub fn fail_next(&self, call: Call, fault: Fault) {
+    pub fn fail_next(&self, call: StoreOperation, fault: Fault) {
         self.faults.lock().next.entry(call).or_default().push_back(fault);
     }
 
@@ -112,7 +112,7 @@ impl MemoryStore {
 
     /// Injects the next fault before a call executes. `Ok` carries a fault that applies to the
     /// response.
-    async fn before(&self, call: Call, key: &str) -> Result<Option<Fault>, Error> {
+    async fn before(&self, call: StoreOperation, key: &str) -> Result<Option<Fault>, Error> {
         let fault = self.faults.lock().take(call);
         match fault {
             Some(Fault::FailBefore) => {
@@ -147,7 +147,7 @@ impl MemoryStore {
         tokio::time::sleep(time).await;
         if self.faults.lock().inject_overlap(started, time) {
             return Err(Error::unavailable(
-                Call::Put.action(),
+                StoreOperation::Put.action(),
                 key.as_str(),
                 "timed out on a slow link",
             ));
@@ -156,7 +156,7 @@ impl MemoryStore {
     }
 }
 
-impl Content {
+impl StoreContents {
     fn put(&mut self, key: &ObjectKey, bytes: Bytes) -> Version {
         self.puts += 1;
         let version = Version::new(&self.puts.to_string());
@@ -166,7 +166,12 @@ impl Content {
 }
 
 /// Replaces the response with a timeout if that fault was injected.
-fn after<T>(fault: Option<&Fault>, call: Call, key: &str, response: T) -> Result<T, Error> {
+fn after<T>(
+    fault: Option<&Fault>,
+    call: StoreOperation,
+    key: &str,
+    response: T,
+) -> Result<T, Error> {
     if matches!(fault, Some(Fault::TimeoutAfter)) {
         return Err(Error::unavailable(call.action(), key, "injected timeout"));
     }
@@ -181,7 +186,7 @@ impl ObjectStore for MemoryStore {
         bytes: Bytes,
         condition: Condition,
     ) -> Result<Version, Error> {
-        let fault = self.before(Call::Put, key.as_str()).await?;
+        let fault = self.before(StoreOperation::Put, key.as_str()).await?;
         self.transfer(key).await?;
         let version = {
             let mut content = self.content.lock();
@@ -200,11 +205,11 @@ impl ObjectStore for MemoryStore {
             }
             version
         };
-        after(fault.as_ref(), Call::Put, key.as_str(), version)
+        after(fault.as_ref(), StoreOperation::Put, key.as_str(), version)
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        let fault = self.before(Call::Get, key.as_str()).await?;
+        let fault = self.before(StoreOperation::Get, key.as_str()).await?;
         let found = self.content.lock().objects.get(key).cloned();
         let (bytes, version) = found.ok_or_else(|| Error::NotFound { key: key.to_string() })?;
         let total_len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
@@ -212,11 +217,11 @@ impl ObjectStore for MemoryStore {
         if let Some(fault) = &fault {
             fault.change(&mut object, range.start);
         }
-        after(fault.as_ref(), Call::Get, key.as_str(), object)
+        after(fault.as_ref(), StoreOperation::Get, key.as_str(), object)
     }
 
     async fn list(&self, prefix: &str, after_key: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let fault = self.before(Call::List, prefix).await?;
+        let fault = self.before(StoreOperation::List, prefix).await?;
         let mut listing = Listing::default();
         {
             let content = self.content.lock();
@@ -228,17 +233,17 @@ impl ObjectStore for MemoryStore {
                     break;
                 }
                 let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-                listing.objects.push(Listed { key: key.clone(), len });
+                listing.objects.push(ListedObject { key: key.clone(), len });
             }
         }
-        after(fault.as_ref(), Call::List, prefix, listing)
+        after(fault.as_ref(), StoreOperation::List, prefix, listing)
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        let fault = self.before(Call::Delete, key.as_str()).await?;
+        let fault = self.before(StoreOperation::Delete, key.as_str()).await?;
         if self.faults.lock().inject_lock(key) {
             return Err(Error::refused(
-                Call::Delete.action(),
+                StoreOperation::Delete.action(),
                 key.as_str(),
                 "the object is locked",
             ));
@@ -248,7 +253,7 @@ impl ObjectStore for MemoryStore {
             content.objects.remove(key);
             content.deletions += 1;
         }
-        after(fault.as_ref(), Call::Delete, key.as_str(), ())
+        after(fault.as_ref(), StoreOperation::Delete, key.as_str(), ())
     }
 
     async fn locate(
@@ -257,15 +262,15 @@ impl ObjectStore for MemoryStore {
         range: Range<u64>,
         _life: Duration,
     ) -> Result<String, Error> {
-        let fault = self.before(Call::Locate, key.as_str()).await?;
+        let fault = self.before(StoreOperation::Locate, key.as_str()).await?;
         let url = format!("mem:{key}{}", range_fragment(&range));
-        after(fault.as_ref(), Call::Locate, key.as_str(), url)
+        after(fault.as_ref(), StoreOperation::Locate, key.as_str(), url)
     }
 }
 
 /// An [`ObjectStore`] method that a fault can be injected into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Call {
+pub enum StoreOperation {
     Put,
     Get,
     List,
@@ -273,7 +278,7 @@ pub enum Call {
     Locate,
 }
 
-impl Call {
+impl StoreOperation {
     fn action(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -355,7 +360,7 @@ pub struct FaultRates {
 /// The configured faults and their counters.
 #[derive(Debug, Default)]
 struct Faults {
-    next: HashMap<Call, VecDeque<Fault>>,
+    next: HashMap<StoreOperation, VecDeque<Fault>>,
     random: Option<(FaultRates, SeededEntropy)>,
     /// Objects with this key suffix are lost after their put.
     lost_suffix: Option<&'static str>,
@@ -398,7 +403,7 @@ impl Faults {
         is_lost
     }
 
-    fn take(&mut self, call: Call) -> Option<Fault> {
+    fn take(&mut self, call: StoreOperation) -> Option<Fault> {
         self.calls += 1;
         let planned = self.next.get_mut(&call).and_then(VecDeque::pop_front);
         let fault = planned.or_else(|| {
@@ -412,9 +417,9 @@ impl Faults {
 
 /// Picks a random fault. It always draws two numbers, so that changing one rate does not shift the
 /// sequence for later calls.
-fn draw(rates: FaultRates, call: Call, entropy: &SeededEntropy) -> Option<Fault> {
+fn draw(rates: FaultRates, call: StoreOperation, entropy: &SeededEntropy) -> Option<Fault> {
     let FaultRates { fail_before, timeout_after, not_found, cut_body, wrong_bit, delay } = rates;
-    let of_get = |rate| if call == Call::Get { rate } else { 0 };
+    let of_get = |rate| if call == StoreOperation::Get { rate } else { 0 };
     let (mut roll, detail) = (entropy.u64() % 1000, entropy.u64());
     [
         (fail_before, Fault::FailBefore),
@@ -453,8 +458,8 @@ mod tests {
     #[tokio::test]
     async fn queued_faults_fire_once_in_order() {
         let store = MemoryStore::new();
-        store.fail_next(Call::Put, Fault::FailBefore);
-        store.fail_next(Call::Put, Fault::TimeoutAfter);
+        store.fail_next(StoreOperation::Put, Fault::FailBefore);
+        store.fail_next(StoreOperation::Put, Fault::TimeoutAfter);
         assert_eq!(store.list("", None).await.unwrap().objects, []);
         assert!(matches!(put(&store).await, Err(Error::Unavailable { .. })));
         assert_eq!(store.objects(), [], "the failed put must have no effect");
@@ -494,11 +499,11 @@ mod tests {
     async fn body_faults_affect_only_one_response() {
         let store = MemoryStore::new();
         put(&store).await.unwrap();
-        store.fail_next(Call::Get, Fault::CutBody { len: 4 });
-        store.fail_next(Call::Get, Fault::CutBody { len: 4 });
-        store.fail_next(Call::Get, Fault::WrongBit { bit: 8 });
-        store.fail_next(Call::Get, Fault::NotFound);
-        store.fail_next(Call::Get, Fault::Refuse);
+        store.fail_next(StoreOperation::Get, Fault::CutBody { len: 4 });
+        store.fail_next(StoreOperation::Get, Fault::CutBody { len: 4 });
+        store.fail_next(StoreOperation::Get, Fault::WrongBit { bit: 8 });
+        store.fail_next(StoreOperation::Get, Fault::NotFound);
+        store.fail_next(StoreOperation::Get, Fault::Refuse);
         for (range, expected) in [(0..7, "cont"), (2..7, "nt"), (0..7, "cnntent")] {
             let object = store.get(&key(), range).await.unwrap();
             assert_eq!(object.bytes, Bytes::from_static(expected.as_bytes()));
@@ -511,11 +516,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn calls_can_be_delayed_or_hang() {
         let store = MemoryStore::new();
-        store.fail_next(Call::Put, Fault::Delay(Duration::from_secs(5)));
+        store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(5)));
         let start = Instant::now();
         put(&store).await.unwrap();
         assert_eq!(start.elapsed(), Duration::from_secs(5));
-        store.fail_next(Call::Delete, Fault::Hang);
+        store.fail_next(StoreOperation::Delete, Fault::Hang);
         let key = key();
         let delete = store.delete(&key);
         assert!(tokio::time::timeout(Duration::from_secs(3600), delete).await.is_err());
@@ -534,7 +539,7 @@ mod tests {
                 trace.push(store.put(&key(), CONTENT, Condition::None).await.is_ok());
             }
             assert!((20..60).contains(&store.faults_injected()), "{}", store.faults_injected());
-            store.fail_next(Call::Get, Fault::FailBefore);
+            store.fail_next(StoreOperation::Get, Fault::FailBefore);
             store.clear_faults();
             assert!(store.get(&key(), 0..1).await.is_ok());
             traces.push(trace);

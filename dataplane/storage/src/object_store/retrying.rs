@@ -123,15 +123,15 @@ impl ObjectStore for RetryingStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::object_store::{Call, Fault, MemoryStore};
+    use crate::object_store::{Fault, MemoryStore, StoreOperation};
 
     #[tokio::test(start_paused = true)]
     async fn transient_errors_are_retried_up_to_the_limit() {
         let memory = Arc::new(MemoryStore::new());
         let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
-        (0..11).for_each(|_| memory.fail_next(Call::Put, Fault::FailBefore));
+        (0..11).for_each(|_| memory.fail_next(StoreOperation::Put, Fault::FailBefore));
         store.put(&key, Bytes::from_static(b"1"), Condition::Absent).await.unwrap();
-        (0..12).for_each(|_| memory.fail_next(Call::Get, Fault::FailBefore));
+        (0..12).for_each(|_| memory.fail_next(StoreOperation::Get, Fault::FailBefore));
         let failed = store.get(&key, 0..1).await;
         assert!(matches!(failed, Err(Error::Unavailable { .. })), "{failed:?}");
         assert_eq!(store.get(&key, 0..1).await.unwrap().bytes, "1");
@@ -143,7 +143,7 @@ mod tests {
         let (store, key) = (RetryingStore::new(memory.clone(), 12), "a".parse().unwrap());
         let missing = store.get(&key, 0..1).await;
         assert!(matches!(missing, Err(Error::NotFound { .. })), "{missing:?}");
-        memory.fail_next(Call::Get, Fault::Refuse);
+        memory.fail_next(StoreOperation::Get, Fault::Refuse);
         let refused = store.get(&key, 0..1).await;
         assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
         assert_eq!(memory.calls(), 2);

@@ -46,18 +46,19 @@ use pyramid_protocol::{Clock, SystemClock};
 use tokio::time::timeout;
 
 use self::{
-    failure::{Context, Failure, from_sdk_error},
+    failure::{FailureContext, S3Failure, from_sdk_error},
     transfer::{BodySignature, CALL_TIMEOUT, Upload},
 };
 use super::{
     api::{
-        Condition, Error, LISTING_LEN_MAX, Listed, Listing, Object, ObjectKey, ObjectStore, Version,
+        Condition, Error, LISTING_LEN_MAX, ListedObject, Listing, Object, ObjectKey, ObjectStore,
+        Version,
     },
     settings::{Endpoint, OpenError, S3Settings},
 };
 use crate::{
     file_url::range_fragment,
-    transport::{Cause, ContentRange},
+    transport::{ContentRange, FailureCause},
 };
 
 /// Byte positions are clamped to this value. No store has larger objects, and several fail on
@@ -72,7 +73,7 @@ pub struct S3Store {
     server: String,
     has_endpoint: bool,
     has_tls: bool,
-    credentials: credentials::Source,
+    credentials: credentials::CredentialSource,
     clock: Arc<dyn Clock>,
     /// Whether the versioning warning has been logged.
     has_logged_versioning: AtomicBool,
@@ -140,15 +141,15 @@ impl S3Store {
         let failure = match response {
             Some(Ok(done)) => return Ok(done),
             Some(Err(error)) => from_sdk_error(&error),
-            None => Failure::Transport(Cause::Timeout),
+            None => S3Failure::Transport(FailureCause::Timeout),
         };
         Err(self.error(action, key, &failure))
     }
 
-    fn error(&self, action: &'static str, key: &str, failure: &Failure) -> Error {
+    fn error(&self, action: &'static str, key: &str, failure: &S3Failure) -> Error {
         failure::classify(
             failure,
-            &Context {
+            &FailureContext {
                 action,
                 key,
                 bucket: &self.bucket,
@@ -227,7 +228,7 @@ impl S3Store {
     }
 
     fn unusable(&self, action: &'static str, key: &ObjectKey, what: &'static str) -> Error {
-        self.error(action, key.as_str(), &Failure::Unusable(what))
+        self.error(action, key.as_str(), &S3Failure::Unusable(what))
     }
 }
 
@@ -305,7 +306,7 @@ impl ObjectStore for S3Store {
             Some(after) if !after.as_str().starts_with(prefix) => return Ok(Listing::default()),
             after => after,
         };
-        let mut objects: Vec<Listed> = Vec::new();
+        let mut objects: Vec<ListedObject> = Vec::new();
         let mut token = None;
         loop {
             let remaining = LISTING_LEN_MAX - objects.len();
@@ -326,13 +327,13 @@ impl ObjectStore for S3Store {
                 };
                 let is_in_order = objects.last().map(|last| &last.key).or(after) < Some(&key);
                 if !is_in_order || !key.as_str().starts_with(prefix) {
-                    return Err(self.error("list", prefix, &Failure::Unordered));
+                    return Err(self.error("list", prefix, &S3Failure::Unordered));
                 }
                 let len = found.size().and_then(|len| u64::try_from(len).ok());
                 let Some(len) = len else {
                     return Err(self.unusable("list", &key, "a listing entry without a size"));
                 };
-                objects.push(Listed { key, len });
+                objects.push(ListedObject { key, len });
             }
             if !page.is_truncated().unwrap_or(false) {
                 return Ok(Listing { objects, more: false });
@@ -345,7 +346,7 @@ impl ObjectStore for S3Store {
                 return Err(self.error(
                     "list",
                     prefix,
-                    &Failure::Unusable("a truncated listing without a continuation token"),
+                    &S3Failure::Unusable("a truncated listing without a continuation token"),
                 ));
             }
         }
@@ -366,7 +367,7 @@ impl ObjectStore for S3Store {
         life: Duration,
     ) -> Result<String, Error> {
         let presigning = PresigningConfig::expires_in(life)
-            .map_err(|_| self.error("locate", key.as_str(), &Failure::LifeTooLong))?;
+            .map_err(|_| self.error("locate", key.as_str(), &S3Failure::LifeTooLong))?;
         // The reader chooses its own range, so the signature must not cover the `Range` header.
         let get = self.client.get_object().bucket(&self.bucket).key(key.as_str());
         let signed = self.call("locate", key.as_str(), get.presigned(presigning)).await?;

@@ -335,13 +335,13 @@ pub async fn probe(store: &dyn ObjectStore, prefix: &str) -> Result<(), ProbeErr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::object_store::{Call, Fault, MemoryStore};
+    use crate::object_store::{Fault, MemoryStore, StoreOperation};
 
     fn options() -> S3Options {
         S3Options::default()
     }
 
-    fn at(endpoint: &str) -> S3Options {
+    fn options_with_endpoint(endpoint: &str) -> S3Options {
         S3Options { endpoint: Some(endpoint.to_owned()), ..options() }
     }
 
@@ -355,8 +355,16 @@ mod tests {
             ("file:/var/chunks", options(), "file:/var/chunks"),
             ("file:chunks", options(), "file:chunks"),
             ("s3://chunks", options(), "s3://chunks"),
-            ("s3://chunks", at("https://s3.example"), "s3://chunks at https://s3.example"),
-            ("s3://chunks", at("http://10.0.0.1:9000/"), "s3://chunks at http://10.0.0.1:9000"),
+            (
+                "s3://chunks",
+                options_with_endpoint("https://s3.example"),
+                "s3://chunks at https://s3.example",
+            ),
+            (
+                "s3://chunks",
+                options_with_endpoint("http://10.0.0.1:9000/"),
+                "s3://chunks at http://10.0.0.1:9000",
+            ),
         ] {
             assert_eq!(parsed(url, options), Ok(expected.to_owned()));
         }
@@ -369,8 +377,9 @@ mod tests {
 
     #[test]
     fn remote_endpoint_without_tls_produces_a_warning() {
-        let warning =
-            |endpoint: &str| StoreSettings::parse("s3://chunks", at(endpoint)).unwrap().warning();
+        let warning = |endpoint: &str| {
+            StoreSettings::parse("s3://chunks", options_with_endpoint(endpoint)).unwrap().warning()
+        };
         for endpoint in ["http://s3.example", "http://10.0.0.1:9000", "http://localhost.example:1"]
         {
             let warning = warning(endpoint).unwrap();
@@ -497,7 +506,10 @@ mod tests {
             parsed("s3://chunks", ca()).is_ok(),
             "a custom CA is allowed for AWS, to support proxies"
         );
-        let with = |endpoint: &str| S3Options { ca_file: Some("/ca.crt".into()), ..at(endpoint) };
+        let with = |endpoint: &str| S3Options {
+            ca_file: Some("/ca.crt".into()),
+            ..options_with_endpoint(endpoint)
+        };
         assert!(parsed("s3://chunks", with("https://a")).is_ok());
         assert_eq!(
             parsed("s3://chunks", with("http://a")),
@@ -510,7 +522,7 @@ mod tests {
             assert_eq!(parsed("s3://chunks", region(invalid)), Err(expected));
         }
         for (options, flag) in [
-            (at("https://a"), "--s3-endpoint"),
+            (options_with_endpoint("https://a"), "--s3-endpoint"),
             (region("eu-west-1"), "--s3-region"),
             (ca(), "--s3-ca"),
             (S3Options { credentials_dir: Some("/keys".into()), ..options() }, "--s3-credentials"),
@@ -546,7 +558,7 @@ mod tests {
         let store = MemoryStore::new();
         assert_eq!(probe(&store, "dev/a").await, Ok(()));
         assert_eq!(probe(&store, "").await, Ok(()));
-        for call in [Call::List, Call::Get] {
+        for call in [StoreOperation::List, StoreOperation::Get] {
             store.fail_next(call, Fault::Refuse);
             let refused = probe(&store, "dev").await;
             assert!(matches!(refused, Err(ProbeError::Store(Error::Refused { .. }))), "{call:?}");

@@ -13,8 +13,8 @@ use std::{
 use pyramid_protocol::{Offset, StreamId};
 
 use super::{
-    objects::{Candidate, ChunkInfo},
-    report::{Finding, Kind, Note, NoteKind, Span, StreamLabel, StreamTotal},
+    objects::{CandidateChunk, ChunkInfo},
+    report::{Finding, FindingKind, Note, NoteKind, Span, StreamLabel, StreamTotal},
 };
 use crate::chunk::{DIGEST_LEN, DIGEST_START};
 
@@ -29,16 +29,16 @@ pub(super) struct ChainReport {
 /// Checks the chunk chain of one stream.
 pub(super) fn chain(
     stream: &StreamLabel,
-    mut candidates: Vec<Candidate>,
-    expected: Option<&Expected>,
+    mut candidates: Vec<CandidateChunk>,
+    expected: Option<&ExpectedStream>,
 ) -> ChainReport {
     candidates.sort_by(|a, b| a.key.cmp(&b.key));
-    let paths = Paths::new(&candidates, expected);
+    let paths = ChainPaths::new(&candidates, expected);
     let start = match expected {
         Some(expected) => expected.start(),
         None => candidates.first().map_or(Offset::START, |first| first.name.base_offset),
     };
-    let mut walk = Walk {
+    let mut walk = ChainWalk {
         stream,
         candidates: &candidates,
         paths: &paths,
@@ -46,13 +46,13 @@ pub(super) fn chain(
         blamed: BTreeSet::new(),
         findings: Vec::new(),
     };
-    walk.run(start, expected.map(Expected::end));
+    walk.run(start, expected.map(ExpectedStream::end));
     walk.finish(start, expected)
 }
 
 /// Ranks the path from a chunk to its end. The path with the greatest score is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Score {
+struct PathScore {
     /// The epoch of the last chunk on the path.
     epoch: u32,
     reach: Offset,
@@ -63,17 +63,17 @@ struct Score {
 
 /// The chunks that have an authentic head and may belong to the stream, each with the score of its
 /// best path.
-struct Paths<'a> {
-    links: BTreeMap<Offset, Vec<Link<'a>>>,
+struct ChainPaths<'a> {
+    links: BTreeMap<Offset, Vec<ChainLink<'a>>>,
 }
 
 #[derive(Clone, Copy)]
-struct Link<'a> {
+struct ChainLink<'a> {
     /// The index into the candidates.
     index: usize,
     base_offset: Offset,
     info: &'a ChunkInfo,
-    score: Score,
+    score: PathScore,
 }
 
 /// The values that the next chunk must continue from.
@@ -101,8 +101,8 @@ impl ChainTip {
     }
 }
 
-impl<'a> Paths<'a> {
-    fn new(candidates: &'a [Candidate], expected: Option<&Expected>) -> Self {
+impl<'a> ChainPaths<'a> {
+    fn new(candidates: &'a [CandidateChunk], expected: Option<&ExpectedStream>) -> Self {
         let mut paths = Self { links: BTreeMap::new() };
         // Iterate backwards, because a chunk's score depends on its successors.
         for (index, candidate) in candidates.iter().enumerate().rev() {
@@ -117,7 +117,7 @@ impl<'a> Paths<'a> {
             let end = ChainTip::of(info);
             let after = paths.best(info.next_offset, |next| end.is_followed_by(next));
             let own_damage = u32::from(candidate.problem.is_some());
-            let score = Score {
+            let score = PathScore {
                 epoch: after.map_or(info.epoch, |after| after.score.epoch),
                 reach: after.map_or(info.next_offset, |after| after.score.reach),
                 damaged: Reverse(
@@ -126,14 +126,14 @@ impl<'a> Paths<'a> {
                 generation: info.generation,
                 intent: candidate.name.intent,
             };
-            let link = Link { index, base_offset, info, score };
+            let link = ChainLink { index, base_offset, info, score };
             paths.links.entry(base_offset).or_default().push(link);
         }
         paths
     }
 
     /// Returns the chunk at this offset that starts the best path.
-    fn best(&self, at: Offset, accept: impl Fn(&ChunkInfo) -> bool) -> Option<Link<'a>> {
+    fn best(&self, at: Offset, accept: impl Fn(&ChunkInfo) -> bool) -> Option<ChainLink<'a>> {
         let here = self.links.get(&at)?;
         here.iter().filter(|link| accept(link.info)).max_by_key(|link| link.score).copied()
     }
@@ -146,18 +146,18 @@ impl<'a> Paths<'a> {
 }
 
 /// The state of the walk along a stream's best path.
-struct Walk<'a> {
+struct ChainWalk<'a> {
     stream: &'a StreamLabel,
-    candidates: &'a [Candidate],
-    paths: &'a Paths<'a>,
+    candidates: &'a [CandidateChunk],
+    paths: &'a ChainPaths<'a>,
     /// The chunks on the path so far, in offset order.
-    chosen: Vec<Link<'a>>,
+    chosen: Vec<ChainLink<'a>>,
     /// The indexes of the candidates that already have a finding.
     blamed: BTreeSet<usize>,
     findings: Vec<Finding>,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> ChainWalk<'a> {
     fn run(&mut self, start: Offset, to: Option<Offset>) {
         let mut cursor = start;
         let mut end = if start == Offset::START { ChainTip::START } else { ChainTip::UNKNOWN };
@@ -166,7 +166,11 @@ impl<'a> Walk<'a> {
                 self.choose(next);
                 (cursor, end) = (next.info.next_offset, ChainTip::of(next.info));
             } else if let Some(unlinked) = self.paths.best(cursor, |_| true) {
-                self.blame(unlinked.index, Kind::BrokenChain, Some(unlinked.info.next_offset));
+                self.report_chunk(
+                    unlinked.index,
+                    FindingKind::BrokenChain,
+                    Some(unlinked.info.next_offset),
+                );
                 self.choose(unlinked);
                 (cursor, end) = (unlinked.info.next_offset, ChainTip::of(unlinked.info));
             } else if let Some(next) = self.paths.next_base(cursor) {
@@ -178,10 +182,10 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn choose(&mut self, link: Link<'a>) {
+    fn choose(&mut self, link: ChainLink<'a>) {
         let problem = self.candidates.get(link.index).and_then(|found| found.problem.clone());
         if let Some(problem) = problem {
-            self.blame(link.index, problem, Some(link.info.next_offset));
+            self.report_chunk(link.index, problem, Some(link.info.next_offset));
         }
         self.chosen.push(link);
     }
@@ -192,7 +196,7 @@ impl<'a> Walk<'a> {
     fn report_gap(&mut self, from: Offset, until: Option<Offset>) {
         // Candidates are sorted by key, and therefore by offset.
         let first = self.candidates.partition_point(|found| found.name.base_offset < from);
-        let bad: Vec<(usize, &Candidate)> = self
+        let bad: Vec<(usize, &CandidateChunk)> = self
             .candidates
             .iter()
             .enumerate()
@@ -213,8 +217,8 @@ impl<'a> Walk<'a> {
                 (Some(claimed), Some(limit)) => Some(claimed.min(limit)),
                 (claimed, limit) => claimed.or(limit),
             };
-            let problem = candidate.problem.clone().unwrap_or(Kind::Damaged);
-            self.blame(index, problem, end);
+            let problem = candidate.problem.clone().unwrap_or(FindingKind::Damaged);
+            self.report_chunk(index, problem, end);
             reached = reached.max(end.unwrap_or(base));
         }
         if let Some(until) = until
@@ -226,14 +230,14 @@ impl<'a> Walk<'a> {
 
     fn missing(&mut self, from: Offset, to: Offset) {
         self.findings.push(Finding {
-            kind: Kind::Missing,
+            kind: FindingKind::Missing,
             object: None,
             stream: Some(self.stream.clone()),
             offsets: Some(Span { from, to: Some(to) }),
         });
     }
 
-    fn blame(&mut self, index: usize, kind: Kind, to: Option<Offset>) {
+    fn report_chunk(&mut self, index: usize, kind: FindingKind, to: Option<Offset>) {
         let Some(candidate) = self.candidates.get(index) else { return };
         self.blamed.insert(index);
         self.findings.push(Finding {
@@ -261,9 +265,9 @@ impl<'a> Walk<'a> {
         info.epoch < holder.info.epoch || info.next_offset <= reached
     }
 
-    fn finish(mut self, start: Offset, expected: Option<&Expected>) -> ChainReport {
+    fn finish(mut self, start: Offset, expected: Option<&ExpectedStream>) -> ChainReport {
         let mut notes = Vec::new();
-        let note = |kind, object: Option<&Candidate>, offsets| Note {
+        let note = |kind, object: Option<&CandidateChunk>, offsets| Note {
             kind,
             object: object.map(|candidate| candidate.key.to_string()),
             stream: Some(self.stream.clone()),
@@ -295,7 +299,7 @@ impl<'a> Walk<'a> {
             notes.push(note(kind, Some(candidate), Span { from: base, to }));
         }
         for (index, problem, to) in unlinked {
-            self.blame(index, problem.unwrap_or(Kind::BrokenChain), to);
+            self.report_chunk(index, problem.unwrap_or(FindingKind::BrokenChain), to);
         }
         let total = self.total(start);
         ChainReport { total, findings: self.findings, notes }
@@ -333,24 +337,24 @@ impl<'a> Walk<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriterView {
     /// Streams that are missing from this map are verified against the bucket alone.
-    pub streams: BTreeMap<StreamId, Expected>,
+    pub streams: BTreeMap<StreamId, ExpectedStream>,
 }
 
 /// A Writer's record of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedStream {
     pub name: String,
     /// The offset of the oldest retained record.
     pub first_offset: Offset,
     /// All records before this offset are in the object store.
     pub shipped_offset: Offset,
     /// The chunks that cover `first_offset..shipped_offset`, in order.
-    pub heads: Vec<Head>,
+    pub heads: Vec<ReferencedChunk>,
 }
 
 /// A chunk that a Writer references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct ReferencedChunk {
     /// The offset of the first record.
     pub base_offset: Offset,
     /// The offset after the last record.
@@ -359,7 +363,7 @@ pub struct Head {
     pub head_sha256: [u8; 32],
 }
 
-impl Expected {
+impl ExpectedStream {
     /// Returns the base offset of the first chunk, which may be before `first_offset`.
     pub(super) fn start(&self) -> Offset {
         self.heads.first().map_or(self.first_offset, |head| head.base_offset.min(self.first_offset))

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use pyramid_protocol::{Offset, StreamId};
 use sha2::{Digest, Sha256};
 
-use super::report::{Kind, StreamLabel};
+use super::report::{FindingKind, StreamLabel};
 use crate::{
     chunk::{Chunk, DIGEST_LEN, DigestChain, Header},
-    frame::{Corrupt, Table},
+    frame::{CorruptError, FrameTable},
     key_object::{KeyObject, OpenError},
     keys::{Keks, StreamKey},
     object_names::{ChunkName, ObjectNames},
     object_store::{Error, Listing, ObjectKey, ObjectStore, RetryingStore},
-    sealed_object::{self, Kind as SealedKind, Name, Sealed},
+    sealed_object::{self, ObjectIdentity, ObjectKind as SealedKind, SealedObject},
 };
 
 /// The maximum number of bytes per read. It exceeds the largest chunk head and the largest frame.
@@ -57,19 +57,23 @@ impl StoreReader {
 }
 
 /// An object whose frames can be verified one at a time.
-pub(super) trait Framed: Send + Sync + 'static {
+pub(super) trait FramedObject: Send + Sync + 'static {
     /// The state that is carried from one frame to the next.
     type State: Send + 'static;
 
     /// Opens the next frame.
-    fn open(&self, frame: usize, ciphertext: &[u8], state: &mut Self::State)
-    -> Result<(), Corrupt>;
+    fn open(
+        &self,
+        frame: usize,
+        ciphertext: &[u8],
+        state: &mut Self::State,
+    ) -> Result<(), CorruptError>;
 
-    fn table(&self) -> &Table;
+    fn table(&self) -> &FrameTable;
 }
 
 /// Adjacent frames that are fetched with one request.
-struct Group {
+struct FrameGroup {
     frames: Range<usize>,
     /// The byte range of the frames within the object.
     range: Range<u64>,
@@ -77,7 +81,7 @@ struct Group {
 
 /// Groups as many frames from `first` as fit in one piece, but at least one. Returns `None` after
 /// the last frame.
-fn group(table: &Table, first: usize) -> Option<Group> {
+fn group(table: &FrameTable, first: usize) -> Option<FrameGroup> {
     let mut range = table.range(first)?;
     let mut end = first.checked_add(1)?;
     while let Some(next) = table.range(end) {
@@ -87,7 +91,7 @@ fn group(table: &Table, first: usize) -> Option<Group> {
         range.end = next.end;
         end = end.checked_add(1)?;
     }
-    Some(Group { frames: first..end, range })
+    Some(FrameGroup { frames: first..end, range })
 }
 
 /// Slices the object range `range` out of `bytes`, which start at position `start` of the object.
@@ -110,7 +114,7 @@ pub(super) enum FrameError {
 
 /// Verifies all frames in order on blocking threads. `front` holds the first bytes of the object,
 /// which are not fetched again. At most one piece and one frame are in memory.
-pub(super) async fn open_frames<O: Framed>(
+pub(super) async fn open_frames<O: FramedObject>(
     store: &StoreReader,
     key: &ObjectKey,
     object: &Arc<O>,
@@ -118,7 +122,7 @@ pub(super) async fn open_frames<O: Framed>(
     mut state: O::State,
 ) -> Result<O::State, FrameError> {
     let mut next = 0;
-    while let Some(Group { frames, range }) = group(object.table(), next) {
+    while let Some(FrameGroup { frames, range }) = group(object.table(), next) {
         let bytes = match part(front, 0, &range) {
             Some(bytes) => bytes,
             None => read_piece(store, key, &range, object.table().end()).await?,
@@ -127,14 +131,17 @@ pub(super) async fn open_frames<O: Framed>(
         let object = Arc::clone(object);
         let opened = tokio::task::spawn_blocking(move || {
             for frame in frames {
-                let frame_range = object.table().range(frame).ok_or(Corrupt)?;
-                let ciphertext = part(&bytes, range.start, &frame_range).ok_or(Corrupt)?;
+                let frame_range = object.table().range(frame).ok_or(CorruptError)?;
+                let ciphertext = part(&bytes, range.start, &frame_range).ok_or(CorruptError)?;
                 object.open(frame, &ciphertext, &mut state)?;
             }
             Ok(state)
         });
         // A join error means that the decoder panicked, which it never should.
-        state = opened.await.unwrap_or(Err(Corrupt)).map_err(|Corrupt| FrameError::Corrupt)?;
+        state = opened
+            .await
+            .unwrap_or(Err(CorruptError))
+            .map_err(|CorruptError| FrameError::Corrupt)?;
     }
     if next == object.table().rows().len() { Ok(state) } else { Err(FrameError::Corrupt) }
 }
@@ -165,14 +172,14 @@ pub(super) struct StreamKeys {
     /// Valid key objects that duplicate an earlier key.
     pub(super) extra: Vec<ObjectKey>,
     /// Key objects that failed to open.
-    pub(super) bad: Vec<(ObjectKey, Kind)>,
+    pub(super) bad: Vec<(ObjectKey, FindingKind)>,
 }
 
 /// A downloaded key object that has not been opened yet.
 pub(super) struct FetchedKeyObject {
     pub(super) key: ObjectKey,
     pub(super) stream_id: StreamId,
-    pub(super) bytes: Result<Bytes, Kind>,
+    pub(super) bytes: Result<Bytes, FindingKind>,
 }
 
 impl KeyTable {
@@ -194,10 +201,10 @@ impl KeyTable {
         }
         // If the same KEK opens other objects, it is correct and this object is damaged.
         for (_, problem) in table.streams.values_mut().flat_map(|stream| &mut stream.bad) {
-            if let Kind::WrongKek { kek_id, is_known: true } = problem
+            if let FindingKind::WrongKek { kek_id, is_known: true } = problem
                 && good_keks.contains(kek_id)
             {
-                *problem = Kind::Damaged;
+                *problem = FindingKind::Damaged;
             }
         }
         table
@@ -244,7 +251,7 @@ fn open_key_object(
     stream_id: StreamId,
     names: &ObjectNames,
     keks: &Keks,
-) -> Result<KeyObject, Kind> {
+) -> Result<KeyObject, FindingKind> {
     let cluster_id = names.cluster_id();
     let open = |stream_id| KeyObject::open(key.as_str(), bytes, cluster_id, stream_id, keks);
     let error = match open(stream_id) {
@@ -252,17 +259,19 @@ fn open_key_object(
         Err(error) => error,
     };
     Err(match error {
-        OpenError::UnknownKek { kek_id, .. } => Kind::WrongKek { kek_id, is_known: false },
-        OpenError::WrongKek { kek_id, .. } => Kind::WrongKek { kek_id, is_known: true },
-        OpenError::Damaged(_) if sealed_object::has_unknown_version(bytes) => Kind::UnknownVersion,
+        OpenError::UnknownKek { kek_id, .. } => FindingKind::WrongKek { kek_id, is_known: false },
+        OpenError::WrongKek { kek_id, .. } => FindingKind::WrongKek { kek_id, is_known: true },
+        OpenError::Damaged(_) if sealed_object::has_unknown_version(bytes) => {
+            FindingKind::UnknownVersion
+        }
         OpenError::Damaged(_) => match sealed_object::peek_header(bytes) {
-            Some((name, _)) if name.cluster_id != cluster_id => Kind::Foreign,
+            Some((name, _)) if name.cluster_id != cluster_id => FindingKind::Foreign,
             Some((name, _)) => {
                 let claimed = name.ident.first().copied().and_then(StreamId::new);
                 let is_other = claimed.is_some_and(|id| id != stream_id && open(id).is_ok());
-                if is_other { Kind::Misplaced } else { Kind::Damaged }
+                if is_other { FindingKind::Misplaced } else { FindingKind::Damaged }
             }
-            None => Kind::Damaged,
+            None => FindingKind::Damaged,
         },
     })
 }
@@ -288,19 +297,19 @@ pub(super) struct ChunkInfo {
 
 /// An object whose key claims a range of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Candidate {
+pub(super) struct CandidateChunk {
     pub(super) key: ObjectKey,
     pub(super) name: ChunkName,
     /// Set if the head is authentic and matches the object key. Frames may still be damaged.
     pub(super) info: Option<ChunkInfo>,
-    pub(super) problem: Option<Kind>,
+    pub(super) problem: Option<FindingKind>,
     /// The end offset from an unauthenticated head. It is used only to make reports more precise.
     pub(super) claimed_next: Option<Offset>,
 }
 
 /// The state that all checks of one verification share.
 #[derive(Debug)]
-pub(super) struct Context {
+pub(super) struct VerifyContext {
     pub(super) store: StoreReader,
     pub(super) names: ObjectNames,
     pub(super) keys: KeyTable,
@@ -308,14 +317,15 @@ pub(super) struct Context {
 
 /// Verifies every byte of the chunk at `key`. Returns `None` if it was deleted after the listing.
 pub(super) async fn check_chunk(
-    context: &Context,
+    context: &VerifyContext,
     key: ObjectKey,
     name: ChunkName,
-) -> Option<Candidate> {
+) -> Option<CandidateChunk> {
     let mut read = 1;
     loop {
         let candidate = read_chunk(context, &key, &name).await?;
-        let is_damaged = matches!(candidate.problem, Some(Kind::Damaged | Kind::UnknownVersion));
+        let is_damaged =
+            matches!(candidate.problem, Some(FindingKind::Damaged | FindingKind::UnknownVersion));
         if !is_damaged || read == READS_MAX {
             return Some(candidate);
         }
@@ -323,9 +333,13 @@ pub(super) async fn check_chunk(
     }
 }
 
-async fn read_chunk(context: &Context, key: &ObjectKey, name: &ChunkName) -> Option<Candidate> {
+async fn read_chunk(
+    context: &VerifyContext,
+    key: &ObjectKey,
+    name: &ChunkName,
+) -> Option<CandidateChunk> {
     let candidate = |info, problem, claimed_next| {
-        Some(Candidate { key: key.clone(), name: *name, info, problem, claimed_next })
+        Some(CandidateChunk { key: key.clone(), name: *name, info, problem, claimed_next })
     };
     let (front, total_len) = match context.store.get(key, 0..PIECE_LEN).await {
         Ok(read) => read?,
@@ -339,20 +353,20 @@ async fn read_chunk(context: &Context, key: &ObjectKey, name: &ChunkName) -> Opt
 
     let header = chunk.header().clone();
     if header.total_len != total_len {
-        return candidate(info, Some(Kind::Damaged), None);
+        return candidate(info, Some(FindingKind::Damaged), None);
     }
     let digest = DigestChain::new(&stream_key, header.digest_before);
     let opened = open_frames(&context.store, key, &Arc::new(chunk), &front, digest).await;
     let problem = match opened {
         Ok(digest) if digest.digest() == header.digest_after => None,
-        Ok(_) | Err(FrameError::Corrupt) => Some(Kind::Damaged),
+        Ok(_) | Err(FrameError::Corrupt) => Some(FindingKind::Damaged),
         Err(FrameError::Store(error)) => Some(unreadable(&error)),
         Err(FrameError::Deleted) => return None,
     };
     candidate(info, problem, None)
 }
 
-impl Framed for Chunk {
+impl FramedObject for Chunk {
     type State = DigestChain;
 
     /// Updates the digest. [`Chunk::open_frame`] does all other checks.
@@ -361,32 +375,32 @@ impl Framed for Chunk {
         frame: usize,
         ciphertext: &[u8],
         digest: &mut DigestChain,
-    ) -> Result<(), Corrupt> {
-        let batches = self.open_frame(frame, ciphertext).map_err(|_damaged| Corrupt)?;
+    ) -> Result<(), CorruptError> {
+        let batches = self.open_frame(frame, ciphertext).map_err(|_damaged| CorruptError)?;
         batches.iter().for_each(|batch| digest.push(batch));
         Ok(())
     }
 
-    fn table(&self) -> &Table {
+    fn table(&self) -> &FrameTable {
         &self.table
     }
 }
 
 /// Converts a store error into a finding.
-pub(super) fn unreadable(error: &Error) -> Kind {
-    Kind::Unreadable { reason: error.to_string() }
+pub(super) fn unreadable(error: &Error) -> FindingKind {
+    FindingKind::Unreadable { reason: error.to_string() }
 }
 
 /// Opens the head with a key of the stream in the object's name, or diagnoses why that fails.
 fn open_head(
-    context: &Context,
+    context: &VerifyContext,
     name: &ChunkName,
     front: &[u8],
-) -> Result<(Chunk, StreamKey), Kind> {
-    let Context { names, keys, .. } = context;
+) -> Result<(Chunk, StreamKey), FindingKind> {
+    let VerifyContext { names, keys, .. } = context;
     let Ok(header) = Header::decode(front) else {
         let is_newer = Header::has_unknown_version(front);
-        return Err(if is_newer { Kind::UnknownVersion } else { Kind::Damaged });
+        return Err(if is_newer { FindingKind::UnknownVersion } else { FindingKind::Damaged });
     };
     let open = |stream_id: StreamId| {
         keys.of(stream_id)
@@ -398,19 +412,19 @@ fn open_head(
             && header.stream_id == name.stream_id
             && header.base_offset == name.base_offset
             && header.intent == name.intent;
-        return if matches_name { Ok(opened) } else { Err(Kind::Misplaced) };
+        return if matches_name { Ok(opened) } else { Err(FindingKind::Misplaced) };
     }
     // A successful unwrap proves which stream the chunk was sealed for. The rest of the header is
     // unauthenticated.
     let own = keys.of(name.stream_id).iter().any(|key| key.unwrap(&header.wrapped_key).is_some());
     if own {
-        Err(Kind::Damaged)
+        Err(FindingKind::Damaged)
     } else if header.stream_id != name.stream_id && open(header.stream_id).is_some() {
-        Err(Kind::Misplaced)
+        Err(FindingKind::Misplaced)
     } else if header.cluster_id != names.cluster_id() {
-        Err(Kind::Foreign)
+        Err(FindingKind::Foreign)
     } else {
-        Err(Kind::Damaged)
+        Err(FindingKind::Damaged)
     }
 }
 
@@ -444,63 +458,69 @@ pub(super) async fn check_snapshot(
     keks: &Keks,
     key: &ObjectKey,
     (index, term): (u64, u64),
-) -> Option<Kind> {
+) -> Option<FindingKind> {
     let (front, total_len) = match read_front(store, key).await {
         Ok(front) => front?,
         Err(problem) => return Some(problem),
     };
-    let name =
-        Name { kind: SealedKind::Snapshot, cluster_id: names.cluster_id(), ident: [index, term] };
-    let object = match Sealed::open(&name, &front, keks) {
+    let name = ObjectIdentity {
+        kind: SealedKind::Snapshot,
+        cluster_id: names.cluster_id(),
+        ident: [index, term],
+    };
+    let object = match SealedObject::open(&name, &front, keks) {
         Ok(object) => object,
         Err(sealed_object::OpenError::UnknownKek { kek_id }) => {
-            return Some(Kind::WrongKek { kek_id, is_known: false });
+            return Some(FindingKind::WrongKek { kek_id, is_known: false });
         }
         Err(sealed_object::OpenError::WrongKek { kek_id }) => {
-            return Some(Kind::WrongKek { kek_id, is_known: true });
+            return Some(FindingKind::WrongKek { kek_id, is_known: true });
         }
         Err(sealed_object::OpenError::Damaged) => return Some(diagnose(&name, &front)),
     };
     if object.table.end() != total_len {
-        return Some(Kind::Damaged);
+        return Some(FindingKind::Damaged);
     }
     match open_frames(store, key, &Arc::new(object), &front, ()).await {
         Ok(()) | Err(FrameError::Deleted) => None,
-        Err(FrameError::Corrupt) => Some(Kind::Damaged),
+        Err(FrameError::Corrupt) => Some(FindingKind::Damaged),
         Err(FrameError::Store(error)) => Some(unreadable(&error)),
     }
 }
 
 /// Reads the first piece, or the whole head if it is longer, as it can be for a large snapshot.
 /// Also returns the length of the object.
-async fn read_front(store: &StoreReader, key: &ObjectKey) -> Result<Option<(Bytes, u64)>, Kind> {
+async fn read_front(
+    store: &StoreReader,
+    key: &ObjectKey,
+) -> Result<Option<(Bytes, u64)>, FindingKind> {
     let get = async |len| store.get(key, 0..len).await.map_err(|error| unreadable(&error));
     let Some((bytes, total_len)) = get(PIECE_LEN).await? else { return Ok(None) };
-    let head_len = Sealed::head_len(&bytes).and_then(|len| u64::try_from(len).ok());
+    let head_len = SealedObject::head_len(&bytes).and_then(|len| u64::try_from(len).ok());
     match head_len {
         Some(len) if len > PIECE_LEN && len <= total_len => get(len).await,
         Some(_) | None => Ok(Some((bytes, total_len))),
     }
 }
 
-fn diagnose(expected: &Name, bytes: &[u8]) -> Kind {
+fn diagnose(expected: &ObjectIdentity, bytes: &[u8]) -> FindingKind {
     if sealed_object::has_unknown_version(bytes) {
-        return Kind::UnknownVersion;
+        return FindingKind::UnknownVersion;
     }
     match sealed_object::peek_header(bytes) {
-        Some((name, _)) if name.cluster_id != expected.cluster_id => Kind::Foreign,
-        Some(_) | None => Kind::Damaged,
+        Some((name, _)) if name.cluster_id != expected.cluster_id => FindingKind::Foreign,
+        Some(_) | None => FindingKind::Damaged,
     }
 }
 
-impl Framed for Sealed {
+impl FramedObject for SealedObject {
     type State = ();
 
-    fn open(&self, frame: usize, ciphertext: &[u8], (): &mut ()) -> Result<(), Corrupt> {
-        self.open_frame(frame, ciphertext).map(|_content| ()).map_err(|_damaged| Corrupt)
+    fn open(&self, frame: usize, ciphertext: &[u8], (): &mut ()) -> Result<(), CorruptError> {
+        self.open_frame(frame, ciphertext).map(|_content| ()).map_err(|_damaged| CorruptError)
     }
 
-    fn table(&self) -> &Table {
+    fn table(&self) -> &FrameTable {
         &self.table
     }
 }

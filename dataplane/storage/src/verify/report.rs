@@ -59,7 +59,7 @@ pub struct StreamTotal {
 /// A problem that verification found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    pub kind: Kind,
+    pub kind: FindingKind,
     /// The key of the affected object, if it exists.
     pub object: Option<String>,
     /// The affected stream.
@@ -87,7 +87,7 @@ pub struct Span {
 
 /// The type of a finding. Each type has a different remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FindingKind {
     /// The object was modified, truncated or sealed under other keys.
     Damaged,
     /// The object is authentic, but is stored under another object's key.
@@ -117,7 +117,7 @@ pub enum Kind {
     Unreadable { reason: String },
 }
 
-impl Kind {
+impl FindingKind {
     /// Returns the stable name that is used in JSON output.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
@@ -155,7 +155,7 @@ pub enum NoteKind {
     /// from a trimmed range.
     Extra,
     /// The object is invalid, but another object covers its offsets.
-    BadExtra { problem: Kind },
+    BadExtra { problem: FindingKind },
     /// The stream starts after offset 0. Only the Writer knows whether it was trimmed.
     StartsLater,
     /// The chunks belong to a deleted stream, which has no key object and is unknown to the Writer.

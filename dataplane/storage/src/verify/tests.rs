@@ -10,8 +10,9 @@ use bytes::Bytes;
 use pyramid_protocol::{Batch, Entropy, Offset, SeededEntropy, StreamId};
 
 use super::{
-    Error, Finding, Kind, Note, NoteKind, Options, Progress, Report, Span, StreamLabel,
-    chain::{Expected, Head, WriterView},
+    Error, Finding, FindingKind, Note, NoteKind, Options, Report, Span, StreamLabel,
+    VerifyProgress,
+    chain::{ExpectedStream, ReferencedChunk, WriterView},
     verify,
 };
 use crate::{
@@ -35,10 +36,10 @@ struct Bucket {
     names: ObjectNames,
     keks: Keks,
     entropy: SeededEntropy,
-    streams: BTreeMap<&'static str, Stream>,
+    streams: BTreeMap<&'static str, TestStream>,
 }
 
-struct Stream {
+struct TestStream {
     id: StreamId,
     name: &'static str,
     key: StreamKey,
@@ -47,7 +48,7 @@ struct Stream {
     chunks: Vec<SealedChunk>,
 }
 
-impl Stream {
+impl TestStream {
     fn label(&self) -> StreamLabel {
         StreamLabel { id: self.id, name: Some(self.name.to_owned()) }
     }
@@ -56,9 +57,9 @@ impl Stream {
         self.chunks[chunk].key()
     }
 
-    fn expected(&self) -> Expected {
+    fn expected(&self) -> ExpectedStream {
         let heads: Vec<_> = self.chunks.iter().map(head).collect();
-        Expected {
+        ExpectedStream {
             name: self.name.to_owned(),
             first_offset: heads.first().map_or(Offset::START, |head| head.base_offset),
             shipped_offset: heads.last().map_or(Offset::START, |head| head.next_offset),
@@ -67,9 +68,9 @@ impl Stream {
     }
 }
 
-fn head(chunk: &SealedChunk) -> Head {
+fn head(chunk: &SealedChunk) -> ReferencedChunk {
     let chunk = chunk.chunk_ref();
-    Head {
+    ReferencedChunk {
         base_offset: Offset::new(chunk.base_offset),
         next_offset: Offset::new(chunk.next_offset),
         head_sha256: chunk.head_sha256.as_ref().try_into().unwrap(),
@@ -121,7 +122,7 @@ impl Bucket {
         let id = StreamId::new(id).unwrap();
         let key = StreamKey::random(&self.entropy);
         let key_object = self.put_key_object(id, name, &key);
-        self.streams.insert(name, Stream { id, name, key, key_object, chunks: Vec::new() });
+        self.streams.insert(name, TestStream { id, name, key, key_object, chunks: Vec::new() });
     }
 
     fn put_key_object(&self, id: StreamId, name: &str, key: &StreamKey) -> ObjectKey {
@@ -200,14 +201,14 @@ impl Bucket {
 
     async fn verify_with(&self, options: &Options) -> Result<Report, Error> {
         let store = Arc::clone(&self.store) as Arc<dyn ObjectStore>;
-        let mut ignore = |_: Progress| {};
+        let mut ignore = |_: VerifyProgress| {};
         verify(store, &self.names, &self.keks, options, &mut ignore).await
     }
 
     /// Builds the expected finding for an object of a stream.
     fn finding(
         &self,
-        kind: Kind,
+        kind: FindingKind,
         object: Option<&ObjectKey>,
         stream: &str,
         offsets: Option<Span>,

@@ -29,18 +29,18 @@ pub trait Label: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
 }
 
 /// Identifies a series within a family. It is a [`Label`] or a pair of labels.
-pub trait Key: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
-    /// Returns every key, in the order of [`Key::index`].
+pub trait SeriesKey: Copy + PartialEq + fmt::Debug + Send + Sync + 'static {
+    /// Returns every key, in the order of [`SeriesKey::index`].
     fn all() -> Vec<Self>;
 
-    /// Returns the key's position in [`Key::all`], or `None` if it is not listed there.
+    /// Returns the key's position in [`SeriesKey::all`], or `None` if it is not listed there.
     fn index(self) -> Option<usize>;
 
     /// Returns the label names and values.
     fn labels(self) -> Vec<(&'static str, &'static str)>;
 }
 
-impl<L: Label> Key for L {
+impl<L: Label> SeriesKey for L {
     fn all() -> Vec<Self> {
         L::ALL.to_vec()
     }
@@ -54,7 +54,7 @@ impl<L: Label> Key for L {
     }
 }
 
-impl<A: Label, B: Label> Key for (A, B) {
+impl<A: Label, B: Label> SeriesKey for (A, B) {
     fn all() -> Vec<Self> {
         A::ALL.iter().flat_map(|a| B::ALL.iter().map(|b| (*a, *b))).collect()
     }
@@ -144,19 +144,19 @@ pub type Gauges<K> = Family<K, Gauge>;
 /// A family of latency histograms.
 pub type Histograms<K> = Family<K, Histogram>;
 
-impl<K: Key, M> Family<K, M> {
+impl<K: SeriesKey, M> Family<K, M> {
     fn series(&self, key: K) -> Option<&M> {
         self.series.get(key.index()?)
     }
 }
 
-impl<K: Key, M: Default> Default for Family<K, M> {
+impl<K: SeriesKey, M: Default> Default for Family<K, M> {
     fn default() -> Self {
         Self { series: K::all().iter().map(|_| M::default()).collect(), keys: PhantomData }
     }
 }
 
-impl<K: Key, M: EncodeMetric + TypedMetric> EncodeMetric for Family<K, M> {
+impl<K: SeriesKey, M: EncodeMetric + TypedMetric> EncodeMetric for Family<K, M> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for (key, metric) in K::all().into_iter().zip(self.series.iter()) {
             let labels = key.labels();
@@ -170,7 +170,7 @@ impl<K: Key, M: EncodeMetric + TypedMetric> EncodeMetric for Family<K, M> {
     }
 }
 
-impl<K: Key> Counters<K> {
+impl<K: SeriesKey> Counters<K> {
     /// Increments the counter for `key`.
     pub fn inc(&self, key: K) {
         self.inc_by(key, 1);
@@ -190,7 +190,7 @@ impl<K: Key> Counters<K> {
     }
 }
 
-impl<K: Key> Histograms<K> {
+impl<K: SeriesKey> Histograms<K> {
     /// Records a duration for `key`.
     pub fn observe(&self, key: K, took: Duration) {
         if let Some(histogram) = self.series(key) {
@@ -199,7 +199,7 @@ impl<K: Key> Histograms<K> {
     }
 }
 
-impl<K: Key> Gauges<K> {
+impl<K: SeriesKey> Gauges<K> {
     /// Increments the gauge for `key` until the returned guard is dropped.
     #[must_use]
     pub fn hold(&self, key: K) -> GaugeGuard {
@@ -250,10 +250,10 @@ const BOUNDS: usize = 19;
 
 /// A latency histogram with fixed buckets. Clones share the buckets.
 #[derive(Clone, Debug, Default)]
-pub struct Histogram(Arc<Inner>);
+pub struct Histogram(Arc<HistogramInner>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct HistogramInner {
     counts: [AtomicU64; BOUNDS + 1],
     sum_us: AtomicU64,
 }

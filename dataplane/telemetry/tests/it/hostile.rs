@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{Accept, Accepted, Peer};
+use pyramid_protocol::net::{Accept, AcceptedConnection, Peer};
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use rand::rngs::StdRng;
@@ -66,10 +66,10 @@ struct Pipes(Mutex<mpsc::Receiver<DuplexStream>>);
 
 #[tonic::async_trait]
 impl Accept for Pipes {
-    async fn accept(&self) -> std::io::Result<Accepted> {
+    async fn accept(&self) -> std::io::Result<AcceptedConnection> {
         let mut pipes = self.0.lock().await;
         match pipes.recv().await {
-            Some(pipe) => Ok(Accepted::new(Box::new(pipe), Peer::default())),
+            Some(pipe) => Ok(AcceptedConnection::new(Box::new(pipe), Peer::default())),
             None => std::future::pending().await,
         }
     }

@@ -32,7 +32,7 @@ fn authority() -> Authority {
 fn user() -> Request {
     Request {
         identity: SpiffeId::service_account("test.local", "shop", "user").unwrap(),
-        usage: Usage::Client,
+        usage: LeafUsage::Client,
         dns_names: Vec::new(),
         ip_addresses: Vec::new(),
         life: 12 * HOUR,
@@ -42,14 +42,14 @@ fn user() -> Request {
 fn writer() -> Request {
     Request {
         identity: SpiffeId::writer("test.local", "shop", "main").unwrap(),
-        usage: Usage::ServerAndClient,
+        usage: LeafUsage::ServerAndClient,
         dns_names: vec!["*.peers.svc".to_owned(), "localhost".to_owned()],
         ip_addresses: vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
         life: 12 * HOUR,
     }
 }
 
-fn with<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
+fn with_parsed<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     inspect(&X509Certificate::from_der(&der).unwrap().1)
 }
@@ -57,7 +57,7 @@ fn with<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
 /// Returns a certificate's names, its validity in seconds relative to [`NOW_MS`], and its
 /// extensions.
 fn describe(pem: &str) -> (Vec<String>, i64, i64, Vec<String>) {
-    with(pem, |it| {
+    with_parsed(pem, |it| {
         let names = it.subject_alternative_name().unwrap().unwrap();
         let names = names.value.general_names.iter().map(ToString::to_string).collect();
         let from_now = |time: x509_parser::time::ASN1Time| {
@@ -139,7 +139,7 @@ fn leaf_has_one_identity_its_hosts_and_usages() {
 fn leaf_references_its_root_by_key_identifier() {
     let authority = authority();
     let key = |pem: &str, authority_key: bool| {
-        with(pem, |it| {
+        with_parsed(pem, |it| {
             it.extensions()
                 .iter()
                 .find_map(|extension| match extension.parsed_extension() {
@@ -189,7 +189,7 @@ fn serial_numbers_are_unique_and_full_length() {
     let mut serials = std::collections::HashSet::new();
     for _ in 0..100 {
         let leaf = authority.issue(&user(), &NOW).unwrap().chain_pem;
-        let serial = with(&leaf, |it| it.raw_serial().to_vec());
+        let serial = with_parsed(&leaf, |it| it.raw_serial().to_vec());
         assert_eq!(serial.len(), SERIAL_BYTES);
         assert!(serials.insert(serial));
     }
@@ -213,8 +213,8 @@ fn leaf_has_at_most_64_names() {
         let dns_names = (1..count).map(|name| format!("n{name}")).collect();
         authority.issue(&Request { dns_names, ..writer_without_addresses() }, &NOW)
     };
-    assert!(with(NAMES_MAX).is_ok());
-    assert!(matches!(with(NAMES_MAX + 1), Err(Error::Names { names: 65 })));
+    assert!(with_parsed(NAMES_MAX).is_ok());
+    assert!(matches!(with_parsed(NAMES_MAX + 1), Err(Error::Names { names: 65 })));
 }
 
 fn writer_without_addresses() -> Request {
@@ -228,10 +228,10 @@ fn invalid_dns_names_are_refused() {
         authority().issue(&Request { dns_names, ..writer() }, &NOW)
     };
     for name in ["localhost", "*.a.b", "main-0.svc"] {
-        assert!(with(name).is_ok(), "{name}");
+        assert!(with_parsed(name).is_ok(), "{name}");
     }
     for name in ["", "*", "a.*.b", "*.*.b", "a b", "\u{e4}", "127.0.0.1", "a/b", "spiffe://a"] {
-        assert!(matches!(with(name), Err(Error::DnsName { .. })), "{name}");
+        assert!(matches!(with_parsed(name), Err(Error::DnsName { .. })), "{name}");
     }
 }
 
@@ -336,7 +336,8 @@ fn only_the_key_of_a_csr_is_used() {
     let own = authority.issue(&user(), &NOW).unwrap();
     assert_eq!(describe(&from_csr.chain_pem), describe(&own.chain_pem));
     assert_eq!(from_csr.not_after_ms, own.not_after_ms);
-    let public = with(&from_csr.chain_pem, |it| it.public_key().subject_public_key.data.to_vec());
+    let public =
+        with_parsed(&from_csr.chain_pem, |it| it.public_key().subject_public_key.data.to_vec());
     assert_eq!(public, key.public_key_raw());
 }
 
@@ -403,7 +404,7 @@ fn ca_round_trips_through_pem() {
     assert_eq!(new.trust_domain(), "test.local");
     assert_eq!(new.bundle_pem(), old.bundle_pem());
     let issued = new.issue(&writer(), &NOW).unwrap();
-    let recognized = Recognized {
+    let recognized = RecognizedLeaf {
         identity: writer().identity,
         dns_names: writer().dns_names,
         not_before_ms: NOW_MS - 300_000,
@@ -418,7 +419,7 @@ fn ca_round_trips_through_pem() {
 fn mismatched_pem_is_rejected() {
     let (one, other) = (authority(), authority());
     let reason = |certificate: &str, key: &str| {
-        Authority::from_pem(certificate, key).err().map(|Damaged { reason }| reason)
+        Authority::from_pem(certificate, key).err().map(|InvalidCaError { reason }| reason)
     };
     assert_eq!(reason(one.bundle_pem(), &one.to_key_pem()), None);
     let mismatch = Some("its key does not match its certificate");

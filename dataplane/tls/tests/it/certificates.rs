@@ -4,22 +4,22 @@ use std::sync::Arc;
 
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::net::{Connect as _, TcpConnect};
-use pyramid_tls::authority::{Authority, Request, Usage};
+use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{
-    ConnectError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, LeafError, NAMES_MAX, Reason, Refused, Tls,
-    bundle, write_directory,
+    ConnectError, INTERMEDIATES_MAX, LEAF_BYTES_MAX, LeafError, NAMES_MAX, PeerRefusal,
+    RefusalReason, Tls, bundle, write_directory,
 };
 use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, NameConstraints};
 
 use crate::forge::{ClientCert, TestCa, dns, padding, raw_handshake, self_signed, uri};
 use crate::world::{
-    DAY, Greeter, TRUST_DOMAIN, World, authority, connect_error, greeted, open, open_at, user_id,
+    DAY, Greeter, TRUST_DOMAIN, TestPki, authority, connect_error, greeted, open, open_at, user_id,
     user_request, with_stopped_clock, writer_id, writer_request,
 };
 
 #[tokio::test]
 async fn client_is_identified_by_its_certificate() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     assert_eq!(greeted(&world.user(), &server).await, user_id().as_str());
     assert_eq!(greeted(&world.writer(), &server).await, writer_id().as_str(), "other replicas");
@@ -30,11 +30,11 @@ async fn client_is_identified_by_its_certificate() {
 /// Covers attack A1.
 #[tokio::test]
 async fn client_without_certificate_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     let error = raw_handshake(&server, world.raw_client(None)).await.unwrap_err();
     assert!(error.to_string().contains("CertificateRequired"), "{error}");
-    server.refused(&[(Reason::NoCertificate, 1)]).await;
+    server.refused(&[(RefusalReason::NoCertificate, 1)]).await;
     assert_eq!(
         world.raw_handshake(&server, world.client_cert()).await.unwrap(),
         user_id().as_str()
@@ -44,7 +44,7 @@ async fn client_without_certificate_is_refused() {
 /// Covers attack A2.
 #[tokio::test]
 async fn client_from_another_ca_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     // The client has the right names and trusts the server, but is from another CA.
     let other = authority(&world.clock);
@@ -56,15 +56,15 @@ async fn client_from_another_ca_is_refused() {
     assert!(
         matches!(&error, ConnectError::ClientCertUntrusted { identity } if *identity == user_id())
     );
-    server.refused(&[(Reason::Untrusted, 1)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 1)]).await;
     greeted(&world.user(), &server).await;
 }
 
 /// Covers attack A2.
 #[tokio::test]
 async fn server_from_another_ca_is_refused() {
-    let world = World::new();
-    let other = World::new();
+    let world = TestPki::new();
+    let other = TestPki::new();
     let server = Greeter::start(&other.writer()).await;
     let client = world.user();
     let error = connect_error(open(&client, &server).await);
@@ -73,48 +73,48 @@ async fn server_from_another_ca_is_refused() {
         matches!(&error, ConnectError::Untrusted { bundle: reported } if *reported == bundle),
         "{error}"
     );
-    server.refused(&[(Reason::PeerAborted, 1)]).await;
+    server.refused(&[(RefusalReason::PeerAborted, 1)]).await;
     greeted(&other.user(), &server).await;
 }
 
 /// Covers attack A2.
 #[tokio::test]
 async fn self_signed_client_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let forge = TestCa::root();
     let server = world.greeter_trusting(&forge).await;
     world.raw_handshake(&server, self_signed()).await.unwrap_err();
-    server.refused(&[(Reason::Untrusted, 1)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 1)]).await;
     assert_eq!(world.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
 }
 
 /// Covers attack A2.
 #[tokio::test]
 async fn ca_with_same_name_and_other_key_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let (forge, double) = (TestCa::root_named("a root"), TestCa::root_named("a root"));
     let server = world.greeter_trusting(&forge).await;
     world.raw_handshake(&server, double.leaf(|_| {})).await.unwrap_err();
-    server.refused(&[(Reason::Untrusted, 1)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 1)]).await;
     assert_eq!(world.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
 }
 
 /// Attack A2: a certificate is public, so the client must prove that it holds the key.
 #[tokio::test]
 async fn stolen_certificate_without_key_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     let (stolen, own) = (world.client_cert(), world.client_cert());
     let chain = stolen.chain.clone();
     world.raw_handshake(&server, ClientCert { chain, key: own.key }).await.unwrap_err();
-    server.refused(&[(Reason::Untrusted, 1)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 1)]).await;
     assert_eq!(world.raw_handshake(&server, stolen).await.unwrap(), user_id().as_str());
 }
 
 /// Covers attack A4.
 #[tokio::test]
 async fn wrong_host_error_lists_the_server_names() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     let client = world.user();
     let error = connect_error(open_at(&client, "other.example", server.address).await);
@@ -130,7 +130,7 @@ async fn wrong_host_error_lists_the_server_names() {
 
 #[tokio::test]
 async fn wildcard_matches_exactly_one_label() {
-    let world = World::new();
+    let world = TestPki::new();
     let request =
         Request { dns_names: vec!["*.main-writer-peers.shop.svc".to_owned()], ..writer_request() };
     let server = Greeter::start(&world.open("peers", &request)).await;
@@ -145,8 +145,8 @@ async fn wildcard_matches_exactly_one_label() {
 /// Covers attack A4.
 #[tokio::test]
 async fn server_with_client_certificate_is_refused() {
-    let world = World::new();
-    for (usage, is_accepted) in [(Usage::Client, false), (Usage::ServerAndClient, true)] {
+    let world = TestPki::new();
+    for (usage, is_accepted) in [(LeafUsage::Client, false), (LeafUsage::ServerAndClient, true)] {
         let server =
             Greeter::start(&world.open("server", &Request { usage, ..writer_request() })).await;
         let result = open(&world.user(), &server).await;
@@ -160,7 +160,7 @@ async fn server_with_client_certificate_is_refused() {
 /// Covers attack A4.
 #[tokio::test]
 async fn client_without_client_usage_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let forge = TestCa::root();
     let server = world.greeter_trusting(&forge).await;
     let with = |purposes: &[ExtendedKeyUsagePurpose]| {
@@ -169,9 +169,9 @@ async fn client_without_client_usage_is_refused() {
     let (servers, clients) =
         (ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth);
     world.raw_handshake(&server, with(std::slice::from_ref(&servers))).await.unwrap_err();
-    server.refused(&[(Reason::Purpose, 1)]).await;
+    server.refused(&[(RefusalReason::Purpose, 1)]).await;
     world.raw_handshake(&server, with(&[])).await.unwrap_err();
-    server.refused(&[(Reason::Purpose, 2)]).await;
+    server.refused(&[(RefusalReason::Purpose, 2)]).await;
     for purposes in [vec![clients.clone()], vec![servers, clients]] {
         world.raw_handshake(&server, with(&purposes)).await.unwrap();
     }
@@ -179,7 +179,7 @@ async fn client_without_client_usage_is_refused() {
 
 #[tokio::test]
 async fn client_from_another_trust_domain_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let forge = TestCa::root();
     let server = world.greeter_trusting(&forge).await;
     let of = |domain: &str| {
@@ -188,13 +188,13 @@ async fn client_from_another_trust_domain_is_refused() {
     };
     let error = world.raw_handshake(&server, of("elsewhere.local")).await.unwrap_err();
     assert!(error.to_string().contains("CertificateUnknown"), "{error}");
-    server.refused(&[(Reason::TrustDomain, 1)]).await;
+    server.refused(&[(RefusalReason::TrustDomain, 1)]).await;
     assert_eq!(world.raw_handshake(&server, of(TRUST_DOMAIN)).await.unwrap(), user_id().as_str());
 }
 
 #[tokio::test]
 async fn server_from_another_trust_domain_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let elsewhere = Authority::generate("elsewhere.local", 100 * DAY, &*world.clock).unwrap();
     let both = bundle::join(&[world.authority.bundle_pem(), elsewhere.bundle_pem()]).unwrap();
     let stranger = SpiffeId::service_account("elsewhere.local", "shop", "user").unwrap();
@@ -206,12 +206,12 @@ async fn server_from_another_trust_domain_is_refused() {
     let error = connect_error(open(&client, &server).await);
     let ConnectError::Refused { source } = error else { panic!("{error}") };
     let trust_domain = "elsewhere.local".to_owned();
-    assert_eq!(source, Refused::TrustDomain { identity: writer_id(), trust_domain });
+    assert_eq!(source, PeerRefusal::TrustDomain { identity: writer_id(), trust_domain });
 }
 
 #[tokio::test]
 async fn client_must_have_exactly_one_identity() {
-    let world = World::new();
+    let world = TestPki::new();
     let forge = TestCa::root();
     let server = world.greeter_trusting(&forge).await;
     let mine = user_id();
@@ -227,7 +227,7 @@ async fn client_must_have_exactly_one_identity() {
         let client_cert = forge.leaf(|leaf| leaf.subject_alt_names.clone_from(&names));
         assert!(world.raw_handshake(&server, client_cert).await.is_err(), "{names:?}");
         refused += 1;
-        server.refused(&[(Reason::Identity, refused)]).await;
+        server.refused(&[(RefusalReason::Identity, refused)]).await;
     }
     for names in [vec![uri(mine.as_str())], vec![dns("user.example"), uri(mine.as_str())]] {
         let client_cert = forge.leaf(|leaf| leaf.subject_alt_names.clone_from(&names));
@@ -237,7 +237,7 @@ async fn client_must_have_exactly_one_identity() {
 
 #[tokio::test]
 async fn server_must_be_a_writer() {
-    let world = World::new();
+    let world = TestPki::new();
     for (identity, is_accepted) in [
         (user_id(), false),
         (SpiffeId::operator(TRUST_DOMAIN).unwrap(), false),
@@ -250,14 +250,14 @@ async fn server_must_be_a_writer() {
         if !is_accepted {
             let error = connect_error(result);
             let ConnectError::Refused { source } = error else { panic!("{error}") };
-            assert_eq!(source, Refused::NotWriter { identity });
+            assert_eq!(source, PeerRefusal::NotWriter { identity });
         }
     }
 }
 
 #[tokio::test]
 async fn expected_identity_excludes_other_writers() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     let other = SpiffeId::writer(TRUST_DOMAIN, "shop", "other").unwrap();
     let address = format!("localhost:{}", server.address.port());
@@ -267,12 +267,12 @@ async fn expected_identity_excludes_other_writers() {
     with_stopped_clock(connect(&writer_id()).connect(&address)).await.unwrap();
     let error = connect_error(with_stopped_clock(connect(&other).connect(&address)).await);
     let ConnectError::Refused { source } = error else { panic!("{error}") };
-    assert_eq!(source, Refused::Unexpected { identity: writer_id(), expected: other });
+    assert_eq!(source, PeerRefusal::Unexpected { identity: writer_id(), expected: other });
 }
 
 #[tokio::test]
 async fn server_without_identity_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     greeted(&world.user(), &server).await;
     // Such a certificate cannot even be loaded, and loading uses the same check as the handshake.
@@ -291,7 +291,7 @@ async fn server_without_identity_is_refused() {
 /// Covers attack A5.
 #[tokio::test]
 async fn intermediate_must_be_a_ca() {
-    let world = World::new();
+    let world = TestPki::new();
     let root = TestCa::root();
     let server = world.greeter_trusting(&root).await;
     for (is_ca, is_accepted) in [
@@ -303,13 +303,13 @@ async fn intermediate_must_be_a_ca() {
         let result = world.raw_handshake(&server, intermediate.leaf(|_| {})).await;
         assert_eq!(result.is_ok(), is_accepted, "{is_ca:?}");
     }
-    server.refused(&[(Reason::Untrusted, 2)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
 /// Covers attack A5.
 #[tokio::test]
 async fn intermediate_path_length_is_enforced() {
-    let world = World::new();
+    let world = TestPki::new();
     let root = TestCa::root();
     let server = world.greeter_trusting(&root).await;
     for (length, is_accepted) in [(0, false), (1, true)] {
@@ -320,13 +320,13 @@ async fn intermediate_path_length_is_enforced() {
         let result = world.raw_handshake(&server, below.leaf(|_| {})).await;
         assert_eq!(result.is_ok(), is_accepted, "path length {length}");
     }
-    server.refused(&[(Reason::Untrusted, 1)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 1)]).await;
 }
 
 /// Covers attack A5.
 #[tokio::test]
 async fn intermediate_name_constraints_are_enforced() {
-    let world = World::new();
+    let world = TestPki::new();
     let root = TestCa::root();
     let server = world.greeter_trusting(&root).await;
     let limited = root.intermediate("limited", |it| {
@@ -341,13 +341,13 @@ async fn intermediate_name_constraints_are_enforced() {
         let result = world.raw_handshake(&server, client_cert).await;
         assert_eq!(result.is_ok(), is_accepted, "{name}");
     }
-    server.refused(&[(Reason::Untrusted, 1)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 1)]).await;
 }
 
 /// Covers attack A5.
 #[tokio::test]
 async fn chain_has_at_most_4_intermediates() {
-    let world = World::new();
+    let world = TestPki::new();
     let root = TestCa::root();
     let server = world.greeter_trusting(&root).await;
     let mut last = root;
@@ -360,13 +360,13 @@ async fn chain_has_at_most_4_intermediates() {
             "{depth}"
         );
     }
-    server.refused(&[(Reason::Identity, 1)]).await;
+    server.refused(&[(RefusalReason::Identity, 1)]).await;
 }
 
 /// Covers attack A5.
 #[tokio::test]
 async fn certificate_has_at_most_64_names() {
-    let world = World::new();
+    let world = TestPki::new();
     let root = TestCa::root();
     let server = world.greeter_trusting(&root).await;
     let with = |names: usize| {
@@ -378,14 +378,14 @@ async fn certificate_has_at_most_64_names() {
     for names in [NAMES_MAX + 1, 10_000] {
         assert!(world.raw_handshake(&server, with(names)).await.is_err(), "{names}");
     }
-    server.refused(&[(Reason::Identity, 2)]).await;
+    server.refused(&[(RefusalReason::Identity, 2)]).await;
     world.raw_handshake(&server, with(NAMES_MAX)).await.unwrap();
 }
 
 /// Covers attack A5.
 #[tokio::test]
 async fn certificate_has_at_most_16_kib() {
-    let world = World::new();
+    let world = TestPki::new();
     let root = TestCa::root();
     let server = world.greeter_trusting(&root).await;
     let with = |bytes: usize| {
@@ -400,6 +400,6 @@ async fn certificate_has_at_most_16_kib() {
     for bytes in [LEAF_BYTES_MAX - overhead + 16, 60_000, 100_000, 1_000_000] {
         assert!(world.raw_handshake(&server, with(bytes).1).await.is_err(), "{bytes}");
     }
-    server.refused(&[(Reason::Identity, 4)]).await;
+    server.refused(&[(RefusalReason::Identity, 4)]).await;
     world.raw_handshake(&server, fits).await.unwrap();
 }

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::net::{
-    self, Accept, Accepted, Age, BoxIo, Connect, Peer, TcpAccept, TcpConnect,
+    self, Accept, AcceptedConnection, BoxIo, Connect, ConnectionAge, Peer, TcpAccept, TcpConnect,
 };
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{PushRequest, PushResponse, Refusal, Rejected};
 use pyramid_tls::authority::{self, namespace_uid_name};
-use pyramid_tls::{CONNECT_TIMEOUT, ConnectError, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, Reason, Tls};
+use pyramid_tls::{
+    CONNECT_TIMEOUT, ConnectError, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, RefusalReason, Tls,
+};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
@@ -23,7 +25,7 @@ use tokio_rustls::TlsConnector;
 use tonic::{Code, Request, Response, Status};
 
 use crate::world::{
-    World, connect_error, eventually, greet, greeting, refused, user_id, user_request,
+    TestPki, connect_error, eventually, greet, greeting, refused, user_id, user_request,
     with_stopped_clock,
 };
 
@@ -40,7 +42,7 @@ impl Consumer for EchoIdentity {
     }
 }
 
-async fn serve(tls: &Tls, age: Age) -> (SocketAddr, JoinSet<()>) {
+async fn serve(tls: &Tls, age: ConnectionAge) -> (SocketAddr, JoinSet<()>) {
     let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
     let address = tcp.local_address().unwrap();
     let incoming = net::incoming_with_age(tls.accept(tcp), age);
@@ -70,8 +72,8 @@ async fn caller_identity(
 
 #[tokio::test]
 async fn service_sees_the_identity_of_its_caller() {
-    let world = World::new();
-    let (address, _serving) = serve(&world.writer(), Age::default()).await;
+    let world = TestPki::new();
+    let (address, _serving) = serve(&world.writer(), ConnectionAge::default()).await;
     assert_eq!(
         caller_identity(&mut client(&world.user(), address)).await.unwrap(),
         user_id().as_str()
@@ -80,9 +82,9 @@ async fn service_sees_the_identity_of_its_caller() {
 
 #[tokio::test]
 async fn status_explains_an_untrusted_server() {
-    let world = World::new();
-    let (address, _serving) = serve(&world.writer(), Age::default()).await;
-    let stranger = World::new().user();
+    let world = TestPki::new();
+    let (address, _serving) = serve(&world.writer(), ConnectionAge::default()).await;
+    let stranger = TestPki::new().user();
     let status = caller_identity(&mut client(&stranger, address)).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(
@@ -99,8 +101,8 @@ async fn status_explains_an_untrusted_server() {
 /// The refusal arrives after the client considers the handshake complete.
 #[tokio::test]
 async fn status_explains_a_refused_client_certificate() {
-    let world = World::new();
-    let (address, _serving) = serve(&world.writer(), Age::default()).await;
+    let world = TestPki::new();
+    let (address, _serving) = serve(&world.writer(), ConnectionAge::default()).await;
     let other = crate::world::authority(&world.clock);
     let issued = other.issue(&user_request(), &*world.clock).unwrap();
     let both =
@@ -121,9 +123,9 @@ async fn status_explains_a_refused_client_certificate() {
 
 #[tokio::test]
 async fn calls_continue_after_connection_reaches_max_age() {
-    let world = World::new();
+    let world = TestPki::new();
     let writer = world.writer();
-    let age = Age { max: Duration::from_millis(50), grace: Duration::from_secs(3600) };
+    let age = ConnectionAge { max: Duration::from_millis(50), grace: Duration::from_secs(3600) };
     let (address, _serving) = serve(&writer, age).await;
     let mut client = client(&world.user(), address);
     while writer.status().handshakes < 4 {
@@ -172,11 +174,11 @@ impl Connect for Pipes {
 
 #[async_trait::async_trait]
 impl Accept for PipesAccept {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self.0.lock().await.recv().await {
             Some(pipe) => {
                 let peer = Peer { address: "pipe".to_owned(), ..Peer::default() };
-                Ok(Accepted::new(Box::new(pipe), peer))
+                Ok(AcceptedConnection::new(Box::new(pipe), peer))
             }
             None => Err(io::ErrorKind::NotConnected.into()),
         }
@@ -190,7 +192,7 @@ async fn connect(client: &Tls, pipes: &Pipes) -> io::Result<BoxIo> {
 #[tokio::test(start_paused = true)]
 async fn excess_handshake_evicts_the_oldest() {
     for (idle, is_overloaded) in [(HANDSHAKES_MAX - 1, false), (HANDSHAKES_MAX, true)] {
-        let world = World::new();
+        let world = TestPki::new();
         let writer = world.writer();
         let (pipes, _serving) = greet_over_pipes(&writer);
         let mut kept = Vec::new();
@@ -201,7 +203,7 @@ async fn excess_handshake_evicts_the_oldest() {
         let io = connect(&world.user(), &pipes).await.unwrap();
         assert_eq!(greeting(io).await.unwrap(), user_id().as_str(), "{idle}");
         assert_eq!(start.elapsed(), Duration::ZERO, "{idle}");
-        let evictions: &[_] = if is_overloaded { &[(Reason::Overloaded, 1)] } else { &[] };
+        let evictions: &[_] = if is_overloaded { &[(RefusalReason::Overloaded, 1)] } else { &[] };
         assert_eq!(refused(&writer), evictions, "{idle}");
 
         let mut ends = Vec::new();
@@ -216,7 +218,7 @@ async fn excess_handshake_evicts_the_oldest() {
 
 #[tokio::test(start_paused = true)]
 async fn completed_handshakes_release_their_slot() {
-    let world = World::new();
+    let world = TestPki::new();
     let writer = world.writer();
     let (pipes, _serving) = greet_over_pipes(&writer);
     let _silent = pipes.idle().await;
@@ -230,7 +232,7 @@ async fn completed_handshakes_release_their_slot() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_client_is_dropped_after_5_s() {
-    let world = World::new();
+    let world = TestPki::new();
     let writer = world.writer();
     let (pipes, _serving) = greet_over_pipes(&writer);
     let start = Instant::now();
@@ -238,13 +240,13 @@ async fn idle_client_is_dropped_after_5_s() {
     let mut received = Vec::new();
     let _result = idle.read_to_end(&mut received).await;
     assert_eq!((start.elapsed(), received), (HANDSHAKE_TIMEOUT, Vec::new()));
-    assert_eq!(refused(&writer), [(Reason::Timeout, 1)]);
+    assert_eq!(refused(&writer), [(RefusalReason::Timeout, 1)]);
 }
 
 /// An HTTP/2 client sends its first bytes as soon as its side of the handshake is complete.
 #[tokio::test(start_paused = true)]
 async fn refused_client_that_writes_first_reads_the_alert() {
-    let world = World::new();
+    let world = TestPki::new();
     let writer = world.writer();
     let (pipes, _serving) = greet_over_pipes(&writer);
     let connector = TlsConnector::from(Arc::new(world.raw_client(None)));
@@ -255,12 +257,12 @@ async fn refused_client_that_writes_first_reads_the_alert() {
     client.flush().await.unwrap();
     let error = client.read(&mut [0]).await.unwrap_err();
     assert!(error.to_string().contains("CertificateRequired"), "{error}");
-    assert_eq!(refused(&writer), [(Reason::NoCertificate, 1)]);
+    assert_eq!(refused(&writer), [(RefusalReason::NoCertificate, 1)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_server_times_out_after_4_s() {
-    let world = World::new();
+    let world = TestPki::new();
     let (pipes, _unpolled) = pipes();
     let start = Instant::now();
     let error = connect_error(connect(&world.user(), &pipes).await);
@@ -271,7 +273,7 @@ async fn unresponsive_server_times_out_after_4_s() {
 /// A server's `select!` loop cancels `accept` whenever another branch completes.
 #[tokio::test(start_paused = true)]
 async fn accept_is_cancel_safe() {
-    let world = World::new();
+    let world = TestPki::new();
     let writer = world.writer();
     let (pipes, accept) = pipes();
     let accept = writer.accept(accept);
@@ -298,7 +300,7 @@ async fn accept_is_cancel_safe() {
 
 #[tokio::test]
 async fn accept_returns_listener_errors_but_not_handshake_errors() {
-    let world = World::new();
+    let world = TestPki::new();
     let writer = world.writer();
     let (pipes, accept) = pipes();
     let accept = writer.accept(accept);
@@ -323,5 +325,5 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
     drop((pipes, clients));
     let error = accept.accept().await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::NotConnected);
-    assert_eq!(refused(&writer), [(Reason::NotTls, 1)]);
+    assert_eq!(refused(&writer), [(RefusalReason::NotTls, 1)]);
 }

@@ -4,11 +4,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use pyramid_tls::authority::{Request, Usage};
+use pyramid_tls::authority::{LeafUsage, Request};
 use pyramid_tls::{Error, Tls, bundle, replace_bundle, write_directory};
 
 use crate::forge::TestCa;
-use crate::world::{World, user_id, user_request, writer_id, writer_request};
+use crate::world::{TestPki, user_id, user_request, writer_id, writer_request};
 
 /// Writes three regular files, as other tools would.
 pub(crate) fn write_plain(directory: &Path, key: &str, chain: &str, bundle: &str) {
@@ -20,10 +20,10 @@ pub(crate) fn write_plain(directory: &Path, key: &str, chain: &str, bundle: &str
 
 #[test]
 fn each_directory_problem_has_its_own_error() {
-    let world = World::new();
+    let world = TestPki::new();
     let issued = world.authority.issue(&user_request(), &*world.clock).unwrap();
     let other = world.authority.issue(&user_request(), &*world.clock).unwrap();
-    let stranger = World::new();
+    let stranger = TestPki::new();
     let (key, chain) = (&*issued.key_pem, &*issued.chain_pem);
     let bundle = world.authority.bundle_pem();
     let long = format!("{}{key}", "#\n".repeat(1 << 19));
@@ -66,7 +66,7 @@ fn each_directory_problem_has_its_own_error() {
 
 #[test]
 fn chain_with_intermediate_is_loaded() {
-    let world = World::new();
+    let world = TestPki::new();
     let root = TestCa::root();
     let client_cert = root.intermediate("intermediate", |_| {}).leaf(|_| {});
     let path = world.path("chain");
@@ -81,7 +81,7 @@ fn chain_with_intermediate_is_loaded() {
 
 #[test]
 fn write_keeps_key_private_and_removes_old_versions() {
-    let world = World::new();
+    let world = TestPki::new();
     let request = writer_request();
     for _ in 0..3 {
         world.open("writer", &request);
@@ -101,7 +101,7 @@ fn write_keeps_key_private_and_removes_old_versions() {
 
 #[test]
 fn write_replaces_plain_files() {
-    let world = World::new();
+    let world = TestPki::new();
     write_plain(&world.path("user"), "old", "old", "old");
     let issued = world.authority.issue(&user_request(), &*world.clock).unwrap();
     write_directory(&world.path("user"), &issued, world.authority.bundle_pem()).unwrap();
@@ -110,12 +110,12 @@ fn write_replaces_plain_files() {
 
 #[test]
 fn writer_requires_a_writer_server_certificate() {
-    let world = World::new();
+    let world = TestPki::new();
     let open = |name: &str, request: &Request| {
         Tls::open_writer(&world.write(name, request), world.clock.clone())
     };
     assert_eq!(open("writer", &writer_request()).unwrap().identity(), &writer_id());
-    let no_server = Request { usage: Usage::Client, ..writer_request() };
+    let no_server = Request { usage: LeafUsage::Client, ..writer_request() };
     let no_writer = Request { identity: user_id(), ..writer_request() };
     for (name, request) in [("no-server", no_server), ("no-writer", no_writer)] {
         let refused = open(name, &request).unwrap_err();
@@ -129,7 +129,7 @@ fn writer_requires_a_writer_server_certificate() {
 
 #[test]
 fn status_describes_the_current_certificate() {
-    let world = World::new();
+    let world = TestPki::new();
     let tls = world.user();
     let status = tls.status();
     assert_eq!(&status.identity, tls.identity());
@@ -144,7 +144,7 @@ fn status_describes_the_current_certificate() {
 
 #[test]
 fn replacement_bundle_must_trust_the_certificate() {
-    let (world, stranger) = (World::new(), World::new());
+    let (world, stranger) = (TestPki::new(), TestPki::new());
     let directory = world.write("user", &user_request());
     let (ours, theirs) = (world.authority.bundle_pem(), stranger.authority.bundle_pem());
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap();

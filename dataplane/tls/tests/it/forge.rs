@@ -24,7 +24,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::world::{
-    Greeter, NOW_MS, TestClock, World, greeting, user_id, with_stopped_clock, writer_request,
+    Greeter, NOW_MS, TestClock, TestPki, greeting, user_id, with_stopped_clock, writer_request,
 };
 
 /// A CA certificate and its key.
@@ -150,7 +150,7 @@ pub(crate) fn padding(bytes: usize) -> CustomExtension {
     CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 99_999, 1], content)
 }
 
-impl World {
+impl TestPki {
     /// Starts a server that also trusts the root of `forge`.
     pub(crate) async fn greeter_trusting(&self, forge: &TestCa) -> Greeter {
         let bundle = bundle::join(&[self.authority.bundle_pem(), forge.root_pem()]).unwrap();

@@ -8,7 +8,7 @@ use pyramid_protocol::net::{Accept as _, Connect as _, TcpAccept, TcpConnect};
 use pyramid_protocol::{Clock, SpiffeId};
 use pyramid_tls::authority::Request;
 use pyramid_tls::{
-    ConnectError, Protocols, Reason, Tls, connect_without_identity, write_directory,
+    ConnectError, Protocols, RefusalReason, Tls, connect_without_identity, write_directory,
 };
 use rustls::ServerConfig;
 use rustls::crypto::ring;
@@ -22,19 +22,19 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::forge::raw_handshake;
 use crate::world::{
-    Greeter, TRUST_DOMAIN, World, connect_error, greeted, greeting, open_at, user_id,
+    Greeter, TRUST_DOMAIN, TestPki, connect_error, greeted, greeting, open_at, user_id,
     with_stopped_clock, writer_id, writer_request,
 };
 
 /// Covers attack A1.
 #[tokio::test]
 async fn tls_1_2_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     let only12 = world.raw_client_of(&[&TLS12], Some(world.client_cert()));
     let error = raw_handshake(&server, only12).await.unwrap_err();
     assert!(error.to_string().contains("ProtocolVersion"), "{error}");
-    server.refused(&[(Reason::Incompatible, 1)]).await;
+    server.refused(&[(RefusalReason::Incompatible, 1)]).await;
     for versions in [&[&TLS13][..], &[&TLS12, &TLS13]] {
         let config = world.raw_client_of(versions, Some(world.client_cert()));
         assert_eq!(raw_handshake(&server, config).await.unwrap(), user_id().as_str());
@@ -44,7 +44,7 @@ async fn tls_1_2_is_refused() {
 /// Attack A1: a `ClientHello` from a client that supports nothing newer.
 #[tokio::test]
 async fn tls_1_0_and_1_1_are_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     for (minor, refused) in [(1, 1), (2, 2)] {
         let mut hello = vec![3, minor];
@@ -60,7 +60,7 @@ async fn tls_1_0_and_1_1_are_refused() {
         let mut received = Vec::new();
         with_stopped_clock(tcp.read_to_end(&mut received)).await.unwrap();
         assert_eq!(received.first(), Some(&0x15), "1.{}: an alert: {received:?}", minor - 1);
-        server.refused(&[(Reason::Incompatible, refused)]).await;
+        server.refused(&[(RefusalReason::Incompatible, refused)]).await;
     }
     greeted(&world.user(), &server).await;
 }
@@ -68,7 +68,7 @@ async fn tls_1_0_and_1_1_are_refused() {
 /// Covers attack A1.
 #[tokio::test]
 async fn plaintext_and_noise_are_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     let mut noise = vec![0x5a; 100_000];
     for (at, byte) in noise.iter_mut().enumerate() {
@@ -80,7 +80,7 @@ async fn plaintext_and_noise_are_refused() {
         let mut tcp = TcpStream::connect(server.address).await.unwrap();
         // The server may close the connection during the write.
         let _result = tcp.write_all(bytes).await;
-        server.refused(&[(Reason::NotTls, count)]).await;
+        server.refused(&[(RefusalReason::NotTls, count)]).await;
     }
     greeted(&world.user(), &server).await;
 }
@@ -88,7 +88,7 @@ async fn plaintext_and_noise_are_refused() {
 /// Attack A1: another program's server, or a Pyramid server that runs without TLS.
 #[tokio::test]
 async fn plaintext_server_is_reported_as_not_tls() {
-    let world = World::new();
+    let world = TestPki::new();
     let client = world.user();
     // HTTP/2 starts with a SETTINGS frame, and other protocols start with a line of text.
     for first in [&[0, 0, 0, 4, 0, 0, 0, 0, 0][..], b"220 ready\r\n"] {
@@ -109,7 +109,7 @@ async fn plaintext_server_is_reported_as_not_tls() {
 
 #[tokio::test]
 async fn server_hangup_is_reported_as_closed() {
-    let world = World::new();
+    let world = TestPki::new();
     let client = world.user();
     let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
     let address = tcp.local_address().unwrap();
@@ -121,13 +121,13 @@ async fn server_hangup_is_reported_as_closed() {
 
 #[tokio::test]
 async fn client_must_negotiate_http_2() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     for (refused, protocols) in [(1, vec![]), (2, vec![b"http/1.1".to_vec()])] {
         let mut config = world.raw_client(Some(world.client_cert()));
         config.alpn_protocols = protocols;
         raw_handshake(&server, config).await.unwrap_err();
-        server.refused(&[(Reason::Protocol, refused)]).await;
+        server.refused(&[(RefusalReason::Protocol, refused)]).await;
     }
     let mut config = world.raw_client(Some(world.client_cert()));
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
@@ -136,7 +136,7 @@ async fn client_must_negotiate_http_2() {
 
 #[tokio::test]
 async fn server_must_support_tls_1_3_and_http_2() {
-    let world = World::new();
+    let world = TestPki::new();
     let client = world.user();
     for (versions, protocols, is_accepted) in [
         (&[&TLS13][..], vec![b"h2".to_vec()], true),
@@ -177,7 +177,7 @@ async fn server_must_support_tls_1_3_and_http_2() {
 
 #[tokio::test]
 async fn address_must_be_host_and_port() {
-    let world = World::new();
+    let world = TestPki::new();
     let connect = world.user().connect(Arc::new(TcpConnect));
     for address in ["", "localhost", ":7400", "a b:7400", "[::1:7400"] {
         let error = connect_error(connect.connect(address).await);
@@ -190,7 +190,7 @@ async fn address_must_be_host_and_port() {
 
 #[tokio::test]
 async fn network_error_is_passed_through() {
-    let world = World::new();
+    let world = TestPki::new();
     let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
     let address = tcp.local_address().unwrap();
     drop(tcp);
@@ -198,7 +198,7 @@ async fn network_error_is_passed_through() {
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
 }
 
-fn operator(world: &World) -> Tls {
+fn operator(world: &TestPki) -> Tls {
     let identity = SpiffeId::operator(TRUST_DOMAIN).unwrap();
     world.open("operator", &Request { identity, ..writer_request() })
 }
@@ -209,7 +209,7 @@ async fn start(tls: &Tls, protocols: Protocols) -> Greeter {
 
 #[tokio::test]
 async fn anonymous_port_accepts_clients_without_identity() {
-    let world = World::new();
+    let world = TestPki::new();
     let tls = operator(&world);
     for protocols in [Protocols::Grpc, Protocols::Http] {
         let server = start(&tls, protocols).await;
@@ -220,13 +220,13 @@ async fn anonymous_port_accepts_clients_without_identity() {
     }
     let strict = Greeter::start(&tls).await;
     raw_handshake(&strict, world.raw_client(None)).await.unwrap_err();
-    strict.refused(&[(Reason::NoCertificate, 1)]).await;
+    strict.refused(&[(RefusalReason::NoCertificate, 1)]).await;
     assert_eq!(tls.status().handshakes, 4);
 }
 
 #[tokio::test]
 async fn http_1_is_only_accepted_on_http_ports() {
-    let world = World::new();
+    let world = TestPki::new();
     let tls = operator(&world);
     let (grpc, http) = (start(&tls, Protocols::Grpc).await, start(&tls, Protocols::Http).await);
     for (protocols, is_accepted) in [
@@ -243,26 +243,26 @@ async fn http_1_is_only_accepted_on_http_ports() {
         assert_eq!(raw_handshake(&grpc, client()).await.is_ok(), is_accepted, "{protocols:?}");
         assert_eq!(raw_handshake(&http, client()).await.unwrap(), "anonymous", "{protocols:?}");
     }
-    grpc.refused(&[(Reason::Protocol, 2)]).await;
+    grpc.refused(&[(RefusalReason::Protocol, 2)]).await;
     let mut other = world.raw_client(None);
     other.alpn_protocols = vec![b"spdy/3".to_vec()];
     raw_handshake(&http, other).await.unwrap_err();
-    http.refused(&[(Reason::Protocol, 3)]).await;
+    http.refused(&[(RefusalReason::Protocol, 3)]).await;
 }
 
 #[tokio::test]
 async fn anonymous_port_refuses_tls_1_2() {
-    let world = World::new();
+    let world = TestPki::new();
     let tls = operator(&world);
     let server = start(&tls, Protocols::Http).await;
     raw_handshake(&server, world.raw_client_of(&[&TLS12], None)).await.unwrap_err();
-    server.refused(&[(Reason::Incompatible, 1)]).await;
+    server.refused(&[(RefusalReason::Incompatible, 1)]).await;
     assert_eq!(raw_handshake(&server, world.raw_client(None)).await.unwrap(), "anonymous");
 }
 
 #[tokio::test]
 async fn explicit_reload_takes_effect_immediately() {
-    let world = World::new();
+    let world = TestPki::new();
     let tls = operator(&world);
     assert!(!tls.reload().await.unwrap());
     let serial = tls.status().serial;
@@ -278,7 +278,7 @@ async fn explicit_reload_takes_effect_immediately() {
 
 #[tokio::test]
 async fn anonymous_client_verifies_the_server_identity() {
-    let world = World::new();
+    let world = TestPki::new();
     let tls = operator(&world);
     let server = start(&tls, Protocols::Grpc).await;
     let bundle = world.authority.bundle_pem();

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use pyramid_protocol::{Clock as _, SpiffeId};
 use pyramid_tls::authority::{Authority, Request};
-use pyramid_tls::{ConnectError, Reason, Status, Tls, bundle, write_directory};
+use pyramid_tls::{ConnectError, RefusalReason, Tls, TlsStatus, bundle, write_directory};
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::forge::raw_handshake;
 use crate::world::{
-    DAY, Greeter, HOUR, NOW_MS, TRUST_DOMAIN, TestClock, World, authority, connect_error, echoes,
+    DAY, Greeter, HOUR, NOW_MS, TRUST_DOMAIN, TestClock, TestPki, authority, connect_error, echoes,
     eventually, greeted, greeting, open, user_id, user_request, writer_request,
 };
 
@@ -36,7 +36,7 @@ impl WatchedDirectory {
         Self { tls, shutdown, watching }
     }
 
-    async fn until(&self, reloads: u64, failures: u64) -> Status {
+    async fn until(&self, reloads: u64, failures: u64) -> TlsStatus {
         let counts = || {
             let status = self.tls.status();
             (status.reloads, status.reload_failures)
@@ -46,20 +46,20 @@ impl WatchedDirectory {
     }
 
     /// Stops the watch task and returns the final status.
-    async fn stop(mut self) -> Status {
+    async fn stop(mut self) -> TlsStatus {
         self.shutdown.cancel();
         while self.watching.join_next().await.is_some() {}
         self.tls.status()
     }
 }
 
-fn write(path: &Path, by: &Authority, request: &Request, bundle: &str, world: &World) {
+fn write(path: &Path, by: &Authority, request: &Request, bundle: &str, world: &TestPki) {
     write_directory(path, &by.issue(request, &*world.clock).unwrap(), bundle).unwrap();
 }
 
 #[tokio::test]
 async fn new_leaf_applies_only_to_new_connections() {
-    let world = World::new();
+    let world = TestPki::new();
     let watched = WatchedDirectory::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
     let client = world.user();
@@ -78,7 +78,7 @@ async fn new_leaf_applies_only_to_new_connections() {
 /// Attack A6: the steps of a CA rotation.
 #[tokio::test]
 async fn ca_rotation_trusts_both_roots_then_only_the_new() {
-    let world = World::new();
+    let world = TestPki::new();
     let next = authority(&world.clock);
     let (old_pem, new_pem) = (world.authority.bundle_pem(), next.bundle_pem());
     let both = bundle::join(&[old_pem, new_pem]).unwrap();
@@ -118,13 +118,13 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     ));
     greeted(&of_new, &server).await;
     assert!(echoes(&mut opened_before).await, "an open connection should stay usable");
-    server.refused(&[(Reason::Untrusted, 2)]).await;
+    server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
 /// Attack A6: clients reload just like servers.
 #[tokio::test]
 async fn client_trusts_a_newly_added_root() {
-    let world = World::new();
+    let world = TestPki::new();
     let next = authority(&world.clock);
     let both = bundle::join(&[world.authority.bundle_pem(), next.bundle_pem()]).unwrap();
     write(&world.path("next"), &next, &writer_request(), &both, &world);
@@ -143,7 +143,7 @@ async fn client_trusts_a_newly_added_root() {
 /// Attack A7: the files are replaced one at a time.
 #[tokio::test]
 async fn partial_update_keeps_the_old_certificate() {
-    let world = World::new();
+    let world = TestPki::new();
     let watched = WatchedDirectory::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
     let client = world.user();
@@ -168,7 +168,7 @@ async fn partial_update_keeps_the_old_certificate() {
 
 #[tokio::test]
 async fn invalid_update_is_ignored_and_counted_once() {
-    let world = World::new();
+    let world = TestPki::new();
     let watched = WatchedDirectory::new(world.writer());
     let server = Greeter::start(&watched.tls).await;
     let client = world.user();
@@ -190,7 +190,7 @@ async fn invalid_update_is_ignored_and_counted_once() {
     greeted(&client, &server).await;
     let now = watched.tls.status();
     assert_eq!(
-        Status { reload_failures: 0, handshakes: 0, ..now },
+        TlsStatus { reload_failures: 0, handshakes: 0, ..now },
         before,
         "the old certificate should stay in use"
     );
@@ -203,7 +203,7 @@ async fn invalid_update_is_ignored_and_counted_once() {
 /// A reader that races with a write sees either the old or the new content.
 #[tokio::test]
 async fn repeated_writes_are_never_seen_partially() {
-    let world = World::new();
+    let world = TestPki::new();
     let watched = WatchedDirectory::new(world.writer());
     for _ in 0..50 {
         world.write("writer", &writer_request());
@@ -226,7 +226,7 @@ struct Clocks {
 }
 
 impl Clocks {
-    async fn new(world: &World) -> Self {
+    async fn new(world: &TestPki) -> Self {
         let (server, client) = (TestClock::at(NOW_MS), TestClock::at(NOW_MS));
         let writer = Tls::open(&world.write("writer", &writer_request()), server.clone()).unwrap();
         let user = Tls::open(&world.write("user", &user_request()), client.clone()).unwrap();
@@ -239,20 +239,20 @@ impl Clocks {
 /// Covers attack A3.
 #[tokio::test]
 async fn expired_client_certificate_is_refused() {
-    let world = World::new();
+    let world = TestPki::new();
     let clocks = Clocks::new(&world).await;
     // The server's certificate has expired too, but the client's clock is slow, so it accepts it.
     clocks.server.forward(DAY);
     let error = connect_error(open(&clocks.user, &clocks.greeter).await);
     assert!(matches!(error, ConnectError::ClientCertExpired { .. }), "{error}");
     assert!(error.to_string().contains("expires at 2026-08-01T12:00:00Z"), "{error}");
-    clocks.greeter.refused(&[(Reason::Expired, 1)]).await;
+    clocks.greeter.refused(&[(RefusalReason::Expired, 1)]).await;
 }
 
 /// Covers attack A3.
 #[tokio::test]
 async fn expired_server_certificate_error_shows_both_times() {
-    let world = World::new();
+    let world = TestPki::new();
     let clocks = Clocks::new(&world).await;
     clocks.client.forward(DAY);
     assert_eq!(
@@ -265,8 +265,8 @@ async fn expired_server_certificate_error_shows_both_times() {
 /// Covers attack A3.
 #[tokio::test]
 async fn not_yet_valid_certificates_are_refused_by_both_sides() {
-    let world = World::new();
-    let tomorrow = World::new();
+    let world = TestPki::new();
+    let tomorrow = TestPki::new();
     tomorrow.clock.forward(DAY);
     let clock = || TestClock::at(NOW_MS + 24 * 3_600_000);
     // Both trust the same CA, which was created today.
@@ -288,7 +288,7 @@ async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     let server = Greeter::start(&world.open("long", &long)).await;
     let refused = connect_error(open(&user_of_tomorrow, &server).await);
     assert!(matches!(refused, ConnectError::ClientCertExpired { .. }), "{refused}");
-    server.refused(&[(Reason::NotYetValid, 1)]).await;
+    server.refused(&[(RefusalReason::NotYetValid, 1)]).await;
     greeted(&world.user(), &server).await;
 
     let server = Greeter::start(&writer_of_tomorrow).await;
@@ -303,7 +303,7 @@ async fn not_yet_valid_certificates_are_refused_by_both_sides() {
 /// Attack A3: a small clock skew is tolerated.
 #[tokio::test]
 async fn clock_skew_of_five_minutes_is_tolerated() {
-    let world = World::new();
+    let world = TestPki::new();
     let server = Greeter::start(&world.writer()).await;
     for (skew_ms, is_accepted) in [(300_000, true), (301_000, false)] {
         let clock = TestClock::at(world.clock.wall_ms() - skew_ms);
@@ -318,7 +318,7 @@ async fn clock_skew_of_five_minutes_is_tolerated() {
 /// Covers attack A3.
 #[tokio::test]
 async fn directory_outside_its_validity_is_not_loaded() {
-    let world = World::new();
+    let world = TestPki::new();
     let path = world.write("user", &user_request());
     let open = |ms: u64| Tls::open(&path, TestClock::at(ms)).map_err(|error| error.to_string());
     let directory = path.display();
@@ -341,7 +341,7 @@ async fn directory_outside_its_validity_is_not_loaded() {
 /// Attack A3: session resumption would skip the certificate check.
 #[tokio::test]
 async fn returning_client_is_verified_again() {
-    let world = World::new();
+    let world = TestPki::new();
     let clock = TestClock::at(NOW_MS);
     let writer = Tls::open(&world.write("writer", &writer_request()), clock.clone()).unwrap();
     let server = Greeter::start(&writer).await;
@@ -352,5 +352,5 @@ async fn returning_client_is_verified_again() {
     }
     clock.forward(DAY);
     raw_handshake(&server, client).await.unwrap_err();
-    server.refused(&[(Reason::Expired, 1)]).await;
+    server.refused(&[(RefusalReason::Expired, 1)]).await;
 }

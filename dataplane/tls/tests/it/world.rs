@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use pyramid_protocol::net::{Accept, BoxIo, Connect, TcpAccept, TcpConnect};
 use pyramid_protocol::{Clock, SpiffeId};
-use pyramid_tls::authority::{Authority, Request, Usage};
-use pyramid_tls::{ConnectError, Reason, Tls, write_directory};
+use pyramid_tls::authority::{Authority, LeafUsage, Request};
+use pyramid_tls::{ConnectError, RefusalReason, Tls, write_directory};
 use tempfile::TempDir;
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
@@ -48,13 +48,13 @@ impl Clock for TestClock {
 pub(crate) const NOW_MS: u64 = 1_785_542_400_000;
 
 /// A CA and a temporary directory for TLS directories.
-pub(crate) struct World {
+pub(crate) struct TestPki {
     pub(crate) clock: Arc<TestClock>,
     pub(crate) authority: Authority,
     temp_dir: TempDir,
 }
 
-impl World {
+impl TestPki {
     pub(crate) fn new() -> Self {
         let clock = TestClock::at(NOW_MS);
         let authority = authority(&clock);
@@ -106,7 +106,7 @@ pub(crate) fn user_id() -> SpiffeId {
 pub(crate) fn writer_request() -> Request {
     Request {
         identity: writer_id(),
-        usage: Usage::ServerAndClient,
+        usage: LeafUsage::ServerAndClient,
         dns_names: vec!["localhost".to_owned()],
         ip_addresses: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
         life: 12 * HOUR,
@@ -116,7 +116,7 @@ pub(crate) fn writer_request() -> Request {
 pub(crate) fn user_request() -> Request {
     Request {
         identity: user_id(),
-        usage: Usage::Client,
+        usage: LeafUsage::Client,
         dns_names: Vec::new(),
         ip_addresses: Vec::new(),
         life: 12 * HOUR,
@@ -147,14 +147,14 @@ impl Greeter {
     }
 
     /// Waits until the refusal counters equal `expected`.
-    pub(crate) async fn refused(&self, expected: &[(Reason, u64)]) {
+    pub(crate) async fn refused(&self, expected: &[(RefusalReason, u64)]) {
         let refused = || refused(&self.tls);
         eventually(|| refused() == expected, || format!("{:?}, not {expected:?}", refused())).await;
     }
 }
 
 /// Returns the refusal counters that are not zero.
-pub(crate) fn refused(tls: &Tls) -> Vec<(Reason, u64)> {
+pub(crate) fn refused(tls: &Tls) -> Vec<(RefusalReason, u64)> {
     tls.status().refused.into_iter().filter(|(_, count)| *count > 0).collect()
 }
 

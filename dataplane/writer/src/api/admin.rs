@@ -25,7 +25,7 @@ use crate::member::{Member, Phase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
 use crate::state::live_index::LiveIndex;
-use crate::state::{ControlOutcome, ControlRefused, State, Stream};
+use crate::state::{ControlOutcome, ControlRefusal, State, Stream};
 
 /// A request to make this replica the first member of a cluster.
 pub struct BootstrapCall {
@@ -296,7 +296,7 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
         // A concurrent request may have deleted the stream first.
         let is_deleted = matches!(
             outcome,
-            ControlOutcome::Deleted | ControlOutcome::Refused(ControlRefused::NotFound)
+            ControlOutcome::Deleted | ControlOutcome::Refused(ControlRefusal::NotFound)
         );
         if !is_deleted {
             let ControlOutcome::Refused(refused) = &outcome else {
@@ -399,10 +399,10 @@ async fn put_stream(
         // use, or the KEK has changed.
         let changed = matches!(
             refused,
-            ControlRefused::NameTaken { .. }
-                | ControlRefused::NotFound
-                | ControlRefused::IdUsed
-                | ControlRefused::OtherKek
+            ControlRefusal::NameTaken { .. }
+                | ControlRefusal::NotFound
+                | ControlRefusal::IdUsed
+                | ControlRefusal::OtherKek
         );
         if !changed {
             return Err(control_refusal(refused));

@@ -16,11 +16,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
-use crate::api::limits::{Messages, RawRequest};
-use crate::member::attachments::{Attached, LeaseStatus};
-use crate::member::permissions::{Access, Caller, Permission};
+use crate::api::limits::{MessageStream, RawRequest};
+use crate::member::attachments::{AttachGuard, LeaseStatus};
+use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{Account, Reservation, Share};
+use crate::memory::{Account, MemoryShare, Reservation};
 use crate::metrics::Call;
 use crate::state::State;
 
@@ -40,7 +40,7 @@ struct AttachCall {
     account: Account,
     /// Accounts for the last assignment and for the pusher's reports.
     memory: Option<Reservation>,
-    requests: Messages<RawRequest>,
+    requests: MessageStream<RawRequest>,
     configuration: watch::Receiver<u64>,
     /// The value of `configuration` for which the last assignment was computed.
     config_version: u64,
@@ -55,7 +55,7 @@ struct AttachCall {
 /// A pusher whose hello message was accepted.
 struct Registration {
     subscription: String,
-    attached: Attached,
+    attached: AttachGuard,
     leases: watch::Receiver<()>,
 }
 
@@ -63,7 +63,7 @@ pub(super) fn responses(
     member: Arc<Member>,
     caller: Caller,
     account: Account,
-    requests: Messages<RawRequest>,
+    requests: MessageStream<RawRequest>,
 ) -> impl Stream<Item = Result<pb::AttachResponse, Status>> {
     let configuration = member.view.configuration();
     let call = AttachCall {
@@ -169,7 +169,7 @@ impl AttachCall {
         let assignment = self.last_sent.as_ref().map_or(0, pb::Assignment::encoded_len);
         let reports =
             self.attached.as_ref().map_or(0, |registration| registration.attached.reports_bytes());
-        self.memory = Some(self.account.track(Share::Calls, assignment + reports));
+        self.memory = Some(self.account.track(MemoryShare::Calls, assignment + reports));
     }
 
     fn handle(&mut self, request: pb::AttachRequest) -> Result<(), Refusal> {
@@ -273,7 +273,7 @@ fn assignment(
         let id = |name: &String| {
             let stream = state.stream_by_name(&name.parse().ok()?)?;
             let access = caller.access(Permission::Read, stream, state);
-            (access == Access::Allowed).then(|| stream.id.get())
+            (access == AccessDecision::Allowed).then(|| stream.id.get())
         };
         let ids: Vec<_> = found.streams.iter().map(id).collect();
         Ok::<_, Refusal>((Arc::clone(found), ids))

@@ -5,7 +5,7 @@
 //!
 //! tonic keeps one buffer per direction of a call, as large as the longest message, until the call
 //! finishes. With many open calls these buffers would add up to gigabytes. Streaming calls
-//! therefore bypass tonic: the layer and the service exchange [`Messages`] through the request and
+//! therefore bypass tonic: the layer and the service exchange [`MessageStream`] through the request and
 //! response extensions, and tonic sees a call without messages.
 
 use std::convert::Infallible;
@@ -33,7 +33,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::memory::{Account, ClientMemory, MemoryExhausted, Reservation, Share};
+use crate::memory::{Account, ClientMemory, MemoryExhausted, MemoryShare, Reservation};
 
 /// The memory of an open call: its HTTP/2 state, its service state and its tasks.
 const CALL_BYTES: usize = 8 << 10;
@@ -86,7 +86,8 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
         let is_session = SESSIONS.contains(&parts.uri.path());
-        let share = if READS.contains(&parts.uri.path()) { Share::Reads } else { Share::Calls };
+        let share =
+            if READS.contains(&parts.uri.path()) { MemoryShare::Reads } else { MemoryShare::Calls };
         // The service refuses calls without a peer.
         let peer = parts.extensions.get::<Peer>().cloned().unwrap_or_default();
         let account = self.memory.account(&peer);
@@ -99,7 +100,7 @@ where
         };
         let requests = RequestReader::new(body, is_session, account.clone()).into_stream();
         let body = if is_session {
-            parts.extensions.insert(Messages::new(requests));
+            parts.extensions.insert(MessageStream::new(requests));
             Body::empty()
         } else {
             let frames = requests.map(|request| request.map(|request| Frame::data(request.bytes)));
@@ -109,7 +110,7 @@ where
         let response = self.service.call(Request::from_parts(parts, body));
         Box::pin(async move {
             let (mut parts, body) = response.await?.into_parts();
-            let body = match parts.extensions.remove::<Responses>() {
+            let body = match parts.extensions.remove::<EncodedResponses>() {
                 Some(responses) => {
                     // Read responses are large, so each is produced only on demand.
                     let coalesce_bytes = if is_session { PART_BYTES } else { 1 };
@@ -126,7 +127,7 @@ where
 /// Turns responses into body frames, followed by the status trailers. Responses that are ready at
 /// the same time are coalesced into frames of up to about `coalesce_bytes`.
 fn frames(
-    mut responses: Responses,
+    mut responses: EncodedResponses,
     coalesce_bytes: usize,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Status>> + Send {
     let (mut status, mut has_ended) = (None, false);
@@ -307,7 +308,8 @@ impl RequestReader {
     fn assemble(&mut self) -> Result<Option<RawRequest>, Refusal> {
         if self.memory.is_none() && !self.data.is_empty() {
             let unread = if self.is_session { RECEIVE_WINDOW_BYTES } else { 0 };
-            self.memory = Some(self.account.reserve(Share::Calls, SMALL_REQUEST_BYTES + unread)?);
+            self.memory =
+                Some(self.account.reserve(MemoryShare::Calls, SMALL_REQUEST_BYTES + unread)?);
         }
         while !self.data.is_empty() {
             let missing = self.message_len - self.message.len();
@@ -357,7 +359,7 @@ impl RequestReader {
         if let Some(memory) = &mut self.message_memory {
             memory.grow(counted)?;
         } else if counted > 0 {
-            self.message_memory = Some(self.account.reserve(Share::Calls, counted)?);
+            self.message_memory = Some(self.account.reserve(MemoryShare::Calls, counted)?);
         }
         self.message.reserve_exact(more);
         Ok(())
@@ -376,10 +378,10 @@ fn timed_out() -> Refusal {
 pub(crate) const PREFIX_LEN: usize = 5;
 
 /// One direction of a streaming call. Clones share the stream; extensions must be `Clone`.
-pub(crate) struct Messages<T>(Arc<Mutex<BoxStream<'static, Result<T, Status>>>>);
+pub(crate) struct MessageStream<T>(Arc<Mutex<BoxStream<'static, Result<T, Status>>>>);
 
 /// The encoded responses of a call, including their prefixes.
-pub(crate) type Responses = Messages<Vec<u8>>;
+pub(crate) type EncodedResponses = MessageStream<Vec<u8>>;
 
 /// A complete request that has not been decoded yet.
 pub(crate) struct RawRequest {
@@ -389,19 +391,19 @@ pub(crate) struct RawRequest {
     pub(crate) memory: Option<Reservation>,
 }
 
-impl<T> Messages<T> {
+impl<T> MessageStream<T> {
     pub(crate) fn new(messages: impl Stream<Item = Result<T, Status>> + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(messages.boxed())))
     }
 }
 
-impl<T> Clone for Messages<T> {
+impl<T> Clone for MessageStream<T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<T> Stream for Messages<T> {
+impl<T> Stream for MessageStream<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -409,7 +411,7 @@ impl<T> Stream for Messages<T> {
     }
 }
 
-impl Messages<RawRequest> {
+impl MessageStream<RawRequest> {
     /// Takes the request stream out of the extensions of a call.
     ///
     /// # Errors
@@ -453,7 +455,7 @@ pub(crate) fn respond<T: Message + 'static>(
         message.map(|message| with_prefix(&message))
     });
     let mut response = tonic::Response::new(stream::empty());
-    response.extensions_mut().insert(Responses::new(responses));
+    response.extensions_mut().insert(EncodedResponses::new(responses));
     response
 }
 
@@ -486,7 +488,7 @@ mod tests {
     }
 
     fn used_bytes(memory: &ClientMemory) -> [usize; 2] {
-        [Share::Calls, Share::Responses].map(|share| memory.used_bytes(share).0)
+        [MemoryShare::Calls, MemoryShare::Responses].map(|share| memory.used_bytes(share).0)
     }
 
     /// Returns a reader that receives `bytes` in frames of at most `len` bytes and then stalls.
@@ -568,8 +570,8 @@ mod tests {
         let memory = memory();
         let account = memory.account(&Peer::default());
         let responses = stream::iter([vec![7; 10], vec![7; 99_990], vec![7; 5]].map(Ok));
-        let body = Body::new(StreamBody::new(frames(Responses::new(responses), PART_BYTES)));
-        let open = account.reserve(Share::Calls, CALL_BYTES).unwrap();
+        let body = Body::new(StreamBody::new(frames(EncodedResponses::new(responses), PART_BYTES)));
+        let open = account.reserve(MemoryShare::Calls, CALL_BYTES).unwrap();
         let responses = ResponseBody { body, rest: Bytes::new(), account, _open: open };
         let mut parts = BodyStream::new(responses);
         let mut sent = Vec::new();

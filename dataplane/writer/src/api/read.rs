@@ -15,7 +15,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
-use pyramid_storage::chunk::{ChunkReader, ReadError, Start as ChunkStart};
+use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition as ChunkStart};
 use pyramid_storage::object_store;
 use tokio::sync::watch;
 use tonic::Status;
@@ -24,8 +24,8 @@ use crate::api::streams::{ensure_leader, existing_stream, parse_name, resolve, w
 use crate::log::live;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{Account, Reservation, Share};
-use crate::metrics::{Call, SentFrom};
+use crate::memory::{Account, MemoryShare, Reservation};
+use crate::metrics::{Call, ReadSource};
 use crate::state::view::Subscription;
 use crate::state::{State, Stream as StreamState};
 
@@ -73,7 +73,7 @@ pub(super) fn items(
 
 enum ReadState {
     Starting(Arc<Member>, Caller, Account, pb::ReadRequest),
-    Reading(Box<Reader>),
+    Reading(Box<ReadSession>),
     Finished,
 }
 
@@ -99,7 +99,7 @@ impl ReadState {
     }
 }
 
-struct Reader {
+struct ReadSession {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
@@ -148,7 +148,7 @@ async fn start_read(
     caller: Caller,
     account: Account,
     request: pb::ReadRequest,
-) -> Result<(pb::ReadStart, Reader), Refusal> {
+) -> Result<(pb::ReadStart, ReadSession), Refusal> {
     let name = parse_name(&request.stream)?;
     ensure_leader(&member).await?;
     let configuration = member.view.configuration();
@@ -174,7 +174,7 @@ async fn start_read(
         bytes: limit(request.max_bytes),
         is_first: true,
     };
-    let reader = Reader {
+    let reader = ReadSession {
         stream_id: stream.id,
         name,
         position,
@@ -211,7 +211,7 @@ fn open(
     chunk: ChunkRef,
     start: ChunkStart,
 ) -> Result<OpenChunk, Refusal> {
-    let reservation = account.reserve(Share::Reads, OPEN_CHUNK_BYTES)?;
+    let reservation = account.reserve(MemoryShare::Reads, OPEN_CHUNK_BYTES)?;
     let reader = member.chunks.read(stream, chunk, start).map_err(|error| {
         tracing::error!(
             stream = %stream.id,
@@ -250,7 +250,7 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
     }
 }
 
-impl Reader {
+impl ReadSession {
     async fn next(&mut self) -> Result<Option<Item>, Refusal> {
         loop {
             self.check_permission()?;
@@ -258,7 +258,7 @@ impl Reader {
                 return Ok(None);
             }
             if let Some(batches) = self.read_chunk().await? {
-                if let Some(item) = self.send(SentFrom::Chunk, batches)? {
+                if let Some(item) = self.send(ReadSource::Chunk, batches)? {
                     return Ok(Some(item));
                 }
                 continue;
@@ -277,7 +277,7 @@ impl Reader {
                 }
                 NextSource::Live { end } => {
                     let batches = self.read_live(end).await?;
-                    if let Some(item) = self.send(SentFrom::Live, batches)? {
+                    if let Some(item) = self.send(ReadSource::Live, batches)? {
                         return Ok(Some(item));
                     }
                 }
@@ -401,7 +401,7 @@ impl Reader {
 
     /// Builds an item from `batches` and advances the position. Records before the position and
     /// batches beyond the limits are dropped.
-    fn send(&mut self, from: SentFrom, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
+    fn send(&mut self, from: ReadSource, batches: Vec<Batch>) -> Result<Option<Item>, Refusal> {
         let mut encoded = Vec::with_capacity(batches.len());
         for batch in batches {
             if batch.next_offset() <= self.position {

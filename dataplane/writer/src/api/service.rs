@@ -19,17 +19,17 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::limits::{Messages, RawRequest, respond};
+use crate::api::limits::{MessageStream, RawRequest, respond};
 use crate::api::streams::{self, deleted, existing_stream, parse_name};
 use crate::api::{attach, read};
 use crate::log::admission::Permit;
-use crate::log::appender::{Append, AppendResult, Failure, SessionStream};
+use crate::log::appender::{Append, AppendResult, AppenderFailure, SessionStream};
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, Phase, refusals};
-use crate::memory::{Account, Reservation, Share};
+use crate::memory::{Account, MemoryShare, Reservation};
 use crate::metrics::Call;
 use crate::state::entry::{Expectation, Producer};
-use crate::state::{Outcome, Refused, Stream as StoredStream};
+use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream};
 
 /// The memory that a `Watch` call needs per stream: several copies of the name and the last
 /// position sent.
@@ -68,7 +68,7 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (Account::of(&request)?, Messages::of(&mut request)?);
+        let (account, requests) = (Account::of(&request)?, MessageStream::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Append);
         let session = Session::new(member, caller, account, requests);
         let responses = stream::unfold(session, |mut session| async move {
@@ -96,7 +96,7 @@ impl Writer for WriterService {
         // Requests with more streams are refused by `responses`.
         let streams = request.get_ref().streams.len().min(WATCH_STREAMS_MAX);
         let account = Account::of(&request)?;
-        let held = account.reserve(Share::Reads, streams * WATCHED_STREAM_BYTES);
+        let held = account.reserve(MemoryShare::Reads, streams * WATCHED_STREAM_BYTES);
         let held = held.map_err(Refusal::from)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
         let responses = super::watch::responses(member, caller, account, request.get_ref())?;
@@ -108,7 +108,7 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (Account::of(&request)?, Messages::of(&mut request)?);
+        let (account, requests) = (Account::of(&request)?, MessageStream::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Attach);
         Ok(respond(attach::responses(member, caller, account, requests), open))
     }
@@ -189,7 +189,7 @@ struct Session {
     configuration: watch::Receiver<u64>,
     /// The last value seen in `configuration`.
     config_version: u64,
-    requests: Messages<RawRequest>,
+    requests: MessageStream<RawRequest>,
     /// Whether the session has stopped reading requests.
     is_closing: bool,
     /// The status to return after the last response.
@@ -253,7 +253,7 @@ impl Session {
         member: Arc<Member>,
         caller: Caller,
         account: Account,
-        requests: Messages<RawRequest>,
+        requests: MessageStream<RawRequest>,
     ) -> Self {
         let mut configuration = member.view.configuration();
         let config_version = *configuration.borrow_and_update();
@@ -344,7 +344,7 @@ impl Session {
         }
         let epoch = self.member.view.read(|state, _| state.epoch());
         let result = match result {
-            Ok(Outcome::Refused(Refused::NoStream)) => {
+            Ok(AppendOutcome::Refused(AppendRefusal::NoStream)) => {
                 Err(self.member.view.read(|state, _| deleted(state, &self.caller, &stream)))
             }
             Ok(outcome) => refusals::appended(outcome, epoch),
@@ -366,7 +366,7 @@ impl Session {
         let mut incoming = IncomingAppend { number, arrived: Instant::now(), request, memory };
         match self.streams.get_mut(&incoming.request.stream) {
             Some(state) if !state.held.is_empty() || state.must_wait(&incoming.request) => {
-                let memory = || self.account.track(Share::Calls, bytes);
+                let memory = || self.account.track(MemoryShare::Calls, bytes);
                 incoming.memory.get_or_insert_with(memory);
                 self.held_bytes += bytes;
                 state.held.push_back(incoming);
@@ -421,7 +421,7 @@ impl Session {
             records_crc32c,
         } = request;
         if self.broken.contains(&self.hasher.hash_one(&stream)) {
-            return Err(refusals::failure(Failure::SessionBroken));
+            return Err(refusals::failure(AppenderFailure::SessionBroken));
         }
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
@@ -452,7 +452,7 @@ impl Session {
             state.checked_version = version;
         }
         if state.shared.is_broken() {
-            return Err(refusals::failure(Failure::SessionBroken));
+            return Err(refusals::failure(AppenderFailure::SessionBroken));
         }
         if stream_id.is_some_and(|id| id != state.stream_id.get()) {
             return Err(refusals::recreated(&stream, state.stream_id.get()));
@@ -496,7 +496,7 @@ impl StreamState {
     ) -> Result<Self, Refusal> {
         let stream = parse_name(name)?;
         if member.appender.log_time_ms().is_none() {
-            return Err(refusals::failure(Failure::NotLeader));
+            return Err(refusals::failure(AppenderFailure::NotLeader));
         }
         let (stream_id, revision) = member.view.read(|state, _| -> Result<_, Refusal> {
             let stream = state.stream_by_name(&stream).ok_or_else(|| caller.no_stream(name))?;
@@ -561,7 +561,7 @@ impl StreamState {
         self.in_flight -= 1;
         // The producer may have batched its records differently the first time, so the next append
         // can be refused even though its sequence continues this one.
-        if matches!(result, Ok(Outcome::Duplicate(_))) {
+        if matches!(result, Ok(AppendOutcome::Duplicate(_))) {
             self.next_sequence = None;
         }
     }
@@ -616,7 +616,7 @@ fn check_open(
     };
     match stream.producers.by_id(producer_id) {
         Some(producer) if !caller.owns(&producer.identity) => {
-            Err(refusals::refusal(Refused::UnknownProducer))
+            Err(refusals::refusal(AppendRefusal::UnknownProducer))
         }
         Some(_) | None => Ok(()),
     }
@@ -630,7 +630,7 @@ fn check_open(
 async fn oldest_result(queued: &mut VecDeque<QueuedAppend>) -> AppendResult {
     match queued.front_mut() {
         // The appender drops a reply channel only when the process is exiting.
-        Some(QueuedAppend { result, .. }) => result.await.unwrap_or(Err(Failure::Unknown)),
+        Some(QueuedAppend { result, .. }) => result.await.unwrap_or(Err(AppenderFailure::Unknown)),
         None => std::future::pending().await,
     }
 }
@@ -660,7 +660,7 @@ mod tests {
             assert_eq!(state.is_uncertain, is_uncertain, "{is_conditional} {producer:?}");
         }
         state.record_queued(false, of(1, 0), 2);
-        state.complete(&Ok(Outcome::Duplicate(None)));
+        state.complete(&Ok(AppendOutcome::Duplicate(None)));
         state.record_queued(false, of(1, 2), 2);
         assert!(state.is_uncertain, "the append after a duplicate must be uncertain");
         assert_eq!(state.in_flight, 12);

@@ -10,7 +10,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 use tokio::time::timeout;
 
-use crate::log::appender::Failure;
+use crate::log::appender::AppenderFailure;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::state::live_index::LiveIndex;
@@ -98,7 +98,7 @@ pub(super) fn deleted(state: &State, caller: &Caller, name: &str) -> Refusal {
 
 /// Waits for a read barrier, so that subsequent reads of the state are linearizable.
 pub(crate) async fn ensure_leader(member: &Member) -> Result<(), Refusal> {
-    member.consensus.read_barrier().await.map_err(|_| refusals::failure(Failure::NotLeader))
+    member.consensus.read_barrier().await.map_err(|_| refusals::failure(AppenderFailure::NotLeader))
 }
 
 /// Waits until the stream's next offset reaches `min_next`, if given.

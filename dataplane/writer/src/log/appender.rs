@@ -34,7 +34,7 @@ use crate::log::raft::{Consensus, LeadershipWatch, ProposeError};
 use crate::log::wal;
 use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Stamp};
 use crate::state::view::View;
-use crate::state::{Applied, Outcome};
+use crate::state::{AppendOutcome, ApplyResult};
 
 /// The capacity of the queue. When it is full, appends are refused and commands wait.
 const QUEUE_LEN_MAX: usize = 16_384;
@@ -70,11 +70,11 @@ pub struct Append {
 }
 
 /// The result of an append.
-pub type AppendResult = Result<Outcome, Failure>;
+pub type AppendResult = Result<AppendOutcome, AppenderFailure>;
 
 /// The reason why an append or command has no outcome from the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum AppenderFailure {
     /// An earlier append of the same session and stream failed. The client must start a new
     /// session.
     #[error("an earlier append in this session was not written; start a new session")]
@@ -112,18 +112,18 @@ impl SessionStream {
     }
 }
 
-enum Work {
+enum AppenderRequest {
     Append(Append),
     Command { command: Command, reply: oneshot::Sender<CommandResult> },
 }
 
 /// The result of a command.
-pub type CommandResult = Result<(LogId, Arc<Applied>), Failure>;
+pub type CommandResult = Result<(LogId, Arc<ApplyResult>), AppenderFailure>;
 
 /// A cloneable handle for submitting work to the appender.
 #[derive(Clone)]
 pub struct AppenderHandle {
-    queue: mpsc::Sender<Work>,
+    queue: mpsc::Sender<AppenderRequest>,
     time: watch::Receiver<Option<LogTime>>,
 }
 
@@ -139,11 +139,11 @@ impl AppenderHandle {
     ///
     /// Returns [`QueueFull`] without queuing the append.
     pub fn append(&self, append: Append) -> Result<(), QueueFull> {
-        match self.queue.try_send(Work::Append(append)) {
+        match self.queue.try_send(AppenderRequest::Append(append)) {
             Ok(()) => Ok(()),
             // The appender has stopped, so the append is definitely not written.
             Err(mpsc::error::TrySendError::Closed(work)) => {
-                refuse(work, Failure::NotLeader);
+                refuse(work, AppenderFailure::NotLeader);
                 Ok(())
             }
             Err(mpsc::error::TrySendError::Full(_)) => Err(QueueFull),
@@ -157,9 +157,9 @@ impl AppenderHandle {
     /// Fails if the command has no outcome from the state machine.
     pub async fn command(&self, command: Command) -> CommandResult {
         let (reply, result) = oneshot::channel();
-        let queued = self.queue.send(Work::Command { command, reply }).await;
-        queued.map_err(|_| Failure::NotLeader)?;
-        result.await.unwrap_or(Err(Failure::Unknown))
+        let queued = self.queue.send(AppenderRequest::Command { command, reply }).await;
+        queued.map_err(|_| AppenderFailure::NotLeader)?;
+        result.await.unwrap_or(Err(AppenderFailure::Unknown))
     }
 
     /// Runs a command and retries for as long as the log is full. This suits commands that
@@ -167,11 +167,11 @@ impl AppenderHandle {
     ///
     /// # Errors
     ///
-    /// Returns any [`Failure`] except [`Failure::LogFull`].
+    /// Returns any [`AppenderFailure`] except [`AppenderFailure::LogFull`].
     pub async fn command_retrying_when_full(&self, command: Command) -> CommandResult {
         loop {
             match self.command(command.clone()).await {
-                Err(Failure::LogFull) => sleep(LOG_FULL_RETRY_DELAY).await,
+                Err(AppenderFailure::LogFull) => sleep(LOG_FULL_RETRY_DELAY).await,
                 result => return result,
             }
         }
@@ -200,7 +200,7 @@ impl AppenderHandle {
 
 /// The appender task.
 pub struct Appender {
-    queue: mpsc::Receiver<Work>,
+    queue: mpsc::Receiver<AppenderRequest>,
     consensus: Consensus,
     view: Arc<View>,
     clock: Arc<dyn Clock>,
@@ -213,7 +213,7 @@ pub struct Appender {
     term: Option<LeaderTerm>,
     in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = Completion> + Send>>>,
     /// Work that was dequeued but has not been added to an entry yet.
-    carried_over: Option<Work>,
+    carried_over: Option<AppenderRequest>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -228,7 +228,7 @@ struct LeaderTerm {
 }
 
 /// The waiters of an entry, and the result of proposing it.
-type Completion = (Waiters, Result<(LogId, Arc<Applied>), ProposeError>);
+type Completion = (Waiters, Result<(LogId, Arc<ApplyResult>), ProposeError>);
 
 enum Waiters {
     Appends(Vec<PendingAppend>),
@@ -242,7 +242,7 @@ impl Appender {
         consensus: Consensus,
         view: Arc<View>,
         clock: Arc<dyn Clock>,
-        space: watch::Receiver<wal::Space>,
+        space: watch::Receiver<wal::AvailableSpace>,
     ) -> (Self, AppenderHandle) {
         let (sender, queue) = mpsc::channel(QUEUE_LEN_MAX);
         let (time, serving) = watch::channel(None);
@@ -302,7 +302,7 @@ impl Appender {
         self.time.send_replace(None);
         self.queue.close();
         while let Some(work) = self.next_work() {
-            refuse(work, Failure::NotLeader);
+            refuse(work, AppenderFailure::NotLeader);
         }
         while let Some(done) = self.in_flight.next().await {
             self.complete(done);
@@ -355,7 +355,7 @@ impl Appender {
         loop {
             let Some(mut term) = self.term else {
                 while let Some(work) = self.next_work() {
-                    refuse(work, Failure::NotLeader);
+                    refuse(work, AppenderFailure::NotLeader);
                 }
                 return;
             };
@@ -407,28 +407,28 @@ impl Appender {
         let unsaved_ms = time.running_ms(Instant::now()).saturating_sub(term.saved_ms);
         let is_due = Duration::from_millis(unsaved_ms) >= age
             && self.carried_over.is_none()
-            && self.gate.fits_append(0) == Fit::Now;
+            && self.gate.fits_append(0) == CapacityCheck::Now;
         if is_due {
             // The result is not needed.
             let (reply, _) = oneshot::channel();
             self.carried_over =
-                Some(Work::Command { command: Command::SetTime(SetTime {}), reply });
+                Some(AppenderRequest::Command { command: Command::SetTime(SetTime {}), reply });
         }
         is_due
     }
 
-    fn next_work(&mut self) -> Option<Work> {
+    fn next_work(&mut self) -> Option<AppenderRequest> {
         self.carried_over.take().or_else(|| self.queue.try_recv().ok())
     }
 
     /// Checks whether `work` fits in the log, in an entry that already has `before_bytes`.
-    fn fits(&self, work: &Work, before_bytes: usize) -> Fit {
+    fn fits(&self, work: &AppenderRequest, before_bytes: usize) -> CapacityCheck {
         match work {
-            Work::Append(append) if !append.session.is_broken() => {
+            AppenderRequest::Append(append) if !append.session.is_broken() => {
                 self.gate.fits_append(before_bytes + append.records.bytes().len())
             }
-            Work::Append(_) => Fit::Now,
-            Work::Command { command, .. } => self.gate.fits_command(command),
+            AppenderRequest::Append(_) => CapacityCheck::Now,
+            AppenderRequest::Command { command, .. } => self.gate.fits_command(command),
         }
     }
 
@@ -438,21 +438,21 @@ impl Appender {
         let mut pending = Vec::new();
         while let Some(work) = self.next_work() {
             match self.fits(&work, batch.encoded_len()) {
-                Fit::Now => {}
-                Fit::Later => {
+                CapacityCheck::Now => {}
+                CapacityCheck::Later => {
                     self.carried_over = Some(work);
                     break;
                 }
-                Fit::Never => {
-                    refuse(work, Failure::LogFull);
+                CapacityCheck::Never => {
+                    refuse(work, AppenderFailure::LogFull);
                     continue;
                 }
             }
             match work {
-                Work::Append(append) if append.session.is_broken() => {
-                    PendingAppend::from(append).complete(Err(Failure::SessionBroken));
+                AppenderRequest::Append(append) if append.session.is_broken() => {
+                    PendingAppend::from(append).complete(Err(AppenderFailure::SessionBroken));
                 }
-                Work::Append(append) => {
+                AppenderRequest::Append(append) => {
                     let pushed = batch.push(
                         append.stream_id,
                         append.stream_revision,
@@ -461,16 +461,16 @@ impl Appender {
                         &append.records,
                     );
                     if pushed.is_err() {
-                        self.carried_over = Some(Work::Append(append));
+                        self.carried_over = Some(AppenderRequest::Append(append));
                         break;
                     }
                     pending.push(PendingAppend::from(append));
                 }
-                Work::Command { .. } if !batch.is_empty() => {
+                AppenderRequest::Command { .. } if !batch.is_empty() => {
                     self.carried_over = Some(work);
                     break;
                 }
-                Work::Command { command, reply } => {
+                AppenderRequest::Command { command, reply } => {
                     let entry = Entry::Control { stamp, command };
                     return Some((entry.encode(), Waiters::Command(reply)));
                 }
@@ -482,10 +482,10 @@ impl Appender {
     /// Delivers the result of an entry to its waiters.
     fn complete(&mut self, (waiters, result): Completion) {
         let result = match result {
-            Ok((_, applied)) if applied.voided => Err(Failure::Dropped),
+            Ok((_, applied)) if applied.voided => Err(AppenderFailure::Dropped),
             Ok(applied) => Ok(applied),
-            Err(ProposeError::NotProposed) => Err(Failure::NotLeader),
-            Err(ProposeError::Unknown) => Err(Failure::Unknown),
+            Err(ProposeError::NotProposed) => Err(AppenderFailure::NotLeader),
+            Err(ProposeError::Unknown) => Err(AppenderFailure::Unknown),
         };
         if let Some(term) = &mut self.term {
             term.draining |= result.is_err();
@@ -515,11 +515,11 @@ impl Appender {
     }
 }
 
-fn refuse(work: Work, failure: Failure) {
+fn refuse(work: AppenderRequest, failure: AppenderFailure) {
     match work {
-        Work::Append(append) => PendingAppend::from(append).complete(Err(failure)),
+        AppenderRequest::Append(append) => PendingAppend::from(append).complete(Err(failure)),
         // The caller may have stopped waiting.
-        Work::Command { reply, .. } => drop(reply.send(Err(failure))),
+        AppenderRequest::Command { reply, .. } => drop(reply.send(Err(failure))),
     }
 }
 
@@ -540,7 +540,7 @@ impl From<Append> for PendingAppend {
 
 impl PendingAppend {
     fn complete(self, result: AppendResult) {
-        if !matches!(result, Ok(Outcome::Appended(_) | Outcome::Duplicate(_))) {
+        if !matches!(result, Ok(AppendOutcome::Appended(_) | AppendOutcome::Duplicate(_))) {
             self.session.mark_broken();
         }
         drop(self.permit);
@@ -617,14 +617,14 @@ impl EntryClass {
 /// forever. It also leaves space for the vote of the next startup, without which the replica could
 /// not even serve reads.
 struct ProposalGate {
-    log: watch::Receiver<wal::Space>,
+    log: watch::Receiver<wal::AvailableSpace>,
     /// The number and length of each entry that may be unflushed, oldest first.
     unflushed: VecDeque<(u64, u64)>,
 }
 
 /// Whether an entry fits in the log.
 #[derive(Debug, PartialEq, Eq)]
-enum Fit {
+enum CapacityCheck {
     Now,
     /// The entry may fit after a flush, or once the next segment has been created.
     Later,
@@ -633,7 +633,7 @@ enum Fit {
 }
 
 impl ProposalGate {
-    fn new(log: watch::Receiver<wal::Space>) -> Self {
+    fn new(log: watch::Receiver<wal::AvailableSpace>) -> Self {
         Self { log, unflushed: VecDeque::new() }
     }
 
@@ -657,30 +657,30 @@ impl ProposalGate {
         self.unflushed.len() < UNFLUSHED_MAX
     }
 
-    fn fits_append(&self, len_bytes: usize) -> Fit {
+    fn fits_append(&self, len_bytes: usize) -> CapacityCheck {
         self.fits(EntryClass::Growing, len_bytes)
     }
 
-    fn fits_command(&self, command: &Command) -> Fit {
+    fn fits_command(&self, command: &Command) -> CapacityCheck {
         let class = EntryClass::of(command);
         if class == EntryClass::Bootstrap {
-            Fit::Now
+            CapacityCheck::Now
         } else {
             self.fits(class, command.encoded_len())
         }
     }
 
-    fn fits(&self, class: EntryClass, len_bytes: usize) -> Fit {
+    fn fits(&self, class: EntryClass, len_bytes: usize) -> CapacityCheck {
         let log = *self.log.borrow();
         let reserved_bytes = log.reserve_bytes / 16 * class.reserve_left();
         let bytes = if class == EntryClass::Growing { log.append_bytes } else { log.bytes };
         let unflushed: u64 = self.unflushed.iter().map(|(_, len_bytes)| len_bytes).sum();
         if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
-            Fit::Now
+            CapacityCheck::Now
         } else if log.is_exhausted && unflushed == 0 {
-            Fit::Never
+            CapacityCheck::Never
         } else {
-            Fit::Later
+            CapacityCheck::Later
         }
     }
 }
@@ -691,8 +691,8 @@ mod tests {
 
     use super::*;
 
-    fn log(bytes: u64, is_exhausted: bool) -> wal::Space {
-        wal::Space { bytes, append_bytes: bytes, reserve_bytes: 80, is_exhausted }
+    fn log(bytes: u64, is_exhausted: bool) -> wal::AvailableSpace {
+        wal::AvailableSpace { bytes, append_bytes: bytes, reserve_bytes: 80, is_exhausted }
     }
 
     #[test]
@@ -700,19 +700,19 @@ mod tests {
         let (files, receiver) = watch::channel(log(180, true));
         let mut gate = ProposalGate::new(receiver);
         let fits = |gate: &ProposalGate, len: [usize; 2]| len.map(|len| gate.fits_append(len));
-        assert_eq!(fits(&gate, [100, 101]), [Fit::Now, Fit::Never]);
+        assert_eq!(fits(&gate, [100, 101]), [CapacityCheck::Now, CapacityCheck::Never]);
         gate.proposed(7, 60);
-        assert_eq!(fits(&gate, [40, 41]), [Fit::Now, Fit::Later]);
+        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Now, CapacityCheck::Later]);
         gate.proposed(8, 10);
         assert!(!gate.has_capacity());
-        assert_eq!(fits(&gate, [30, 31]), [Fit::Now, Fit::Later]);
+        assert_eq!(fits(&gate, [30, 31]), [CapacityCheck::Now, CapacityCheck::Later]);
         gate.flushed(7);
-        assert_eq!(fits(&gate, [90, 91]), [Fit::Now, Fit::Later]);
+        assert_eq!(fits(&gate, [90, 91]), [CapacityCheck::Now, CapacityCheck::Later]);
         gate.flushed(8);
         files.send_replace(log(120, false));
-        assert_eq!(fits(&gate, [40, 41]), [Fit::Now, Fit::Later]);
+        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Now, CapacityCheck::Later]);
         files.send_replace(log(120, true));
-        assert_eq!(fits(&gate, [40, 41]), [Fit::Now, Fit::Never]);
+        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Now, CapacityCheck::Never]);
     }
 
     #[test]
@@ -729,7 +729,7 @@ mod tests {
         let reserve_left = commands.map(|command| {
             let least = (0..=100).find(|bytes| {
                 files.send_replace(log(*bytes, true));
-                gate.fits_command(&command) == Fit::Now
+                gate.fits_command(&command) == CapacityCheck::Now
             });
             least.unwrap().saturating_sub(command.encoded_len() as u64)
         });
@@ -738,9 +738,13 @@ mod tests {
 
     #[test]
     fn appends_leave_a_spare_for_commands() {
-        let (_files, receiver) = watch::channel(wal::Space { append_bytes: 90, ..log(200, true) });
+        let (_files, receiver) =
+            watch::channel(wal::AvailableSpace { append_bytes: 90, ..log(200, true) });
         let gate = ProposalGate::new(receiver);
-        assert_eq!([10, 11].map(|len| gate.fits_append(len)), [Fit::Now, Fit::Never]);
-        assert_eq!(gate.fits_command(&Command::Trim(stored::Trim::default())), Fit::Now);
+        assert_eq!(
+            [10, 11].map(|len| gate.fits_append(len)),
+            [CapacityCheck::Now, CapacityCheck::Never]
+        );
+        assert_eq!(gate.fits_command(&Command::Trim(stored::Trim::default())), CapacityCheck::Now);
     }
 }

@@ -47,7 +47,7 @@ const CHECKED_LEN: usize = 72;
 
 /// The state of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contents {
+pub enum DataDirState {
     /// The directory has no identity yet.
     Empty,
     /// The directory belongs to this cluster member.
@@ -101,7 +101,7 @@ pub enum Error {
 #[derive(Debug)]
 pub struct DataDir {
     disk: Arc<dyn Disk>,
-    contents: Contents,
+    contents: DataDirState,
     lock: Box<dyn disk::Lock>,
 }
 
@@ -123,19 +123,19 @@ impl DataDir {
                 let identity = Identity::decode(&bytes)?;
                 // A previous process may have been killed before it synced the rename.
                 disk.sync_dir("").map_err(failed("sync", "the data directory"))?;
-                Contents::Member(identity)
+                DataDirState::Member(identity)
             }
             None if has_used_log(disk.as_ref())? => {
                 return Err(Error::Quarantined { what: "missing" });
             }
-            None => Contents::Empty,
+            None => DataDirState::Empty,
         };
         Ok(Self { disk, contents, lock })
     }
 
     /// Returns the state of the directory.
     #[must_use]
-    pub fn contents(&self) -> Contents {
+    pub fn contents(&self) -> DataDirState {
         self.contents
     }
 
@@ -168,7 +168,7 @@ impl DataDir {
         entropy: &dyn Entropy,
         config: &wal::Config,
     ) -> Result<Identity, Error> {
-        if let Contents::Member(identity) = self.contents {
+        if let DataDirState::Member(identity) = self.contents {
             if (identity.cluster_id, identity.node_id) == (cluster_id, node_id) {
                 return Ok(identity);
             }
@@ -197,7 +197,7 @@ impl DataDir {
         config: &wal::Config,
         write_checkpoint: impl FnOnce(&dyn Disk) -> io::Result<u64>,
     ) -> Result<(), Error> {
-        if let Contents::Member(Identity { node_id, .. }) = self.contents {
+        if let DataDirState::Member(Identity { node_id, .. }) = self.contents {
             return Err(Error::OtherNode { node_id });
         }
         let disk = self.disk.as_ref();
@@ -221,7 +221,7 @@ impl DataDir {
             disk.sync_dir("")
         };
         write().map_err(failed("write", FILE))?;
-        self.contents = Contents::Member(identity);
+        self.contents = DataDirState::Member(identity);
         Ok(())
     }
 }
@@ -381,12 +381,12 @@ mod tests {
     #[test]
     fn bootstrap_is_durable_and_idempotent() {
         let disk = SimDisk::new();
-        assert_eq!(open(&disk).unwrap().contents(), Contents::Empty);
+        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Empty);
         let identity = bootstrap(&disk).unwrap();
         assert_eq!((identity.cluster_id, identity.node_id), (CLUSTER, 3));
         assert_ne!(identity.disk_id, identity.wal_id);
         let disk = disk.after_power_cut(|_| false);
-        assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));
+        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
         assert_eq!(bootstrap(&disk).unwrap(), identity, "bootstrap must be idempotent");
         wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();
     }
@@ -402,7 +402,7 @@ mod tests {
             assert!(matches!(refused, Err(Error::OtherNode { node_id: 3 })), "{refused:?}");
         }
         assert_eq!(disk.contents("identity").unwrap(), before);
-        assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));
+        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
     }
 
     #[test]
@@ -429,7 +429,7 @@ mod tests {
                 let disk = disk.after_power_cut(|piece| mask >> piece & 1 == 1);
                 let contents = open(&disk).unwrap().contents();
                 let identity = bootstrap(&disk).unwrap();
-                if let Contents::Member(member) = contents {
+                if let DataDirState::Member(member) = contents {
                     assert_eq!(identity, member);
                 }
                 if let Ok(result) = &result {
@@ -453,7 +453,7 @@ mod tests {
             ..stored::State::default()
         });
         let image = Image { state: state.unwrap(), ..Image::default() };
-        let base = wal::Base { covers, flushed_lsn: 0, terms: Vec::new() };
+        let base = wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() };
         let write = |disk: &dyn Disk| Checkpoint { image, base }.write(disk, &CLUSTER);
         dir.restore(identity, covers, &config(), write).unwrap();
     }
@@ -470,7 +470,7 @@ mod tests {
         dir.write_identity(identity).unwrap();
         drop(dir);
         let disk = disk.after_power_cut(|_| false);
-        assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));
+        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
         let found = checkpoint::find(&disk, &CLUSTER).unwrap();
         assert_eq!(found.kept.iter().map(|kept| kept.index).collect::<Vec<_>>(), [covers.index]);
         let base = found.newest.unwrap().base;
@@ -494,7 +494,7 @@ mod tests {
         let identity = Identity::generate(CLUSTER, 3, &SeededEntropy::new(1));
         restore(&dir, &identity, wal::LogId { term: 7, index: 9 });
         drop(dir);
-        assert_eq!(open(&disk).unwrap().contents(), Contents::Empty);
+        assert_eq!(open(&disk).unwrap().contents(), DataDirState::Empty);
         bootstrap(&disk).unwrap();
         assert!(checkpoint::find(&disk, &CLUSTER).unwrap().newest.is_none());
     }
@@ -575,7 +575,7 @@ mod tests {
         let identity = bootstrap(&disk).unwrap();
         let lost = disk.after_kill();
         lost.lose("identity").unwrap();
-        assert_eq!(open(&lost).unwrap().contents(), Contents::Empty, "the log was never used");
+        assert_eq!(open(&lost).unwrap().contents(), DataDirState::Empty, "the log was never used");
 
         let (wal, _, mut driver) =
             wal::Wal::open_driven(Arc::new(disk.clone()), config(), &identity, None).unwrap();
@@ -602,7 +602,7 @@ mod tests {
             let disk = disk.after_kill();
             let identity = bootstrap(&disk).unwrap();
             let disk = disk.after_power_cut(|_| false);
-            assert_eq!(open(&disk).unwrap().contents(), Contents::Member(identity));
+            assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
             wal::Wal::open_driven(Arc::new(disk), config(), &identity, None).unwrap();
         }
     }

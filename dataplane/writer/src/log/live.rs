@@ -202,7 +202,7 @@ mod tests {
     use super::*;
     use crate::log::wal::fixture;
     use crate::state::entry::{BatchBuilder, Stamp};
-    use crate::state::tests::fixture::{Log, ORDERS, id};
+    use crate::state::tests::fixture::{ORDERS, TestLog, id};
     use crate::state::view::Image;
 
     fn batch_of(value_bytes: usize) -> Bytes {
@@ -236,7 +236,7 @@ mod tests {
 
     #[tokio::test]
     async fn live_batch_missing_from_the_log_is_an_error() {
-        let Log { state, live, .. } = Log::with_orders(1);
+        let TestLog { state, live, .. } = TestLog::with_orders(1);
         let view = View::new(Image { state, live, ..Image::default() });
         let (wal, _driver) = fixture::empty();
         let read = read(&view, &wal, id(ORDERS), Offset::START, Offset::new(1), 1).await;
@@ -245,7 +245,7 @@ mod tests {
 
     #[tokio::test]
     async fn read_many_runs_on_a_blocking_thread() {
-        let Log { state, live, .. } = Log::with_orders(1);
+        let TestLog { state, live, .. } = TestLog::with_orders(1);
         let view = View::new(Image { state, live, ..Image::default() });
         let (wal, _driver) = fixture::empty();
         let end = Offset::new(1);

@@ -52,8 +52,8 @@ use self::types::{
     EntryOf, LogIdOf, Node, Payload, StoredMembership, TypeConfig, VoteOf, log_id, membership,
     stored_membership, vote, wal_log_id, wal_vote,
 };
-use crate::log::wal::{self, LogId, Wal, WriteOn};
-use crate::state::Applied;
+use crate::log::wal::{self, LogId, Wal, WriteThread};
+use crate::state::ApplyResult;
 use crate::state::entry::{self, Entry, Stamp};
 use crate::state::view::View;
 
@@ -98,7 +98,7 @@ impl Proposal {
     /// # Errors
     ///
     /// Fails if this replica is not the leader or loses leadership.
-    pub async fn applied(self) -> Result<(LogId, Arc<Applied>), ProposeError> {
+    pub async fn applied(self) -> Result<(LogId, Arc<ApplyResult>), ProposeError> {
         match self.0.await {
             Ok(Ok(written)) => Ok((wal_log_id(&written.log_id), written.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotProposed),
@@ -367,10 +367,12 @@ impl LogStore {
 }
 
 fn from_wal(stored: wal::LogEntry) -> io::Result<EntryOf> {
-    let payload = match entry::Kind::of(&stored.payload).map_err(io::Error::other)? {
-        entry::Kind::Batch | entry::Kind::Control => EntryPayload::Normal(Payload(stored.payload)),
-        entry::Kind::Blank => EntryPayload::Blank,
-        entry::Kind::Membership => {
+    let payload = match entry::EntryKind::of(&stored.payload).map_err(io::Error::other)? {
+        entry::EntryKind::Batch | entry::EntryKind::Control => {
+            EntryPayload::Normal(Payload(stored.payload))
+        }
+        entry::EntryKind::Blank => EntryPayload::Blank,
+        entry::EntryKind::Membership => {
             match Entry::decode(&stored.payload).map_err(io::Error::other)? {
                 Entry::Membership(stored) => {
                     EntryPayload::Membership(membership(stored).map_err(io::Error::other)?)
@@ -506,7 +508,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         let is_inline = self.voters <= 1 && bytes <= INLINE_BYTES_MAX;
-        let write_on = if is_inline { WriteOn::Caller } else { WriteOn::WalThread };
+        let write_on = if is_inline { WriteThread::Caller } else { WriteThread::WalThread };
         Ok(self.wal.append_on(write_on, entries, on_flushed)?)
     }
 
@@ -520,7 +522,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // The entry that published the snapshot is committed, and everything up to `upto` was
         // shipped before it.
         let committed = self.wal.log_state().committed.map_or(0, |committed| committed.index);
-        let purged = wal::Purged { upto, complete_at: committed.max(upto.index) };
+        let purged = wal::PurgeMark { upto, complete_at: committed.max(upto.index) };
         // Do not wait for the flush: Raft is blocked until this returns, and a full disk can delay
         // the mark indefinitely. If the mark is lost, a restart merely finds extra entries.
         self.wal.purge(purged, Box::new(drop))?;

@@ -2,7 +2,7 @@
 //! disk.
 //!
 //! [`Wal::append`] adds an entry to the cache and the queue. The WAL thread, or the caller itself
-//! for [`WriteOn::Caller`], drains the queue into one block, writes and syncs it, and runs the
+//! for [`WriteThread::Caller`], drains the queue into one block, writes and syncs it, and runs the
 //! callbacks in order. One block is in flight at a time, and no timer is used: requests that
 //! arrive during a flush form the next block.
 //!
@@ -39,13 +39,13 @@ pub mod recovery;
 mod segment;
 mod types;
 
-pub use driver::{Driver, Turn};
-pub use handle::{LogState, Opened, Wal, WriteOn};
+pub use driver::{Driver, TurnOutcome};
+pub use handle::{InitialState, LogState, Wal, WriteThread};
 pub use read::ReadError;
-pub use recovery::{OpenError, Report};
+pub use recovery::{OpenError, ScanReport};
 pub(crate) use segment::is_used;
 pub use segment::{DIR, create, create_after};
 pub use types::{
-    Base, Callback, Config, Error, Fatal, Identity, LogEntry, LogId, Purged, RESERVE_SEGMENTS,
-    Space, Usage, Vote, WAL_BYTES_MAX, default_bytes_max,
+    AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, Identity, LogEntry, LogId,
+    PurgeMark, RESERVE_SEGMENTS, Vote, WAL_BYTES_MAX, WalUsage, default_bytes_max,
 };

@@ -76,7 +76,7 @@ pub struct Pusher {
 }
 
 /// A guard that keeps a pusher attached until it is dropped.
-pub struct Attached {
+pub struct AttachGuard {
     attachments: Attachments,
     subscription: String,
     id: u64,
@@ -102,7 +102,7 @@ impl Attachments {
         &self,
         mut hello: pb::AttachHello,
         caller: Caller,
-    ) -> Result<Attached, TooManyPushers> {
+    ) -> Result<AttachGuard, TooManyPushers> {
         for text in [&mut hello.pod, &mut hello.version] {
             text.truncate(text.floor_char_boundary(NAME_BYTES_MAX));
         }
@@ -124,7 +124,7 @@ impl Attachments {
         let (subscription, changes) = (hello.subscription.clone(), group.changes.subscribe());
         let reports = BTreeMap::new();
         pushers.insert(id, Pusher { caller, hello, reports, is_failing: false, last_heard: now });
-        Ok(Attached { attachments: self.clone(), subscription, id, changes })
+        Ok(AttachGuard { attachments: self.clone(), subscription, id, changes })
     }
 
     /// Returns the currently attached pushers.
@@ -169,7 +169,7 @@ impl Attachments {
     }
 }
 
-impl Attached {
+impl AttachGuard {
     /// Stores the pusher's reports for some of its streams.
     pub fn report(&self, report: pb::AttachReport) {
         let mut registry = self.attachments.0.lock();
@@ -220,7 +220,7 @@ impl Attached {
             .iter()
             .filter_map(|id| {
                 let Pusher { is_failing, last_heard, .. } = pushers.get(id)?;
-                Some(Candidate { id: *id, last_heard: *last_heard, is_failing: *is_failing })
+                Some(LeaseCandidate { id: *id, last_heard: *last_heard, is_failing: *is_failing })
             })
             .collect();
         let grants_from = leadership.map(|(_, from)| from);
@@ -276,7 +276,7 @@ fn is_failure(report: &pb::StreamReport) -> bool {
 }
 
 /// Detaches the pusher but leaves its leases to expire, because it may still be pushing.
-impl Drop for Attached {
+impl Drop for AttachGuard {
     fn drop(&mut self) {
         let mut registry = self.attachments.0.lock();
         registry.pushers.remove(&self.id);
@@ -294,7 +294,7 @@ pub const LEASE: Duration = Duration::from_secs(3);
 
 /// A pusher that is eligible for leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Candidate {
+struct LeaseCandidate {
     /// Pushers that attached earlier have smaller ids.
     id: u64,
     last_heard: Instant,
@@ -330,7 +330,7 @@ impl Leases {
         now: Instant,
         may_grant: bool,
         streams: &[String],
-        candidates: &[Candidate],
+        candidates: &[LeaseCandidate],
         pod_of: impl Fn(u64) -> &'a str,
     ) -> bool {
         let before = self.0.len();
@@ -449,7 +449,7 @@ mod tests {
             let hello = pb::AttachHello { subscription, ..Default::default() };
             attachments.attach(hello, Caller::Local)
         };
-        let mut all: Vec<Attached> =
+        let mut all: Vec<AttachGuard> =
             (0..PUSHERS_PER_SUBSCRIPTION_MAX).map(|_| attach("s").unwrap()).collect();
         assert_eq!(attach("s").map(drop), Err(TooManyPushers));
         assert_eq!(attach("another").map(drop), Ok(()));
@@ -466,14 +466,14 @@ mod tests {
         );
     }
 
-    fn exclusive(attachments: &Attachments, pod: &str) -> Attached {
+    fn exclusive(attachments: &Attachments, pod: &str) -> AttachGuard {
         let (subscription, pod) = ("s".to_owned(), pod.to_owned());
         let hello = pb::AttachHello { subscription, pod, ..Default::default() };
         attachments.attach(hello, Caller::Local).unwrap()
     }
 
     /// Returns which of the streams `a` and `b` each pusher holds.
-    fn leased<const N: usize>(all: [&Attached; N]) -> [[bool; 2]; N] {
+    fn leased<const N: usize>(all: [&AttachGuard; N]) -> [[bool; 2]; N] {
         let streams = ["a".to_owned(), "b".to_owned()];
         all.map(|one| {
             let leased = one.leases(&streams).leased;
@@ -481,7 +481,7 @@ mod tests {
         })
     }
 
-    fn heartbeat(all: &[&Attached]) {
+    fn heartbeat(all: &[&AttachGuard]) {
         for one in all {
             one.report(pb::AttachReport::default());
         }
@@ -582,9 +582,12 @@ mod tests {
     }
 
     /// Builds candidates from pairs of id and seconds between `start` and the last message.
-    fn candidates(start: Instant, all: &[(u64, u32)]) -> Vec<Candidate> {
-        let candidate =
-            |&(id, after)| Candidate { id, last_heard: start + SECOND * after, is_failing: false };
+    fn candidates(start: Instant, all: &[(u64, u32)]) -> Vec<LeaseCandidate> {
+        let candidate = |&(id, after)| LeaseCandidate {
+            id,
+            last_heard: start + SECOND * after,
+            is_failing: false,
+        };
         all.iter().map(candidate).collect()
     }
 
@@ -593,7 +596,12 @@ mod tests {
         leases.0.iter().map(|(stream, lease)| format!("{stream}{} ", lease.holder)).collect()
     }
 
-    fn update(leases: &mut Leases, now: Instant, names: &str, all: &[Candidate]) -> (bool, String) {
+    fn update(
+        leases: &mut Leases,
+        now: Instant,
+        names: &str,
+        all: &[LeaseCandidate],
+    ) -> (bool, String) {
         let changed = leases.update(now, true, &streams(names), all, |_| "");
         (changed, holders(leases))
     }

@@ -54,7 +54,7 @@ pub enum Permission {
 
 /// The result of a permission check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum AccessDecision {
     /// The caller has the permission.
     Allowed,
     /// The caller lacks the permission but has another one, so it may know that the stream exists.
@@ -93,13 +93,13 @@ impl Caller {
 
     /// Checks one permission on a stream.
     #[must_use]
-    pub fn access(&self, permission: Permission, stream: &Stream, state: &State) -> Access {
+    pub fn access(&self, permission: Permission, stream: &Stream, state: &State) -> AccessDecision {
         if self.has_permission(permission, stream, state) {
-            Access::Allowed
+            AccessDecision::Allowed
         } else if self.can_see(stream, state) {
-            Access::Denied
+            AccessDecision::Denied
         } else {
-            Access::Hidden
+            AccessDecision::Hidden
         }
     }
 
@@ -205,14 +205,14 @@ impl Caller {
         state: &State,
     ) -> Result<(), Refusal> {
         match self.access(permission, stream, state) {
-            Access::Allowed => Ok(()),
-            Access::Denied => {
+            AccessDecision::Allowed => Ok(()),
+            AccessDecision::Denied => {
                 let (identity, name) = (self.identity(), stream.name.as_str());
                 let message =
                     format!("{identity} lacks the {permission} permission on stream {name:?}");
                 Err(Refusal::new(Reason::Denied, message))
             }
-            Access::Hidden => Err(self.no_stream(stream.name.as_str())),
+            AccessDecision::Hidden => Err(self.no_stream(stream.name.as_str())),
         }
     }
 }
@@ -366,14 +366,14 @@ mod tests {
     }
 
     /// Returns the caller's append, read and manage access to a stream.
-    fn access(caller: &Caller, state: &State, stream: &str) -> [Access; 3] {
+    fn access(caller: &Caller, state: &State, stream: &str) -> [AccessDecision; 3] {
         let stream = state.stream_by_name(&stream.parse().unwrap()).unwrap();
         PERMISSIONS.map(|permission| caller.access(permission, stream, state))
     }
 
     #[test]
     fn permissions_are_independent_and_none_hides_the_stream() {
-        use Access::{Allowed, Denied, Hidden};
+        use AccessDecision::{Allowed, Denied, Hidden};
 
         let list = || vec!["spiffe://td/ns/other/sa/x".to_owned(), WEB.to_owned()];
         let rights = |appends: bool, reads: bool, manages: bool| StreamRights {
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn subscription_grants_read_on_its_streams() {
-        use Access::{Allowed, Denied, Hidden};
+        use AccessDecision::{Allowed, Denied, Hidden};
 
         let other = "spiffe://td/ns/a/sa/other";
         let subscriptions =
@@ -424,7 +424,7 @@ mod tests {
 
     #[test]
     fn wildcard_covers_all_service_accounts_of_a_namespace() {
-        use Access::{Allowed, Denied, Hidden};
+        use AccessDecision::{Allowed, Denied, Hidden};
 
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
         let rights = StreamRights { appenders: every(), ..Default::default() };
@@ -462,13 +462,13 @@ mod tests {
     fn closed_stream_is_hidden_from_every_identity() {
         let rights = all_permissions();
         let mut state = state(rights, vec![subscription("s", &["a"], &[WEB])]);
-        assert_eq!(access(&authenticated(WEB), &state, "a"), [Access::Allowed; 3]);
+        assert_eq!(access(&authenticated(WEB), &state, "a"), [AccessDecision::Allowed; 3]);
         let number = state.last_number(1) + 1;
         let stamp = Stamp { term: 1, number, time_ms: 1, running_ms: 1 };
         let command = Command::SetClosed(stored::SetClosed { stream_id: 1, closed: true });
         state.apply(LogId { term: 1, index: number }, &Entry::Control { stamp, command });
-        assert_eq!(access(&authenticated(WEB), &state, "a"), [Access::Hidden; 3]);
-        assert_eq!(access(&Caller::Local, &state, "a"), [Access::Allowed; 3]);
+        assert_eq!(access(&authenticated(WEB), &state, "a"), [AccessDecision::Hidden; 3]);
+        assert_eq!(access(&Caller::Local, &state, "a"), [AccessDecision::Allowed; 3]);
     }
 
     #[test]
@@ -490,16 +490,16 @@ mod tests {
             subscription.object = Some(object(declared));
             let access = PERMISSIONS.map(|permission| caller.access(permission, &stream, &state));
             assert!(access.iter().all(|one| *one == access[0]), "{access:?}");
-            assert_eq!(caller.can_attach(&subscription), access[0] == Access::Allowed);
+            assert_eq!(caller.can_attach(&subscription), access[0] == AccessDecision::Allowed);
             access[0]
         };
-        assert_eq!(access(Some("old"), "new", "a/orders"), Access::Hidden);
-        assert_eq!(access(Some("new"), "new", "a/orders"), Access::Allowed);
+        assert_eq!(access(Some("old"), "new", "a/orders"), AccessDecision::Hidden);
+        assert_eq!(access(Some("new"), "new", "a/orders"), AccessDecision::Allowed);
         // Without Kubernetes there are no namespace uids.
-        assert_eq!(access(None, "new", "a/orders"), Access::Allowed);
-        assert_eq!(access(Some("old"), "", "a/orders"), Access::Allowed);
+        assert_eq!(access(None, "new", "a/orders"), AccessDecision::Allowed);
+        assert_eq!(access(Some("old"), "", "a/orders"), AccessDecision::Allowed);
         // A grant from another namespace is by name, so the uid is not compared.
-        assert_eq!(access(Some("old"), "new", "b/orders"), Access::Allowed);
+        assert_eq!(access(Some("old"), "new", "b/orders"), AccessDecision::Allowed);
     }
 
     #[test]

@@ -5,10 +5,10 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal, append_response};
 
 use crate::log::admission::{self, Exhausted};
-use crate::log::appender::{Failure, QueueFull};
-use crate::log::wal::Usage;
+use crate::log::appender::{AppenderFailure, QueueFull};
+use crate::log::wal::WalUsage;
 use crate::member::attachments::TooManyPushers;
-use crate::state::{Appended, ControlRefused, Outcome, Refused};
+use crate::state::{AppendOutcome, AppendPosition, AppendRefusal, ControlRefusal};
 
 /// Wraps the result of an append in a response.
 pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::AppendResponse {
@@ -21,22 +21,22 @@ pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::Appe
 
 /// Converts the outcome of an append. `epoch` is the current epoch, which is reported for
 /// duplicates whose offsets are no longer known.
-pub(crate) fn appended(outcome: Outcome, epoch: u32) -> Result<pb::Appended, Refusal> {
+pub(crate) fn appended(outcome: AppendOutcome, epoch: u32) -> Result<pb::Appended, Refusal> {
     match outcome {
-        Outcome::Appended(appended) => Ok(with_offsets(appended, false)),
-        Outcome::Duplicate(Some(appended)) => Ok(with_offsets(appended, true)),
-        Outcome::Duplicate(None) => Ok(pb::Appended {
+        AppendOutcome::Appended(appended) => Ok(with_offsets(appended, false)),
+        AppendOutcome::Duplicate(Some(appended)) => Ok(with_offsets(appended, true)),
+        AppendOutcome::Duplicate(None) => Ok(pb::Appended {
             first_offset: None,
             next_offset: None,
             epoch,
             append_time_ms: 0,
             duplicate: true,
         }),
-        Outcome::Refused(refused) => Err(refusal(refused)),
+        AppendOutcome::Refused(refused) => Err(refusal(refused)),
     }
 }
 
-fn with_offsets(appended: Appended, duplicate: bool) -> pb::Appended {
+fn with_offsets(appended: AppendPosition, duplicate: bool) -> pb::Appended {
     pb::Appended {
         first_offset: Some(appended.first.get()),
         next_offset: Some(appended.next.get()),
@@ -46,34 +46,34 @@ fn with_offsets(appended: Appended, duplicate: bool) -> pb::Appended {
     }
 }
 
-pub(crate) fn refusal(refused: Refused) -> Refusal {
+pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
     match refused {
-        Refused::Voided => failure(Failure::Dropped),
-        Refused::NoStream => {
+        AppendRefusal::Voided => failure(AppenderFailure::Dropped),
+        AppendRefusal::NoStream => {
             Refusal::new(Reason::NotFound, "the stream was deleted while the append was in flight")
         }
-        Refused::StaleRevision { .. } => Refusal::new(
+        AppendRefusal::StaleRevision { .. } => Refusal::new(
             Reason::StaleRevision,
             "the stream was closed or reopened during this session; start a new session",
         ),
-        Refused::Closed => closed(),
-        Refused::UnknownProducer => Refusal::new(
+        AppendRefusal::Closed => closed(),
+        AppendRefusal::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
             "unknown producer; read the end of the stream, then call InitProducer",
         ),
-        Refused::Fenced { epoch } => Refusal::new(
+        AppendRefusal::Fenced { epoch } => Refusal::new(
             Reason::Fenced,
             format!(
                 "a newer instance of this producer took over with epoch {epoch}; stop this \
                  instance"
             ),
         ),
-        Refused::OutOfOrder { expected } => Refusal::new(
+        AppendRefusal::OutOfOrder { expected } => Refusal::new(
             Reason::OutOfOrder,
             format!("the next sequence of this producer is {expected}; resend from there"),
         )
         .with_detail(Detail::ExpectedSequence(expected)),
-        Refused::OtherRecords { expected } => Refusal::new(
+        AppendRefusal::OtherRecords { expected } => Refusal::new(
             Reason::OutOfOrder,
             format!(
                 "this producer has written other records with this sequence; its next sequence is \
@@ -81,13 +81,13 @@ pub(crate) fn refusal(refused: Refused) -> Refusal {
             ),
         )
         .with_detail(Detail::ExpectedSequence(expected)),
-        Refused::EpochAhead { epoch } => Refusal::new(
+        AppendRefusal::EpochAhead { epoch } => Refusal::new(
             Reason::Unavailable,
             format!(
                 "this replica is at epoch {epoch} and has not seen the expected one yet; retry"
             ),
         ),
-        Refused::EpochChanged { safe } => Refusal::new(
+        AppendRefusal::EpochChanged { safe } => Refusal::new(
             Reason::EpochChanged,
             format!(
                 "the Writer was recovered; offsets of the older epoch are valid up to {safe}; \
@@ -95,7 +95,7 @@ pub(crate) fn refusal(refused: Refused) -> Refusal {
             ),
         )
         .with_detail(Detail::SafeOffset(safe.get())),
-        Refused::WrongOffset { next } => Refusal::new(
+        AppendRefusal::WrongOffset { next } => Refusal::new(
             Reason::WrongOffset,
             format!(
                 "the stream ends at {next}, not at the expected offset; read the new records \
@@ -103,19 +103,21 @@ pub(crate) fn refusal(refused: Refused) -> Refusal {
             ),
         )
         .with_detail(Detail::NextOffset(next.get())),
-        Refused::Overflow => Refusal::new(Reason::Invalid, "the stream has run out of offsets"),
+        AppendRefusal::Overflow => {
+            Refusal::new(Reason::Invalid, "the stream has run out of offsets")
+        }
     }
 }
 
-pub(crate) fn failure(failure: Failure) -> Refusal {
+pub(crate) fn failure(failure: AppenderFailure) -> Refusal {
     let message = failure.to_string();
     match failure {
-        Failure::SessionBroken => Refusal::new(Reason::SessionBroken, message),
-        Failure::Dropped => Refusal::new(Reason::Dropped, message),
-        Failure::NotLeader => Refusal::new(Reason::NotLeader, message)
+        AppenderFailure::SessionBroken => Refusal::new(Reason::SessionBroken, message),
+        AppenderFailure::Dropped => Refusal::new(Reason::Dropped, message),
+        AppenderFailure::NotLeader => Refusal::new(Reason::NotLeader, message)
             .with_detail(Detail::LeaderAddress(String::new())),
-        Failure::Unknown => Refusal::unknown(Reason::Unavailable, message),
-        Failure::LogFull => {
+        AppenderFailure::Unknown => Refusal::unknown(Reason::Unavailable, message),
+        AppenderFailure::LogFull => {
             Refusal::new(Reason::WalFull, message).with_retry_after_ms(WAL_RETRY_AFTER_MS)
         }
     }
@@ -150,8 +152,8 @@ pub(crate) fn attachments_full(full: TooManyPushers) -> Refusal {
 /// How long a producer should wait before it retries while the log is full.
 const WAL_RETRY_AFTER_MS: u32 = 1_000;
 
-pub(crate) fn wal_full(usage: Usage) -> Refusal {
-    let Usage { used_bytes, max_bytes, is_disk_full } = usage;
+pub(crate) fn wal_full(usage: WalUsage) -> Refusal {
+    let WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
     let message = if is_disk_full {
         "the disk of the write-ahead log has no space for another segment, so appends and new \
          objects are refused; free space on the volume of --data-dir"
@@ -186,52 +188,52 @@ pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
 }
 
 /// Converts the state machine's reason for rejecting a command.
-pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
+pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
     match refused {
-        ControlRefused::Voided => failure(Failure::Dropped),
-        ControlRefused::Invalid { what } => invalid(*what),
-        ControlRefused::NotBootstrapped => {
+        ControlRefusal::Voided => failure(AppenderFailure::Dropped),
+        ControlRefusal::Invalid { what } => invalid(*what),
+        ControlRefusal::NotBootstrapped => {
             Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
         }
-        ControlRefused::OtherCluster => {
+        ControlRefusal::OtherCluster => {
             Refusal::new(Reason::Foreign, "this replica belongs to another cluster")
         }
-        ControlRefused::NotFound => {
+        ControlRefusal::NotFound => {
             Refusal::new(Reason::NotFound, "no stream or subscription has this name or id")
         }
-        ControlRefused::NameTaken { stream_id } => Refusal::new(
+        ControlRefusal::NameTaken { stream_id } => Refusal::new(
             Reason::AlreadyExists,
             format!("a stream with this name already exists, with id {stream_id}"),
         ),
         // Ids have 53 random bits, so a collision indicates a broken generator.
-        ControlRefused::IdUsed => {
+        ControlRefusal::IdUsed => {
             Refusal::new(Reason::Dropped, "the generated id is already in use; retry")
         }
-        ControlRefused::OtherKek => {
+        ControlRefusal::OtherKek => {
             Refusal::new(Reason::Dropped, "the key-encryption key has just changed; retry")
         }
-        ControlRefused::OlderGeneration { generation } => Refusal::new(
+        ControlRefusal::OlderGeneration { generation } => Refusal::new(
             Reason::AlreadyExists,
             format!(
                 "generation {generation} of this object is already stored; send a newer \
                  generation"
             ),
         ),
-        ControlRefused::DeclarationChanged => Refusal::new(
+        ControlRefusal::DeclarationChanged => Refusal::new(
             Reason::AlreadyExists,
             "another client has declared the stream since it was read; read it again",
         ),
-        ControlRefused::BeyondNext { next } => Refusal::new(
+        ControlRefusal::BeyondNext { next } => Refusal::new(
             Reason::BeyondNext,
             format!("the stream ends at {next}; the offset must not be greater"),
         )
         .with_detail(Detail::NextOffset(next.get())),
-        ControlRefused::UnknownProducer => Refusal::new(
+        ControlRefusal::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
             "this producer's state has expired or was lost; read the end of the stream to see \
              what was written, then call InitProducer without resume_sequence",
         ),
-        ControlRefused::TooManyProducers => Refusal::new(
+        ControlRefusal::TooManyProducers => Refusal::new(
             Reason::TooManyProducers,
             format!(
                 "the stream has reached its limit of {PRODUCERS_PER_STREAM_MAX} producers, and \
@@ -239,22 +241,22 @@ pub(crate) fn control_refusal(refused: &ControlRefused) -> Refusal {
                  producer"
             ),
         ),
-        ControlRefused::LowerLevel { level } => Refusal::new(
+        ControlRefusal::LowerLevel { level } => Refusal::new(
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),
         ),
-        ControlRefused::Overflow => invalid("a counter of the stream is exhausted"),
+        ControlRefusal::Overflow => invalid("a counter of the stream is exhausted"),
         // Only the shipper's commands can get these refusals, and it handles them itself.
-        ControlRefused::NotContiguous { .. }
-        | ControlRefused::KeyNotStored
-        | ControlRefused::OtherKeyObject
-        | ControlRefused::IntentClosed
-        | ControlRefused::OtherRange
-        | ControlRefused::AboveShipped { .. }
-        | ControlRefused::OtherDigest
-        | ControlRefused::StreamAlive
-        | ControlRefused::OlderSnapshot { .. }
-        | ControlRefused::OtherIncarnation => {
+        ControlRefusal::NotContiguous { .. }
+        | ControlRefusal::KeyNotStored
+        | ControlRefusal::OtherKeyObject
+        | ControlRefusal::IntentClosed
+        | ControlRefusal::OtherRange
+        | ControlRefusal::AboveShipped { .. }
+        | ControlRefusal::OtherDigest
+        | ControlRefusal::StreamAlive
+        | ControlRefusal::OlderSnapshot { .. }
+        | ControlRefusal::OtherIncarnation => {
             Refusal::new(Reason::Internal, format!("the command was refused: {refused:?}"))
         }
     }

@@ -12,7 +12,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::Status;
 
 use crate::member::Member;
-use crate::member::permissions::{Access, Caller, Permission};
+use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::state::State;
 
 /// The default interval between messages. The next two constants bound the requested interval.
@@ -96,7 +96,7 @@ fn with_next_offset(
     let name: Option<StreamName> = report.stream.parse().ok();
     let stream = name.and_then(|name| state.stream_by_name(&name));
     let stream =
-        stream.filter(|one| caller.access(Permission::Read, one, state) == Access::Allowed);
+        stream.filter(|one| caller.access(Permission::Read, one, state) == AccessDecision::Allowed);
     pb::AttachedStream { next_offset: stream.map(|stream| stream.next.get()), report: Some(report) }
 }
 

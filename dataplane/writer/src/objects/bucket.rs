@@ -30,13 +30,13 @@ use pyramid_storage::object_store::{self, Version};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use self::claim::{CHALLENGE_TIMEOUT, ClaimState, Conflict, Id, Step, runs_elsewhere};
-use crate::log::appender::{AppenderHandle, Failure};
+use self::claim::{CHALLENGE_TIMEOUT, ClaimState, ClaimStep, Conflict, RandomId, runs_elsewhere};
+use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::log::wal::Wal;
 use crate::objects::chunks::Chunks;
-use crate::objects::retry::{Pages, call_timeout};
+use crate::objects::retry::{ListPaginator, call_timeout};
 use crate::state::view::View;
-use crate::state::{ControlRefused, INCARNATION_LEN, Incarnation};
+use crate::state::{ControlRefusal, INCARNATION_LEN, Incarnation};
 
 /// How often a running Writer reads `cluster.json`: several times per challenge timeout.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -76,7 +76,7 @@ pub struct Bucket {
     claim: Mutex<Claim>,
     /// When the last successful ownership check started.
     checked: watch::Sender<Option<Instant>>,
-    stop: watch::Sender<Option<Stop>>,
+    stop: watch::Sender<Option<StopReason>>,
 }
 
 /// The process that claims the objects.
@@ -86,7 +86,7 @@ pub struct Claimant {
     pub place: [u8; 32],
     /// Whether the Writer was started with `--take-over`.
     pub take_over: bool,
-    /// See [`crate::log::wal::Opened::opened_at`].
+    /// See [`crate::log::wal::InitialState::opened_at`].
     pub opened_at: Option<u64>,
 }
 
@@ -94,9 +94,9 @@ pub struct Claimant {
 #[derive(Default)]
 struct Claim {
     /// The incarnation that this process has generated.
-    generated: Option<Id>,
+    generated: Option<RandomId>,
     /// The pending challenge, and when it was first seen.
-    challenge: Option<(Id, Instant)>,
+    challenge: Option<(RandomId, Instant)>,
     /// When the first read of `cluster.json` after the last successful one started.
     unread_since: Option<Instant>,
     /// Whether the volume was compared with the snapshots.
@@ -107,7 +107,7 @@ struct Claim {
 /// The reason why this Writer must not modify any more objects. The process exits without having
 /// changed anything.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Stop {
+pub enum StopReason {
     /// Two Writers share a cluster id and an object store. An administrator must choose one.
     #[error(
         "another Writer uses these objects, according to {key}; copy the objects to another \
@@ -193,13 +193,13 @@ pub enum Error {
     OtherStore,
     /// This replica has lost leadership or is shutting down.
     #[error("commit a command to the log")]
-    Log(#[source] Failure),
+    Log(#[source] AppenderFailure),
     /// The log stalled, so the volume may be attached to another machine.
     #[error("the write-ahead log did not write an entry in time")]
     LogTimeout,
     /// A concurrent command has changed the incarnation.
     #[error("the log refused the incarnation: {0:?}")]
-    Refused(ControlRefused),
+    Refused(ControlRefusal),
 }
 
 impl Error {
@@ -321,7 +321,7 @@ impl Bucket {
             tokio::select! {
                 biased;
                 entry = entry => match entry {
-                    Ok(_) | Err(Failure::LogFull) => Ok(()),
+                    Ok(_) | Err(AppenderFailure::LogFull) => Ok(()),
                     Err(error) => Err(Error::Log(error)),
                 },
                 // On a slow disk the new entry may queue too long after others. A flush of any of
@@ -405,20 +405,24 @@ impl Bucket {
     /// # Panics
     ///
     /// Never panics, because the sender lives as long as the bucket.
-    pub async fn stopped(&self) -> Stop {
+    pub async fn stopped(&self) -> StopReason {
         let mut stop = self.stop.subscribe();
         let stopped = stop.wait_for(Option::is_some).await;
         stopped.ok().and_then(|stop| stop.clone()).expect("the bucket keeps the sender")
     }
 
-    async fn stop<T>(&self, why: Stop) -> T {
+    async fn stop<T>(&self, why: StopReason) -> T {
         self.stop.send_replace(Some(why));
         std::future::pending().await
     }
 
     async fn stop_for_other_writer<T>(&self, is_running: bool) -> T {
         let key = self.chunks.names.cluster_file();
-        let why = if is_running { Stop::OtherWriter { key } } else { Stop::Superseded { key } };
+        let why = if is_running {
+            StopReason::OtherWriter { key }
+        } else {
+            StopReason::Superseded { key }
+        };
         self.stop(why).await
     }
 
@@ -429,7 +433,7 @@ impl Bucket {
         let epoch = file.epoch;
         if epoch > self.view.read(|state, _| state.epoch()) {
             let key = self.chunks.names.cluster_file();
-            self.stop::<()>(Stop::Recovered { key, epoch }).await;
+            self.stop::<()>(StopReason::Recovered { key, epoch }).await;
         }
     }
 
@@ -476,31 +480,31 @@ impl Bucket {
             // Another Writer may have stored snapshots, so wait for the challenge first. With
             // --take-over its snapshots are deleted, so it must have lost ownership first.
             let is_ready = if take_over {
-                step == Step::Done
+                step == ClaimStep::Done
             } else {
-                !matches!(step, Step::Challenge | Step::Wait(_))
+                !matches!(step, ClaimStep::Challenge | ClaimStep::Wait(_))
             };
             if is_ready && !claim.is_compared {
                 self.compare().await?;
                 claim.is_compared = true;
             }
             match step {
-                Step::Challenge => found = self.challenge(found).await?,
-                Step::Wait(open) => {
+                ClaimStep::Challenge => found = self.challenge(found).await?,
+                ClaimStep::Wait(open) => {
                     claim.challenge.get_or_insert_with(|| (open, Instant::now()));
                     return Err(Error::Challenged);
                 }
-                Step::Generate { before, take_over } => {
+                ClaimStep::Generate { before, take_over } => {
                     let current = self.generate();
                     claim.generated = Some(current);
                     self.log(Incarnation { current, before }, take_over).await?;
                 }
-                Step::Write(incarnation) => {
+                ClaimStep::Write(incarnation) => {
                     let version = found.map(|(_, version)| version);
                     found = self.write(self.own_file(incarnation), version).await?;
                 }
-                Step::Confirm(incarnation) => self.log(incarnation, false).await?,
-                Step::Done => {
+                ClaimStep::Confirm(incarnation) => self.log(incarnation, false).await?,
+                ClaimStep::Done => {
                     claim.is_done = true;
                     return Ok(());
                 }
@@ -525,7 +529,7 @@ impl Bucket {
         let newer = self.newer_snapshots().await?;
         if let Some(newest) = newer.last().filter(|_| !self.claimant.take_over) {
             let (key, log_end) = (newest.clone(), self.describe_log_end());
-            return self.stop(Stop::RolledBack { key, log_end }).await;
+            return self.stop(StopReason::RolledBack { key, log_end }).await;
         }
         // These snapshots would block the next start, and a recovery would use them.
         for key in &newer {
@@ -543,7 +547,7 @@ impl Bucket {
             // The caller may have been cancelled.
             done.send(result.is_ok()).ok();
         });
-        let stopped = || Error::Log(Failure::Unknown);
+        let stopped = || Error::Log(AppenderFailure::Unknown);
         self.wal.mark_verified(on_flushed).map_err(|_| stopped())?;
         if flushed.await.unwrap_or(false) { Ok(()) } else { Err(stopped()) }
     }
@@ -556,7 +560,7 @@ impl Bucket {
             names.parse_snapshot(key).is_some_and(|name| (name.epoch, Some(name.index)) > log_end)
         };
         let (prefix, mut newer) = (names.snapshots_prefix(), Vec::new());
-        let mut pages = Pages::new(&**store, &prefix);
+        let mut pages = ListPaginator::new(&**store, &prefix);
         while let Some(page) =
             within(call_timeout(0), pages.next()).await?.map_err(Error::Compare)?
         {
@@ -574,18 +578,18 @@ impl Bucket {
         )
     }
 
-    fn own_incarnation(&self) -> Option<Id> {
+    fn own_incarnation(&self) -> Option<RandomId> {
         self.view.read(|state, _| state.incarnation()).map(|own| own.current)
     }
 
-    fn generate(&self) -> Id {
+    fn generate(&self) -> RandomId {
         let mut id = [0; INCARNATION_LEN];
         self.entropy.fill(&mut id);
         id
     }
 
     /// Returns the contents of `cluster.json` that name this process as the owner.
-    fn own_file(&self, incarnation: Id) -> ClusterFile {
+    fn own_file(&self, incarnation: RandomId) -> ClusterFile {
         ClusterFile {
             cluster_id: self.chunks.names.cluster_id(),
             epoch: self.view.read(|state, _| state.epoch()),
@@ -620,7 +624,7 @@ impl Bucket {
         };
         let mut keys = page.objects.into_iter().map(|object| object.key);
         match keys.find(|key| *key != names.cluster_file() && !is_known(key)) {
-            Some(key) => self.stop(Stop::OtherVolume { key }).await,
+            Some(key) => self.stop(StopReason::OtherVolume { key }).await,
             None => Ok(()),
         }
     }

@@ -50,7 +50,7 @@ pub struct Checkpoint {
     /// State and the live index.
     pub image: Image,
     /// The position in the WAL that the checkpoint covers.
-    pub base: wal::Base,
+    pub base: wal::CheckpointBase,
 }
 
 /// An error from reading checkpoints.
@@ -100,7 +100,7 @@ impl Checkpoint {
     pub fn info(&self) -> CheckpointInfo {
         let snapshot = self.image.snapshot.as_ref().map(|snapshot| snapshot.index);
         // A replica whose log is purged needs a snapshot to offer to other replicas.
-        let wal::Base { covers, flushed_lsn, .. } = self.base;
+        let wal::CheckpointBase { covers, flushed_lsn, .. } = self.base;
         CheckpointInfo { index: covers.index, purgeable: snapshot, flushed_lsn }
     }
 
@@ -173,7 +173,7 @@ impl Checkpoint {
         let (snapshot, changed_index) = (body.snapshot.map(Arc::new), body.changed_index);
         Some(Self {
             image: Image { state, live, snapshot, changed_index },
-            base: wal::Base {
+            base: wal::CheckpointBase {
                 covers: header.covers,
                 flushed_lsn: header.lsn,
                 terms: terms.collect(),
@@ -318,7 +318,7 @@ mod tests {
 
     /// Returns the checkpoint of a log with `appends` appends to one stream.
     fn checkpoint(appends: u32) -> Checkpoint {
-        let mut log = Log::with_orders(0);
+        let mut log = TestLog::with_orders(0);
         for _ in 0..appends {
             log.appended(op(ORDERS, 2));
         }
@@ -338,7 +338,7 @@ mod tests {
         let terms = vec![LogId { term: 0, index: 0 }, LogId { term: 1, index: 1 }];
         Checkpoint {
             image: Image { state: log.state, live: log.live, snapshot, changed_index },
-            base: wal::Base { covers, flushed_lsn: 4096 * covers.index, terms },
+            base: wal::CheckpointBase { covers, flushed_lsn: 4096 * covers.index, terms },
         }
     }
 

@@ -51,7 +51,7 @@ const BUDGET_DIVISOR: u64 = 8;
 const LATE_DIVISOR: u64 = 4;
 
 /// The components that the checkpointer uses.
-pub struct Parts {
+pub struct CheckpointerParts {
     /// The disk that holds the checkpoints.
     pub disk: Arc<dyn Disk>,
     /// The id of the cluster, which is written into each checkpoint.
@@ -72,7 +72,7 @@ pub struct Parts {
 
 /// The background task that keeps the log short.
 pub struct Checkpointer {
-    parts: Parts,
+    parts: CheckpointerParts,
     limits: Limits,
     retention: SnapshotRetention,
     /// The checkpoints on disk, oldest first.
@@ -101,7 +101,7 @@ struct LastCheckpoint {
 impl Checkpointer {
     /// Creates a checkpointer. `kept` lists the checkpoints on disk, oldest first.
     #[must_use]
-    pub fn new(parts: Parts, limits: Limits, kept: Vec<CheckpointInfo>) -> Self {
+    pub fn new(parts: CheckpointerParts, limits: Limits, kept: Vec<CheckpointInfo>) -> Self {
         // The log that was replayed at startup counts towards the next checkpoint.
         let lsn = kept.last().map_or(0, |newest| newest.flushed_lsn);
         let candidate_lsn = parts.wal.flushed_lsn();
@@ -166,7 +166,7 @@ impl Checkpointer {
 
     async fn checkpoint_if_due(&mut self) {
         let now = Instant::now();
-        let Parts { view, wal, .. } = &self.parts;
+        let CheckpointerParts { view, wal, .. } = &self.parts;
         let changed = view.changed_index();
         let published = view.snapshot().map(|snapshot| snapshot.index);
         let is_unpublished = changed > published && self.retention.candidate().is_none();
@@ -178,7 +178,7 @@ impl Checkpointer {
         let is_known = published.is_none() || self.retention.is_known();
         let wants_snapshot = self.retention.candidate().is_none()
             && ((is_known && self.deletions_wait()) || (self.is_newest_lost && self.is_leader()));
-        let since = Activity {
+        let since = LogActivity {
             log_bytes: wal.flushed_lsn().saturating_sub(self.last.lsn),
             len_bytes: self.last.len_bytes,
             age: now.duration_since(self.last.at),
@@ -215,7 +215,7 @@ impl Checkpointer {
     }
 
     async fn write(&mut self, is_candidate: bool) -> io::Result<()> {
-        let Parts { disk, cluster_id, view, wal, .. } = &self.parts;
+        let CheckpointerParts { disk, cluster_id, view, wal, .. } = &self.parts;
         let image = view.image();
         let Some(covers) = image.state.applied() else { return Ok(()) };
         if is_candidate {
@@ -275,7 +275,7 @@ impl Checkpointer {
         if !self.publishing.is_empty() || !self.publish_retry.is_ready(Instant::now()) {
             return;
         }
-        let Parts { view, wal, .. } = &self.parts;
+        let CheckpointerParts { view, wal, .. } = &self.parts;
         let Some(candidate) = self.retention.candidate() else {
             // List the snapshots after startup, and periodically to detect lost ones.
             let is_due = !self.retention.is_known()
@@ -300,14 +300,14 @@ impl Checkpointer {
 
     /// Seals the records that keep the candidate from being published.
     async fn seal_upto(&self, candidate: u64) {
-        let Parts { view, shipper, .. } = &self.parts;
+        let CheckpointerParts { view, shipper, .. } = &self.parts;
         let blocking: Vec<(StreamId, Offset)> =
             view.read(|_, live| live.unsealed_upto(candidate).collect());
         shipper.seal_all(blocking).await;
     }
 
     fn publish(&mut self, candidate: u64, complete_at: u64) {
-        let Parts { disk, cluster_id, publisher, view, shipper, wal, .. } = &self.parts;
+        let CheckpointerParts { disk, cluster_id, publisher, view, shipper, wal, .. } = &self.parts;
         let priority = shipper.usage(wal).background_priority();
         let (disk, cluster_id) = (Arc::clone(disk), *cluster_id);
         let (publisher, view) = (Arc::clone(publisher), Arc::clone(view));
@@ -421,7 +421,7 @@ pub struct Limits {
 
 /// The activity since the last checkpoint.
 #[derive(Clone, Copy, Debug)]
-struct Activity {
+struct LogActivity {
     log_bytes: u64,
     /// The size of the last checkpoint.
     len_bytes: u64,
@@ -433,7 +433,7 @@ struct Activity {
 }
 
 impl Limits {
-    fn is_due(&self, since: &Activity) -> bool {
+    fn is_due(&self, since: &LogActivity) -> bool {
         let bytes = self.log_bytes_min.max(SIZE_FACTOR * since.len_bytes);
         let bytes = bytes.min(self.wal_bytes_max / BUDGET_DIVISOR);
         since.log_bytes >= bytes || (since.is_unsaved && since.age >= self.age) || since.is_blocking
@@ -473,7 +473,7 @@ mod tests {
 
     use super::*;
     use crate::log::wal::{LogEntry, fixture};
-    use crate::state::tests::fixture::{Log, ORDERS, commit, key_stored, op, seal};
+    use crate::state::tests::fixture::{ORDERS, TestLog, commit, key_stored, op, seal};
 
     #[tokio::test]
     async fn checkpoint_waits_for_log_flush() {
@@ -488,10 +488,10 @@ mod tests {
 
     #[test]
     fn snapshot_waits_for_committed_chunks() {
-        let mut log = Log::with_orders(2);
-        let applied = |log: &Log| log.state.applied().unwrap().index;
+        let mut log = TestLog::with_orders(2);
+        let applied = |log: &TestLog| log.state.applied().unwrap().index;
         let candidate = applied(&log);
-        let complete = |log: &Log| complete_at(&log.state, &log.live, candidate);
+        let complete = |log: &TestLog| complete_at(&log.state, &log.live, candidate);
         assert_eq!(complete(&log), None);
         log.command(key_stored(ORDERS, 3));
         let intent = log.next_id().index;
@@ -508,7 +508,7 @@ mod tests {
     const LIMITS: Limits =
         Limits { log_bytes_min: 64 * MIB, age: AGE, wal_bytes_max: 8 * 1024 * MIB };
 
-    const QUIET: Activity = Activity {
+    const QUIET: LogActivity = LogActivity {
         log_bytes: 0,
         len_bytes: 0,
         age: Duration::from_secs(1 << 20),
@@ -519,22 +519,22 @@ mod tests {
     #[test]
     fn checkpoint_interval_scales_with_checkpoint_size() {
         for (len_bytes, due) in [(0, 64), (16 * MIB, 64), (17 * MIB, 68), (500 * MIB, 1024)] {
-            let at = |log_bytes| LIMITS.is_due(&Activity { log_bytes, len_bytes, ..QUIET });
+            let at = |log_bytes| LIMITS.is_due(&LogActivity { log_bytes, len_bytes, ..QUIET });
             assert_eq!([at(due * MIB - 1), at(due * MIB)], [false, true], "{len_bytes}");
         }
         let small = Limits { wal_bytes_max: 80 * MIB, ..LIMITS };
         assert!(
-            small.is_due(&Activity { log_bytes: 10 * MIB, ..QUIET }),
+            small.is_due(&LogActivity { log_bytes: 10 * MIB, ..QUIET }),
             "an eighth of the budget"
         );
     }
 
     #[test]
     fn age_triggers_checkpoint_only_after_a_change() {
-        let at = |age, is_unsaved| LIMITS.is_due(&Activity { age, is_unsaved, ..QUIET });
+        let at = |age, is_unsaved| LIMITS.is_due(&LogActivity { age, is_unsaved, ..QUIET });
         assert_eq!([at(AGE, true), at(AGE - Duration::from_millis(1), true)], [true, false]);
         assert!(!at(AGE * 100, false));
-        assert!(LIMITS.is_due(&Activity { is_blocking: true, age: Duration::ZERO, ..QUIET }));
+        assert!(LIMITS.is_due(&LogActivity { is_blocking: true, age: Duration::ZERO, ..QUIET }));
     }
 
     #[test]

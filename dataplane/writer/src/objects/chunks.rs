@@ -6,7 +6,7 @@ use std::time::Duration;
 use pyramid_protocol::Threads;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_storage::chunk::{ChunkReader, LocateError, Start, location};
+use pyramid_storage::chunk::{ChunkReader, LocateError, StartPosition, location};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};
 
@@ -75,7 +75,7 @@ impl Chunks {
         &self,
         stream: &Stream,
         chunk: ChunkRef,
-        start: Start,
+        start: StartPosition,
     ) -> Result<ChunkReader, Error> {
         let key = self.stream_key(stream).map_err(Error::Key)?;
         let (store, threads) = (Arc::clone(&self.store), self.threads);

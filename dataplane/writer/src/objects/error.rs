@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::{Damaged, chunk, object_store};
+use pyramid_storage::{DamagedError, chunk, object_store};
 use tokio::time::timeout;
 
-use crate::log::appender::Failure;
+use crate::log::appender::AppenderFailure;
 use crate::log::live;
 use crate::metrics::UploadFailure;
 use crate::objects::bucket;
 use crate::objects::retry::call_timeout;
-use crate::state::ControlRefused;
+use crate::state::ControlRefusal;
 
 /// The reason why an attempt failed. Callers retry on every variant, after a delay.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +25,7 @@ pub(super) enum Error {
     #[error("seal a chunk")]
     Seal(#[source] chunk::SealError),
     #[error("verify an object")]
-    Damaged(#[source] Damaged),
+    Damaged(#[source] DamagedError),
     #[error("access the object store")]
     Store(#[source] object_store::Error),
     #[error("claim the objects of this cluster")]
@@ -35,9 +35,9 @@ pub(super) enum Error {
     #[error("objects reappeared after they were deleted {0} times")]
     Reappeared(usize),
     #[error("commit a command to the log")]
-    Log(#[source] Failure),
+    Log(#[source] AppenderFailure),
     #[error("the log refused the command: {0:?}")]
-    Refused(ControlRefused),
+    Refused(ControlRefusal),
 }
 
 impl Error {
@@ -63,7 +63,8 @@ impl Error {
     /// Returns whether requests for other objects would fail too, because the object store is
     /// unavailable or this replica is not the leader.
     pub(super) fn affects_all(&self) -> bool {
-        self.is_overload() || matches!(self, Self::Bucket(_) | Self::Log(Failure::NotLeader))
+        self.is_overload()
+            || matches!(self, Self::Bucket(_) | Self::Log(AppenderFailure::NotLeader))
     }
 
     /// Returns whether the error persists until an administrator fixes it.

@@ -12,12 +12,12 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId, millis};
 use tokio::sync::Notify;
 
-use crate::log::appender::{AppenderHandle, Failure};
+use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::log::wal::{self, Wal};
-use crate::objects::plan::{self, Defaults};
+use crate::objects::plan::{self, ShipperSettings};
 use crate::objects::snapshot::SnapshotRetention;
 use crate::state::view::View;
-use crate::state::{ControlOutcome, ControlRefused, Deleting, State};
+use crate::state::{ControlOutcome, ControlRefusal, DeletingStream, State};
 
 /// The maximum number of open seals, not counting explicit seal requests. Each one needs space in a
 /// log that may already be full.
@@ -42,7 +42,7 @@ pub struct ShipperHandle {
     pub(super) view: Arc<View>,
     pub(super) appender: AppenderHandle,
     node_id: u64,
-    pub(super) defaults: Defaults,
+    pub(super) defaults: ShipperSettings,
     pub(super) sealed: Arc<Notify>,
     pub(super) errors: Arc<Mutex<ShipErrors>>,
     pub(super) remaining: RemainingObjects,
@@ -56,7 +56,7 @@ impl ShipperHandle {
         view: Arc<View>,
         appender: AppenderHandle,
         node_id: u64,
-        defaults: Defaults,
+        defaults: ShipperSettings,
     ) -> Self {
         Self {
             view,
@@ -132,7 +132,7 @@ impl ShipperHandle {
     /// Returns how much of the WAL budget is used or reserved, or the memory usage of the live
     /// index if that is relatively higher.
     #[must_use]
-    pub fn usage(&self, wal: &Wal) -> wal::Usage {
+    pub fn usage(&self, wal: &Wal) -> wal::WalUsage {
         let (memory_bytes, streams) =
             self.view.read(|_, live| (live.memory_bytes(), live.stream_count()));
         let to_ship = SHIPPING_LOG_BYTES * u64::try_from(streams).unwrap_or(u64::MAX >> 16);
@@ -161,7 +161,7 @@ impl ShipperHandle {
             }
             let sealed = self.seal(stream_id, upto).await;
             if let Err(error) = &sealed {
-                is_log_full.fetch_or(*error == Failure::LogFull, Ordering::Relaxed);
+                is_log_full.fetch_or(*error == AppenderFailure::LogFull, Ordering::Relaxed);
                 tracing::debug!(stream = %stream_id, %error, "seal failed, retrying later");
             }
             sealed.is_ok()
@@ -175,7 +175,7 @@ impl ShipperHandle {
     /// # Errors
     ///
     /// Fails if a seal command cannot be committed. Part of the range may be sealed by then.
-    pub async fn seal(&self, stream_id: StreamId, upto: Offset) -> Result<Offset, Failure> {
+    pub async fn seal(&self, stream_id: StreamId, upto: Offset) -> Result<Offset, AppenderFailure> {
         loop {
             let (sealed, range) = self.view.read(|state, live| {
                 let stream = state.stream(stream_id);
@@ -197,12 +197,12 @@ impl ShipperHandle {
                 Some(
                     ControlOutcome::Sealed { .. }
                     | ControlOutcome::Refused(
-                        ControlRefused::NotContiguous { .. } | ControlRefused::NotFound,
+                        ControlRefusal::NotContiguous { .. } | ControlRefusal::NotFound,
                     ),
                 ) => self.sealed.notify_one(),
                 other => {
                     tracing::error!(stream = %stream_id, outcome = ?other, "seal command was refused");
-                    return Err(Failure::Dropped);
+                    return Err(AppenderFailure::Dropped);
                 }
             }
         }
@@ -210,12 +210,12 @@ impl ShipperHandle {
 }
 
 /// Returns whether no snapshot refers to objects of the stream.
-pub(super) fn is_unreferenced(deleting: &Deleting, snapshots: &SnapshotRetention) -> bool {
+pub(super) fn is_unreferenced(deleting: &DeletingStream, snapshots: &SnapshotRetention) -> bool {
     !deleting.had_uploads || snapshots.all_at_or_after(deleting.index)
 }
 
 /// Returns whether all readers that got a chunk location have had time to fetch it.
-pub(super) fn is_due(deleting: &Deleting, running_ms: u64, wait: Duration) -> bool {
+pub(super) fn is_due(deleting: &DeletingStream, running_ms: u64, wait: Duration) -> bool {
     // Without an upload, no URL is valid and no object can still arrive.
     !deleting.had_uploads || has_elapsed(deleting.deleted_ms, running_ms, wait)
 }
@@ -237,14 +237,14 @@ pub(super) struct RemainingObjects(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 
 impl RemainingObjects {
     /// Returns at least 1 if the stream had uploads: only the log can confirm that all are gone.
-    pub(super) fn get(&self, stream_id: StreamId, deleting: &Deleting) -> u64 {
+    pub(super) fn get(&self, stream_id: StreamId, deleting: &DeletingStream) -> u64 {
         if !deleting.had_uploads {
             return 0;
         }
         self.0.lock().get(&stream_id).copied().unwrap_or(deleting.object_count).max(1)
     }
 
-    pub(super) fn decrement(&self, stream_id: StreamId, deleting: &Deleting) {
+    pub(super) fn decrement(&self, stream_id: StreamId, deleting: &DeletingStream) {
         let remaining = self.get(stream_id, deleting).saturating_sub(1);
         self.0.lock().insert(stream_id, remaining);
     }
@@ -286,8 +286,12 @@ mod tests {
     #[test]
     fn deletion_waits_for_readers_only_after_uploads() {
         let wait = Duration::from_secs(6);
-        let deleting =
-            |had_uploads| Deleting { index: 5, deleted_ms: 1_000, object_count: 0, had_uploads };
+        let deleting = |had_uploads| DeletingStream {
+            index: 5,
+            deleted_ms: 1_000,
+            object_count: 0,
+            had_uploads,
+        };
         assert!(!is_due(&deleting(true), 6_999, wait));
         assert!(is_due(&deleting(true), 7_000, wait));
         assert!(is_due(&deleting(false), 1_000, wait));
@@ -297,7 +301,7 @@ mod tests {
     fn remaining_count_stays_positive_until_log_confirms() {
         let (remaining, id) = (RemainingObjects::default(), StreamId::new(7).unwrap());
         let (object_count, had_uploads) = (2, true);
-        let deleting = Deleting { index: 5, deleted_ms: 1_000, object_count, had_uploads };
+        let deleting = DeletingStream { index: 5, deleted_ms: 1_000, object_count, had_uploads };
         assert_eq!(remaining.get(id, &deleting), 2);
         remaining.decrement(id, &deleting);
         assert_eq!(remaining.get(id, &deleting), 1);
@@ -305,9 +309,9 @@ mod tests {
         assert_eq!(remaining.get(id, &deleting), 1);
         remaining.forget(id);
         assert_eq!(remaining.get(id, &deleting), 2);
-        let deleting = Deleting { object_count: 0, ..deleting };
+        let deleting = DeletingStream { object_count: 0, ..deleting };
         assert_eq!(remaining.get(id, &deleting), 1, "an abandoned upload may have left an object");
-        assert_eq!(remaining.get(id, &Deleting { had_uploads: false, ..deleting }), 0);
+        assert_eq!(remaining.get(id, &DeletingStream { had_uploads: false, ..deleting }), 0);
     }
 
     #[test]

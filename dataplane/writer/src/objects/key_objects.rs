@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pyramid_protocol::Entropy;
 use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject};
 use pyramid_storage::object_store::{self, Condition, Object};
-use pyramid_storage::{Damaged, Keks, ObjectKey, StreamKey};
+use pyramid_storage::{DamagedError, Keks, ObjectKey, StreamKey};
 
 use crate::objects::chunks::Chunks;
 use crate::objects::error::Error;
@@ -89,5 +89,5 @@ async fn read(chunks: &Chunks, name: &ObjectKey) -> Result<Object, object_store:
 }
 
 fn damaged(name: &ObjectKey) -> Error {
-    Error::Damaged(Damaged { object: name.to_string() })
+    Error::Damaged(DamagedError { object: name.to_string() })
 }

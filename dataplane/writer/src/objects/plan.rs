@@ -10,7 +10,7 @@ use crate::state::Stream;
 use crate::state::live_index::UnsealedTail;
 
 /// The largest configurable chunk size, in record bytes. With little memory the effective limit is
-/// lower; see [`Defaults::chunk_bytes_max`].
+/// lower; see [`ShipperSettings::chunk_bytes_max`].
 pub(crate) const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
 /// How often the shipper checks for ranges to seal. A size-based seal is at most this late.
@@ -25,7 +25,7 @@ pub const CHUNK_MEMORY: u64 = 3;
 
 /// Shipper settings, including the defaults for streams that do not override them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Defaults {
+pub struct ShipperSettings {
     /// A stream is sealed when it has this many unsealed record bytes.
     pub chunk_bytes: u64,
     /// The upper limit on the chunk size of any stream. Such a chunk fits in the chunk memory.
@@ -44,7 +44,7 @@ pub struct Defaults {
 
 /// The thresholds at which one stream is sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Rule {
+pub(super) struct SealThresholds {
     /// The maximum record bytes of a chunk with more than one batch.
     pub(super) chunk_bytes: u64,
     seal_bytes: u64,
@@ -52,15 +52,15 @@ pub(super) struct Rule {
 }
 
 /// Returns the maximum record bytes of one chunk of this stream.
-pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: Defaults) -> u64 {
+pub(super) fn chunk_bytes(settings: &StreamSettings, defaults: ShipperSettings) -> u64 {
     let bytes = if settings.chunk_bytes == 0 { defaults.chunk_bytes } else { settings.chunk_bytes };
     bytes.min(defaults.chunk_bytes_max)
 }
 
-impl Rule {
+impl SealThresholds {
     pub(super) fn new(
         settings: &StreamSettings,
-        defaults: Defaults,
+        defaults: ShipperSettings,
         is_under_pressure: bool,
     ) -> Self {
         let chunk_bytes = chunk_bytes(settings, defaults);
@@ -75,17 +75,17 @@ impl Rule {
     /// Returns how much to seal now, if anything. This runs for every stream, so it must be cheap.
     /// Ages use log time: after a wall clock jump a chunk may be smaller than usual, or up to twice
     /// as old.
-    pub(super) fn due(&self, unsealed: &UnsealedTail, now_ms: u64) -> Option<Due> {
+    pub(super) fn due(&self, unsealed: &UnsealedTail, now_ms: u64) -> Option<SealExtent> {
         if now_ms.saturating_sub(unsealed.oldest_ms) >= self.seal_age_ms {
-            return Some(Due::All);
+            return Some(SealExtent::All);
         }
-        (unsealed.len_bytes >= self.seal_bytes).then_some(Due::OneChunk)
+        (unsealed.len_bytes >= self.seal_bytes).then_some(SealExtent::OneChunk)
     }
 }
 
 /// How much of a stream to seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Due {
+pub(super) enum SealExtent {
     /// Seal everything, because the oldest record has reached the age limit.
     All,
     /// Seal one chunk and leave the rest unsealed.
@@ -121,9 +121,9 @@ mod tests {
     use pyramid_protocol::pb::stored::v1::command::Command;
 
     use super::*;
-    use crate::state::tests::fixture::{Log, ORDERS, commit, id, key_stored, op, seal};
+    use crate::state::tests::fixture::{ORDERS, TestLog, commit, id, key_stored, op, seal};
 
-    const DEFAULTS: Defaults = Defaults {
+    const DEFAULTS: ShipperSettings = ShipperSettings {
         live_index_bytes_max: 1 << 20,
         chunk_bytes: 8_000,
         chunk_bytes_max: 1 << 20,
@@ -142,19 +142,20 @@ mod tests {
         is_under_pressure: bool,
         len_bytes: u64,
         now_ms: u64,
-    ) -> Option<Due> {
-        Rule::new(&settings, DEFAULTS, is_under_pressure).due(&unsealed(len_bytes), now_ms)
+    ) -> Option<SealExtent> {
+        SealThresholds::new(&settings, DEFAULTS, is_under_pressure)
+            .due(&unsealed(len_bytes), now_ms)
     }
 
     #[test]
     fn full_chunk_is_sealed_and_rest_stays_live() {
-        assert_eq!(due(StreamSettings::default(), false, 8_000, 1_000), Some(Due::OneChunk));
+        assert_eq!(due(StreamSettings::default(), false, 8_000, 1_000), Some(SealExtent::OneChunk));
         assert_eq!(due(StreamSettings::default(), false, 7_999, 1_000), None);
     }
 
     #[test]
     fn old_record_seals_everything() {
-        assert_eq!(due(StreamSettings::default(), false, 1, 1_600), Some(Due::All));
+        assert_eq!(due(StreamSettings::default(), false, 1, 1_600), Some(SealExtent::All));
         assert_eq!(due(StreamSettings::default(), false, 1, 1_599), None);
     }
 
@@ -162,16 +163,16 @@ mod tests {
     fn stream_settings_override_defaults() {
         let settings =
             StreamSettings { chunk_bytes: 100, chunk_age_ms: 50, ..StreamSettings::default() };
-        assert_eq!(due(settings, false, 100, 1_000), Some(Due::OneChunk));
+        assert_eq!(due(settings, false, 100, 1_000), Some(SealExtent::OneChunk));
         assert_eq!(due(settings, false, 99, 1_049), None);
-        assert_eq!(due(settings, false, 99, 1_050), Some(Due::All));
+        assert_eq!(due(settings, false, 99, 1_050), Some(SealExtent::All));
     }
 
     #[test]
     fn pressure_lowers_size_and_age_thresholds() {
-        assert_eq!(due(StreamSettings::default(), true, 1_000, 1_000), Some(Due::OneChunk));
+        assert_eq!(due(StreamSettings::default(), true, 1_000, 1_000), Some(SealExtent::OneChunk));
         assert_eq!(due(StreamSettings::default(), true, 999, 1_074), None);
-        assert_eq!(due(StreamSettings::default(), true, 999, 1_075), Some(Due::All));
+        assert_eq!(due(StreamSettings::default(), true, 999, 1_075), Some(SealExtent::All));
     }
 
     #[test]
@@ -185,12 +186,12 @@ mod tests {
 
     #[test]
     fn chunks_are_built_in_order_ahead_of_commits() {
-        let mut log = Log::with_orders(1);
+        let mut log = TestLog::with_orders(1);
         for _ in 1..5 {
             log.appended(op(ORDERS, 1));
         }
         log.command(key_stored(ORDERS, 3));
-        let next = |log: &Log, built: Option<u64>| {
+        let next = |log: &TestLog, built: Option<u64>| {
             next_build(log.state.stream(id(ORDERS)).unwrap(), built.map(Offset::new))
         };
         assert_eq!(next(&log, None), NextBuild::Done);

@@ -31,15 +31,15 @@ use pyramid_storage::verify::WriterView;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-pub use self::plan::{LostStream, RecoveredStream, Report};
-use self::plan::{Plan, PlanInputs};
+pub use self::plan::{LostStream, RecoveredStream, RecoveryReport};
+use self::plan::{PlanInputs, RecoveryPlan};
 pub use self::scan::UnreadableSnapshot;
 use self::scan::{Scanner, Snapshots};
-pub use self::types::{Error, Options, Phase, Progress, Source};
-use crate::log::data_dir::{self, Contents, DataDir, Identity};
+pub use self::types::{Error, Options, Phase, RecoveryProgress, RecoverySource};
+use crate::log::data_dir::{self, DataDir, DataDirState, Identity};
 use crate::log::disk::Disk;
 use crate::log::wal;
-use crate::objects::bucket::claim::{ClaimState, Conflict, Id, Step};
+use crate::objects::bucket::claim::{ClaimState, ClaimStep, Conflict, RandomId};
 use crate::objects::bucket::{
     self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_VALID_FOR, FileVersion,
 };
@@ -67,7 +67,7 @@ pub struct Recovery {
     chunks: Chunks,
     entropy: Arc<dyn Entropy>,
     options: Options,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<RecoveryProgress>,
     scanner: Scanner,
     /// The id of a KEK that has successfully decrypted an object.
     verified_kek: String,
@@ -82,11 +82,11 @@ impl Recovery {
     ///
     /// Fails if the bucket is unreachable, empty, lacks `cluster.json`, or needs other keys.
     pub async fn open(
-        source: Source,
+        source: RecoverySource,
         options: Options,
-        progress: watch::Sender<Progress>,
+        progress: watch::Sender<RecoveryProgress>,
     ) -> Result<Self, Error> {
-        let Source { store, names, keks, entropy, threads } = source;
+        let RecoverySource { store, names, keks, entropy, threads } = source;
         let chunks = Chunks {
             store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
             names,
@@ -118,7 +118,7 @@ impl Recovery {
     /// # Errors
     ///
     /// Fails if the objects cannot be read or decrypted, or contradict each other.
-    pub async fn plan(&self) -> Result<(Report, WriterView), Error> {
+    pub async fn plan(&self) -> Result<(RecoveryReport, WriterView), Error> {
         let epoch = self.read_file().await?.map_or(0, |(file, _)| file.epoch).max(self.epoch_max);
         let fence = Fence { incarnation: self.generate(), epoch: epoch.saturating_add(1) };
         let (plan, snapshots) = self.read(&fence, self.identity(&fence)).await?;
@@ -131,8 +131,12 @@ impl Recovery {
     /// # Errors
     ///
     /// See [`Error`]. After an error the directory is still empty, and the recovery can be retried.
-    pub async fn run(self, directory: &mut DataDir, wal: &wal::Config) -> Result<Report, Error> {
-        if let Contents::Member(Identity { node_id, .. }) = directory.contents() {
+    pub async fn run(
+        self,
+        directory: &mut DataDir,
+        wal: &wal::Config,
+    ) -> Result<RecoveryReport, Error> {
+        if let DataDirState::Member(Identity { node_id, .. }) = directory.contents() {
             return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }));
         }
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
@@ -158,7 +162,11 @@ impl Recovery {
     }
 
     /// Scans the bucket and plans the new State. Lists again if objects are missing.
-    async fn read(&self, fence: &Fence, identity: Identity) -> Result<(Plan, Snapshots), Error> {
+    async fn read(
+        &self,
+        fence: &Fence,
+        identity: Identity,
+    ) -> Result<(RecoveryPlan, Snapshots), Error> {
         let snapshots = self.scanner.snapshots(Some(&self.verified_kek)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
         let keks = self.chunks.keks.current();
@@ -209,16 +217,19 @@ impl Recovery {
             changed_index: Some(covers.index),
             ..Image::default()
         };
-        Ok(Checkpoint { image, base: wal::Base { covers, flushed_lsn: 0, terms: Vec::new() } })
+        Ok(Checkpoint {
+            image,
+            base: wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() },
+        })
     }
 
     fn set_phase(&self, phase: Phase) {
-        self.progress.send_replace(Progress { phase, done: 0, total: 0 });
+        self.progress.send_replace(RecoveryProgress { phase, done: 0, total: 0 });
     }
 }
 
-fn to_report(plan: Plan, snapshots: Snapshots) -> Report {
-    Report {
+fn to_report(plan: RecoveryPlan, snapshots: Snapshots) -> RecoveryReport {
+    RecoveryReport {
         epoch: plan.state.epoch(),
         snapshot: snapshots.newest.map(|newest| newest.key),
         unreadable_snapshots: snapshots.unreadable,
@@ -236,7 +247,7 @@ const READS_MAX: u32 = 10;
 /// The new owner of the objects.
 #[derive(Clone, Copy, Debug)]
 struct Fence {
-    incarnation: Id,
+    incarnation: RandomId,
     epoch: u32,
 }
 
@@ -245,7 +256,7 @@ impl Recovery {
     /// unless the administrator passed `--take-over`.
     async fn fence(&self) -> Result<Fence, Error> {
         let (place, incarnation) = (self.generate(), self.generate());
-        let (mut first, mut challenge, mut may_run) = (None, None::<(Id, Instant)>, false);
+        let (mut first, mut challenge, mut may_run) = (None, None::<(RandomId, Instant)>, false);
         self.set_phase(Phase::Claiming);
         loop {
             let started = Instant::now();
@@ -264,7 +275,7 @@ impl Recovery {
                 return Ok(Fence { incarnation, epoch: own.epoch });
             }
             if *first.get_or_insert(held_by) != held_by {
-                return Err(self.overtaken());
+                return Err(self.superseded_error());
             }
             let claim_state = ClaimState {
                 place,
@@ -276,17 +287,22 @@ impl Recovery {
                     .map(|(id, since)| (id, started.saturating_duration_since(since))),
             };
             match claim_state.next_step(file) {
-                Ok(Step::Challenge) => {
+                Ok(ClaimStep::Challenge) => {
                     if let Some((file, version)) = found {
                         let challenger = Some(self.generate());
                         self.write(&ClusterFile { challenger, ..file }, Some(&version)).await?;
                     }
                 }
-                Ok(Step::Wait(open)) => {
+                Ok(ClaimStep::Wait(open)) => {
                     challenge.get_or_insert_with(|| (open, Instant::now()));
                     sleep(CHALLENGE_POLL_INTERVAL).await;
                 }
-                Ok(Step::Generate { .. } | Step::Write(_) | Step::Confirm(_) | Step::Done) => {
+                Ok(
+                    ClaimStep::Generate { .. }
+                    | ClaimStep::Write(_)
+                    | ClaimStep::Confirm(_)
+                    | ClaimStep::Done,
+                ) => {
                     may_run =
                         self.options.take_over && file.is_some_and(|file| file.holder.running);
                     let epoch =
@@ -312,11 +328,11 @@ impl Recovery {
     async fn check(&self, fence: &Fence) -> Result<(), Error> {
         match self.read_file().await? {
             Some((file, _)) if file.incarnation == fence.incarnation => Ok(()),
-            Some(_) | None => Err(self.overtaken()),
+            Some(_) | None => Err(self.superseded_error()),
         }
     }
 
-    fn overtaken(&self) -> Error {
+    fn superseded_error(&self) -> Error {
         Error::Overtaken { key: self.chunks.names.cluster_file() }
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pyramid_protocol::{Backoff, Entropy};
-use pyramid_storage::object_store::{self, Listed};
+use pyramid_storage::object_store::{self, ListedObject};
 use pyramid_storage::{ObjectKey, ObjectStore};
 use tokio::time::Instant;
 
@@ -35,20 +35,20 @@ pub(crate) fn retry_delay(
 }
 
 /// The objects under a prefix, listed page by page in key order.
-pub(crate) struct Pages<'a> {
+pub(crate) struct ListPaginator<'a> {
     store: &'a dyn ObjectStore,
     prefix: &'a str,
     after: Option<ObjectKey>,
     is_done: bool,
 }
 
-impl<'a> Pages<'a> {
+impl<'a> ListPaginator<'a> {
     pub(crate) fn new(store: &'a dyn ObjectStore, prefix: &'a str) -> Self {
         Self { store, prefix, after: None, is_done: false }
     }
 
     /// Lists the next page. Returns `None` after the last one.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<Listed>>, object_store::Error> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<ListedObject>>, object_store::Error> {
         if self.is_done {
             return Ok(None);
         }

@@ -27,7 +27,7 @@ pub use crate::objects::handle::ShipperHandle;
 use crate::objects::handle::{is_due, is_unreferenced};
 pub(crate) use crate::objects::plan::CHUNK_BYTES_MAX;
 use crate::objects::plan::{self, TICK};
-pub use crate::objects::plan::{CHUNK_MEMORY, Defaults};
+pub use crate::objects::plan::{CHUNK_MEMORY, ShipperSettings};
 use crate::objects::retry::LogLimiter;
 use crate::objects::upkeep::{Cleaner, Deleter};
 use crate::objects::upload::{ChunkMemory, UploadSlots, Uploader};
@@ -146,7 +146,7 @@ impl Shipper {
         if status == std::mem::replace(&mut self.logged_usage, status) {
             return;
         }
-        let wal::Usage { used_bytes, max_bytes, is_disk_full } = usage;
+        let wal::WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
         match status {
             (_, true) => tracing::error!(
                 used_bytes,
@@ -173,10 +173,10 @@ impl Shipper {
             live.all_unsealed()
                 .filter_map(|(id, unsealed)| {
                     let settings = &state.stream(id)?.settings;
-                    let rule = plan::Rule::new(settings, self.handle.defaults, pressure);
+                    let rule = plan::SealThresholds::new(settings, self.handle.defaults, pressure);
                     match rule.due(&unsealed, now_ms)? {
-                        plan::Due::All => Some((id, unsealed.next)),
-                        plan::Due::OneChunk => {
+                        plan::SealExtent::All => Some((id, unsealed.next)),
+                        plan::SealExtent::OneChunk => {
                             Some((id, live.seal_range(id, rule.chunk_bytes)?.next))
                         }
                     }

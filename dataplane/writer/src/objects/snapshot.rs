@@ -22,13 +22,13 @@ use pyramid_storage::{ObjectKey, ObjectStore, key_object};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
-use crate::log::appender::{AppenderHandle, Failure};
+use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::objects::bucket::{self, Bucket};
 use crate::objects::checkpoint;
 use crate::objects::chunks::Chunks;
-use crate::objects::retry::{Pages, call_timeout};
+use crate::objects::retry::{ListPaginator, call_timeout};
 use crate::state::entry::LogId;
-use crate::state::{ControlRefused, State};
+use crate::state::{ControlRefusal, State};
 
 /// The number of snapshots retained in the object store.
 const RETAINED: usize = 3;
@@ -74,10 +74,10 @@ pub enum Error {
     },
     /// The command was not committed. This replica may have lost leadership.
     #[error("commit a command to the log")]
-    Log(#[source] Failure),
+    Log(#[source] AppenderFailure),
     /// Another leader has published a newer snapshot.
     #[error("the log refused the snapshot: {0:?}")]
-    Refused(ControlRefused),
+    Refused(ControlRefusal),
 }
 
 impl Error {
@@ -277,7 +277,7 @@ fn is_obsolete(
 /// Lists all snapshots in the store, oldest first.
 async fn list(chunks: &Chunks) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
     let prefix = chunks.names.snapshots_prefix();
-    let (mut found, mut pages) = (Vec::new(), Pages::new(&*chunks.store, &prefix));
+    let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
     while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {
         found.extend(page.into_iter().filter_map(|object| {
             let name = chunks.names.parse_snapshot(&object.key)?;
@@ -343,7 +343,10 @@ mod tests {
 
     /// Returns the oldest retained index and the retained `(index, r)` pairs. The last applied
     /// entry is 9.
-    fn kept(stored_name: &[(u64, u64)], newest: (u64, u64)) -> (u64, Vec<(u64, u64)>) {
+    fn retained_snapshots(
+        stored_name: &[(u64, u64)],
+        newest: (u64, u64),
+    ) -> (u64, Vec<(u64, u64)>) {
         let name = |(index, r)| SnapshotName { epoch: 1, index, term: 1, r };
         let names: Vec<_> = stored_name.iter().copied().map(name).collect();
         let (index, r) = newest;
@@ -355,16 +358,16 @@ mod tests {
 
     #[test]
     fn newest_three_are_kept_despite_failed_attempts() {
-        assert_eq!(kept(&[(5, 1)], (5, 1)), (5, vec![(5, 1)]));
+        assert_eq!(retained_snapshots(&[(5, 1)], (5, 1)), (5, vec![(5, 1)]));
         let four = [(5, 1), (6, 1), (7, 1), (8, 1)];
-        assert_eq!(kept(&four, (8, 1)), (6, four[1..].to_vec()));
+        assert_eq!(retained_snapshots(&four, (8, 1)), (6, four[1..].to_vec()));
         // Unreferenced duplicates of the newest snapshot are deleted and displace no others.
         let left = [(5, 1), (6, 1), (6, 9), (8, 0), (8, 1), (8, 2), (8, 3)];
-        assert_eq!(kept(&left, (8, 1)), (5, vec![(5, 1), (6, 1), (6, 9), (8, 1)]));
+        assert_eq!(retained_snapshots(&left, (8, 1)), (5, vec![(5, 1), (6, 1), (6, 9), (8, 1)]));
         // A newer snapshot may be about to be committed.
-        assert_eq!(kept(&[(5, 1), (6, 1), (7, 1), (9, 1)], (7, 1)).1.len(), 4);
+        assert_eq!(retained_snapshots(&[(5, 1), (6, 1), (7, 1), (9, 1)], (7, 1)).1.len(), 4);
         // This log cannot have produced a snapshot that is newer than its last entry.
-        assert_eq!(kept(&[(5, 1), (10, 1)], (5, 1)), (5, vec![(5, 1)]));
+        assert_eq!(retained_snapshots(&[(5, 1), (10, 1)], (5, 1)), (5, vec![(5, 1)]));
     }
 
     #[test]

@@ -25,12 +25,12 @@ use pyramid_storage::{ObjectKey, ObjectNames, object_store};
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::delete::Deleter;
-use crate::log::appender::Failure;
+use crate::log::appender::AppenderFailure;
 use crate::log::wal::Wal;
 use crate::objects::error::Error;
 use crate::objects::handle::{ShipperHandle, has_elapsed};
-use crate::objects::retry::{LogLimiter, Pages};
-use crate::state::{ControlRefused, State, Stream};
+use crate::objects::retry::{ListPaginator, LogLimiter};
+use crate::state::{ControlRefusal, State, Stream};
 
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -164,7 +164,7 @@ impl Cleaner {
         for stream_id in due {
             let retain = Command::Retain(stored::Retain { stream_id: stream_id.get() });
             let trimmed = self.commit(retain).await;
-            if matches!(trimmed, Err(Error::Log(Failure::LogFull))) {
+            if matches!(trimmed, Err(Error::Log(AppenderFailure::LogFull))) {
                 // The log reserves its remaining space for shipping and deleting chunks.
                 break;
             }
@@ -223,7 +223,7 @@ impl Cleaner {
     /// Commits a command for a stream that may have been deleted concurrently.
     async fn commit(&self, command: Command) -> Result<(), Error> {
         match self.deleter.commit(command).await {
-            Ok(()) | Err(Error::Refused(ControlRefused::NotFound)) => Ok(()),
+            Ok(()) | Err(Error::Refused(ControlRefusal::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -235,7 +235,7 @@ impl Cleaner {
         let mut with_key = HashSet::new();
         let mut unlisted = self.handle.view.read(|state, _| UnlistedChunks::new(state));
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
-            let mut pages = Pages::new(&*self.deleter.chunks.store, &prefix);
+            let mut pages = ListPaginator::new(&*self.deleter.chunks.store, &prefix);
             while let Some(keys) = Deleter::next_keys(&mut pages).await? {
                 // State is read after the listing, so its verdict holds for every listed object.
                 self.handle.view.read(|state, _| {
@@ -388,7 +388,7 @@ impl Cleaner {
         let rewrap = stored::RewrapStreamKey { stream_id, wrapped_key, key_object_r };
         match self.commit(Command::RewrapStreamKey(rewrap)).await {
             // The first key object was stored concurrently. The next round retries.
-            Err(Error::Refused(ControlRefused::OtherKeyObject)) => Ok(()),
+            Err(Error::Refused(ControlRefusal::OtherKeyObject)) => Ok(()),
             result => result,
         }
     }

@@ -40,7 +40,7 @@ use crate::objects::handle::ShipperHandle;
 use crate::objects::key_objects;
 use crate::objects::plan::{self, NextBuild, TICK};
 use crate::objects::retry::{LogLimiter, retry_delay};
-use crate::state::{ControlRefused, Stream};
+use crate::state::{ControlRefusal, Stream};
 
 /// The backoff between upload attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
@@ -299,7 +299,7 @@ impl Uploader {
         let command = Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id });
         match self.command(command).await {
             // The stream was deleted concurrently, which the next lookup notices.
-            Ok(()) | Err(Error::Refused(ControlRefused::NotFound)) => Ok(()),
+            Ok(()) | Err(Error::Refused(ControlRefusal::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -409,7 +409,7 @@ impl Uploader {
                 Ok(())
             }
             // Another leader was faster, or the stream was deleted. The object is now an orphan.
-            Err(Error::Refused(ControlRefused::IntentClosed | ControlRefused::NotFound)) => Ok(()),
+            Err(Error::Refused(ControlRefusal::IntentClosed | ControlRefusal::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }
     }

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use crate::log::raft::Consensus;
 use crate::member::attachments::Pusher;
 use crate::member::{Member, Phase};
-use crate::memory::Share;
-use crate::ops::health::Vitals;
+use crate::memory::MemoryShare;
+use crate::ops::health::HealthSampler;
 use crate::state::live_index::LiveIndex;
 use crate::state::{State, Stream};
 
@@ -34,7 +34,7 @@ const PRODUCER_BYTES: usize = 1_500;
 /// Collects the gauges of a replica.
 pub(crate) struct ReplicaCollector {
     pub(crate) phase: watch::Receiver<Phase>,
-    pub(crate) vitals: Arc<Vitals>,
+    pub(crate) vitals: Arc<HealthSampler>,
 }
 
 /// The values that are read under the state lock.
@@ -147,8 +147,8 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
 fn write_memory(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     let in_flight = member.map(|member| member.admission.in_flight_bytes());
     let share = |share| member.map(|member| member.memory.clients.used_bytes(share));
-    let calls = share(Share::Calls);
-    let reads = share(Share::Reads).zip(share(Share::Responses));
+    let calls = share(MemoryShare::Calls);
+    let reads = share(MemoryShare::Reads).zip(share(MemoryShare::Responses));
     gauges! { scrape;
         "in_flight" in Bytes = in_flight.map(|(used, _)| count(used)),
             "Size of the appends that are waiting for a response";
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     /// Returns a lag of one record for each pod.
-    fn crowd(pods: &[String]) -> Vec<LagEntry<'_>> {
+    fn lags_for_pods(pods: &[String]) -> Vec<LagEntry<'_>> {
         pods.iter().map(|pod| (("crowd", "s", pod.as_str()), 1)).collect()
     }
 
@@ -367,12 +367,12 @@ mod tests {
         let of_crowd = |count| pods.iter().take(count).map(|pod| series(("crowd", pod, 1)));
         let full = u64::try_from(SERIES_MAX).unwrap();
 
-        let lags = Lags::of(crowd(&pods));
+        let lags = Lags::of(lags_for_pods(&pods));
         let expected =
             Lags { largest: of_crowd(SERIES_MAX).collect(), records: full, max_records: 1 };
         assert_eq!(lags, expected, "all series must fit");
 
-        let mut all = crowd(&pods);
+        let mut all = lags_for_pods(&pods);
         all.extend([(("late", "s", "p"), 7), (("prompt", "s", "p"), 0)]);
         let mut largest = vec![series(("late", "p", 7))];
         largest.extend(of_crowd(SERIES_MAX - 1));

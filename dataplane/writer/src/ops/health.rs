@@ -1,4 +1,4 @@
-//! The startup, liveness and readiness probes. [`Vitals`] samples the inputs, and pure functions
+//! The startup, liveness and readiness probes. [`HealthSampler`] samples the inputs, and pure functions
 //! evaluate them.
 //!
 //! A replica that replays its log for an hour is not restarted, but a hung one is. Problems that a
@@ -28,7 +28,7 @@ const APPLY_LAG_MAX: u64 = 10_000;
 
 /// The lifecycle stage of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum LifecycleStage {
     /// The replica is waiting to be bootstrapped.
     Empty,
     /// The replica is reading or applying its log.
@@ -41,8 +41,8 @@ enum Stage {
 
 /// The inputs of the probes at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Sample {
-    stage: Stage,
+struct HealthSample {
+    stage: LifecycleStage,
     /// How long the replay has made no progress. The next three fields are the equivalents for the
     /// runtime and the two threads, with `None` for a thread that has not started.
     recovery_stall: Duration,
@@ -56,29 +56,34 @@ struct Sample {
     apply_lag: u64,
 }
 
-fn started(sample: &Sample) -> ProbeResult {
+fn started(sample: &HealthSample) -> ProbeResult {
     match sample.stage {
-        Stage::Recovering => check_progress("the log replay", sample.recovery_stall),
-        Stage::Empty | Stage::Recovered | Stage::Serving | Stage::Stopping => Ok(()),
+        LifecycleStage::Recovering => check_progress("the log replay", sample.recovery_stall),
+        LifecycleStage::Empty
+        | LifecycleStage::Recovered
+        | LifecycleStage::Serving
+        | LifecycleStage::Stopping => Ok(()),
     }
 }
 
-fn alive(sample: &Sample) -> ProbeResult {
+fn alive(sample: &HealthSample) -> ProbeResult {
     check_progress("the runtime", sample.runtime_stall)?;
     check_progress("the Raft thread", sample.raft_stall.unwrap_or_default())?;
     check_progress("the WAL thread", sample.disk_stall.unwrap_or_default())
 }
 
-fn ready(sample: &Sample) -> ProbeResult {
+fn ready(sample: &HealthSample) -> ProbeResult {
     match sample.stage {
-        Stage::Empty => Err("waiting for Admin.Bootstrap; the replica has no data".to_owned()),
-        Stage::Recovering => Err("replaying the log".to_owned()),
-        Stage::Recovered if sample.leader_lost == Some(Duration::ZERO) => {
+        LifecycleStage::Empty => {
+            Err("waiting for Admin.Bootstrap; the replica has no data".to_owned())
+        }
+        LifecycleStage::Recovering => Err("replaying the log".to_owned()),
+        LifecycleStage::Recovered if sample.leader_lost == Some(Duration::ZERO) => {
             Err("checking that no other Writer uses its objects".to_owned())
         }
-        Stage::Recovered => Err("waiting for a leader".to_owned()),
-        Stage::Stopping => Err("shutting down".to_owned()),
-        Stage::Serving => match sample.leader_lost {
+        LifecycleStage::Recovered => Err("waiting for a leader".to_owned()),
+        LifecycleStage::Stopping => Err("shutting down".to_owned()),
+        LifecycleStage::Serving => match sample.leader_lost {
             Some(lost) if lost <= LEADER_LOSS_MAX && sample.apply_lag <= APPLY_LAG_MAX => Ok(()),
             Some(lost) if lost <= LEADER_LOSS_MAX => {
                 Err(format!("lagging by {} entries", sample.apply_lag))
@@ -90,7 +95,7 @@ fn ready(sample: &Sample) -> ProbeResult {
 }
 
 /// Collects the inputs of a replica's probes.
-pub(crate) struct Vitals {
+pub(crate) struct HealthSampler {
     phase: watch::Receiver<Phase>,
     shutdown: CancellationToken,
     /// Beats on every disk read.
@@ -128,7 +133,7 @@ struct OpenLog {
     disk: Heartbeat,
 }
 
-impl Vitals {
+impl HealthSampler {
     pub(crate) fn new(phase: watch::Receiver<Phase>, shutdown: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             phase,
@@ -184,21 +189,21 @@ impl Vitals {
         self.raft.get().map(|(consensus, _)| consensus)
     }
 
-    fn sample(&self) -> Sample {
+    fn sample(&self) -> HealthSample {
         let opened = self.opened.get();
         let applied = self.applied();
         let consensus = self.consensus();
         let committed = consensus.and_then(Consensus::committed);
         let is_applied = opened.is_some_and(|opened| opened.committed <= applied);
         let stage = match &*self.phase.borrow() {
-            _ if self.shutdown.is_cancelled() => Stage::Stopping,
-            Phase::Empty => Stage::Empty,
-            Phase::Starting(_) if is_applied => Stage::Recovered,
-            Phase::Starting(_) => Stage::Recovering,
-            Phase::Serving(_) => Stage::Serving,
+            _ if self.shutdown.is_cancelled() => LifecycleStage::Stopping,
+            Phase::Empty => LifecycleStage::Empty,
+            Phase::Starting(_) if is_applied => LifecycleStage::Recovered,
+            Phase::Starting(_) => LifecycleStage::Recovering,
+            Phase::Serving(_) => LifecycleStage::Serving,
         };
         let knows_leader = consensus.is_some_and(|consensus| consensus.leader().is_some());
-        Sample {
+        HealthSample {
             stage,
             // Either a disk read or an applied entry counts as progress, since entries may be
             // cached.
@@ -214,7 +219,7 @@ impl Vitals {
     }
 }
 
-impl Health for Vitals {
+impl Health for HealthSampler {
     fn started(&self) -> ProbeResult {
         started(&self.sample())
     }
@@ -237,8 +242,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// A healthy leader on which nothing has stalled.
-    const HEALTHY: Sample = Sample {
-        stage: Stage::Serving,
+    const HEALTHY: HealthSample = HealthSample {
+        stage: LifecycleStage::Serving,
         recovery_stall: Duration::ZERO,
         runtime_stall: Duration::ZERO,
         raft_stall: Some(Duration::ZERO),
@@ -248,30 +253,32 @@ mod tests {
     };
 
     /// A replica with only problems that a restart cannot fix.
-    const LEADERLESS: Sample = Sample { leader_lost: None, apply_lag: u64::MAX, ..HEALTHY };
+    const LEADERLESS: HealthSample =
+        HealthSample { leader_lost: None, apply_lag: u64::MAX, ..HEALTHY };
 
-    fn probes(sample: Sample) -> [bool; 3] {
+    fn probes(sample: HealthSample) -> [bool; 3] {
         [started(&sample).is_ok(), alive(&sample).is_ok(), ready(&sample).is_ok()]
     }
 
     #[test]
     fn probe_results_follow_the_stage() {
         let table = [
-            (Stage::Empty, [true, true, false]),
-            (Stage::Recovering, [true, true, false]),
-            (Stage::Recovered, [true, true, false]),
-            (Stage::Serving, [true, true, true]),
-            (Stage::Stopping, [true, true, false]),
+            (LifecycleStage::Empty, [true, true, false]),
+            (LifecycleStage::Recovering, [true, true, false]),
+            (LifecycleStage::Recovered, [true, true, false]),
+            (LifecycleStage::Serving, [true, true, true]),
+            (LifecycleStage::Stopping, [true, true, false]),
         ];
         for (stage, expected) in table {
-            assert_eq!(probes(Sample { stage, ..HEALTHY }), expected, "{stage:?}");
+            assert_eq!(probes(HealthSample { stage, ..HEALTHY }), expected, "{stage:?}");
         }
     }
 
     #[test]
     fn readiness_names_the_leader_or_the_object_store() {
-        let waits =
-            |leader_lost| ready(&Sample { stage: Stage::Recovered, leader_lost, ..HEALTHY });
+        let waits = |leader_lost| {
+            ready(&HealthSample { stage: LifecycleStage::Recovered, leader_lost, ..HEALTHY })
+        };
         let leader = Err("waiting for a leader".to_owned());
         assert_eq!([None, Some(SECOND)].map(waits), [leader.clone(), leader]);
         let objects = waits(Some(Duration::ZERO)).unwrap_err();
@@ -280,11 +287,17 @@ mod tests {
 
     #[test]
     fn startup_probe_fails_only_for_a_stalled_replay() {
-        let stalled = |stage, recovery_stall| started(&Sample { stage, recovery_stall, ..HEALTHY });
-        assert_eq!(stalled(Stage::Recovering, STALL_TIMEOUT), Ok(()));
+        let stalled =
+            |stage, recovery_stall| started(&HealthSample { stage, recovery_stall, ..HEALTHY });
+        assert_eq!(stalled(LifecycleStage::Recovering, STALL_TIMEOUT), Ok(()));
         let expected = Err("the log replay has made no progress for 61 s".to_owned());
-        assert_eq!(stalled(Stage::Recovering, STALL_TIMEOUT + SECOND), expected);
-        for stage in [Stage::Empty, Stage::Recovered, Stage::Serving, Stage::Stopping] {
+        assert_eq!(stalled(LifecycleStage::Recovering, STALL_TIMEOUT + SECOND), expected);
+        for stage in [
+            LifecycleStage::Empty,
+            LifecycleStage::Recovered,
+            LifecycleStage::Serving,
+            LifecycleStage::Stopping,
+        ] {
             assert_eq!(stalled(stage, STALL_TIMEOUT + SECOND), Ok(()), "{stage:?}");
         }
     }
@@ -293,33 +306,33 @@ mod tests {
     fn stalled_thread_fails_the_liveness_probe() {
         let late = STALL_TIMEOUT + SECOND;
         let parts = [
-            ("the runtime", Sample { runtime_stall: late, ..HEALTHY }),
-            ("the Raft thread", Sample { raft_stall: Some(late), ..HEALTHY }),
-            ("the WAL thread", Sample { disk_stall: Some(late), ..HEALTHY }),
+            ("the runtime", HealthSample { runtime_stall: late, ..HEALTHY }),
+            ("the Raft thread", HealthSample { raft_stall: Some(late), ..HEALTHY }),
+            ("the WAL thread", HealthSample { disk_stall: Some(late), ..HEALTHY }),
         ];
         for (part, sample) in parts {
             assert_eq!(alive(&sample), Err(format!("{part} has made no progress for 61 s")));
         }
-        let at_limit = Sample {
+        let at_limit = HealthSample {
             runtime_stall: STALL_TIMEOUT,
             raft_stall: Some(STALL_TIMEOUT),
             disk_stall: Some(STALL_TIMEOUT),
             ..HEALTHY
         };
         assert_eq!(alive(&at_limit), Ok(()));
-        assert_eq!(alive(&Sample { raft_stall: None, disk_stall: None, ..HEALTHY }), Ok(()));
+        assert_eq!(alive(&HealthSample { raft_stall: None, disk_stall: None, ..HEALTHY }), Ok(()));
     }
 
     #[test]
     fn missing_leader_does_not_fail_the_liveness_probe() {
         assert_eq!(probes(LEADERLESS), [true, true, false]);
-        let replays = Sample { stage: Stage::Recovering, ..LEADERLESS };
+        let replays = HealthSample { stage: LifecycleStage::Recovering, ..LEADERLESS };
         assert_eq!(probes(replays), [true, true, false]);
     }
 
     #[test]
     fn replica_stays_ready_for_ten_seconds_without_a_leader() {
-        let lost = |leader_lost| ready(&Sample { leader_lost, ..HEALTHY });
+        let lost = |leader_lost| ready(&HealthSample { leader_lost, ..HEALTHY });
         assert_eq!(lost(Some(LEADER_LOSS_MAX)), Ok(()));
         let expected = Err("no leader for 11 s".to_owned());
         assert_eq!(lost(Some(LEADER_LOSS_MAX + SECOND)), expected);
@@ -328,7 +341,7 @@ mod tests {
 
     #[test]
     fn apply_lag_above_ten_thousand_fails_readiness() {
-        let apply_lag = |apply_lag| ready(&Sample { apply_lag, ..HEALTHY });
+        let apply_lag = |apply_lag| ready(&HealthSample { apply_lag, ..HEALTHY });
         assert_eq!(apply_lag(10_000), Ok(()));
         assert_eq!(apply_lag(10_001), Err("lagging by 10001 entries".to_owned()));
     }

@@ -30,10 +30,10 @@ pub enum Error {
         "the write-ahead log stopped; no unflushed data was acknowledged; fix the cause and \
          restart"
     )]
-    Log(#[source] wal::Fatal),
+    Log(#[source] wal::FatalError),
     /// The objects belong to another Writer, or are newer than the volume.
     #[error("use the object store")]
-    Bucket(#[source] bucket::Stop),
+    Bucket(#[source] bucket::StopReason),
     /// Raft stopped unexpectedly.
     #[error("raft stopped: {0}")]
     Raft(String),
@@ -70,14 +70,14 @@ impl Error {
                 wal::OpenError::OtherReplica { .. } => 76,
                 wal::OpenError::SegmentBytes { .. } | wal::OpenError::Unsupported { .. } => 78,
             },
-            Self::Log(wal::Fatal::Io { .. }) => 74,
-            Self::Log(wal::Fatal::BudgetExhausted { .. }) => 78,
+            Self::Log(wal::FatalError::Io { .. }) => 74,
+            Self::Log(wal::FatalError::BudgetExhausted { .. }) => 78,
             Self::Bucket(stop) => match stop {
-                bucket::Stop::Superseded { .. }
-                | bucket::Stop::Recovered { .. }
-                | bucket::Stop::RolledBack { .. }
-                | bucket::Stop::OtherVolume { .. } => 75,
-                bucket::Stop::OtherWriter { .. } => 76,
+                bucket::StopReason::Superseded { .. }
+                | bucket::StopReason::Recovered { .. }
+                | bucket::StopReason::RolledBack { .. }
+                | bucket::StopReason::OtherVolume { .. } => 75,
+                bucket::StopReason::OtherWriter { .. } => 76,
             },
             Self::Raft(_) | Self::Serve(_) | Self::ServerPanic(_) => 70,
         }

@@ -32,7 +32,7 @@ use crate::objects::keks::SharedKeks;
 use crate::objects::shared_volume::SharedVolume;
 use crate::objects::shipper::{Shipper, ShipperHandle};
 use crate::objects::snapshot::Publisher;
-use crate::ops::health::Vitals;
+use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::state::view::View;
 
@@ -49,7 +49,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 const SIMULATED_FLUSH_TIME: Duration = Duration::from_millis(1);
 
 /// The dependencies from which a member is built.
-pub(super) struct Parts {
+pub(super) struct MemberParts {
     pub(super) config: Config,
     pub(super) wal: wal::Config,
     /// See [`crate::log::disk::Lock::location`].
@@ -61,7 +61,7 @@ pub(super) struct Parts {
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) threads: Threads,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) vitals: Arc<Vitals>,
+    pub(super) vitals: Arc<HealthSampler>,
     pub(super) memory: Memory,
 }
 
@@ -70,7 +70,7 @@ struct LoadedData {
     /// The checkpoints on disk. The state starts from the newest one.
     checkpoints: checkpoint::CheckpointScan,
     wal: Wal,
-    opened: wal::Opened,
+    opened: wal::InitialState,
     /// The task that runs the WAL driver, if it has no thread.
     wal_task: JoinSet<()>,
 }
@@ -121,7 +121,7 @@ async fn load(
 /// Starts Raft on its thread, and writes the initial membership if the log is new.
 async fn start_raft(
     thread: &RaftThread,
-    parts: &Parts,
+    parts: &MemberParts,
     wal: Wal,
     view: &Arc<View>,
     identity: Identity,
@@ -137,8 +137,8 @@ async fn start_raft(
 }
 
 /// Builds the accessor for this cluster's objects.
-fn chunks(parts: &Parts, identity: Identity, wal: &Wal) -> Result<Chunks, Error> {
-    let Parts { config, disk, store, keks, threads, .. } = parts;
+fn chunks(parts: &MemberParts, identity: Identity, wal: &Wal) -> Result<Chunks, Error> {
+    let MemberParts { config, disk, store, keks, threads, .. } = parts;
     let names = ObjectNames::new(&config.object_prefix, ClusterId::new(identity.cluster_id))
         .map_err(settings("--object-prefix"))?;
     let store = SharedVolume {
@@ -158,7 +158,7 @@ fn chunks(parts: &Parts, identity: Identity, wal: &Wal) -> Result<Chunks, Error>
 
 /// Describes this process for claiming the bucket. The lock location is hashed because
 /// `cluster.json` is not encrypted.
-fn claimant(parts: &Parts, identity: Identity, opened_at: Option<u64>) -> Claimant {
+fn claimant(parts: &MemberParts, identity: Identity, opened_at: Option<u64>) -> Claimant {
     let place = [identity.disk_id.as_slice(), parts.lock_location.as_bytes()].concat();
     let take_over = parts.config.take_over;
     Claimant { place: Sha256::digest(place).into(), take_over, opened_at }
@@ -182,11 +182,11 @@ pub(super) struct RunningMember {
 
 impl RunningMember {
     pub(super) async fn start(
-        parts: &Parts,
+        parts: &MemberParts,
         identity: Identity,
         shutdown: &CancellationToken,
     ) -> Result<Self, Error> {
-        let Parts { config, wal, disk, clock, entropy, threads, metrics, vitals, .. } = parts;
+        let MemberParts { config, wal, disk, clock, entropy, threads, metrics, vitals, .. } = parts;
         drop(threads.spawn_blocking(raft::prepare));
         let LoadedData { checkpoints, wal, opened, wal_task } =
             load(Arc::clone(disk), *wal, identity, *threads).await?;
@@ -257,11 +257,11 @@ impl RunningMember {
     /// Spawns the background tasks.
     fn spawn_tasks(
         &mut self,
-        parts: &Parts,
+        parts: &MemberParts,
         kept: Vec<CheckpointInfo>,
         shutdown: &CancellationToken,
     ) {
-        let Parts { config, wal, keks, threads, .. } = parts;
+        let MemberParts { config, wal, keks, threads, .. } = parts;
         let member = Arc::clone(&self.member);
         let (keks, view) = (keks.clone(), Arc::clone(&member.view));
         self.tasks.spawn(keks.reload_periodically(view, *threads, shutdown.clone()));
@@ -287,7 +287,7 @@ impl RunningMember {
         self.tasks.spawn(shipper.run(shutdown.clone()));
     }
 
-    fn checkpointer_parts(&self) -> checkpointer::Parts {
+    fn checkpointer_parts(&self) -> checkpointer::CheckpointerParts {
         let Member { cluster_id, view, appender, disk, chunks, shipper, entropy, .. } =
             &*self.member;
         let publisher = Publisher {
@@ -296,7 +296,7 @@ impl RunningMember {
             appender: appender.clone(),
             entropy: Arc::clone(entropy),
         };
-        checkpointer::Parts {
+        checkpointer::CheckpointerParts {
             disk: Arc::clone(disk),
             cluster_id: *cluster_id,
             view: Arc::clone(view),

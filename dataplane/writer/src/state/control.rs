@@ -11,8 +11,8 @@ use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
 use stored::command::Command;
 
 use super::data::{CLUSTER_ID_LEN, Incarnation, State};
-use super::outcome::{Change, ControlOutcome, ControlRefused};
-use super::producers::Init;
+use super::outcome::{ControlOutcome, ControlRefusal, StateChange};
+use super::producers::InitProducerArgs;
 use super::stream::{Chunks, DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
 use crate::state::entry::LogId;
 
@@ -24,20 +24,20 @@ pub(super) const SHA256_LEN: usize = 32;
 /// The maximum length of a producer identity in bytes, which is that of a SPIFFE URI.
 pub const IDENTITY_BYTES_MAX: usize = 2048;
 
-pub(super) type Result<T = ControlOutcome> = std::result::Result<T, ControlRefused>;
+pub(super) type Result<T = ControlOutcome> = std::result::Result<T, ControlRefusal>;
 
 impl State {
     pub(super) fn control(
         &mut self,
         at: LogId,
         command: &Command,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         if let Command::Bootstrap(command) = command {
             return self.bootstrap(command, change);
         }
         if self.cluster_id.is_none() {
-            return Err(ControlRefused::NotBootstrapped);
+            return Err(ControlRefusal::NotBootstrapped);
         }
         match command {
             Command::Bootstrap(command) => self.bootstrap(command, change),
@@ -67,16 +67,20 @@ impl State {
         }
     }
 
-    fn bootstrap(&mut self, command: &stored::Bootstrap, change: &mut Option<Change>) -> Result {
+    fn bootstrap(
+        &mut self,
+        command: &stored::Bootstrap,
+        change: &mut Option<StateChange>,
+    ) -> Result {
         let cluster_id = <[u8; CLUSTER_ID_LEN]>::try_from(command.cluster_id.as_ref())
             .map_err(|_| invalid("length of the cluster id"))?;
         match self.cluster_id {
             None => {
                 self.cluster_id = Some(cluster_id);
-                *change = Some(Change::Cluster);
+                *change = Some(StateChange::Cluster);
             }
             Some(existing) if existing == cluster_id => {}
-            Some(_) => return Err(ControlRefused::OtherCluster),
+            Some(_) => return Err(ControlRefusal::OtherCluster),
         }
         Ok(ControlOutcome::Bootstrapped)
     }
@@ -84,7 +88,7 @@ impl State {
     fn create_stream(
         &mut self,
         command: &stored::CreateStream,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let object = object(command.object.as_ref())?;
         let name: StreamName = command.name.parse().map_err(|_| invalid("name of the stream"))?;
@@ -94,14 +98,14 @@ impl State {
             return Err(invalid("length of the wrapped key"));
         }
         if let Some(stream_id) = self.streams.id(&name) {
-            return Err(ControlRefused::NameTaken { stream_id });
+            return Err(ControlRefusal::NameTaken { stream_id });
         }
         if self.is_id_used(id) {
-            return Err(ControlRefused::IdUsed);
+            return Err(ControlRefusal::IdUsed);
         }
         // The older KEK may have been removed from the key file since the command was proposed.
         if !self.kek_id.is_empty() && wrapped_key.kek_id != self.kek_id {
-            return Err(ControlRefused::OtherKek);
+            return Err(ControlRefusal::OtherKek);
         }
         self.streams.insert(Stream {
             id,
@@ -126,15 +130,19 @@ impl State {
             last_digest: FIRST_DIGEST,
             safe_offsets: Vec::new(),
         });
-        *change = Some(Change::StreamCreated { stream_id: id, name });
+        *change = Some(StateChange::StreamCreated { stream_id: id, name });
         Ok(ControlOutcome::Created)
     }
 
-    fn put_stream(&mut self, command: &stored::PutStream, change: &mut Option<Change>) -> Result {
+    fn put_stream(
+        &mut self,
+        command: &stored::PutStream,
+        change: &mut Option<StateChange>,
+    ) -> Result {
         let object = object(command.object.as_ref())?;
         let stream = self.existing(command.stream_id)?;
         if command.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
-            return Err(ControlRefused::DeclarationChanged);
+            return Err(ControlRefusal::DeclarationChanged);
         }
         check_generation(&stream.object, object)?;
         let id = stream.id;
@@ -144,7 +152,7 @@ impl State {
         // not reopen it.
         let opens = command.opens_for_another && stream.closed && stream.object.uid != object.uid;
         let revision = match opens {
-            true => stream.revision.checked_add(1).ok_or(ControlRefused::Overflow)?,
+            true => stream.revision.checked_add(1).ok_or(ControlRefusal::Overflow)?,
             false => stream.revision,
         };
         if stream.object != *object || stream.settings != settings || *stream.rights != rights {
@@ -154,7 +162,7 @@ impl State {
             stream.rights = Arc::new(rights);
             stream.closed &= !opens;
             stream.revision = revision;
-            *change = Some(Change::StreamChanged { stream_id: id });
+            *change = Some(StateChange::StreamChanged { stream_id: id });
         }
         Ok(ControlOutcome::StreamPut)
     }
@@ -165,46 +173,55 @@ impl State {
         &mut self,
         at: LogId,
         command: &stored::DeleteStream,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
-        let id = StreamId::new(command.stream_id).ok_or(ControlRefused::NotFound)?;
+        let id = StreamId::new(command.stream_id).ok_or(ControlRefusal::NotFound)?;
         let running_ms = self.running_ms;
         let stream =
-            self.streams.delete(id, at.index, running_ms).ok_or(ControlRefused::NotFound)?;
+            self.streams.delete(id, at.index, running_ms).ok_or(ControlRefusal::NotFound)?;
         if !stream.uses_only_kek(&self.kek_id) {
             // Its remaining objects need an older KEK, and no entry will rewrap its key.
             self.keys_changed_index = at.index;
         }
-        *change = Some(Change::StreamDeleted { stream_id: id, name: stream.name.clone() });
+        *change = Some(StateChange::StreamDeleted { stream_id: id, name: stream.name.clone() });
         Ok(ControlOutcome::Deleted)
     }
 
-    fn set_closed(&mut self, command: &stored::SetClosed, change: &mut Option<Change>) -> Result {
+    fn set_closed(
+        &mut self,
+        command: &stored::SetClosed,
+        change: &mut Option<StateChange>,
+    ) -> Result {
         let stream = self.existing(command.stream_id)?;
         if stream.closed == command.closed {
             return Ok(ControlOutcome::ClosedSet { revision: stream.revision });
         }
-        let revision = stream.revision.checked_add(1).ok_or(ControlRefused::Overflow)?;
+        let revision = stream.revision.checked_add(1).ok_or(ControlRefusal::Overflow)?;
         let id = stream.id;
         let stream = self.existing_mut(id)?;
         stream.closed = command.closed;
         stream.revision = revision;
-        *change = Some(Change::StreamChanged { stream_id: id });
+        *change = Some(StateChange::StreamChanged { stream_id: id });
         Ok(ControlOutcome::ClosedSet { revision })
     }
 
     /// The proposer ensures that the range covers whole batches; see the `state` module.
-    fn seal(&mut self, at: LogId, command: &stored::Seal, change: &mut Option<Change>) -> Result {
+    fn seal(
+        &mut self,
+        at: LogId,
+        command: &stored::Seal,
+        change: &mut Option<StateChange>,
+    ) -> Result {
         let stream = self.existing(command.stream_id)?;
         let (base, next) = (Offset::new(command.base_offset), Offset::new(command.next_offset));
         if base >= next {
             return Err(invalid("an empty range"));
         }
         if base != stream.sealed() {
-            return Err(ControlRefused::NotContiguous { sealed: stream.sealed() });
+            return Err(ControlRefusal::NotContiguous { sealed: stream.sealed() });
         }
         if next > stream.next {
-            return Err(ControlRefused::BeyondNext { next: stream.next });
+            return Err(ControlRefusal::BeyondNext { next: stream.next });
         }
         let (id, intent, sealed_running_ms) = (stream.id, at.index, self.running_ms);
         self.existing_mut(id)?.open_seals.push(stored::OpenSeal {
@@ -214,7 +231,7 @@ impl State {
             uploader: command.uploader,
             sealed_running_ms,
         });
-        *change = Some(Change::Sealed { stream_id: id, intent, next });
+        *change = Some(StateChange::Sealed { stream_id: id, intent, next });
         Ok(ControlOutcome::Sealed { intent })
     }
 
@@ -222,7 +239,7 @@ impl State {
         &mut self,
         at: LogId,
         command: &stored::ChunkCommitted,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing(command.stream_id)?;
         let chunk = command.chunk.as_ref().ok_or(invalid("no chunk"))?;
@@ -232,21 +249,21 @@ impl State {
             return Err(invalid("length of a hash or key of the chunk"));
         }
         if stream.key_object_r.is_none() {
-            return Err(ControlRefused::KeyNotStored);
+            return Err(ControlRefusal::KeyNotStored);
         }
-        let seal = stream.open_seal(command.intent).ok_or(ControlRefused::IntentClosed)?;
+        let seal = stream.open_seal(command.intent).ok_or(ControlRefusal::IntentClosed)?;
         let sealed_range = (seal.base_offset, seal.next_offset, seal.intent);
         if (chunk.base_offset, chunk.next_offset, chunk.intent) != sealed_range {
-            return Err(ControlRefused::OtherRange);
+            return Err(ControlRefusal::OtherRange);
         }
         let is_next = chunk.base_offset == stream.shipped.get();
         // The canary is a deliberate bug for `make canaries`: it commits chunks out of order. It is
         // never active in a normal build.
         if !is_next && !Canary::CommitsOutOfOrder.is_planted() {
-            return Err(ControlRefused::AboveShipped { shipped: stream.shipped });
+            return Err(ControlRefusal::AboveShipped { shipped: stream.shipped });
         }
         if digest_before != stream.last_digest {
-            return Err(ControlRefused::OtherDigest);
+            return Err(ControlRefusal::OtherDigest);
         }
         let (id, next) = (stream.id, Offset::new(chunk.next_offset));
         let chunk = stored::ChunkRef { sealed_running_ms: seal.sealed_running_ms, ..chunk.clone() };
@@ -255,7 +272,7 @@ impl State {
         stream.commit(chunk, digest_after);
         // The chunk may have been trimmed while it was being uploaded.
         stream.mark_trimmed(at.index, running_ms);
-        *change = Some(Change::Shipped { stream_id: id, next });
+        *change = Some(StateChange::Shipped { stream_id: id, next });
         Ok(ControlOutcome::Committed)
     }
 
@@ -268,29 +285,29 @@ impl State {
     fn stream_objects_deleted(
         &mut self,
         command: &stored::StreamObjectsDeleted,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let stream_id = self.deleted(command.stream_id)?;
         if self.streams.objects_deleted(stream_id) {
-            *change = Some(Change::ObjectsDeleted { stream_id });
+            *change = Some(StateChange::ObjectsDeleted { stream_id });
         }
         Ok(ControlOutcome::ObjectsDeleted)
     }
 
     /// Returns the id if it belongs to a deleted stream.
     fn deleted(&self, id: u64) -> Result<StreamId> {
-        let id = StreamId::new(id).ok_or(ControlRefused::NotFound)?;
+        let id = StreamId::new(id).ok_or(ControlRefusal::NotFound)?;
         if self.streams.stream(id).is_some() {
-            return Err(ControlRefused::StreamAlive);
+            return Err(ControlRefusal::StreamAlive);
         }
-        if self.streams.is_deleted(id) { Ok(id) } else { Err(ControlRefused::NotFound) }
+        if self.streams.is_deleted(id) { Ok(id) } else { Err(ControlRefusal::NotFound) }
     }
 
     /// The first key object wins. All key objects of a stream hold the same key.
     fn stream_key_stored(
         &mut self,
         command: &stored::StreamKeyStored,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing(command.stream_id)?;
         if let Some(r) = stream.key_object_r {
@@ -300,7 +317,7 @@ impl State {
         let stream = self.existing_mut(id)?;
         stream.key_object_r = Some(command.r);
         stream.key_object_kek_id.clone_from(&command.kek_id);
-        *change = Some(Change::KeyStored { stream_id: id });
+        *change = Some(StateChange::KeyStored { stream_id: id });
         Ok(ControlOutcome::KeyStored { r: command.r })
     }
 
@@ -316,7 +333,7 @@ impl State {
         }
         let running_ms = self.running_ms;
         let id = self.existing(command.stream_id)?.id;
-        let request = Init {
+        let request = InitProducerArgs {
             identity: &command.identity,
             name: &command.name,
             resumes: command.resume_sequence.is_some(),
@@ -329,7 +346,7 @@ impl State {
     fn put_subscription(
         &mut self,
         command: &stored::PutSubscription,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let subscription = command.subscription.as_ref().ok_or(invalid("no subscription"))?;
         check_subscription(subscription)?;
@@ -342,20 +359,20 @@ impl State {
             }
         }
         Arc::make_mut(&mut self.subscriptions).insert(subscription.clone());
-        *change = Some(Change::Subscription { name: name.clone() });
+        *change = Some(StateChange::Subscription { name: name.clone() });
         Ok(ControlOutcome::SubscriptionPut)
     }
 
     fn delete_subscription(
         &mut self,
         command: &stored::DeleteSubscription,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         if self.subscriptions.get(&command.name).is_none() {
-            return Err(ControlRefused::NotFound);
+            return Err(ControlRefusal::NotFound);
         }
         Arc::make_mut(&mut self.subscriptions).remove(&command.name);
-        *change = Some(Change::Subscription { name: command.name.clone() });
+        *change = Some(StateChange::Subscription { name: command.name.clone() });
         Ok(ControlOutcome::SubscriptionDeleted)
     }
 
@@ -363,24 +380,24 @@ impl State {
     fn set_feature_level(
         &mut self,
         command: &stored::SetFeatureLevel,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         if command.level < self.feature_level {
-            return Err(ControlRefused::LowerLevel { level: self.feature_level });
+            return Err(ControlRefusal::LowerLevel { level: self.feature_level });
         }
         if command.level > self.feature_level {
             self.feature_level = command.level;
-            *change = Some(Change::Cluster);
+            *change = Some(StateChange::Cluster);
         }
         Ok(ControlOutcome::FeatureLevelSet)
     }
 
     pub(super) fn existing(&self, id: u64) -> Result<&Arc<Stream>> {
-        StreamId::new(id).and_then(|id| self.streams.stream(id)).ok_or(ControlRefused::NotFound)
+        StreamId::new(id).and_then(|id| self.streams.stream(id)).ok_or(ControlRefusal::NotFound)
     }
 
     pub(super) fn existing_mut(&mut self, id: StreamId) -> Result<&mut Stream> {
-        self.streams.stream_mut(id).ok_or(ControlRefused::NotFound)
+        self.streams.stream_mut(id).ok_or(ControlRefusal::NotFound)
     }
 }
 
@@ -430,7 +447,7 @@ pub(super) fn object(object: Option<&stored::ObjectRef>) -> Result<&stored::Obje
 /// name, whose generations start over.
 fn check_generation(existing: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
     if existing.uid == put.uid && put.generation < existing.generation {
-        return Err(ControlRefused::OlderGeneration { generation: existing.generation });
+        return Err(ControlRefusal::OlderGeneration { generation: existing.generation });
     }
     Ok(())
 }
@@ -439,8 +456,8 @@ fn digest(bytes: &[u8]) -> Result<[u8; DIGEST_LEN]> {
     <[u8; DIGEST_LEN]>::try_from(bytes).map_err(|_| invalid("length of a digest"))
 }
 
-pub(super) const fn invalid(what: &'static str) -> ControlRefused {
-    ControlRefused::Invalid { what }
+pub(super) const fn invalid(what: &'static str) -> ControlRefusal {
+    ControlRefusal::Invalid { what }
 }
 
 // Retention. Trimming advances the first offset, and marks the chunks that are entirely below it.
@@ -451,12 +468,12 @@ impl State {
         &mut self,
         at: LogId,
         command: &stored::Trim,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing(command.stream_id)?;
         let first = Offset::new(command.first_offset);
         if first > stream.next {
-            return Err(ControlRefused::BeyondNext { next: stream.next });
+            return Err(ControlRefusal::BeyondNext { next: stream.next });
         }
         self.trim_to(at, stream.id, first, change)
     }
@@ -465,7 +482,7 @@ impl State {
         &mut self,
         at: LogId,
         command: &stored::Retain,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing(command.stream_id)?;
         let first = stream.retained_from(self.running_ms);
@@ -477,7 +494,7 @@ impl State {
         at: LogId,
         id: StreamId,
         first: Offset,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let running_ms = self.running_ms;
         let stream = self.existing(id.get())?;
@@ -487,7 +504,7 @@ impl State {
         let stream = self.existing_mut(id)?;
         stream.first = first;
         stream.mark_trimmed(at.index, running_ms);
-        *change = Some(Change::Trimmed { stream_id: id });
+        *change = Some(StateChange::Trimmed { stream_id: id });
         Ok(ControlOutcome::Trimmed { first })
     }
 
@@ -495,14 +512,14 @@ impl State {
     pub(super) fn chunks_deleted(
         &mut self,
         command: &stored::ChunksDeleted,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing(command.stream_id)?;
         let id = stream.id;
         let deleted = stream.marked.partition_point(|item| item.base_offset <= command.base_offset);
         if deleted > 0 {
             Arc::make_mut(&mut self.existing_mut(id)?.marked).drain(..deleted);
-            *change = Some(Change::ObjectsDeleted { stream_id: id });
+            *change = Some(StateChange::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)
     }
@@ -603,7 +620,7 @@ impl State {
         // Refuse if a key object was stored concurrently, or the replaced one still exists.
         let is_same_kind = stream.key_object_r.is_some() == command.key_object_r.is_some();
         if !is_same_kind || stream.replaced_key_r.is_some() {
-            return Err(ControlRefused::OtherKeyObject);
+            return Err(ControlRefusal::OtherKeyObject);
         }
         let id = stream.id;
         let stream = self.existing_mut(id)?;
@@ -618,13 +635,13 @@ impl State {
     pub(super) fn key_object_deleted(
         &mut self,
         command: &stored::KeyObjectDeleted,
-        change: &mut Option<Change>,
+        change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing(command.stream_id)?;
         let id = stream.id;
         if stream.replaced_key_r.is_some() {
             self.existing_mut(id)?.replaced_key_r = None;
-            *change = Some(Change::ObjectsDeleted { stream_id: id });
+            *change = Some(StateChange::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)
     }
@@ -669,7 +686,7 @@ impl State {
                 || (current.before.is_none() && new.before == Some(current.current))
         });
         if !follows && !command.force {
-            return Err(ControlRefused::OtherIncarnation);
+            return Err(ControlRefusal::OtherIncarnation);
         }
         self.incarnation = Some(new);
         Ok(ControlOutcome::IncarnationSet)
@@ -712,7 +729,7 @@ impl State {
         if let Some(newest) = self.snapshot.as_deref()
             && (snapshot.epoch, snapshot.index) <= (newest.epoch, newest.index)
         {
-            return Err(ControlRefused::OlderSnapshot { newest: newest.index });
+            return Err(ControlRefusal::OlderSnapshot { newest: newest.index });
         }
         self.snapshot = Some(Arc::new(snapshot.clone()));
         Ok(ControlOutcome::SnapshotPublished)

@@ -8,7 +8,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{SpiffeId, StreamId, StreamName};
 
 use super::entry::LogId;
-use super::stream::{Deleting, Shards, Stream};
+use super::stream::{DeletingStream, Shards, Stream};
 use super::subscriptions::Subscriptions;
 
 /// The length of a cluster id in bytes.
@@ -165,12 +165,12 @@ impl State {
 
     /// Returns the pending object deletion of a deleted stream, if there is one.
     #[must_use]
-    pub fn deleting(&self, id: StreamId) -> Option<&Deleting> {
+    pub fn deleting(&self, id: StreamId) -> Option<&DeletingStream> {
         self.streams.deleting(id)
     }
 
     /// Returns the deleted streams that may still have objects, in unspecified order.
-    pub fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &Deleting)> {
+    pub fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &DeletingStream)> {
         self.streams.all_deleting()
     }
 

@@ -512,14 +512,14 @@ pub struct BatchBuilder {
 /// The append does not fit. Finish this entry and push the append into the next one.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the entry is full; finish it and put the append into the next one")]
-pub struct Full;
+pub struct EntryFull;
 
 impl BatchBuilder {
     /// Adds an append and returns its index within the entry.
     ///
     /// # Errors
     ///
-    /// Returns [`Full`] and adds nothing if the append does not fit. An empty builder never fails.
+    /// Returns [`EntryFull`] and adds nothing if the append does not fit. An empty builder never fails.
     pub fn push(
         &mut self,
         stream_id: StreamId,
@@ -527,14 +527,14 @@ impl BatchBuilder {
         expectation: Option<Expectation>,
         producer: Option<Producer>,
         records: &Records,
-    ) -> Result<u32, Full> {
+    ) -> Result<u32, EntryFull> {
         let bytes = records.bytes();
         let full = self.encoded_len() + OP_LEN + bytes.len() > ENTRY_BYTES_MAX
             || self.ops.len() == OPS_MAX;
         if full && !self.ops.is_empty() {
-            return Err(Full);
+            return Err(EntryFull);
         }
-        let place = u32::try_from(self.ops.len()).map_err(|_| Full)?;
+        let place = u32::try_from(self.ops.len()).map_err(|_| EntryFull)?;
         self.ops.push(Op {
             stream_id,
             stream_revision,
@@ -542,8 +542,8 @@ impl BatchBuilder {
             producer,
             record_count: records.count(),
             records_crc32c: records.crc32c(),
-            data_pos: u32::try_from(self.data_len).map_err(|_| Full)?,
-            data_len: u32::try_from(bytes.len()).map_err(|_| Full)?,
+            data_pos: u32::try_from(self.data_len).map_err(|_| EntryFull)?,
+            data_len: u32::try_from(bytes.len()).map_err(|_| EntryFull)?,
         });
         self.data_len += bytes.len();
         self.records.push(bytes.clone());
@@ -585,7 +585,7 @@ impl BatchBuilder {
 
 /// The kind of an entry, which can be read without decoding the whole payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum EntryKind {
     /// A list of appends.
     Batch,
     /// A single command.
@@ -596,7 +596,7 @@ pub enum Kind {
     Membership,
 }
 
-impl Kind {
+impl EntryKind {
     /// Returns the kind of a payload.
     ///
     /// # Errors
@@ -620,13 +620,13 @@ impl Kind {
 /// Returns the stamp of a payload, or `None` for the entries that Raft creates itself.
 #[must_use]
 pub fn stamp_of(payload: &Bytes) -> Option<Stamp> {
-    match Kind::of(payload).ok()? {
-        Kind::Batch | Kind::Control => {
+    match EntryKind::of(payload).ok()? {
+        EntryKind::Batch | EntryKind::Control => {
             let mut rest = payload.clone();
             kind(&mut rest).ok()?;
             stamp(&mut rest).ok()
         }
-        Kind::Blank | Kind::Membership => None,
+        EntryKind::Blank | EntryKind::Membership => None,
     }
 }
 
@@ -877,11 +877,11 @@ mod tests {
         let small = records(&[b"small"]);
         let mut builder = BatchBuilder::default();
         assert_eq!(builder.push(id(1), 1, None, None, &large), Ok(0));
-        assert_eq!(builder.push(id(1), 1, None, None, &small), Err(Full));
+        assert_eq!(builder.push(id(1), 1, None, None, &small), Err(EntryFull));
         let payload = builder.finish(STAMP).unwrap();
         assert_eq!(stored_append(&payload, 0).unwrap().records, large.bytes());
         assert_eq!(builder.push(id(1), 1, None, None, &small), Ok(0));
-        assert_eq!(builder.push(id(1), 1, None, None, &large), Err(Full));
+        assert_eq!(builder.push(id(1), 1, None, None, &large), Err(EntryFull));
     }
 
     #[test]
@@ -891,7 +891,7 @@ mod tests {
         for place in 0..4096 {
             assert_eq!(builder.push(id(1), 1, None, None, &small), Ok(place));
         }
-        assert_eq!(builder.push(id(1), 1, None, None, &small), Err(Full));
+        assert_eq!(builder.push(id(1), 1, None, None, &small), Err(EntryFull));
         let payload = builder.finish(STAMP).unwrap();
         assert_eq!(stored_append(&payload, 4095).unwrap().records, small.bytes());
         assert_eq!(Entry::decode(&payload).unwrap().encode(), payload);
@@ -967,9 +967,12 @@ mod tests {
         let stamp = Stamp { term: 3, number: 7, time_ms: 9, running_ms: 5 };
         let command = Command::SetTime(stored::SetTime::default());
         let control = Entry::Control { stamp, command }.encode();
-        assert_eq!((Kind::of(&control), stamp_of(&control)), (Ok(Kind::Control), Some(stamp)));
+        assert_eq!(
+            (EntryKind::of(&control), stamp_of(&control)),
+            (Ok(EntryKind::Control), Some(stamp))
+        );
         let blank = Entry::Blank.encode();
-        assert_eq!((Kind::of(&blank), stamp_of(&blank)), (Ok(Kind::Blank), None));
-        assert!(Kind::of(&Bytes::from_static(b"short")).is_err());
+        assert_eq!((EntryKind::of(&blank), stamp_of(&blank)), (Ok(EntryKind::Blank), None));
+        assert!(EntryKind::of(&Bytes::from_static(b"short")).is_err());
     }
 }

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use super::control::{WRAPPED_KEY_LEN, check_snapshot, check_subscription, object};
 use super::data::{Incarnation, State};
 use super::producers::{Producer, Producers};
-use super::stream::{Chunks, DIGEST_LEN, Deleting, Shards, Stream};
+use super::stream::{Chunks, DIGEST_LEN, DeletingStream, Shards, Stream};
 use super::subscriptions::Subscriptions;
 use crate::state::entry::{FEATURE_LEVEL_MAX, LogId};
 
@@ -195,12 +195,13 @@ fn deleting(streams: &mut Shards, images: Vec<stored::DeletingStream>) -> Result
             image;
         let id = StreamId::new(stream_id).filter(|id| streams.is_deleted(*id));
         let id = id.ok_or_else(|| invalid(format!("stream {stream_id}: not deleted")))?;
-        streams.remember_deleting(id, Deleting { index, deleted_ms, object_count, had_uploads });
+        streams
+            .remember_deleting(id, DeletingStream { index, deleted_ms, object_count, had_uploads });
     }
     Ok(())
 }
 
-impl Deleting {
+impl DeletingStream {
     fn to_image(self, id: StreamId) -> stored::DeletingStream {
         let Self { index, deleted_ms, object_count, had_uploads } = self;
         let stream_id = id.get();

@@ -2,7 +2,7 @@
 //!
 //! A position is a log index and the number of the append within the entry. It is not a file
 //! position, because an entry may be applied before it has one. The index is derived from
-//! [`Applied`] alone, in the same step as State, so replicas with the same starting point have
+//! [`ApplyResult`] alone, in the same step as State, so replicas with the same starting point have
 //! equal indexes. Written batches extend it, and committed chunks and deleted streams shrink it.
 //! Nothing else changes it, because applied entries are never rolled back.
 //!
@@ -33,7 +33,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::LiveBlock;
 use pyramid_protocol::{Offset, StreamId};
 
-use crate::state::{Applied, Change, ImageError, State, WrittenBatch};
+use crate::state::{ApplyResult, ImageError, State, StateChange, WrittenBatch};
 
 /// The maximum number of blocks in one seal, which is about a million batches. Batches have an
 /// overhead beyond their record bytes, both in a chunk and while it is built.
@@ -92,13 +92,13 @@ pub struct SealRange {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LiveIndex {
     /// Contains only the streams that have a live batch.
-    streams: BTreeMap<StreamId, Arc<Stream>>,
+    streams: BTreeMap<StreamId, Arc<StreamIndex>>,
     len_bytes: u64,
     memory_bytes: usize,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Stream {
+struct StreamIndex {
     blocks: VecDeque<Block>,
     /// The newest batch, against which the next row is delta-encoded.
     last: LiveBatch,
@@ -120,26 +120,26 @@ struct Boundary {
 
 impl LiveIndex {
     /// Updates the index for one applied entry.
-    pub fn apply(&mut self, applied: &Applied) {
+    pub fn apply(&mut self, applied: &ApplyResult) {
         for written in &applied.written {
             self.push(applied.at.index, *written);
         }
         match &applied.change {
-            Some(Change::Sealed { stream_id, next, .. }) => {
+            Some(StateChange::Sealed { stream_id, next, .. }) => {
                 if let Some(stream) = self.streams.get_mut(stream_id) {
                     Arc::make_mut(stream).seal(*next);
                 }
             }
-            Some(Change::Shipped { stream_id, next }) => self.ship(*stream_id, *next),
-            Some(Change::StreamDeleted { stream_id, .. }) => self.remove(*stream_id),
+            Some(StateChange::Shipped { stream_id, next }) => self.ship(*stream_id, *next),
+            Some(StateChange::StreamDeleted { stream_id, .. }) => self.remove(*stream_id),
             Some(
-                Change::StreamCreated { .. }
-                | Change::StreamChanged { .. }
-                | Change::Trimmed { .. }
-                | Change::KeyStored { .. }
-                | Change::ObjectsDeleted { .. }
-                | Change::Subscription { .. }
-                | Change::Cluster,
+                StateChange::StreamCreated { .. }
+                | StateChange::StreamChanged { .. }
+                | StateChange::Trimmed { .. }
+                | StateChange::KeyStored { .. }
+                | StateChange::ObjectsDeleted { .. }
+                | StateChange::Subscription { .. }
+                | StateChange::Cluster,
             )
             | None => {}
         }
@@ -284,7 +284,7 @@ impl LiveIndex {
             stream.push(batch);
             self.memory_bytes = self.memory_bytes - before + stream.memory_bytes();
         } else {
-            let stream = Stream::new(batch);
+            let stream = StreamIndex::new(batch);
             self.memory_bytes += stream.memory_bytes();
             self.streams.insert(written.stream_id, Arc::new(stream));
         }
@@ -310,7 +310,7 @@ impl LiveIndex {
     }
 }
 
-impl Stream {
+impl StreamIndex {
     fn new(batch: LiveBatch) -> Self {
         let boundary = Boundary { batch, bytes_before: 0 };
         Self {
@@ -622,7 +622,7 @@ impl LiveIndex {
             let invalid = || ImageError { what: format!("live batches of stream {number}") };
             let id = StreamId::new(number).ok_or_else(invalid)?;
             let stored_stream = state.stream(id).ok_or_else(invalid)?;
-            let mut stream = Stream::from_blocks(&image.blocks).ok_or_else(invalid)?;
+            let mut stream = StreamIndex::from_blocks(&image.blocks).ok_or_else(invalid)?;
             stream.live = stream.boundary_at(stored_stream.shipped).ok_or_else(invalid)?;
             stream.unsealed = stream.boundary_at(stored_stream.sealed());
             if stream.last.next() != stored_stream.next {
@@ -636,7 +636,7 @@ impl LiveIndex {
     }
 }
 
-impl Stream {
+impl StreamIndex {
     /// Decodes the blocks of a stream, treating all batches as live and unsealed.
     fn from_blocks(images: &[LiveBlock]) -> Option<Self> {
         let blocks: VecDeque<Block> =

@@ -11,7 +11,8 @@ use stored::command::Command;
 
 use crate::state::entry::{Entry, LogId, Op, Stamp};
 use crate::state::{
-    Appended, ControlOutcome, ControlRefused, Deleting, Outcome, ProducerReady, Refused,
+    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal, DeletingStream,
+    ProducerSession,
 };
 
 /// The complete history of a log.
@@ -103,7 +104,7 @@ pub(super) struct ModelProducer {
 /// The model's result for one entry.
 #[derive(Debug, PartialEq)]
 pub(super) enum EntryResult {
-    Appends(Vec<Outcome>),
+    Appends(Vec<AppendOutcome>),
     Control(ControlOutcome),
     Nothing,
 }
@@ -122,7 +123,7 @@ impl Model {
             Entry::Batch { stamp, ops, .. } => {
                 if !self.accepts(at, *stamp) {
                     return EntryResult::Appends(vec![
-                        Outcome::Refused(Refused::Voided);
+                        AppendOutcome::Refused(AppendRefusal::Voided);
                         ops.len()
                     ]);
                 }
@@ -136,7 +137,7 @@ impl Model {
                 let outcome = if self.accepts(at, *stamp) {
                     self.command(at.index, command)
                 } else {
-                    Err(ControlRefused::Voided)
+                    Err(ControlRefusal::Voided)
                 };
                 EntryResult::Control(outcome.unwrap_or_else(ControlOutcome::Refused))
             }
@@ -154,17 +155,17 @@ impl Model {
         right
     }
 
-    fn append(&mut self, index: u64, place: usize, op: &Op) -> Outcome {
+    fn append(&mut self, index: u64, place: usize, op: &Op) -> AppendOutcome {
         let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms(), self.running_ms());
         let alive = |stream: &&mut ModelStream| stream.alive && stream.id == op.stream_id.get();
         let Some(stream) = self.streams.iter_mut().find(alive) else {
-            return Outcome::Refused(Refused::NoStream);
+            return AppendOutcome::Refused(AppendRefusal::NoStream);
         };
         if let Some(duplicate) = stream.duplicate(op, epoch) {
             return duplicate;
         }
         if let Some(refused) = stream.refusal(op, epoch) {
-            return Outcome::Refused(refused);
+            return AppendOutcome::Refused(refused);
         }
         let base = stream.next();
         let mut producer = None;
@@ -184,7 +185,7 @@ impl Model {
             crc32c: op.records_crc32c,
             producer,
         };
-        let outcome = Outcome::Appended(batch.appended(epoch));
+        let outcome = AppendOutcome::Appended(batch.appended(epoch));
         stream.batches.push(batch);
         stream.last_time_ms = time_ms;
         outcome
@@ -192,8 +193,8 @@ impl Model {
 }
 
 impl ModelBatch {
-    fn appended(&self, epoch: u32) -> Appended {
-        Appended {
+    fn appended(&self, epoch: u32) -> AppendPosition {
+        AppendPosition {
             first: Offset::new(self.base),
             next: Offset::new(self.base + self.count),
             epoch,
@@ -223,13 +224,13 @@ impl ModelStream {
     }
 
     /// Returns the id and the pending object deletion of a deleted stream.
-    pub(super) fn deleting(&self) -> Option<(u64, Deleting)> {
+    pub(super) fn deleting(&self) -> Option<(u64, DeletingStream)> {
         let (index, deleted_ms) = self.deleting?;
         let committed =
             self.seals.iter().filter(|seal| seal.committed.is_some() && !seal.is_deleted);
         let object_count = (committed.count() + self.key_r().iter().count()) as u64;
         let had_uploads = !self.seals.is_empty() || self.key_r().is_some();
-        Some((self.id, Deleting { index, deleted_ms, object_count, had_uploads }))
+        Some((self.id, DeletingStream { index, deleted_ms, object_count, had_uploads }))
     }
 
     pub(super) fn key_r(&self) -> Option<u64> {
@@ -287,7 +288,7 @@ impl ModelStream {
         self.written_by(producer).iter().map(|batch| batch.count).sum()
     }
 
-    fn duplicate(&self, op: &Op, epoch: u32) -> Option<Outcome> {
+    fn duplicate(&self, op: &Op, epoch: u32) -> Option<AppendOutcome> {
         let by = op.producer?;
         let producer = self.producers.iter().find(|held| held.id == by.id())?;
         let written = self.written_by(producer);
@@ -298,32 +299,32 @@ impl ModelStream {
             let may_resend = by.epoch() == epoch_then || by.epoch() == producer.epoch;
             let requested = (by.first_sequence(), u64::from(op.record_count));
             if may_resend && is_same && (sequence, batch.count) == requested {
-                return Some(Outcome::Duplicate(Some(batch.appended(epoch))));
+                return Some(AppendOutcome::Duplicate(Some(batch.appended(epoch))));
             }
         }
         let forgotten: u64 = forgotten.iter().map(|batch| batch.count).sum();
         let end = u128::from(by.first_sequence()) + u128::from(op.record_count);
         let long_ago = by.epoch() == producer.epoch && end <= u128::from(forgotten);
-        long_ago.then_some(Outcome::Duplicate(None))
+        long_ago.then_some(AppendOutcome::Duplicate(None))
     }
 
-    fn refusal(&self, op: &Op, epoch: u32) -> Option<Refused> {
+    fn refusal(&self, op: &Op, epoch: u32) -> Option<AppendRefusal> {
         if op.stream_revision != 1 + self.toggles {
-            return Some(Refused::StaleRevision { revision: 1 + self.toggles });
+            return Some(AppendRefusal::StaleRevision { revision: 1 + self.toggles });
         }
         if self.closed() {
-            return Some(Refused::Closed);
+            return Some(AppendRefusal::Closed);
         }
         if let Some(by) = op.producer {
             let Some(producer) = self.producers.iter().find(|held| held.id == by.id()) else {
-                return Some(Refused::UnknownProducer);
+                return Some(AppendRefusal::UnknownProducer);
             };
             let expected = self.next_sequence(producer);
             match by.epoch().cmp(&producer.epoch) {
                 std::cmp::Ordering::Less => {
-                    return Some(Refused::Fenced { epoch: producer.epoch });
+                    return Some(AppendRefusal::Fenced { epoch: producer.epoch });
                 }
-                std::cmp::Ordering::Greater => return Some(Refused::UnknownProducer),
+                std::cmp::Ordering::Greater => return Some(AppendRefusal::UnknownProducer),
                 std::cmp::Ordering::Equal if by.first_sequence() != expected => {
                     let requested = (by.first_sequence(), u64::from(op.record_count));
                     let mut remembered = self.written_by(producer).into_iter().rev().take(16);
@@ -333,9 +334,9 @@ impl ModelStream {
                             .is_some_and(|(.., sequence)| (sequence, batch.count) == requested)
                     });
                     return Some(if is_used {
-                        Refused::OtherRecords { expected }
+                        AppendRefusal::OtherRecords { expected }
                     } else {
-                        Refused::OutOfOrder { expected }
+                        AppendRefusal::OutOfOrder { expected }
                     });
                 }
                 std::cmp::Ordering::Equal => {}
@@ -344,7 +345,7 @@ impl ModelStream {
         let expectation = op.expectation?;
         let offset = expectation.offset().get();
         if expectation.epoch() > epoch {
-            return Some(Refused::EpochAhead { epoch });
+            return Some(AppendRefusal::EpochAhead { epoch });
         }
         // The expected offset must have survived every recovery since its epoch.
         let since = expectation.epoch() + 1..=epoch;
@@ -352,34 +353,34 @@ impl ModelStream {
             self.safe.iter().find(|(since, _)| *since == epoch).map(|(_, safe)| *safe)
         });
         if let Some(safe) = safe.min().filter(|safe| offset > *safe) {
-            return Some(Refused::EpochChanged { safe: Offset::new(safe) });
+            return Some(AppendRefusal::EpochChanged { safe: Offset::new(safe) });
         }
         let next = self.next();
-        (offset != next).then_some(Refused::WrongOffset { next: Offset::new(next) })
+        (offset != next).then_some(AppendRefusal::WrongOffset { next: Offset::new(next) })
     }
 }
 
 const DAY_MS: u64 = 86_400_000;
 
-type Result = std::result::Result<ControlOutcome, ControlRefused>;
+type Result = std::result::Result<ControlOutcome, ControlRefusal>;
 
 impl Model {
-    fn existing(&mut self, id: u64) -> std::result::Result<&mut ModelStream, ControlRefused> {
+    fn existing(&mut self, id: u64) -> std::result::Result<&mut ModelStream, ControlRefusal> {
         let found = self.streams.iter_mut().find(|stream| stream.alive && stream.id == id);
-        found.ok_or(ControlRefused::NotFound)
+        found.ok_or(ControlRefusal::NotFound)
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     pub(super) fn command(&mut self, index: u64, command: &Command) -> Result {
         if !self.is_bootstrapped && !matches!(command, Command::Bootstrap(_)) {
-            return Err(ControlRefused::NotBootstrapped);
+            return Err(ControlRefusal::NotBootstrapped);
         }
         let running_ms = self.running_ms();
         match command {
             Command::Bootstrap(bootstrap)
                 if self.is_bootstrapped && bootstrap.cluster_id[0] != 7 =>
             {
-                Err(ControlRefused::OtherCluster)
+                Err(ControlRefusal::OtherCluster)
             }
             Command::Bootstrap(_) => {
                 self.is_bootstrapped = true;
@@ -391,7 +392,7 @@ impl Model {
                 let put_object = put.object.clone().unwrap();
                 let stream = self.existing(put.stream_id)?;
                 if put.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
-                    return Err(ControlRefused::DeclarationChanged);
+                    return Err(ControlRefusal::DeclarationChanged);
                 }
                 older(&stream.object, &put_object)?;
                 let is_another = stream.object.uid != put_object.uid;
@@ -422,7 +423,7 @@ impl Model {
                 let stream = self.existing(trim.stream_id)?;
                 let next = stream.next();
                 if trim.first_offset > next {
-                    return Err(ControlRefused::BeyondNext { next: Offset::new(next) });
+                    return Err(ControlRefusal::BeyondNext { next: Offset::new(next) });
                 }
                 stream.trim(trim.first_offset, index, running_ms);
                 Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
@@ -444,31 +445,31 @@ impl Model {
             Command::SealAbandoned(abandoned) => {
                 let mut same = self.streams.iter().filter(|item| item.id == abandoned.stream_id);
                 match same.next_back() {
-                    Some(stream) if stream.alive => Err(ControlRefused::StreamAlive),
+                    Some(stream) if stream.alive => Err(ControlRefusal::StreamAlive),
                     Some(_) => Ok(ControlOutcome::Abandoned),
-                    None => Err(ControlRefused::NotFound),
+                    None => Err(ControlRefusal::NotFound),
                 }
             }
             Command::StreamObjectsDeleted(deleted) => {
                 let mut same = self.streams.iter_mut().filter(|item| item.id == deleted.stream_id);
                 match same.next_back() {
-                    Some(stream) if stream.alive => Err(ControlRefused::StreamAlive),
+                    Some(stream) if stream.alive => Err(ControlRefusal::StreamAlive),
                     Some(stream) => {
                         stream.deleting = None;
                         Ok(ControlOutcome::ObjectsDeleted)
                     }
-                    None => Err(ControlRefused::NotFound),
+                    None => Err(ControlRefusal::NotFound),
                 }
             }
             Command::SnapshotPublished(published) => {
                 let snapshot = published.snapshot.as_ref().unwrap();
                 if snapshot.complete_at >= index {
                     let what = "snapshot is ahead of the applied state";
-                    return Err(ControlRefused::Invalid { what });
+                    return Err(ControlRefusal::Invalid { what });
                 }
                 let place = (snapshot.epoch, snapshot.index);
                 if let Some(newest) = self.snapshot.filter(|newest| place <= *newest) {
-                    return Err(ControlRefused::OlderSnapshot { newest: newest.1 });
+                    return Err(ControlRefusal::OlderSnapshot { newest: newest.1 });
                 }
                 self.snapshot = Some(place);
                 Ok(ControlOutcome::SnapshotPublished)
@@ -492,7 +493,7 @@ impl Model {
                 let stream = self.existing(rewrap.stream_id)?;
                 let is_replaced = stream.replaced_key_r().is_some();
                 if is_replaced || stream.key_r().is_some() != rewrap.key_object_r.is_some() {
-                    return Err(ControlRefused::OtherKeyObject);
+                    return Err(ControlRefusal::OtherKeyObject);
                 }
                 stream.key_objects.extend(rewrap.key_object_r.map(|r| (r, false)));
                 stream.keks = (rewrap.wrapped_key.clone().unwrap().kek_id, String::new());
@@ -510,7 +511,7 @@ impl Model {
             Command::PutSubscription(put) => self.put_subscription(put),
             Command::DeleteSubscription(delete) => self.delete_subscription(&delete.name),
             Command::SetFeatureLevel(set) if set.level < self.level => {
-                Err(ControlRefused::LowerLevel { level: self.level })
+                Err(ControlRefusal::LowerLevel { level: self.level })
             }
             Command::SetFeatureLevel(set) => {
                 self.level = set.level;
@@ -523,19 +524,19 @@ impl Model {
 
     fn create(&mut self, create: &stored::CreateStream) -> Result {
         let Some(key) = &create.wrapped_key else {
-            return Err(ControlRefused::Invalid { what: "no wrapped key" });
+            return Err(ControlRefusal::Invalid { what: "no wrapped key" });
         };
         assert_eq!(key.wrapped.len(), 40);
         if let Some(taken) = self.streams.iter().find(|item| item.alive && item.name == create.name)
         {
             let stream_id = StreamId::new(taken.id).unwrap();
-            return Err(ControlRefused::NameTaken { stream_id });
+            return Err(ControlRefusal::NameTaken { stream_id });
         }
         if self.streams.iter().any(|stream| stream.id == create.stream_id) {
-            return Err(ControlRefused::IdUsed);
+            return Err(ControlRefusal::IdUsed);
         }
         if ![key.kek_id.as_str(), ""].contains(&self.kek_id.as_str()) {
-            return Err(ControlRefused::OtherKek);
+            return Err(ControlRefusal::OtherKek);
         }
         self.streams.push(ModelStream {
             id: create.stream_id,
@@ -562,14 +563,14 @@ impl Model {
         let sealed_ms = self.running_ms();
         let stream = self.existing(seal.stream_id)?;
         if seal.next_offset <= seal.base_offset {
-            return Err(ControlRefused::Invalid { what: "an empty range" });
+            return Err(ControlRefusal::Invalid { what: "an empty range" });
         }
         if seal.base_offset != stream.sealed() {
             let sealed = Offset::new(stream.sealed());
-            return Err(ControlRefused::NotContiguous { sealed });
+            return Err(ControlRefusal::NotContiguous { sealed });
         }
         if seal.next_offset > stream.next() {
-            return Err(ControlRefused::BeyondNext { next: Offset::new(stream.next()) });
+            return Err(ControlRefusal::BeyondNext { next: Offset::new(stream.next()) });
         }
         let (base, next) = (seal.base_offset, seal.next_offset);
         stream.seals.push(ModelSeal {
@@ -589,27 +590,27 @@ impl Model {
         let running_ms = self.running_ms();
         let stream = self.existing(commit.stream_id)?;
         if stream.key_r().is_none() {
-            return Err(ControlRefused::KeyNotStored);
+            return Err(ControlRefusal::KeyNotStored);
         }
         let (shipped, digest) = (stream.shipped(), stream.digest());
         let chunk = commit.chunk.as_ref().unwrap();
         let Some(seal) = stream.seals.iter_mut().find(|seal| seal.intent == commit.intent) else {
-            return Err(ControlRefused::IntentClosed);
+            return Err(ControlRefusal::IntentClosed);
         };
         if seal.committed.is_some() {
-            return Err(ControlRefused::IntentClosed);
+            return Err(ControlRefusal::IntentClosed);
         }
         if chunk.base_offset != seal.base
             || chunk.next_offset != seal.next
             || chunk.intent != seal.intent
         {
-            return Err(ControlRefused::OtherRange);
+            return Err(ControlRefusal::OtherRange);
         }
         if seal.base > shipped {
-            return Err(ControlRefused::AboveShipped { shipped: Offset::new(shipped) });
+            return Err(ControlRefusal::AboveShipped { shipped: Offset::new(shipped) });
         }
         if commit.digest_before != digest {
-            return Err(ControlRefused::OtherDigest);
+            return Err(ControlRefusal::OtherDigest);
         }
         seal.committed = Some(commit.digest_after.to_vec());
         seal.len = chunk.total_len;
@@ -637,34 +638,40 @@ impl Model {
                     )
                 });
                 let written_crc32c = Some(crc32c);
-                let ready = ProducerReady { id, epoch, next_sequence, known: true, written_crc32c };
+                let ready =
+                    ProducerSession { id, epoch, next_sequence, known: true, written_crc32c };
                 return Ok(ControlOutcome::ProducerReady(ready));
             }
         }
         if init.resume_sequence.is_some() {
-            return Err(ControlRefused::UnknownProducer);
+            return Err(ControlRefusal::UnknownProducer);
         }
         if stream.producers.iter().any(|producer| producer.id == init.new_id) {
-            return Err(ControlRefused::IdUsed);
+            return Err(ControlRefusal::IdUsed);
         }
         if stream.producers.len() == 1024 {
             stream.producers.sort_by_key(|producer| (producer.used_ms, producer.id));
             if running_ms - stream.producers[0].used_ms < DAY_MS {
-                return Err(ControlRefused::TooManyProducers);
+                return Err(ControlRefusal::TooManyProducers);
             }
             stream.producers.remove(0);
         }
         let (number, id) = (stream.producers_created, init.new_id);
         stream.producers_created += 1;
         stream.producers.push(ModelProducer { id, number, who, epoch: 1, used_ms: running_ms });
-        let ready =
-            ProducerReady { id, epoch: 1, next_sequence: 0, known: false, written_crc32c: Some(0) };
+        let ready = ProducerSession {
+            id,
+            epoch: 1,
+            next_sequence: 0,
+            known: false,
+            written_crc32c: Some(0),
+        };
         Ok(ControlOutcome::ProducerReady(ready))
     }
 
     fn set_incarnation(&mut self, set: &stored::SetIncarnation) -> Result {
         if set.incarnation == set.before {
-            return Err(ControlRefused::Invalid { what: "bytes of the incarnation" });
+            return Err(ControlRefusal::Invalid { what: "bytes of the incarnation" });
         }
         let force = set.force;
         let set = stored::SetIncarnation { force: false, ..set.clone() };
@@ -673,7 +680,7 @@ impl Model {
             let is_read_back = set.before.is_empty() && set.incarnation == last.incarnation;
             let is_next = last.before.is_empty() && set.before == last.incarnation;
             if !is_again && !is_read_back && !is_next {
-                return Err(ControlRefused::OtherIncarnation);
+                return Err(ControlRefusal::OtherIncarnation);
             }
         }
         self.incarnations.push(set);
@@ -684,7 +691,7 @@ impl Model {
         let count = self.subscriptions.len();
         self.subscriptions.retain(|item| item.name != name);
         if self.subscriptions.len() == count {
-            return Err(ControlRefused::NotFound);
+            return Err(ControlRefusal::NotFound);
         }
         Ok(ControlOutcome::SubscriptionDeleted)
     }
@@ -706,10 +713,10 @@ impl Model {
 fn older(
     present: &stored::ObjectRef,
     put: &stored::ObjectRef,
-) -> std::result::Result<(), ControlRefused> {
+) -> std::result::Result<(), ControlRefusal> {
     let generation = present.generation;
     if present.uid == put.uid && put.generation < generation {
-        Err(ControlRefused::OlderGeneration { generation })
+        Err(ControlRefusal::OlderGeneration { generation })
     } else {
         Ok(())
     }

@@ -9,14 +9,14 @@ use crate::state::entry::LogId;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyResult {
     /// The id of the entry.
     pub at: LogId,
     /// Whether the entry was voided, because its stamp has another term than the log or an earlier
     /// entry was dropped. Its appends or its command are then refused and may be resent.
     pub voided: bool,
     /// One outcome per append, in order. Empty unless the entry is a batch.
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<AppendOutcome>,
     /// The outcome of the command. Set if and only if this is a control entry.
     pub control: Option<ControlOutcome>,
     /// The batches that this entry wrote, in order. The live index stores these.
@@ -24,16 +24,16 @@ pub struct Applied {
     /// The streams that grew, sorted by id and without duplicates. Used to wake their readers.
     pub grown: Vec<GrownStream>,
     /// The change that the entry's command made, if any.
-    pub change: Option<Change>,
+    pub change: Option<StateChange>,
 }
 
-impl Applied {
+impl ApplyResult {
     /// Checks that the entry's command, if it has one, was not refused.
     ///
     /// # Errors
     ///
     /// Returns the reason for the refusal.
-    pub fn command_result(&self) -> Result<(), ControlRefused> {
+    pub fn command_result(&self) -> Result<(), ControlRefusal> {
         match &self.control {
             Some(ControlOutcome::Refused(refused)) => Err(refused.clone()),
             Some(_) | None => Ok(()),
@@ -43,18 +43,18 @@ impl Applied {
 
 /// The outcome of one append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AppendOutcome {
     /// This entry wrote the append.
-    Appended(Appended),
+    Appended(AppendPosition),
     /// An earlier entry wrote the append. `None` if its offsets are no longer remembered.
-    Duplicate(Option<Appended>),
+    Duplicate(Option<AppendPosition>),
     /// The append was not written.
-    Refused(Refused),
+    Refused(AppendRefusal),
 }
 
 /// The position of a written append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Appended {
+pub struct AppendPosition {
     /// The offset of the first record.
     pub first: Offset,
     /// The offset after the last record.
@@ -67,7 +67,7 @@ pub struct Appended {
 
 /// The reason why an append was not written. The variants are in the order of the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum AppendRefusal {
     /// The whole entry was voided, and the append may be resent. Maps to `DROPPED`.
     Voided,
     /// The stream was deleted after admission. Maps to `STREAM_RECREATED` if its name is in use
@@ -146,7 +146,7 @@ pub struct GrownStream {
 
 /// A change that a command made, for notifying watchers. Refused commands and no-ops produce none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum StateChange {
     /// A stream was created.
     StreamCreated {
         /// The id of the stream.
@@ -250,7 +250,7 @@ pub enum ControlOutcome {
     /// The snapshot was recorded as the newest one.
     SnapshotPublished,
     /// The producer was created or taken over.
-    ProducerReady(ProducerReady),
+    ProducerReady(ProducerSession),
     /// The subscription was created or updated.
     SubscriptionPut,
     /// The subscription was deleted.
@@ -265,12 +265,12 @@ pub enum ControlOutcome {
         time_ms: u64,
     },
     /// The command was refused and changed nothing.
-    Refused(ControlRefused),
+    Refused(ControlRefusal),
 }
 
 /// The state from which an initialized producer continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProducerReady {
+pub struct ProducerSession {
     /// The producer id.
     pub id: u64,
     /// The new epoch, which fences all older ones.
@@ -285,7 +285,7 @@ pub struct ProducerReady {
 
 /// The reason why a command was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ControlRefused {
+pub enum ControlRefusal {
     /// The whole entry was voided. Send the command again.
     Voided,
     /// The command is malformed. Its proposer has a bug or did not validate user input.

@@ -7,7 +7,7 @@ use pyramid_protocol::checksum;
 use pyramid_protocol::limits::{PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX};
 use pyramid_protocol::pb::stored::v1::ProducerBatch;
 
-use super::outcome::{ControlRefused, ProducerReady, Refused};
+use super::outcome::{AppendRefusal, ControlRefusal, ProducerSession};
 use crate::state::entry::{self, Op};
 
 /// The producers of one stream, by id.
@@ -99,13 +99,13 @@ impl Producers {
     }
 
     /// Checks that an append which is not a duplicate is the producer's next one.
-    pub(super) fn check(&self, append: entry::Producer, op: &Op) -> Result<(), Refused> {
-        let producer = self.by_id.get(&append.id()).ok_or(Refused::UnknownProducer)?;
+    pub(super) fn check(&self, append: entry::Producer, op: &Op) -> Result<(), AppendRefusal> {
+        let producer = self.by_id.get(&append.id()).ok_or(AppendRefusal::UnknownProducer)?;
         if append.epoch() < producer.epoch {
-            return Err(Refused::Fenced { epoch: producer.epoch });
+            return Err(AppendRefusal::Fenced { epoch: producer.epoch });
         }
         if append.epoch() > producer.epoch {
-            return Err(Refused::UnknownProducer);
+            return Err(AppendRefusal::UnknownProducer);
         }
         let expected = producer.next_sequence;
         if append.first_sequence() == expected {
@@ -114,9 +114,9 @@ impl Producers {
         // It is not a duplicate, so a batch at the same position holds other records.
         let is_used = producer.batches.iter().any(|batch| has_position_of(batch, append, op));
         Err(if is_used {
-            Refused::OtherRecords { expected }
+            AppendRefusal::OtherRecords { expected }
         } else {
-            Refused::OutOfOrder { expected }
+            AppendRefusal::OutOfOrder { expected }
         })
     }
 
@@ -137,17 +137,17 @@ impl Producers {
     /// Takes over the producer with this name, or creates it.
     pub(super) fn init(
         &mut self,
-        request: &Init<'_>,
+        request: &InitProducerArgs<'_>,
         running_ms: u64,
-    ) -> Result<ProducerReady, ControlRefused> {
+    ) -> Result<ProducerSession, ControlRefusal> {
         let named = |producer: &Producer| {
             producer.identity == request.identity && producer.name == request.name
         };
         if let Some((id, producer)) = self.by_id.iter_mut().find(|(_, producer)| named(producer)) {
             let producer = Arc::make_mut(producer);
-            producer.epoch = producer.epoch.checked_add(1).ok_or(ControlRefused::Overflow)?;
+            producer.epoch = producer.epoch.checked_add(1).ok_or(ControlRefusal::Overflow)?;
             producer.last_used_ms = running_ms;
-            return Ok(ProducerReady {
+            return Ok(ProducerSession {
                 id: *id,
                 epoch: producer.epoch,
                 next_sequence: producer.next_sequence,
@@ -156,13 +156,13 @@ impl Producers {
             });
         }
         if request.resumes {
-            return Err(ControlRefused::UnknownProducer);
+            return Err(ControlRefusal::UnknownProducer);
         }
         if self.by_id.contains_key(&request.new_id) {
-            return Err(ControlRefused::IdUsed);
+            return Err(ControlRefusal::IdUsed);
         }
         if self.by_id.len() >= PRODUCERS_PER_STREAM_MAX {
-            let idlest = self.longest_idle(running_ms).ok_or(ControlRefused::TooManyProducers)?;
+            let idlest = self.longest_idle(running_ms).ok_or(ControlRefusal::TooManyProducers)?;
             self.by_id.remove(&idlest);
         }
         let producer = Producer {
@@ -175,7 +175,7 @@ impl Producers {
             batches: VecDeque::new(),
         };
         self.by_id.insert(request.new_id, Arc::new(producer));
-        Ok(ProducerReady {
+        Ok(ProducerSession {
             id: request.new_id,
             epoch: FIRST_EPOCH,
             next_sequence: 0,
@@ -201,7 +201,7 @@ fn has_position_of(batch: &ProducerBatch, append: entry::Producer, op: &Op) -> b
 const FIRST_EPOCH: u32 = 1;
 
 /// The arguments of `InitProducer`.
-pub(super) struct Init<'a> {
+pub(super) struct InitProducerArgs<'a> {
     pub(super) identity: &'a str,
     pub(super) name: &'a str,
     /// Whether the caller claims to have used the name before.

@@ -210,7 +210,7 @@ const SHARDS: u32 = 256;
 ///
 /// State no longer has its chunks, so no new reader gets their locations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deleting {
+pub struct DeletingStream {
     /// The log index of the deletion.
     pub index: u64,
     /// The [running time](super::State::running_ms) at the deletion.
@@ -232,7 +232,7 @@ struct Shard {
     /// The ids of deleted streams that map to this shard.
     deleted: BTreeSet<StreamId>,
     /// The subset of `deleted` that may still have objects.
-    deleting: BTreeMap<StreamId, Deleting>,
+    deleting: BTreeMap<StreamId, DeletingStream>,
     /// The names that map to this shard. Their streams may be in any shard.
     names: BTreeMap<StreamName, StreamId>,
 }
@@ -282,7 +282,7 @@ impl Shards {
         self.remember_deleted(id);
         let chunks = stream.chunks.len() + stream.marked.len();
         let objects = chunks + usize::from(stream.key_object_r.is_some());
-        let deleting = Deleting {
+        let deleting = DeletingStream {
             index,
             deleted_ms,
             object_count: u64::try_from(objects).unwrap_or(u64::MAX),
@@ -292,7 +292,7 @@ impl Shards {
         Some(stream)
     }
 
-    pub(super) fn remember_deleting(&mut self, id: StreamId, deleting: Deleting) {
+    pub(super) fn remember_deleting(&mut self, id: StreamId, deleting: DeletingStream) {
         self.shard_mut(id).deleting.insert(id, deleting);
     }
 
@@ -302,11 +302,11 @@ impl Shards {
         self.deleting(id).is_some() && self.shard_mut(id).deleting.remove(&id).is_some()
     }
 
-    pub(super) fn deleting(&self, id: StreamId) -> Option<&Deleting> {
+    pub(super) fn deleting(&self, id: StreamId) -> Option<&DeletingStream> {
         self.shard(id).deleting.get(&id)
     }
 
-    pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &Deleting)> {
+    pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &DeletingStream)> {
         self.0.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
     }
 

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::state::entry::{Entry, LogId};
 use crate::state::live_index::LiveIndex;
-use crate::state::{Applied, Change, State};
+use crate::state::{ApplyResult, State, StateChange};
 
 /// The number of configuration changes that the view remembers. A watcher that misses more than
 /// this rescans everything.
@@ -24,7 +24,7 @@ const RECENT_MAX: usize = 1024;
 
 /// The applied state, shared between tasks.
 pub struct View {
-    applied: RwLock<Contents>,
+    applied: RwLock<ViewContents>,
     subscribers: Mutex<Subscribers>,
     progress: watch::Sender<Option<LogId>>,
     configuration: watch::Sender<u64>,
@@ -51,7 +51,7 @@ enum ConfigChange {
     Any,
 }
 
-struct Contents {
+struct ViewContents {
     state: State,
     live: LiveIndex,
     /// The snapshot that this replica started from, which State may not refer to yet.
@@ -85,7 +85,7 @@ impl View {
         let Image { state, live, snapshot: installed, changed_index } = image;
         let applied = state.applied();
         Self {
-            applied: RwLock::new(Contents { state, live, installed, changed_index }),
+            applied: RwLock::new(ViewContents { state, live, installed, changed_index }),
             subscribers: Mutex::default(),
             progress: watch::Sender::new(applied),
             configuration: watch::Sender::new(0),
@@ -96,7 +96,7 @@ impl View {
 
     /// Applies the next entry and wakes the tasks that wait for it. Only the state machine calls
     /// this.
-    pub fn apply(&self, at: LogId, entry: &Entry) -> Applied {
+    pub fn apply(&self, at: LogId, entry: &Entry) -> ApplyResult {
         let (applied, configured) = {
             let mut contents = self.applied.write();
             let applied = contents.state.apply(at, entry);
@@ -133,7 +133,7 @@ impl View {
     #[must_use]
     pub fn image(&self) -> Image {
         let contents = self.applied.read();
-        let Contents { state, live, installed, changed_index } = &*contents;
+        let ViewContents { state, live, installed, changed_index } = &*contents;
         Image {
             state: state.clone(),
             live: live.clone(),
@@ -250,38 +250,39 @@ fn is_change(entry: &Entry) -> bool {
 
 /// Returns what configuration watchers must reread. Trims are excluded, because they recur for
 /// every stream with a retention limit and would keep all pushers busy.
-fn configured(change: &Change, state: &State) -> Option<ConfigChange> {
+fn configured(change: &StateChange, state: &State) -> Option<ConfigChange> {
     match change {
-        Change::StreamCreated { stream_id, name } | Change::StreamDeleted { stream_id, name } => {
+        StateChange::StreamCreated { stream_id, name }
+        | StateChange::StreamDeleted { stream_id, name } => {
             Some(ConfigChange::Stream(*stream_id, name.clone()))
         }
-        Change::StreamChanged { stream_id } => {
+        StateChange::StreamChanged { stream_id } => {
             let stream = state.stream(*stream_id);
             stream.map(|stream| ConfigChange::Stream(*stream_id, stream.name.clone()))
         }
-        Change::Subscription { .. } | Change::Cluster => Some(ConfigChange::Any),
-        Change::Trimmed { .. }
-        | Change::KeyStored { .. }
-        | Change::Sealed { .. }
-        | Change::Shipped { .. }
-        | Change::ObjectsDeleted { .. } => None,
+        StateChange::Subscription { .. } | StateChange::Cluster => Some(ConfigChange::Any),
+        StateChange::Trimmed { .. }
+        | StateChange::KeyStored { .. }
+        | StateChange::Sealed { .. }
+        | StateChange::Shipped { .. }
+        | StateChange::ObjectsDeleted { .. } => None,
     }
 }
 
 /// Returns the stream whose readers and shipper must be woken.
-fn changed_stream(change: &Change) -> Option<StreamId> {
+fn changed_stream(change: &StateChange) -> Option<StreamId> {
     match change {
-        Change::StreamCreated { stream_id, .. }
-        | Change::StreamDeleted { stream_id, .. }
-        | Change::StreamChanged { stream_id }
-        | Change::KeyStored { stream_id }
-        | Change::Sealed { stream_id, .. }
-        | Change::Shipped { stream_id, .. } => Some(*stream_id),
+        StateChange::StreamCreated { stream_id, .. }
+        | StateChange::StreamDeleted { stream_id, .. }
+        | StateChange::StreamChanged { stream_id }
+        | StateChange::KeyStored { stream_id }
+        | StateChange::Sealed { stream_id, .. }
+        | StateChange::Shipped { stream_id, .. } => Some(*stream_id),
         // A waiting reader is at the end of its stream, which a trim does not move.
-        Change::Trimmed { .. }
-        | Change::ObjectsDeleted { .. }
-        | Change::Subscription { .. }
-        | Change::Cluster => None,
+        StateChange::Trimmed { .. }
+        | StateChange::ObjectsDeleted { .. }
+        | StateChange::Subscription { .. }
+        | StateChange::Cluster => None,
     }
 }
 
@@ -349,15 +350,15 @@ mod tests {
 
     use super::*;
     use crate::state::tests::fixture::{
-        Log, ORDERS, bootstrap, create, delete, id, set_closed, trim,
+        ORDERS, TestLog, bootstrap, create, delete, id, set_closed, trim,
     };
 
-    fn view_of(log: &Log) -> Arc<View> {
+    fn view_of(log: &TestLog) -> Arc<View> {
         let (state, live) = (log.state.clone(), log.live.clone());
         Arc::new(View::new(Image { state, live, ..Image::default() }))
     }
 
-    fn apply(log: &mut Log, view: &View, command: Command) {
+    fn apply(log: &mut TestLog, view: &View, command: Command) {
         let entry = Entry::Control { stamp: log.next_stamp(), command };
         view.apply(log.next_id(), &entry);
         log.apply(&entry);
@@ -365,7 +366,7 @@ mod tests {
 
     #[test]
     fn trim_wakes_neither_pushers_nor_readers() {
-        let mut log = Log::with_orders(3);
+        let mut log = TestLog::with_orders(3);
         let view = view_of(&log);
         let (configuration, growth) = (view.configuration(), view.subscribe([id(ORDERS)].into()));
         apply(&mut log, &view, trim(ORDERS, 2));
@@ -379,7 +380,7 @@ mod tests {
 
     #[test]
     fn new_stream_does_not_wake_other_readers() {
-        let mut log = Log::empty();
+        let mut log = TestLog::empty();
         let view = view_of(&log);
         let subscriptions = view.subscriptions();
         let growth = view.subscribe([id(ORDERS)].into());
@@ -393,7 +394,7 @@ mod tests {
 
     #[test]
     fn changes_are_listed_until_too_many_were_missed() {
-        let mut log = Log::empty();
+        let mut log = TestLog::empty();
         let view = view_of(&log);
         apply(&mut log, &view, bootstrap(7));
         assert_eq!(view.configured_since(0), None, "the change may affect any stream");

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_client::append::{AppendSession, Options, Pending};
+use pyramid_client::append::{AppendSession, Options, PendingAppend};
 use pyramid_client::{Client, connection};
 use pyramid_protocol::limits::{
     APPEND_RECORDS_MAX, PRODUCERS_PER_STREAM_MAX, RESERVED_HEADER_PREFIX,
@@ -166,7 +166,7 @@ async fn reopened_stream_needs_a_new_session() {
     writer.stop().await;
 }
 
-fn raw(record: pb::Record) -> Bytes {
+fn encode_unchecked(record: pb::Record) -> Bytes {
     use prost::Message;
     #[derive(Clone, PartialEq, prost::Message)]
     struct Records {
@@ -189,18 +189,19 @@ async fn invalid_appends_are_refused_on_admission() {
     };
     let one = Bytes::from(vec![0; 1 << 20]);
     let large = pb::Record { value: one.clone(), headers: vec![] };
-    let mut three = raw(pb::Record { value: one.slice(..1_000_000), headers: vec![] }).to_vec();
+    let mut three =
+        encode_unchecked(pb::Record { value: one.slice(..1_000_000), headers: vec![] }).to_vec();
     three.extend(three.clone());
     three.extend(three.clone());
-    let many = raw(pb::Record::default()).repeat(APPEND_RECORDS_MAX as usize + 1);
+    let many = encode_unchecked(pb::Record::default()).repeat(APPEND_RECORDS_MAX as usize + 1);
     let wrong = [
         with_records(Bytes::new()),
         with_records(Bytes::from_static(b"\xff\xff")),
         with_records(good.records.slice(..good.records.len() - 1)),
         with_records(many.into()),
-        with_records(raw(large)),
+        with_records(encode_unchecked(large)),
         with_records(three.into()),
-        with_records(raw(pb::Record { value: Bytes::new(), headers: vec![reserved] })),
+        with_records(encode_unchecked(pb::Record { value: Bytes::new(), headers: vec![reserved] })),
         pb::AppendRequest { records_crc32c: Some(1), ..good.clone() },
         pb::AppendRequest { stream: String::new(), ..good.clone() },
         pb::AppendRequest { stream: "n".repeat(513), ..good.clone() },
@@ -530,7 +531,7 @@ const FILLING: usize = 30;
 struct SentAppend {
     stream: &'static str,
     value: String,
-    response: Pending,
+    response: PendingAppend,
 }
 
 /// Sends an append for each number.

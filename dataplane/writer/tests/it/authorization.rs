@@ -358,7 +358,7 @@ async fn session_closes_after_refusals_for_256_streams() {
 // Helpers that capture every response of the Writer service about one name, byte for byte.
 
 /// Pairs of a call description and its response: the first message, or the status with its refusal.
-type Responses = Vec<(String, Vec<u8>)>;
+type CallResponses = Vec<(String, Vec<u8>)>;
 
 fn status(status: &Status) -> Vec<u8> {
     let carried = status.metadata().get_bin(TRAILER).map(|value| value.to_bytes().unwrap());
@@ -398,10 +398,10 @@ fn one<T: Send + 'static>(
 }
 
 /// Sends every kind of request about the stream or subscription with this name.
-async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Responses {
+async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallResponses {
     let mut calls = tenant.calls.clone();
     let stream = || name.to_owned();
-    let mut all = Responses::new();
+    let mut all = CallResponses::new();
     let starts = [
         None,
         Some(Start::Offset(0)),
@@ -466,7 +466,7 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> Respo
 }
 
 /// Returns the calls whose responses differ.
-fn differing(left: &Responses, right: &Responses) -> Vec<String> {
+fn differing(left: &CallResponses, right: &CallResponses) -> Vec<String> {
     assert_eq!(left.len(), right.len());
     let differ = left.iter().zip(right).filter(|(left, right)| left != right);
     differ.map(|((what, _), _)| what.clone()).collect()
@@ -532,12 +532,12 @@ impl Watcher {
     }
 }
 
-struct Attached {
+struct AttachedPusher {
     _to: mpsc::Sender<pb::AttachRequest>,
     from: Streaming<pb::AttachResponse>,
 }
 
-impl Attached {
+impl AttachedPusher {
     async fn open(tenant: &mut Tenant, subscription: &str) -> Self {
         let (to, requests) = mpsc::channel(1);
         let hello = pb::AttachHello { subscription: subscription.into(), ..Default::default() };
@@ -600,8 +600,8 @@ async fn revocation_ends_only_the_affected_calls() {
     kept.read_until("first").await;
     let mut watch = Watcher::open(&mut a, &["gone", "kept"]).await;
     assert_eq!(watch.receive().await, [("gone".into(), Some(1)), ("kept".into(), Some(1))]);
-    let mut attached_gone = Attached::open(&mut a, "gone").await;
-    let mut attached_kept = Attached::open(&mut a, "kept").await;
+    let mut attached_gone = AttachedPusher::open(&mut a, "gone").await;
+    let mut attached_kept = AttachedPusher::open(&mut a, "kept").await;
     assert_eq!(attached_gone.receive().await, Ok(vec!["gone".into()]));
     assert_eq!(attached_kept.receive().await, Ok(vec!["kept".into()]));
 
@@ -676,7 +676,7 @@ async fn cross_namespace_subscription_needs_stream_grant() {
     let id = writer.put_rights("bank/orders", listed).await.stream_id;
     writer.append("bank/orders", &["first"]).await;
     writer.put_subscription(subscription_of("a/s", &["bank/orders"], &[A])).await.unwrap();
-    let mut attached = Attached::open(&mut a, "a/s").await;
+    let mut attached = AttachedPusher::open(&mut a, "a/s").await;
     assert_eq!(attached.stream_ids().await, [Some(id)]);
     let mut follower = Follower::open(&mut a, "bank/orders").await;
     follower.read_until("first").await;
@@ -794,7 +794,7 @@ async fn grant_takes_effect_without_reconnecting() {
     let mut session = Session::open(&mut a.calls).await;
     assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::NotFound));
     assert_eq!(Follower::open(&mut a, "x").await.refused().await.reason(), Reason::NotFound);
-    let mut attached = Attached::open(&mut a, "s").await;
+    let mut attached = AttachedPusher::open(&mut a, "s").await;
     assert_eq!(attached.receive().await.unwrap_err().reason(), Reason::NotFound);
 
     writer.put_rights("x", rights(&[A], &[], &[])).await;
@@ -804,7 +804,7 @@ async fn grant_takes_effect_without_reconnecting() {
     assert_eq!(Follower::open(&mut a, "x").await.refused().await.reason(), Reason::Denied);
     writer.put_subscription(subscription_of("s", &["x"], &[A])).await.unwrap();
     Follower::open(&mut a, "x").await.read_until("second").await;
-    assert_eq!(Attached::open(&mut a, "s").await.receive().await, Ok(vec!["x".into()]));
+    assert_eq!(AttachedPusher::open(&mut a, "s").await.receive().await, Ok(vec!["x".into()]));
     writer.stop().await;
 }
 
@@ -820,11 +820,11 @@ async fn namespace_grant_and_revocation_apply_to_open_calls() {
     assert_eq!(offsets(session.append(append("x", &["first"])).await), (0, 1));
     let mut follower = Follower::open(&mut a, "x").await;
     follower.read_until("first").await;
-    let mut attached = Attached::open(&mut a, "s").await;
+    let mut attached = AttachedPusher::open(&mut a, "s").await;
     assert_eq!(attached.receive().await, Ok(vec!["x".into()]));
     let mut other = Session::open(&mut stranger.calls).await;
     assert_eq!(refusal_kind(other.append(append("x", &["no"])).await), reasons(Reason::NotFound));
-    let refused = Attached::open(&mut stranger, "s").await.receive().await.unwrap_err();
+    let refused = AttachedPusher::open(&mut stranger, "s").await.receive().await.unwrap_err();
     assert_eq!(refused.reason(), Reason::NotFound);
 
     writer.put_rights("x", rights(&["spiffe://td/ns/b/sa/*"], &[], &[])).await;
@@ -837,6 +837,9 @@ async fn namespace_grant_and_revocation_apply_to_open_calls() {
     assert_eq!(follower.refused().await.reason(), Reason::NotFound);
     let mut other = Session::open(&mut stranger.calls).await;
     assert_eq!(offsets(other.append(append("x", &["second"])).await), (1, 2));
-    assert_eq!(Attached::open(&mut stranger, "s").await.receive().await, Ok(vec!["x".into()]));
+    assert_eq!(
+        AttachedPusher::open(&mut stranger, "s").await.receive().await,
+        Ok(vec!["x".into()])
+    );
     writer.stop().await;
 }

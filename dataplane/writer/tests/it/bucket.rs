@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_protocol::text::error_chain;
-use pyramid_storage::object_store::{Call, Fault, FaultRates};
+use pyramid_storage::object_store::{Fault, FaultRates, StoreOperation};
 use pyramid_storage::{MemoryStore, cluster_file};
 use pyramid_writer::replica;
 use tokio::time::{Instant, sleep};
@@ -144,7 +144,7 @@ async fn challenge_gets_a_response_over_a_slow_network() {
     let machine = Machine::new();
     let mut writer = bootstrap_with_record(&machine).await;
     let copy = machine.copy();
-    for call in [Call::Get, Call::Put] {
+    for call in [StoreOperation::Get, StoreOperation::Put] {
         for _ in 0..1_000 {
             machine.store.fail_next(call, Fault::Delay(Duration::from_millis(1_500)));
         }
@@ -289,9 +289,9 @@ async fn lost_response_to_cluster_file_write_is_tolerated() {
         machine.kill(writer).await;
         machine.disk = machine.disk.copy(1);
         for _ in 0..changes_before {
-            machine.store.fail_next(Call::Put, Fault::Delay(Duration::ZERO));
+            machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::ZERO));
         }
-        machine.store.fail_next(Call::Put, Fault::TimeoutAfter);
+        machine.store.fail_next(StoreOperation::Put, Fault::TimeoutAfter);
         let mut writer = machine.start(&[]).await;
         writer.append("a", &["1"]).await;
         writer.stop().await;
@@ -309,7 +309,7 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
     let mut writer = bootstrap_with_record(&machine).await;
     let copy = machine.copy();
     for _ in 0..2 {
-        machine.store.fail_next(Call::Put, Fault::TimeoutAfter);
+        machine.store.fail_next(StoreOperation::Put, Fault::TimeoutAfter);
     }
     assert_eq!(failure(try_start(&copy).await), in_use());
     assert_eq!(machine.store.faults_injected(), 2);
@@ -545,7 +545,7 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
     assert_eq!(left(), CHUNKS);
     // Slow down the DELETEs. Only a few run concurrently.
     for _ in 0..1_000 {
-        machine.store.fail_next(Call::Delete, Fault::Delay(Duration::from_secs(10)));
+        machine.store.fail_next(StoreOperation::Delete, Fault::Delay(Duration::from_secs(10)));
     }
     writer.delete_stream("a").await;
     wait_until("the first deletions", async || left() < CHUNKS).await;
@@ -619,7 +619,7 @@ async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
     // Flipping the lowest bit of a decimal digit yields another valid digit.
     let digit = own.bytes().position(|digit| digit.is_ascii_digit()).expect("a decimal digit");
     let bit = u64::try_from((start + digit) * 8).unwrap();
-    machine.store.fail_next(Call::Get, Fault::WrongBit { bit });
+    machine.store.fail_next(StoreOperation::Get, Fault::WrongBit { bit });
     let mut writer = machine.start(&[]).await;
     assert_eq!(machine.store.faults_injected(), 1);
     writer.seal("a").await;

@@ -7,7 +7,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{Accept, Accepted, BoxIo, Connect, Peer, TcpConnect, channel};
+use pyramid_protocol::net::{
+    Accept, AcceptedConnection, BoxIo, Connect, Peer, TcpConnect, channel,
+};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Answer;
@@ -17,7 +19,7 @@ use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal, put_stream_result};
 use pyramid_protocol::{Batch, Records, SpiffeId, SystemClock, SystemEntropy};
 use pyramid_storage::{Keks, MemoryStore};
-use pyramid_tls::authority::{Request, Usage};
+use pyramid_tls::authority::{LeafUsage, Request};
 use pyramid_tls::{Authority, write_directory};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::raft::Timing;
@@ -598,15 +600,15 @@ impl Session {
 /// The buffer size of each direction of a connection.
 const PIPE_BYTES: usize = 1 << 16;
 
-type Incoming = (DuplexStream, Option<SpiffeId>);
+type IncomingConnection = (DuplexStream, Option<SpiffeId>);
 
 /// The identity of the operator in the test trust domain.
 pub(crate) const OPERATOR: &str = "spiffe://td/operator";
 
 /// Opens connections to one replica.
 pub(crate) struct Tenants {
-    writer: mpsc::Sender<Incoming>,
-    admin: mpsc::Sender<Incoming>,
+    writer: mpsc::Sender<IncomingConnection>,
+    admin: mpsc::Sender<IncomingConnection>,
 }
 
 /// The clients of one identity.
@@ -618,7 +620,8 @@ pub(crate) struct Tenant {
 
 impl Tenants {
     /// Also returns the receivers of incoming connections for the Writer and Admin ports.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Incoming>, mpsc::Receiver<Incoming>) {
+    pub(crate) fn new()
+    -> (Self, mpsc::Receiver<IncomingConnection>, mpsc::Receiver<IncomingConnection>) {
         let (writer, writers) = mpsc::channel(16);
         let (admin, admins) = mpsc::channel(16);
         (Self { writer, admin }, writers, admins)
@@ -640,7 +643,7 @@ impl Tenants {
     }
 
     fn connect(&self, identity: Option<&SpiffeId>) -> Tenant {
-        let to = |listener: &mpsc::Sender<Incoming>| {
+        let to = |listener: &mpsc::Sender<IncomingConnection>| {
             let connect = Pipe { listener: listener.clone(), identity: identity.cloned() };
             channel(Arc::new(connect), "in-memory:1").unwrap()
         };
@@ -658,7 +661,7 @@ pub(crate) fn pipes() -> (Listener, Arc<dyn Connect>) {
 }
 
 struct Pipe {
-    listener: mpsc::Sender<Incoming>,
+    listener: mpsc::Sender<IncomingConnection>,
     identity: Option<SpiffeId>,
 }
 
@@ -675,24 +678,24 @@ impl Connect for Pipe {
 /// A listener that accepts both socket and in-memory connections.
 pub(crate) struct Listener {
     sockets: Box<dyn Accept>,
-    pipes: Mutex<mpsc::Receiver<Incoming>>,
+    pipes: Mutex<mpsc::Receiver<IncomingConnection>>,
 }
 
 impl Listener {
-    pub(crate) fn new(sockets: Box<dyn Accept>, pipes: mpsc::Receiver<Incoming>) -> Self {
+    pub(crate) fn new(sockets: Box<dyn Accept>, pipes: mpsc::Receiver<IncomingConnection>) -> Self {
         Self { sockets, pipes: Mutex::new(pipes) }
     }
 }
 
 #[tonic::async_trait]
 impl Accept for Listener {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let mut pipes = self.pipes.lock().await;
         tokio::select! {
             accepted = self.sockets.accept() => accepted,
             Some((io, identity)) = pipes.recv() => {
                 let peer = Peer { address: "in memory".to_owned(), identity, ..Peer::default() };
-                Ok(Accepted::new(Box::new(io), peer))
+                Ok(AcceptedConnection::new(Box::new(io), peer))
             }
         }
     }
@@ -703,7 +706,7 @@ pub(crate) struct NoListener;
 
 #[tonic::async_trait]
 impl Accept for NoListener {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         std::future::pending().await
     }
 }
@@ -722,5 +725,8 @@ pub(crate) fn certificates(dir: &TestDir) -> [PathBuf; 2] {
     };
     let writer = SpiffeId::writer("td", "a", "main").unwrap();
     let user = SpiffeId::service_account("td", "a", "user").unwrap();
-    [issue("tls-writer", writer, Usage::ServerAndClient), issue("tls-user", user, Usage::Client)]
+    [
+        issue("tls-writer", writer, LeafUsage::ServerAndClient),
+        issue("tls-user", user, LeafUsage::Client),
+    ]
 }

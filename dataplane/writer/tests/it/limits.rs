@@ -222,7 +222,7 @@ const ADMITTED_OVERHEAD_BYTES: usize = 512;
 
 /// Whether the disk has space for a spare WAL segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Space {
+enum DiskSpace {
     /// Creating a spare segment blocks until the test decides.
     Unknown,
     Enough,
@@ -233,31 +233,31 @@ enum Space {
 
 /// The test's control over the disk space.
 #[derive(Clone, Debug)]
-struct SpaceControl(Arc<(Mutex<Space>, Condvar)>);
+struct SpaceControl(Arc<(Mutex<DiskSpace>, Condvar)>);
 
 impl SpaceControl {
-    fn new(space: Space) -> Self {
+    fn new(space: DiskSpace) -> Self {
         Self(Arc::new((Mutex::new(space), Condvar::new())))
     }
 
-    fn set(&self, space: Space) {
+    fn set(&self, space: DiskSpace) {
         *self.0.0.lock().unwrap() = space;
         self.0.1.notify_all();
     }
 
     fn check(&self) -> io::Result<()> {
         let (space, changed) = &*self.0;
-        let known = changed.wait_while(space.lock().unwrap(), |space| *space == Space::Unknown);
+        let known = changed.wait_while(space.lock().unwrap(), |space| *space == DiskSpace::Unknown);
         match *known.unwrap() {
-            Space::None => Err(io::ErrorKind::StorageFull.into()),
-            Space::Enough | Space::Unknown | Space::Unresponsive => Ok(()),
+            DiskSpace::None => Err(io::ErrorKind::StorageFull.into()),
+            DiskSpace::Enough | DiskSpace::Unknown | DiskSpace::Unresponsive => Ok(()),
         }
     }
 
     /// Blocks while the volume is unresponsive.
     fn wait_until_responsive(&self) {
         let (space, changed) = &*self.0;
-        drop(changed.wait_while(space.lock().unwrap(), |space| *space == Space::Unresponsive));
+        drop(changed.wait_while(space.lock().unwrap(), |space| *space == DiskSpace::Unresponsive));
     }
 }
 
@@ -300,7 +300,7 @@ impl Disk for LimitedDisk {
     fn volume(&self) -> io::Result<Volume> {
         self.1.wait_until_responsive();
         let volume = self.0.volume()?;
-        let is_full = *self.1.0.0.lock().unwrap() == Space::None;
+        let is_full = *self.1.0.0.lock().unwrap() == DiskSpace::None;
         Ok(Volume { free_bytes: if is_full { 0 } else { volume.free_bytes }, ..volume })
     }
 
@@ -353,7 +353,7 @@ async fn append_until_refused(writer: &mut Writer, value_bytes: usize) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_without_space_for_a_segment_refuses_only_appends() {
-    let (dir, control) = (TestDir::new(), SpaceControl::new(Space::Unknown));
+    let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Unknown));
     let mut writer = start(&dir, &control).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
@@ -369,7 +369,7 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
     }
     let waiting = 5 * (large.records.len() + ADMITTED_OVERHEAD_BYTES);
     wait_for_metric(&writer, "in_flight_bytes", waiting as f64).await;
-    control.set(Space::None);
+    control.set(DiskSpace::None);
     for reason in [Reason::WalFull].into_iter().chain([Reason::SessionBroken; 4]) {
         assert_eq!(session.response().await.unwrap_err().reason(), reason);
     }
@@ -384,7 +384,7 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
         assert_eq!(writer.seal("a").await.next_offset, written);
         written += append_until_refused(&mut writer, 1).await;
     }
-    control.set(Space::Enough);
+    control.set(DiskSpace::Enough);
     let is_accepted = async || writer.session().await.append(append("a", &["x"])).await.is_ok();
     wait_until("accepting appends again", is_accepted).await;
     writer.stop().await;
@@ -392,7 +392,7 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn spare_segments_are_released_for_a_chunk() {
-    let (dir, control) = (TestDir::new(), SpaceControl::new(Space::Enough));
+    let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Enough));
     let mut disk = None;
     let started = dir.try_start_with(dir.config(&[]), |parts| {
         let limited_disk: Arc<dyn Disk> =
@@ -408,7 +408,7 @@ async fn spare_segments_are_released_for_a_chunk() {
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
     wait_until("creating spare segments", async || spares(&*disk) >= 2).await;
-    control.set(Space::None);
+    control.set(DiskSpace::None);
     assert_eq!(writer.seal("a").await.next_offset, 1);
     assert_eq!(spares(&*disk), 0);
     writer.stop().await;
@@ -416,15 +416,15 @@ async fn spare_segments_are_released_for_a_chunk() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_volume_delays_neither_info_nor_appends() {
-    let (dir, control) = (TestDir::new(), SpaceControl::new(Space::Enough));
+    let (dir, control) = (TestDir::new(), SpaceControl::new(DiskSpace::Enough));
     let mut writer = start(&dir, &control).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
-    control.set(Space::Unresponsive);
+    control.set(DiskSpace::Unresponsive);
     let info = timeout(DEADLINE, writer.admin.get_info(GetInfoRequest {})).await;
     let appended = timeout(DEADLINE, writer.append("a", &["x"])).await;
     // Unblock the volume before asserting, so that a failure does not hang the test.
-    control.set(Space::Enough);
+    control.set(DiskSpace::Enough);
     let info = info.expect("GetInfo responds").unwrap().into_inner();
     assert!(info.free_disk_bytes > 0);
     appended.expect("the append is acknowledged");

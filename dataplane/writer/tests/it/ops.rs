@@ -9,7 +9,7 @@ use pyramid_protocol::batch::FIXED_LEN;
 use pyramid_protocol::net::{BoxIo, Connect, TcpConnect, channel};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::MemoryStore;
-use pyramid_storage::object_store::{Call, Fault};
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -149,8 +149,8 @@ async fn appends_and_reads_are_counted() {
         "appended_records_total",
         "append_latency_seconds_count",
         "refusals_total{call=\"append\",reason=\"NOT_FOUND\"}",
-        "sent_bytes_total{from=\"live\"}",
-        "sent_bytes_total{from=\"chunk\"}",
+        "sent_bytes_total{source=\"live\"}",
+        "sent_bytes_total{source=\"chunk\"}",
         "locations_total",
         "stream_next_offset{stream=\"a\"}",
         "streams",
@@ -197,7 +197,7 @@ async fn uploads_and_their_failures_are_counted() {
     writer.append("a", &["one", "two"]).await;
     let before = scrape(&writer).await;
     // Only the first put fails.
-    store.fail_next(Call::Put, Fault::FailBefore);
+    store.fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal("a").await;
     // This metric is updated last.
     let shipped = wait_for_metric(&writer, "upload_latency_seconds_count", 1.0).await;
@@ -224,8 +224,8 @@ async fn uploads_and_their_failures_are_counted() {
     writer.values("a", 0).await;
     writer.read(pb::ReadRequest { want_locations: true, ..read("a", 0) }).await;
     let sent = wait_for_metric(&writer, "locations_total", 1.0).await;
-    assert_eq!(sent["sent_bytes_total{from=\"chunk\"}"], batch);
-    assert_eq!(sent["sent_bytes_total{from=\"live\"}"], 0.0);
+    assert_eq!(sent["sent_bytes_total{source=\"chunk\"}"], batch);
+    assert_eq!(sent["sent_bytes_total{source=\"live\"}"], 0.0);
     writer.stop().await;
 }
 
@@ -235,7 +235,7 @@ async fn age_of_unshipped_records_grows() {
     let mut writer = dir.bootstrap_on(&store, &["--chunk-age-ms", "3600000"]).await;
     writer.put_stream("a").await;
     writer.append("a", &["one"]).await;
-    store.fail_next(Call::Put, Fault::Hang);
+    store.fail_next(StoreOperation::Put, Fault::Hang);
     writer.seal_only("a").await;
     wait_for_metric(&writer, "open_seals", 1.0).await;
     wait_until("reporting the ages", async || {

@@ -20,7 +20,7 @@ use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{DataState, Reason};
 use pyramid_protocol::{SpiffeId, SystemClock, SystemEntropy};
 use pyramid_storage::Keks;
-use pyramid_tls::authority::{Issued, Request, Usage};
+use pyramid_tls::authority::{IssuedCertificate, LeafUsage, Request};
 use pyramid_tls::{Authority, Tls, write_directory};
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::replica::Environment;
@@ -338,19 +338,22 @@ struct Pod {
     ops: OpsPort,
 }
 
-fn issue(authority: &Authority, identity: SpiffeId, usage: Usage) -> Issued {
+fn issue(authority: &Authority, identity: SpiffeId, usage: LeafUsage) -> IssuedCertificate {
     let ip_addresses = vec![Ipv4Addr::LOCALHOST.into()];
     let life = Duration::from_secs(3600);
     let request = Request { identity, usage, dns_names: vec![], ip_addresses, life };
     authority.issue(&request, &SystemClock).unwrap()
 }
 
-fn writer_certificate(authority: &Authority) -> Issued {
+fn writer_certificate(authority: &Authority) -> IssuedCertificate {
     let identity = SpiffeId::writer("td", "a", "main").unwrap();
-    issue(authority, identity, Usage::ServerAndClient)
+    issue(authority, identity, LeafUsage::ServerAndClient)
 }
 
-fn files<'a>(issued: &'a Issued, authority: &'a Authority) -> [(&'static str, &'a [u8]); 3] {
+fn files<'a>(
+    issued: &'a IssuedCertificate,
+    authority: &'a Authority,
+) -> [(&'static str, &'a [u8]); 3] {
     [
         ("tls.key", issued.key_pem.as_bytes()),
         ("tls.crt", issued.chain_pem.as_bytes()),
@@ -362,7 +365,7 @@ fn files<'a>(issued: &'a Issued, authority: &'a Authority) -> [(&'static str, &'
 fn connect(dir: &TestDir, authority: &Authority, identity: SpiffeId, address: &str) -> Channel {
     let name = identity.as_str().replace('/', "-");
     let directory = dir.path().join(name);
-    let issued = issue(authority, identity, Usage::Client);
+    let issued = issue(authority, identity, LeafUsage::Client);
     write_directory(&directory, &issued, authority.bundle_pem()).unwrap();
     let tls = Tls::open(&directory, Arc::new(SystemClock)).unwrap();
     channel(Arc::new(tls.connect(Arc::new(TcpConnect))), address).unwrap()

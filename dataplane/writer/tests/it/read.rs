@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset};
 use pyramid_storage::Fetcher;
-use pyramid_storage::chunk::{ChunkReader, Start as ChunkStart};
+use pyramid_storage::chunk::{ChunkReader, StartPosition as ChunkStart};
 use tokio::time::timeout;
 use tonic::Streaming;
 

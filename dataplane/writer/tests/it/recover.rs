@@ -21,7 +21,7 @@ use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::objects::recover::{
-    Error, Options, Progress, RecoveredStream, Recovery, Report, Source,
+    Error, Options, RecoveredStream, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
 };
 use pyramid_writer::replica;
 use pyramid_writer::state::State;
@@ -50,27 +50,27 @@ async fn open(
     store: Arc<dyn ObjectStore>,
     options: Options,
 ) -> Result<Recovery, Error> {
-    let source = Source {
+    let source = RecoverySource {
         store,
         names: names(),
         keks: Keks::load(&machine.dir.path().join("kek")).unwrap(),
         entropy: Arc::new(SystemEntropy),
         threads: Threads::One,
     };
-    Recovery::open(source, options, watch::Sender::new(Progress::default())).await
+    Recovery::open(source, options, watch::Sender::new(RecoveryProgress::default())).await
 }
 
 async fn recover_from(
     machine: &Machine,
     store: Arc<dyn ObjectStore>,
     options: Options,
-) -> Result<Report, Error> {
+) -> Result<RecoveryReport, Error> {
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     let wal = replica::wal_config(&machine.dir.config(&[]), &machine.disk);
     open(machine, store, options).await?.run(&mut directory, &wal).await
 }
 
-async fn recover(machine: &Machine, options: Options) -> Result<Report, Error> {
+async fn recover(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
     recover_from(machine, Arc::clone(&machine.store) as _, options).await
 }
 
@@ -80,14 +80,14 @@ fn state(machine: &Machine) -> State {
 }
 
 #[track_caller]
-fn stream<'a>(report: &'a Report, name: &str) -> &'a RecoveredStream {
+fn stream<'a>(report: &'a RecoveryReport, name: &str) -> &'a RecoveredStream {
     report.streams.iter().find(|stream| stream.name == name).expect("the stream is recovered")
 }
 
 /// A stream's name, first offset, next offset, and missing ranges.
-type Recovered<'a> = (&'a str, u64, u64, Vec<(u64, u64)>);
+type StreamSummary<'a> = (&'a str, u64, u64, Vec<(u64, u64)>);
 
-fn ranges(report: &Report) -> Vec<Recovered<'_>> {
+fn ranges(report: &RecoveryReport) -> Vec<StreamSummary<'_>> {
     let streams = report.streams.iter().map(|stream| {
         let missing = stream.missing.iter().map(|range| (range.start.get(), range.end.get()));
         let (first, next) = (stream.first_offset.get(), stream.next_offset.get());

@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::{Entropy, Offset, Records, SeededEntropy, StreamId, SystemEntropy};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
-use pyramid_storage::object_store::{Call, Condition, Fault};
+use pyramid_storage::object_store::{Condition, Fault, StoreOperation};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::state::State;
@@ -48,8 +48,8 @@ async fn trimmed_chunks_are_deleted_despite_store_faults() {
     writer.stop().await;
 
     let mut writer = machine.start(&FLAGS).await;
-    store.fail_next(Call::Delete, Fault::Refuse);
-    store.fail_next(Call::Delete, Fault::TimeoutAfter);
+    store.fail_next(StoreOperation::Delete, Fault::Refuse);
+    store.fail_next(StoreOperation::Delete, Fault::TimeoutAfter);
     wait_for_bases(store, &[2]).await;
     assert_eq!(writer.values("a", 2).await, [(2, "z".to_owned())]);
     writer.stop().await;
@@ -272,7 +272,7 @@ async fn unavailable_store_gets_few_delete_requests() {
     let objects = store.objects().len();
     for r in 0..ORPHANS {
         store.tamper(&names().key_object(a, r), Bytes::from_static(b"orphan"));
-        store.fail_next(Call::Delete, Fault::FailBefore);
+        store.fail_next(StoreOperation::Delete, Fault::FailBefore);
     }
     let met = store.faults_injected();
     sleep(Duration::from_secs(60)).await;
@@ -397,10 +397,10 @@ async fn deletion_survives_restart_and_store_faults() {
     // Simulate the wrong bucket, then a store that refuses requests or is unavailable.
     let mut writer = machine.start(&DELETION_FLAGS).await;
     let met = store.faults_injected();
-    store.fail_next(Call::Get, Fault::NotFound);
-    store.fail_next(Call::List, Fault::FailBefore);
-    store.fail_next(Call::Delete, Fault::Refuse);
-    store.fail_next(Call::Delete, Fault::TimeoutAfter);
+    store.fail_next(StoreOperation::Get, Fault::NotFound);
+    store.fail_next(StoreOperation::List, Fault::FailBefore);
+    store.fail_next(StoreOperation::Delete, Fault::Refuse);
+    store.fail_next(StoreOperation::Delete, Fault::TimeoutAfter);
     assert!(objects_left(&mut writer, "a", a).await > 0);
     wait_until_deleted(&mut writer, "a", a).await;
     assert_eq!(store.faults_injected() - met, 4);
@@ -422,7 +422,7 @@ async fn stream_without_objects_is_deleted_immediately() {
     writer.append("a", &["x"]).await;
     assert_eq!(objects_left(&mut writer, "a", a).await, 0);
     // A stream with a pending upload may have an object that the log does not know.
-    machine.store.fail_next(Call::Put, Fault::Busy(DEADLINE));
+    machine.store.fail_next(StoreOperation::Put, Fault::Busy(DEADLINE));
     let b = writer.put_stream("b").await.stream_id;
     writer.append("b", &["x"]).await;
     writer.seal_only("b").await;

@@ -10,15 +10,15 @@ use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{StreamId, SystemEntropy};
 use pyramid_storage::key_object::KeyObject;
-use pyramid_storage::object_store::{Call, Error, Fault, FaultRates};
+use pyramid_storage::object_store::{Error, Fault, FaultRates, StoreOperation};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
 };
 use pyramid_writer::config::Config;
-use pyramid_writer::log::data_dir::{Contents, DataDir};
+use pyramid_writer::log::data_dir::{DataDir, DataDirState};
 use pyramid_writer::log::disk::{Disk, RealDisk};
-use pyramid_writer::log::wal::{self, LogEntry, Purged, Wal};
+use pyramid_writer::log::wal::{self, LogEntry, PurgeMark, Wal};
 use pyramid_writer::objects::checkpoint::{self, Checkpoint};
 use pyramid_writer::replica;
 use pyramid_writer::state::State;
@@ -125,7 +125,7 @@ async fn store_faults_only_delay_shipping() {
     };
     store.fail_at_random(rates, 7);
     for fault in [Fault::FailBefore, Fault::Refuse, Fault::TimeoutAfter] {
-        store.fail_next(Call::Put, fault);
+        store.fail_next(StoreOperation::Put, fault);
     }
     let expected: Vec<_> = (0..COUNT).map(|n| (n, n.to_string())).collect();
     for (_, value) in &expected {
@@ -152,7 +152,7 @@ async fn retry_delay_requested_by_store_is_honored() {
     writer.append("a", &["0"]).await;
     // This is ten times the shipper's own initial backoff.
     let wait = Duration::from_secs(1);
-    machine.store.fail_next(Call::Put, Fault::Busy(wait));
+    machine.store.fail_next(StoreOperation::Put, Fault::Busy(wait));
     let started = Instant::now();
     writer.seal("a").await;
     assert_eq!(machine.store.faults_injected(), 1);
@@ -186,7 +186,7 @@ async fn stalled_log_does_not_cause_a_second_upload() {
     let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     writer.ship("a", "0").await;
     writer.append("a", &["1"]).await;
-    machine.store.fail_next(Call::Put, Fault::Delay(Duration::from_secs(1)));
+    machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::from_secs(1)));
     writer.seal_only("a").await;
     wait_until("the upload", async || machine.store.faults_injected() == 1).await;
     machine.disk.set_stalled(true);
@@ -223,7 +223,7 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
     let mut writer = dir.bootstrap_on(&store, &[]).await;
     writer.put_stream("a").await;
     writer.ship("a", "0").await;
-    store.fail_next(Call::Put, Fault::Hang);
+    store.fail_next(StoreOperation::Put, Fault::Hang);
     writer.append("a", &["1", "2"]).await;
     assert_eq!(writer.seal_only("a").await, 3);
     writer.append("a", &["3"]).await;
@@ -248,7 +248,7 @@ async fn deletion_does_not_wait_for_an_upload() {
     let mut writer = dir.bootstrap_on(&store, &[]).await;
     writer.put_stream("a").await;
     writer.append("a", &["0"]).await;
-    store.fail_next(Call::Put, Fault::FailBefore);
+    store.fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal_only("a").await;
     writer.delete_stream("a").await;
     assert_eq!(writer.get_info().await.open_seals, 0);
@@ -560,7 +560,7 @@ async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> Snapsho
     };
     let source = open(from);
     let config = replica::wal_config(&config(from), &**source.disk());
-    let Contents::Member(identity) = source.contents() else { panic!("the first replica") };
+    let DataDirState::Member(identity) = source.contents() else { panic!("the first replica") };
     let held = checkpoint::find(&**source.disk(), &CLUSTER).unwrap().newest.unwrap();
     let snapshot = held.image.state.snapshot().expect("a snapshot was published").clone();
     let base = Some(&held.base);
@@ -583,12 +583,12 @@ async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> Snapsho
     let covers = state.applied().unwrap();
     assert_eq!((covers.term, covers.index), (term, index));
     let image = Image { state, snapshot: Some(snapshot.clone()), ..Image::default() };
-    let base = wal::Base { covers, flushed_lsn: 0, terms: Vec::new() };
+    let base = wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() };
     Checkpoint { image, base }.write(&**target.disk(), &CLUSTER).unwrap();
     let (copy, _) = Wal::open(target.disk().clone(), config, &identity, None).unwrap();
     let done = || Box::new(|result: std::io::Result<()>| result.unwrap());
     copy.save_vote(opened.vote.unwrap(), done()).unwrap();
-    copy.purge(Purged { upto: covers, complete_at: snapshot.complete_at }, done()).unwrap();
+    copy.purge(PurgeMark { upto: covers, complete_at: snapshot.complete_at }, done()).unwrap();
     let entries: Vec<LogEntry> = log.entries(index + 1..u64::MAX, None).unwrap();
     assert!(entries.first().is_some_and(|entry| entry.id.index == index + 1));
     copy.append(entries, done()).unwrap();

@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_protocol::SystemEntropy;
-use pyramid_writer::log::data_dir::{Contents, DataDir, Identity};
+use pyramid_writer::log::data_dir::{DataDir, DataDirState, Identity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
 use pyramid_writer::log::wal::{
-    self, Config, Driver, Error, Fatal, LogEntry, LogId, Purged, Vote, Wal,
+    self, Config, Driver, Error, FatalError, LogEntry, LogId, PurgeMark, Vote, Wal,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::workload::{Expected, new_disk, open};
+use self::workload::{ExpectedLog, new_disk, open};
 
 /// The value of `PYRAMID_WORKLOADS` in a full run.
 const WORKLOADS_FULL: u64 = 500;
@@ -75,11 +75,11 @@ fn write(disk: &SimDisk) {
     wal.save_committed(LogId { term: 4, index: 2 }).unwrap();
     driver.turn(Duration::ZERO);
     driver.turn(Duration::from_millis(2));
-    wal.purge(Purged { upto: LogId { term: 3, index: 0 }, complete_at: 9 }, done()).unwrap();
+    wal.purge(PurgeMark { upto: LogId { term: 3, index: 0 }, complete_at: 9 }, done()).unwrap();
     driver.turn(Duration::from_millis(3));
 }
 
-fn open_golden(disk: &SimDisk) -> (Wal, wal::Opened, Driver) {
+fn open_golden(disk: &SimDisk) -> (Wal, wal::InitialState, Driver) {
     Wal::open_driven(Arc::new(disk.clone()), config(), &IDENTITY, None).unwrap()
 }
 
@@ -99,11 +99,11 @@ fn segment_matches_golden_file() {
     fresh.damage(FIRST, |bytes| *bytes = golden).unwrap();
     let (wal, opened, _driver) = open_golden(&fresh);
     assert_eq!((opened.report.blocks, opened.report.entries), (5, 4));
-    let found = Expected::read(&wal, &opened);
-    let expected = Expected {
+    let found = ExpectedLog::read(&wal, &opened);
+    let expected = ExpectedLog {
         vote: Some(Vote { term: 3, node_id: IDENTITY.node_id, committed: true }),
         committed: Some(LogId { term: 4, index: 2 }),
-        purged: Some(Purged { upto: LogId { term: 3, index: 0 }, complete_at: 9 }),
+        purged: Some(PurgeMark { upto: LogId { term: 3, index: 0 }, complete_at: 9 }),
         entries: [entry(3, 1, "one"), entry(4, 2, "another two")]
             .map(|entry| (entry.id.index, entry))
             .into(),
@@ -224,7 +224,7 @@ async fn failed_sync_is_reported_to_all_waiters() {
         .unwrap();
     let fatal = wal.fatal().await;
     assert!(flush_result.await.unwrap());
-    assert!(matches!(&fatal, Fatal::Io { action: "sync", .. }), "{fatal}");
+    assert!(matches!(&fatal, FatalError::Io { action: "sync", .. }), "{fatal}");
     assert_eq!(*wal.flushed().borrow(), None);
     let refused = wal.append(vec![small_entry(2)], Box::new(|_| ()));
     assert!(matches!(refused, Err(Error::Stopped)));
@@ -276,7 +276,7 @@ fn flushed_entries_survive_restart() {
         if index % 3 == 0 {
             wal.append(vec![varied_entry(index)], on_flushed).unwrap();
         } else {
-            wal.append_on(wal::WriteOn::Caller, vec![varied_entry(index)], on_flushed).unwrap();
+            wal.append_on(wal::WriteThread::Caller, vec![varied_entry(index)], on_flushed).unwrap();
         }
         assert_eq!(
             wal.entry(varied_entry(index).id).unwrap(),
@@ -289,7 +289,7 @@ fn flushed_entries_survive_restart() {
     assert_eq!(*wal.flushed().borrow(), Some(varied_entry(ENTRIES).id));
     let committed = varied_entry(ENTRIES - 10).id;
     wal.save_committed(committed).unwrap();
-    let purged = Purged { upto: varied_entry(10).id, complete_at: 17 };
+    let purged = PurgeMark { upto: varied_entry(10).id, complete_at: 17 };
     wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
     let state = wal.log_state();
     wal.close().unwrap();
@@ -297,7 +297,7 @@ fn flushed_entries_survive_restart() {
     drop((wal, dir));
 
     let dir = open();
-    assert_eq!(dir.contents(), Contents::Member(identity));
+    assert_eq!(dir.contents(), DataDirState::Member(identity));
     let (wal, opened) = Wal::open(dir.disk().clone(), real_config(), &identity, None).unwrap();
     assert_eq!(opened.report.torn, None);
     assert_eq!(
@@ -329,7 +329,7 @@ fn inline_append_completes_before_returning() {
     let is_inline = (1..=100).any(|index| {
         let (notify, flushed) = mpsc::channel();
         wal.append_on(
-            wal::WriteOn::Caller,
+            wal::WriteThread::Caller,
             vec![varied_entry(index)],
             Box::new(move |done| notify.send(done).unwrap()),
         )

@@ -136,7 +136,7 @@ struct OrderHeader {
 
 /// What this run knows about its orders in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Progress {
+struct OrderProgress {
     /// All orders below this number are written.
     acknowledged: u64,
     /// The number of the order with producer sequence 0. It is above 0 if the Writer has expired an
@@ -153,19 +153,19 @@ struct Session {
     epoch: u32,
     /// The number of the next order to send.
     next_number: u64,
-    progress: Progress,
+    progress: OrderProgress,
     in_flight_max: u64,
 }
 
 impl Session {
     /// Queries the next number and opens the call. Resumes from `progress`, and updates it.
-    async fn open(args: &Args, progress: &mut Option<Progress>) -> anyhow::Result<Self> {
+    async fn open(args: &Args, progress: &mut Option<OrderProgress>) -> anyhow::Result<Self> {
         let channel: Channel =
             args.endpoint.connect().await.context("connect to the pod's pusher")?;
         let mut local = LocalClient::new(channel);
         // Send the expected sequence, so that an expired producer does not silently restart at 0.
-        let resume =
-            progress.map(|Progress { acknowledged, first }| acknowledged.saturating_sub(first));
+        let resume = progress
+            .map(|OrderProgress { acknowledged, first }| acknowledged.saturating_sub(first));
         let (response, resumed_at) = match init(&mut local, args, resume).await {
             Ok(response) => (response, resume.unwrap_or_default()),
             Err(status) if is_unknown_producer(&status) => {
@@ -178,7 +178,7 @@ impl Session {
                      {next}"
                 ));
                 // Save this first, because the response to the next call may be lost.
-                *progress = Some(Progress { acknowledged: next, first: next });
+                *progress = Some(OrderProgress { acknowledged: next, first: next });
                 (init(&mut local, args, None).await.map_err(status_error)?, 0)
             }
             Err(status) => return Err(status_error(status)),
@@ -187,7 +187,7 @@ impl Session {
         let lost = resumed_at.saturating_sub(next_sequence);
         ensure!(lost == 0, "the Writer has lost {lost} acknowledged orders");
         let first = progress.map_or(0, |progress| progress.first);
-        let now = Progress { acknowledged: first + next_sequence, first };
+        let now = OrderProgress { acknowledged: first + next_sequence, first };
         *progress = Some(now);
         let in_flight_max = in_flight_max.clamp(1, args.in_flight);
         // The channel has a slot for every in-flight order, so sending never blocks.
@@ -330,10 +330,10 @@ mod tests {
 
     /// A fake pusher that tracks a producer like a real one, and can lose responses.
     #[derive(Clone, Default)]
-    struct Pusher(Arc<Mutex<State>>);
+    struct Pusher(Arc<Mutex<FakePusherState>>);
 
     #[derive(Default)]
-    struct State {
+    struct FakePusherState {
         epoch: u32,
         bodies: Vec<String>,
         /// The number of orders written before the producer expired. Sequences restart after them.
@@ -358,7 +358,7 @@ mod tests {
         reading: JoinSet<()>,
     }
 
-    impl State {
+    impl FakePusherState {
         fn next_sequence(&self) -> u64 {
             u64::try_from(self.bodies.len() - self.forgotten).unwrap()
         }
@@ -527,7 +527,9 @@ mod tests {
     }
 
     /// Starts a pusher with this state. Returns it with its endpoint and its server task.
-    async fn serve(state: State) -> (Pusher, String, JoinSet<Result<(), tonic::transport::Error>>) {
+    async fn serve(
+        state: FakePusherState,
+    ) -> (Pusher, String, JoinSet<Result<(), tonic::transport::Error>>) {
         let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let endpoint = format!("http://{}", accept.local_address().unwrap());
         let pusher = Pusher(Arc::new(Mutex::new(state)));
@@ -539,7 +541,12 @@ mod tests {
 
     #[tokio::test]
     async fn orders_are_written_once_despite_lost_responses() {
-        let state = State { lose: Some(2), unknown: 1, in_flight_max: 16, ..State::default() };
+        let state = FakePusherState {
+            lose: Some(2),
+            unknown: 1,
+            in_flight_max: 16,
+            ..FakePusherState::default()
+        };
         let (pusher, endpoint, _serving) = serve(state).await;
         for count in [5, 8, 8] {
             let args = args(&endpoint, &["--rate", "1000", "--count", &count.to_string()]);
@@ -556,7 +563,7 @@ mod tests {
     #[tokio::test]
     async fn stop_reports_the_acknowledged_count() {
         let (pusher, endpoint, _serving) =
-            serve(State { in_flight_max: 16, ..State::default() }).await;
+            serve(FakePusherState { in_flight_max: 16, ..FakePusherState::default() }).await;
         let enough = async {
             while pusher.0.lock().unwrap().bodies.len() < 3 {
                 tokio::task::yield_now().await;
@@ -581,7 +588,11 @@ mod tests {
     async fn most_in_flight(in_flight_max: u32, flag: &str, expected: usize) -> usize {
         const COUNT: usize = 40;
         let gate = Arc::new(Semaphore::new(0));
-        let state = State { in_flight_max, gate: Some(Arc::clone(&gate)), ..State::default() };
+        let state = FakePusherState {
+            in_flight_max,
+            gate: Some(Arc::clone(&gate)),
+            ..FakePusherState::default()
+        };
         let (pusher, endpoint, _serving) = serve(state).await;
         let releasing = async {
             for released in 0..COUNT {
@@ -613,10 +624,11 @@ mod tests {
 
     #[tokio::test]
     async fn lost_acknowledged_orders_are_an_error() {
-        let state = State { bodies: vec![String::new(); 3], ..State::default() };
+        let state =
+            FakePusherState { bodies: vec![String::new(); 3], ..FakePusherState::default() };
         let (_pusher, endpoint, _serving) = serve(state).await;
         let args = args(&endpoint, &[]);
-        let progress_at = |acknowledged| Some(Progress { acknowledged, first: 0 });
+        let progress_at = |acknowledged| Some(OrderProgress { acknowledged, first: 0 });
         for progress in [None, progress_at(2), progress_at(3)] {
             let session = Session::open(&args, &mut progress.clone()).await.unwrap();
             assert_eq!(
@@ -642,11 +654,11 @@ mod tests {
         loses_init: bool,
     ) -> (Vec<serde_json::Value>, Vec<Option<u64>>, serde_json::Value) {
         let gate = Arc::new(Semaphore::new(3));
-        let state = State {
+        let state = FakePusherState {
             lose: Some(3),
             in_flight_max: 1,
             gate: Some(Arc::clone(&gate)),
-            ..State::default()
+            ..FakePusherState::default()
         };
         let (pusher, endpoint, _serving) = serve(state).await;
         let forgetting = async {

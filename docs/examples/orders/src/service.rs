@@ -134,7 +134,7 @@ mod tests {
         dir.join("orders.db")
     }
 
-    fn at(offset: u64) -> Position {
+    fn position_at(offset: u64) -> Position {
         Position { stream_id: 7, epoch: 1, offset }
     }
 
@@ -161,42 +161,56 @@ mod tests {
     /// Returns an application that has accepted the records `a`, `b` and `c`.
     async fn with_three_records() -> Application {
         let mut application = Application::start().await;
-        application.push(None, &[], at(0)).await;
+        application.push(None, &[], position_at(0)).await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
-        assert_eq!(application.push(Some(at(0)), &batches, at(3)).await, accepted(at(3)));
+        assert_eq!(
+            application.push(Some(position_at(0)), &batches, position_at(3)).await,
+            accepted(position_at(3))
+        );
         application
     }
 
     #[tokio::test]
     async fn first_push_sets_the_position() {
         let mut application = Application::start().await;
-        assert_eq!(application.push(None, &[], at(5)).await, accepted(at(5)));
-        assert_eq!(application.stored(), (vec![], Some(at(5))));
+        assert_eq!(application.push(None, &[], position_at(5)).await, accepted(position_at(5)));
+        assert_eq!(application.stored(), (vec![], Some(position_at(5))));
     }
 
     #[tokio::test]
     async fn push_at_the_stored_position_is_accepted() {
         let application = with_three_records().await;
-        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(at(3))));
+        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
     }
 
     #[tokio::test]
     async fn new_pusher_receives_the_stored_position() {
         let mut application = with_three_records().await;
-        assert_eq!(application.push(None, &[], at(0)).await, wrong_offset(Some(at(3))));
-        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(at(3))));
+        assert_eq!(
+            application.push(None, &[], position_at(0)).await,
+            wrong_offset(Some(position_at(3)))
+        );
+        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
     }
 
     #[tokio::test]
     async fn push_at_another_position_has_no_effect() {
         let mut application = with_three_records().await;
-        let other_positions =
-            [at(2), at(4), Position { epoch: 2, ..at(3) }, Position { stream_id: 8, ..at(3) }];
+        let other_positions = [
+            position_at(2),
+            position_at(4),
+            Position { epoch: 2, ..position_at(3) },
+            Position { stream_id: 8, ..position_at(3) },
+        ];
         for base in other_positions {
             let next = Position { offset: base.offset + 1, ..base };
             let answer = application.push(Some(base), &[batch(base.offset, &["x"])], next).await;
-            assert_eq!(answer, wrong_offset(Some(at(3))), "{base:?}");
-            assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(at(3))), "{base:?}");
+            assert_eq!(answer, wrong_offset(Some(position_at(3))), "{base:?}");
+            assert_eq!(
+                application.stored(),
+                (rows(&["a", "b", "c"]), Some(position_at(3))),
+                "{base:?}"
+            );
         }
     }
 
@@ -204,23 +218,32 @@ mod tests {
     async fn replayed_push_has_no_effect() {
         let mut application = with_three_records().await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
-        let answer = application.push(Some(at(0)), &batches, at(3)).await;
-        assert_eq!(answer, wrong_offset(Some(at(3))));
-        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(at(3))));
+        let answer = application.push(Some(position_at(0)), &batches, position_at(3)).await;
+        assert_eq!(answer, wrong_offset(Some(position_at(3))));
+        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
     }
 
     #[tokio::test]
     async fn empty_push_checks_the_position() {
         let mut application = with_three_records().await;
-        assert_eq!(application.push(Some(at(3)), &[], at(3)).await, accepted(at(3)));
-        assert_eq!(application.push(Some(at(2)), &[], at(2)).await, wrong_offset(Some(at(3))));
+        assert_eq!(
+            application.push(Some(position_at(3)), &[], position_at(3)).await,
+            accepted(position_at(3))
+        );
+        assert_eq!(
+            application.push(Some(position_at(2)), &[], position_at(2)).await,
+            wrong_offset(Some(position_at(3)))
+        );
     }
 
     #[tokio::test]
     async fn next_position_can_change_the_epoch() {
         let mut application = with_three_records().await;
-        let next = Position { epoch: 2, ..at(4) };
-        assert_eq!(application.push(Some(at(3)), &[batch(3, &["d"])], next).await, accepted(next));
+        let next = Position { epoch: 2, ..position_at(4) };
+        assert_eq!(
+            application.push(Some(position_at(3)), &[batch(3, &["d"])], next).await,
+            accepted(next)
+        );
         assert_eq!(application.stored(), (rows(&["a", "b", "c", "d"]), Some(next)));
     }
 
@@ -228,10 +251,10 @@ mod tests {
     async fn accepted_push_survives_a_restart() {
         let mut application = with_three_records().await.restart().await;
         assert_eq!(
-            application.push(Some(at(3)), &[batch(3, &["d"])], at(4)).await,
-            accepted(at(4))
+            application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await,
+            accepted(position_at(4))
         );
-        assert_eq!(application.stored(), (rows(&["a", "b", "c", "d"]), Some(at(4))));
+        assert_eq!(application.stored(), (rows(&["a", "b", "c", "d"]), Some(position_at(4))));
     }
 
     #[tokio::test]
@@ -242,15 +265,16 @@ mod tests {
             std::fs::remove_file(entry.unwrap().path()).unwrap();
         }
         let mut application = Application::start_in(application.dir).await;
-        let answer = application.push(Some(at(3)), &[batch(3, &["d"])], at(4)).await;
+        let answer =
+            application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await;
         assert_eq!(answer, wrong_offset(None));
         assert_eq!(application.stored(), (vec![], None));
-        assert_eq!(application.push(None, &[], at(0)).await, accepted(at(0)));
+        assert_eq!(application.push(None, &[], position_at(0)).await, accepted(position_at(0)));
         assert_eq!(
-            application.push(Some(at(0)), &[batch(0, &["a"])], at(1)).await,
-            accepted(at(1))
+            application.push(Some(position_at(0)), &[batch(0, &["a"])], position_at(1)).await,
+            accepted(position_at(1))
         );
-        assert_eq!(application.stored(), (rows(&["a"]), Some(at(1))));
+        assert_eq!(application.stored(), (rows(&["a"]), Some(position_at(1))));
     }
 
     #[tokio::test]
@@ -259,13 +283,16 @@ mod tests {
         // The second batch is either undecodable or conflicts with an existing row.
         for broken in [Bytes::from_static(b"no batch"), batch(0, &["a"])] {
             let batches = [batch(3, &["d"]), broken];
-            let status = application.try_push(Some(at(3)), &batches, at(5)).await.unwrap_err();
+            let status = application
+                .try_push(Some(position_at(3)), &batches, position_at(5))
+                .await
+                .unwrap_err();
             assert_eq!(status.code(), tonic::Code::Internal, "{status}");
-            assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(at(3))));
+            assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
         }
         assert_eq!(
-            application.push(Some(at(3)), &[batch(3, &["d"])], at(4)).await,
-            accepted(at(4))
+            application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await,
+            accepted(position_at(4))
         );
     }
 

@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn push(base: Option<u64>, next: u64, records: &[u64]) -> Call {
+fn push(base: Option<u64>, next: u64, records: &[u64]) -> Invocation {
     let (subscription, stream, records) = ("dev-orders".into(), STREAM.into(), records.to_vec());
-    Call::Push { subscription, stream, base, next, records }
+    Invocation::Push { subscription, stream, base, next, records }
 }
 
 impl History {
@@ -12,7 +12,7 @@ impl History {
         self.operation(
             "application",
             push(base, next, records),
-            Outcome::Accepted { next: accepted },
+            OperationResult::Accepted { next: accepted },
         )
     }
 }
@@ -58,7 +58,7 @@ fn abandoned_push_is_ordered_by_its_acceptance() {
         let mut history = at_start();
         let slow = history.invoke("application", push(Some(0), 3, &LOG));
         let mut history = history.pushed(Some(0), 3, &LOG, accepted);
-        history.succeed(slow, Outcome::Accepted { next: 3 });
+        history.succeed(slow, OperationResult::Accepted { next: 3 });
         assert_eq!(violated(history), expected, "{accepted} records");
     }
 }
@@ -96,10 +96,10 @@ fn accepted_offset_outside_the_push_is_detected() {
 }
 
 fn effects(rows: &[(u64, u64)], position: Option<u64>, complete: bool) -> Report {
-    let call = Call::Effects { application: "till".into(), stream: STREAM.into(), complete };
+    let call = Invocation::Effects { application: "till".into(), stream: STREAM.into(), complete };
     History::default()
         .append(&LOG, 0)
-        .operation("checker", call, Outcome::Effects { rows: rows.to_vec(), position })
+        .operation("checker", call, OperationResult::Effects { rows: rows.to_vec(), position })
         .complete(&LOG)
         .report()
 }

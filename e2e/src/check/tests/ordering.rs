@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 
 impl History {
-    fn invoke_as_new_client(&mut self, call: Call) -> u64 {
+    fn invoke_as_new_client(&mut self, call: Invocation) -> u64 {
         let client = format!("client-{}", self.next_op);
         self.invoke(&client, call)
     }
@@ -23,7 +23,7 @@ impl History {
 
     fn tail_returns(mut self, next: u64) -> Self {
         let op = self.invoke_as_new_client(tail());
-        self.succeed(op, Outcome::Tail { next });
+        self.succeed(op, OperationResult::Tail { next });
         self
     }
 
@@ -36,17 +36,17 @@ impl History {
 
     fn refuse(&mut self, op: u64, next: u64) {
         let reason = "WRONG_OFFSET".to_owned();
-        self.line("client", Event::Fail { op, reason, next: Some(next) });
+        self.line("client", HistoryEvent::Fail { op, reason, next: Some(next) });
     }
 }
 
-fn tail() -> Call {
+fn tail() -> Invocation {
     tail_of(0)
 }
 
-fn only_at(expected: u64, records: &[u64]) -> Call {
+fn only_at(expected: u64, records: &[u64]) -> Invocation {
     let (records, expected) = (records.to_vec(), Some(expected));
-    Call::Append { stream: STREAM.into(), session: 0, records, expected, producer: None }
+    Invocation::Append { stream: STREAM.into(), session: 0, records, expected, producer: None }
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn tail_never_moves_backwards() {
     let mut history = history;
     let ops = [history.invoke_as_new_client(tail()), history.invoke_as_new_client(tail())];
     for (op, next) in ops.into_iter().zip([1, 0]) {
-        history.succeed(op, Outcome::Tail { next });
+        history.succeed(op, OperationResult::Tail { next });
     }
     assert_eq!(history.complete(&[10]).violated(), none());
 }
@@ -162,13 +162,14 @@ fn tail_query_without_response_constrains_nothing() {
     let mut history = History::default().appended(10, 0);
     history.invoke_as_new_client(tail());
     let op = history.invoke_as_new_client(tail());
-    history.line("client", Event::Unknown { op, reason: "cut off".into() });
+    history.line("client", HistoryEvent::Unknown { op, reason: "cut off".into() });
     assert_eq!(history.appended(11, 1).complete(&[10, 11]).violated(), none());
 }
 
 #[test]
 fn retried_append_is_written_by_one_of_its_attempts() {
-    let written = |duplicate| Outcome::Appended { first: Some(0), next: Some(1), duplicate };
+    let written =
+        |duplicate| OperationResult::Appended { first: Some(0), next: Some(1), duplicate };
     let again = |first_attempt: History, outcome| {
         let mut history = first_attempt.appended(11, 1);
         let op = history.invoke_as_new_client(append(&[10]));
@@ -176,16 +177,22 @@ fn retried_append_is_written_by_one_of_its_attempts() {
         history.complete(&[10, 11]).violated()
     };
     // The record precedes an append that was acknowledged before the second attempt was sent.
-    assert_eq!(again(History::default().unknown(&[10]), written(true)), none());
-    assert_eq!(again(History::default().unknown(&[10]), written(false)), only(Rule::RealTime));
-    assert_eq!(again(History::default().refused(&[10]), written(true)), only(Rule::RealTime));
+    assert_eq!(duplicate_outcome(History::default().unknown(&[10]), written(true)), none());
+    assert_eq!(
+        duplicate_outcome(History::default().unknown(&[10]), written(false)),
+        only(Rule::RealTime)
+    );
+    assert_eq!(
+        duplicate_outcome(History::default().refused(&[10]), written(true)),
+        only(Rule::RealTime)
+    );
 }
 
 #[test]
 fn duplicate_response_proves_the_append_was_written() {
     let mut history = History::default().unknown(&[10]);
     let op = history.invoke_as_new_client(append(&[10]));
-    history.succeed(op, Outcome::Appended { first: None, next: None, duplicate: true });
+    history.succeed(op, OperationResult::Appended { first: None, next: None, duplicate: true });
     assert_eq!(history.clone().tail_returns(1).complete(&[10]).violated(), none());
     assert_eq!(history.tail_returns(0).complete(&[10]).violated(), only(Rule::RealTime));
 }
@@ -262,12 +269,14 @@ fn to_history(drawn: &[RandomOperation], log: &[u64]) -> History {
             (_, None) => append(records),
             (_, Some(expected)) => only_at(expected, records),
         };
-        lines.insert(one.invoked, Event::Invoke { op, call });
+        lines.insert(one.invoked, HistoryEvent::Invoke { op, call });
         let next = one.at;
         let end = match (one.len, one.expected) {
-            (0, None) => Event::Ok { op, result: Outcome::Tail { next } },
-            (0, Some(_)) => Event::Fail { op, reason: "WRONG_OFFSET".into(), next: Some(next) },
-            _ => Event::Ok { op, result: appended(records, next) },
+            (0, None) => HistoryEvent::Ok { op, result: OperationResult::Tail { next } },
+            (0, Some(_)) => {
+                HistoryEvent::Fail { op, reason: "WRONG_OFFSET".into(), next: Some(next) }
+            }
+            _ => HistoryEvent::Ok { op, result: appended(records, next) },
         };
         lines.insert(one.ended, end);
     }
@@ -295,12 +304,12 @@ fn verdict_matches_exhaustive_search() {
     assert!(both.contains(&possible), "{possible} of {HISTORIES} histories are linearizable");
 }
 
-fn tail_of(session: u64) -> Call {
-    Call::Tail { stream: STREAM.into(), session }
+fn tail_of(session: u64) -> Invocation {
+    Invocation::Tail { stream: STREAM.into(), session }
 }
 
-fn next(next: u64) -> Outcome {
-    Outcome::Tail { next }
+fn next(next: u64) -> OperationResult {
+    OperationResult::Tail { next }
 }
 
 const LOG: [u64; 2] = [10, 11];
@@ -310,13 +319,14 @@ fn two_records() -> History {
 }
 
 /// Expects one violation of C6 and one of C7.
-fn both() -> BTreeMap<Rule, u64> {
+fn c6_and_c7_violations() -> BTreeMap<Rule, u64> {
     BTreeMap::from([(Rule::RealTime, 1), (Rule::Session, 1)])
 }
 
 #[test]
 fn tail_moving_backwards_in_a_session_is_detected() {
-    for (second, expected) in [(2, none()), (3, only(Rule::RealTime)), (1, both())] {
+    for (second, expected) in [(2, none()), (3, only(Rule::RealTime)), (1, c6_and_c7_violations())]
+    {
         let history =
             two_records().operation("a", tail(), next(2)).operation("a", tail(), next(second));
         assert_eq!(history.complete(&LOG).violated(), expected, "2, then {second}");
@@ -334,7 +344,7 @@ fn sessions_do_not_constrain_each_other() {
 
 #[test]
 fn tail_query_observes_own_appends() {
-    for (seen, expected) in [(2, none()), (1, both())] {
+    for (seen, expected) in [(2, none()), (1, c6_and_c7_violations())] {
         let history = two_records().operation("producer", tail(), next(seen)).complete(&LOG);
         assert_eq!(history.violated(), expected, "tail {seen}");
     }
@@ -343,8 +353,8 @@ fn tail_query_observes_own_appends() {
 #[test]
 fn caught_up_read_observes_own_appends() {
     for (records, expected) in [(&LOG[..], none()), (&LOG[..1], only(Rule::Session))] {
-        let pieces = vec![Piece { first: 0, records: records.to_vec() }];
-        let outcome = Outcome::Read { pieces, caught_up: Some(records.len() as u64) };
+        let pieces = vec![RecordRun { first: 0, records: records.to_vec() }];
+        let outcome = OperationResult::Read { pieces, caught_up: Some(records.len() as u64) };
         let history = two_records().operation("producer", read(0, false), outcome).complete(&LOG);
         assert_eq!(history.violated(), expected, "{records:?}");
     }
@@ -352,7 +362,7 @@ fn caught_up_read_observes_own_appends() {
 
 #[test]
 fn tail_query_observes_earlier_reads() {
-    for (seen, expected) in [(2, none()), (1, both())] {
+    for (seen, expected) in [(2, none()), (1, c6_and_c7_violations())] {
         let history =
             two_records().read(0, &LOG).operation("reader", tail(), next(seen)).complete(&LOG);
         assert_eq!(history.violated(), expected, "tail {seen}");
@@ -363,14 +373,14 @@ fn tail_query_observes_earlier_reads() {
 fn append_below_own_earlier_append_is_detected() {
     // The log agrees with both acknowledgements, and only the real-time order is wrong.
     let history = History::default().append(&[11], 1).append(&[10], 0).complete(&[10, 11]);
-    assert_eq!(history.violated(), both());
+    assert_eq!(history.violated(), c6_and_c7_violations());
     let history = History::default().append(&[10], 0).append(&[11], 1).complete(&[10, 11]);
     assert_eq!(history.violated(), none());
 }
 
 #[test]
 fn duplicate_may_report_an_old_offset() {
-    let old = Outcome::Appended { first: Some(0), next: Some(1), duplicate: true };
+    let old = OperationResult::Appended { first: Some(0), next: Some(1), duplicate: true };
     let history = History::default().append(&[10], 0).append(&[11], 1).operation(
         "producer",
         append(&[10]),
@@ -390,13 +400,13 @@ fn bound_applies_only_to_later_invocations() {
 
 const ID: u64 = 7;
 
-fn send(sequence: u64, epoch: u32, records: &[u64]) -> Call {
+fn send(sequence: u64, epoch: u32, records: &[u64]) -> Invocation {
     append_with(records, Some(Producer { id: ID, epoch, sequence }))
 }
 
-fn again(records: &[u64], first: u64) -> Outcome {
+fn duplicate_outcome(records: &[u64], first: u64) -> OperationResult {
     let next = Some(first + records.len() as u64);
-    Outcome::Appended { first: Some(first), next, duplicate: true }
+    OperationResult::Appended { first: Some(first), next, duplicate: true }
 }
 
 impl History {
@@ -406,13 +416,13 @@ impl History {
 
     fn sent_unknown(mut self, sequence: u64, epoch: u32, records: &[u64]) -> Self {
         let op = self.invoke("producer", send(sequence, epoch, records));
-        self.line("producer", Event::Unknown { op, reason: "cut off".into() });
+        self.line("producer", HistoryEvent::Unknown { op, reason: "cut off".into() });
         self
     }
 
     fn init(self, epoch: u32, next_sequence: u64) -> Self {
-        let call = Call::InitProducer { stream: STREAM.into(), name: "till".into() };
-        self.operation("till", call, Outcome::InitProducer { id: ID, epoch, next_sequence })
+        let call = Invocation::InitProducer { stream: STREAM.into(), name: "till".into() };
+        self.operation("till", call, OperationResult::InitProducer { id: ID, epoch, next_sequence })
     }
 }
 
@@ -430,7 +440,7 @@ fn retry_returns_the_original_offsets() {
         let history = History::default().sent(0, 1, &[10], 0).operation(
             "producer",
             send(0, 1, &[10]),
-            again(&[10], first),
+            duplicate_outcome(&[10], first),
         );
         assert_eq!(history.complete(&[10]).violated(), expected, "retried at {first}");
     }
@@ -496,7 +506,7 @@ fn fenced_epoch_may_receive_a_duplicate_response() {
     let history = History::default().sent(0, 1, &[10], 0).init(2, 1).operation(
         "producer",
         send(0, 1, &[10]),
-        again(&[10], 0),
+        duplicate_outcome(&[10], 0),
     );
     assert_eq!(history.complete(&[10]).violated(), none());
 }

@@ -79,7 +79,7 @@ impl Model {
                 append_with(records, producer.then_some(Producer { id, epoch: 1, sequence }))
             }
             OperationKind::Read { from } => read(*from as u64, false),
-            OperationKind::Tail => Call::Tail { stream: STREAM.into(), session: 0 },
+            OperationKind::Tail => Invocation::Tail { stream: STREAM.into(), session: 0 },
         };
         let op = self.history.invoke(&client.to_string(), call);
         self.clients[client] = Some(PendingOperation { op, kind });
@@ -129,7 +129,7 @@ impl Model {
                     AppendState::Duplicate(first) => (first, true),
                     AppendState::NotYet | AppendState::Refused => {
                         let (op, reason) = (open.op, "refused".to_owned());
-                        let event = Event::Fail { op, reason, next: None };
+                        let event = HistoryEvent::Fail { op, reason, next: None };
                         self.history.line(&client.to_string(), event);
                         self.retries[client] = producer.then(|| (records.clone(), *state));
                         return;
@@ -138,23 +138,24 @@ impl Model {
                 self.sequences[client] += count;
                 self.acknowledged.extend_from_slice(records);
                 let (first, next) = (Some(first), Some(first + count));
-                self.history.succeed(open.op, Outcome::Appended { first, next, duplicate });
+                self.history.succeed(open.op, OperationResult::Appended { first, next, duplicate });
             }
             OperationKind::Read { from } => {
                 let first = *from as u64;
-                let pieces = vec![Piece { first, records: self.log[*from..].to_vec() }];
+                let pieces = vec![RecordRun { first, records: self.log[*from..].to_vec() }];
                 let caught_up = Some(self.log.len() as u64);
-                self.history.succeed(open.op, Outcome::Read { pieces, caught_up });
+                self.history.succeed(open.op, OperationResult::Read { pieces, caught_up });
             }
             OperationKind::Tail => {
-                self.history.succeed(open.op, Outcome::Tail { next: self.log.len() as u64 });
+                self.history
+                    .succeed(open.op, OperationResult::Tail { next: self.log.len() as u64 });
             }
         }
     }
 
     fn lose(&mut self, client: usize, open: PendingOperation) {
         let (op, reason) = (open.op, "cut off".to_owned());
-        self.history.line(&client.to_string(), Event::Unknown { op, reason });
+        self.history.line(&client.to_string(), HistoryEvent::Unknown { op, reason });
         if let OperationKind::Append { records, state, producer: true } = open.kind {
             self.retries[client] = Some((records, state));
         }
@@ -162,10 +163,13 @@ impl Model {
 
     /// Checks the history, given the final log and the application's final table.
     fn violations(&self, log: &[u64], rows: &[(u64, u64)]) -> BTreeMap<Rule, u64> {
-        let call =
-            Call::Effects { application: "till".into(), stream: STREAM.into(), complete: true };
+        let call = Invocation::Effects {
+            application: "till".into(),
+            stream: STREAM.into(),
+            complete: true,
+        };
         let position = Some(log.len() as u64);
-        let outcome = Outcome::Effects { rows: rows.to_vec(), position };
+        let outcome = OperationResult::Effects { rows: rows.to_vec(), position };
         self.history.clone().complete(log).operation("checker", call, outcome).violated()
     }
 }
@@ -262,25 +266,26 @@ fn every_change_of_the_table_is_detected() {
 fn written_append_reported_as_refused_is_detected() {
     for seed in 0..HISTORIES {
         let mut model = Model::run(seed);
-        let once = |op: u64, lines: &[Line]| {
-            let sent =
-                |line: &&Line| matches!(&line.event, Event::Invoke { op: o, .. } if *o == op);
+        let once = |op: u64, lines: &[HistoryLine]| {
+            let sent = |line: &&HistoryLine| matches!(&line.event, HistoryEvent::Invoke { op: o, .. } if *o == op);
             let call = lines.iter().find(sent).map(|line| line.event.clone());
-            let Some(Event::Invoke { call: Call::Append { records, .. }, .. }) = call else {
+            let Some(HistoryEvent::Invoke { call: Invocation::Append { records, .. }, .. }) = call
+            else {
                 return false;
             };
-            let same = |line: &&Line| matches!(&line.event, Event::Invoke { call: Call::Append { records: r, .. }, .. } if *r == records);
+            let same = |line: &&HistoryLine| matches!(&line.event, HistoryEvent::Invoke { call: Invocation::Append { records: r, .. }, .. } if *r == records);
             lines.iter().filter(same).count() == 1
         };
         let lines = model.history.lines.clone();
         let acknowledged = model.history.lines.iter_mut().find_map(|line| {
-            let Event::Ok { op, result: Outcome::Appended { .. } } = line.event else {
+            let HistoryEvent::Ok { op, result: OperationResult::Appended { .. } } = line.event
+            else {
                 return None;
             };
             once(op, &lines).then_some((op, &mut line.event))
         });
         let Some((op, event)) = acknowledged else { continue };
-        *event = Event::Fail { op, reason: "false refusal".into(), next: None };
+        *event = HistoryEvent::Fail { op, reason: "false refusal".into(), next: None };
         assert_ne!(model.violations(&model.log, &rows(&model.log)), none(), "seed {seed}");
     }
 }

@@ -50,7 +50,7 @@ fn plain() -> Value {
 
 /// Returns a Pod that sets every field that injection reads, with shell, Helm and JSON patch syntax
 /// in its values.
-fn unusual() -> Value {
+fn unusual_pod() -> Value {
     const SYNTAX: &str = "'; rm -rf / #\n- {{ .Values }} $(HOME) ~0~1 \\ \" ]}";
     const PATCH: &str = r#"[{"op":"remove","path":"/spec/containers"}]"#;
     json!({
@@ -162,17 +162,19 @@ fn without_generated_fields(mut pod: Value) -> Value {
 /// injection is idempotent.
 pub(crate) async fn injection_changes_nothing_else(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "odd-pods").await?;
-    let mut many = unusual();
+    let mut many = unusual_pod();
     for number in 0..MANY {
         many = annotated(many, &format!("pyramid.dev/n{number:05}"), "");
     }
-    let expected =
-        strip_injection(&mut admit(&shop, &annotated(unusual(), APPEND, "orders")).await?, APPEND)?;
-    let mut host_namespaces = unusual();
+    let expected = strip_injection(
+        &mut admit(&shop, &annotated(unusual_pod(), APPEND, "orders")).await?,
+        APPEND,
+    )?;
+    let mut host_namespaces = unusual_pod();
     host_namespaces["spec"]["hostPID"] = json!(true);
     remove_key(&mut host_namespaces["spec"], "shareProcessNamespace")?;
     host_namespaces["spec"]["hostIPC"] = json!(true);
-    for pod in [unusual(), host_namespaces, many.clone()] {
+    for pod in [unusual_pod(), host_namespaces, many.clone()] {
         let original = without_generated_fields(admit(&shop, &pod).await?);
         let injected = admit(&shop, &annotated(pod, APPEND, "orders")).await?;
 

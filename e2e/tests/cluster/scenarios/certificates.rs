@@ -18,12 +18,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A program that holds a certificate, and the prefix of its metrics.
 #[derive(Clone, Copy, Debug)]
-struct Holder<'a> {
+struct CertificateHolder<'a> {
     metrics: PodMetrics<'a>,
     prefix: &'static str,
 }
 
-/// The certificate metrics of a [`Holder`].
+/// The certificate metrics of a [`CertificateHolder`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct CertificateStats {
     /// The expiry time in Unix seconds.
@@ -32,7 +32,7 @@ struct CertificateStats {
     reload_failures: u64,
 }
 
-impl Holder<'_> {
+impl CertificateHolder<'_> {
     async fn stats(self) -> anyhow::Result<CertificateStats> {
         let Self { metrics, prefix } = self;
         let counted = async |what: &str| {
@@ -63,13 +63,15 @@ pub(crate) async fn renewal_needs_no_restart(cluster: &Cluster) -> anyhow::Resul
         [shop.pod_name("orders-projector").await?, shop.pod_name("orders-producer").await?];
     let operators = operators(cluster).await?;
     ensure!(operators.len() == 2, "operators: {operators:?}");
-    let writer =
-        Holder { metrics: PodMetrics::of_default_writer(cluster), prefix: "pyramid_writer" };
-    let pushers = pushers.iter().map(|pod| Holder {
+    let writer = CertificateHolder {
+        metrics: PodMetrics::of_default_writer(cluster),
+        prefix: "pyramid_writer",
+    };
+    let pushers = pushers.iter().map(|pod| CertificateHolder {
         metrics: PodMetrics::of_pusher(cluster, shop.namespace, pod),
         prefix: "pyramid_pusher",
     });
-    let operators = operators.iter().map(|pod| Holder {
+    let operators = operators.iter().map(|pod| CertificateHolder {
         metrics: PodMetrics::of_operator(cluster, pod),
         prefix: "pyramid_operator",
     });

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use pyramid_e2e::cluster::Cluster;
 use pyramid_protocol::net::{self, TcpAccept};
 use pyramid_protocol::{SpiffeId, SystemClock};
-use pyramid_tls::authority::{Authority, Request, Usage};
+use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{Protocols, Tls, write_directory};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -41,7 +41,7 @@ impl Webhooks {
         let authority = Authority::generate(TRUST_DOMAIN, LIFE, &SystemClock)?;
         let request = Request {
             identity: SpiffeId::writer(TRUST_DOMAIN, "others", "webhooks")?,
-            usage: Usage::ServerAndClient,
+            usage: LeafUsage::ServerAndClient,
             dns_names: Vec::new(),
             ip_addresses: vec![IpAddr::V4(cluster.host())],
             life: LIFE,

@@ -27,7 +27,7 @@ fn writer(name: &str) -> anyhow::Result<String> {
 }
 
 /// Copies the bucket credentials into [`ELSEWHERE`] and returns that namespace.
-async fn elsewhere(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
+async fn remote_namespace(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
     let get = ["get", "secret", "bucket", "--namespace", SYSTEM];
     let secret = json!({
         "apiVersion": "v1",
@@ -59,7 +59,7 @@ async fn append_two(shop: &Shop<'_>, name: &str) -> anyhow::Result<()> {
 /// input, bootstrap, admitting other namespaces, a rolling update, and deletion with its volume. A
 /// Subscription in another namespace receives records only after the Stream lists it.
 pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::Result<()> {
-    let home = elsewhere(cluster).await?;
+    let home = remote_namespace(cluster).await?;
     home.apply(&format!("{}    caConfigMapRef: {{name: far-ca}}\n", writer("far")?)).await?;
     let missing = "ConfigMap elsewhere/far-ca with the key";
     home.wait_condition(FAR, "Ready", "False/InputMissing", missing).await?;
@@ -170,7 +170,7 @@ async fn delete_with_volume(home: &Shop<'_>, name: &str) -> anyhow::Result<()> {
 /// Without its Pod, the Writer cannot erase anything. The deleted Writer then waits for its Stream
 /// and the Stream for its Writer, until the deletion is forced.
 pub(crate) async fn force_delete_unblocks_a_dead_writer(cluster: &Cluster) -> anyhow::Result<()> {
-    let home = elsewhere(cluster).await?;
+    let home = remote_namespace(cluster).await?;
     home.apply(&writer("gone")?).await?;
     home.wait_ready(&["writers.pyramid.dev/gone"]).await?;
     let spec = "spec: {deletionPolicy: Delete, writerRef: {name: gone}}\n";

@@ -477,7 +477,7 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
             "{from_chunks} bytes from chunks, {from_writer} from the Writer"
         );
         let writer = PodMetrics::of_default_writer(cluster);
-        let sent = writer.sum("pyramid_writer_sent_bytes_total", &[r#"from="chunk""#]).await?;
+        let sent = writer.sum("pyramid_writer_sent_bytes_total", &[r#"source="chunk""#]).await?;
         ensure!(sent == 0, "the Writer itself sent {sent} bytes of chunks");
         shop.kubectl(&["delete", "pod", &pod]).await?;
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use pyramid_e2e::history::{Call, Outcome, Recorder, record_body};
+use pyramid_e2e::history::{Invocation, OperationResult, Recorder, record_body};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Answer;
@@ -173,12 +173,12 @@ pub(super) async fn ship(
     while writer.seal(seal.clone()).await.is_err() {
         sleep(POLL_INTERVAL).await;
     }
-    let op = recorder.invoke("checker", Call::Chunks { stream: stream.to_owned() });
+    let op = recorder.invoke("checker", Invocation::Chunks { stream: stream.to_owned() });
     loop {
         if let Some(info) = info(&mut writer, stream).await
             && info.shipped_offset == info.next_offset
         {
-            recorder.ok("checker", op, Outcome::Chunks { count: info.chunk_count });
+            recorder.ok("checker", op, OperationResult::Chunks { count: info.chunk_count });
             return Ok(());
         }
         sleep(POLL_INTERVAL).await;

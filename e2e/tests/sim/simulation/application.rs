@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
-use pyramid_e2e::history::{Call, Outcome, Recorder};
+use pyramid_e2e::history::{Invocation, OperationResult, Recorder};
 use pyramid_e2e::readers::piece;
 use pyramid_protocol::Batch;
 use pyramid_protocol::net::{incoming, server};
@@ -78,7 +78,7 @@ impl Defect {
 
 /// The stored state of one stream.
 #[derive(Clone, Debug, Default)]
-struct Table {
+struct StreamTable {
     /// The record numbers by offset.
     rows: BTreeMap<u64, u64>,
     position: Option<Position>,
@@ -103,13 +103,13 @@ pub(super) struct Database(Arc<Mutex<DatabaseState>>);
 
 #[derive(Default)]
 struct DatabaseState {
-    tables: BTreeMap<String, Table>,
+    tables: BTreeMap<String, StreamTable>,
     /// The error from an invalid push, which fails the run.
     error: Option<String>,
 }
 
 impl Database {
-    fn table(&self, stream: &str) -> anyhow::Result<Table> {
+    fn table(&self, stream: &str) -> anyhow::Result<StreamTable> {
         let inner = self.0.lock();
         ensure!(
             inner.error.is_none(),
@@ -122,7 +122,8 @@ impl Database {
     /// Rolls the table back to this offset, as an administrator would after applied records are
     /// lost.
     pub(super) fn roll_back(&self, stream: &str, offset: u64) {
-        if let Some(Table { rows, position: Some(position) }) = self.0.lock().tables.get_mut(stream)
+        if let Some(StreamTable { rows, position: Some(position) }) =
+            self.0.lock().tables.get_mut(stream)
         {
             rows.retain(|row, _| *row < offset);
             position.offset = position.offset.min(offset);
@@ -204,12 +205,12 @@ impl Application {
 
     pub(super) fn record_effects(&self, stream: &str, complete: bool) -> anyhow::Result<()> {
         let application = NAME.to_owned();
-        let call = Call::Effects { application, stream: stream.to_owned(), complete };
+        let call = Invocation::Effects { application, stream: stream.to_owned(), complete };
         let op = self.recorder.invoke("checker", call);
-        let Table { rows, position } = self.database.table(stream)?;
+        let StreamTable { rows, position } = self.database.table(stream)?;
         let position = position.map(|position| position.offset);
         let rows = rows.into_iter().collect();
-        self.recorder.ok("checker", op, Outcome::Effects { rows, position });
+        self.recorder.ok("checker", op, OperationResult::Effects { rows, position });
         Ok(())
     }
 }
@@ -248,7 +249,7 @@ impl Service {
         let stream = push.stream;
         let op = self.recorder.invoke(
             NAME,
-            Call::Push {
+            Invocation::Push {
                 subscription: push.subscription,
                 stream: stream.clone(),
                 base,
@@ -268,7 +269,7 @@ impl Service {
         match stored {
             Ok(()) => {
                 in_flight.record_accepted();
-                self.recorder.ok(NAME, op, Outcome::Accepted { next: accepted.offset });
+                self.recorder.ok(NAME, op, OperationResult::Accepted { next: accepted.offset });
                 sleep(after).await;
                 Ok(Answer::Accepted(Accepted { next: Some(accepted) }))
             }

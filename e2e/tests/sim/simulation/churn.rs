@@ -21,7 +21,7 @@ use super::idle;
 use super::machine::{Crash, Machine};
 use super::network::Network;
 use super::objects::{self, referenced};
-use super::plan::Plan;
+use super::plan::SimPlan;
 
 /// The number of random actions.
 const STEPS: u32 = 200;
@@ -62,7 +62,7 @@ struct Churn {
 /// Runs the simulation for this seed. Fails if an object was wrongly kept or deleted.
 pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let plan = Plan::draw(&mut rng);
+    let plan = SimPlan::draw(&mut rng);
     let network = Network::new(rng.random(), plan.latency_max);
     let machine = Machine::new(&plan.sizes, &network, rng.random())?;
     let machine = machine.with_short_waits().with_rare_heartbeats();

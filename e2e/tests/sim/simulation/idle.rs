@@ -18,7 +18,7 @@ use super::application::Application;
 use super::machine::Machine;
 use super::network::Network;
 use super::objects;
-use super::plan::{Plan, Sizes};
+use super::plan::{SimPlan, WriterSizes};
 use super::pusher::Pusher;
 
 /// The time after the last append within which chunks, checkpoints and snapshots are complete.
@@ -66,7 +66,7 @@ fn last_entry(machine: &Machine) -> anyhow::Result<u64> {
 /// Delivers a few records, lets the system settle, and then runs [`idle`].
 pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let plan = Plan::draw(&mut rng);
+    let plan = SimPlan::draw(&mut rng);
     let network = Network::new(rng.random(), plan.latency_max);
     let mut machine = Machine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
     let recorder = Arc::new(Recorder::start());
@@ -95,7 +95,7 @@ pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
 /// Fails if no snapshot is published before that record reaches the chunk age.
 pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
     let segment_bytes = 64 << 10;
-    let sizes = Sizes {
+    let sizes = WriterSizes {
         segment_bytes,
         wal_bytes: 64 * segment_bytes,
         checkpoint_bytes: 4 * segment_bytes,

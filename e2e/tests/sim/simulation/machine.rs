@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::network::{Host, Network};
 use super::objects;
-use super::plan::Sizes;
+use super::plan::WriterSizes;
 
 /// The addresses of the Writer's stream API and Admin service.
 pub(super) const WRITER: &str = "writer:7400";
@@ -68,7 +68,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(sizes: &Sizes, network: &Network, seed: u64) -> anyhow::Result<Self> {
+    pub(super) fn new(sizes: &WriterSizes, network: &Network, seed: u64) -> anyhow::Result<Self> {
         let (config, disk) = (config(sizes)?, SimDisk::new());
         Ok(Self {
             wal: replica::wal_config(&config, &disk),
@@ -110,9 +110,9 @@ impl Machine {
     /// down.
     pub(super) fn recover(
         &mut self,
-    ) -> anyhow::Result<impl Future<Output = anyhow::Result<recover::Report>> + use<>> {
+    ) -> anyhow::Result<impl Future<Output = anyhow::Result<recover::RecoveryReport>> + use<>> {
         self.disk = SimDisk::new();
-        let source = recover::Source {
+        let source = recover::RecoverySource {
             store: Arc::clone(&self.store) as _,
             names: objects::names()?,
             keks: self.key_file.keks()?,
@@ -250,7 +250,7 @@ impl Machine {
     }
 }
 
-fn config(sizes: &Sizes) -> anyhow::Result<Config> {
+fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
     let line = "pyramid-writer --data-dir data --object-store file:objects --kek-file kek \
                 --memory-bytes-max 201326592";
     let mut config = Args::try_parse_from(line.split_whitespace())?.replica.into_config()?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::net::{Accept, Accepted, BoxIo, Connect, Peer};
+use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, Connect, Peer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
@@ -35,9 +35,9 @@ pub(super) enum Host {
 
 /// The network that connects all components of a run.
 #[derive(Clone)]
-pub(super) struct Network(Arc<Mutex<Inner>>);
+pub(super) struct Network(Arc<Mutex<NetworkState>>);
 
-struct Inner {
+struct NetworkState {
     listeners: BTreeMap<String, (Host, mpsc::Sender<DuplexStream>)>,
     open: Vec<Connection>,
     /// The tasks that relay bytes between the two ends of each connection.
@@ -60,7 +60,7 @@ struct Connection {
 
 impl Network {
     pub(super) fn new(seed: u64, latency_max: Duration) -> Self {
-        Self(Arc::new(Mutex::new(Inner {
+        Self(Arc::new(Mutex::new(NetworkState {
             listeners: BTreeMap::new(),
             open: Vec::new(),
             relays: JoinSet::new(),
@@ -192,11 +192,11 @@ struct Listener(sync::Mutex<mpsc::Receiver<DuplexStream>>);
 
 #[tonic::async_trait]
 impl Accept for Listener {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self.0.lock().await.recv().await {
             Some(io) => {
                 let peer = Peer { address: "in memory".to_owned(), ..Peer::default() };
-                Ok(Accepted::new(Box::new(io), peer))
+                Ok(AcceptedConnection::new(Box::new(io), peer))
             }
             // Another listener has replaced this one.
             None => std::future::pending().await,

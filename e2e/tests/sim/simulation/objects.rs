@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use pyramid_storage::verify::{self, Options};
 use pyramid_storage::{ClusterId, MemoryStore, ObjectKey, ObjectNames, ObjectStore};
-use pyramid_writer::log::data_dir::{Contents, DataDir};
+use pyramid_writer::log::data_dir::{DataDir, DataDirState};
 use pyramid_writer::log::wal::Wal;
 use pyramid_writer::objects::checkpoint;
 use pyramid_writer::state::State;
@@ -36,7 +36,7 @@ pub(super) fn recovered_state(machine: &Machine) -> anyhow::Result<Option<State>
     let disk = machine.disk.after_kill();
     disk.set_capacity(None);
     let directory = DataDir::open(Arc::new(disk))?;
-    let Contents::Member(identity) = directory.contents() else { return Ok(None) };
+    let DataDirState::Member(identity) = directory.contents() else { return Ok(None) };
     let disk = directory.disk();
     let newest = checkpoint::find(&**disk, &CLUSTER)?.newest;
     let (base, state) = newest.map(|newest| (newest.base, newest.image.state)).unzip();

@@ -104,7 +104,7 @@ impl Scenario {
 /// The Writer's sizes, small enough that boundaries are crossed often. All appends in flight still
 /// fit in one entry of half a segment.
 #[derive(Clone, Debug)]
-pub(super) struct Sizes {
+pub(super) struct WriterSizes {
     pub(super) segment_bytes: u64,
     pub(super) wal_bytes: u64,
     /// The amount of log between two checkpoints.
@@ -116,7 +116,7 @@ pub(super) struct Sizes {
 
 /// The parameters of a run, drawn from its seed.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
+pub(super) struct SimPlan {
     pub(super) faults: Vec<Fault>,
     /// The number of steps, each of which injects one fault.
     pub(super) steps: u32,
@@ -129,11 +129,11 @@ pub(super) struct Plan {
     pub(super) pods: usize,
     /// Whether only one pod at a time pushes a stream.
     pub(super) is_exclusive: bool,
-    pub(super) sizes: Sizes,
+    pub(super) sizes: WriterSizes,
     pub(super) scenario: Scenario,
 }
 
-impl Plan {
+impl SimPlan {
     pub(super) fn draw(rng: &mut StdRng) -> Self {
         let faults = Fault::ALL.into_iter().filter(|_| rng.random()).collect();
         let segment_bytes = 4096 * rng.random_range(16..64);
@@ -145,7 +145,7 @@ impl Plan {
             latency_max: Duration::from_millis(rng.random_range(0..4)),
             pods: rng.random_range(1..=PODS_MAX),
             is_exclusive: rng.random(),
-            sizes: Sizes {
+            sizes: WriterSizes {
                 segment_bytes,
                 wal_bytes: segment_bytes * rng.random_range(16..64),
                 checkpoint_bytes: rng.random_range(4_000..100_000),

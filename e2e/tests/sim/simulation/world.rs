@@ -9,12 +9,12 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use pyramid_e2e::check::{Loss, MinActivity, Report, check};
 use pyramid_e2e::history::{ReadPath, Recorder};
-use pyramid_e2e::load::{Appender, AppenderKind, Endpoint, Load, Service, Sizes};
-use pyramid_e2e::readers::{ReaderConfig, Source};
+use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, Endpoint, Load, Service};
+use pyramid_e2e::readers::{ReaderConfig, SourceStream};
 use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::ObjectKey;
-use pyramid_storage::object_store::{Call, Fault as StoreFault, FaultRates};
+use pyramid_storage::object_store::{Fault as StoreFault, FaultRates, StoreOperation};
 use pyramid_writer::log::disk::Disk;
 use pyramid_writer::replica;
 use rand::rngs::StdRng;
@@ -26,7 +26,7 @@ use super::admin::{self, LEDGER, ORDERS, STREAMS};
 use super::application::{Application, Defect};
 use super::machine::{Crash, Machine, WRITER};
 use super::network::{Host, Network};
-use super::plan::{Fault, Plan, Scenario};
+use super::plan::{Fault, Scenario, SimPlan};
 use super::pusher::{self, Pusher, fetcher, local};
 use super::retention::RetentionTracker;
 use super::{Trace, objects};
@@ -84,7 +84,7 @@ const SHIPPED_WITHIN: Duration = Duration::from_secs(400);
 
 /// An action that is scheduled for a random time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
+enum ScheduledAction {
     /// Forces a crash that was waiting for a disk operation.
     Crash(Crash),
     StartWriter,
@@ -95,8 +95,8 @@ enum Action {
     HealStore,
 }
 
-pub(super) struct World {
-    plan: Plan,
+pub(super) struct SimEnv {
+    plan: SimPlan,
     network: Network,
     machine: Machine,
     /// The pusher of each pod.
@@ -111,7 +111,7 @@ pub(super) struct World {
     /// The readers, which run until the world is dropped.
     readers: JoinSet<anyhow::Result<()>>,
     rng: StdRng,
-    due: Vec<(Instant, Action)>,
+    due: Vec<(Instant, ScheduledAction)>,
     /// The kind of crash to apply when the Writer exits because of a disk failure.
     crash: Crash,
     faults: BTreeMap<Fault, u64>,
@@ -121,10 +121,10 @@ pub(super) struct World {
     loss: Loss,
 }
 
-impl World {
+impl SimEnv {
     pub(super) fn new(seed: u64, scenario: Option<Scenario>) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut plan = Plan::draw(&mut rng);
+        let mut plan = SimPlan::draw(&mut rng);
         plan.scenario = scenario.unwrap_or(plan.scenario);
         tracing::info!(?plan, "run starts");
         let network = Network::new(rng.random(), plan.latency_max);
@@ -136,7 +136,8 @@ impl World {
         let pusher = |pod| Pusher::new(pod, &network, &machine.store, rng.random());
         let pushers = (0..plan.pods).map(pusher).collect();
         let application = Application::new(&recorder, &network, rng.random());
-        let load = Load::new(Arc::clone(&recorder), Sizes { records_max: 4, value_bytes: 8..60 });
+        let load =
+            Load::new(Arc::clone(&recorder), AppendSizes { records_max: 4, value_bytes: 8..60 });
         Ok(Self {
             plan,
             network,
@@ -227,7 +228,7 @@ impl World {
         Endpoint { service, connect: self.network.from(Host::Clients), address: address.to_owned() }
     }
 
-    fn source(&mut self, stream: &str) -> Source {
+    fn source(&mut self, stream: &str) -> SourceStream {
         let reader_config = ReaderConfig {
             writer: self.endpoint(Service::Writer, WRITER),
             local: self.endpoint(Service::Local, &local(0)),
@@ -235,7 +236,7 @@ impl World {
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             store_is_faulty: self.plan.faults.contains(&Fault::Store),
         };
-        Source::new(stream, reader_config, &self.recorder)
+        SourceStream::new(stream, reader_config, &self.recorder)
     }
 
     fn up_to(&mut self, time: Duration) -> Duration {
@@ -280,29 +281,29 @@ impl World {
         due.into_iter().try_for_each(|(_, next)| self.next(next))
     }
 
-    fn next(&mut self, next: Action) -> anyhow::Result<()> {
+    fn next(&mut self, next: ScheduledAction) -> anyhow::Result<()> {
         tracing::info!(?next, "running scheduled action");
         match next {
-            Action::Crash(crash) => self.crash_writer(crash),
-            Action::StartWriter => {
+            ScheduledAction::Crash(crash) => self.crash_writer(crash),
+            ScheduledAction::StartWriter => {
                 self.machine.start();
                 self.maybe_crash_at_start();
             }
-            Action::StartPusher(pod) => {
+            ScheduledAction::StartPusher(pod) => {
                 self.pushers.get_mut(pod).map_or(Ok(()), Pusher::start)?;
             }
-            Action::StartApplication => self.application.start(),
-            Action::FreeDisk => self.machine.disk.set_capacity(None),
-            Action::HealStore => self.machine.store.clear_faults(),
+            ScheduledAction::StartApplication => self.application.start(),
+            ScheduledAction::FreeDisk => self.machine.disk.set_capacity(None),
+            ScheduledAction::HealStore => self.machine.store.clear_faults(),
         }
         Ok(())
     }
 
-    fn is_due(&self, next: Action) -> bool {
+    fn is_due(&self, next: ScheduledAction) -> bool {
         self.due.iter().any(|(_, due)| *due == next)
     }
 
-    fn schedule(&mut self, time_max: Duration, next: Action) {
+    fn schedule(&mut self, time_max: Duration, next: ScheduledAction) {
         let at = Instant::now() + self.up_to(time_max);
         self.due.push((at, next));
     }
@@ -326,15 +327,17 @@ impl World {
 
     fn crash_writer(&mut self, crash: Crash) {
         self.machine.crash(crash);
-        self.due.retain(|(_, next)| !matches!(next, Action::Crash(_) | Action::StartWriter));
-        self.schedule(DOWN_MAX, Action::StartWriter);
+        self.due.retain(|(_, next)| {
+            !matches!(next, ScheduledAction::Crash(_) | ScheduledAction::StartWriter)
+        });
+        self.schedule(DOWN_MAX, ScheduledAction::StartWriter);
     }
 
     /// Heals all faults.
     async fn heal(&mut self) -> anyhow::Result<()> {
         let due = std::mem::take(&mut self.due);
         for (_, next) in due {
-            if !matches!(next, Action::Crash(_)) {
+            if !matches!(next, ScheduledAction::Crash(_)) {
                 self.next(next)?;
             }
         }
@@ -434,7 +437,7 @@ impl World {
 
     /// Injects a fault. Returns `false` if its target is already down.
     fn inject(&mut self, fault: Fault) -> anyhow::Result<bool> {
-        let is_writer_down = self.is_due(Action::StartWriter);
+        let is_writer_down = self.is_due(ScheduledAction::StartWriter);
         match fault {
             Fault::StopWriter | Fault::KillWriter | Fault::PowerCut | Fault::FailingDisk
                 if is_writer_down =>
@@ -454,7 +457,7 @@ impl World {
                 let used = volume.total_bytes - volume.free_bytes;
                 let left = self.rng.random_range(0..2 * self.plan.sizes.segment_bytes);
                 self.machine.disk.set_capacity(Some(used + left));
-                self.schedule(Duration::from_secs(5), Action::FreeDisk);
+                self.schedule(Duration::from_secs(5), ScheduledAction::FreeDisk);
             }
             Fault::ClockJump => self.jump_clock(),
             Fault::Store => {
@@ -469,9 +472,9 @@ impl World {
                 };
                 self.machine.store.fail_at_random(rates, self.rng.random());
                 if self.rng.random_range(0..4) == 0 {
-                    self.machine.store.fail_next(Call::Put, StoreFault::Hang);
+                    self.machine.store.fail_next(StoreOperation::Put, StoreFault::Hang);
                 }
-                self.schedule(Duration::from_secs(5), Action::HealStore);
+                self.schedule(Duration::from_secs(5), ScheduledAction::HealStore);
             }
             Fault::CutConnection => return Ok(self.network.cut_one()),
             Fault::HeldNetwork => {
@@ -480,14 +483,14 @@ impl World {
             }
             Fault::KillPusher => {
                 let pod = self.rng.random_range(0..self.plan.pods);
-                if self.is_due(Action::StartPusher(pod)) {
+                if self.is_due(ScheduledAction::StartPusher(pod)) {
                     return Ok(false);
                 }
                 self.stop_pusher(pod);
-                self.schedule(POD_DOWN_MAX, Action::StartPusher(pod));
+                self.schedule(POD_DOWN_MAX, ScheduledAction::StartPusher(pod));
             }
             Fault::KillApplication | Fault::LostDatabase
-                if self.is_due(Action::StartApplication) =>
+                if self.is_due(ScheduledAction::StartApplication) =>
             {
                 return Ok(false);
             }
@@ -514,7 +517,7 @@ impl World {
             if self.plan.faults.contains(&fault) && self.rng.random_range(0..4) == 0 {
                 self.crash = crash;
                 self.machine.crash_soon();
-                self.schedule(Duration::from_millis(200), Action::Crash(crash));
+                self.schedule(Duration::from_millis(200), ScheduledAction::Crash(crash));
                 return;
             }
         }
@@ -527,7 +530,7 @@ impl World {
         } else {
             self.crash = crash;
             self.machine.crash_soon();
-            self.schedule(Duration::from_millis(200), Action::Crash(crash));
+            self.schedule(Duration::from_millis(200), ScheduledAction::Crash(crash));
         }
     }
 
@@ -544,7 +547,7 @@ impl World {
         for stream in STREAMS {
             self.application.record_effects(stream, false)?;
         }
-        self.schedule(DOWN_MAX, Action::StartApplication);
+        self.schedule(DOWN_MAX, ScheduledAction::StartApplication);
         Ok(())
     }
 
@@ -571,7 +574,7 @@ impl World {
         match self.plan.scenario {
             Scenario::MaxAge => {
                 // The next start sees a different wall clock.
-                if self.rng.random_range(0..3) == 0 && !self.is_due(Action::StartWriter) {
+                if self.rng.random_range(0..3) == 0 && !self.is_due(ScheduledAction::StartWriter) {
                     self.jump_clock();
                     self.machine.stop();
                 }
@@ -615,7 +618,7 @@ impl World {
         }
         if self.rng.random() {
             store.lose_puts(KEY_OBJECT);
-            self.schedule(LOSSES_END_WITHIN, Action::HealStore);
+            self.schedule(LOSSES_END_WITHIN, ScheduledAction::HealStore);
         }
     }
 

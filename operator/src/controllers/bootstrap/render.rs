@@ -102,7 +102,7 @@ fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> W
 
 /// Existing objects whose Writer cannot currently be determined.
 #[derive(Debug, Default)]
-pub(super) struct Unresolved {
+pub(super) struct UnresolvedObjects {
     /// Stream names in the form `namespace/name`.
     pub(super) streams: BTreeSet<String>,
     /// Subscription names, without the namespace.
@@ -111,7 +111,7 @@ pub(super) struct Unresolved {
 
 /// Copies the previous entries of unresolved objects, unless they have a new entry. A mistake in a
 /// spec, or an object of a newer API version, must not disconnect running pushers.
-pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &Unresolved) {
+pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &UnresolvedObjects) {
     let mut writers = BTreeSet::new();
     for name in &unresolved.streams {
         let writer = before.writer_of(name).filter(|_| !now.streams.contains_key(name));
@@ -372,7 +372,7 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
             subscriptions: [("known".to_owned(), route_at(2))].into(),
             ..Bootstrap::default()
         };
-        let unresolved = Unresolved {
+        let unresolved = UnresolvedObjects {
             streams: named(["s/kept", "s/known"]),
             subscriptions: named(["kept", "known"]),
         };

@@ -195,16 +195,16 @@ pub(crate) struct DeclarationCache {
 
 #[derive(Default)]
 struct WriterState {
-    state: Mutex<State>,
+    state: Mutex<CacheState>,
     /// Held while the first listing is read, so that concurrent reconciliations share it.
     reading: AsyncMutex<()>,
 }
 
 #[derive(Default)]
-struct State {
+struct CacheState {
     /// Whether a listing has completed.
     is_read: bool,
-    entries: HashMap<ObjectKey, Entry>,
+    entries: HashMap<ObjectKey, CacheEntry>,
     /// The number of local changes so far.
     changes: u64,
     /// The number of listings started so far.
@@ -213,9 +213,9 @@ struct State {
 }
 
 #[derive(Default)]
-struct Entry {
+struct CacheEntry {
     known: DeclarationState,
-    /// The value of [`State::changes`] at the last local change of this entry.
+    /// The value of [`CacheState::changes`] at the last local change of this entry.
     changed: u64,
     /// The number of the latest listing that contained this entry.
     listed: u64,
@@ -226,14 +226,14 @@ struct Entry {
 
 /// A listing in progress.
 #[derive(Clone, Copy, Debug)]
-struct Listing {
+struct ActiveListing {
     number: u64,
-    /// The value of [`State::changes`] at the start. Later local changes take precedence over the
+    /// The value of [`CacheState::changes`] at the start. Later local changes take precedence over the
     /// listing.
     changes_at_start: u64,
 }
 
-impl State {
+impl CacheState {
     fn known(&self, name: &ObjectKey) -> DeclarationState {
         self.entries.get(name).map(|entry| entry.known.clone()).unwrap_or_default()
     }
@@ -425,14 +425,19 @@ impl DeclarationCache {
         change(&mut entry.known);
     }
 
-    fn start_listing(&self, writer: &WriterTarget) -> Listing {
+    fn start_listing(&self, writer: &WriterTarget) -> ActiveListing {
         let view = self.view(writer);
         let mut state = view.state.lock();
         state.listings += 1;
-        Listing { number: state.listings, changes_at_start: state.changes }
+        ActiveListing { number: state.listings, changes_at_start: state.changes }
     }
 
-    fn add_page(&self, writer: &WriterTarget, listing: Listing, page: Vec<pb::ConfiguredObject>) {
+    fn add_page(
+        &self,
+        writer: &WriterTarget,
+        listing: ActiveListing,
+        page: Vec<pb::ConfiguredObject>,
+    ) {
         let view = self.view(writer);
         let mut state = view.state.lock();
         for listed in page {
@@ -456,7 +461,7 @@ impl DeclarationCache {
 
     /// Drops the declarations that were missing from a complete listing, and returns the names that
     /// have drifted.
-    fn finish_listing(&self, writer: &WriterTarget, listing: Listing) -> Vec<ObjectKey> {
+    fn finish_listing(&self, writer: &WriterTarget, listing: ActiveListing) -> Vec<ObjectKey> {
         let view = self.view(writer);
         let mut state = view.state.lock();
         let mut differs = Vec::new();

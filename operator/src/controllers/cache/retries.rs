@@ -23,14 +23,14 @@ const JITTER_PERCENT: u64 = 20;
 
 /// The class of a failure, which determines the maximum backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum FailureClass {
     /// The server is unreachable, starting or overloaded, so a retry may succeed soon.
     Transient,
     /// The request was rejected and will fail until the configuration changes.
     Permanent,
 }
 
-impl Failure {
+impl FailureClass {
     pub(crate) fn from_writer_error(error: &AdminError) -> Self {
         if error.is_transient() { Self::Transient } else { Self::Permanent }
     }
@@ -55,11 +55,11 @@ impl Failure {
 
 /// The number of consecutive failures of each object.
 #[derive(Default)]
-pub(crate) struct Retries(Mutex<HashMap<String, u32>>);
+pub(crate) struct RetryTracker(Mutex<HashMap<String, u32>>);
 
-impl Retries {
+impl RetryTracker {
     /// Counts a failure of the object and returns the delay before its next attempt.
-    pub(crate) fn failed(&self, object: &str, failure: Failure) -> Duration {
+    pub(crate) fn failed(&self, object: &str, failure: FailureClass) -> Duration {
         let mut failures = self.0.lock();
         let count = failures.entry(object.to_owned()).or_default();
         *count = count.saturating_add(1);
@@ -73,12 +73,12 @@ impl Retries {
 }
 
 /// Returns the delay after `count` consecutive failures, including jitter.
-fn wait(object: &str, count: u32, failure: Failure) -> Duration {
+fn wait(object: &str, count: u32, failure: FailureClass) -> Duration {
     with_jitter(object, count, backoff(count, failure))
 }
 
 /// Returns the delay after `count` consecutive failures, without jitter.
-pub(crate) fn backoff(count: u32, failure: Failure) -> Duration {
+pub(crate) fn backoff(count: u32, failure: FailureClass) -> Duration {
     let doublings = count.saturating_sub(1).min(DOUBLINGS_MAX);
     WAIT_MIN.saturating_mul(1 << doublings).min(failure.wait_max())
 }
@@ -103,10 +103,10 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_five_minutes() {
-        let retries = Retries::default();
+        let retries = RetryTracker::default();
         for count in 0..40_u32 {
             let exact = Duration::from_secs(2_u64.saturating_pow(count)).min(WAIT_MAX);
-            let wait = retries.failed("a", Failure::Permanent);
+            let wait = retries.failed("a", FailureClass::Permanent);
             assert!(wait >= exact && wait <= exact.mul_f64(1.2), "failure {count}: {wait:?}");
         }
     }
@@ -114,38 +114,38 @@ mod tests {
     #[test]
     fn transient_backoff_stays_below_15_seconds() {
         let longest = |failure| {
-            let retries = Retries::default();
+            let retries = RetryTracker::default();
             let of = |object: &str| (0..40).map(|_| retries.failed(object, failure)).max();
             (0..100).filter_map(|n| of(&format!("object-{n}"))).max().unwrap()
         };
-        let transient = longest(Failure::Transient);
+        let transient = longest(FailureClass::Transient);
         assert!(transient > Duration::from_secs(12) && transient < Duration::from_secs(15));
-        assert!(longest(Failure::Permanent) >= WAIT_MAX);
+        assert!(longest(FailureClass::Permanent) >= WAIT_MAX);
     }
 
     #[test]
     fn failure_count_is_shared_between_classes() {
-        let retries = Retries::default();
+        let retries = RetryTracker::default();
         for _ in 0..20 {
-            retries.failed("a", Failure::Transient);
+            retries.failed("a", FailureClass::Transient);
         }
-        assert!(retries.failed("a", Failure::Permanent) >= WAIT_MAX);
+        assert!(retries.failed("a", FailureClass::Permanent) >= WAIT_MAX);
     }
 
     #[test]
     fn reset_affects_only_one_object() {
-        let retries = Retries::default();
-        let first = ["a", "b"].map(|name| retries.failed(name, Failure::Permanent));
-        let second = retries.failed("b", Failure::Permanent);
+        let retries = RetryTracker::default();
+        let first = ["a", "b"].map(|name| retries.failed(name, FailureClass::Permanent));
+        let second = retries.failed("b", FailureClass::Permanent);
         retries.reset("a");
-        assert_eq!(retries.failed("a", Failure::Permanent), first[0]);
-        assert!(retries.failed("b", Failure::Permanent) > second);
+        assert_eq!(retries.failed("a", FailureClass::Permanent), first[0]);
+        assert!(retries.failed("b", FailureClass::Permanent) > second);
     }
 
     #[test]
     fn jitter_differs_between_objects() {
         let waits: std::collections::HashSet<Duration> =
-            (0..100).map(|n| wait(&format!("object-{n}"), 5, Failure::Transient)).collect();
+            (0..100).map(|n| wait(&format!("object-{n}"), 5, FailureClass::Transient)).collect();
         assert!(waits.len() > 10, "{waits:?}");
     }
 
@@ -154,17 +154,17 @@ mod tests {
         let message = String::new();
         let [a, b, c, d] = [(); 4].map(|()| message.clone());
         for (error, failure) in [
-            (AdminError::Unreachable { address: a, message }, Failure::Transient),
+            (AdminError::Unreachable { address: a, message }, FailureClass::Transient),
             (
                 AdminError::Unavailable { message: b, retry_after: Duration::ZERO },
-                Failure::Transient,
+                FailureClass::Transient,
             ),
-            (AdminError::Conflict { message: c.clone() }, Failure::Permanent),
-            (AdminError::Denied { message: c }, Failure::Permanent),
-            (AdminError::Invalid { message: d.clone() }, Failure::Permanent),
-            (AdminError::Internal { message: d }, Failure::Permanent),
+            (AdminError::Conflict { message: c.clone() }, FailureClass::Permanent),
+            (AdminError::Denied { message: c }, FailureClass::Permanent),
+            (AdminError::Invalid { message: d.clone() }, FailureClass::Permanent),
+            (AdminError::Internal { message: d }, FailureClass::Permanent),
         ] {
-            assert_eq!(Failure::from_writer_error(&error), failure, "{error:?}");
+            assert_eq!(FailureClass::from_writer_error(&error), failure, "{error:?}");
         }
     }
 
@@ -172,15 +172,15 @@ mod tests {
     fn api_errors_are_classified_by_status_code() {
         let classify = |code| {
             let status = kube::core::Status::failure("m", "r").with_code(code);
-            Failure::from_api_error(&kube::Error::Api(Box::new(status)))
+            FailureClass::from_api_error(&kube::Error::Api(Box::new(status)))
         };
         for code in [409, 429, 500, 503] {
-            assert_eq!(classify(code), Failure::Transient, "{code}");
+            assert_eq!(classify(code), FailureClass::Transient, "{code}");
         }
         for code in [400, 403, 404, 408, 410, 422, 428, 430, 499] {
-            assert_eq!(classify(code), Failure::Permanent, "{code}");
+            assert_eq!(classify(code), FailureClass::Permanent, "{code}");
         }
         let no_response = kube::Error::Service("connection refused".into());
-        assert_eq!(Failure::from_api_error(&no_response), Failure::Transient);
+        assert_eq!(FailureClass::from_api_error(&no_response), FailureClass::Transient);
     }
 }

@@ -32,9 +32,9 @@ use super::{Cache, Stores, namespaces_of};
 use crate::context::Context;
 use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_config};
 
-type Guarded<K> = DeserializeGuard<K>;
+type GuardedObject<K> = DeserializeGuard<K>;
 /// The fingerprint of each object as of its last event.
-type Fingerprints<K, F> = HashMap<ObjectRef<Guarded<K>>, F>;
+type Fingerprints<K, F> = HashMap<ObjectRef<GuardedObject<K>>, F>;
 
 /// Hashes the parts of an object that affect reconciliation.
 fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) -> u64 {
@@ -66,7 +66,7 @@ struct StreamFingerprint {
 }
 
 impl StreamFingerprint {
-    fn of(guarded: &Guarded<Stream>) -> Self {
+    fn of(guarded: &GuardedObject<Stream>) -> Self {
         match &guarded.0 {
             Ok(stream) => {
                 let status = stream.status.as_ref();
@@ -88,11 +88,11 @@ impl StreamFingerprint {
 }
 
 /// Returns the namespaces whose `pyramid-bootstrap` lists the Stream.
-fn client_namespaces(guarded: &Guarded<Stream>) -> BTreeSet<String> {
+fn client_namespaces(guarded: &GuardedObject<Stream>) -> BTreeSet<String> {
     guarded.0.as_ref().map(namespaces_of).unwrap_or_default()
 }
 
-fn subscription_fingerprint(guarded: &Guarded<Subscription>) -> u64 {
+fn subscription_fingerprint(guarded: &GuardedObject<Subscription>) -> u64 {
     match &guarded.0 {
         Ok(found) => {
             let status = found.status.as_ref();
@@ -123,7 +123,7 @@ enum WriterChange {
 }
 
 impl WriterFingerprint {
-    fn of(guarded: &Guarded<Writer>) -> Self {
+    fn of(guarded: &GuardedObject<Writer>) -> Self {
         match &guarded.0 {
             Ok(writer) => {
                 let status = writer.status.as_ref();
@@ -165,7 +165,7 @@ impl Cache {
     fn on_stream(
         &self,
         previous: &mut Fingerprints<Stream, StreamFingerprint>,
-        event: &Event<Guarded<Stream>>,
+        event: &Event<GuardedObject<Stream>>,
     ) {
         match event {
             Event::Init | Event::InitApply(_) => {}
@@ -215,7 +215,7 @@ impl Cache {
     fn on_subscription(
         &self,
         previous: &mut Fingerprints<Subscription, u64>,
-        event: &Event<Guarded<Subscription>>,
+        event: &Event<GuardedObject<Subscription>>,
     ) {
         match event {
             Event::Init | Event::InitApply(_) => {}
@@ -253,7 +253,7 @@ impl Cache {
     fn on_writer(
         &self,
         previous: &mut Fingerprints<Writer, WriterFingerprint>,
-        event: &Event<Guarded<Writer>>,
+        event: &Event<GuardedObject<Writer>>,
     ) {
         let (writer, change) = match event {
             Event::Init | Event::InitApply(_) => return,
@@ -322,9 +322,9 @@ impl Cache {
     }
 
     /// Enqueues the Subscriptions that name the Stream or may select it.
-    fn enqueue_subscriptions_of(&self, stream: &Guarded<Stream>) {
+    fn enqueue_subscriptions_of(&self, stream: &GuardedObject<Stream>) {
         let (namespace, name) = key(stream);
-        let uses = |guarded: &Guarded<Subscription>| {
+        let uses = |guarded: &GuardedObject<Subscription>| {
             let Ok(subscription) = &guarded.0 else { return false };
             let own = subscription.namespace().unwrap_or_default();
             let named = subscription.spec.streams.iter().flatten();
@@ -355,8 +355,8 @@ impl Cache {
     }
 
     /// Returns the Streams that are bound to the Writer or are still unbound.
-    fn streams_of(&self, writer: &WriterName) -> Vec<Arc<Guarded<Stream>>> {
-        let uses = |guarded: &Guarded<Stream>| {
+    fn streams_of(&self, writer: &WriterName) -> Vec<Arc<GuardedObject<Stream>>> {
+        let uses = |guarded: &GuardedObject<Stream>| {
             let Ok(stream) = &guarded.0 else { return false };
             WriterName::bound_to(stream).is_none_or(|bound| bound == *writer)
         };

@@ -201,7 +201,7 @@ fn entries<'a>(writer: &'a Writer, annotation: &'static str) -> impl Iterator<It
     text.split(is_separator).filter(|entry| !entry.is_empty())
 }
 
-type Guarded = DeserializeGuard<Stream>;
+type GuardedStream = DeserializeGuard<Stream>;
 
 /// The Writer of each bound Stream, according to the watch on Streams.
 ///
@@ -209,14 +209,14 @@ type Guarded = DeserializeGuard<Stream>;
 /// be deleted.
 #[derive(Debug, Default)]
 pub(crate) struct StreamBindings {
-    state: Mutex<State>,
+    state: Mutex<BindingsState>,
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BindingsState {
     is_synced: bool,
-    writers: HashMap<ObjectRef<Guarded>, WriterName>,
+    writers: HashMap<ObjectRef<GuardedStream>, WriterName>,
 }
 
 impl StreamBindings {
@@ -233,7 +233,7 @@ impl StreamBindings {
     }
 
     /// Replaces all bindings. A Stream that cannot be decoded keeps its previous Writer.
-    pub(crate) fn replace(&self, streams: &[Arc<Guarded>]) {
+    pub(crate) fn replace(&self, streams: &[Arc<GuardedStream>]) {
         let mut state = self.state.lock();
         let mut before = std::mem::take(&mut state.writers);
         for stream in streams {
@@ -250,7 +250,7 @@ impl StreamBindings {
     }
 
     /// Updates one binding. A Stream that cannot be decoded keeps its previous Writer.
-    pub(super) fn set(&self, stream: &Guarded) {
+    pub(super) fn set(&self, stream: &GuardedStream) {
         let Ok(readable) = &stream.0 else { return };
         let (key, writer) = (ObjectRef::from_obj(stream), WriterName::bound_to(readable));
         let mut state = self.state.lock();
@@ -264,7 +264,7 @@ impl StreamBindings {
         }
     }
 
-    pub(super) fn remove(&self, stream: &ObjectRef<Guarded>) {
+    pub(super) fn remove(&self, stream: &ObjectRef<GuardedStream>) {
         let before = self.state.lock().writers.remove(stream);
         if before.is_some() {
             self.changed.notify_one();
@@ -416,7 +416,7 @@ status:
         }
     }
 
-    fn stream(name: &str, spec: &Value) -> Guarded {
+    fn stream(name: &str, spec: &Value) -> GuardedStream {
         serde_json::from_value(json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Stream",
@@ -426,12 +426,12 @@ status:
         .unwrap()
     }
 
-    fn bound_to(name: &str, writer: &str) -> Guarded {
+    fn bound_to(name: &str, writer: &str) -> GuardedStream {
         stream(name, &json!({"writerRef": {"name": writer}}))
     }
 
     /// Returns a Stream whose spec cannot be decoded.
-    fn unreadable(name: &str) -> Guarded {
+    fn unreadable(name: &str) -> GuardedStream {
         stream(name, &json!({"writerRef": 7}))
     }
 

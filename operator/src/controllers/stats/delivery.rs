@@ -22,7 +22,7 @@ pub(super) struct Delivery {
 }
 
 /// The worst report for one stream.
-struct Report<'a> {
+struct StreamReport<'a> {
     pod: &'a str,
     report: &'a pb::StreamReport,
     accepted: Option<u64>,
@@ -41,7 +41,7 @@ pub(super) fn delivery(
         .filter(|(hello, _)| hello.subscription == subscription)
         .collect();
     let pods: BTreeSet<&str> = attached.iter().map(|(hello, _)| hello.pod.as_str()).collect();
-    let mut worst: BTreeMap<&str, Report<'_>> = BTreeMap::new();
+    let mut worst: BTreeMap<&str, StreamReport<'_>> = BTreeMap::new();
     for (hello, streams) in &attached {
         for stream in *streams {
             let Some(report) = &stream.report else { continue };
@@ -51,7 +51,7 @@ pub(super) fn delivery(
             }
             let accepted = report.accepted.as_ref().map(|position| position.offset);
             let lag = accepted.zip(stream.next_offset).map(|(at, next)| next.saturating_sub(at));
-            let entry = Report { pod: &hello.pod, report, accepted, lag };
+            let entry = StreamReport { pod: &hello.pod, report, accepted, lag };
             match worst.get(report.stream.as_str()) {
                 Some(other) if rank(other) >= rank(&entry) => {}
                 Some(_) | None => {
@@ -71,12 +71,12 @@ pub(super) fn delivery(
 }
 
 /// Orders reports by severity: halted first, then retrying, then by lag.
-fn rank(entry: &Report<'_>) -> (bool, bool, Option<u64>) {
+fn rank(entry: &StreamReport<'_>) -> (bool, bool, Option<u64>) {
     (halt(entry.report.state()).is_some(), entry.report.state() == PushState::Retrying, entry.lag)
 }
 
-fn worst_streams(worst: &BTreeMap<&str, Report<'_>>) -> Vec<StreamLag> {
-    let mut streams: Vec<(&str, &Report<'_>)> =
+fn worst_streams(worst: &BTreeMap<&str, StreamReport<'_>>) -> Vec<StreamLag> {
+    let mut streams: Vec<(&str, &StreamReport<'_>)> =
         worst.iter().map(|(name, report)| (*name, report)).collect();
     streams.sort_by_key(|(_, entry)| std::cmp::Reverse(rank(entry)));
     let shown = streams.into_iter().take(WORST_STREAMS_MAX).filter_map(|(full, report)| {
@@ -97,7 +97,7 @@ fn worst_streams(worst: &BTreeMap<&str, Report<'_>>) -> Vec<StreamLag> {
 fn delivering(
     is_paused: bool,
     has_no_pushers: bool,
-    worst: &BTreeMap<&str, Report<'_>>,
+    worst: &BTreeMap<&str, StreamReport<'_>>,
     lag: u64,
 ) -> DesiredCondition {
     let condition = |status, reason, text: String| {
@@ -111,7 +111,7 @@ fn delivering(
              annotation of the Pods";
         return condition(False, reasons::NO_CONSUMERS, text.to_owned());
     }
-    let describe = |name: &str, report: &Report<'_>| {
+    let describe = |name: &str, report: &StreamReport<'_>| {
         format!("Stream {name} in pod {}: {}", report.pod, report.report.message)
     };
     let halted = worst

@@ -136,7 +136,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     const OLD: &str = "2030-01-01T00:00:00Z";
     const NEW: &str = "2030-01-02T00:00:00Z";
 
-    fn to(namespace: &str, name: &str, ignored: &[&str]) -> Binding {
+    fn binding_to(namespace: &str, name: &str, ignored: &[&str]) -> Binding {
         Binding::To {
             writer: WriterName { namespace: namespace.into(), name: name.into() },
             ignored: ignored.iter().map(|name| (*name).to_owned()).collect(),
@@ -162,11 +162,11 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         let elsewhere = writer("web", "x", OLD, DEFAULT, "All");
         assert_eq!(
             bound(&[operator_namespace.clone(), own.clone(), elsewhere.clone()]),
-            to("shop", "own", &[])
+            binding_to("shop", "own", &[])
         );
         assert_eq!(
             bound(&[operator_namespace, elsewhere.clone()]),
-            to(OPERATOR_NAMESPACE, "big", &[])
+            binding_to(OPERATOR_NAMESPACE, "big", &[])
         );
         assert!(is_none(&[elsewhere]));
     }
@@ -175,7 +175,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     fn default_must_be_annotated_live_and_permissive() {
         assert_eq!(
             bound(&[writer(OPERATOR_NAMESPACE, "a", OLD, DEFAULT, "All")]),
-            to(OPERATOR_NAMESPACE, "a", &[])
+            binding_to(OPERATOR_NAMESPACE, "a", &[])
         );
         assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, DEFAULT, "Same")]));
         assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, "", "All")]));
@@ -189,7 +189,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     fn oldest_default_wins_then_first_name() {
         let [a, b, c] = [("a", NEW), ("b", OLD), ("c", OLD)]
             .map(|(name, created)| writer("shop", name, created, DEFAULT, "Same"));
-        assert_eq!(bound(&[a, c, b]), to("shop", "b", &["c", "a"]));
+        assert_eq!(bound(&[a, c, b]), binding_to("shop", "b", &["c", "a"]));
     }
 
     #[test]

@@ -17,12 +17,12 @@ use crate::controllers::cache::declarations::{Declaration, DesiredState};
 use crate::controllers::cache::writers::{
     Availability, WriterName, WriterTarget, allows, approves,
 };
-use crate::controllers::shell::{Lookup, failure, with_summary};
+use crate::controllers::shell::{DeclarationLookup, failure, with_summary};
 use crate::controllers::status::DesiredCondition;
 use crate::settings::DefaultWriter;
 
 /// The inputs of [`decide`].
-pub(super) struct Observed<'a> {
+pub(super) struct StreamObservation<'a> {
     pub(super) stream: &'a Stream,
     /// Whether the Stream's namespace is being deleted.
     pub(super) is_terminating: bool,
@@ -34,7 +34,7 @@ pub(super) struct Observed<'a> {
     pub(super) operator_namespace: &'a str,
     pub(super) default_writer: &'a DefaultWriter,
     pub(super) trust_domain: &'a str,
-    pub(super) lookup: &'a Lookup,
+    pub(super) lookup: &'a DeclarationLookup,
     /// The number of objects that remained in the bucket after the last `DeleteStream` call.
     pub(super) objects_left: Option<u64>,
     /// Whether this process has found the records of a previous Stream with this name.
@@ -48,7 +48,7 @@ pub(super) struct Observed<'a> {
 /// The next action of the controller.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "only one value exists at a time")]
-pub(super) enum Step {
+pub(super) enum StreamAction {
     /// Wait for a change.
     Idle,
     /// Reconcile again soon.
@@ -81,13 +81,13 @@ pub(super) enum Step {
 
 /// A step and the corresponding status.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Decision {
-    pub(super) step: Step,
+pub(super) struct StreamDecision {
+    pub(super) step: StreamAction,
     pub(super) stream_id: Option<u64>,
     pub(super) desired: Vec<DesiredCondition>,
 }
 
-pub(super) fn decide(state: &Observed<'_>) -> Decision {
+pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
     let stream = state.stream;
     if stream.metadata.deletion_timestamp.is_some() {
         return deletion(state);
@@ -96,36 +96,36 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
         let accepted = DesiredCondition::new(types::ACCEPTED, Unknown, reasons::PENDING, text);
         conditions(state, accepted, not_programmed())
     };
-    let decision = |step, desired| Decision { step, stream_id: known_id(stream), desired };
+    let decision = |step, desired| StreamDecision { step, stream_id: known_id(stream), desired };
     // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
     if wants_purge(stream) && !has_finalizer(stream) {
-        return decision(Step::AddFinalizer, pending("Adding the purge finalizer"));
+        return decision(StreamAction::AddFinalizer, pending("Adding the purge finalizer"));
     }
     if !wants_purge(stream) && has_finalizer(stream) {
-        return decision(Step::RemoveFinalizer, pending("Removing the purge finalizer"));
+        return decision(StreamAction::RemoveFinalizer, pending("Removing the purge finalizer"));
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let Some(reference) = &stream.spec.writer_ref else {
         return match binding(own, state.writers, state.operator_namespace, state.default_writer) {
             Binding::To { writer, ignored } => {
                 let text = format!("Binding to Writer {writer}");
-                decision(Step::Bind { writer, ignored }, pending(&text))
+                decision(StreamAction::Bind { writer, ignored }, pending(&text))
             }
             Binding::Create(spec) => {
-                decision(Step::CreateDefault(spec), pending("Creating the default Writer"))
+                decision(StreamAction::CreateDefault(spec), pending("Creating the default Writer"))
             }
             Binding::NoDefault(text) => {
-                decision(Step::Idle, refused(state, reasons::NO_DEFAULT_WRITER, text))
+                decision(StreamAction::Idle, refused(state, reasons::NO_DEFAULT_WRITER, text))
             }
             Binding::NoObjectStorage(text) => {
-                decision(Step::Idle, refused(state, reasons::NO_OBJECT_STORAGE, text))
+                decision(StreamAction::Idle, refused(state, reasons::NO_OBJECT_STORAGE, text))
             }
         };
     };
     let name = WriterName::named(reference, own);
     let Some(writer) = find(state.writers, &name) else {
         let text = missing_writer(state, &name, own);
-        return decision(Step::Idle, refused(state, reasons::WRITER_NOT_FOUND, text));
+        return decision(StreamAction::Idle, refused(state, reasons::WRITER_NOT_FOUND, text));
     };
     if !allows(writer, own) {
         let text = format!(
@@ -139,7 +139,7 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
         Ok(put) => put,
         Err(error) => {
             let desired = refused(state, reasons::INVALID_SPEC, error.to_string());
-            return decision(Step::Idle, desired);
+            return decision(StreamAction::Idle, desired);
         }
     };
     let text = format!("Accepted by Writer {name}");
@@ -149,27 +149,27 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
 
 /// Closes a stream that its Writer used to allow and that would otherwise keep accepting appends.
 /// The records are retained.
-fn close_if_open(state: &Observed<'_>, writer: &Writer) -> Step {
-    let Some(bootstrapped) = WriterTarget::of(writer) else { return Step::Idle };
+fn close_if_open(state: &StreamObservation<'_>, writer: &Writer) -> StreamAction {
+    let Some(bootstrapped) = WriterTarget::of(writer) else { return StreamAction::Idle };
     let known = match state.lookup {
-        Lookup::Pending => return Step::LookUp(bootstrapped),
-        Lookup::Failed(_) => return Step::Retry,
-        Lookup::Done(known) => known,
+        DeclarationLookup::Pending => return StreamAction::LookUp(bootstrapped),
+        DeclarationLookup::Failed(_) => return StreamAction::Retry,
+        DeclarationLookup::Done(known) => known,
     };
     // Recovered streams have a placeholder owner until the object with their name claims them.
     let owners = [state.stream.metadata.uid.as_deref(), Some(RECOVERED_UID)];
     let is_own = |declared: &&Declaration| owners.contains(&Some(&*declared.object.uid));
     match known.declared.as_ref().filter(is_own) {
         Some(declared) if !declared.is_closed() => {
-            Step::Close { writer: bootstrapped, stream_id: declared.stream_id }
+            StreamAction::Close { writer: bootstrapped, stream_id: declared.stream_id }
         }
-        Some(_) | None => Step::Idle,
+        Some(_) | None => StreamAction::Idle,
     }
 }
 
 /// Returns the message for a Writer that does not exist. The default Writer is not recreated for
 /// Streams that were bound to it, because it could then never be deleted.
-fn missing_writer(state: &Observed<'_>, name: &WriterName, own: &str) -> String {
+fn missing_writer(state: &StreamObservation<'_>, name: &WriterName, own: &str) -> String {
     let is_default = name.namespace == state.operator_namespace && name.name == DEFAULT_NAME;
     let default = || binding(own, state.writers, state.operator_namespace, state.default_writer);
     if is_default && matches!(default(), Binding::Create(_)) {
@@ -184,40 +184,40 @@ fn missing_writer(state: &Observed<'_>, name: &WriterName, own: &str) -> String 
 
 /// Decides for a Stream that its Writer has accepted.
 fn program(
-    state: &Observed<'_>,
+    state: &StreamObservation<'_>,
     writer: &Writer,
     mut put: pb::PutStream,
     accepted: &DesiredCondition,
-) -> Decision {
+) -> StreamDecision {
     let name = WriterName::of(writer);
     let known_id = known_id(state.stream);
     let outcome = |step, stream_id, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
-        Decision { step, stream_id, desired: conditions(state, accepted.clone(), programmed) }
+        StreamDecision { step, stream_id, desired: conditions(state, accepted.clone(), programmed) }
     };
     let is_deleting = writer.metadata.deletion_timestamp.is_some();
     let Some(bootstrapped) = WriterTarget::of(writer).filter(|_| !is_deleting) else {
         let text = if is_deleting { "is being deleted" } else { "is not ready yet" };
         let text = format!("Writer {name} {text}");
-        return outcome(Step::Idle, known_id, False, reasons::WRITER_NOT_READY, text);
+        return outcome(StreamAction::Idle, known_id, False, reasons::WRITER_NOT_READY, text);
     };
     let pending = |step| {
         let text = format!("Configuring Writer {name}");
         outcome(step, known_id, Unknown, reasons::PENDING, text)
     };
     let known = match state.lookup {
-        Lookup::Pending => return pending(Step::LookUp(bootstrapped)),
-        Lookup::Failed(error) => {
+        DeclarationLookup::Pending => return pending(StreamAction::LookUp(bootstrapped)),
+        DeclarationLookup::Failed(error) => {
             let (status, reason, text) = failure(error);
-            return outcome(Step::Retry, known_id, status, reason, text);
+            return outcome(StreamAction::Retry, known_id, status, reason, text);
         }
-        Lookup::Done(known) => known,
+        DeclarationLookup::Done(known) => known,
     };
     let uid = state.stream.metadata.uid.as_deref().unwrap_or_default();
     let namespace_uid = match (&known.declared, state.namespace_uid) {
         // An object's namespace never changes.
         (Some(own), _) if own.object.uid == uid => own.object.namespace_uid.clone(),
-        (_, None) => return pending(Step::ReadNamespace),
+        (_, None) => return pending(StreamAction::ReadNamespace),
         // Recovering the Writer counts as its owner's approval for the released streams.
         (Some(left), Some(read))
             if left.object.namespace_uid != read
@@ -235,11 +235,11 @@ fn program(
     let Some(declared) = known.declared.as_ref().filter(|declared| declared.matches(&wanted))
     else {
         let is_drift = known.put.as_ref() == Some(&wanted);
-        return pending(Step::Put { writer: bootstrapped, put, is_drift });
+        return pending(StreamAction::Put { writer: bootstrapped, put, is_drift });
     };
     let stream_id = declared.stream_id;
     if declared.is_closed() {
-        return pending(Step::Open { writer: bootstrapped, stream_id });
+        return pending(StreamAction::Open { writer: bootstrapped, stream_id });
     }
     let (reason, text) = if state.is_reattached || was_reattached(state.stream) {
         let text = "adopted the records of a previous Stream";
@@ -247,17 +247,17 @@ fn program(
     } else {
         (reasons::PROGRAMMED, format!("Stored as stream {stream_id} in Writer {name}"))
     };
-    outcome(Step::Idle, Some(stream_id), True, reason, text)
+    outcome(StreamAction::Idle, Some(stream_id), True, reason, text)
 }
 
 /// Decides for a Stream whose name refers to the records of a deleted namespace. A new namespace
 /// with the same name may adopt them only with the approval of the Writer's owner.
 fn namespace_replaced(
-    state: &Observed<'_>,
+    state: &StreamObservation<'_>,
     bootstrapped: WriterTarget,
     left: &Declaration,
     namespace_uid: &str,
-) -> Decision {
+) -> StreamDecision {
     let WriterName { namespace, name } = &bootstrapped.name;
     let stream_id = left.stream_id;
     let annotate =
@@ -271,28 +271,28 @@ fn namespace_replaced(
     );
     let desired = refused(state, reasons::NAMESPACE_REPLACED, text);
     let step = match left.is_closed() {
-        true => Step::Idle,
-        false => Step::Close { writer: bootstrapped, stream_id },
+        true => StreamAction::Idle,
+        false => StreamAction::Close { writer: bootstrapped, stream_id },
     };
-    Decision { step, stream_id: None, desired }
+    StreamDecision { step, stream_id: None, desired }
 }
 
 /// Decides for a Stream that is being deleted.
-fn deletion(state: &Observed<'_>) -> Decision {
+fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
     let stream = state.stream;
     let outcome = |step, stream_id: Option<u64>, reason, text: String| {
         let deleting = DesiredCondition::new(types::DELETING, True, reason, text);
         let others = [types::READY, types::ACCEPTED, types::PROGRAMMED]
             .map(|r#type| DesiredCondition { status: False, ..deleting.of(r#type) });
         let desired = others.into_iter().chain([deleting]).collect();
-        Decision { step, stream_id, desired }
+        StreamDecision { step, stream_id, desired }
     };
     let known_id = known_id(stream);
     let purging =
         |step, stream_id, text: String| outcome(step, stream_id, reasons::PURGE_PENDING, text);
-    let release = |text: &str| purging(Step::RemoveFinalizer, known_id, text.to_owned());
+    let release = |text: &str| purging(StreamAction::RemoveFinalizer, known_id, text.to_owned());
     if !has_finalizer(stream) {
-        return purging(Step::Idle, known_id, "The Stream is being deleted".to_owned());
+        return purging(StreamAction::Idle, known_id, "The Stream is being deleted".to_owned());
     }
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
     if forced.is_some_and(|value| value == annotation::TRUE) || !wants_purge(stream) {
@@ -303,25 +303,30 @@ fn deletion(state: &Observed<'_>) -> Decision {
     };
     let Some(writer) = find(state.writers, &name) else {
         let text = format!("Writer {name} no longer exists");
-        return outcome(Step::ReleaseWithout(name), known_id, reasons::WRITER_UNREACHABLE, text);
+        return outcome(
+            StreamAction::ReleaseWithout(name),
+            known_id,
+            reasons::WRITER_UNREACHABLE,
+            text,
+        );
     };
     let Some(bootstrapped) = WriterTarget::of(writer) else {
         if known_id.is_none() {
             return release("The Stream has no records to purge");
         }
         let text = format!("Writer {name} is not ready yet");
-        return outcome(Step::Requeue, known_id, reasons::WRITER_UNREACHABLE, text);
+        return outcome(StreamAction::Requeue, known_id, reasons::WRITER_UNREACHABLE, text);
     };
     let known = match state.lookup {
-        Lookup::Pending => {
+        DeclarationLookup::Pending => {
             let text = format!("Querying Writer {name}");
-            return purging(Step::LookUp(bootstrapped), known_id, text);
+            return purging(StreamAction::LookUp(bootstrapped), known_id, text);
         }
-        Lookup::Failed(error) => {
+        DeclarationLookup::Failed(error) => {
             let text = error.to_string();
-            return outcome(Step::Retry, known_id, reasons::WRITER_UNREACHABLE, text);
+            return outcome(StreamAction::Retry, known_id, reasons::WRITER_UNREACHABLE, text);
         }
-        Lookup::Done(known) => known,
+        DeclarationLookup::Done(known) => known,
     };
     let uid = stream.metadata.uid.as_deref().unwrap_or_default();
     let stream_id = match &known.declared {
@@ -340,11 +345,11 @@ fn deletion(state: &Observed<'_>) -> Decision {
         }
         Some(left) => {
             let text = format!("{left} objects remain in the bucket");
-            purging(Step::Requeue, Some(stream_id), text)
+            purging(StreamAction::Requeue, Some(stream_id), text)
         }
         None => {
             let text = format!("Writer {name} is purging the records");
-            let step = Step::Purge { writer: bootstrapped, stream_id };
+            let step = StreamAction::Purge { writer: bootstrapped, stream_id };
             purging(step, Some(stream_id), text)
         }
     }
@@ -374,7 +379,11 @@ fn put(
     })
 }
 
-fn refused(state: &Observed<'_>, reason: &'static str, text: String) -> Vec<DesiredCondition> {
+fn refused(
+    state: &StreamObservation<'_>,
+    reason: &'static str,
+    text: String,
+) -> Vec<DesiredCondition> {
     let accepted = DesiredCondition::new(types::ACCEPTED, False, reason, text);
     conditions(state, accepted, not_programmed())
 }
@@ -385,7 +394,7 @@ fn not_programmed() -> DesiredCondition {
 }
 
 fn conditions(
-    state: &Observed<'_>,
+    state: &StreamObservation<'_>,
     accepted: DesiredCondition,
     programmed: DesiredCondition,
 ) -> Vec<DesiredCondition> {

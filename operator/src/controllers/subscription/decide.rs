@@ -13,12 +13,12 @@ use crate::controllers::bootstrap::no_entry;
 use crate::controllers::cache::declarations::DesiredState;
 use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
 use crate::controllers::resolve::Resolution;
-use crate::controllers::shell::{Lookup, failure, with_summary};
+use crate::controllers::shell::{DeclarationLookup, failure, with_summary};
 use crate::controllers::status::DesiredCondition;
 use crate::controllers::stream::declaration::identity;
 
 /// The inputs of [`decide`].
-pub(super) struct Observed<'a> {
+pub(super) struct SubscriptionObservation<'a> {
     pub(super) subscription: &'a Subscription,
     /// The UID of the Subscription's namespace, or empty if it is not known yet.
     pub(super) namespace_uid: &'a str,
@@ -30,7 +30,7 @@ pub(super) struct Observed<'a> {
     /// Other Writers that still hold this Subscription because of Streams that it used to have.
     pub(super) former: &'a [WriterTarget],
     pub(super) trust_domain: &'a str,
-    pub(super) lookup: &'a Lookup,
+    pub(super) lookup: &'a DeclarationLookup,
     /// Whether the namespace's `pyramid-bootstrap` has an up-to-date entry for the Subscription.
     pub(super) is_in_bootstrap: bool,
     /// Whether `pyramid-bootstrap` had to omit entries.
@@ -39,7 +39,7 @@ pub(super) struct Observed<'a> {
 
 /// The next action of the controller.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Step {
+pub(super) enum SubscriptionAction {
     /// Wait for a change.
     Idle,
     /// Retry with backoff.
@@ -54,16 +54,19 @@ pub(super) enum Step {
 
 /// A step and the corresponding status.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Decision {
-    pub(super) step: Step,
+pub(super) struct SubscriptionDecision {
+    pub(super) step: SubscriptionAction,
     pub(super) stream_count: usize,
     /// All conditions except `Delivering`.
     pub(super) desired: Vec<DesiredCondition>,
 }
 
-pub(super) fn decide(state: &Observed<'_>) -> Decision {
-    let decision =
-        |step, desired| Decision { step, stream_count: state.resolution.streams.len(), desired };
+pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecision {
+    let decision = |step, desired| SubscriptionDecision {
+        step,
+        stream_count: state.resolution.streams.len(),
+        desired,
+    };
     let resolved = resolved_refs(state.resolution);
     let outcome = |step, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
@@ -72,64 +75,72 @@ pub(super) fn decide(state: &Observed<'_>) -> Decision {
     let pending = |step, text: &str| outcome(step, Unknown, reasons::PENDING, text.to_owned());
     let is_too_large = state.resolution.streams.len() > SUBSCRIPTION_STREAMS_MAX;
     if state.resolution.is_ambiguous() || is_too_large {
-        return pending(Step::Idle, "The Streams could not be resolved");
+        return pending(SubscriptionAction::Idle, "The Streams could not be resolved");
     }
     if let Some(former) = state.former.first() {
         let text = format!("Removing the Subscription from Writer {}", former.name);
         return match state.lookup {
-            Lookup::Failed(error) => {
+            DeclarationLookup::Failed(error) => {
                 let (status, reason, text) = failure(error);
-                outcome(Step::Retry, status, reason, text)
+                outcome(SubscriptionAction::Retry, status, reason, text)
             }
-            Lookup::Pending | Lookup::Done(_) => pending(Step::Remove(former.clone()), &text),
+            DeclarationLookup::Pending | DeclarationLookup::Done(_) => {
+                pending(SubscriptionAction::Remove(former.clone()), &text)
+            }
         };
     }
     let Some(name) = state.resolution.writer() else {
         return if state.resolution.streams.is_empty() {
-            pending(Step::Idle, "The Subscription has no Streams")
+            pending(SubscriptionAction::Idle, "The Subscription has no Streams")
         } else {
             let text = "The Streams are not bound to a Writer yet";
-            outcome(Step::Idle, False, reasons::STREAM_NOT_READY, text.to_owned())
+            outcome(SubscriptionAction::Idle, False, reasons::STREAM_NOT_READY, text.to_owned())
         };
     };
     let Some(bootstrapped) = state.writer else {
         let text = format!("Writer {name} is not ready yet");
-        return outcome(Step::Idle, False, reasons::STREAM_NOT_READY, text);
+        return outcome(SubscriptionAction::Idle, False, reasons::STREAM_NOT_READY, text);
     };
     let put = match put(state, name) {
         Ok(put) => put,
         Err(text) => {
-            return outcome(Step::Idle, False, reasons::INVALID_SPEC, text);
+            return outcome(SubscriptionAction::Idle, False, reasons::INVALID_SPEC, text);
         }
     };
     let known = match state.lookup {
-        Lookup::Pending => {
+        DeclarationLookup::Pending => {
             let text = format!("Querying Writer {name}");
-            return pending(Step::LookUp(bootstrapped.clone()), &text);
+            return pending(SubscriptionAction::LookUp(bootstrapped.clone()), &text);
         }
-        Lookup::Failed(error) => {
+        DeclarationLookup::Failed(error) => {
             let (status, reason, text) = failure(error);
-            return outcome(Step::Retry, status, reason, text);
+            return outcome(SubscriptionAction::Retry, status, reason, text);
         }
-        Lookup::Done(known) => known,
+        DeclarationLookup::Done(known) => known,
     };
     let wanted = DesiredState::subscription(&put);
     if !known.declared.as_ref().is_some_and(|declared| declared.matches(&wanted)) {
         let is_drift = known.put.as_ref() == Some(&wanted);
         let text = format!("Configuring Writer {name}");
-        return pending(Step::Put { writer: bootstrapped.clone(), put, is_drift }, &text);
+        return pending(
+            SubscriptionAction::Put { writer: bootstrapped.clone(), put, is_drift },
+            &text,
+        );
     }
     let waits = state.resolution.streams.iter().find(|(_, stream)| !stream.is_programmed);
     if let Some(((namespace, name), _)) = waits {
         let text = format!("Stream {namespace}/{name} is not programmed yet");
-        return outcome(Step::Idle, False, reasons::STREAM_NOT_READY, text);
+        return outcome(SubscriptionAction::Idle, False, reasons::STREAM_NOT_READY, text);
     }
     let text = format!("Configured in Writer {name}");
-    outcome(Step::Idle, True, reasons::PROGRAMMED, text)
+    outcome(SubscriptionAction::Idle, True, reasons::PROGRAMMED, text)
 }
 
 /// Builds the request that declares the subscription with the Streams that are already bound.
-fn put(state: &Observed<'_>, writer: &WriterName) -> Result<pb::PutSubscription, String> {
+fn put(
+    state: &SubscriptionObservation<'_>,
+    writer: &WriterName,
+) -> Result<pb::PutSubscription, String> {
     let subscription = state.subscription;
     let spec = &subscription.spec;
     let namespace = subscription.namespace().unwrap_or_default();
@@ -224,7 +235,7 @@ fn resolved_refs(resolution: &Resolution) -> DesiredCondition {
 }
 
 fn conditions(
-    state: &Observed<'_>,
+    state: &SubscriptionObservation<'_>,
     resolved: DesiredCondition,
     programmed: DesiredCondition,
 ) -> Vec<DesiredCondition> {
@@ -254,7 +265,7 @@ mod tests {
     use super::*;
     use crate::controllers::cache::declarations::{Declaration, DeclarationState};
     use crate::controllers::resolve::resolve;
-    use crate::controllers::resolve::tests::{Listed, stream, subscription};
+    use crate::controllers::resolve::tests::{StreamList, stream, subscription};
     use crate::writer_client::AdminError;
 
     const BOUND: &str = "{writerRef: {name: w, namespace: a}}";
@@ -280,19 +291,19 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
 
     /// The inputs of `decide` other than the Subscription.
     struct Fixture {
-        streams: Listed,
+        streams: StreamList,
         writer: Option<WriterTarget>,
         availability: Availability,
         former: Vec<WriterTarget>,
-        lookup: Lookup,
+        lookup: DeclarationLookup,
         is_in_bootstrap: bool,
         is_bootstrap_full: bool,
     }
 
     impl Fixture {
-        fn new(streams: Vec<pyramid_crds::Stream>, lookup: Lookup) -> Self {
+        fn new(streams: Vec<pyramid_crds::Stream>, lookup: DeclarationLookup) -> Self {
             Self {
-                streams: Listed(streams),
+                streams: StreamList(streams),
                 writer: Some(bootstrapped("w")),
                 availability: Availability::Up,
                 former: Vec::new(),
@@ -302,8 +313,8 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             }
         }
 
-        fn decide(&self, subscription: &Subscription) -> Decision {
-            decide(&Observed {
+        fn decide(&self, subscription: &Subscription) -> SubscriptionDecision {
+            decide(&SubscriptionObservation {
                 subscription,
                 namespace_uid: "namespace",
                 resolution: &resolve(subscription, &self.streams),
@@ -345,38 +356,41 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     )
     }
 
-    fn two() -> Vec<pyramid_crds::Stream> {
+    fn two_streams() -> Vec<pyramid_crds::Stream> {
         vec![programmed("orders", BOUND), programmed("bills", BOUND)]
     }
 
-    fn declared() -> Lookup {
+    fn declared() -> DeclarationLookup {
         let declared = DesiredState::subscription(&declaration()).declared(0, None);
-        Lookup::Done(DeclarationState { declared: Some(declared), put: None })
+        DeclarationLookup::Done(DeclarationState { declared: Some(declared), put: None })
     }
 
-    fn nothing() -> Lookup {
-        Lookup::Done(DeclarationState::default())
+    fn nothing() -> DeclarationLookup {
+        DeclarationLookup::Done(DeclarationState::default())
     }
 
-    fn summary(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str)> {
+    fn summary(decision: &SubscriptionDecision) -> Vec<(&'static str, &'static str, &'static str)> {
         decision.desired.iter().map(|c| (c.r#type, c.status.as_str(), c.reason)).collect()
     }
 
     #[test]
     fn new_subscription_is_declared_and_ready() {
         let resolved = ("ResolvedRefs", "True", "ResolvedRefs");
-        let looking_up = Fixture::new(two(), Lookup::Pending).decide(&full());
-        assert_eq!(looking_up.step, Step::LookUp(bootstrapped("w")));
+        let looking_up = Fixture::new(two_streams(), DeclarationLookup::Pending).decide(&full());
+        assert_eq!(looking_up.step, SubscriptionAction::LookUp(bootstrapped("w")));
         assert_eq!(
             summary(&looking_up),
             [("Ready", "Unknown", "Pending"), resolved, ("Programmed", "Unknown", "Pending")]
         );
-        let absent = Fixture::new(two(), nothing()).decide(&full());
+        let absent = Fixture::new(two_streams(), nothing()).decide(&full());
         let put = declaration();
-        assert_eq!(absent.step, Step::Put { writer: bootstrapped("w"), put, is_drift: false });
-        let mut fixture = Fixture::new(two(), declared());
+        assert_eq!(
+            absent.step,
+            SubscriptionAction::Put { writer: bootstrapped("w"), put, is_drift: false }
+        );
+        let mut fixture = Fixture::new(two_streams(), declared());
         let done = fixture.decide(&full());
-        assert_eq!((done.step, done.stream_count), (Step::Idle, 2));
+        assert_eq!((done.step, done.stream_count), (SubscriptionAction::Idle, 2));
         assert_eq!(
             done.desired,
             [
@@ -395,7 +409,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
 
     #[test]
     fn writer_outage_affects_ready_but_not_programmed() {
-        let mut fixture = Fixture::new(two(), declared());
+        let mut fixture = Fixture::new(two_streams(), declared());
         let mut ready_with = |availability: Availability| {
             fixture.availability = availability;
             let mut desired = fixture.decide(&full()).desired;
@@ -424,7 +438,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 lastTransitionTime: '2030-01-01T00:00:00Z'}}]"
             );
             subscription.status = Some(serde_saphyr::from_str(&status).unwrap());
-            Fixture::new(two(), declared()).decide(&subscription).desired.swap_remove(0)
+            Fixture::new(two_streams(), declared()).decide(&subscription).desired.swap_remove(0)
         };
         for halt in ["StreamReplaced", "EpochChanged", "Trimmed", "AheadOfStream", "Rejected"] {
             assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "halted"));
@@ -438,8 +452,8 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn service_accounts_default_to_the_namespace() {
         let bare = subscription("{streams: [{name: orders}]}");
-        let step = Fixture::new(two(), nothing()).decide(&bare).step;
-        let Step::Put { put, .. } = step else { panic!("{step:?}") };
+        let step = Fixture::new(two_streams(), nothing()).decide(&bare).step;
+        let SubscriptionAction::Put { put, .. } = step else { panic!("{step:?}") };
         let expected = pb::PutSubscription {
             object: Some(object()),
             name: "shop/s".into(),
@@ -456,22 +470,22 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn valid_streams_are_declared_despite_bad_refs() {
         let both = subscription("{streams: [{name: orders}, {name: none}]}");
-        let missing = Fixture::new(two(), nothing()).decide(&both);
-        assert!(matches!(missing.step, Step::Put { .. }));
+        let missing = Fixture::new(two_streams(), nothing()).decide(&both);
+        assert!(matches!(missing.step, SubscriptionAction::Put { .. }));
         assert_eq!(summary(&missing)[0], ("Ready", "False", "StreamNotFound"));
 
         let elsewhere = stream("web", "clicks", BOUND);
         let named = "{streams: [{name: orders}, {name: clicks, namespace: web}]}";
-        let streams = [two(), vec![elsewhere]].concat();
+        let streams = [two_streams(), vec![elsewhere]].concat();
         let forbidden = Fixture::new(streams, nothing()).decide(&subscription(named));
-        let Step::Put { put, .. } = &forbidden.step else { panic!("{forbidden:?}") };
+        let SubscriptionAction::Put { put, .. } = &forbidden.step else { panic!("{forbidden:?}") };
         assert_eq!(put.streams, ["shop/orders"]);
         assert!(summary(&forbidden).contains(&("Stalled", "True", "RefNotPermitted")));
 
         let other = programmed("bills", "{writerRef: {name: v, namespace: a}}");
         let streams = vec![programmed("orders", BOUND), other];
         let several = Fixture::new(streams, nothing()).decide(&full());
-        assert_eq!(several.step, Step::Idle);
+        assert_eq!(several.step, SubscriptionAction::Idle);
         assert!(summary(&several).contains(&("Stalled", "True", "MultipleWriters")));
     }
 
@@ -479,45 +493,50 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     fn waits_for_unprogrammed_streams() {
         let unbound = vec![programmed("orders", BOUND), stream("shop", "bills", "{}")];
         let waiting = Fixture::new(unbound, nothing()).decide(&full());
-        let Step::Put { put, .. } = &waiting.step else { panic!("{waiting:?}") };
+        let SubscriptionAction::Put { put, .. } = &waiting.step else { panic!("{waiting:?}") };
         assert_eq!(put.streams, ["shop/orders"]);
         let new = vec![programmed("orders", BOUND), stream("shop", "bills", BOUND)];
         let waiting = Fixture::new(new, declared()).decide(&full());
-        assert_eq!(waiting.step, Step::Idle);
+        assert_eq!(waiting.step, SubscriptionAction::Idle);
         assert_eq!(summary(&waiting)[2], ("Programmed", "False", "StreamNotReady"));
-        let mut fixture = Fixture::new(two(), Lookup::Pending);
+        let mut fixture = Fixture::new(two_streams(), DeclarationLookup::Pending);
         fixture.writer = None;
         assert_eq!(summary(&fixture.decide(&full()))[0], ("Ready", "False", "StreamNotReady"));
     }
 
     #[test]
     fn subscription_leaves_former_writers_first() {
-        let mut fixture = Fixture::new(two(), nothing());
+        let mut fixture = Fixture::new(two_streams(), nothing());
         fixture.former = vec![bootstrapped("v")];
-        assert_eq!(fixture.decide(&full()).step, Step::Remove(bootstrapped("v")));
+        assert_eq!(fixture.decide(&full()).step, SubscriptionAction::Remove(bootstrapped("v")));
         let mut none = Fixture::new(Vec::new(), nothing());
-        assert_eq!(none.decide(&full()).step, Step::Idle);
+        assert_eq!(none.decide(&full()).step, SubscriptionAction::Idle);
         none.former = vec![bootstrapped("w")];
-        assert_eq!(none.decide(&full()).step, Step::Remove(bootstrapped("w")));
+        assert_eq!(none.decide(&full()).step, SubscriptionAction::Remove(bootstrapped("w")));
         let unreachable = AdminError::Unreachable { address: "v".into(), message: String::new() };
-        fixture.lookup = Lookup::Failed(unreachable);
+        fixture.lookup = DeclarationLookup::Failed(unreachable);
         let no_response = fixture.decide(&full());
-        assert_eq!(no_response.step, Step::Retry);
+        assert_eq!(no_response.step, SubscriptionAction::Retry);
         assert_eq!(summary(&no_response)[0], ("Ready", "Unknown", "AdminUnreachable"));
     }
 
     #[test]
     fn changed_content_is_drift_only_after_a_put() {
         let put = Some(DesiredState::subscription(&declaration()));
-        let Lookup::Done(known) = declared() else { panic!("expected a completed lookup") };
+        let DeclarationLookup::Done(known) = declared() else {
+            panic!("expected a completed lookup")
+        };
         let other = known.declared.map(|declared| Declaration {
             content_sha256: Bytes::from_static(b"other"),
             ..declared
         });
         for (put, expected) in [(None, false), (put, true)] {
-            let lookup = Lookup::Done(DeclarationState { declared: other.clone(), put });
-            let step = Fixture::new(two(), lookup).decide(&full()).step;
-            assert!(matches!(step, Step::Put { is_drift, .. } if is_drift == expected), "{step:?}");
+            let lookup = DeclarationLookup::Done(DeclarationState { declared: other.clone(), put });
+            let step = Fixture::new(two_streams(), lookup).decide(&full()).step;
+            assert!(
+                matches!(step, SubscriptionAction::Put { is_drift, .. } if is_drift == expected),
+                "{step:?}"
+            );
         }
     }
 
@@ -527,7 +546,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             let streams = (0..count).map(|n| programmed(&format!("s{n}"), BOUND)).collect();
             let decision = Fixture::new(streams, nothing())
                 .decide(&subscription("{selector: {matchLabels: {}}}"));
-            (matches!(decision.step, Step::Put { .. }), summary(&decision)[1].2)
+            (matches!(decision.step, SubscriptionAction::Put { .. }), summary(&decision)[1].2)
         };
         assert_eq!(count(1_024), (true, "ResolvedRefs"));
         assert_eq!(count(1_025), (false, "InvalidSpec"));

@@ -1,4 +1,4 @@
-//! Executes one [`Step`]. Each request identifies its object by UID or resource version, so a step
+//! Executes one [`WriterAction`]. Each request identifies its object by UID or resource version, so a step
 //! that was planned from stale state has no effect.
 
 use std::collections::HashMap;
@@ -24,7 +24,7 @@ use serde_json::{Map, Value, json};
 use super::children::{self, KEK_BYTES, Parent};
 use super::error::Error;
 use super::observe::{LiveObjects, PassProgress};
-use super::plan::{ClusterId, Step, UNKNOWN_NODE};
+use super::plan::{ClusterId, UNKNOWN_NODE, WriterAction};
 use crate::context::Context;
 use crate::controllers::status;
 use crate::kubernetes::MANAGER;
@@ -40,44 +40,55 @@ pub(crate) struct Executor<'a> {
 
 impl Executor<'_> {
     /// Executes `step` and records in `pass` what does not need to be repeated.
-    pub(crate) async fn act(&self, step: &Step, pass: &mut PassProgress) -> Result<(), Error> {
+    pub(crate) async fn act(
+        &self,
+        step: &WriterAction,
+        pass: &mut PassProgress,
+    ) -> Result<(), Error> {
         match step {
-            Step::Stall(_) | Step::Wait(_) | Step::Stable | Step::Deleted => Ok(()),
-            Step::AddFinalizer => self.set_finalizer(true).await,
-            Step::RemoveFinalizer => self.set_finalizer(false).await,
-            Step::AssignClusterId { recover_from } => self.assign_cluster_id(*recover_from).await,
-            Step::AdoptCluster { cluster_id, volume_uid } => {
+            WriterAction::Stall(_)
+            | WriterAction::Wait(_)
+            | WriterAction::Stable
+            | WriterAction::Deleted => Ok(()),
+            WriterAction::AddFinalizer => self.set_finalizer(true).await,
+            WriterAction::RemoveFinalizer => self.set_finalizer(false).await,
+            WriterAction::AssignClusterId { recover_from } => {
+                self.assign_cluster_id(*recover_from).await
+            }
+            WriterAction::AdoptCluster { cluster_id, volume_uid } => {
                 self.adopt_cluster(*cluster_id, volume_uid).await
             }
-            Step::CreateKek => self.create_kek().await,
-            Step::ApplyTls => {
+            WriterAction::CreateKek => self.create_kek().await,
+            WriterAction::ApplyTls => {
                 self.apply_tls().await?;
                 pass.is_tls_applied = true;
                 Ok(())
             }
-            Step::ApplyChildren => {
+            WriterAction::ApplyChildren => {
                 self.apply_children().await?;
                 pass.are_children_applied = true;
                 Ok(())
             }
-            Step::Bootstrap { cluster_id } => self.bootstrap(*cluster_id).await,
-            Step::Recover { cluster_id, is_in_place } => {
+            WriterAction::Bootstrap { cluster_id } => self.bootstrap(*cluster_id).await,
+            WriterAction::Recover { cluster_id, is_in_place } => {
                 self.recover(*cluster_id, *is_in_place).await
             }
-            Step::ClearRecoveryApproval => {
+            WriterAction::ClearRecoveryApproval => {
                 let annotations = json!({ annotation::RECOVER: null });
                 self.patch_writer("annotations", &annotations).await
             }
-            Step::RecordMember { node_id, volume_uid } => {
+            WriterAction::RecordMember { node_id, volume_uid } => {
                 self.record_member(*node_id, volume_uid).await
             }
-            Step::StampClaim { uid, cluster_id } => self.stamp_claim(uid, *cluster_id).await,
-            Step::GrowClaim { uid } => self.grow_claim(uid).await,
-            Step::EvictPod { uid } => self.evict(uid).await,
-            Step::DeleteSet { uid } => {
+            WriterAction::StampClaim { uid, cluster_id } => {
+                self.stamp_claim(uid, *cluster_id).await
+            }
+            WriterAction::GrowClaim { uid } => self.grow_claim(uid).await,
+            WriterAction::EvictPod { uid } => self.evict(uid).await,
+            WriterAction::DeleteSet { uid } => {
                 self.delete::<StatefulSet>(&self.parent.names().main(), uid).await
             }
-            Step::DeleteClaim { uid } => {
+            WriterAction::DeleteClaim { uid } => {
                 self.delete::<PersistentVolumeClaim>(&self.parent.names().claim(), uid).await
             }
         }
@@ -478,7 +489,7 @@ mod tests {
     }
 
     /// Returns `value` with the field at the JSON pointer `place` replaced.
-    fn with(mut value: Value, pointer: &str, new: Value) -> Value {
+    fn with_field(mut value: Value, pointer: &str, new: Value) -> Value {
         let (parent, name) = pointer.rsplit_once('/').unwrap();
         let parent = value.pointer_mut(parent).unwrap().as_object_mut().unwrap();
         parent.insert(name.to_owned(), new);
@@ -488,9 +499,9 @@ mod tests {
     #[test]
     fn unchanged_child_is_current() {
         assert!(is_current(&wanted(), Some(&current())));
-        assert!(is_current(&with(wanted(), "/metadata/uid", json!("u")), Some(&current())));
-        let touched = with(current(), "/metadata/resourceVersion", json!("8"));
-        let touched = with(touched, "/status", json!({"loadBalancer": {}}));
+        assert!(is_current(&with_field(wanted(), "/metadata/uid", json!("u")), Some(&current())));
+        let touched = with_field(current(), "/metadata/resourceVersion", json!("8"));
+        let touched = with_field(touched, "/status", json!({"loadBalancer": {}}));
         assert!(is_current(&wanted(), Some(&touched)));
     }
 
@@ -501,15 +512,18 @@ mod tests {
             ("/metadata/labels", json!({"a": "b"})),
             ("/metadata/uid", json!("other")),
         ] {
-            assert!(!is_current(&wanted(), Some(&with(current(), pointer, new))), "{pointer}");
+            assert!(
+                !is_current(&wanted(), Some(&with_field(current(), pointer, new))),
+                "{pointer}"
+            );
         }
         assert!(!is_current(&wanted(), None));
     }
 
     #[test]
     fn changed_desired_child_is_not_current() {
-        assert!(!is_current(&with(wanted(), "/spec/ports", json!([])), Some(&current())));
-        assert!(!is_current(&with(wanted(), "/metadata/name", json!("x")), Some(&current())));
+        assert!(!is_current(&with_field(wanted(), "/spec/ports", json!([])), Some(&current())));
+        assert!(!is_current(&with_field(wanted(), "/metadata/name", json!("x")), Some(&current())));
     }
 
     #[test]

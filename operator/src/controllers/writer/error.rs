@@ -1,7 +1,7 @@
 //! The errors of a Writer reconciliation, and how they are retried.
 
 use super::plan;
-use crate::controllers::cache::retries::Failure;
+use crate::controllers::cache::retries::FailureClass;
 use crate::pki;
 use crate::writer_client::AdminError;
 
@@ -33,7 +33,8 @@ impl Error {
 
     /// Returns the API server's message if it rejected the request permanently.
     pub(super) fn rejection(&self) -> Option<&str> {
-        let is_permanent = self.failure() == Failure::Permanent && !self.is_namespace_terminating();
+        let is_permanent =
+            self.failure() == FailureClass::Permanent && !self.is_namespace_terminating();
         self.api_status().filter(|_| is_permanent).map(|status| &*status.message)
     }
 
@@ -42,11 +43,11 @@ impl Error {
         self.api_status().is_some_and(kube::core::Status::is_conflict)
     }
 
-    pub(super) fn failure(&self) -> Failure {
+    pub(super) fn failure(&self) -> FailureClass {
         match self {
-            Self::Kube { source, .. } => Failure::from_api_error(source),
-            Self::Admin(error) => Failure::from_writer_error(error),
-            Self::Certificate(_) | Self::ClusterId { .. } => Failure::Permanent,
+            Self::Kube { source, .. } => FailureClass::from_api_error(source),
+            Self::Admin(error) => FailureClass::from_writer_error(error),
+            Self::Certificate(_) | Self::ClusterId { .. } => FailureClass::Permanent,
         }
     }
 

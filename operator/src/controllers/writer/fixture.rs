@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::children::Parent;
 use super::observe::LiveObjects;
 use super::plan::{
-    ClusterId, DataStatus, KekState, Observed, ObservedClaim, ObservedMember, ObservedPod,
-    ObservedSet, SizeState,
+    ClusterId, DataStatus, KekState, ObservedClaim, ObservedMember, ObservedPod, ObservedSet,
+    ObservedState, SizeState,
 };
 use crate::settings::Settings;
 
@@ -137,9 +137,9 @@ pub(crate) fn live() -> LiveObjects {
 }
 
 /// Returns the state that the planner observes for [`live`].
-pub(crate) fn observed() -> Observed {
+pub(crate) fn observed() -> ObservedState {
     let id = CLUSTER.parse().unwrap();
-    Observed {
+    ObservedState {
         replicas: 1,
         when_deleted: DeletionPolicy::Retain,
         deletion: None,

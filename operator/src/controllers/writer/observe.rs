@@ -29,8 +29,8 @@ use serde::de::DeserializeOwned;
 use super::children::{self, Names, Parent, Volume};
 use super::error::Error;
 use super::plan::{
-    ClusterId, DataStatus, Deletion, ForeignChild, KekState, Observed, ObservedClaim,
-    ObservedMember, ObservedPod, ObservedSet, SizeState, UNKNOWN_NODE,
+    ClusterId, DataStatus, Deletion, ForeignChild, KekState, ObservedClaim, ObservedMember,
+    ObservedPod, ObservedSet, ObservedState, SizeState, UNKNOWN_NODE,
 };
 use crate::context::Context;
 use crate::controllers::cache::writers::{StreamBindings, WriterName, allows};
@@ -89,7 +89,7 @@ pub(crate) async fn read(
     bound: &StreamBindings,
     parent: Parent<'_>,
 ) -> Result<LiveObjects, Error> {
-    let reader = Reader { context, namespace: parent.namespace };
+    let reader = InputReader { context, namespace: parent.namespace };
     let is_deleting = parent.writer.metadata.deletion_timestamp.is_some();
     let is_namespace_terminating = is_deleting && reader.is_namespace_terminating().await?;
     if !context.settings.enables(parent.namespace) {
@@ -167,12 +167,12 @@ async fn get_info(
     context.writers.replica(parent.namespace, parent.name, 0)?.get_info().await
 }
 
-struct Reader<'a> {
+struct InputReader<'a> {
     context: &'a Context,
     namespace: &'a str,
 }
 
-impl Reader<'_> {
+impl InputReader<'_> {
     async fn get<K>(&self, name: &str) -> Result<Option<K>, Error>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -335,7 +335,7 @@ impl LiveObjects {
         &self,
         parent: Parent<'_>,
         pass: PassProgress,
-    ) -> Result<Observed, Error> {
+    ) -> Result<ObservedState, Error> {
         let writer = parent.writer;
         let status = writer.status.as_ref();
         let annotated = |key: &str| writer.annotations().get(key).map(String::as_str);
@@ -346,7 +346,7 @@ impl LiveObjects {
             is_forced: annotated(annotation::FORCE_DELETE) == Some(annotation::TRUE),
             streams: self.streams,
         });
-        Ok(Observed {
+        Ok(ObservedState {
             replicas: writer.spec.replicas,
             when_deleted: writer.spec.storage.when_deleted,
             deletion,
@@ -545,7 +545,7 @@ mod tests {
     use super::super::fixture::{self, CLUSTER, from, live, parent, writer};
     use super::*;
 
-    fn observed(live: &LiveObjects) -> Observed {
+    fn observed(live: &LiveObjects) -> ObservedState {
         live.observed(parent(&writer()), PassProgress::default()).unwrap()
     }
 

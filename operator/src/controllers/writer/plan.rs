@@ -21,7 +21,7 @@ use crate::controllers::cache::writers::WriterName;
 
 /// The inputs of [`plan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Observed {
+pub(crate) struct ObservedState {
     /// The desired number of replicas.
     pub(crate) replicas: i32,
     pub(crate) when_deleted: DeletionPolicy,
@@ -56,7 +56,7 @@ pub(crate) struct Observed {
     pub(crate) data: DataStatus,
 }
 
-impl Observed {
+impl ObservedState {
     /// Returns whether the Writer is bootstrapped and its replica accepts appends.
     pub(crate) fn is_serving(&self) -> bool {
         let is_pod_ready = self.pod.as_ref().is_some_and(|pod| pod.is_ready);
@@ -107,7 +107,7 @@ pub(crate) enum KekState {
     Present,
     /// The Secret that the spec references exists.
     UserProvided,
-    /// The Secret that the spec references is listed in [`Observed::missing`].
+    /// The Secret that the spec references is listed in [`ObservedState::missing`].
     UserProvidedMissing,
 }
 
@@ -180,11 +180,11 @@ pub(crate) enum DataStatus {
 
 /// The next action of the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum WriterAction {
     /// Do nothing until the user intervenes.
     Stall(StallReason),
     /// Wait for another component.
-    Wait(WaitFor),
+    Wait(WaitReason),
     /// The Writer matches its spec.
     Stable,
     /// The Writer is being deleted and needs no cleanup.
@@ -258,7 +258,7 @@ impl StallReason {
 
 /// The event that the controller is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum WaitFor {
+pub(crate) enum WaitReason {
     /// The garbage collector removes the children of a previous Writer with the same name.
     PreviousWriter,
     /// The claim of a previous Writer is deleted.
@@ -288,29 +288,32 @@ pub(crate) enum WaitFor {
 }
 
 /// Returns the next step.
-pub(crate) fn plan(state: &Observed) -> Step {
+pub(crate) fn plan(state: &ObservedState) -> WriterAction {
     if let Some(deletion) = state.deletion {
         return plan_deletion(state, deletion);
     }
     if !state.is_enabled {
-        return Step::Stall(StallReason::NamespaceNotEnabled);
+        return WriterAction::Stall(StallReason::NamespaceNotEnabled);
     }
     if state.replicas != 1 {
-        return renew_certificate_then(state, Step::Stall(StallReason::ReplicasNotSupported));
+        return renew_certificate_then(
+            state,
+            WriterAction::Stall(StallReason::ReplicasNotSupported),
+        );
     }
     if !state.is_size_readable {
-        return renew_certificate_then(state, Step::Stall(StallReason::SizeUnreadable));
+        return renew_certificate_then(state, WriterAction::Stall(StallReason::SizeUnreadable));
     }
     if let Some(foreign) = &state.foreign {
         return if foreign.is_from_previous_writer {
-            Step::Wait(WaitFor::PreviousWriter)
+            WriterAction::Wait(WaitReason::PreviousWriter)
         } else {
-            Step::Stall(StallReason::ForeignChild(foreign.clone()))
+            WriterAction::Stall(StallReason::ForeignChild(foreign.clone()))
         };
     }
     match (state.when_deleted, state.has_finalizer) {
-        (DeletionPolicy::Delete, false) => return Step::AddFinalizer,
-        (DeletionPolicy::Retain, true) => return Step::RemoveFinalizer,
+        (DeletionPolicy::Delete, false) => return WriterAction::AddFinalizer,
+        (DeletionPolicy::Retain, true) => return WriterAction::RemoveFinalizer,
         (DeletionPolicy::Delete, true) | (DeletionPolicy::Retain, false) => {}
     }
     // A mistyped `recoverFrom` id can be corrected until the Writer is bootstrapped.
@@ -324,33 +327,36 @@ pub(crate) fn plan(state: &Observed) -> Step {
 }
 
 /// Chooses the cluster id: that of a lost cluster, that of a retained volume, or a new one.
-fn plan_identity(state: &Observed) -> Step {
+fn plan_identity(state: &ObservedState) -> WriterAction {
     let recover_from = state.recover_from;
     let Some(claim) = &state.claim else {
-        return Step::AssignClusterId { recover_from };
+        return WriterAction::AssignClusterId { recover_from };
     };
     if claim.is_terminating {
-        return Step::Wait(WaitFor::PreviousClaim);
+        return WriterAction::Wait(WaitReason::PreviousClaim);
     }
     let Some(stamp) = claim.stamp.as_ref().filter(|_| recover_from.is_none()) else {
-        return Step::AssignClusterId { recover_from };
+        return WriterAction::AssignClusterId { recover_from };
     };
     match stamp.parse() {
-        Ok(cluster_id) => Step::AdoptCluster { cluster_id, volume_uid: claim.uid.clone() },
-        Err(error) => Step::Stall(StallReason::ForeignVolume(format!(
+        Ok(cluster_id) => WriterAction::AdoptCluster { cluster_id, volume_uid: claim.uid.clone() },
+        Err(error) => WriterAction::Stall(StallReason::ForeignVolume(format!(
             "its cluster id annotation {stamp:?} is invalid: {error}"
         ))),
     }
 }
 
-fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
+fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
     let stamp = state.claim.as_ref().and_then(|claim| claim.stamp.as_deref());
     let is_stamped = stamp == Some(&*cluster_id.to_string());
     if let Some(stamp) = stamp
         && !is_stamped
     {
         let detail = format!("it is annotated with cluster id {stamp}");
-        return renew_certificate_then(state, Step::Stall(StallReason::ForeignVolume(detail)));
+        return renew_certificate_then(
+            state,
+            WriterAction::Stall(StallReason::ForeignVolume(detail)),
+        );
     }
     let is_bootstrapped = state.member.is_some() || is_stamped;
     match state.kek {
@@ -358,28 +364,28 @@ fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
         KekState::Absent | KekState::UserProvidedMissing
             if is_bootstrapped || state.recover_from.is_some() =>
         {
-            return renew_certificate_then(state, Step::Stall(StallReason::KekLost));
+            return renew_certificate_then(state, WriterAction::Stall(StallReason::KekLost));
         }
-        KekState::Absent => return Step::CreateKek,
+        KekState::Absent => return WriterAction::CreateKek,
         KekState::Present | KekState::UserProvided | KekState::UserProvidedMissing => {}
     }
     if !state.missing.is_empty() && state.set.is_none() {
         // The kubelet retries a failed volume mount only after a delay, so do not start the Pod
         // yet.
-        return Step::Wait(WaitFor::MissingInput);
+        return WriterAction::Wait(WaitReason::MissingInput);
     }
     if !state.are_children_applied {
-        return Step::ApplyChildren;
+        return WriterAction::ApplyChildren;
     }
     let set = state.set.as_ref().filter(|set| set.is_owned && !set.is_terminating);
-    let Some(set) = set else { return Step::Wait(WaitFor::StatefulSet) };
+    let Some(set) = set else { return WriterAction::Wait(WaitReason::StatefulSet) };
     let pod = state.pod.as_ref().filter(|pod| pod.is_owned_by_set && !pod.is_terminating);
     if let Some(step) = plan_retained_volume(state, cluster_id, pod.is_some(), is_bootstrapped) {
         return step;
     }
     let is_lost = is_bootstrapped && !state.is_recovery_approved;
     if let Some(stall) = check_data(state.data, cluster_id, is_lost) {
-        return Step::Stall(stall);
+        return WriterAction::Stall(stall);
     }
     plan_replica(state, cluster_id, set, pod, is_bootstrapped)
 }
@@ -387,16 +393,16 @@ fn plan_cluster(state: &Observed, cluster_id: ClusterId) -> Step {
 /// Adopts an existing volume for a Writer that was never bootstrapped, even if the previous Writer
 /// did not get to annotate it. A Writer with `recoverFrom` never adopts a volume.
 fn plan_retained_volume(
-    state: &Observed,
+    state: &ObservedState,
     named: ClusterId,
     has_pod: bool,
     is_bootstrapped: bool,
-) -> Option<Step> {
+) -> Option<WriterAction> {
     let claim = state.claim.as_ref().filter(|claim| claim.is_bound && !claim.is_terminating)?;
     let may_adopt = has_pod && !is_bootstrapped && state.recover_from.is_none();
     let DataStatus::Member { cluster_id, .. } = state.data else { return None };
     (may_adopt && cluster_id != named)
-        .then(|| Step::AdoptCluster { cluster_id, volume_uid: claim.uid.clone() })
+        .then(|| WriterAction::AdoptCluster { cluster_id, volume_uid: claim.uid.clone() })
 }
 
 /// Returns a reason to stall if the volume does not hold the expected data.
@@ -418,114 +424,122 @@ fn check_data(data: DataStatus, cluster_id: ClusterId, is_lost: bool) -> Option<
 }
 
 fn plan_replica(
-    state: &Observed,
+    state: &ObservedState,
     cluster_id: ClusterId,
     set: &ObservedSet,
     pod: Option<&ObservedPod>,
     is_bootstrapped: bool,
-) -> Step {
+) -> WriterAction {
     let claim = state.claim.as_ref().filter(|claim| claim.is_bound && !claim.is_terminating);
     if let (DataStatus::Member { node_id, .. }, Some(claim)) = (state.data, claim) {
         // Annotate first, so that a volume without the annotation is known to hold no encrypted
         // data.
         if claim.stamp.is_none() {
-            return Step::StampClaim { uid: claim.uid.clone(), cluster_id };
+            return WriterAction::StampClaim { uid: claim.uid.clone(), cluster_id };
         }
         let volume_uid = &claim.uid;
         let is_recorded = state.member.as_ref().is_some_and(|member| {
             member.node_id == node_id && member.volume_uid.as_ref() == Some(volume_uid)
         });
         if !is_recorded {
-            return Step::RecordMember { node_id, volume_uid: volume_uid.clone() };
+            return WriterAction::RecordMember { node_id, volume_uid: volume_uid.clone() };
         }
         if state.is_recovery_approved {
-            return Step::ClearRecoveryApproval;
+            return WriterAction::ClearRecoveryApproval;
         }
     }
-    let Some(revision) = &set.update_revision else { return Step::Wait(WaitFor::StatefulSet) };
-    let Some(pod) = pod else { return Step::Wait(WaitFor::Pod) };
+    let Some(revision) = &set.update_revision else {
+        return WriterAction::Wait(WaitReason::StatefulSet);
+    };
+    let Some(pod) = pod else { return WriterAction::Wait(WaitReason::Pod) };
     let needs_restart = claim.is_some_and(|claim| claim.size == SizeState::NeedsRestart);
     // An unready Pod is evicted too, because it may never become ready with its old template.
     if pod.revision.as_ref() != Some(revision) || needs_restart {
         // The replacement Pod would not be able to start.
         if pod.is_ready && !state.missing.is_empty() {
-            return Step::Wait(WaitFor::MissingInput);
+            return WriterAction::Wait(WaitReason::MissingInput);
         }
-        return Step::EvictPod { uid: pod.uid.clone() };
+        return WriterAction::EvictPod { uid: pod.uid.clone() };
     }
     let Some(claim) = claim else {
-        return Step::Wait(if is_bootstrapped { WaitFor::Pod } else { WaitFor::Empty });
+        return WriterAction::Wait(if is_bootstrapped {
+            WaitReason::Pod
+        } else {
+            WaitReason::Empty
+        });
     };
     if claim.size == SizeState::Expandable {
-        return Step::GrowClaim { uid: claim.uid.clone() };
+        return WriterAction::GrowClaim { uid: claim.uid.clone() };
     }
     match state.data {
         DataStatus::Empty if is_bootstrapped || state.recover_from.is_some() => {
-            Step::Recover { cluster_id, is_in_place: is_bootstrapped }
+            WriterAction::Recover { cluster_id, is_in_place: is_bootstrapped }
         }
-        DataStatus::Empty => Step::Bootstrap { cluster_id },
-        DataStatus::Recovering => Step::Wait(WaitFor::Recovery),
+        DataStatus::Empty => WriterAction::Bootstrap { cluster_id },
+        DataStatus::Recovering => WriterAction::Wait(WaitReason::Recovery),
         DataStatus::Member { leads: true, .. } if pod.is_ready => match claim.size {
-            SizeState::Growing | SizeState::NeedsRestart => Step::Wait(WaitFor::Expansion),
+            SizeState::Growing | SizeState::NeedsRestart => {
+                WriterAction::Wait(WaitReason::Expansion)
+            }
             SizeState::Sufficient | SizeState::Expandable | SizeState::NotExpandable => {
-                Step::Stable
+                WriterAction::Stable
             }
         },
-        DataStatus::Member { .. } => Step::Wait(WaitFor::Leader),
+        DataStatus::Member { .. } => WriterAction::Wait(WaitReason::Leader),
         DataStatus::Unknown
         | DataStatus::RecoveryFailed
         | DataStatus::Foreign
-        | DataStatus::Damaged => Step::Wait(WaitFor::Response),
+        | DataStatus::Damaged => WriterAction::Wait(WaitReason::Response),
     }
 }
 
 /// Renews the certificate of a running Writer before returning `last`. A blocked Writer must still
 /// be able to authenticate.
-fn renew_certificate_then(state: &Observed, last: Step) -> Step {
+fn renew_certificate_then(state: &ObservedState, last: WriterAction) -> WriterAction {
     let is_running = state.set.as_ref().is_some_and(|set| set.is_owned);
     if is_running && !state.is_tls_applied && state.foreign.is_none() {
-        Step::ApplyTls
+        WriterAction::ApplyTls
     } else {
         last
     }
 }
 
-fn plan_deletion(state: &Observed, deletion: Deletion) -> Step {
+fn plan_deletion(state: &ObservedState, deletion: Deletion) -> WriterAction {
     if !state.has_finalizer {
         // The garbage collector deletes the owned objects.
-        return Step::Deleted;
+        return WriterAction::Deleted;
     }
     let Deletion { is_namespace_terminating, is_forced, streams } = deletion;
     if is_namespace_terminating || is_forced || state.when_deleted == DeletionPolicy::Retain {
-        return Step::RemoveFinalizer;
+        return WriterAction::RemoveFinalizer;
     }
     if !state.is_enabled {
-        return Step::Stall(StallReason::NamespaceNotEnabled);
+        return WriterAction::Stall(StallReason::NamespaceNotEnabled);
     }
     if streams > 0 {
-        return renew_certificate_then(state, Step::Wait(WaitFor::Streams));
+        return renew_certificate_then(state, WriterAction::Wait(WaitReason::Streams));
     }
     let Some(cluster_id) = state.cluster_id else {
         // A Writer without a cluster id never had a volume.
-        return Step::RemoveFinalizer;
+        return WriterAction::RemoveFinalizer;
     };
     match &state.set {
-        Some(set) if !set.is_owned => return Step::RemoveFinalizer,
-        Some(set) if set.is_terminating => return Step::Wait(WaitFor::Deletion),
-        Some(set) => return Step::DeleteSet { uid: set.uid.clone() },
+        Some(set) if !set.is_owned => return WriterAction::RemoveFinalizer,
+        Some(set) if set.is_terminating => return WriterAction::Wait(WaitReason::Deletion),
+        Some(set) => return WriterAction::DeleteSet { uid: set.uid.clone() },
         None => {}
     }
     if state.pod.is_some() {
-        return Step::Wait(WaitFor::Deletion);
+        return WriterAction::Wait(WaitReason::Deletion);
     }
     let is_of_cluster = |stamp: &str| stamp == cluster_id.to_string();
     match &state.claim {
-        None => Step::RemoveFinalizer,
+        None => WriterAction::RemoveFinalizer,
         Some(claim) if claim.stamp.as_deref().is_some_and(|stamp| !is_of_cluster(stamp)) => {
-            Step::RemoveFinalizer
+            WriterAction::RemoveFinalizer
         }
-        Some(claim) if claim.is_terminating => Step::Wait(WaitFor::Deletion),
-        Some(claim) => Step::DeleteClaim { uid: claim.uid.clone() },
+        Some(claim) if claim.is_terminating => WriterAction::Wait(WaitReason::Deletion),
+        Some(claim) => WriterAction::DeleteClaim { uid: claim.uid.clone() },
     }
 }
 
@@ -571,32 +585,32 @@ mod tests {
         ClusterId(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff_u128.to_be_bytes());
     const OTHER: ClusterId = ClusterId([8; 16]);
 
-    fn stable() -> Observed {
-        Observed { are_children_applied: true, is_tls_applied: true, ..fixture::observed() }
+    fn stable() -> ObservedState {
+        ObservedState { are_children_applied: true, is_tls_applied: true, ..fixture::observed() }
     }
 
     fn member_of(cluster_id: ClusterId) -> DataStatus {
         DataStatus::Member { cluster_id, node_id: 1, leads: true }
     }
 
-    fn claim(state: &mut Observed) -> &mut ObservedClaim {
+    fn claim(state: &mut ObservedState) -> &mut ObservedClaim {
         state.claim.as_mut().unwrap()
     }
 
-    fn pod(state: &mut Observed) -> &mut ObservedPod {
+    fn pod(state: &mut ObservedState) -> &mut ObservedPod {
         state.pod.as_mut().unwrap()
     }
 
     /// Plans for a stable Writer after applying `change`.
-    fn with(change: impl FnOnce(&mut Observed)) -> Step {
+    fn plan_with(change: impl FnOnce(&mut ObservedState)) -> WriterAction {
         let mut state = stable();
         change(&mut state);
         plan(&state)
     }
 
     /// Plans for a Writer that is waiting for its bootstrap, after applying `change`.
-    fn unbootstrapped(change: impl FnOnce(&mut Observed)) -> Step {
-        with(|state| {
+    fn unbootstrapped(change: impl FnOnce(&mut ObservedState)) -> WriterAction {
+        plan_with(|state| {
             state.member = None;
             claim(state).stamp = None;
             state.data = DataStatus::Empty;
@@ -606,7 +620,7 @@ mod tests {
 
     #[test]
     fn converged_writer_is_stable() {
-        assert_eq!(with(|_| {}), Step::Stable);
+        assert_eq!(plan_with(|_| {}), WriterAction::Stable);
     }
 
     #[test]
@@ -627,111 +641,118 @@ mod tests {
 
     #[test]
     fn empty_replica_is_bootstrapped_only_once() {
-        assert_eq!(unbootstrapped(|_| {}), Step::Bootstrap { cluster_id: CLUSTER });
-        let lost = Step::Stall(StallReason::VolumeLost);
+        assert_eq!(unbootstrapped(|_| {}), WriterAction::Bootstrap { cluster_id: CLUSTER });
+        let lost = WriterAction::Stall(StallReason::VolumeLost);
         let member = ObservedMember { node_id: 1, volume_uid: None };
         assert_eq!(unbootstrapped(|state| state.member = Some(member)), lost);
         assert_eq!(unbootstrapped(|state| claim(state).stamp = Some(CLUSTER.to_string())), lost);
-        assert_eq!(unbootstrapped(|state| state.pod = None), Step::Wait(WaitFor::Pod));
+        assert_eq!(unbootstrapped(|state| state.pod = None), WriterAction::Wait(WaitReason::Pod));
         assert_eq!(
             unbootstrapped(|state| pod(state).is_owned_by_set = false),
-            Step::Wait(WaitFor::Pod)
+            WriterAction::Wait(WaitReason::Pod)
         );
         assert_eq!(
             unbootstrapped(|state| pod(state).is_terminating = true),
-            Step::Wait(WaitFor::Pod)
+            WriterAction::Wait(WaitReason::Pod)
         );
         assert_eq!(
             unbootstrapped(|state| claim(state).is_bound = false),
-            Step::Wait(WaitFor::Empty)
+            WriterAction::Wait(WaitReason::Empty)
         );
         assert_eq!(
             unbootstrapped(|state| claim(state).is_terminating = true),
-            Step::Wait(WaitFor::Empty)
+            WriterAction::Wait(WaitReason::Empty)
         );
         assert_eq!(
             unbootstrapped(|state| state.data = DataStatus::Unknown),
-            Step::Wait(WaitFor::Response)
+            WriterAction::Wait(WaitReason::Response)
         );
     }
 
     #[test]
     fn claim_is_annotated_before_member_is_recorded() {
-        let stamp = Step::StampClaim { uid: "c1".to_owned(), cluster_id: CLUSTER };
+        let stamp = WriterAction::StampClaim { uid: "c1".to_owned(), cluster_id: CLUSTER };
         assert_eq!(unbootstrapped(|state| state.data = member_of(CLUSTER)), stamp);
-        assert_eq!(with(|state| claim(state).stamp = None), stamp);
-        let record = Step::RecordMember { node_id: 1, volume_uid: "c1".to_owned() };
-        assert_eq!(with(|state| state.member = None), record);
+        assert_eq!(plan_with(|state| claim(state).stamp = None), stamp);
+        let record = WriterAction::RecordMember { node_id: 1, volume_uid: "c1".to_owned() };
+        assert_eq!(plan_with(|state| state.member = None), record);
         let other = ObservedMember { node_id: UNKNOWN_NODE, volume_uid: Some("c1".to_owned()) };
-        assert_eq!(with(|state| state.member = Some(other)), record);
+        assert_eq!(plan_with(|state| state.member = Some(other)), record);
         let other = ObservedMember { node_id: 1, volume_uid: Some("c0".to_owned()) };
-        assert_eq!(with(|state| state.member = Some(other)), record);
+        assert_eq!(plan_with(|state| state.member = Some(other)), record);
     }
 
     #[test]
     fn foreign_data_stalls_a_bootstrapped_writer() {
-        let stops = |step: Step| matches!(step, Step::Stall(StallReason::ForeignVolume(_)));
-        assert!(stops(with(|state| state.data = member_of(OTHER))));
-        assert!(stops(with(|state| state.data = DataStatus::Foreign)));
-        assert!(stops(with(|state| state.data = DataStatus::Damaged)));
-        assert!(stops(with(|state| claim(state).stamp = Some(OTHER.to_string()))));
+        let stops =
+            |step: WriterAction| matches!(step, WriterAction::Stall(StallReason::ForeignVolume(_)));
+        assert!(stops(plan_with(|state| state.data = member_of(OTHER))));
+        assert!(stops(plan_with(|state| state.data = DataStatus::Foreign)));
+        assert!(stops(plan_with(|state| state.data = DataStatus::Damaged)));
+        assert!(stops(plan_with(|state| claim(state).stamp = Some(OTHER.to_string()))));
         // A Writer that was never bootstrapped adopts the volume instead.
-        let adopt = Step::AdoptCluster { cluster_id: OTHER, volume_uid: "c1".to_owned() };
+        let adopt = WriterAction::AdoptCluster { cluster_id: OTHER, volume_uid: "c1".to_owned() };
         assert_eq!(unbootstrapped(|state| state.data = member_of(OTHER)), adopt);
     }
 
     #[test]
     fn new_writer_adopts_a_retained_volume() {
-        let new = |change: fn(&mut Observed)| {
-            with(|state| {
+        let new = |change: fn(&mut ObservedState)| {
+            plan_with(|state| {
                 state.cluster_id = None;
                 state.member = None;
                 change(state);
             })
         };
-        let adopt = Step::AdoptCluster { cluster_id: CLUSTER, volume_uid: "c1".to_owned() };
+        let adopt = WriterAction::AdoptCluster { cluster_id: CLUSTER, volume_uid: "c1".to_owned() };
         assert_eq!(new(|_| {}), adopt);
-        let draw = Step::AssignClusterId { recover_from: None };
+        let draw = WriterAction::AssignClusterId { recover_from: None };
         assert_eq!(new(|state| claim(state).stamp = None), draw);
         assert_eq!(new(|state| state.claim = None), draw);
         assert_eq!(
             new(|state| claim(state).is_terminating = true),
-            Step::Wait(WaitFor::PreviousClaim)
+            WriterAction::Wait(WaitReason::PreviousClaim)
         );
         let odd = new(|state| claim(state).stamp = Some("odd".to_owned()));
-        assert!(matches!(odd, Step::Stall(StallReason::ForeignVolume(_))), "{odd:?}");
+        assert!(matches!(odd, WriterAction::Stall(StallReason::ForeignVolume(_))), "{odd:?}");
     }
 
     #[test]
     fn recover_from_restores_cluster_id_and_data() {
-        let new = |change: fn(&mut Observed)| {
+        let new = |change: fn(&mut ObservedState)| {
             unbootstrapped(|state| {
                 state.recover_from = Some(CLUSTER);
                 change(state);
             })
         };
-        assert_eq!(new(|_| {}), Step::Recover { cluster_id: CLUSTER, is_in_place: false });
-        let name = Step::AssignClusterId { recover_from: Some(CLUSTER) };
+        assert_eq!(new(|_| {}), WriterAction::Recover { cluster_id: CLUSTER, is_in_place: false });
+        let name = WriterAction::AssignClusterId { recover_from: Some(CLUSTER) };
         assert_eq!(new(|state| state.cluster_id = None), name);
         assert_eq!(new(|state| state.cluster_id = Some(OTHER)), name, "the id was corrected");
-        assert_eq!(new(|state| state.kek = KekState::Absent), Step::Stall(StallReason::KekLost));
-        assert_eq!(new(|state| state.data = DataStatus::Recovering), Step::Wait(WaitFor::Recovery));
+        assert_eq!(
+            new(|state| state.kek = KekState::Absent),
+            WriterAction::Stall(StallReason::KekLost)
+        );
+        assert_eq!(
+            new(|state| state.data = DataStatus::Recovering),
+            WriterAction::Wait(WaitReason::Recovery)
+        );
         assert_eq!(
             new(|state| state.data = DataStatus::RecoveryFailed),
-            Step::Stall(StallReason::RecoveryFailed)
+            WriterAction::Stall(StallReason::RecoveryFailed)
         );
         // Another volume is never adopted in place of the lost one.
-        let others: [fn(&mut Observed); 2] = [
+        let others: [fn(&mut ObservedState); 2] = [
             |state| state.data = member_of(OTHER),
             |state| claim(state).stamp = Some(OTHER.to_string()),
         ];
         for other in others {
             let step = new(other);
-            assert!(matches!(step, Step::Stall(StallReason::ForeignVolume(_))), "{step:?}");
+            assert!(matches!(step, WriterAction::Stall(StallReason::ForeignVolume(_))), "{step:?}");
         }
         assert_eq!(
-            with(|state| state.recover_from = Some(OTHER)),
-            Step::Stable,
+            plan_with(|state| state.recover_from = Some(OTHER)),
+            WriterAction::Stable,
             "recoverFrom is ignored after bootstrap"
         );
     }
@@ -739,35 +760,41 @@ mod tests {
     #[test]
     fn lost_volume_is_recovered_only_with_approval() {
         let lost = |is_approved| {
-            with(|state| {
+            plan_with(|state| {
                 (state.data, state.is_recovery_approved) = (DataStatus::Empty, is_approved);
             })
         };
-        assert_eq!(lost(false), Step::Stall(StallReason::VolumeLost));
-        assert_eq!(lost(true), Step::Recover { cluster_id: CLUSTER, is_in_place: true });
-        assert_eq!(with(|state| state.is_recovery_approved = true), Step::ClearRecoveryApproval);
+        assert_eq!(lost(false), WriterAction::Stall(StallReason::VolumeLost));
+        assert_eq!(lost(true), WriterAction::Recover { cluster_id: CLUSTER, is_in_place: true });
+        assert_eq!(
+            plan_with(|state| state.is_recovery_approved = true),
+            WriterAction::ClearRecoveryApproval
+        );
     }
 
     #[test]
     fn key_is_never_created_for_existing_data() {
-        assert_eq!(unbootstrapped(|state| state.kek = KekState::Absent), Step::CreateKek);
-        assert_eq!(with(|state| state.kek = KekState::Absent), Step::Stall(StallReason::KekLost));
-        assert_eq!(with(|state| state.kek = KekState::UserProvided), Step::Stable);
+        assert_eq!(unbootstrapped(|state| state.kek = KekState::Absent), WriterAction::CreateKek);
         assert_eq!(
-            with(|state| state.kek = KekState::UserProvidedMissing),
-            Step::Stall(StallReason::KekLost)
+            plan_with(|state| state.kek = KekState::Absent),
+            WriterAction::Stall(StallReason::KekLost)
+        );
+        assert_eq!(plan_with(|state| state.kek = KekState::UserProvided), WriterAction::Stable);
+        assert_eq!(
+            plan_with(|state| state.kek = KekState::UserProvidedMissing),
+            WriterAction::Stall(StallReason::KekLost)
         );
         let unbootstrapped = unbootstrapped(|state| state.kek = KekState::UserProvidedMissing);
-        assert_eq!(unbootstrapped, Step::Bootstrap { cluster_id: CLUSTER });
+        assert_eq!(unbootstrapped, WriterAction::Bootstrap { cluster_id: CLUSTER });
     }
 
     #[test]
     fn three_replicas_stall_but_renew_the_certificate() {
-        let stall = Step::Stall(StallReason::ReplicasNotSupported);
-        assert_eq!(with(|state| state.replicas = 3), stall);
-        let old = |state: &mut Observed| (state.replicas, state.is_tls_applied) = (3, false);
-        assert_eq!(with(old), Step::ApplyTls);
-        let new = with(|state| {
+        let stall = WriterAction::Stall(StallReason::ReplicasNotSupported);
+        assert_eq!(plan_with(|state| state.replicas = 3), stall);
+        let old = |state: &mut ObservedState| (state.replicas, state.is_tls_applied) = (3, false);
+        assert_eq!(plan_with(old), WriterAction::ApplyTls);
+        let new = plan_with(|state| {
             old(state);
             (state.set, state.cluster_id) = (None, None);
         });
@@ -776,17 +803,17 @@ mod tests {
 
     #[test]
     fn invalid_size_stalls_but_renews_the_certificate() {
-        let stall = Step::Stall(StallReason::SizeUnreadable);
-        assert_eq!(with(|state| state.is_size_readable = false), stall);
-        let old = |state: &mut Observed| {
+        let stall = WriterAction::Stall(StallReason::SizeUnreadable);
+        assert_eq!(plan_with(|state| state.is_size_readable = false), stall);
+        let old = |state: &mut ObservedState| {
             (state.is_size_readable, state.are_children_applied, state.is_tls_applied) =
                 (false, false, false);
         };
-        assert_eq!(with(old), Step::ApplyTls);
+        assert_eq!(plan_with(old), WriterAction::ApplyTls);
         let deletion = Deletion { is_namespace_terminating: false, is_forced: false, streams: 0 };
         let deleted =
-            with(|state| (state.is_size_readable, state.deletion) = (false, Some(deletion)));
-        assert_eq!(deleted, Step::Deleted);
+            plan_with(|state| (state.is_size_readable, state.deletion) = (false, Some(deletion)));
+        assert_eq!(deleted, WriterAction::Deleted);
     }
 
     #[test]
@@ -796,127 +823,145 @@ mod tests {
             owner: "an unknown owner".to_owned(),
             is_from_previous_writer: false,
         };
-        let stall = Step::Stall(StallReason::ForeignChild(foreign.clone()));
-        assert_eq!(with(|state| state.foreign = Some(foreign.clone())), stall);
+        let stall = WriterAction::Stall(StallReason::ForeignChild(foreign.clone()));
+        assert_eq!(plan_with(|state| state.foreign = Some(foreign.clone())), stall);
         let earlier = ForeignChild { is_from_previous_writer: true, ..foreign };
         assert_eq!(
-            with(|state| state.foreign = Some(earlier)),
-            Step::Wait(WaitFor::PreviousWriter)
+            plan_with(|state| state.foreign = Some(earlier)),
+            WriterAction::Wait(WaitReason::PreviousWriter)
         );
     }
 
     #[test]
     fn disabled_namespace_stalls() {
         assert_eq!(
-            with(|state| state.is_enabled = false),
-            Step::Stall(StallReason::NamespaceNotEnabled)
+            plan_with(|state| state.is_enabled = false),
+            WriterAction::Stall(StallReason::NamespaceNotEnabled)
         );
     }
 
     #[test]
     fn missing_input_blocks_only_a_new_stateful_set() {
         let missing = || vec!["Secret shop/acme-s3".to_owned()];
-        assert_eq!(with(|state| state.missing = missing()), Step::Stable);
-        let new = with(|state| (state.missing, state.set) = (missing(), None));
-        assert_eq!(new, Step::Wait(WaitFor::MissingInput));
+        assert_eq!(plan_with(|state| state.missing = missing()), WriterAction::Stable);
+        let new = plan_with(|state| (state.missing, state.set) = (missing(), None));
+        assert_eq!(new, WriterAction::Wait(WaitReason::MissingInput));
     }
 
     #[test]
     fn missing_input_blocks_eviction_of_a_ready_pod() {
-        let old = |state: &mut Observed| {
+        let old = |state: &mut ObservedState| {
             state.missing = vec!["Secret shop/acme-s3".to_owned()];
             pod(state).revision = Some("r0".to_owned());
         };
-        assert_eq!(with(old), Step::Wait(WaitFor::MissingInput));
-        let broken = |state: &mut Observed| {
+        assert_eq!(plan_with(old), WriterAction::Wait(WaitReason::MissingInput));
+        let broken = |state: &mut ObservedState| {
             old(state);
             pod(state).is_ready = false;
         };
-        assert_eq!(with(broken), Step::EvictPod { uid: "p1".to_owned() });
+        assert_eq!(plan_with(broken), WriterAction::EvictPod { uid: "p1".to_owned() });
     }
 
     #[test]
     fn outdated_pod_is_evicted_even_if_unready() {
-        let evict = Step::EvictPod { uid: "p1".to_owned() };
-        let old = |state: &mut Observed| pod(state).revision = Some("r0".to_owned());
-        assert_eq!(with(old), evict);
-        let broken = |state: &mut Observed| {
+        let evict = WriterAction::EvictPod { uid: "p1".to_owned() };
+        let old = |state: &mut ObservedState| pod(state).revision = Some("r0".to_owned());
+        assert_eq!(plan_with(old), evict);
+        let broken = |state: &mut ObservedState| {
             old(state);
             pod(state).is_ready = false;
             state.data = DataStatus::Unknown;
         };
-        assert_eq!(with(broken), evict);
+        assert_eq!(plan_with(broken), evict);
         // The eviction waits until the `StatefulSet` controller has observed the new template.
-        let unseen = with(|state| {
+        let unseen = plan_with(|state| {
             old(state);
             state.set.as_mut().unwrap().update_revision = None;
         });
-        assert_eq!(unseen, Step::Wait(WaitFor::StatefulSet));
-        assert_eq!(with(|state| pod(state).is_terminating = true), Step::Wait(WaitFor::Pod));
+        assert_eq!(unseen, WriterAction::Wait(WaitReason::StatefulSet));
+        assert_eq!(
+            plan_with(|state| pod(state).is_terminating = true),
+            WriterAction::Wait(WaitReason::Pod)
+        );
     }
 
     #[test]
     fn volume_is_expanded_if_possible() {
-        let size = |size| with(|state| claim(state).size = size);
-        assert_eq!(size(SizeState::Expandable), Step::GrowClaim { uid: "c1".to_owned() });
-        assert_eq!(size(SizeState::Growing), Step::Wait(WaitFor::Expansion));
-        assert_eq!(size(SizeState::NotExpandable), Step::Stable);
-        assert_eq!(size(SizeState::NeedsRestart), Step::EvictPod { uid: "p1".to_owned() });
+        let size = |size| plan_with(|state| claim(state).size = size);
+        assert_eq!(size(SizeState::Expandable), WriterAction::GrowClaim { uid: "c1".to_owned() });
+        assert_eq!(size(SizeState::Growing), WriterAction::Wait(WaitReason::Expansion));
+        assert_eq!(size(SizeState::NotExpandable), WriterAction::Stable);
+        assert_eq!(size(SizeState::NeedsRestart), WriterAction::EvictPod { uid: "p1".to_owned() });
     }
 
     #[test]
     fn waits_for_a_ready_leader() {
         let follows = DataStatus::Member { cluster_id: CLUSTER, node_id: 1, leads: false };
-        assert_eq!(with(|state| state.data = follows), Step::Wait(WaitFor::Leader));
-        assert_eq!(with(|state| pod(state).is_ready = false), Step::Wait(WaitFor::Leader));
+        assert_eq!(plan_with(|state| state.data = follows), WriterAction::Wait(WaitReason::Leader));
+        assert_eq!(
+            plan_with(|state| pod(state).is_ready = false),
+            WriterAction::Wait(WaitReason::Leader)
+        );
     }
 
     #[test]
     fn finalizer_follows_when_deleted() {
-        assert_eq!(with(|state| state.when_deleted = DeletionPolicy::Delete), Step::AddFinalizer);
-        assert_eq!(with(|state| state.has_finalizer = true), Step::RemoveFinalizer);
+        assert_eq!(
+            plan_with(|state| state.when_deleted = DeletionPolicy::Delete),
+            WriterAction::AddFinalizer
+        );
+        assert_eq!(plan_with(|state| state.has_finalizer = true), WriterAction::RemoveFinalizer);
     }
 
     #[test]
     fn claim_is_deleted_after_streams_set_and_pod() {
         let deletion = Deletion { is_namespace_terminating: false, is_forced: false, streams: 0 };
-        let deleting = |deletion: Deletion, change: fn(&mut Observed)| {
-            with(|state| {
+        let deleting = |deletion: Deletion, change: fn(&mut ObservedState)| {
+            plan_with(|state| {
                 state.when_deleted = DeletionPolicy::Delete;
                 state.has_finalizer = true;
                 state.deletion = Some(deletion);
                 change(state);
             })
         };
-        let keep = |_: &mut Observed| {};
-        assert_eq!(deleting(deletion, |state| state.has_finalizer = false), Step::Deleted);
+        let keep = |_: &mut ObservedState| {};
+        assert_eq!(deleting(deletion, |state| state.has_finalizer = false), WriterAction::Deleted);
         assert_eq!(
             deleting(deletion, |state| state.when_deleted = DeletionPolicy::Retain),
-            Step::RemoveFinalizer
+            WriterAction::RemoveFinalizer
         );
-        assert_eq!(deleting(Deletion { is_forced: true, ..deletion }, keep), Step::RemoveFinalizer);
+        assert_eq!(
+            deleting(Deletion { is_forced: true, ..deletion }, keep),
+            WriterAction::RemoveFinalizer
+        );
         let terminating = Deletion { is_namespace_terminating: true, ..deletion };
-        assert_eq!(deleting(terminating, keep), Step::RemoveFinalizer);
+        assert_eq!(deleting(terminating, keep), WriterAction::RemoveFinalizer);
         assert_eq!(
             deleting(Deletion { streams: 1, ..deletion }, keep),
-            Step::Wait(WaitFor::Streams)
+            WriterAction::Wait(WaitReason::Streams)
         );
-        assert_eq!(deleting(deletion, keep), Step::DeleteSet { uid: "s1".to_owned() });
-        assert_eq!(deleting(deletion, |state| state.set = None), Step::Wait(WaitFor::Deletion));
-        let claim_only = |state: &mut Observed| (state.set, state.pod) = (None, None);
-        assert_eq!(deleting(deletion, claim_only), Step::DeleteClaim { uid: "c1".to_owned() });
+        assert_eq!(deleting(deletion, keep), WriterAction::DeleteSet { uid: "s1".to_owned() });
+        assert_eq!(
+            deleting(deletion, |state| state.set = None),
+            WriterAction::Wait(WaitReason::Deletion)
+        );
+        let claim_only = |state: &mut ObservedState| (state.set, state.pod) = (None, None);
+        assert_eq!(
+            deleting(deletion, claim_only),
+            WriterAction::DeleteClaim { uid: "c1".to_owned() }
+        );
         let going = deleting(deletion, |state| {
             (state.set, state.pod) = (None, None);
             claim(state).is_terminating = true;
         });
-        assert_eq!(going, Step::Wait(WaitFor::Deletion));
+        assert_eq!(going, WriterAction::Wait(WaitReason::Deletion));
         let foreign = deleting(deletion, |state| {
             (state.set, state.pod) = (None, None);
             claim(state).stamp = Some(OTHER.to_string());
         });
-        assert_eq!(foreign, Step::RemoveFinalizer);
+        assert_eq!(foreign, WriterAction::RemoveFinalizer);
         let gone =
             deleting(deletion, |state| (state.set, state.pod, state.claim) = (None, None, None));
-        assert_eq!(gone, Step::RemoveFinalizer);
+        assert_eq!(gone, WriterAction::RemoveFinalizer);
     }
 }

@@ -5,14 +5,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::runtime::events::EventType;
 use pyramid_crds::annotation;
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
-use pyramid_crds::condition::{Observation, find, reasons, types};
+use pyramid_crds::condition::{ConditionContext, find, reasons, types};
 use pyramid_crds::writer::{Recovered, RecoveredStream, WriterStatus};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::text::truncate;
 
 use super::children::{self, Parent};
 use super::observe::{self, InputKind, LiveObjects};
-use super::plan::{DataStatus, Observed, SizeState, StallReason, Step, UNKNOWN_NODE, WaitFor};
+use super::plan::{
+    DataStatus, ObservedState, SizeState, StallReason, UNKNOWN_NODE, WaitReason, WriterAction,
+};
 use super::rollout;
 use crate::controllers::status::log_time;
 use crate::settings::Settings;
@@ -26,9 +28,9 @@ pub(crate) struct StatusInputs<'a> {
     pub(crate) parent: Parent<'a>,
     pub(crate) settings: &'a Settings,
     pub(crate) live: &'a LiveObjects,
-    pub(crate) observed: &'a Observed,
+    pub(crate) observed: &'a ObservedState,
     /// The last step of the reconciliation.
-    pub(crate) step: &'a Step,
+    pub(crate) step: &'a WriterAction,
 }
 
 /// The status, reason and message of a condition.
@@ -41,7 +43,7 @@ impl StatusInputs<'_> {
         let previous = writer.status.clone().unwrap_or_default();
         let generation = writer.metadata.generation.unwrap_or_default();
         let set = self.live.set.as_ref().and_then(|set| set.status.as_ref());
-        let conditions = self.conditions(&Observation {
+        let conditions = self.conditions(&ConditionContext {
             previous: &previous.conditions,
             generation,
             now: now.clone(),
@@ -110,11 +112,11 @@ impl StatusInputs<'_> {
     /// stable, even across several templates.
     fn is_rolling(&self) -> bool {
         let is_served = self.observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
-        (matches!(self.step, Step::EvictPod { .. }) && is_served)
+        (matches!(self.step, WriterAction::EvictPod { .. }) && is_served)
             || rollout::is_rolling(self.parent.writer)
     }
 
-    fn conditions(&self, observation: &Observation<'_>) -> Vec<Condition> {
+    fn conditions(&self, observation: &ConditionContext<'_>) -> Vec<Condition> {
         let summary = [
             (types::READY, Some(self.ready())),
             (types::PROGRESSING, Some(self.progressing())),
@@ -133,7 +135,7 @@ impl StatusInputs<'_> {
     }
 
     fn ready(&self) -> ConditionValue {
-        if let Step::Stall(stall) = self.step
+        if let WriterAction::Stall(stall) = self.step
             && !(stall.keeps_serving() && self.observed.is_serving())
         {
             let (reason, message) = self.stall(stall);
@@ -142,14 +144,15 @@ impl StatusInputs<'_> {
         if self.observed.data == DataStatus::Recovering {
             return (False, reasons::RECOVERING, self.recovery_progress());
         }
-        if self.step == &Step::Wait(WaitFor::PreviousWriter)
-            || self.step == &Step::Wait(WaitFor::PreviousClaim)
+        if self.step == &WriterAction::Wait(WaitReason::PreviousWriter)
+            || self.step == &WriterAction::Wait(WaitReason::PreviousClaim)
         {
             let message =
                 "Waiting for the objects of a previous Writer with the same name to be deleted";
             return (False, reasons::PENDING, message.to_owned());
         }
-        if self.step == &Step::Wait(WaitFor::MissingInput) && !self.observed.is_serving() {
+        if self.step == &WriterAction::Wait(WaitReason::MissingInput) && !self.observed.is_serving()
+        {
             return (False, reasons::INPUT_MISSING, format!("Missing {}", self.missing()));
         }
         let Some(member) = &self.observed.member else {
@@ -180,52 +183,54 @@ impl StatusInputs<'_> {
         let yes = |reason, message: &str| (True, reason, message.to_owned());
         match self.step {
             // This reason prevents other Writers from being updated to the same template.
-            Step::Stall(_) if self.is_rolling() => {
+            WriterAction::Stall(_) if self.is_rolling() => {
                 let message = "The replica is not serving with the latest template; see the Stalled \
                      condition";
                 (False, reasons::ROLLING_UPDATE, message.to_owned())
             }
-            Step::Wait(WaitFor::Rollout { writer }) => {
+            WriterAction::Wait(WaitReason::Rollout { writer }) => {
                 let message = format!(
                     "The Pod will be replaced once Writer {writer} is ready, which is being \
                      updated first; if this takes minutes, check the conditions of that Writer"
                 );
                 (False, reasons::ROLLOUT_BLOCKED, message)
             }
-            Step::Stall(_) => (
+            WriterAction::Stall(_) => (
                 False,
                 reasons::STALLED,
                 "User action is required; see the Stalled condition".to_owned(),
             ),
-            Step::Stable | Step::Deleted => (False, reasons::STABLE, String::new()),
-            Step::Wait(WaitFor::Expansion) | Step::GrowClaim { .. } => {
+            WriterAction::Stable | WriterAction::Deleted => (False, reasons::STABLE, String::new()),
+            WriterAction::Wait(WaitReason::Expansion) | WriterAction::GrowClaim { .. } => {
                 yes(reasons::EXPANDING_VOLUMES, "Expanding the volume")
             }
-            Step::Wait(WaitFor::Streams | WaitFor::Deletion)
-            | Step::DeleteSet { .. }
-            | Step::DeleteClaim { .. } => yes(reasons::DELETING, "The Writer is being deleted"),
-            Step::Wait(WaitFor::Recovery) if !self.is_rolling() => {
+            WriterAction::Wait(WaitReason::Streams | WaitReason::Deletion)
+            | WriterAction::DeleteSet { .. }
+            | WriterAction::DeleteClaim { .. } => {
+                yes(reasons::DELETING, "The Writer is being deleted")
+            }
+            WriterAction::Wait(WaitReason::Recovery) if !self.is_rolling() => {
                 yes(reasons::RECOVERING, "The replica is recovering from the bucket")
             }
-            Step::Wait(WaitFor::MissingInput) if self.observed.is_serving() => {
+            WriterAction::Wait(WaitReason::MissingInput) if self.observed.is_serving() => {
                 let message =
                     format!("Missing {}; the Pod will be replaced once it exists", self.missing());
                 (True, reasons::INPUT_MISSING, message)
             }
-            Step::Wait(_)
-            | Step::AddFinalizer
-            | Step::RemoveFinalizer
-            | Step::AssignClusterId { .. }
-            | Step::AdoptCluster { .. }
-            | Step::CreateKek
-            | Step::ApplyTls
-            | Step::ApplyChildren
-            | Step::Bootstrap { .. }
-            | Step::Recover { .. }
-            | Step::ClearRecoveryApproval
-            | Step::RecordMember { .. }
-            | Step::StampClaim { .. }
-            | Step::EvictPod { .. } => match &self.observed.member {
+            WriterAction::Wait(_)
+            | WriterAction::AddFinalizer
+            | WriterAction::RemoveFinalizer
+            | WriterAction::AssignClusterId { .. }
+            | WriterAction::AdoptCluster { .. }
+            | WriterAction::CreateKek
+            | WriterAction::ApplyTls
+            | WriterAction::ApplyChildren
+            | WriterAction::Bootstrap { .. }
+            | WriterAction::Recover { .. }
+            | WriterAction::ClearRecoveryApproval
+            | WriterAction::RecordMember { .. }
+            | WriterAction::StampClaim { .. }
+            | WriterAction::EvictPod { .. } => match &self.observed.member {
                 _ if self.is_rolling() => {
                     yes(reasons::ROLLING_UPDATE, "Replacing the Pod with the latest template")
                 }
@@ -239,8 +244,9 @@ impl StatusInputs<'_> {
     }
 
     fn storage_ready(&self) -> ConditionValue {
-        if let Step::Stall(stall @ (StallReason::VolumeLost | StallReason::ForeignVolume(_))) =
-            self.step
+        if let WriterAction::Stall(
+            stall @ (StallReason::VolumeLost | StallReason::ForeignVolume(_)),
+        ) = self.step
         {
             let (reason, message) = self.stall(stall);
             return (False, reason, message);
@@ -292,7 +298,7 @@ impl StatusInputs<'_> {
     }
 
     fn stalled(&self) -> Option<ConditionValue> {
-        let Step::Stall(stall) = self.step else {
+        let WriterAction::Stall(stall) = self.step else {
             return None;
         };
         let (reason, message) = self.stall(stall);
@@ -524,7 +530,7 @@ mod tests {
 
     const NOW: &str = "2026-03-01T00:00:00Z";
 
-    fn status_of(writer: &Writer, live: &LiveObjects, step: &Step) -> WriterStatus {
+    fn status_of(writer: &Writer, live: &LiveObjects, step: &WriterAction) -> WriterStatus {
         let parent = parent(writer);
         let observed = live.observed(parent, PassProgress::default()).unwrap();
         let inputs =
@@ -544,7 +550,7 @@ mod tests {
 
     #[test]
     fn serving_writer_has_a_complete_status() {
-        let status = status_of(&writer(), &live(), &Step::Stable);
+        let status = status_of(&writer(), &live(), &WriterAction::Stable);
         let condition = |r#type: &str, status: &str, reason: &str, message: &str| {
             json!({
                 "type": r#type, "status": status, "reason": reason, "message": message,
@@ -573,7 +579,7 @@ mod tests {
         let mut later = writer();
         later.status = Some(status.clone());
         later.metadata.generation = Some(4);
-        let requeue = status_of(&later, &live(), &Step::Stable);
+        let requeue = status_of(&later, &live(), &WriterAction::Stable);
         let times = |status: &WriterStatus| {
             status.conditions.iter().map(|of| of.last_transition_time.clone()).collect::<Vec<_>>()
         };
@@ -595,7 +601,7 @@ mod tests {
                 }],
             },
         })));
-        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Pod));
+        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Pod));
         assert_eq!(
             summary(&status),
             [
@@ -613,7 +619,7 @@ mod tests {
 
     #[test]
     fn lost_volume_stalls_and_emits_one_event() {
-        let step = Step::Stall(StallReason::VolumeLost);
+        let step = WriterAction::Stall(StallReason::VolumeLost);
         let mut writer = writer();
         let status = status_of(&writer, &live(), &step);
         assert_eq!(
@@ -632,7 +638,7 @@ mod tests {
         assert_eq!((events[0].type_, &*events[0].reason), (EventType::Warning, "VolumeLost"));
         writer.status = Some(status.clone());
         assert_eq!(status_events(&status, &status_of(&writer, &live(), &step)), []);
-        let healed = status_events(&status, &status_of(&writer, &live(), &Step::Stable));
+        let healed = status_events(&status, &status_of(&writer, &live(), &WriterAction::Stable));
         assert_eq!(healed.len(), 1);
         assert_eq!((healed[0].type_, &*healed[0].reason), (EventType::Normal, "Ready"));
     }
@@ -675,7 +681,7 @@ mod tests {
             ),
         ] {
             let silent = LiveObjects { response: None, ..live() };
-            let status = status_of(&writer(), &silent, &Step::Stall(stall));
+            let status = status_of(&writer(), &silent, &WriterAction::Stall(stall));
             for r#type in ["Ready", "Stalled"] {
                 let condition = find(&status.conditions, r#type).unwrap();
                 assert_eq!(condition.reason, reason, "{type}", type = r#type);
@@ -689,7 +695,7 @@ mod tests {
         live: &LiveObjects,
         stall: StallReason,
     ) -> (Vec<(String, String)>, String) {
-        let status = status_of(&writer(), live, &Step::Stall(stall));
+        let status = status_of(&writer(), live, &WriterAction::Stall(stall));
         assert_eq!(status.observed_generation, Some(3));
         let reported =
             summary(&status).into_iter().map(|(r#type, is, _)| (r#type.into(), is.into()));
@@ -743,7 +749,7 @@ mod tests {
             ..pb::Recovery::default()
         };
         let running = response(DataState::Empty, running);
-        let status = status_of(&writer, &running, &Step::Wait(WaitFor::Recovery));
+        let status = status_of(&writer, &running, &WriterAction::Wait(WaitReason::Recovery));
         assert_eq!(
             summary(&status)[..2],
             [("Ready", "False", "Recovering"), ("Progressing", "True", "Recovering")]
@@ -761,7 +767,8 @@ mod tests {
         };
         let finished =
             pb::Recovery { stream_count: 2, streams: vec![stream], ..pb::Recovery::default() };
-        let status = status_of(&writer, &response(DataState::Member, finished), &Step::Stable);
+        let status =
+            status_of(&writer, &response(DataState::Member, finished), &WriterAction::Stable);
         let expected = json!({"streamCount": 2, "streams": [{
             "name": "shop/orders", "firstOffset": 3, "nextOffset": 9,
             "newestTime": "2030-01-01T00:00:00Z", "loss": "offsets 4 to below 5 are missing",
@@ -776,13 +783,13 @@ mod tests {
         assert_eq!(events, [(EventType::Normal, "Ready"), (EventType::Warning, "Recovered")]);
         // The status keeps the result after a restarted replica has forgotten it.
         writer.status = Some(status.clone());
-        assert_eq!(status_of(&writer, &live(), &Step::Stable).recovery, status.recovery);
+        assert_eq!(status_of(&writer, &live(), &WriterAction::Stable).recovery, status.recovery);
     }
 
     #[test]
     fn bucket_errors_do_not_affect_readiness() {
         let live = LiveObjects { response: Some(Ok(info("connection refused"))), ..live() };
-        let status = status_of(&writer(), &live, &Step::Stable);
+        let status = status_of(&writer(), &live, &WriterAction::Stable);
         assert_eq!(
             summary(&status)[..4],
             [
@@ -801,7 +808,7 @@ mod tests {
             MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
         let live =
             LiveObjects { missing: vec![missing], set: None, pod: None, response: None, ..live() };
-        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::MissingInput));
+        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::MissingInput));
         let [ready, _, _, objects] = summary(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "False", "InputMissing"));
         assert_eq!(objects, ("ObjectStorageReady", "False", "CredentialsMissing"));
@@ -813,7 +820,7 @@ mod tests {
         let missing =
             MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
         let live = LiveObjects { missing: vec![missing], ..live() };
-        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::MissingInput));
+        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::MissingInput));
         let [ready, progressing, _, objects] = summary(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "True", "Ready"));
         assert_eq!(progressing, ("Progressing", "True", "InputMissing"));
@@ -826,10 +833,10 @@ mod tests {
         let address = "a:1".to_owned();
         let response = Some(Err(AdminError::Unreachable { address, message }));
         let mut live = LiveObjects { response, ..live() };
-        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::Response));
+        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::Response));
         assert_eq!(summary(&status)[0], ("Ready", "Unknown", "AdminUnreachable"));
         live.pod.as_mut().unwrap().status = None;
-        let status = status_of(&writer(), &live, &Step::Wait(WaitFor::Response));
+        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::Response));
         assert_eq!(summary(&status)[0], ("Ready", "False", "NoLeader"));
         assert_eq!(summary(&status)[1], ("Progressing", "True", "Starting"));
     }
@@ -837,27 +844,36 @@ mod tests {
     #[test]
     fn rolling_update_lasts_until_stable() {
         let mut writer = writer();
-        let mut progressing = |live: &LiveObjects, step: &Step| {
+        let mut progressing = |live: &LiveObjects, step: &WriterAction| {
             let status = status_of(&writer, live, step);
             let (_, status_text, reason) = summary(&status)[1];
             let reported = format!("{status_text}/{reason}");
             writer.status = Some(status);
             reported
         };
-        let evict = Step::EvictPod { uid: "p1".to_owned() };
+        let evict = WriterAction::EvictPod { uid: "p1".to_owned() };
         let mut starting = LiveObjects { response: None, ..live() };
         starting.pod.as_mut().unwrap().status = None;
         assert_eq!(progressing(&live(), &evict), "True/RollingUpdate");
-        assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Pod)), "True/RollingUpdate");
         assert_eq!(
-            progressing(&starting, &Step::Stall(StallReason::VolumeLost)),
+            progressing(&starting, &WriterAction::Wait(WaitReason::Pod)),
+            "True/RollingUpdate"
+        );
+        assert_eq!(
+            progressing(&starting, &WriterAction::Stall(StallReason::VolumeLost)),
             "False/RollingUpdate"
         );
-        assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Recovery)), "True/RollingUpdate");
+        assert_eq!(
+            progressing(&starting, &WriterAction::Wait(WaitReason::Recovery)),
+            "True/RollingUpdate"
+        );
         // A Pod that never served is replaced with a later template, and the rollout continues.
         assert_eq!(progressing(&starting, &evict), "True/RollingUpdate");
-        assert_eq!(progressing(&starting, &Step::Wait(WaitFor::Pod)), "True/RollingUpdate");
-        assert_eq!(progressing(&live(), &Step::Stable), "False/Stable");
+        assert_eq!(
+            progressing(&starting, &WriterAction::Wait(WaitReason::Pod)),
+            "True/RollingUpdate"
+        );
+        assert_eq!(progressing(&live(), &WriterAction::Stable), "False/Stable");
         // Evicting an unready Pod outside a rollout does not start one.
         assert_eq!(progressing(&starting, &evict), "True/Starting");
     }
@@ -865,7 +881,11 @@ mod tests {
     #[test]
     fn blocked_rollout_names_the_blocking_writer() {
         let first = WriterName { namespace: "bank".to_owned(), name: "main".to_owned() };
-        let status = status_of(&writer(), &live(), &Step::Wait(WaitFor::Rollout { writer: first }));
+        let status = status_of(
+            &writer(),
+            &live(),
+            &WriterAction::Wait(WaitReason::Rollout { writer: first }),
+        );
         assert_eq!(
             summary(&status)[..2],
             [("Ready", "True", "Ready"), ("Progressing", "False", "RolloutBlocked")]
@@ -879,7 +899,7 @@ mod tests {
         let mut writer = writer();
         writer.status.as_mut().unwrap().members[0].id = UNKNOWN_NODE.to_string();
         let live = LiveObjects { response: None, ..live() };
-        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Response));
+        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Response));
         assert_eq!(
             summary(&status)[..2],
             [("Ready", "False", "AdoptingVolumes"), ("Progressing", "True", "AdoptingVolumes")]
@@ -890,7 +910,7 @@ mod tests {
     fn unsupported_expansion_does_not_affect_readiness() {
         let mut writer = writer();
         writer.spec.storage.size = "20Gi".to_owned();
-        let status = status_of(&writer, &live(), &Step::Stable);
+        let status = status_of(&writer, &live(), &WriterAction::Stable);
         assert_eq!(summary(&status)[0], ("Ready", "True", "Ready"));
         assert_eq!(summary(&status)[2], ("StorageReady", "False", "ExpansionUnsupported"));
     }
@@ -900,11 +920,11 @@ mod tests {
         let mut writer = writer();
         writer.metadata.deletion_timestamp = Some(from(json!(NOW)));
         let mut live = live();
-        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Streams));
+        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Streams));
         let deleting = *summary(&status).last().unwrap();
         assert_eq!(deleting, ("Deleting", "False", "StreamsBound"));
         live.streams = 0;
-        let status = status_of(&writer, &live, &Step::Wait(WaitFor::Deletion));
+        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Deletion));
         assert_eq!(*summary(&status).last().unwrap(), ("Deleting", "True", "Deleting"));
     }
 

@@ -19,29 +19,29 @@ use tokio_util::sync::CancellationToken;
 use crate::kubernetes::watch_config;
 
 /// An object that may have failed to deserialize, in which case it grants no access.
-type Guarded<K> = DeserializeGuard<K>;
+type GuardedObject<K> = DeserializeGuard<K>;
 
 /// The access lists of all Streams and Subscriptions. Clones share them.
 #[derive(Clone)]
-pub struct Access {
-    streams: Arc<Mutex<Streams>>,
-    subscriptions: Store<Guarded<Subscription>>,
+pub struct AccessCache {
+    streams: Arc<Mutex<StreamAccessState>>,
+    subscriptions: Store<GuardedObject<Subscription>>,
 }
 
-/// The watch that keeps the Streams of an [`Access`] up to date.
+/// The watch that keeps the Streams of an [`AccessCache`] up to date.
 pub struct Watch {
-    streams: Arc<Mutex<Streams>>,
+    streams: Arc<Mutex<StreamAccessState>>,
     /// The Streams received so far while a list is in progress.
-    listed: Lists,
+    listed: StreamAccessLists,
 }
 
 /// The access lists of Streams, by namespace and name. Every replica caches them for the whole
 /// cluster, so the rest of each Stream is dropped.
-type Lists = HashMap<(String, String), AccessList>;
+type StreamAccessLists = HashMap<(String, String), AccessList>;
 
 #[derive(Default)]
-struct Streams {
-    lists: Lists,
+struct StreamAccessState {
+    lists: StreamAccessLists,
     /// Whether the initial list has completed.
     is_synced: bool,
 }
@@ -71,13 +71,13 @@ impl AccessList {
     }
 }
 
-impl Access {
+impl AccessCache {
     /// Creates the cache from an existing Subscription store. The returned watch fills in the
     /// Streams.
     #[must_use]
-    pub fn new(subscriptions: Store<Guarded<Subscription>>) -> (Self, Watch) {
-        let streams = Arc::<Mutex<Streams>>::default();
-        let watch = Watch { streams: Arc::clone(&streams), listed: Lists::new() };
+    pub fn new(subscriptions: Store<GuardedObject<Subscription>>) -> (Self, Watch) {
+        let streams = Arc::<Mutex<StreamAccessState>>::default();
+        let watch = Watch { streams: Arc::clone(&streams), listed: StreamAccessLists::new() };
         (Self { streams, subscriptions }, watch)
     }
 
@@ -129,7 +129,7 @@ impl Access {
 impl Watch {
     /// Watches Streams until `shutdown`.
     pub async fn run(mut self, client: Client, shutdown: CancellationToken) {
-        let api = Api::<Guarded<Stream>>::all(client);
+        let api = Api::<GuardedObject<Stream>>::all(client);
         let mut events = pin!(watcher(api, watch_config()).default_backoff());
         while let Some(Some(event)) = shutdown.run_until_cancelled(events.next()).await {
             match event {
@@ -141,19 +141,19 @@ impl Watch {
         }
     }
 
-    fn apply(&mut self, event: Event<Guarded<Stream>>) {
-        let key = |guarded: &Guarded<Stream>| {
+    fn apply(&mut self, event: Event<GuardedObject<Stream>>) {
+        let key = |guarded: &GuardedObject<Stream>| {
             (guarded.namespace().unwrap_or_default(), guarded.name_any())
         };
         match event {
-            Event::Init => self.listed = Lists::new(),
+            Event::Init => self.listed = StreamAccessLists::new(),
             Event::InitApply(guarded) => {
                 let key = key(&guarded);
                 self.listed.extend(guarded.0.ok().map(|stream| (key, AccessList::of(stream))));
             }
             Event::InitDone => {
                 let lists = std::mem::take(&mut self.listed);
-                *self.streams.lock() = Streams { lists, is_synced: true };
+                *self.streams.lock() = StreamAccessState { lists, is_synced: true };
             }
             Event::Apply(guarded) => {
                 let key = key(&guarded);
@@ -224,7 +224,7 @@ mod tests {
                 "shop/web",
             ),
         ] {
-            let access = Access::filled(vec![stream(&spec)], Vec::new());
+            let access = AccessCache::filled(vec![stream(&spec)], Vec::new());
             let all = ["shop/web", "shop/other", "bank/web", "bank/other"];
             let found: Vec<&str> = all
                 .into_iter()
@@ -241,7 +241,7 @@ mod tests {
     fn subscription_allows_accounts_of_its_namespace() {
         let streams = json!([{"name": "orders"}]);
         let allows = |spec: &Value, namespace: &str, account: &str| {
-            Access::filled(Vec::new(), vec![subscription(spec)]).allows(namespace, account)
+            AccessCache::filled(Vec::new(), vec![subscription(spec)]).allows(namespace, account)
         };
         let open = json!({"streams": streams});
         assert!(allows(&open, "shop", "web"));
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn cache_follows_stream_changes() {
         let (store, mut writer) = reflector::store();
-        let (access, mut watch) = Access::new(store);
+        let (access, mut watch) = AccessCache::new(store);
         let named = |account: &str| {
             let accounts = json!([{"serviceAccount": account}]);
             DeserializeGuard(Ok(stream(&json!({"appenders": accounts, "subscribers": []}))))

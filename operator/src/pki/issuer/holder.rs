@@ -22,7 +22,7 @@ const POD_UID: &str = "authentication.kubernetes.io/pod-uid";
 
 /// A service account and the Pod that its token is bound to, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Holder {
+pub(super) struct TokenHolder {
     pub(super) namespace: String,
     pub(super) account: String,
     pub(super) pod: Option<BoundPod>,
@@ -44,7 +44,7 @@ pub(super) enum Grant {
     Unbound,
 }
 
-impl Holder {
+impl TokenHolder {
     /// Extracts the holder from the result of a token review.
     pub(super) fn read(status: TokenReviewStatus) -> Result<Self, Error> {
         let TokenReviewStatus { audiences, authenticated, error, user } = status;
@@ -67,7 +67,7 @@ impl Holder {
             .and_then(|rest| rest.split_once(':'))
             .ok_or_else(|| refused("it does not belong to a service account"))?;
         let extra = extra.unwrap_or_default();
-        let pod = match (only(&extra, POD_NAME), only(&extra, POD_UID)) {
+        let pod = match (single_value(&extra, POD_NAME), single_value(&extra, POD_UID)) {
             (Some(name), Some(uid)) => Some(BoundPod { name, uid }),
             (None, None) => None,
             (Some(_), None) | (None, Some(_)) => {
@@ -103,12 +103,12 @@ fn classify(reason: &str) -> IssueOutcome {
 }
 
 /// Returns the value of a single-element list.
-fn only(extra: &BTreeMap<String, Vec<String>>, key: &str) -> Option<String> {
+fn single_value(extra: &BTreeMap<String, Vec<String>>, key: &str) -> Option<String> {
     extra.get(key)?.first().cloned()
 }
 
 /// Returns the grant that the holder's Pod justifies, or `None` if an access list has to decide.
-pub(super) fn grant(holder: &Holder, found: Option<&Pod>) -> Result<Option<Grant>, Error> {
+pub(super) fn grant(holder: &TokenHolder, found: Option<&Pod>) -> Result<Option<Grant>, Error> {
     let Some(bound) = &holder.pod else { return Ok(None) };
     let names = || (holder.namespace.clone(), bound.name.clone());
     // A Pod with the same name may be a different one, for example in a StatefulSet.
@@ -203,18 +203,18 @@ mod tests {
         }
     }
 
-    fn holder() -> Holder {
-        Holder {
+    fn holder() -> TokenHolder {
+        TokenHolder {
             namespace: "shop".to_owned(),
             account: "web".to_owned(),
             pod: Some(BoundPod { name: "web-0".to_owned(), uid: "uid-1".to_owned() }),
         }
     }
 
-    fn read_with(change: impl FnOnce(&mut TokenReviewStatus)) -> Result<Holder, String> {
+    fn read_with(change: impl FnOnce(&mut TokenReviewStatus)) -> Result<TokenHolder, String> {
         let mut status = status();
         change(&mut status);
-        Holder::read(status).map_err(|error| error.to_string())
+        TokenHolder::read(status).map_err(|error| error.to_string())
     }
 
     fn extra(status: &mut TokenReviewStatus) -> &mut BTreeMap<String, Vec<String>> {
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn unbound_token_identifies_the_account() {
-        let unbound = Holder { pod: None, ..holder() };
+        let unbound = TokenHolder { pod: None, ..holder() };
         assert_eq!(unbound.key(), "shop/web");
         assert_eq!(read_with(|status| extra(status).clear()), Ok(unbound));
     }
@@ -291,7 +291,7 @@ mod tests {
             let mut status = status();
             status.authenticated = None;
             status.error = Some(format!("[invalid bearer token, {message}]"));
-            assert_eq!(Holder::read(status).unwrap_err().result(), issue, "{message}");
+            assert_eq!(TokenHolder::read(status).unwrap_err().result(), issue, "{message}");
         }
         let gone = |found: Option<&Pod>| grant(&holder(), found).unwrap_err().result();
         let mut replaced = pod(&[annotation::APPEND]);
@@ -325,7 +325,7 @@ mod tests {
         for names in [&[][..], &["pyramid.dev/readiness"]] {
             assert_eq!(granted(Some(&pod(names))), Ok(None), "{names:?}");
         }
-        let unbound = Holder { pod: None, ..holder() };
+        let unbound = TokenHolder { pod: None, ..holder() };
         assert!(matches!(grant(&unbound, None), Ok(None)));
     }
 

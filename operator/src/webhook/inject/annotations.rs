@@ -304,7 +304,7 @@ mod tests {
         requested
     }
 
-    fn with(name: &'static str, value: &str) -> Result<InjectionRequest, Refusal> {
+    fn parse_with(name: &'static str, value: &str) -> Result<InjectionRequest, Refusal> {
         Ok(requested(read(&[(SUBSCRIPTIONS, "orders"), (name, value)])?))
     }
 
@@ -313,7 +313,7 @@ mod tests {
     }
 
     fn append(text: &str) -> Result<Vec<String>, Refusal> {
-        with(APPEND, text).map(|requested| requested.append)
+        parse_with(APPEND, text).map(|requested| requested.append)
     }
 
     fn invalid_value<T>(
@@ -471,27 +471,27 @@ mod tests {
     #[test]
     fn app_port_must_be_valid_and_unreserved() {
         for port in [1, 7409, 7412, 65_535] {
-            assert_eq!(with(APP_PORT, &port.to_string()).unwrap().app_port, Some(port));
+            assert_eq!(parse_with(APP_PORT, &port.to_string()).unwrap().app_port, Some(port));
         }
         for text in ["", "0", "65536", "+1", "-1", "1.0", "http"] {
             let hint = "use the application's port, a number from 1 to 65535";
-            assert_eq!(with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
+            assert_eq!(parse_with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
         }
         for text in ["7410", "7411"] {
             let hint = "the pusher reserves this port, use a different one";
-            assert_eq!(with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
+            assert_eq!(parse_with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
         }
     }
 
     #[test]
     fn readiness_is_parsed_by_name() {
-        assert_eq!(with(INJECT, "true").unwrap().readiness, Readiness::Local);
+        assert_eq!(parse_with(INJECT, "true").unwrap().readiness, Readiness::Local);
         for readiness in [Readiness::Local, Readiness::Connected, Readiness::CaughtUp] {
-            assert_eq!(with(READINESS, readiness.name()).unwrap().readiness, readiness);
+            assert_eq!(parse_with(READINESS, readiness.name()).unwrap().readiness, readiness);
         }
         for text in ["", "local", "Ready"] {
             let hint = "use Local, Connected or CaughtUp";
-            assert_eq!(with(READINESS, text), invalid_value(READINESS, text, hint));
+            assert_eq!(parse_with(READINESS, text), invalid_value(READINESS, text, hint));
         }
     }
 
@@ -500,7 +500,7 @@ mod tests {
         let amount = |text: &str| Some(text.to_owned());
         let none = ResourceOverride::default();
         let requested =
-            |name, text| with(name, text).map(|requested| (requested.cpu, requested.memory));
+            |name, text| parse_with(name, text).map(|requested| (requested.cpu, requested.memory));
         let request = |text| ResourceOverride { request: amount(text), limit: None };
         let limit = |text| ResourceOverride { request: None, limit: amount(text) };
         assert_eq!(requested(CPU_REQUEST, "50m"), Ok((request("50m"), none.clone())));
@@ -526,24 +526,24 @@ mod tests {
     #[test]
     fn memory_limit_must_be_at_least_16_mib() {
         for text in ["16Mi", "16777216", "17M"] {
-            assert_eq!(with(MEMORY_LIMIT, text).unwrap().memory.limit.as_deref(), Some(text));
+            assert_eq!(parse_with(MEMORY_LIMIT, text).unwrap().memory.limit.as_deref(), Some(text));
         }
         for text in ["16777215", "16M", "1Mi"] {
             let hint = "the pusher needs at least 16Mi to start";
-            assert_eq!(with(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, hint));
+            assert_eq!(parse_with(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, hint));
         }
         // The minimum does not apply to the request.
-        assert!(with(MEMORY_REQUEST, "1Mi").is_ok());
+        assert!(parse_with(MEMORY_REQUEST, "1Mi").is_ok());
     }
 
     #[test]
     fn only_pyramid_annotations_are_reported_unknown() {
-        let requested = with("pyramid.dev/subscription", "a").unwrap();
+        let requested = parse_with("pyramid.dev/subscription", "a").unwrap();
         assert_eq!(requested.unknown, ["pyramid.dev/subscription"]);
-        assert_eq!(with("example.org/subscription", "a").unwrap().unknown, [""; 0]);
+        assert_eq!(parse_with("example.org/subscription", "a").unwrap().unknown, [""; 0]);
         for known in KNOWN.into_iter().chain([INJECTED_BY]) {
             assert!(known.starts_with(PREFIX));
-            assert_eq!(with(INJECTED_BY, known).unwrap().unknown, [""; 0]);
+            assert_eq!(parse_with(INJECTED_BY, known).unwrap().unknown, [""; 0]);
         }
     }
 

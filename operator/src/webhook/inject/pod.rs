@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::refusal::Refusal;
 
-type Object = Map<String, Value>;
+type JsonObject = Map<String, Value>;
 
 /// The fields of a Pod that injection depends on.
 #[derive(Debug)]
@@ -98,27 +98,35 @@ fn malformed(path: &str, expected: &'static str) -> Refusal {
     Refusal::Malformed { path: path.to_owned(), expected }
 }
 
-fn member<'a>(parent: &'a Object, name: &str) -> Option<&'a Value> {
+fn member<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a Value> {
     parent.get(name).filter(|value| !value.is_null())
 }
 
-fn object<'a>(parent: &'a Object, name: &str, path: &str) -> Result<Option<&'a Object>, Refusal> {
+fn object<'a>(
+    parent: &'a JsonObject,
+    name: &str,
+    path: &str,
+) -> Result<Option<&'a JsonObject>, Refusal> {
     member(parent, name)
         .map(|value| value.as_object().ok_or_else(|| malformed(path, "an object")))
         .transpose()
 }
 
-fn list<'a>(parent: &'a Object, name: &str, path: &str) -> Result<Option<&'a [Value]>, Refusal> {
+fn list<'a>(
+    parent: &'a JsonObject,
+    name: &str,
+    path: &str,
+) -> Result<Option<&'a [Value]>, Refusal> {
     member(parent, name)
         .map(|value| value.as_array().map(Vec::as_slice).ok_or_else(|| malformed(path, "a list")))
         .transpose()
 }
 
-fn text<'a>(parent: &'a Object, name: &str) -> Option<&'a str> {
+fn text<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a str> {
     parent.get(name).and_then(Value::as_str).filter(|text| !text.is_empty())
 }
 
-fn texts(object: Option<&Object>) -> Result<BTreeMap<&str, &str>, Refusal> {
+fn texts(object: Option<&JsonObject>) -> Result<BTreeMap<&str, &str>, Refusal> {
     let read = |(name, value): (&'_ String, &'_ Value)| match value.as_str() {
         Some(_) => Ok(()),
         None => Err(malformed(&format!("metadata.annotations[{name:?}]"), "a string")),
@@ -134,14 +142,14 @@ fn names(elements: Option<&[Value]>) -> Vec<&str> {
     elements.filter_map(|element| element.get("name")?.as_str()).collect()
 }
 
-fn is_windows(spec: &Object) -> Result<bool, Refusal> {
+fn is_windows(spec: &JsonObject) -> Result<bool, Refusal> {
     let os = object(spec, "os", "spec.os")?.and_then(|os| text(os, "name"));
     let node = object(spec, "nodeSelector", "spec.nodeSelector")?
         .and_then(|labels| text(labels, "kubernetes.io/os"));
     Ok(os == Some("windows") || node == Some("windows"))
 }
 
-fn containers<'a>(spec: &'a Object, name: &str) -> Result<Option<Vec<Container<'a>>>, Refusal> {
+fn containers<'a>(spec: &'a JsonObject, name: &str) -> Result<Option<Vec<Container<'a>>>, Refusal> {
     let path = format!("spec.{name}");
     let Some(elements) = list(spec, name, &path)? else { return Ok(None) };
     let read = |(index, element): (usize, &'a Value)| {

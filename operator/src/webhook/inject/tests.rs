@@ -54,7 +54,9 @@ fn inject_shop(pod: &Value) -> Result<Injection, Refusal> {
 
 /// Returns the patch, and panics if the Pod was not injected.
 fn patch_of(injection: Injection) -> Patch {
-    let Outcome::Injected(patch) = injection.outcome else { panic!("{:?}", injection.outcome) };
+    let InjectionOutcome::Injected(patch) = injection.outcome else {
+        panic!("{:?}", injection.outcome)
+    };
     patch
 }
 
@@ -120,7 +122,7 @@ fn mesh_proxy_injected_later_keeps_the_order() {
     let mesh = json!({ "name": "linkerd-proxy", "restartPolicy": "Always" });
     meshed["spec"]["initContainers"].as_array_mut().unwrap().insert(0, mesh);
     let again = inject_shop(&meshed);
-    assert_eq!(again, Ok(Outcome::Present.without_warnings()));
+    assert_eq!(again, Ok(InjectionOutcome::Present.without_warnings()));
     let order = ["linkerd-proxy", "pyramid-pusher", "migrate"];
     assert_eq!(names(&meshed["spec"]["initContainers"]), order);
 }
@@ -149,7 +151,7 @@ fn pusher_of_another_version_is_kept_with_a_warning() {
         "the pod already has a pusher injected by {by} and keeps it; to use the current version, \
          remove annotation pyramid.dev/injected-by and container pyramid-pusher"
     );
-    let expected = Injection { outcome: Outcome::Present, warnings: vec![warning] };
+    let expected = Injection { outcome: InjectionOutcome::Present, warnings: vec![warning] };
     assert_eq!(inject_shop(&after), Ok(expected));
 }
 
@@ -248,7 +250,9 @@ fn arbitrary_json() -> impl Strategy<Value = Value> {
 }
 
 /// Generates a member that may be absent, null or empty.
-fn maybe(list: impl Strategy<Value = Value> + 'static) -> impl Strategy<Value = Option<Value>> {
+fn optional_list(
+    list: impl Strategy<Value = Value> + 'static,
+) -> impl Strategy<Value = Option<Value>> {
     prop_oneof![
         2 => Just(None),
         1 => Just(Some(Value::Null)),
@@ -267,7 +271,7 @@ fn container() -> impl Strategy<Value = Value> {
     let env = vec(variables.prop_map(|name| json!({ "name": name, "value": "x" })), 0..3);
     let native = prop_oneof![Just(None), Just(Some(json!("Always"))), Just(Some(json!("Never")))];
     let name = prop_oneof!["[a-z]{1,5}".prop_map(|name| Some(json!(name))), Just(None)];
-    (name, native, maybe(env.prop_map(Value::from)), arbitrary_json()).prop_map(
+    (name, native, optional_list(env.prop_map(Value::from)), arbitrary_json()).prop_map(
         |(name, native, env, other)| {
             let fixed = [("name", name), ("restartPolicy", native), ("env", env)];
             object(fixed.into_iter().chain([("other", Some(other))]).collect())
@@ -294,7 +298,12 @@ fn annotated_pod() -> impl Strategy<Value = Value> {
         Just(json!({ "pyramid.dev/append": "*", "pyramid.dev/app-port": "80" })),
         Just(json!({ "pyramid.dev/append": "a", "pyramid.dev/injected-by": "x", "other": "y" })),
     ];
-    let lists = (maybe(containers()), containers(), maybe(named("name")), maybe(named("name")));
+    let lists = (
+        optional_list(containers()),
+        containers(),
+        optional_list(named("name")),
+        optional_list(named("name")),
+    );
     (labels, annotations, lists, arbitrary_json()).prop_map(
         |(labels, annotations, lists, other)| {
             let (init, containers, volumes, secrets) = lists;
@@ -332,7 +341,7 @@ fn contains_all(after: &Value, before: &Value) -> bool {
 /// Checks the invariants for one Pod, and returns whether it was injected.
 fn check(pod: &Value) -> Result<bool, TestCaseError> {
     let Ok(injection) = inject_shop(pod) else { return Ok(false) };
-    let Outcome::Injected(patch) = injection.outcome else { return Ok(false) };
+    let InjectionOutcome::Injected(patch) = injection.outcome else { return Ok(false) };
     for operation in &patch.0 {
         let only_adds = matches!(operation, PatchOperation::Add(_) | PatchOperation::Test(_));
         prop_assert!(only_adds, "{operation}");
@@ -342,7 +351,7 @@ fn check(pod: &Value) -> Result<bool, TestCaseError> {
     prop_assert!(contains_all(&after, pod), "{after}");
     prop_assert_ne!(&after, pod);
     let again = inject_shop(&after).map(|injection| injection.outcome);
-    prop_assert_eq!(again, Ok(Outcome::Present));
+    prop_assert_eq!(again, Ok(InjectionOutcome::Present));
     Ok(true)
 }
 
@@ -407,13 +416,13 @@ fn outcome(pod: &Value) -> (Value, Value) {
     let injection = inject_shop(pod).unwrap();
     let mut after = pod.clone();
     let outcome = match injection.outcome {
-        Outcome::Injected(patch) => {
+        InjectionOutcome::Injected(patch) => {
             json_patch::patch(&mut after, &patch).unwrap();
             "injected"
         }
-        Outcome::Present => "present",
-        Outcome::OptedOut => "opted out",
-        Outcome::NotRequested => "not requested",
+        InjectionOutcome::Present => "present",
+        InjectionOutcome::OptedOut => "opted out",
+        InjectionOutcome::NotRequested => "not requested",
     };
     let warnings = injection.warnings;
     (json!({ "outcome": outcome, "warnings": warnings, "pod": after }), after)
@@ -462,7 +471,7 @@ fn refused(pod: &Value) -> String {
 }
 
 fn is_injected(pod: &Value) -> bool {
-    matches!(inject_shop(pod).unwrap().outcome, Outcome::Injected(_))
+    matches!(inject_shop(pod).unwrap().outcome, InjectionOutcome::Injected(_))
 }
 
 #[test]
@@ -558,7 +567,7 @@ fn mount_of_a_pusher_volume_is_refused() {
     }
     // The check also applies to a Pod that already has a pusher.
     let mut present = injected(&with("containers", "pyramid-data"));
-    assert_eq!(inject_shop(&present).unwrap().outcome, Outcome::Present);
+    assert_eq!(inject_shop(&present).unwrap().outcome, InjectionOutcome::Present);
     present["spec"]["containers"][0]["volumeMounts"][0]["name"] = json!("pyramid-identity");
     assert!(refused(&present).contains("\"pyramid-identity\""));
 }

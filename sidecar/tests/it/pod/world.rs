@@ -14,13 +14,13 @@ use std::time::Duration;
 use pyramid_protocol::bootstrap::{
     BOOTSTRAP_KEY, Bootstrap, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress,
 };
-use pyramid_protocol::net::{self, Accept, Accepted, Age, Peer, TcpAccept};
+use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, TcpAccept};
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Clock, SpiffeId, SystemClock};
 use pyramid_sidecar::health::Readiness;
-use pyramid_sidecar::{Ready, pod};
-use pyramid_tls::authority::{Request as CertificateRequest, Usage};
+use pyramid_sidecar::{ListenAddresses, pod};
+use pyramid_tls::authority::{LeafUsage, Request as CertificateRequest};
 use pyramid_tls::{Authority, Tls, write_directory};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -65,16 +65,16 @@ pub(crate) fn projector() -> SpiffeId {
     SpiffeId::service_account(TRUST_DOMAIN, "shop", "projector").unwrap()
 }
 
-fn wanted(identity: SpiffeId, usage: Usage, life: Duration) -> CertificateRequest {
+fn wanted(identity: SpiffeId, usage: LeafUsage, life: Duration) -> CertificateRequest {
     let dns_names = match usage {
-        Usage::ServerAndClient => vec!["localhost".to_owned()],
-        Usage::Client => vec![],
+        LeafUsage::ServerAndClient => vec!["localhost".to_owned()],
+        LeafUsage::Client => vec![],
     };
     CertificateRequest { identity, usage, dns_names, ip_addresses: vec![], life }
 }
 
 /// The namespace `shop`.
-pub(crate) struct World {
+pub(crate) struct TestEnv {
     pub(crate) directory: TempDir,
     pub(crate) clock: Arc<TestClock>,
     pub(crate) authority: Arc<Authority>,
@@ -82,7 +82,7 @@ pub(crate) struct World {
     versions: AtomicU64,
 }
 
-impl World {
+impl TestEnv {
     pub(crate) fn new() -> Self {
         let directory = TempDir::new().unwrap();
         for name in ["bootstrap", "identity"] {
@@ -106,14 +106,15 @@ impl World {
     /// configuration.
     pub(crate) async fn writer(&mut self, name: &str, streams: &[&str]) -> FakeWriter {
         let identity = SpiffeId::writer(TRUST_DOMAIN, "system", name).unwrap();
-        let wanted = wanted(identity, Usage::ServerAndClient, 10 * DAY);
+        let wanted = wanted(identity, LeafUsage::ServerAndClient, 10 * DAY);
         let issued = self.authority.issue(&wanted, &*self.clock).unwrap();
         let directory = self.path(&format!("writer-{name}"));
         write_directory(&directory, &issued, self.authority.bundle_pem()).unwrap();
         let tls = Tls::open_writer(&directory, self.clock.clone()).unwrap();
         let tcp = TcpAccept::bind(FREE).await.unwrap();
         let address = tcp.local_address().unwrap();
-        let writer = FakeWriter::start_on(tls.accept(tcp), address, streams, Age::default());
+        let writer =
+            FakeWriter::start_on(tls.accept(tcp), address, streams, ConnectionAge::default());
         let reached = WriterAddress {
             replicas: vec![format!("localhost:{}", address.port())],
             object_store_ca: None,
@@ -188,7 +189,7 @@ impl World {
         let (sender, ready) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(pod::run(config, environment, sender, stop.clone()));
-        let Ready { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
+        let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
         Pusher { local: local.unwrap(), ops: ops.unwrap(), stop, task }
     }
 
@@ -221,11 +222,11 @@ impl World {
 /// A fake issuer with real TLS, a real CA and one valid token.
 pub(crate) struct FakeIssuer {
     pub(crate) address: SocketAddr,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<IssuerState>>,
     server: JoinSet<()>,
 }
 
-pub(crate) struct State {
+pub(crate) struct IssuerState {
     /// The CA that signs certificates.
     pub(crate) authority: Arc<Authority>,
     /// The lifetime of issued certificates.
@@ -236,7 +237,7 @@ pub(crate) struct State {
 }
 
 #[derive(Clone)]
-struct Service(Arc<Mutex<State>>);
+struct Service(Arc<Mutex<IssuerState>>);
 
 /// A TLS listener that does not require client certificates.
 struct OpenAccept {
@@ -246,23 +247,23 @@ struct OpenAccept {
 
 #[tonic::async_trait]
 impl Accept for OpenAccept {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let stream = self.tls.accept(self.tcp.accept().await?).await?;
-        Ok(Accepted::new(Box::new(stream), Peer::default()))
+        Ok(AcceptedConnection::new(Box::new(stream), Peer::default()))
     }
 }
 
 impl FakeIssuer {
     /// Starts an issuer with the operator's identity and puts its address into the configuration.
-    pub(crate) async fn start(world: &mut World) -> Self {
+    pub(crate) async fn start(world: &mut TestEnv) -> Self {
         let issuer = Self::start_as(world, SpiffeId::operator(TRUST_DOMAIN).unwrap(), FREE).await;
         world.bootstrap.issuer = format!("localhost:{}", issuer.address.port());
         issuer
     }
 
     /// Starts an issuer with the given identity.
-    pub(crate) async fn start_as(world: &World, identity: SpiffeId, address: SocketAddr) -> Self {
-        let wanted = wanted(identity, Usage::ServerAndClient, 10 * DAY);
+    pub(crate) async fn start_as(world: &TestEnv, identity: SpiffeId, address: SocketAddr) -> Self {
+        let wanted = wanted(identity, LeafUsage::ServerAndClient, 10 * DAY);
         let issued = world.authority.issue(&wanted, &*world.clock).unwrap();
         let chain = vec![CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
@@ -276,7 +277,7 @@ impl FakeIssuer {
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let tcp = TcpAccept::bind(address).await.unwrap();
         let address = tcp.local_address().unwrap();
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(IssuerState {
             authority: Arc::clone(&world.authority),
             life: DAY,
             requests_with: BTreeMap::new(),
@@ -292,7 +293,7 @@ impl FakeIssuer {
         Self { address, state, server }
     }
 
-    pub(crate) fn change(&self, change: impl FnOnce(&mut State)) {
+    pub(crate) fn change(&self, change: impl FnOnce(&mut IssuerState)) {
         change(&mut self.state.lock().unwrap());
     }
 
@@ -321,7 +322,7 @@ impl Issuer for Service {
         if token != TOKEN {
             return Err(Status::unauthenticated("the token is not for this issuer"));
         }
-        let wanted = wanted(projector(), Usage::Client, state.life);
+        let wanted = wanted(projector(), LeafUsage::Client, state.life);
         let issued = state
             .authority
             .issue_csr(&csr_pem, &wanted, &*state.clock)

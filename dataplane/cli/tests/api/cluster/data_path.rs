@@ -13,11 +13,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, ServiceAccount
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource};
-use pyramid_protocol::net::{self, Accept, Accepted, TcpAccept};
+use pyramid_protocol::net::{self, Accept, AcceptedConnection, TcpAccept};
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse};
 use pyramid_protocol::{SpiffeId, SystemClock};
-use pyramid_tls::authority::{Authority, Request, Usage};
+use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{Protocols, Tls, write_directory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -96,7 +96,7 @@ fn reissue_for_host(authority: &Authority, directory: &Path, host: &str) {
 fn issue(authority: &Authority, directory: &Path, identity: SpiffeId, host: &str) {
     let request = Request {
         identity,
-        usage: Usage::ServerAndClient,
+        usage: LeafUsage::ServerAndClient,
         dns_names: vec![host.to_owned()],
         ip_addresses: vec![Ipv4Addr::LOCALHOST.into()],
         life: DAY,
@@ -171,7 +171,7 @@ impl Issuer for FakeIssuer {
         let trust_domain = self.authority.trust_domain();
         let certificate = Request {
             identity: SpiffeId::service_account(trust_domain, namespace, account).unwrap(),
-            usage: Usage::Client,
+            usage: LeafUsage::Client,
             dns_names: Vec::new(),
             ip_addresses: Vec::new(),
             life: DAY / 24,
@@ -220,7 +220,7 @@ impl Kubelet {
 
 /// Implements the `v4.channel.k8s.io` protocol: every message starts with its channel number, and
 /// the first message on each channel contains the port.
-async fn forward(io: Accepted, ports: HashMap<u16, SocketAddr>) {
+async fn forward(io: AcceptedConnection, ports: HashMap<u16, SocketAddr>) {
     let mut port = 0_u16;
     #[expect(clippy::result_large_err, reason = "tungstenite defines this signature")]
     let handshake = |request: &handshake::Request,

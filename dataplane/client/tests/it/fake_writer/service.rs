@@ -16,16 +16,16 @@ use pyramid_protocol::{Offset, Records};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{FakeProducer, FakeStream, Shared, State, TIME_MS, refusal};
+use super::{FakeProducer, FakeStream, FakeWriterState, SharedState, TIME_MS, refusal};
 
-pub(crate) struct Service(pub(crate) Arc<Shared>);
+pub(crate) struct Service(pub(crate) Arc<SharedState>);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The number of live batches per message. It is small so that tests see several messages.
 const BATCHES_PER_MESSAGE: usize = 3;
 
-fn ensure_leader(state: &State) -> Result<(), Refusal> {
+fn ensure_leader(state: &FakeWriterState) -> Result<(), Refusal> {
     match &state.leader {
         None => Ok(()),
         Some(address) => {
@@ -84,7 +84,7 @@ impl Writer for Service {
         request: Request<pb::ReadRequest>,
     ) -> Result<Response<Self::ReadStream>, Status> {
         self.0.lock().reads += 1;
-        let read = Read {
+        let read = ReadCall {
             changed: self.0.changed.subscribe(),
             shared: Arc::clone(&self.0),
             request: request.into_inner(),
@@ -145,7 +145,7 @@ impl Writer for Service {
             state.attached += 1;
             state.hellos.insert(hello.subscription.clone(), hello.clone());
         });
-        let attached = Attached {
+        let attached = AttachCall {
             shared: Arc::clone(&self.0),
             subscription: hello.subscription,
             requests,
@@ -223,7 +223,7 @@ impl Writer for Service {
 struct Session {
     /// The one-based number of this `Append` call.
     number: usize,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     broken: HashSet<String>,
 }
 
@@ -276,7 +276,7 @@ impl Session {
     }
 }
 
-fn write(state: &mut State, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
+fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
     ensure_leader(state)?;
     if let Some(refusal) = state.refuse_appends.pop_front() {
         return Err(refusal);
@@ -322,8 +322,8 @@ fn write(state: &mut State, request: pb::AppendRequest) -> Result<pb::Appended, 
     Ok(appended(first, false))
 }
 
-struct Read {
-    shared: Arc<Shared>,
+struct ReadCall {
+    shared: Arc<SharedState>,
     changed: watch::Receiver<u64>,
     request: pb::ReadRequest,
     cursor: Option<(u64, u64)>,
@@ -335,33 +335,33 @@ struct Read {
     ended: bool,
 }
 
-enum Next {
+enum ReadStep {
     Item(Item),
     End(Item),
     Wait,
     Ended,
 }
 
-impl Read {
+impl ReadCall {
     async fn next(&mut self) -> Option<Item> {
         if self.ended {
             return None;
         }
         loop {
             self.changed.mark_unchanged();
-            match self.inspect().unwrap_or_else(|refusal| Next::End(Item::Refused(refusal))) {
-                Next::Item(item) => return Some(item),
-                Next::End(item) => {
+            match self.inspect().unwrap_or_else(|refusal| ReadStep::End(Item::Refused(refusal))) {
+                ReadStep::Item(item) => return Some(item),
+                ReadStep::End(item) => {
                     self.ended = true;
                     return Some(item);
                 }
-                Next::Ended => return None,
-                Next::Wait => self.changed.changed().await.ok()?,
+                ReadStep::Ended => return None,
+                ReadStep::Wait => self.changed.changed().await.ok()?,
             }
         }
     }
 
-    fn inspect(&mut self) -> Result<Next, Refusal> {
+    fn inspect(&mut self) -> Result<ReadStep, Refusal> {
         let mut state = self.shared.lock();
         ensure_leader(&state)?;
         if let Some(refusal) = state.refuse_reads.pop_front() {
@@ -373,7 +373,7 @@ impl Read {
             self.cursor = Some((stream.id, cursor));
             let position =
                 pb::Position { stream_id: stream.id, epoch: stream.epoch, offset: cursor };
-            return Ok(Next::Item(Item::Start(pb::ReadStart {
+            return Ok(ReadStep::Item(Item::Start(pb::ReadStart {
                 position: Some(position),
                 first_offset: stream.first,
                 next_offset: stream.next(),
@@ -388,11 +388,11 @@ impl Read {
             return Err(refusal(Reason::Trimmed).with_detail(Detail::FirstOffset(stream.first)));
         }
         if self.request.max_records > 0 && self.records >= self.request.max_records {
-            return Ok(Next::Ended);
+            return Ok(ReadStep::Ended);
         }
         if self.request.want_locations && cursor < stream.shipped() {
             if self.live || self.locations == LOCATIONS_PER_READ_MAX {
-                return Ok(Next::End(Item::Moved(pb::Moved { offset: cursor })));
+                return Ok(ReadStep::End(Item::Moved(pb::Moved { offset: cursor })));
             }
             let chunk = stream.chunks.iter().find(|chunk| cursor < chunk.next_offset).unwrap();
             let chunk = chunk.clone();
@@ -400,7 +400,7 @@ impl Read {
             state.locations += 1;
             self.records += chunk.next_offset - cursor;
             self.cursor = Some((id, chunk.next_offset));
-            return Ok(Next::Item(Item::Chunk(chunk)));
+            return Ok(ReadStep::Item(Item::Chunk(chunk)));
         }
         if cursor < stream.next() {
             let batches = stream
@@ -415,14 +415,18 @@ impl Read {
             self.records += next - cursor;
             self.cursor = Some((id, next));
             let batches = batches.iter().map(pyramid_protocol::Batch::encode).collect();
-            return Ok(Next::Item(Item::Batches(pb::ReadBatches { batches })));
+            return Ok(ReadStep::Item(Item::Batches(pb::ReadBatches { batches })));
         }
         if self.last_sent != Some(cursor) {
             self.last_sent = Some(cursor);
             let item = Item::CaughtUp(pb::CaughtUp { next_offset: cursor });
-            return Ok(if self.request.follow { Next::Item(item) } else { Next::End(item) });
+            return Ok(if self.request.follow {
+                ReadStep::Item(item)
+            } else {
+                ReadStep::End(item)
+            });
         }
-        Ok(Next::Wait)
+        Ok(ReadStep::Wait)
     }
 }
 
@@ -454,21 +458,21 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
     Ok(cursor)
 }
 
-struct Attached {
-    shared: Arc<Shared>,
+struct AttachCall {
+    shared: Arc<SharedState>,
     subscription: String,
     requests: Streaming<pb::AttachRequest>,
     changed: watch::Receiver<u64>,
     last_sent: Option<pb::Assignment>,
 }
 
-impl Drop for Attached {
+impl Drop for AttachCall {
     fn drop(&mut self) {
         self.shared.change(|state| state.attached -= 1);
     }
 }
 
-impl Attached {
+impl AttachCall {
     async fn next(&mut self) -> Option<pb::attach_response::Message> {
         loop {
             tokio::select! {

@@ -23,7 +23,7 @@ use aws_smithy_http_client::{
     tls::{Provider, TlsContext, TrustStore, rustls_provider::CryptoMode},
 };
 
-use super::credentials::{FileCredentials, Source};
+use super::credentials::{CredentialSource, FileCredentials};
 use crate::{
     object_store::settings::{Endpoint, OpenError, S3Settings},
     transport::{TrustError, client_config, read_ca_file},
@@ -44,7 +44,7 @@ pub(super) struct ConfiguredClient {
     pub(super) client: Client,
     /// The endpoint or AWS region, for error messages.
     pub(super) server: String,
-    pub(super) credentials: Source,
+    pub(super) credentials: CredentialSource,
 }
 
 pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, OpenError> {
@@ -89,7 +89,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, Open
             let config = config
                 .identity_cache(IdentityCache::no_cache())
                 .credentials_provider(SharedCredentialsProvider::new(provider));
-            (config, Source::Directory(directory.display().to_string()))
+            (config, CredentialSource::Directory(directory.display().to_string()))
         }
         None => {
             let chain = DefaultCredentialsChain::builder()
@@ -98,7 +98,10 @@ pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, Open
                 .region(region)
                 .build()
                 .await;
-            (config.credentials_provider(SharedCredentialsProvider::new(chain)), Source::Ambient)
+            (
+                config.credentials_provider(SharedCredentialsProvider::new(chain)),
+                CredentialSource::Ambient,
+            )
         }
     };
     Ok(ConfiguredClient { client: Client::from_conf(config.build()), server, credentials })
@@ -166,7 +169,7 @@ mod tests {
     use crate::{
         object_store::{
             S3Options,
-            s3::failure::{Failure, from_sdk_error},
+            s3::failure::{S3Failure, from_sdk_error},
         },
         test_server::{Reply, Server},
     };
@@ -193,7 +196,7 @@ mod tests {
         let list = Box::pin(client.list_objects_v2().bucket("chunks").send());
         let error = list.await.unwrap_err();
         let cause = Some("the instance metadata service returned 403".to_owned());
-        assert_eq!(from_sdk_error(&error), Failure::Credentials { is_permanent: true, cause });
+        assert_eq!(from_sdk_error(&error), S3Failure::Credentials { is_permanent: true, cause });
     }
 
     #[tokio::test]

@@ -25,7 +25,7 @@ const FILE_LEN_MAX: u64 = 64 << 10;
 
 /// The origin of the credentials, for error messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum CredentialSource {
     /// The credentials are files in this directory.
     Directory(String),
     /// The credentials come from the SDK's default provider chain.

@@ -10,10 +10,10 @@ use aws_sdk_s3::{
     primitives::{DateTime, DateTimeFormat},
 };
 
-use super::credentials::{FileError, Source};
+use super::credentials::{CredentialSource, FileError};
 use crate::{
     object_store::api::Error,
-    transport::{Cause, cause, sanitize},
+    transport::{FailureCause, cause, sanitize},
 };
 
 /// The flag that error messages suggest for the object store's CA.
@@ -28,11 +28,11 @@ const REPORTED_SKEW_MIN: Duration = Duration::from_secs(60);
 
 /// The reason why an S3 call failed, independent of the SDK's types.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum S3Failure {
     /// The server returned an error response.
     Response(ErrorResponse),
     /// No response was received.
-    Transport(Cause),
+    Transport(FailureCause),
     /// A credentials file is missing or invalid.
     CredentialFiles(String),
     /// The default provider chain returned no credentials.
@@ -67,7 +67,7 @@ pub(super) struct ErrorResponse {
 
 /// The call that failed, and the configuration that its error message refers to.
 #[derive(Debug)]
-pub(super) struct Context<'a> {
+pub(super) struct FailureContext<'a> {
     pub(super) action: &'static str,
     /// The key or prefix.
     pub(super) key: &'a str,
@@ -76,36 +76,36 @@ pub(super) struct Context<'a> {
     pub(super) server: &'a str,
     /// Whether a custom endpoint is configured instead of AWS.
     pub(super) has_endpoint: bool,
-    pub(super) credentials: &'a Source,
+    pub(super) credentials: &'a CredentialSource,
     /// The local time in milliseconds since the Unix epoch.
     pub(super) now_ms: u64,
 }
 
 /// Converts a failure into an error with advice. The error never includes a signature that the
 /// server echoed.
-pub(super) fn classify(failure: &Failure, context: &Context<'_>) -> Error {
-    let Context { action, key, bucket, server, .. } = *context;
+pub(super) fn classify(failure: &S3Failure, context: &FailureContext<'_>) -> Error {
+    let FailureContext { action, key, bucket, server, .. } = *context;
     let (is_permanent, reason) = match failure {
-        Failure::Response(response) => {
+        S3Failure::Response(response) => {
             return classify_code(response, context)
                 .unwrap_or_else(|| classify_status(response, context));
         }
-        Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, CA_SETTING)),
-        Failure::CredentialFiles(reason) => {
+        S3Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, CA_SETTING)),
+        S3Failure::CredentialFiles(reason) => {
             (true, format!("cannot read the credentials: {reason}; check --s3-credentials"))
         }
-        Failure::Credentials { is_permanent, cause } => {
+        S3Failure::Credentials { is_permanent, cause } => {
             let cause = cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
             let advice = "set --s3-credentials, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
                           or assign a role to this machine or pod";
             (*is_permanent, format!("no credentials were found{cause}; {advice}"))
         }
-        Failure::Unusable(what) => (false, format!("{server} sent {what}; is it an S3 server?")),
-        Failure::Unordered => {
+        S3Failure::Unusable(what) => (false, format!("{server} sent {what}; is it an S3 server?")),
+        S3Failure::Unordered => {
             let advice = "so objects could be missed; use a server that does";
             (true, format!("{server} does not list the keys of {bucket} in order, {advice}"))
         }
-        Failure::LifeTooLong => {
+        S3Failure::LifeTooLong => {
             (true, "presigned URLs last at most 7 days; reduce the URL lifetime".to_owned())
         }
     };
@@ -114,7 +114,7 @@ pub(super) fn classify(failure: &Failure, context: &Context<'_>) -> Error {
 }
 
 /// Classifies a response by its HTTP status, if its error code is missing or unknown.
-fn classify_status(response: &ErrorResponse, context: &Context<'_>) -> Error {
+fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Error {
     let server = context.server;
     let summary = format!("{server} returned {}", describe(response));
     let reason = match response.status {
@@ -125,7 +125,7 @@ fn classify_status(response: &ErrorResponse, context: &Context<'_>) -> Error {
         400 if mentions_https(response)
             || (response.code.is_none() && server.starts_with("http://")) =>
         {
-            Cause::NotHttp.text(server, CA_SETTING)
+            FailureCause::NotHttp.text(server, CA_SETTING)
         }
         401 | 403 => format!("{summary}; check {}", credentials(context)),
         // A bare 404 does not mean `NotFound`, because any web server could have sent it.
@@ -138,8 +138,8 @@ fn classify_status(response: &ErrorResponse, context: &Context<'_>) -> Error {
 
 /// Classifies the error codes that S3 servers agree on. The status is ignored because it varies
 /// between servers.
-fn classify_code(response: &ErrorResponse, context: &Context<'_>) -> Option<Error> {
-    let Context { action, key, bucket, server, .. } = *context;
+fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<Error> {
+    let FailureContext { action, key, bucket, server, .. } = *context;
     let credentials = credentials(context);
     let transient = |reason| Some(retry(context, response, reason));
     let reason = match response.code.as_deref()? {
@@ -206,8 +206,8 @@ fn classify_code(response: &ErrorResponse, context: &Context<'_>) -> Option<Erro
     Some(Error::refused(action, key, reason))
 }
 
-fn wrong_region(response: &ErrorResponse, context: &Context<'_>) -> String {
-    let Context { bucket, server, has_endpoint, .. } = context;
+fn wrong_region(response: &ErrorResponse, context: &FailureContext<'_>) -> String {
+    let FailureContext { bucket, server, has_endpoint, .. } = context;
     let reported =
         response.region.as_deref().or_else(|| expected_region(response.message.as_deref()?));
     let reported = reported.filter(|region| {
@@ -232,7 +232,7 @@ fn expected_region(message: &str) -> Option<&str> {
 }
 
 /// Describes the clock skew, if the server reported its time and the skew is significant.
-fn skew(response: &ErrorResponse, context: &Context<'_>) -> Option<String> {
+fn skew(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<String> {
     let server_ms = response.server_ms?;
     let apart = Duration::from_millis(server_ms.abs_diff(context.now_ms));
     if apart < REPORTED_SKEW_MIN {
@@ -250,10 +250,10 @@ fn skew(response: &ErrorResponse, context: &Context<'_>) -> Option<String> {
     Some(format!("the local clock is {apart} {direction} the clock of {}", context.server))
 }
 
-fn credentials(context: &Context<'_>) -> String {
+fn credentials(context: &FailureContext<'_>) -> String {
     match context.credentials {
-        Source::Directory(directory) => format!("the credentials in {directory}"),
-        Source::Ambient => "the credentials from the environment".to_owned(),
+        CredentialSource::Directory(directory) => format!("the credentials in {directory}"),
+        CredentialSource::Ambient => "the credentials from the environment".to_owned(),
     }
 }
 
@@ -299,8 +299,8 @@ fn describe(response: &ErrorResponse) -> String {
     text
 }
 
-fn retry(context: &Context<'_>, response: &ErrorResponse, reason: String) -> Error {
-    let Context { action, key, .. } = context;
+fn retry(context: &FailureContext<'_>, response: &ErrorResponse, reason: String) -> Error {
+    let FailureContext { action, key, .. } = context;
     let wait = response.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
     Error::Unavailable { action, key: (*key).to_owned(), reason, wait }
 }
@@ -308,7 +308,7 @@ fn retry(context: &Context<'_>, response: &ErrorResponse, reason: String) -> Err
 /// The maximum number of bytes of an error response that are inspected.
 const BODY_LEN_MAX: usize = 64 << 10;
 
-pub(super) fn from_sdk_error<E>(error: &SdkError<E, HttpResponse>) -> Failure
+pub(super) fn from_sdk_error<E>(error: &SdkError<E, HttpResponse>) -> S3Failure
 where
     E: ProvideErrorMetadata + StdError + Send + Sync + 'static,
 {
@@ -319,31 +319,31 @@ where
         SdkError::ServiceError(context) => {
             let (code, message) = (context.err().code(), context.err().message());
             if code.is_none() && context.raw().status().is_success() {
-                return Failure::Unusable("a response that cannot be parsed");
+                return S3Failure::Unusable("a response that cannot be parsed");
             }
-            Failure::Response(parse_error_response(context.raw(), code, message))
+            S3Failure::Response(parse_error_response(context.raw(), code, message))
         }
         SdkError::ResponseError(context) => {
             let response = parse_error_response(context.raw(), None, None);
             if response.status < 300 {
-                Failure::Transport(as_transient(cause(error)))
+                S3Failure::Transport(as_transient(cause(error)))
             } else {
-                Failure::Response(response)
+                S3Failure::Response(response)
             }
         }
-        SdkError::TimeoutError(_) => Failure::Transport(Cause::Timeout),
+        SdkError::TimeoutError(_) => S3Failure::Transport(FailureCause::Timeout),
         SdkError::DispatchFailure(dispatch) if dispatch.is_timeout() => {
-            Failure::Transport(Cause::Timeout)
+            S3Failure::Transport(FailureCause::Timeout)
         }
         SdkError::DispatchFailure(_) | SdkError::ConstructionFailure(_) | _ => {
-            Failure::Transport(cause(error))
+            S3Failure::Transport(cause(error))
         }
     }
 }
 
 /// A response that started successfully and then broke off does not indicate a configuration error.
-fn as_transient(cause: Cause) -> Cause {
-    if cause.is_permanent() { Cause::Closed } else { cause }
+fn as_transient(cause: FailureCause) -> FailureCause {
+    if cause.is_permanent() { FailureCause::Closed } else { cause }
 }
 
 fn parse_error_response(
@@ -385,10 +385,10 @@ fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     Some(text.trim())
 }
 
-fn credentials_failure(error: &(dyn StdError + 'static)) -> Option<Failure> {
+fn credentials_failure(error: &(dyn StdError + 'static)) -> Option<S3Failure> {
     successors(Some(error), |&error| error.source()).find_map(|error| {
         if let Some(error) = error.downcast_ref::<FileError>() {
-            return Some(Failure::CredentialFiles(error.to_string()));
+            return Some(S3Failure::CredentialFiles(error.to_string()));
         }
         let error = error.downcast_ref::<CredentialsError>()?;
         let wraps_file_error = error.source().is_some_and(|source| source.is::<FileError>());
@@ -397,20 +397,20 @@ fn credentials_failure(error: &(dyn StdError + 'static)) -> Option<Failure> {
 }
 
 /// Classifies a failure of the SDK's default credentials chain.
-fn provider_failure(error: &CredentialsError) -> Failure {
+fn provider_failure(error: &CredentialsError) -> S3Failure {
     if matches!(error, CredentialsError::CredentialsNotLoaded(_)) {
-        return Failure::Credentials { is_permanent: true, cause: None };
+        return S3Failure::Credentials { is_permanent: true, cause: None };
     }
     if let Some(status) = metadata_status(error) {
         // A 4xx status means another cloud provider, or a metadata service that denies access.
         let is_permanent = (400..500).contains(&status) && status != 429;
         let cause = format!("the instance metadata service returned {status}");
-        return Failure::Credentials { is_permanent, cause: Some(cause) };
+        return S3Failure::Credentials { is_permanent, cause: Some(cause) };
     }
     // Omit the source errors, which could quote the response that held the credentials.
     let cause = Some(sanitize(&error.to_string()));
     let is_permanent = matches!(error, CredentialsError::InvalidConfiguration(_));
-    Failure::Credentials { is_permanent, cause }
+    S3Failure::Credentials { is_permanent, cause }
 }
 
 /// Returns the HTTP status with which the instance metadata service rejected the request.
@@ -433,8 +433,8 @@ mod tests {
 
     const SERVER: &str = "https://s3";
 
-    fn context<'a>(action: &'static str, credentials: &'a Source) -> Context<'a> {
-        Context {
+    fn context<'a>(action: &'static str, credentials: &'a CredentialSource) -> FailureContext<'a> {
+        FailureContext {
             action,
             key: "dev/a",
             bucket: "chunks",
@@ -445,14 +445,14 @@ mod tests {
         }
     }
 
-    fn response(status: u16, code: &str) -> Failure {
+    fn response(status: u16, code: &str) -> S3Failure {
         let code = (!code.is_empty()).then(|| code.to_owned());
-        Failure::Response(ErrorResponse { status, code, ..ErrorResponse::default() })
+        S3Failure::Response(ErrorResponse { status, code, ..ErrorResponse::default() })
     }
 
     /// Classifies a failure of a put.
-    fn classify_put(failure: &Failure) -> Error {
-        let source = Source::Directory("/keys".to_owned());
+    fn classify_put(failure: &S3Failure) -> Error {
+        let source = CredentialSource::Directory("/keys".to_owned());
         classify(failure, &context("put", &source))
     }
 
@@ -570,28 +570,40 @@ mod tests {
 
     #[test]
     fn other_failures_are_classified_with_advice() {
-        use Failure::{CredentialFiles, Credentials, Transport};
+        use S3Failure::{CredentialFiles, Credentials, Transport};
 
         let detail = || "detail".to_owned();
         for (failure, is_permanent, advice) in [
-            (Transport(Cause::UntrustedIssuer), true, "set the correct CA with --s3-ca"),
-            (Transport(Cause::HostnameMismatch), true, "use a name that the certificate lists"),
-            (Transport(Cause::OutsideValidity), true, "renew it or correct the local clock"),
-            (Transport(Cause::NotTls), true, "use http:// or another port"),
-            (Transport(Cause::NotHttp), true, "use https:// if it has TLS"),
-            (Transport(Cause::Tls(detail())), true, "handshake with https://s3 failed: detail"),
-            (Transport(Cause::DnsFailure), false, "resolve https://s3; check the host name"),
-            (Transport(Cause::ConnectRefused), false, "check the address and that the server"),
-            (Transport(Cause::Unreachable), false, "no route to https://s3"),
-            (Transport(Cause::Timeout), false, "https://s3 did not respond in time"),
-            (Transport(Cause::Closed), false, "https://s3 closed the connection"),
-            (Transport(Cause::Other(detail())), false, "https://s3: detail"),
+            (Transport(FailureCause::UntrustedIssuer), true, "set the correct CA with --s3-ca"),
+            (
+                Transport(FailureCause::HostnameMismatch),
+                true,
+                "use a name that the certificate lists",
+            ),
+            (Transport(FailureCause::OutsideValidity), true, "renew it or correct the local clock"),
+            (Transport(FailureCause::NotTls), true, "use http:// or another port"),
+            (Transport(FailureCause::NotHttp), true, "use https:// if it has TLS"),
+            (
+                Transport(FailureCause::Tls(detail())),
+                true,
+                "handshake with https://s3 failed: detail",
+            ),
+            (Transport(FailureCause::DnsFailure), false, "resolve https://s3; check the host name"),
+            (
+                Transport(FailureCause::ConnectRefused),
+                false,
+                "check the address and that the server",
+            ),
+            (Transport(FailureCause::Unreachable), false, "no route to https://s3"),
+            (Transport(FailureCause::Timeout), false, "https://s3 did not respond in time"),
+            (Transport(FailureCause::Closed), false, "https://s3 closed the connection"),
+            (Transport(FailureCause::Other(detail())), false, "https://s3: detail"),
             (CredentialFiles(detail()), true, "detail; check --s3-credentials"),
             (Credentials { is_permanent: true, cause: None }, true, "found; set --s3-credentials"),
             (Credentials { is_permanent: false, cause: Some(detail()) }, false, "(detail); set"),
-            (Failure::Unusable("detail"), false, "https://s3 sent detail; is it an S3 server?"),
-            (Failure::Unordered, true, "does not list the keys of chunks in order"),
-            (Failure::LifeTooLong, true, "at most 7 days; reduce the URL lifetime"),
+            (S3Failure::Unusable("detail"), false, "https://s3 sent detail; is it an S3 server?"),
+            (S3Failure::Unordered, true, "does not list the keys of chunks in order"),
+            (S3Failure::LifeTooLong, true, "at most 7 days; reduce the URL lifetime"),
         ] {
             let error = classify_put(&failure);
             assert_eq!(matches!(error, Error::Refused { .. }), is_permanent, "{error:?}");
@@ -603,8 +615,10 @@ mod tests {
     #[test]
     fn missing_bucket_is_reported_for_every_call() {
         for action in ["put", "get", "list", "delete", "locate"] {
-            let error =
-                classify(&response(404, "NoSuchBucket"), &context(action, &Source::Ambient));
+            let error = classify(
+                &response(404, "NoSuchBucket"),
+                &context(action, &CredentialSource::Ambient),
+            );
             let expected = format!(
                 "{action} dev/a was refused: the bucket chunks does not exist at {SERVER}; \
                  create it or change --object-store"
@@ -621,8 +635,10 @@ mod tests {
             ("list", "s3:ListBucket"),
             ("delete", "s3:DeleteObject"),
         ] {
-            let error =
-                classify(&response(403, "AccessDenied"), &context(action, &Source::Ambient));
+            let error = classify(
+                &response(403, "AccessDenied"),
+                &context(action, &CredentialSource::Ambient),
+            );
             let expected = format!(
                 "{action} dev/a was refused: the credentials from the environment are not \
                  allowed to {action} in bucket chunks; grant {permission}"
@@ -634,15 +650,15 @@ mod tests {
     #[test]
     fn wrong_region_error_names_the_correct_region() {
         let reported = |region: Option<&str>, message: Option<&str>, has_endpoint| {
-            let failure = Failure::Response(ErrorResponse {
+            let failure = S3Failure::Response(ErrorResponse {
                 status: 400,
                 code: Some("AuthorizationHeaderMalformed".to_owned()),
                 region: region.map(str::to_owned),
                 message: message.map(str::to_owned),
                 ..ErrorResponse::default()
             });
-            let source = Source::Ambient;
-            reason(classify(&failure, &Context { has_endpoint, ..context("get", &source) }))
+            let source = CredentialSource::Ambient;
+            reason(classify(&failure, &FailureContext { has_endpoint, ..context("get", &source) }))
         };
         let expected_text = "the bucket chunks is in region eu-west-1; set --s3-region eu-west-1";
         assert_eq!(reported(Some("eu-west-1"), None, false), expected_text);
@@ -658,7 +674,7 @@ mod tests {
     fn clock_skew_error_includes_the_difference() {
         let minutes = |minutes: i64, code: &str| {
             let server_ms = 1_000_000_000 + minutes * 60_000;
-            let failure = Failure::Response(ErrorResponse {
+            let failure = S3Failure::Response(ErrorResponse {
                 status: 403,
                 code: Some(code.to_owned()),
                 server_ms: Some(u64::try_from(server_ms).unwrap()),
@@ -695,7 +711,7 @@ mod tests {
     #[test]
     fn retry_after_is_capped() {
         let wait = |status, seconds| {
-            let failure = Failure::Response(ErrorResponse {
+            let failure = S3Failure::Response(ErrorResponse {
                 status,
                 retry_after: Some(Duration::from_secs(seconds)),
                 ..ErrorResponse::default()
@@ -713,7 +729,7 @@ mod tests {
     #[test]
     fn server_messages_are_quoted_unless_sensitive() {
         let describe = |message: &str| {
-            let failure = Failure::Response(ErrorResponse {
+            let failure = S3Failure::Response(ErrorResponse {
                 status: 500,
                 code: Some("InternalError".to_owned()),
                 message: Some(message.to_owned()),
@@ -747,7 +763,7 @@ mod tests {
     fn plain_http_to_tls_port_is_diagnosed() {
         let failure = |message: &str| {
             let message = Some(message.to_owned());
-            classify_put(&Failure::Response(ErrorResponse {
+            classify_put(&S3Failure::Response(ErrorResponse {
                 status: 400,
                 message,
                 ..ErrorResponse::default()

@@ -240,8 +240,8 @@ fn page(keys: &[&str], next: Option<&str>) -> Reply {
     Reply::new(200, format!("<ListBucketResult>{next}{contents}</ListBucketResult>"))
 }
 
-fn listed(keys: &[&str]) -> Vec<Listed> {
-    keys.iter().map(|text| Listed { key: key(text), len: 5 }).collect()
+fn listed(keys: &[&str]) -> Vec<ListedObject> {
+    keys.iter().map(|text| ListedObject { key: key(text), len: 5 }).collect()
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::transport::{Cause, cause};
+use crate::transport::{FailureCause, cause};
 
 /// The longest wait for a response, and for the next piece of a download.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -114,7 +114,7 @@ impl Intercept for Upload {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        let pieces = Pieces { rest: self.bytes.clone(), taken: Arc::clone(&self.taken) };
+        let pieces = ProgressBody { rest: self.bytes.clone(), taken: Arc::clone(&self.taken) };
         *context.request_mut().body_mut() = SdkBody::from_body_1_x(pieces);
         Ok(())
     }
@@ -153,12 +153,12 @@ impl Intercept for BodySignature {
     }
 }
 
-struct Pieces {
+struct ProgressBody {
     rest: Bytes,
     taken: Arc<AtomicU64>,
 }
 
-impl Body for Pieces {
+impl Body for ProgressBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -185,16 +185,16 @@ impl Body for Pieces {
 }
 
 /// Downloads a body whose announced length is `len` bytes.
-pub(super) async fn download(mut body: ByteStream, len: u64) -> Result<Bytes, Cause> {
+pub(super) async fn download(mut body: ByteStream, len: u64) -> Result<Bytes, FailureCause> {
     let reserved = usize::try_from(len.min(RESERVED_LEN_MAX)).unwrap_or_default();
     let mut bytes = BytesMut::with_capacity(reserved);
     loop {
         match timeout(CALL_TIMEOUT, body.try_next()).await {
             Ok(Ok(Some(piece))) => bytes.extend_from_slice(&piece),
             Ok(Ok(None)) if length(&bytes) == len => return Ok(bytes.freeze()),
-            Ok(Ok(None)) => return Err(Cause::Closed),
+            Ok(Ok(None)) => return Err(FailureCause::Closed),
             Ok(Err(error)) => return Err(cause(&error)),
-            Err(_elapsed) => return Err(Cause::Timeout),
+            Err(_elapsed) => return Err(FailureCause::Timeout),
         }
     }
 }
@@ -214,7 +214,8 @@ mod tests {
 
     /// Consumes an upload one piece per interval, as a connection would.
     async fn take(upload: &Upload, every: Duration) {
-        let mut pieces = Pieces { rest: upload.bytes.clone(), taken: Arc::clone(&upload.taken) };
+        let mut pieces =
+            ProgressBody { rest: upload.bytes.clone(), taken: Arc::clone(&upload.taken) };
         loop {
             sleep(every).await;
             if pieces.frame().await.is_none() {
@@ -274,7 +275,7 @@ mod tests {
         let second = Duration::from_secs(1);
         for (every, expected) in [
             (CALL_TIMEOUT - second, Ok(Bytes::from(vec![b'x'; 20]))),
-            (CALL_TIMEOUT + second, Err(Cause::Timeout)),
+            (CALL_TIMEOUT + second, Err(FailureCause::Timeout)),
         ] {
             let body = SlowBody { left: 20, every, wait: Box::pin(sleep(every)) };
             assert_eq!(download(ByteStream::from_body_1_x(body), 20).await, expected);

@@ -3,7 +3,7 @@
 use pyramid_protocol::Offset;
 
 use super::{Bucket, EPOCH, batches, counts, head, span, span_from};
-use crate::verify::{Finding, Kind, Note, NoteKind, StreamLabel, chain::Expected};
+use crate::verify::{Finding, FindingKind, Note, NoteKind, StreamLabel, chain::ExpectedStream};
 
 #[tokio::test]
 async fn duplicate_upload_is_extra() {
@@ -33,7 +33,7 @@ async fn truncated_duplicate_is_only_a_note() {
     for (len, offsets) in [(bytes.len() - 1, span(10, 20)), (224, span(10, 20))] {
         bucket.store.tamper(again.key(), bytes.slice(..len));
         let report = bucket.verify().await;
-        let kind = NoteKind::BadExtra { problem: Kind::Damaged };
+        let kind = NoteKind::BadExtra { problem: FindingKind::Damaged };
         assert_eq!(report.notes, [bucket.note(kind, Some(again.key()), "orders", offsets)]);
         assert!(report.is_clean(), "{len}: {:?}", report.findings);
     }
@@ -45,7 +45,7 @@ async fn truncated_duplicate_is_only_a_note() {
     assert_eq!((report.finding_count, report.note_count), (1, 1));
     assert_eq!(
         (&report.findings[0].kind, report.findings[0].offsets),
-        (&Kind::Damaged, span(10, 20))
+        (&FindingKind::Damaged, span(10, 20))
     );
 }
 
@@ -95,7 +95,8 @@ async fn unlinked_overlapping_chunk_is_reported() {
     });
     bucket.put(&overlap);
     let report = bucket.verify().await;
-    let expected = bucket.finding(Kind::BrokenChain, Some(overlap.key()), "orders", span(36, 46));
+    let expected =
+        bucket.finding(FindingKind::BrokenChain, Some(overlap.key()), "orders", span(36, 46));
     assert_eq!(report.findings, [expected]);
     assert_eq!(counts(&report)["orders"], (4, 40, 0, 40));
 }
@@ -135,7 +136,7 @@ async fn each_missing_referenced_chunk_is_reported() {
         let key = bucket.streams["orders"].key(chunk).clone();
         bucket.delete(&key).await;
         let report = bucket.verify_with(&bucket.writer()).await.unwrap();
-        let expected = bucket.finding(Kind::Missing, None, "orders", offsets);
+        let expected = bucket.finding(FindingKind::Missing, None, "orders", offsets);
         assert_eq!(report.findings, [expected], "chunk {chunk}");
         assert_eq!(report.notes, [], "chunk {chunk}");
     }
@@ -144,7 +145,7 @@ async fn each_missing_referenced_chunk_is_reported() {
     for chunk in &bucket.streams["orders"].chunks {
         bucket.delete(chunk.key()).await;
     }
-    let expected = bucket.finding(Kind::Missing, None, "orders", span(0, 40));
+    let expected = bucket.finding(FindingKind::Missing, None, "orders", span(0, 40));
     let report = bucket.verify_with(&bucket.writer()).await.unwrap();
     assert_eq!(report.findings, std::slice::from_ref(&expected));
     bucket.delete(&bucket.streams["orders"].key_object).await;
@@ -163,7 +164,7 @@ async fn duplicate_upload_does_not_replace_referenced_chunk() {
     assert_eq!(report.notes, std::slice::from_ref(&note));
     bucket.delete(bucket.streams["orders"].key(3)).await;
     let report = bucket.verify_with(&bucket.writer()).await.unwrap();
-    let missing = bucket.finding(Kind::Missing, None, "orders", span(30, 40));
+    let missing = bucket.finding(FindingKind::Missing, None, "orders", span(30, 40));
     assert_eq!((report.findings, report.notes), (vec![missing], vec![note]));
 }
 
@@ -174,7 +175,7 @@ async fn damaged_referenced_chunk_is_not_reported_as_missing() {
         let key = bucket.streams["orders"].key(3).clone();
         bucket.flip(&key, at);
         let report = bucket.verify_with(&bucket.writer()).await.unwrap();
-        let expected = bucket.finding(Kind::Damaged, Some(&key), "orders", span(30, 40));
+        let expected = bucket.finding(FindingKind::Damaged, Some(&key), "orders", span(30, 40));
         assert_eq!(report.findings, [expected], "byte {at}");
     }
 }
@@ -199,7 +200,10 @@ async fn unknown_streams_are_verified_alone_or_noted_as_deleted() {
     options.writer.as_mut().unwrap().streams.remove(&orders);
     bucket.delete(bucket.streams["orders"].key(1)).await;
     let report = bucket.verify_with(&options).await.unwrap();
-    assert_eq!(report.findings, [bucket.finding(Kind::Missing, None, "orders", span(10, 20))]);
+    assert_eq!(
+        report.findings,
+        [bucket.finding(FindingKind::Missing, None, "orders", span(10, 20))]
+    );
     // Deleting a stream removes its key objects, then its chunks.
     bucket.delete(&bucket.streams["orders"].key_object).await;
     let report = bucket.verify_with(&options).await.unwrap();
@@ -211,7 +215,7 @@ async fn unknown_streams_are_verified_alone_or_noted_as_deleted() {
     // If the Writer still has the stream, its key is reported as missing.
     let report = bucket.verify_with(&bucket.writer()).await.unwrap();
     let stream = Some(bucket.streams["orders"].label());
-    let kind = Kind::MissingKey;
+    let kind = FindingKind::MissingKey;
     let expected = Finding { kind, object: None, stream, offsets: span_from(0) };
     assert_eq!(report.findings, [expected]);
 }
@@ -227,11 +231,11 @@ async fn stream_without_shipped_records_is_clean() {
     assert!(report.is_clean());
     assert_eq!(counts(&report)["empty"], (0, 0, 0, 0));
     // As a control, one shipped record is reported as missing.
-    let shipped = Expected { shipped_offset: Offset::new(1), ..empty };
+    let shipped = ExpectedStream { shipped_offset: Offset::new(1), ..empty };
     let id = bucket.streams["empty"].id;
     options.writer.as_mut().unwrap().streams.insert(id, shipped);
     let report = bucket.verify_with(&options).await.unwrap();
-    assert_eq!(report.findings, [bucket.finding(Kind::Missing, None, "empty", span(0, 1))]);
+    assert_eq!(report.findings, [bucket.finding(FindingKind::Missing, None, "empty", span(0, 1))]);
 }
 
 #[tokio::test]
@@ -243,5 +247,8 @@ async fn chunk_with_a_different_head_hash_is_missing() {
     assert_eq!(expected.heads[2], head(&orders.chunks[2]));
     expected.heads[2].head_sha256[0] ^= 1;
     let report = bucket.verify_with(&options).await.unwrap();
-    assert_eq!(report.findings, [bucket.finding(Kind::Missing, None, "orders", span(20, 30))]);
+    assert_eq!(
+        report.findings,
+        [bucket.finding(FindingKind::Missing, None, "orders", span(20, 30))]
+    );
 }

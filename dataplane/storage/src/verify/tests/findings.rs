@@ -12,8 +12,8 @@ use crate::{
     keys::StreamKey,
     object_names::ObjectNames,
     object_store::ObjectKey,
-    sealed_object::{self, Name},
-    verify::{Finding, Kind, NoteKind, Options, StreamLabel, StreamTotal},
+    sealed_object::{self, ObjectIdentity},
+    verify::{Finding, FindingKind, NoteKind, Options, StreamLabel, StreamTotal},
 };
 
 #[tokio::test]
@@ -63,7 +63,7 @@ async fn flipped_bit_in_any_field_yields_one_finding() {
         let report = bucket.verify().await;
         // A changed version, codec or cipher could also come from a newer build.
         let is_version = (8..10).contains(&at) || at == 84 || at == 85;
-        let kind = if is_version { Kind::UnknownVersion } else { Kind::Damaged };
+        let kind = if is_version { FindingKind::UnknownVersion } else { FindingKind::Damaged };
         // The damaged range ends at the next chunk, regardless of what the unauthenticated head
         // claims.
         let expected = bucket.finding(kind, Some(&key), "orders", span(10, 20));
@@ -88,7 +88,7 @@ async fn truncated_or_extended_chunk_is_damaged() {
         let len = bytes.len();
         bucket.store.tamper(&key, bytes);
         let found = bucket.verify().await.findings;
-        let expected = bucket.finding(Kind::Damaged, Some(&key), "orders", span(10, 20));
+        let expected = bucket.finding(FindingKind::Damaged, Some(&key), "orders", span(10, 20));
         assert_eq!(found, [expected], "{len} of {} bytes", good.len());
     }
 }
@@ -101,7 +101,7 @@ async fn end_of_damaged_last_chunk_needs_an_authentic_head() {
     for (at, offsets) in [(good.len() - 1, span(30, 40)), (0, span_from(30))] {
         bucket.flip(&key, at);
         let found = bucket.verify().await.findings;
-        assert_eq!(found, [bucket.finding(Kind::Damaged, Some(&key), "orders", offsets)]);
+        assert_eq!(found, [bucket.finding(FindingKind::Damaged, Some(&key), "orders", offsets)]);
         bucket.store.tamper(&key, good.clone());
     }
 }
@@ -111,11 +111,17 @@ async fn deleted_middle_chunk_is_a_missing_range() {
     let bucket = Bucket::full().await;
     bucket.delete(bucket.streams["orders"].key(1)).await;
     let report = bucket.verify().await;
-    assert_eq!(report.findings, [bucket.finding(Kind::Missing, None, "orders", span(10, 20))]);
+    assert_eq!(
+        report.findings,
+        [bucket.finding(FindingKind::Missing, None, "orders", span(10, 20))]
+    );
     assert_eq!(counts(&report)["orders"], (3, 30, 0, 40));
     bucket.delete(bucket.streams["orders"].key(2)).await;
     let report = bucket.verify().await;
-    assert_eq!(report.findings, [bucket.finding(Kind::Missing, None, "orders", span(10, 30))]);
+    assert_eq!(
+        report.findings,
+        [bucket.finding(FindingKind::Missing, None, "orders", span(10, 30))]
+    );
 }
 
 #[tokio::test]
@@ -124,8 +130,8 @@ async fn adjacent_missing_and_damaged_chunks_are_distinguished() {
     let (one, two) = (bucket.streams["orders"].key(1), bucket.streams["orders"].key(2));
     bucket.delete(one).await;
     bucket.flip(two, 0);
-    let missing = bucket.finding(Kind::Missing, None, "orders", span(10, 20));
-    let damaged = bucket.finding(Kind::Damaged, Some(two), "orders", span(20, 30));
+    let missing = bucket.finding(FindingKind::Missing, None, "orders", span(10, 20));
+    let damaged = bucket.finding(FindingKind::Damaged, Some(two), "orders", span(20, 30));
     assert_eq!(bucket.verify().await.findings, [missing, damaged]);
 }
 
@@ -149,8 +155,8 @@ async fn swapped_chunks_are_both_misplaced() {
     bucket.store.tamper(one, second);
     bucket.store.tamper(two, first);
     let expected = [
-        bucket.finding(Kind::Misplaced, Some(one), "orders", span(10, 20)),
-        bucket.finding(Kind::Misplaced, Some(two), "orders", span(20, 30)),
+        bucket.finding(FindingKind::Misplaced, Some(one), "orders", span(10, 20)),
+        bucket.finding(FindingKind::Misplaced, Some(two), "orders", span(20, 30)),
     ];
     assert_eq!(bucket.verify().await.findings, expected);
 }
@@ -177,11 +183,11 @@ async fn substituted_chunk_is_classified_by_its_origin() {
         identity.stream_key = &unrelated_key;
     });
     for (what, bytes, kind) in [
-        ("another stream", other_stream, Kind::Misplaced),
-        ("another intent", intent.bytes().clone(), Kind::Misplaced),
-        ("another cluster under the same key", cluster.bytes().clone(), Kind::Misplaced),
-        ("another cluster", unrelated.bytes().clone(), Kind::Foreign),
-        ("another key", unknown_key.bytes().clone(), Kind::Damaged),
+        ("another stream", other_stream, FindingKind::Misplaced),
+        ("another intent", intent.bytes().clone(), FindingKind::Misplaced),
+        ("another cluster under the same key", cluster.bytes().clone(), FindingKind::Misplaced),
+        ("another cluster", unrelated.bytes().clone(), FindingKind::Foreign),
+        ("another key", unknown_key.bytes().clone(), FindingKind::Damaged),
     ] {
         bucket.store.tamper(&key, bytes);
         let found = bucket.verify().await.findings;
@@ -223,11 +229,20 @@ async fn chunk_from_another_history_breaks_the_chain() {
     ] {
         bucket.put(&sealed);
         let report = bucket.verify().await;
-        let mut expected =
-            vec![bucket.finding(Kind::BrokenChain, Some(sealed.key()), "orders", span(10, 20))];
+        let mut expected = vec![bucket.finding(
+            FindingKind::BrokenChain,
+            Some(sealed.key()),
+            "orders",
+            span(10, 20),
+        )];
         if breaks_next {
             // The chunk ends with a different digest, so the next chunk does not link up either.
-            expected.push(bucket.finding(Kind::BrokenChain, Some(&third), "orders", span(20, 30)));
+            expected.push(bucket.finding(
+                FindingKind::BrokenChain,
+                Some(&third),
+                "orders",
+                span(20, 30),
+            ));
         }
         assert_eq!(report.findings, expected, "{what}");
         bucket.delete(sealed.key()).await;
@@ -244,7 +259,8 @@ async fn first_chunk_must_start_with_the_initial_digest() {
     });
     bucket.put(&other);
     let found = bucket.verify().await.findings;
-    let expected = bucket.finding(Kind::BrokenChain, Some(other.key()), "orders", span(0, 10));
+    let expected =
+        bucket.finding(FindingKind::BrokenChain, Some(other.key()), "orders", span(0, 10));
     assert_eq!(found, [expected]);
 }
 
@@ -259,7 +275,7 @@ async fn wrong_digest_under_a_valid_mac_is_damage() {
         let mut header = chunk.header().clone();
         change(&mut header);
         let keys = stream.key.unwrap(&header.wrapped_key).unwrap().frame_keys("chunk");
-        let row = frame::Row::decode(&good[HEADER_LEN..HEADER_LEN + 80], 1 << 20).unwrap();
+        let row = frame::FrameRow::decode(&good[HEADER_LEN..HEADER_LEN + 80], 1 << 20).unwrap();
         let mut bytes = frame::seal_head(&header.encode(), &[row], &keys);
         bytes.extend_from_slice(&good[HEADER_LEN + 80 + 32..]);
         Bytes::from(bytes)
@@ -271,7 +287,7 @@ async fn wrong_digest_under_a_valid_mac_is_damage() {
     );
     bucket.store.tamper(&key, reseal(|header| header.digest_after = [9; 32]));
     let found = bucket.verify().await.findings;
-    assert_eq!(found, [bucket.finding(Kind::Damaged, Some(&key), "orders", span(30, 40))]);
+    assert_eq!(found, [bucket.finding(FindingKind::Damaged, Some(&key), "orders", span(30, 40))]);
 }
 
 #[tokio::test]
@@ -289,7 +305,7 @@ async fn unrecognised_object_names_are_reported() {
     ] {
         bucket.store.tamper(&name.parse().unwrap(), Bytes::from_static(b"hello"));
         let object = Some(name);
-        expected.push(Finding { kind: Kind::Foreign, object, stream: None, offsets: None });
+        expected.push(Finding { kind: FindingKind::Foreign, object, stream: None, offsets: None });
     }
     expected.sort_by(|a, b| a.object.cmp(&b.object));
     assert_eq!(bucket.verify().await.findings, expected);
@@ -311,10 +327,10 @@ async fn cluster_file_is_verified() {
     let good = String::from_utf8(bucket.bytes(&key).to_vec()).unwrap();
     let own = CLUSTER.to_string();
     for (text, kind) in [
-        (good.replace("\"format\":2", "\"format\":1"), Kind::UnknownVersion),
-        (good.replace(&own, &own.replace("c1", "c2")), Kind::Foreign),
-        (good.replace('}', ""), Kind::Damaged),
-        (String::new(), Kind::Damaged),
+        (good.replace("\"format\":2", "\"format\":1"), FindingKind::UnknownVersion),
+        (good.replace(&own, &own.replace("c1", "c2")), FindingKind::Foreign),
+        (good.replace('}', ""), FindingKind::Damaged),
+        (String::new(), FindingKind::Damaged),
     ] {
         assert_ne!(text, good);
         bucket.store.tamper(&key, text.into());
@@ -325,7 +341,7 @@ async fn cluster_file_is_verified() {
     }
     bucket.delete(&key).await;
     let report = bucket.verify().await;
-    assert_eq!(report.findings[0].kind, Kind::MissingClusterFile);
+    assert_eq!(report.findings[0].kind, FindingKind::MissingClusterFile);
     assert_eq!((report.finding_count, counts(&report).len()), (1, 2));
 }
 
@@ -356,7 +372,7 @@ async fn random_bytes_are_reported_as_damage() {
     let report = bucket.verify().await;
     // Chunks are not reported individually when their key object is damaged.
     assert_eq!(report.finding_count, count);
-    assert!(report.findings.iter().all(|finding| finding.kind == Kind::Damaged));
+    assert!(report.findings.iter().all(|finding| finding.kind == FindingKind::Damaged));
 }
 
 #[tokio::test]
@@ -368,7 +384,7 @@ async fn wrong_key_file_is_distinguished_from_damage() {
         let wrong = |stream: &str| {
             let stream = &other.streams[stream];
             Finding {
-                kind: Kind::WrongKek { kek_id: "k1".to_owned(), is_known },
+                kind: FindingKind::WrongKek { kek_id: "k1".to_owned(), is_known },
                 object: Some(stream.key_object.to_string()),
                 stream: Some(StreamLabel { id: stream.id, name: None }),
                 offsets: None,
@@ -383,7 +399,7 @@ async fn wrong_key_file_is_distinguished_from_damage() {
         bucket.flip(&key, at);
         let report = bucket.verify().await;
         let [found] = &report.findings[..] else { panic!("{at}: {:?}", report.findings) };
-        let kind = if at == 20 { Kind::Foreign } else { Kind::Damaged };
+        let kind = if at == 20 { FindingKind::Foreign } else { FindingKind::Damaged };
         assert_eq!((&found.kind, &found.object), (&kind, &Some(key.to_string())), "byte {at}");
         // The other stream is unaffected.
         assert_eq!(report.streams.len(), 1);
@@ -411,7 +427,7 @@ async fn missing_key_object_is_reported_once() {
     let report = bucket.verify().await;
     let orders = StreamLabel { id: bucket.streams["orders"].id, name: None };
     let expected = Finding {
-        kind: Kind::MissingKey,
+        kind: FindingKind::MissingKey,
         object: None,
         stream: Some(orders),
         offsets: span_from(0),
@@ -435,7 +451,7 @@ async fn one_valid_key_object_is_enough() {
     for bad in [&orders.key_object, &second] {
         bucket.flip(bad, 150);
         let report = bucket.verify().await;
-        let kind = NoteKind::BadExtra { problem: Kind::Damaged };
+        let kind = NoteKind::BadExtra { problem: FindingKind::Damaged };
         assert_eq!(report.notes, [bucket.note(kind, Some(bad), "orders", None)]);
         assert!(report.is_clean());
         bucket.flip(bad, 150);
@@ -446,7 +462,7 @@ async fn one_valid_key_object_is_enough() {
     assert!(bucket.verify().await.is_clean());
     bucket.delete(&orders.key_object).await;
     let report = bucket.verify().await;
-    assert!(report.findings.iter().all(|finding| finding.kind == Kind::Damaged));
+    assert!(report.findings.iter().all(|finding| finding.kind == FindingKind::Damaged));
     assert_eq!(report.finding_count, 4, "{wrong}: no key can open the chunks");
 }
 
@@ -456,15 +472,16 @@ async fn substituted_or_newer_key_object_is_reported() {
     let key = bucket.streams["orders"].key_object.clone();
     let other = bucket.bytes(&bucket.streams["clicks"].key_object);
     bucket.store.tamper(&key, other);
-    assert_eq!(bucket.verify().await.findings[0].kind, Kind::Misplaced);
+    assert_eq!(bucket.verify().await.findings[0].kind, FindingKind::Misplaced);
     let mut newer = bucket.bytes(&key).to_vec();
     newer[8] = 2;
     bucket.store.tamper(&key, newer.into());
-    assert_eq!(bucket.verify().await.findings[0].kind, Kind::UnknownVersion);
+    assert_eq!(bucket.verify().await.findings[0].kind, FindingKind::UnknownVersion);
 }
 
 fn snapshot(bucket: &Bucket, cluster_id: ClusterId, len: usize) -> (ObjectKey, Bytes) {
-    let name = Name { kind: sealed_object::Kind::Snapshot, cluster_id, ident: [500, 2] };
+    let name =
+        ObjectIdentity { kind: sealed_object::ObjectKind::Snapshot, cluster_id, ident: [500, 2] };
     let mut content = vec![0; len];
     bucket.entropy.fill(&mut content);
     let bytes = sealed_object::seal(&name, &content, &bucket.keks, &bucket.entropy).unwrap();
@@ -486,16 +503,16 @@ async fn snapshots_are_verified_completely() {
         Bytes::from(bytes)
     };
     let other_cluster = snapshot(&bucket, ClusterId::new([0xc2; 16]), 100).1;
-    let wrong = Kind::WrongKek { kek_id: "k1".to_owned(), is_known: true };
+    let wrong = FindingKind::WrongKek { kek_id: "k1".to_owned(), is_known: true };
     for (what, bytes, kind) in [
-        ("the magic bytes", flipped(0), Kind::Damaged),
+        ("the magic bytes", flipped(0), FindingKind::Damaged),
         ("the wrapped key", flipped(110), wrong),
-        ("the first frame", flipped(good.len() / 9), Kind::Damaged),
-        ("the last byte", flipped(good.len() - 1), Kind::Damaged),
-        ("truncation", good.slice(..good.len() - 1), Kind::Damaged),
-        ("nothing", Bytes::new(), Kind::Damaged),
-        ("another cluster", other_cluster, Kind::Foreign),
-        ("another kind", flipped(12), Kind::UnknownVersion),
+        ("the first frame", flipped(good.len() / 9), FindingKind::Damaged),
+        ("the last byte", flipped(good.len() - 1), FindingKind::Damaged),
+        ("truncation", good.slice(..good.len() - 1), FindingKind::Damaged),
+        ("nothing", Bytes::new(), FindingKind::Damaged),
+        ("another cluster", other_cluster, FindingKind::Foreign),
+        ("another kind", flipped(12), FindingKind::UnknownVersion),
     ] {
         bucket.store.tamper(&key, bytes);
         let object = Some(key.to_string());
@@ -506,5 +523,5 @@ async fn snapshots_are_verified_completely() {
     let other: ObjectKey = key.as_str().replace("0500-", "0501-").parse().unwrap();
     bucket.delete(&key).await;
     bucket.store.tamper(&other, good);
-    assert_eq!(bucket.verify().await.findings[0].kind, Kind::Damaged);
+    assert_eq!(bucket.verify().await.findings[0].kind, FindingKind::Damaged);
 }

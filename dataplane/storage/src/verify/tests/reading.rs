@@ -20,11 +20,11 @@ use crate::{
     cluster_id::ClusterId,
     object_names::ObjectNames,
     object_store::{
-        Call, Condition, DirectoryStore, Error as StoreError, Fault, FaultRates, Listing,
-        MemoryStore, Object, ObjectKey, ObjectStore, Version,
+        Condition, DirectoryStore, Error as StoreError, Fault, FaultRates, Listing, MemoryStore,
+        Object, ObjectKey, ObjectStore, StoreOperation, Version,
     },
     verify::{
-        Cluster, Error, Kind, Options, Progress, UNREADABLE_MAX, clusters,
+        Cluster, Error, FindingKind, Options, UNREADABLE_MAX, VerifyProgress, clusters,
         objects::{PIECE_LEN, TRIES_MAX},
         verify,
     },
@@ -126,7 +126,7 @@ async fn verify_on(
 async fn transient_store_failures_are_retried() {
     let bucket = Bucket::full().await;
     let clean = bucket.verify().await;
-    for call in [Call::Get, Call::List] {
+    for call in [StoreOperation::Get, StoreOperation::List] {
         for fault in [Fault::FailBefore, Fault::TimeoutAfter, Fault::Hang] {
             for _ in 1..TRIES_MAX {
                 bucket.store.fail_next(call, fault.clone());
@@ -160,18 +160,18 @@ async fn corruption_in_transit_triggers_a_second_read() {
     // `cluster.json` and two key objects are read before the first chunk.
     for skipped in [3, 4, 8] {
         for _ in 0..skipped {
-            bucket.store.fail_next(Call::Get, Fault::Delay(Duration::ZERO));
+            bucket.store.fail_next(StoreOperation::Get, Fault::Delay(Duration::ZERO));
         }
-        bucket.store.fail_next(Call::Get, Fault::WrongBit { bit: 2_000 });
+        bucket.store.fail_next(StoreOperation::Get, Fault::WrongBit { bit: 2_000 });
         assert!(bucket.verify_with(&options).await.unwrap().is_clean());
     }
     // Two corrupt reads in a row are reported as damage.
     for (count, fault) in [(3, Fault::Delay(Duration::ZERO)), (2, Fault::WrongBit { bit: 2_000 })] {
         for _ in 0..count {
-            bucket.store.fail_next(Call::Get, fault.clone());
+            bucket.store.fail_next(StoreOperation::Get, fault.clone());
         }
     }
-    assert_eq!(bucket.verify_with(&options).await.unwrap().findings[0].kind, Kind::Damaged);
+    assert_eq!(bucket.verify_with(&options).await.unwrap().findings[0].kind, FindingKind::Damaged);
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,7 +196,7 @@ async fn failed_read_is_unreadable_rather_than_damaged() {
         let reason = fault.to_string();
         let store = InstrumentedStore::new(&bucket, vec![key.clone()], fault);
         let report = verify_on(&bucket, store.clone(), &Options::default()).await.unwrap();
-        let kind = Kind::Unreadable { reason };
+        let kind = FindingKind::Unreadable { reason };
         let expected = bucket.finding(kind, Some(&key), "orders", span(10, 20));
         assert_eq!(report.findings, [expected]);
         assert_eq!(counts(&report)["orders"], (3, 30, 0, 40));
@@ -222,7 +222,7 @@ async fn too_many_unreadable_objects_abort_the_run() {
     assert_eq!(report.finding_count, UNREADABLE_MAX - 1);
 
     for _ in 0..TRIES_MAX {
-        bucket.store.fail_next(Call::List, Fault::FailBefore);
+        bucket.store.fail_next(StoreOperation::List, Fault::FailBefore);
     }
     let error = bucket.verify_with(&Options::default()).await.unwrap_err();
     assert!(matches!(error, Error::Store(StoreError::Unavailable { .. })), "{error:?}");
@@ -239,7 +239,7 @@ async fn concurrency_is_bounded_and_progress_is_reported() {
         let store = InstrumentedStore::new(&bucket, Vec::new(), unavailable());
         let options = Options { parallel, ..Options::default() };
         let mut updates = Vec::new();
-        let mut progress = |progress: Progress| updates.push(progress);
+        let mut progress = |progress: VerifyProgress| updates.push(progress);
         let names = &bucket.names;
         let store_dyn = Arc::clone(&store) as Arc<dyn ObjectStore>;
         let report = verify(store_dyn, names, &bucket.keks, &options, &mut progress).await;
@@ -247,7 +247,7 @@ async fn concurrency_is_bounded_and_progress_is_reported() {
         assert_eq!(store.in_flight_max.load(Ordering::Relaxed), parallel);
         assert_eq!(u64::try_from(updates.len()), Ok(clean.objects));
         assert!(updates.is_sorted_by_key(|progress| (progress.objects, progress.bytes)));
-        let last = Progress { objects: clean.objects, bytes: clean.bytes };
+        let last = VerifyProgress { objects: clean.objects, bytes: clean.bytes };
         assert_eq!(updates.last(), Some(&last));
     }
 }
@@ -277,7 +277,8 @@ async fn large_chunk_is_read_in_pieces() {
     for at in [len / 2, len - 1] {
         bucket.flip(sealed.key(), at);
         let found = bucket.verify().await.findings;
-        let expected = bucket.finding(Kind::Damaged, Some(sealed.key()), "large", span(0, 12));
+        let expected =
+            bucket.finding(FindingKind::Damaged, Some(sealed.key()), "large", span(0, 12));
         assert_eq!(found, [expected], "byte {at}");
         bucket.flip(sealed.key(), at);
     }
@@ -300,7 +301,7 @@ async fn directory_and_memory_give_the_same_report() {
     bytes[300] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let report = verify_on(&bucket, store, &Options::default()).await.unwrap();
-    let expected = bucket.finding(Kind::Damaged, Some(key), "orders", span(10, 20));
+    let expected = bucket.finding(FindingKind::Damaged, Some(key), "orders", span(10, 20));
     assert_eq!(report.findings, [expected]);
 }
 

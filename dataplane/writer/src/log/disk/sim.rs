@@ -55,11 +55,11 @@ pub enum OperationKind {
 /// A simulated disk. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SimDiskState>>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct State {
+struct SimDiskState {
     nodes: BTreeMap<u64, Arc<Node>>,
     next_node: u64,
     /// The paths that programs see. `None` denotes a directory.
@@ -84,7 +84,7 @@ struct State {
 
 /// A unit of pending data that a power cut either keeps or loses.
 #[derive(Clone, Copy, Debug)]
-enum Piece {
+enum UnsyncedData {
     Sector { node: u64, sector: usize },
     Length { node: u64 },
     Name { change: usize },
@@ -174,12 +174,14 @@ impl SimDisk {
                 continue;
             }
             match piece {
-                Piece::Sector { node, sector } => state.node_mut(node, |node| node.flush(sector)),
-                Piece::Length { node } => state.node_mut(node, |node| {
+                UnsyncedData::Sector { node, sector } => {
+                    state.node_mut(node, |node| node.flush(sector))
+                }
+                UnsyncedData::Length { node } => state.node_mut(node, |node| {
                     let len = node.live.len();
                     set_len(&mut node.durable, len);
                 }),
-                Piece::Name { change } => {
+                UnsyncedData::Name { change } => {
                     kept_names.insert(change);
                 }
             }
@@ -259,7 +261,7 @@ impl SimDisk {
     }
 }
 
-impl State {
+impl SimDiskState {
     fn restart(mut self) -> SimDisk {
         self.trace.clear();
         self.crash_at = None;
@@ -334,7 +336,7 @@ impl State {
     }
 
     /// Returns the pending pieces that differ from the durable state.
-    fn pieces(&self) -> Vec<Piece> {
+    fn pieces(&self) -> Vec<UnsyncedData> {
         let mut pieces = Vec::new();
         let changed = self.pending_names.iter().filter_map(NameChange::node);
         let named: BTreeSet<u64> =
@@ -342,15 +344,15 @@ impl State {
         let reachable: BTreeSet<u64> = named.into_iter().chain(changed).collect();
         for (id, node) in self.nodes.iter().filter(|(id, _)| reachable.contains(id)) {
             if node.length_is_dirty && node.live.len() != node.durable.len() {
-                pieces.push(Piece::Length { node: *id });
+                pieces.push(UnsyncedData::Length { node: *id });
             }
             for sector in &node.dirty {
                 if node.sector_differs(*sector) {
-                    pieces.push(Piece::Sector { node: *id, sector: *sector });
+                    pieces.push(UnsyncedData::Sector { node: *id, sector: *sector });
                 }
             }
         }
-        pieces.extend((0..self.pending_names.len()).map(|change| Piece::Name { change }));
+        pieces.extend((0..self.pending_names.len()).map(|change| UnsyncedData::Name { change }));
         pieces
     }
 

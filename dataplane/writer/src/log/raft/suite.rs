@@ -22,7 +22,7 @@ use crate::log::raft::LogStore;
 use crate::log::raft::types::{LogIdOf, StoredMembership, TypeConfig};
 use crate::log::wal::{Config, Wal};
 
-type Meta = SnapshotMetaOf<TypeConfig>;
+type TestSnapshotMeta = SnapshotMetaOf<TypeConfig>;
 
 #[derive(Clone, Default)]
 struct MemoryMachine(Arc<Mutex<MemoryState>>);
@@ -31,7 +31,7 @@ struct MemoryMachine(Arc<Mutex<MemoryState>>);
 struct MemoryState {
     applied: Option<LogIdOf>,
     membership: StoredMembership,
-    snapshot: Option<Meta>,
+    snapshot: Option<TestSnapshotMeta>,
 }
 
 impl RaftStateMachine<TypeConfig> for MemoryMachine {
@@ -65,7 +65,7 @@ impl RaftStateMachine<TypeConfig> for MemoryMachine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &Meta, (): ()) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &TestSnapshotMeta, (): ()) -> io::Result<()> {
         let mut state = self.0.lock().unwrap();
         state.applied = meta.last_log_id;
         state.membership = meta.last_membership.clone();
@@ -84,7 +84,10 @@ impl RaftSnapshotBuilder<TypeConfig> for MemoryMachine {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, ()>> {
         let mut state = self.0.lock().unwrap();
-        let meta = Meta { last_log_id: state.applied, last_membership: state.membership.clone() };
+        let meta = TestSnapshotMeta {
+            last_log_id: state.applied,
+            last_membership: state.membership.clone(),
+        };
         state.snapshot = Some(meta.clone());
         Ok(SnapshotOf::<TypeConfig, ()> { meta, snapshot: () })
     }
@@ -93,20 +96,20 @@ impl RaftSnapshotBuilder<TypeConfig> for MemoryMachine {
 struct Builder;
 
 /// Closes the log before its directory is removed.
-struct Guard {
+struct WalGuard {
     wal: Wal,
     _data_dir: Mutex<DataDir>,
     _directory: TempDir,
 }
 
-impl Drop for Guard {
+impl Drop for WalGuard {
     fn drop(&mut self) {
         self.wal.close().unwrap();
     }
 }
 
-impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, Guard> for Builder {
-    async fn build(&self) -> Result<(Guard, LogStore, MemoryMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, WalGuard> for Builder {
+    async fn build(&self) -> Result<(WalGuard, LogStore, MemoryMachine), StorageError<TypeConfig>> {
         // Use small segments, because every test case zero-fills the files of a new log.
         let config = Config {
             segment_bytes: 1 << 20,
@@ -121,7 +124,7 @@ impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, Guard> for Builder {
         let disk = Arc::clone(data_dir.disk());
         let (wal, _) = Wal::open(disk, config, &identity, None).unwrap();
         let (log, _) = LogStore::new(wal.clone(), 1);
-        let guard = Guard { wal, _data_dir: Mutex::new(data_dir), _directory: directory };
+        let guard = WalGuard { wal, _data_dir: Mutex::new(data_dir), _directory: directory };
         Ok((guard, log, MemoryMachine::default()))
     }
 }

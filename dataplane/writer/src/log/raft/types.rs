@@ -12,13 +12,13 @@ use openraft_rt_tokio::TokioRuntime;
 use pyramid_protocol::pb::stored::v1 as stored;
 
 use crate::log::wal;
-use crate::state::Applied;
+use crate::state::ApplyResult;
 
 openraft::declare_raft_types!(
     /// The type configuration for both production and simulation, with seeded randomness.
     pub(crate) TypeConfig:
         D = Payload,
-        R = Arc<Applied>,
+        R = Arc<ApplyResult>,
         NodeId = u64,
         Node = Node,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,

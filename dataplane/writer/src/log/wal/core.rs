@@ -5,7 +5,7 @@
 //! simulation and crash tests run the same logic.
 //!
 //! One block is in flight at a time, and requests that arrive during the write form the next block.
-//! [`Item`]s are written in request order. Commit marks never trigger a write; they are piggybacked
+//! [`QueuedFrame`]s are written in request order. Commit marks never trigger a write; they are piggybacked
 //! on the next block.
 
 use std::collections::VecDeque;
@@ -14,12 +14,14 @@ use std::time::Duration;
 use crate::log::wal::block::{self, CheckedHeader, Placement};
 use crate::log::wal::files::{FileWork, FileWorkResult, Files};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
-use crate::log::wal::log::Sample;
-use crate::log::wal::types::{Config, Fatal, Identity, LogId, Purged, Space, Vote};
+use crate::log::wal::log::ScanStart;
+use crate::log::wal::types::{
+    AvailableSpace, Config, FatalError, Identity, LogId, PurgeMark, Vote,
+};
 
 /// One frame in the queue.
 #[derive(Clone, Debug)]
-pub struct Item {
+pub struct QueuedFrame {
     /// The frame to write. `None` is a barrier that only waits for earlier items.
     pub frame: Option<Frame>,
     /// The request that is durable once this item is, or `None` if the request has more items.
@@ -28,19 +30,19 @@ pub struct Item {
 
 /// An event for the state machine.
 #[derive(Debug)]
-pub enum Input {
+pub enum CoreInput {
     /// New requests arrived. The list is empty if only time has passed.
-    Queue(Vec<Item>),
+    Queue(Vec<QueuedFrame>),
     /// The last write finished.
     Written {
         /// Whether the block is durable.
-        result: Result<(), Fatal>,
+        result: Result<(), FatalError>,
         /// The block's buffer, for reuse.
         buffer: Vec<u8>,
     },
     /// The last write failed because the disk is full. It may be partially written, and is not
     /// durable.
-    DiskFull(Write),
+    DiskFull(BlockWrite),
     /// A file operation finished.
     FileWorkDone {
         /// The [`FileWork::number`] of the operation.
@@ -48,7 +50,7 @@ pub enum Input {
         result: FileWorkResult,
     },
     /// Another file on the volume needs space, so a spare should be removed. See
-    /// [`Core::has_released_space`].
+    /// [`WalCore::has_released_space`].
     ReleaseSpace,
     /// No more requests will be queued.
     Stop,
@@ -56,18 +58,18 @@ pub enum Input {
 
 /// The actions that the driver must take.
 #[derive(Debug, Default)]
-pub struct Output {
-    /// The next write. Its result is reported with [`Input::Written`] or [`Input::DiskFull`].
-    pub write: Option<Write>,
-    /// A background file operation. Its result is reported with [`Input::FileWorkDone`].
+pub struct CoreOutput {
+    /// The next write. Its result is reported with [`CoreInput::Written`] or [`CoreInput::DiskFull`].
+    pub write: Option<BlockWrite>,
+    /// A background file operation. Its result is reported with [`CoreInput::FileWorkDone`].
     pub file_work: Option<FileWork>,
     /// The progress of durability since the last step.
-    pub flushed: Option<Flushed>,
+    pub flushed: Option<FlushResult>,
     /// The time, relative to the open, at which to step again if no event occurs.
     pub wake_at: Option<Duration>,
     /// The error that has stopped the log. Nothing more becomes durable.
-    pub fatal: Option<Fatal>,
-    /// Whether all possible work is finished after [`Input::Stop`].
+    pub fatal: Option<FatalError>,
+    /// Whether all possible work is finished after [`CoreInput::Stop`].
     pub stopped: bool,
 }
 
@@ -75,7 +77,7 @@ pub struct Output {
 /// and syncs the segment. The sequence is safe to retry after a failed sync, because the whole
 /// block is rewritten.
 #[derive(Debug)]
-pub struct Write {
+pub struct BlockWrite {
     /// The start LSN of the segment.
     pub start_lsn: u64,
     /// The spare that must be renamed to the segment first.
@@ -88,7 +90,7 @@ pub struct Write {
 
 /// The requests and entries that a write has made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Flushed {
+pub struct FlushResult {
     /// The sequence number up to which all requests are durable.
     pub sequence: Option<u64>,
     /// The last durable entry.
@@ -99,9 +101,9 @@ pub struct Flushed {
     pub end_lsn: u64,
 }
 
-impl Flushed {
-    pub(crate) fn sample(&self) -> Option<Sample> {
-        self.first_entry.map(|(index, lsn)| Sample { index, lsn })
+impl FlushResult {
+    pub(crate) fn sample(&self) -> Option<ScanStart> {
+        self.first_entry.map(|(index, lsn)| ScanStart { index, lsn })
     }
 }
 
@@ -121,7 +123,7 @@ pub struct LogTail {
     /// The last commit mark.
     pub committed: Option<LogId>,
     /// The last purge mark.
-    pub purged: Option<Purged>,
+    pub purged: Option<PurgeMark>,
     /// The last entry.
     pub last: Option<LogId>,
     /// See [`SegmentHead::opened_at`].
@@ -130,16 +132,16 @@ pub struct LogTail {
 
 /// The state machine of the log.
 #[derive(Debug)]
-pub struct Core {
+pub struct WalCore {
     config: Config,
     identity: Identity,
     seed: u32,
-    queue: VecDeque<Item>,
+    queue: VecDeque<QueuedFrame>,
     /// The number of queued frames, excluding commit marks.
     queued_frames: usize,
     in_flight: Option<InFlight>,
     /// The retry time and the write, if the in-flight write found the disk full.
-    retry: Option<(Duration, Write)>,
+    retry: Option<(Duration, BlockWrite)>,
     tail: LogTail,
     /// The LSN at which the last block ends. The next block may start after a gap.
     end_lsn: u64,
@@ -151,19 +153,19 @@ pub struct Core {
     files: Files,
     buffer: Vec<u8>,
     is_stopping: bool,
-    fatal: Option<Fatal>,
+    fatal: Option<FatalError>,
 }
 
 #[derive(Debug)]
 struct InFlight {
-    flushed: Flushed,
+    flushed: FlushResult,
     is_idle: bool,
     /// The index of a purge mark in the block. Its segments are freed once the block is durable.
     purged: Option<u64>,
 }
 
 /// The contents of the next block.
-struct Plan {
+struct BlockPlan {
     /// The number of items to take from the front of the queue.
     items: usize,
     is_idle: bool,
@@ -171,7 +173,7 @@ struct Plan {
     body_len: usize,
 }
 
-impl Core {
+impl WalCore {
     /// Creates the state machine for a log that was just opened.
     #[must_use]
     pub fn new(config: Config, identity: Identity, start: LogTail, mut files: Files) -> Self {
@@ -227,7 +229,7 @@ impl Core {
         self.retry.is_some() || self.files.is_disk_full()
     }
 
-    /// Returns whether the last [`Input::ReleaseSpace`] freed space, or `None` while it is in
+    /// Returns whether the last [`CoreInput::ReleaseSpace`] freed space, or `None` while it is in
     /// progress.
     #[must_use]
     pub fn has_released_space(&self) -> Option<bool> {
@@ -236,7 +238,7 @@ impl Core {
 
     /// Returns the free space in the existing files.
     #[must_use]
-    pub fn space(&self) -> Space {
+    pub fn space(&self) -> AvailableSpace {
         self.files.space(self.tail.end - self.tail.position, &self.config)
     }
 
@@ -250,11 +252,11 @@ impl Core {
     }
 
     /// Processes one event and returns the resulting actions. `now` is the time since the open.
-    pub fn step(&mut self, input: Input, now: Duration) -> Output {
-        let mut output = Output::default();
+    pub fn step(&mut self, input: CoreInput, now: Duration) -> CoreOutput {
+        let mut output = CoreOutput::default();
         match input {
-            Input::Queue(items) => items.into_iter().for_each(|item| self.enqueue(item)),
-            Input::Written { result, buffer } => {
+            CoreInput::Queue(items) => items.into_iter().for_each(|item| self.enqueue(item)),
+            CoreInput::Written { result, buffer } => {
                 self.buffer = buffer;
                 match (result, self.in_flight.take()) {
                     (Ok(()), Some(done)) => {
@@ -268,8 +270,8 @@ impl Core {
                     (Err(fatal), _) => self.fatal = Some(fatal),
                 }
             }
-            Input::DiskFull(write) => self.retry = Some((self.files.on_disk_full(now), write)),
-            Input::FileWorkDone { number, result } => {
+            CoreInput::DiskFull(write) => self.retry = Some((self.files.on_disk_full(now), write)),
+            CoreInput::FileWorkDone { number, result } => {
                 if let (FileWorkResult::Ready, Some((at, _))) = (&result, &mut self.retry) {
                     // The operation may have freed space, so retry immediately.
                     *at = now;
@@ -278,8 +280,8 @@ impl Core {
                     self.fatal = Some(fatal);
                 }
             }
-            Input::ReleaseSpace => self.files.release_space(now),
-            Input::Stop => self.is_stopping = true,
+            CoreInput::ReleaseSpace => self.files.release_space(now),
+            CoreInput::Stop => self.is_stopping = true,
         }
         if self.fatal.is_none() && self.in_flight.is_none() {
             self.next_block(now, &mut output);
@@ -308,7 +310,7 @@ impl Core {
         output
     }
 
-    fn enqueue(&mut self, item: Item) {
+    fn enqueue(&mut self, item: QueuedFrame) {
         let is_mark = is_commit_mark(&item);
         if !is_mark {
             self.queued_frames += usize::from(item.frame.is_some());
@@ -320,14 +322,14 @@ impl Core {
     }
 
     /// Builds the next block if there is something to write and space for it.
-    fn next_block(&mut self, now: Duration, output: &mut Output) {
+    fn next_block(&mut self, now: Duration, output: &mut CoreOutput) {
         if self.queued_frames == 0 {
             let waiting = self.queue.iter().filter_map(|item| item.completes).max();
             if let Some(sequence) = waiting {
                 self.queue.retain(is_commit_mark);
                 self.queue.iter_mut().for_each(|item| item.completes = None);
                 let before = output.flushed.map(|flushed| flushed.first_entry);
-                output.flushed = Some(Flushed {
+                output.flushed = Some(FlushResult {
                     sequence: Some(sequence),
                     last: self.tail.last,
                     first_entry: before.flatten(),
@@ -350,8 +352,8 @@ impl Core {
         }
     }
 
-    fn plan_data(&self) -> Plan {
-        let mut plan = Plan { items: 0, is_idle: false, body_len: 0 };
+    fn plan_data(&self) -> BlockPlan {
+        let mut plan = BlockPlan { items: 0, is_idle: false, body_len: 0 };
         let len_max = usize::try_from(self.config.block_bytes_max).unwrap_or(usize::MAX);
         // A commit mark never forms a block on its own, so it joins even an oversized frame.
         let mut has_data = false;
@@ -368,10 +370,10 @@ impl Core {
     }
 
     /// Plans an idle block. The queue contains only commit marks at this point.
-    fn plan_idle(&self) -> Plan {
+    fn plan_idle(&self) -> BlockPlan {
         let marks = self.queue.iter().filter_map(|item| item.frame.as_ref());
         let marks_len: usize = marks.map(Frame::encoded_len).sum();
-        Plan {
+        BlockPlan {
             items: self.queue.len(),
             is_idle: true,
             body_len: Frame::Idle.encoded_len() + marks_len,
@@ -381,7 +383,7 @@ impl Core {
     /// Advances to a position where the block fits. Returns `None` if a spare is needed and none is
     /// ready. Otherwise returns the spare that must become the next segment, if any, and whether it
     /// was recycled.
-    fn advance(&mut self, plan: &Plan) -> Option<Option<(u64, bool)>> {
+    fn advance(&mut self, plan: &BlockPlan) -> Option<Option<(u64, bool)>> {
         let head_len = SegmentHead::LEN + frame::HEADER_LEN;
         let has_head = self.head_is_due || self.is_at_start();
         let body_len = plan.body_len + if has_head { head_len } else { 0 };
@@ -395,7 +397,7 @@ impl Core {
                 self.files.wait_for_spare();
                 if self.files.is_exhausted(&self.config) {
                     let wal_bytes_max = self.config.wal_bytes_max;
-                    self.fatal = Some(Fatal::BudgetExhausted { wal_bytes_max });
+                    self.fatal = Some(FatalError::BudgetExhausted { wal_bytes_max });
                 }
             }
             return None;
@@ -405,7 +407,7 @@ impl Core {
         Some(Some(spare))
     }
 
-    fn build(&mut self, plan: &Plan, spare: Option<(u64, bool)>) -> Write {
+    fn build(&mut self, plan: &BlockPlan, spare: Option<(u64, bool)>) -> BlockWrite {
         let is_first = self.is_at_start();
         let mut frames = Vec::with_capacity(plan.items + 2);
         if std::mem::take(&mut self.head_is_due) || is_first {
@@ -444,14 +446,14 @@ impl Core {
         self.tail.position += checked.header.block_len();
         self.end_lsn = self.tail.position;
         let flushed =
-            Flushed { sequence, last: self.tail.last, first_entry, end_lsn: self.end_lsn };
+            FlushResult { sequence, last: self.tail.last, first_entry, end_lsn: self.end_lsn };
         let purged = frames.iter().rev().find_map(|frame| {
             if let Frame::Purged(purged) = frame { Some(purged.upto.index) } else { None }
         });
         self.in_flight = Some(InFlight { flushed, is_idle: plan.is_idle, purged });
         let start_lsn = self.tail.end - self.config.segment_bytes;
         let spare = spare.map(|(number, _)| number);
-        Write { start_lsn, spare, at: lsn - start_lsn, block: bytes }
+        BlockWrite { start_lsn, spare, at: lsn - start_lsn, block: bytes }
     }
 
     fn head(&self) -> SegmentHead {
@@ -501,7 +503,7 @@ impl LogTail {
     }
 }
 
-fn is_commit_mark(item: &Item) -> bool {
+fn is_commit_mark(item: &QueuedFrame) -> bool {
     matches!(item.frame, Some(Frame::Committed(_)))
 }
 
@@ -529,7 +531,7 @@ mod tests {
     }
 
     /// Returns a core with two spares, whose log ends with an idle block before `position`.
-    fn core_at(position: u64) -> Core {
+    fn core_at(position: u64) -> WalCore {
         let header = Header {
             lsn: position - 4096,
             durable_lsn: position - 4096,
@@ -554,7 +556,7 @@ mod tests {
             opened_at: None,
         };
         let segment = Segment { start_lsn: start.end - (64 << 10), first_index: None };
-        Core::new(config(), IDENTITY, start, Files::new([segment], &[4, 5]))
+        WalCore::new(config(), IDENTITY, start, Files::new([segment], &[4, 5]))
     }
 
     fn entry(index: u64, len: usize) -> Frame {
@@ -562,16 +564,16 @@ mod tests {
         Frame::Entry(LogEntry { id, payload: Bytes::from(vec![1; len]) })
     }
 
-    fn committed(index: u64) -> Item {
-        Item { frame: Some(Frame::Committed(LogId { term: 1, index })), completes: None }
+    fn committed(index: u64) -> QueuedFrame {
+        QueuedFrame { frame: Some(Frame::Committed(LogId { term: 1, index })), completes: None }
     }
 
     /// Returns a request that consists of one frame.
-    fn item(frame: Frame, sequence: u64) -> Item {
-        Item { frame: Some(frame), completes: Some(sequence) }
+    fn item(frame: Frame, sequence: u64) -> QueuedFrame {
+        QueuedFrame { frame: Some(frame), completes: Some(sequence) }
     }
 
-    fn frames(write: &Write) -> Vec<Frame> {
+    fn frames(write: &BlockWrite) -> Vec<Frame> {
         let seed = block::seed(&IDENTITY.wal_id);
         let lsn = write.start_lsn + write.at;
         let header =
@@ -582,19 +584,19 @@ mod tests {
     }
 
     /// Returns the frames of the pending write, without any segment head.
-    fn data(output: &Output) -> Vec<Frame> {
+    fn data(output: &CoreOutput) -> Vec<Frame> {
         let mut frames = frames(output.write.as_ref().expect("there must be a write"));
         frames.retain(|frame| !matches!(frame, Frame::SegmentHead(_)));
         frames
     }
 
     /// Queues one entry as a request whose sequence number equals its index.
-    fn append(core: &mut Core, index: u64, len: usize) -> Output {
-        core.step(Input::Queue(vec![item(entry(index, len), index)]), MS)
+    fn append(core: &mut WalCore, index: u64, len: usize) -> CoreOutput {
+        core.step(CoreInput::Queue(vec![item(entry(index, len), index)]), MS)
     }
 
-    fn written() -> Input {
-        Input::Written { result: Ok(()), buffer: Vec::new() }
+    fn written() -> CoreInput {
+        CoreInput::Written { result: Ok(()), buffer: Vec::new() }
     }
 
     #[test]
@@ -610,7 +612,7 @@ mod tests {
             );
         }
         let second = core.step(written(), MS);
-        let flushed = Flushed {
+        let flushed = FlushResult {
             sequence: Some(1),
             last: Some(LogId { term: 1, index: 1 }),
             first_entry: Some((1, 8192)),
@@ -641,7 +643,7 @@ mod tests {
         let larger = entry(4, 20_000);
         let queue = [full[0].clone(), full[1].clone(), entry(3, 1), larger.clone(), entry(5, 1)];
         let queue = queue.into_iter().zip(1..).map(|(frame, sequence)| item(frame, sequence));
-        let output = core.step(Input::Queue(queue.collect()), MS);
+        let output = core.step(CoreInput::Queue(queue.collect()), MS);
         assert_eq!(data(&output), full);
         for expected in [entry(3, 1), larger, entry(5, 1)] {
             assert_eq!(data(&core.step(written(), MS)), [expected]);
@@ -651,9 +653,11 @@ mod tests {
     #[test]
     fn request_is_durable_with_its_last_frame() {
         let mut core = core_at(8192);
-        let request =
-            vec![Item { frame: Some(entry(1, 7000)), completes: None }, item(entry(2, 7000), 1)];
-        core.step(Input::Queue(request), MS);
+        let request = vec![
+            QueuedFrame { frame: Some(entry(1, 7000)), completes: None },
+            item(entry(2, 7000), 1),
+        ];
+        core.step(CoreInput::Queue(request), MS);
         let half = core.step(written(), MS);
         assert_eq!(half.flushed.unwrap().sequence, None);
         assert_eq!(half.flushed.unwrap().last, Some(LogId { term: 1, index: 1 }));
@@ -663,10 +667,10 @@ mod tests {
     #[test]
     fn commit_marks_keep_order_and_trigger_no_write() {
         let mut core = core_at(8192);
-        let output = core.step(Input::Queue(vec![committed(1), committed(2)]), 100 * MS);
+        let output = core.step(CoreInput::Queue(vec![committed(1), committed(2)]), 100 * MS);
         assert!(output.write.is_none() && output.wake_at.is_none());
         let queue = vec![item(entry(3, 1), 1), committed(3), item(entry(4, 1), 2), committed(4)];
-        let output = core.step(Input::Queue(queue), 100 * MS);
+        let output = core.step(CoreInput::Queue(queue), 100 * MS);
         let mark = |index| Frame::Committed(LogId { term: 1, index });
         assert_eq!(data(&output), [mark(2), entry(3, 1), mark(3), entry(4, 1), mark(4)]);
     }
@@ -676,7 +680,7 @@ mod tests {
         let mut core = core_at(8192);
         let larger = entry(1, 20_000);
         let queue = vec![committed(0), item(larger.clone(), 1), committed(1), item(entry(2, 1), 2)];
-        let output = core.step(Input::Queue(queue), MS);
+        let output = core.step(CoreInput::Queue(queue), MS);
         let mark = |index| Frame::Committed(LogId { term: 1, index });
         assert_eq!(data(&output), [mark(0), larger]);
         assert_eq!(data(&core.step(written(), MS)), [mark(1), entry(2, 1)]);
@@ -685,25 +689,25 @@ mod tests {
     #[test]
     fn idle_block_follows_data_and_carries_the_commit_mark() {
         let mut core = core_at(8192);
-        core.step(Input::Queue(vec![item(entry(1, 1), 1)]), 10 * MS);
+        core.step(CoreInput::Queue(vec![item(entry(1, 1), 1)]), 10 * MS);
         assert_eq!(core.step(written(), 11 * MS).wake_at, Some(13 * MS));
-        let output = core.step(Input::Queue(vec![committed(1)]), 12 * MS);
+        let output = core.step(CoreInput::Queue(vec![committed(1)]), 12 * MS);
         assert!(output.write.is_none());
-        let output = core.step(Input::Queue(Vec::new()), 13 * MS);
+        let output = core.step(CoreInput::Queue(Vec::new()), 13 * MS);
         assert_eq!(data(&output), [Frame::Idle, Frame::Committed(LogId { term: 1, index: 1 })]);
         assert_eq!(core.step(written(), 14 * MS).wake_at, None);
-        assert!(core.step(Input::Queue(Vec::new()), 100 * MS).write.is_none());
+        assert!(core.step(CoreInput::Queue(Vec::new()), 100 * MS).write.is_none());
     }
 
     #[test]
     fn empty_request_is_a_barrier_and_writes_nothing() {
         let mut core = core_at(8192);
-        let empty = |sequence| Item { frame: None, completes: Some(sequence) };
-        let output = core.step(Input::Queue(vec![empty(1)]), MS);
+        let empty = |sequence| QueuedFrame { frame: None, completes: Some(sequence) };
+        let output = core.step(CoreInput::Queue(vec![empty(1)]), MS);
         assert!(output.write.is_none());
         assert_eq!(output.flushed.unwrap().sequence, Some(1));
-        core.step(Input::Queue(vec![item(entry(1, 1), 2)]), MS);
-        assert!(core.step(Input::Queue(vec![empty(3)]), MS).flushed.is_none());
+        core.step(CoreInput::Queue(vec![item(entry(1, 1), 2)]), MS);
+        assert!(core.step(CoreInput::Queue(vec![empty(3)]), MS).flushed.is_none());
         let output = core.step(written(), MS);
         assert!(output.write.is_none());
         assert_eq!(output.flushed.unwrap().sequence, Some(3));
@@ -741,19 +745,19 @@ mod tests {
         let output = append(&mut core, 5, 30_000);
         assert!(output.write.is_none() && output.fatal.is_none());
         let output =
-            core.step(Input::FileWorkDone { number: 6, result: FileWorkResult::Ready }, MS);
+            core.step(CoreInput::FileWorkDone { number: 6, result: FileWorkResult::Ready }, MS);
         assert_eq!(output.write.unwrap().spare, Some(6));
     }
 
     #[test]
     fn nothing_is_written_after_a_fatal_error() {
         let mut core = core_at(8192);
-        core.step(Input::Queue(vec![item(entry(1, 1), 1), item(entry(2, 9000), 2)]), MS);
-        let fatal = Fatal::BudgetExhausted { wal_bytes_max: 1 };
+        core.step(CoreInput::Queue(vec![item(entry(1, 1), 1), item(entry(2, 9000), 2)]), MS);
+        let fatal = FatalError::BudgetExhausted { wal_bytes_max: 1 };
         let result = Err(fatal);
-        let output = core.step(Input::Written { result, buffer: Vec::new() }, MS);
+        let output = core.step(CoreInput::Written { result, buffer: Vec::new() }, MS);
         assert!(output.fatal.is_some() && output.flushed.is_none() && output.write.is_none());
-        for input in [Input::Queue(vec![item(entry(3, 1), 3)]), written(), Input::Stop] {
+        for input in [CoreInput::Queue(vec![item(entry(3, 1), 3)]), written(), CoreInput::Stop] {
             let output = core.step(input, 100 * MS);
             assert!(output.fatal.is_some() && output.flushed.is_none() && output.write.is_none());
         }
@@ -764,7 +768,7 @@ mod tests {
         let mut core = core_at(8192);
         append(&mut core, 1, 1);
         append(&mut core, 2, 1);
-        assert!(!core.step(Input::Stop, MS).stopped);
+        assert!(!core.step(CoreInput::Stop, MS).stopped);
         assert_eq!(data(&core.step(written(), MS)), [entry(2, 1)]);
         assert_eq!(data(&core.step(written(), MS)), [Frame::Idle]);
         assert!(core.step(written(), MS).stopped);
@@ -798,17 +802,17 @@ mod tests {
             .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });
         let mut core = core_at(136 << 10);
         core.files = Files::new(segments, &[]);
-        let nothing = || Input::Queue(Vec::new());
+        let nothing = || CoreInput::Queue(Vec::new());
         let FileWork { number, kind } = core.step(nothing(), MS).file_work.unwrap();
         assert_eq!(kind, FileWorkKind::Fill);
         let output =
-            core.step(Input::FileWorkDone { number, result: FileWorkResult::DiskFull }, MS);
+            core.step(CoreInput::FileWorkDone { number, result: FileWorkResult::DiskFull }, MS);
         assert_eq!(output.wake_at, Some(101 * MS));
         core.files.free(10);
         let mut output = core.step(nothing(), 2 * MS);
         while let Some(FileWork { number, .. }) = output.file_work {
-            output =
-                core.step(Input::FileWorkDone { number, result: FileWorkResult::Ready }, 2 * MS);
+            output = core
+                .step(CoreInput::FileWorkDone { number, result: FileWorkResult::Ready }, 2 * MS);
         }
         assert_eq!(core.step(nothing(), 200 * MS).wake_at, None);
     }

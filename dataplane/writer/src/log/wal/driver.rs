@@ -1,4 +1,4 @@
-//! Performs the I/O that the [`Core`] requests.
+//! Performs the I/O that the [`WalCore`] requests.
 //!
 //! The same [`Driver`] runs on a thread in production, as a task in simulations ([`Driver::run`]),
 //! and step by step in tests ([`Driver::turn`]). In production, a second thread creates, recycles
@@ -19,18 +19,18 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::log::disk::{self, Disk, File};
-use crate::log::wal::core::{Core, Flushed, Input, Item, Write};
+use crate::log::wal::core::{BlockWrite, CoreInput, FlushResult, QueuedFrame, WalCore};
 use crate::log::wal::files::{FileWork, FileWorkKind, FileWorkResult};
 use crate::log::wal::log::Log;
 use crate::log::wal::segment::{self, failed};
-use crate::log::wal::types::{Callback, Config, Fatal, LogId, Space};
+use crate::log::wal::types::{AvailableSpace, Callback, Config, FatalError, LogId};
 
 /// The state that the handle and the driver share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct WalShared {
     pub(crate) config: Config,
     pub(crate) seed: u32,
-    pub(crate) inner: Mutex<Inner>,
+    pub(crate) inner: Mutex<WalState>,
     /// Wakes a driver that runs on a thread.
     wake: Condvar,
     /// Wakes a driver that runs as a task.
@@ -39,11 +39,11 @@ pub(crate) struct Shared {
     pub(crate) flushed: watch::Sender<Option<LogId>>,
     /// The LSN below which the log is durable.
     pub(crate) flushed_lsn: AtomicU64,
-    pub(crate) fatal: watch::Sender<Option<Fatal>>,
+    pub(crate) fatal: watch::Sender<Option<FatalError>>,
     pub(crate) used_bytes: AtomicU64,
     pub(crate) is_disk_full: AtomicBool,
     /// Notifies only when the space grows or its exhaustion changes.
-    pub(crate) space: watch::Sender<Space>,
+    pub(crate) space: watch::Sender<AvailableSpace>,
     /// Throttles the thread that fills spares.
     throttle: Throttle,
     /// The heartbeat of the WAL thread, which also beats while idle.
@@ -54,16 +54,16 @@ pub(crate) struct Shared {
 ///
 /// The queue is unbounded. Its entries are shared with the cache, and the proposer limits the bytes
 /// in flight.
-pub(crate) struct Inner {
+pub(crate) struct WalState {
     pub(crate) log: Log,
-    pub(crate) items: Vec<Item>,
+    pub(crate) items: Vec<QueuedFrame>,
     pub(crate) callbacks: Vec<(u64, Callback)>,
     pub(crate) sequence: u64,
     /// The pending calls of [`Wal::release_space`](crate::log::wal::Wal::release_space).
     pub(crate) space_requests: Vec<oneshot::Sender<bool>>,
     file_result: Option<(u64, FileWorkResult)>,
     pub(crate) is_stopping: bool,
-    /// Whether [`Input::Stop`] has been passed to the core.
+    /// Whether [`CoreInput::Stop`] has been passed to the core.
     stop_delivered: bool,
     /// The time, relative to the open, at which the WAL thread wakes up on its own.
     wakes_at: Duration,
@@ -71,13 +71,13 @@ pub(crate) struct Inner {
     pub(crate) is_closed: bool,
 }
 
-impl std::fmt::Debug for Inner {
+impl std::fmt::Debug for WalState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Inner").field("log", &self.log).field("items", &self.items.len()).finish()
     }
 }
 
-impl Shared {
+impl WalShared {
     pub(crate) fn new(
         config: Config,
         seed: u32,
@@ -88,7 +88,7 @@ impl Shared {
         Self {
             config,
             seed,
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(WalState {
                 log,
                 items: Vec::new(),
                 callbacks: Vec::new(),
@@ -126,7 +126,7 @@ impl Shared {
 
 /// The state of the driver after a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum TurnOutcome {
     /// The driver is idle until the next request, or until this time since the open.
     Idle(Option<Duration>),
     /// The log has stopped or failed, and there are no more turns.
@@ -145,8 +145,8 @@ pub(crate) enum FileWorker {
 /// Writes the log's blocks and completes its requests.
 #[derive(Debug)]
 pub struct Driver {
-    core: Core,
-    shared: Arc<Shared>,
+    core: WalCore,
+    shared: Arc<WalShared>,
     disk: Arc<dyn Disk>,
     file_worker: FileWorker,
     callbacks: Callbacks,
@@ -166,7 +166,7 @@ impl std::fmt::Debug for Callbacks {
 }
 
 impl Driver {
-    pub(crate) fn new(core: Core, shared: Arc<Shared>, disk: Arc<dyn Disk>) -> Self {
+    pub(crate) fn new(core: WalCore, shared: Arc<WalShared>, disk: Arc<dyn Disk>) -> Self {
         Self {
             core,
             shared,
@@ -179,7 +179,7 @@ impl Driver {
     }
 
     /// Writes until no work remains at `now`, the time since the open.
-    pub fn turn(&mut self, now: Duration) -> Turn {
+    pub fn turn(&mut self, now: Duration) -> TurnOutcome {
         self.shared.pulse.beat();
         let mut input = self.next_input();
         loop {
@@ -187,7 +187,7 @@ impl Driver {
             self.publish(output.flushed);
             if let Some(fatal) = output.fatal {
                 self.fail(&fatal);
-                return Turn::Stopped;
+                return TurnOutcome::Stopped;
             }
             if let Some(work) = output.file_work {
                 self.start_file_work(work);
@@ -201,23 +201,23 @@ impl Driver {
                 let during_write = self.core.step(queued, now);
                 if let Some(fatal) = during_write.fatal {
                     self.fail(&fatal);
-                    return Turn::Stopped;
+                    return TurnOutcome::Stopped;
                 }
                 if let Some(work) = during_write.file_work {
                     self.start_file_work(work);
                 }
                 input = if is_disk_full(&result) {
-                    Input::DiskFull(write)
+                    CoreInput::DiskFull(write)
                 } else {
-                    Input::Written { result, buffer: write.block }
+                    CoreInput::Written { result, buffer: write.block }
                 };
             } else if output.stopped {
                 self.close();
-                return Turn::Stopped;
+                return TurnOutcome::Stopped;
             } else {
                 input = self.next_input();
-                if matches!(&input, Input::Queue(items) if items.is_empty()) {
-                    return Turn::Idle(output.wake_at);
+                if matches!(&input, CoreInput::Queue(items) if items.is_empty()) {
+                    return TurnOutcome::Idle(output.wake_at);
                 }
             }
         }
@@ -240,9 +240,9 @@ impl Driver {
             self.disk.resumed().await;
             let shared = Arc::clone(&self.shared);
             match self.turn(self.opened_at.elapsed()) {
-                Turn::Stopped => return,
-                Turn::Idle(None) => shared.notify.notified().await,
-                Turn::Idle(Some(at)) => {
+                TurnOutcome::Stopped => return,
+                TurnOutcome::Idle(None) => shared.notify.notified().await,
+                TurnOutcome::Idle(Some(at)) => {
                     let wake =
                         tokio::time::timeout_at(self.opened_at + at, shared.notify.notified());
                     // Either a request or the timeout starts the next turn.
@@ -253,26 +253,26 @@ impl Driver {
     }
 
     /// Takes the next pending event.
-    fn next_input(&mut self) -> Input {
+    fn next_input(&mut self) -> CoreInput {
         let mut inner = self.shared.inner.lock();
         if let Some((number, result)) = inner.file_result.take() {
-            return Input::FileWorkDone { number, result };
+            return CoreInput::FileWorkDone { number, result };
         }
         if !inner.space_requests.is_empty() {
             self.space_requests.append(&mut inner.space_requests);
-            return Input::ReleaseSpace;
+            return CoreInput::ReleaseSpace;
         }
         let callbacks = mem::take(&mut inner.callbacks);
         self.callbacks.0.extend(callbacks);
         let items = mem::take(&mut inner.items);
         if items.is_empty() && inner.is_stopping && !inner.stop_delivered {
             inner.stop_delivered = true;
-            return Input::Stop;
+            return CoreInput::Stop;
         }
-        Input::Queue(items)
+        CoreInput::Queue(items)
     }
 
-    fn publish(&mut self, flushed: Option<Flushed>) {
+    fn publish(&mut self, flushed: Option<FlushResult>) {
         self.shared.is_disk_full.store(self.core.is_disk_full(), Ordering::Relaxed);
         self.shared.throttle.set_urgent(self.core.waits_for_files());
         self.shared.space.send_if_modified(|space| {
@@ -313,7 +313,7 @@ impl Driver {
         }
     }
 
-    fn write(&self, write: &Write) -> Result<(), Fatal> {
+    fn write(&self, write: &BlockWrite) -> Result<(), FatalError> {
         let path = segment::segment_path(write.start_lsn);
 
         if let Some(spare) = write.spare {
@@ -348,7 +348,7 @@ impl Driver {
     }
 
     /// Stops the log and fails all outstanding requests.
-    fn fail(&mut self, fatal: &Fatal) {
+    fn fail(&mut self, fatal: &FatalError) {
         self.close();
         self.shared.fatal.send_replace(Some(fatal.clone()));
         for (_, callback) in mem::take(&mut self.callbacks.0) {
@@ -379,8 +379,8 @@ impl Drop for Driver {
 }
 
 /// Returns whether a write failed on a full disk and may be retried.
-fn is_disk_full(result: &Result<(), Fatal>) -> bool {
-    let Err(Fatal::Io { action, path, source }) = result else { return false };
+fn is_disk_full(result: &Result<(), FatalError>) -> bool {
+    let Err(FatalError::Io { action, path, source }) = result else { return false };
     let is_full = disk::is_full(source);
     if is_full {
         tracing::warn!(action, path, "no space to write the log; refusing appends");
@@ -405,7 +405,7 @@ pub(crate) fn do_work(
     };
     match done {
         Ok(()) => FileWorkResult::Ready,
-        Err(Fatal::Io { action, path, source }) if disk::is_full(&source) => {
+        Err(FatalError::Io { action, path, source }) if disk::is_full(&source) => {
             tracing::warn!(action, path, "no space for the next segment; refusing appends");
             FileWorkResult::DiskFull
         }
@@ -447,11 +447,11 @@ pub(crate) fn start(mut driver: Driver) -> io::Result<(SharedDriver, Vec<JoinHan
 }
 
 impl SharedDriver {
-    fn run(&self, shared: &Shared, opened_at: Instant) {
+    fn run(&self, shared: &WalShared, opened_at: Instant) {
         loop {
             let mut driver = self.0.lock();
             let turn = driver.as_mut().map(|driver| driver.turn(opened_at.elapsed()));
-            let Some(Turn::Idle(wake_at)) = turn else {
+            let Some(TurnOutcome::Idle(wake_at)) = turn else {
                 *driver = None;
                 return;
             };
@@ -463,7 +463,7 @@ impl SharedDriver {
             inner.wakes_at = now + wait;
             // Unlock only now, so that the next lock holder can move the wake-up time forward.
             drop(driver);
-            let is_quiet = |inner: &mut Inner| {
+            let is_quiet = |inner: &mut WalState| {
                 inner.items.is_empty()
                     && inner.space_requests.is_empty()
                     && inner.file_result.is_none()
@@ -477,14 +477,14 @@ impl SharedDriver {
 
     /// Writes the queued requests on the calling thread. Returns `false` if another thread is
     /// writing or the log has stopped.
-    pub(crate) fn turn(&self, shared: &Shared) -> bool {
+    pub(crate) fn turn(&self, shared: &WalShared) -> bool {
         let Some(mut driver) = self.0.try_lock() else { return false };
-        match driver.as_mut().map_or(Turn::Stopped, |it| it.turn(it.opened_at.elapsed())) {
-            Turn::Stopped => {
+        match driver.as_mut().map_or(TurnOutcome::Stopped, |it| it.turn(it.opened_at.elapsed())) {
+            TurnOutcome::Stopped => {
                 *driver = None;
                 false
             }
-            Turn::Idle(wake_at) => {
+            TurnOutcome::Idle(wake_at) => {
                 let mut inner = shared.inner.lock();
                 if let Some(at) = wake_at.filter(|at| *at < inner.wakes_at) {
                     inner.wakes_at = at;

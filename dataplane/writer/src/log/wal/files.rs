@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::log::wal::types::{Config, Fatal, RESERVE_SEGMENTS, Space};
+use crate::log::wal::types::{AvailableSpace, Config, FatalError, RESERVE_SEGMENTS};
 
 /// The initial retry delay when the disk is full.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -58,7 +58,7 @@ pub enum FileWorkResult {
     /// The disk is full.
     DiskFull,
     /// The operation failed with a disk error.
-    Failed(Fatal),
+    Failed(FatalError),
 }
 
 impl FileWorkKind {
@@ -73,7 +73,7 @@ impl FileWorkKind {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Spare {
+struct SpareSegment {
     number: u64,
     /// Whether the file may contain stale blocks.
     is_recycled: bool,
@@ -86,7 +86,7 @@ pub struct Files {
     segments: VecDeque<Segment>,
     /// The purged segments that have not been recycled or removed yet, oldest first.
     freed: VecDeque<u64>,
-    ready: VecDeque<Spare>,
+    ready: VecDeque<SpareSegment>,
     in_progress: Option<FileWork>,
     next_number: u64,
     /// The current retry delay, if the last attempt found the disk full.
@@ -120,7 +120,7 @@ impl Files {
             // The history of these spares is unknown, so treat them as recycled.
             ready: spares
                 .iter()
-                .map(|number| Spare { number: *number, is_recycled: true })
+                .map(|number| SpareSegment { number: *number, is_recycled: true })
                 .collect(),
             in_progress: None,
             next_number: spares.iter().max().map_or(0, |last| last + 1),
@@ -271,7 +271,7 @@ impl Files {
 
     /// Starts removing a spare, if there is one.
     fn discard_spare(&mut self) -> Option<FileWork> {
-        let Spare { number, .. } = self.ready.pop_back()?;
+        let SpareSegment { number, .. } = self.ready.pop_back()?;
         self.in_progress = Some(FileWork { number, kind: FileWorkKind::Discard });
         self.in_progress
     }
@@ -289,7 +289,7 @@ impl Files {
         number: u64,
         result: FileWorkResult,
         now: Duration,
-    ) -> Result<(), Fatal> {
+    ) -> Result<(), FatalError> {
         let Some(work) = self.in_progress.take_if(|work| work.number == number) else {
             return Ok(());
         };
@@ -304,11 +304,11 @@ impl Files {
             FileWorkResult::Ready => {
                 match work.kind {
                     FileWorkKind::Fill => {
-                        self.ready.push_back(Spare { number, is_recycled: false });
+                        self.ready.push_back(SpareSegment { number, is_recycled: false });
                         self.skips_recycling = false;
                     }
                     FileWorkKind::Recycle(_) => {
-                        self.ready.push_back(Spare { number, is_recycled: true });
+                        self.ready.push_back(SpareSegment { number, is_recycled: true });
                     }
                     FileWorkKind::Remove(_) | FileWorkKind::Discard => {}
                 }
@@ -355,7 +355,7 @@ impl Files {
     }
 
     /// Returns the writable space, given `left_bytes` of free space in the newest segment.
-    pub(super) fn space(&self, left_bytes: u64, config: &Config) -> Space {
+    pub(super) fn space(&self, left_bytes: u64, config: &Config) -> AvailableSpace {
         let (segments, spares) = (to_u64(self.segments.len()), to_u64(self.ready.len()));
         // The rest of the current segment may be skipped, so it does not add to the spares.
         let with = |spares: u64| left_bytes.max(spares * config.segment_bytes);
@@ -367,7 +367,7 @@ impl Files {
         } else {
             with(spares.saturating_sub(reserved))
         };
-        Space {
+        AvailableSpace {
             bytes: with(spares),
             append_bytes,
             reserve_bytes: config.segment_bytes / RESERVE_DIVISOR,

@@ -30,7 +30,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use crate::log::wal::types::{Identity, LogEntry, LogId, Purged, Vote};
+use crate::log::wal::types::{Identity, LogEntry, LogId, PurgeMark, Vote};
 
 /// The length of a frame header in bytes.
 pub const HEADER_LEN: usize = 32;
@@ -64,7 +64,7 @@ pub enum Frame {
     /// Removes the entries after this one, or all entries for `None`.
     TruncateAfter(Option<LogId>),
     /// Marks the entries up to this one as purged.
-    Purged(Purged),
+    Purged(PurgeMark),
     /// Identifies the log and repeats the state from earlier segments.
     SegmentHead(SegmentHead),
     /// Confirms that the previous block was flushed.
@@ -81,8 +81,8 @@ pub struct SegmentHead {
     /// The last commit mark before this frame.
     pub committed: Option<LogId>,
     /// The last purge mark before this frame.
-    pub purged: Option<Purged>,
-    /// See [`crate::log::wal::Opened::opened_at`].
+    pub purged: Option<PurgeMark>,
+    /// See [`crate::log::wal::InitialState::opened_at`].
     pub opened_at: Option<u64>,
     /// The number of times that the log has been opened.
     pub open_count: u32,
@@ -269,15 +269,15 @@ fn get_vote(bytes: &mut Bytes) -> Option<Option<Vote>> {
     Some((node_id != NONE).then_some(Vote { term, node_id, committed }))
 }
 
-fn put_purged(out: &mut Vec<u8>, purged: Option<Purged>) {
+fn put_purged(out: &mut Vec<u8>, purged: Option<PurgeMark>) {
     put_log_id(out, purged.map(|purged| purged.upto));
     out.put_u64_le(purged.map_or(0, |purged| purged.complete_at));
 }
 
-fn get_purged(bytes: &mut Bytes) -> Option<Option<Purged>> {
+fn get_purged(bytes: &mut Bytes) -> Option<Option<PurgeMark>> {
     let upto = get_log_id(bytes)?;
     let complete_at = bytes.try_get_u64_le().ok()?;
-    Some(upto.map(|upto| Purged { upto, complete_at }))
+    Some(upto.map(|upto| PurgeMark { upto, complete_at }))
 }
 
 #[cfg(test)]
@@ -298,8 +298,8 @@ pub(crate) mod tests {
         })
     }
 
-    fn purges() -> impl Strategy<Value = Purged> {
-        (ids(), any::<u64>()).prop_map(|(upto, complete_at)| Purged { upto, complete_at })
+    fn purges() -> impl Strategy<Value = PurgeMark> {
+        (ids(), any::<u64>()).prop_map(|(upto, complete_at)| PurgeMark { upto, complete_at })
     }
 
     fn heads() -> impl Strategy<Value = SegmentHead> {

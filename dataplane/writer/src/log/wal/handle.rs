@@ -13,26 +13,27 @@ use tokio::sync::{oneshot, watch};
 
 use crate::log::disk::Disk;
 use crate::log::wal::block;
-use crate::log::wal::core::{Core, Item, LogTail};
-use crate::log::wal::driver::{self, Driver, Inner, Shared, SharedDriver};
+use crate::log::wal::core::{LogTail, QueuedFrame, WalCore};
+use crate::log::wal::driver::{self, Driver, SharedDriver, WalShared, WalState};
 use crate::log::wal::files::Files;
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::log::Log;
 use crate::log::wal::read::{self, Cursor, ReadError};
-use crate::log::wal::recovery::{self, OpenError, Report};
+use crate::log::wal::recovery::{self, OpenError, ScanReport};
 use crate::log::wal::types::{
-    Base, Callback, Config, Error, Fatal, Identity, LogEntry, LogId, Purged, Space, Usage, Vote,
+    AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, Identity, LogEntry, LogId,
+    PurgeMark, Vote, WalUsage,
 };
 
 /// The state of a log at the time it was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Opened {
+pub struct InitialState {
     /// The last vote.
     pub vote: Option<Vote>,
     /// The last commit mark, which never exceeds the last entry.
     pub committed: Option<LogId>,
     /// The last purge mark.
-    pub purged: Option<Purged>,
+    pub purged: Option<PurgeMark>,
     /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogId>,
     /// The index of the first readable entry, if any.
@@ -41,12 +42,12 @@ pub struct Opened {
     /// `None` if the log was empty then.
     pub opened_at: Option<u64>,
     /// Statistics of the recovery scan, for logging.
-    pub report: Report,
+    pub report: ScanReport,
 }
 
 /// The thread that writes a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteOn {
+pub enum WriteThread {
     /// The WAL thread writes, and the call returns immediately.
     WalThread,
     /// The calling thread writes and blocks on the disk, unless the WAL thread is already writing.
@@ -62,7 +63,7 @@ pub struct LogState {
     /// The last commit mark.
     pub committed: Option<LogId>,
     /// The last purge mark.
-    pub purged: Option<Purged>,
+    pub purged: Option<PurgeMark>,
     /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogId>,
     /// The index of the first readable entry, if any.
@@ -77,7 +78,7 @@ pub struct Wal {
 
 #[derive(Debug)]
 struct OpenLog {
-    shared: Arc<Shared>,
+    shared: Arc<WalShared>,
     identity: Identity,
     open_count: u32,
     /// The threads on which disk reads may block.
@@ -121,8 +122,8 @@ impl Wal {
         disk: Arc<dyn Disk>,
         config: Config,
         identity: &Identity,
-        base: Option<&Base>,
-    ) -> Result<(Self, Opened), OpenError> {
+        base: Option<&CheckpointBase>,
+    ) -> Result<(Self, InitialState), OpenError> {
         let (wal, opened, driver) = Self::recover(disk, config, identity, base, Threads::Many)?;
         let (shared_driver, threads) = driver::start(driver).map_err(|source| OpenError::Io {
             action: "start a thread for",
@@ -147,8 +148,8 @@ impl Wal {
         disk: Arc<dyn Disk>,
         config: Config,
         identity: &Identity,
-        base: Option<&Base>,
-    ) -> Result<(Self, Opened, Driver), OpenError> {
+        base: Option<&CheckpointBase>,
+    ) -> Result<(Self, InitialState, Driver), OpenError> {
         Self::recover(disk, config, identity, base, Threads::One)
     }
 
@@ -156,14 +157,14 @@ impl Wal {
         disk: Arc<dyn Disk>,
         config: Config,
         identity: &Identity,
-        base: Option<&Base>,
+        base: Option<&CheckpointBase>,
         reads: Threads,
-    ) -> Result<(Self, Opened, Driver), OpenError> {
+    ) -> Result<(Self, InitialState, Driver), OpenError> {
         block::check_config(&config);
         let recovered = recovery::recover(disk.as_ref(), &config, identity, base)?;
         let log = recovered.log;
         let state = state_of(&log);
-        let opened = Opened {
+        let opened = InitialState {
             vote: state.vote,
             committed: state.committed,
             purged: state.purged,
@@ -185,10 +186,10 @@ impl Wal {
             opened_at: log.opened_at,
         };
         let files = Files::new(recovered.segments, &recovered.spares);
-        let core = Core::new(config, *identity, start, files);
+        let core = WalCore::new(config, *identity, start, files);
         let used_bytes = core.used_bytes(log.needed_from());
         let seed = block::seed(&identity.wal_id);
-        let shared = Arc::new(Shared::new(config, seed, log, recovered.files));
+        let shared = Arc::new(WalShared::new(config, seed, log, recovered.files));
         shared.used_bytes.store(used_bytes, Ordering::Relaxed);
         shared.space.send_replace(core.space());
         shared.flushed_lsn.store(core.end_lsn(), Ordering::Relaxed);
@@ -206,7 +207,7 @@ impl Wal {
     ///
     /// Returns [`Error::Gap`], [`Error::TooLarge`] or [`Error::Stopped`], and drops `on_flushed`.
     pub fn append(&self, entries: Vec<LogEntry>, on_flushed: Callback) -> Result<(), Error> {
-        self.append_on(WriteOn::WalThread, entries, on_flushed)
+        self.append_on(WriteThread::WalThread, entries, on_flushed)
     }
 
     /// Appends entries like [`Wal::append`], with a choice of the writing thread.
@@ -216,7 +217,7 @@ impl Wal {
     /// Fails like [`Wal::append`].
     pub fn append_on(
         &self,
-        write_on: WriteOn,
+        write_on: WriteThread,
         entries: Vec<LogEntry>,
         on_flushed: Callback,
     ) -> Result<(), Error> {
@@ -231,7 +232,7 @@ impl Wal {
             inner.log.check_append(&entries)?;
             for entry in entries {
                 inner.log.push(entry.clone(), sequence);
-                inner.items.push(Item { frame: Some(Frame::Entry(entry)), completes: None });
+                inner.items.push(QueuedFrame { frame: Some(Frame::Entry(entry)), completes: None });
             }
             Ok(())
         })
@@ -243,12 +244,12 @@ impl Wal {
     ///
     /// Returns [`Error::StaleVote`] or [`Error::Stopped`].
     pub fn save_vote(&self, vote: Vote, on_flushed: Callback) -> Result<(), Error> {
-        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
+        self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             if let Some(last) = inner.log.vote.filter(|last| last.term > vote.term) {
                 return Err(Error::StaleVote { term: vote.term, last_term: last.term });
             }
             inner.log.vote = Some(vote);
-            inner.items.push(Item { frame: Some(Frame::Vote(vote)), completes: None });
+            inner.items.push(QueuedFrame { frame: Some(Frame::Vote(vote)), completes: None });
             Ok(())
         })
     }
@@ -266,7 +267,7 @@ impl Wal {
             if is_new {
                 inner.log.commit(committed);
                 let frame = Some(Frame::Committed(committed));
-                inner.items.push(Item { frame, completes: None });
+                inner.items.push(QueuedFrame { frame, completes: None });
             }
             Ok(())
         })
@@ -278,11 +279,11 @@ impl Wal {
     ///
     /// Returns [`Error::TruncatesCommitted`] or [`Error::Stopped`].
     pub fn truncate_after(&self, after: Option<LogId>, on_flushed: Callback) -> Result<(), Error> {
-        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
+        self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             inner.log.check_truncate(after)?;
             inner.log.truncate_after(after);
             let frame = Some(Frame::TruncateAfter(after));
-            inner.items.push(Item { frame, completes: None });
+            inner.items.push(QueuedFrame { frame, completes: None });
             Ok(())
         })
     }
@@ -292,27 +293,27 @@ impl Wal {
     /// # Errors
     ///
     /// Returns [`Error::Stopped`] if the log has stopped.
-    pub fn purge(&self, purged: Purged, on_flushed: Callback) -> Result<(), Error> {
-        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
+    pub fn purge(&self, purged: PurgeMark, on_flushed: Callback) -> Result<(), Error> {
+        self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             let last = inner.log.purged;
             if last.is_none_or(|last| last.upto.index < purged.upto.index) {
                 inner.log.purge(purged);
                 let frame = Some(Frame::Purged(purged));
-                inner.items.push(Item { frame, completes: None });
+                inner.items.push(QueuedFrame { frame, completes: None });
             }
             Ok(())
         })
     }
 
     /// Records that this volume was verified against the bucket and has not been rolled back. The
-    /// next verification starts from the log's state at the next open; see [`Opened::opened_at`].
+    /// next verification starts from the log's state at the next open; see [`InitialState::opened_at`].
     ///
     /// # Errors
     ///
     /// Returns [`Error::Stopped`] if the log has stopped.
     pub fn mark_verified(&self, on_flushed: Callback) -> Result<(), Error> {
         let (identity, open_count) = (self.log.identity, self.log.open_count);
-        self.enqueue(Some((WriteOn::WalThread, on_flushed)), |inner, _| {
+        self.enqueue(Some((WriteThread::WalThread, on_flushed)), |inner, _| {
             let log = &mut inner.log;
             if log.opened_at.take().is_some() {
                 let head = SegmentHead {
@@ -323,7 +324,9 @@ impl Wal {
                     opened_at: None,
                     open_count,
                 };
-                inner.items.push(Item { frame: Some(Frame::SegmentHead(head)), completes: None });
+                inner
+                    .items
+                    .push(QueuedFrame { frame: Some(Frame::SegmentHead(head)), completes: None });
             }
             Ok(())
         })
@@ -383,11 +386,11 @@ impl Wal {
     /// Returns the log state to record in a checkpoint up to the entry `covers`, which must be
     /// flushed.
     #[must_use]
-    pub fn base(&self, covers: LogId) -> Base {
+    pub fn base(&self, covers: LogId) -> CheckpointBase {
         let flushed_lsn = self.flushed_lsn();
         let inner = self.log.shared.inner.lock();
         let terms = inner.log.terms().take_while(|run| run.index <= covers.index).collect();
-        Base { covers, flushed_lsn, terms }
+        CheckpointBase { covers, flushed_lsn, terms }
     }
 
     /// Returns the LSN below which the log is durable.
@@ -398,9 +401,9 @@ impl Wal {
 
     /// Returns the usage of the budget.
     #[must_use]
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> WalUsage {
         let shared = &self.log.shared;
-        Usage {
+        WalUsage {
             used_bytes: shared.used_bytes.load(Ordering::Relaxed),
             max_bytes: shared.config.append_bytes_max(),
             is_disk_full: shared.is_disk_full.load(Ordering::Relaxed),
@@ -409,7 +412,7 @@ impl Wal {
 
     /// Watches the free space in the existing files.
     #[must_use]
-    pub fn space(&self) -> watch::Receiver<Space> {
+    pub fn space(&self) -> watch::Receiver<AvailableSpace> {
         self.log.shared.space.subscribe()
     }
 
@@ -440,7 +443,7 @@ impl Wal {
     /// # Panics
     ///
     /// Never panics, because this handle keeps the sender alive.
-    pub async fn fatal(&self) -> Fatal {
+    pub async fn fatal(&self) -> FatalError {
         let mut fatal = self.log.shared.fatal.subscribe();
         let failed = fatal.wait_for(Option::is_some).await;
         failed.ok().and_then(|fatal| fatal.clone()).expect("the handle keeps the sender alive")
@@ -463,7 +466,7 @@ impl Wal {
     /// # Errors
     ///
     /// Returns the error that stopped the log, now or earlier.
-    pub fn close(&self) -> Result<(), Fatal> {
+    pub fn close(&self) -> Result<(), FatalError> {
         self.stop();
         let mut threads = self.log.threads.lock();
         for thread in threads.drain(..) {
@@ -478,8 +481,8 @@ impl Wal {
     /// Queues a request. Without `flush`, it triggers no write and waits for the next block.
     fn enqueue(
         &self,
-        flush: Option<(WriteOn, Callback)>,
-        request: impl FnOnce(&mut Inner, u64) -> Result<(), Error>,
+        flush: Option<(WriteThread, Callback)>,
+        request: impl FnOnce(&mut WalState, u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let shared = &self.log.shared;
         let mut inner = shared.inner.lock();
@@ -493,13 +496,13 @@ impl Wal {
         let Some((write_on, callback)) = flush else { return Ok(()) };
         inner.callbacks.push((sequence, callback));
         if inner.items.len() == queued {
-            inner.items.push(Item { frame: None, completes: None });
+            inner.items.push(QueuedFrame { frame: None, completes: None });
         }
         if let Some(last) = inner.items.last_mut() {
             last.completes = Some(sequence);
         }
         drop(inner);
-        let driver = self.log.driver.get().filter(|_| write_on == WriteOn::Caller);
+        let driver = self.log.driver.get().filter(|_| write_on == WriteThread::Caller);
         if !driver.is_some_and(|driver| driver.turn(shared)) {
             shared.wake();
         }

@@ -3,7 +3,7 @@
 //! An entry is readable as soon as it is queued. It stays cached at least until it is flushed, and
 //! can be read from its segment afterwards.
 //!
-//! The index has one [`Sample`] per [`SAMPLE_BYTES`] of log, plus one at the start of each segment
+//! The index has one [`ScanStart`] per [`SAMPLE_BYTES`] of log, plus one at the start of each segment
 //! so that it stays valid when earlier segments are deleted. Samples ascend in both index and LSN.
 //! An entry is always stored at or after the last sample whose index does not exceed its own,
 //! because entries that are rewritten after a truncation get higher LSNs.
@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
 
 use crate::log::wal::frame::{Frame, SegmentHead};
-use crate::log::wal::types::{Error, LogEntry, LogId, Purged, Vote};
+use crate::log::wal::types::{Error, LogEntry, LogId, PurgeMark, Vote};
 
 /// The distance between samples, which bounds the scan for a single entry.
 const SAMPLE_BYTES: u64 = 256 << 10;
@@ -22,7 +22,7 @@ const SAMPLE_BYTES: u64 = 256 << 10;
 pub(crate) struct Log {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
-    pub(crate) purged: Option<Purged>,
+    pub(crate) purged: Option<PurgeMark>,
     pub(crate) opened_at: Option<u64>,
     /// The index of the first entry. It is below `next` unless the log is empty.
     first: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Log {
     cache: VecDeque<CachedEntry>,
     cache_bytes: u64,
     cache_bytes_max: u64,
-    samples: VecDeque<Sample>,
+    samples: VecDeque<ScanStart>,
 }
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ struct CachedEntry {
 
 /// A block from which a scan can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sample {
+pub(crate) struct ScanStart {
     /// The index of the first entry in the block.
     pub(crate) index: u64,
     /// The LSN of the block.
@@ -61,12 +61,12 @@ pub(crate) struct SkippedSegments {
     /// The first entry of each term, in ascending order.
     pub(crate) terms: Vec<LogId>,
     /// The first block of each segment, in ascending order.
-    pub(crate) samples: Vec<Sample>,
+    pub(crate) samples: Vec<ScanStart>,
 }
 
 /// The replayed frames could not have been written in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Contradiction;
+pub(crate) struct ReplayError;
 
 impl Log {
     pub(crate) fn new(cache_bytes_max: u64) -> Self {
@@ -205,14 +205,14 @@ impl Log {
         }
         // New entries are written after the removed sample. Keep its LSN, because the previous
         // sample may be in a segment that gets deleted.
-        self.samples.extend(cut.map(|cut| Sample { index: end, ..cut }));
+        self.samples.extend(cut.map(|cut| ScanStart { index: end, ..cut }));
         while let Some(cached) = self.cache.pop_back_if(|cached| cached.entry.id.index >= end) {
             self.cache_bytes -= cached.entry.payload_bytes();
         }
     }
 
     /// Drops the entries up to `purged`. An older mark has no effect.
-    pub(crate) fn purge(&mut self, purged: Purged) {
+    pub(crate) fn purge(&mut self, purged: PurgeMark) {
         if self.purged.is_some_and(|last| last.upto.index >= purged.upto.index) {
             return;
         }
@@ -245,17 +245,17 @@ impl Log {
     }
 
     /// Replays a frame that was read from disk.
-    pub(crate) fn replay(&mut self, frame: Frame) -> Result<(), Contradiction> {
+    pub(crate) fn replay(&mut self, frame: Frame) -> Result<(), ReplayError> {
         match frame {
             Frame::Entry(entry) => {
-                self.check_append(std::slice::from_ref(&entry)).map_err(|_| Contradiction)?;
+                self.check_append(std::slice::from_ref(&entry)).map_err(|_| ReplayError)?;
                 self.push(entry, 0);
                 self.flushed(0);
             }
             Frame::Vote(vote) => self.vote = Some(vote),
             Frame::Committed(id) => self.commit(id),
             Frame::TruncateAfter(after) => {
-                self.check_truncate(after).map_err(|_| Contradiction)?;
+                self.check_truncate(after).map_err(|_| ReplayError)?;
                 self.truncate_after(after);
             }
             Frame::Purged(purged) => self.purge(purged),
@@ -266,9 +266,9 @@ impl Log {
     }
 
     /// Checks that a segment head agrees with the state replayed from earlier segments.
-    fn replay_head(&mut self, head: &SegmentHead) -> Result<(), Contradiction> {
+    fn replay_head(&mut self, head: &SegmentHead) -> Result<(), ReplayError> {
         if (head.vote, head.committed, head.purged) != (self.vote, self.committed, self.purged) {
-            return Err(Contradiction);
+            return Err(ReplayError);
         }
         self.opened_at = head.opened_at;
         Ok(())
@@ -289,7 +289,7 @@ impl Log {
     }
 
     /// Indexes the flushed first block of a segment.
-    pub(crate) fn sample_head(&mut self, sample: Sample) {
+    pub(crate) fn sample_head(&mut self, sample: ScanStart) {
         self.sample(sample);
         if self.samples.back().is_none_or(|last| last.lsn < sample.lsn) {
             self.samples.push_back(sample);
@@ -297,7 +297,7 @@ impl Log {
     }
 
     /// Indexes a flushed block if a sample is due.
-    pub(crate) fn sample(&mut self, sample: Sample) {
+    pub(crate) fn sample(&mut self, sample: ScanStart) {
         let mut replaces = false;
         while self.samples.back().is_some_and(|last| last.index >= sample.index) {
             self.samples.pop_back();
@@ -316,7 +316,7 @@ impl Log {
     }
 
     /// Returns the sample from which to scan for the entry at `index`.
-    pub(crate) fn sample_before(&self, index: u64) -> Option<Sample> {
+    pub(crate) fn sample_before(&self, index: u64) -> Option<ScanStart> {
         let after = self.samples.partition_point(|sample| sample.index <= index);
         self.samples.get(after.checked_sub(1)?).copied()
     }
@@ -372,10 +372,10 @@ mod tests {
     #[test]
     fn empty_log_reports_the_purged_id_as_last() {
         let mut log = log_with(3, 4);
-        log.purge(Purged { upto: id(1, 9), complete_at: 0 });
+        log.purge(PurgeMark { upto: id(1, 9), complete_at: 0 });
         assert_eq!((log.last(), log.indexes()), (Some(id(1, 9)), 10..10));
         assert_eq!([9, 10, 11].map(|index| accepts(&log, index)), [false, true, false]);
-        log.purge(Purged { upto: id(1, 5), complete_at: 0 });
+        log.purge(PurgeMark { upto: id(1, 5), complete_at: 0 });
         assert_eq!(log.last(), Some(id(1, 9)), "an older mark must have no effect");
         log.push(entry(2, 10), 10);
         assert_eq!((log.last(), log.id_at(10)), (Some(id(2, 10)), Some(id(2, 10))));
@@ -406,7 +406,7 @@ mod tests {
         for after in [Some(id(1, 5)), None] {
             assert!(log.check_truncate(after).is_err(), "{after:?}");
         }
-        log.purge(Purged { upto: id(1, 8), complete_at: 0 });
+        log.purge(PurgeMark { upto: id(1, 8), complete_at: 0 });
         assert!(log.check_truncate(Some(id(1, 8))).is_ok());
         assert!(log.check_truncate(Some(id(1, 7))).is_err(), "purged entries count as committed");
     }
@@ -441,7 +441,7 @@ mod tests {
     fn samples_are_sparse_and_follow_truncation() {
         let mut log = log_with(1, 99);
         for index in 1..=90 {
-            log.sample(Sample { index, lsn: index * 4096 });
+            log.sample(ScanStart { index, lsn: index * 4096 });
         }
         let at = |log: &Log, index| log.sample_before(index).map(|sample| sample.index);
         assert_eq!(
@@ -451,10 +451,10 @@ mod tests {
         // Rewrite the entries from 60 on while a block with the old ones is in flight.
         log.truncate_after(Some(id(1, 59)));
         assert_eq!([59, 90].map(|index| at(&log, index)), [Some(1), Some(60)]);
-        log.sample(Sample { index: 91, lsn: 1 << 20 });
-        log.sample(Sample { index: 60, lsn: 2 << 20 });
+        log.sample(ScanStart { index: 91, lsn: 1 << 20 });
+        log.sample(ScanStart { index: 60, lsn: 2 << 20 });
         assert_eq!([59, 60, 91].map(|index| at(&log, index)), [Some(1), Some(60), Some(60)]);
-        log.purge(Purged { upto: id(1, 70), complete_at: 0 });
+        log.purge(PurgeMark { upto: id(1, 70), complete_at: 0 });
         assert_eq!(at(&log, 71), Some(60), "the entry may follow the older sample");
     }
 

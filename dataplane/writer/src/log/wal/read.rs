@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::log::wal::block::{self, CheckedHeader, HEADER_LEN, Header};
-use crate::log::wal::driver::Shared;
+use crate::log::wal::driver::WalShared;
 use crate::log::wal::frame::Frame;
 use crate::log::wal::log::Log;
 use crate::log::wal::segment;
@@ -53,7 +53,7 @@ pub(crate) struct Cursor {
 }
 
 /// The information that a read collects while it holds the log's lock.
-struct Plan {
+struct ReadPlan {
     /// The entries to read from segments, starting at `start_lsn`.
     stored: Vec<LogId>,
     start_lsn: u64,
@@ -62,7 +62,7 @@ struct Plan {
 }
 
 pub(crate) fn entries(
-    shared: &Shared,
+    shared: &WalShared,
     cursor: &Mutex<Option<Cursor>>,
     range: Range<u64>,
     max_bytes: Option<u64>,
@@ -97,10 +97,10 @@ fn save_cursor(cursor: &Mutex<Option<Cursor>>, entries: &[LogEntry], lsn: u64) {
     }
 }
 
-fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<u64>) -> Plan {
+fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<u64>) -> ReadPlan {
     let available = log.indexes();
     let range = range.start.max(available.start)..range.end.min(available.end);
-    let mut plan = Plan { stored: Vec::new(), start_lsn: 0, cached: Vec::new() };
+    let mut plan = ReadPlan { stored: Vec::new(), start_lsn: 0, cached: Vec::new() };
     let mut bytes = 0u64;
     for index in range.clone() {
         let Some(entry) = log.cached(index) else {
@@ -124,7 +124,7 @@ fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<
 
 /// Scans the segments block by block.
 struct BlockScan<'a> {
-    shared: &'a Shared,
+    shared: &'a WalShared,
     /// The LSN of the last block read.
     lsn: u64,
     max_bytes: u64,

@@ -1,6 +1,6 @@
 //! Scans, validates and repairs the log at startup.
 //!
-//! The log is read block by block, starting at the position chosen by [`Scan::find_start`]. Let X
+//! The log is read block by block, starting at the position chosen by [`RecoveryScan::find_start`]. Let X
 //! be the first position without a valid block:
 //!
 //! | found after X | verdict |
@@ -33,9 +33,9 @@ use crate::log::disk::{self, Disk, File};
 use crate::log::wal::block::{self, CheckedHeader, Header};
 use crate::log::wal::files::Segment;
 use crate::log::wal::frame::{self, Frame, SegmentHead};
-use crate::log::wal::log::{Log, Sample, SkippedSegments};
-use crate::log::wal::segment::{self, Name};
-use crate::log::wal::types::{Base, Config, Identity};
+use crate::log::wal::log::{Log, ScanStart, SkippedSegments};
+use crate::log::wal::segment::{self, WalFileName};
+use crate::log::wal::types::{CheckpointBase, Config, Identity};
 
 /// The size of one read during the scan.
 const READ_BYTES: u64 = 1 << 20;
@@ -78,7 +78,7 @@ pub enum OpenError {
 
 /// Statistics of a recovery scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct ScanReport {
     /// The number of segments in the log.
     pub segments: u64,
     /// The number of valid blocks that were scanned.
@@ -111,7 +111,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) last_block: CheckedHeader,
     /// The number of times that the log has been opened, including this time.
     pub(crate) open_count: u32,
-    pub(crate) report: Report,
+    pub(crate) report: ScanReport,
 }
 
 /// Scans the log and prepares it for writing.
@@ -119,9 +119,9 @@ pub(crate) fn recover(
     disk: &dyn Disk,
     config: &Config,
     identity: &Identity,
-    base: Option<&Base>,
+    base: Option<&CheckpointBase>,
 ) -> Result<RecoveredLog, OpenError> {
-    let mut scan = Scan::start(disk, config, identity)?;
+    let mut scan = RecoveryScan::start(disk, config, identity)?;
     scan.check_files()?;
     let from = scan.find_start(base)?;
     let position = scan.replay_blocks(from)?;
@@ -151,7 +151,7 @@ pub(crate) fn recover(
         position,
         open_count: last.checked.header.open_count.saturating_add(1),
         last_block: last.checked,
-        report: Report { segments, torn, ..scan.report },
+        report: ScanReport { segments, torn, ..scan.report },
     })
 }
 
@@ -163,7 +163,7 @@ struct Block {
     bytes: Bytes,
 }
 
-struct Scan<'a> {
+struct RecoveryScan<'a> {
     disk: &'a dyn Disk,
     config: &'a Config,
     identity: &'a Identity,
@@ -178,11 +178,11 @@ struct Scan<'a> {
     unfinished: Vec<String>,
     log: Log,
     last: Option<Block>,
-    report: Report,
+    report: ScanReport,
     window: RefCell<Window>,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> RecoveryScan<'a> {
     fn start(
         disk: &'a dyn Disk,
         config: &'a Config,
@@ -207,18 +207,20 @@ impl<'a> Scan<'a> {
             unfinished: Vec::new(),
             log: Log::new(config.cache_bytes_max),
             last: None,
-            report: Report::default(),
+            report: ScanReport::default(),
             window: RefCell::default(),
         };
         for name in names {
-            match Name::parse(&name) {
-                Some(Name::Segment(lsn)) => {
+            match WalFileName::parse(&name) {
+                Some(WalFileName::Segment(lsn)) => {
                     let path = segment::segment_path(lsn);
                     let file = disk.open(&path).map_err(failed("open", &path))?;
                     scan.files.insert(lsn, file);
                 }
-                Some(Name::Spare(number)) => scan.spares.push(number),
-                Some(Name::Unfinished) => scan.unfinished.push(format!("{}/{name}", segment::DIR)),
+                Some(WalFileName::Spare(number)) => scan.spares.push(number),
+                Some(WalFileName::Unfinished) => {
+                    scan.unfinished.push(format!("{}/{name}", segment::DIR))
+                }
                 // Ignore unrelated files such as `lost+found`.
                 None => {}
             }
@@ -386,7 +388,7 @@ impl<'a> Scan<'a> {
                 .map_err(|_| quarantined(header.lsn, "the block contradicts earlier blocks"))?;
         }
         if let Some(index) = header.first_index {
-            let sample = Sample { index, lsn: header.lsn };
+            let sample = ScanStart { index, lsn: header.lsn };
             if header.is_first() {
                 self.log.sample_head(sample);
             } else {
@@ -432,7 +434,7 @@ impl<'a> Scan<'a> {
     /// an entry is never written before a segment that starts with the same or an earlier index. A
     /// segment with an incomplete first block may be the torn tail, so the scan starts one segment
     /// earlier.
-    fn find_start(&mut self, base: Option<&Base>) -> Result<u64, OpenError> {
+    fn find_start(&mut self, base: Option<&CheckpointBase>) -> Result<u64, OpenError> {
         self.heads = self.first_headers()?;
         let Some((&oldest, _)) = self.heads.first_key_value() else {
             return Err(quarantined(0, "the first segment is missing"));
@@ -457,7 +459,7 @@ impl<'a> Scan<'a> {
         &self,
         oldest: u64,
         from: u64,
-        base: Option<&Base>,
+        base: Option<&CheckpointBase>,
     ) -> Result<SkippedSegments, OpenError> {
         let mut before = SkippedSegments::default();
         let mut start = oldest;
@@ -465,7 +467,7 @@ impl<'a> Scan<'a> {
             let head = self.heads.get(&start).copied().flatten();
             let head =
                 head.ok_or_else(|| quarantined(start, "a segment has no valid first header"))?;
-            before.samples.extend(head.first_index.map(|index| Sample { index, lsn: start }));
+            before.samples.extend(head.first_index.map(|index| ScanStart { index, lsn: start }));
             start += self.config.segment_bytes;
         }
         before.terms = base.map(|base| base.terms.clone()).unwrap_or_default();
@@ -476,7 +478,7 @@ impl<'a> Scan<'a> {
             before.samples.first().map(|sample| sample.index)
         };
         if let Some(index) = first.filter(|_| oldest == 0) {
-            before.samples.insert(0, Sample { index, lsn: 0 });
+            before.samples.insert(0, ScanStart { index, lsn: 0 });
         }
         before.first = first;
         Ok(before)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::block::{self, Placement};
 use crate::log::wal::frame::{Frame, SegmentHead};
-use crate::log::wal::types::{Config, Fatal, Identity, LogId, Purged, Vote};
+use crate::log::wal::types::{Config, FatalError, Identity, LogId, PurgeMark, Vote};
 
 /// The directory of the log, relative to the root of the disk.
 pub const DIR: &str = "wal";
@@ -21,7 +21,7 @@ const URGENT_FILL_BYTES: u64 = 1 << 20;
 
 /// The kind of a file in the log directory, as parsed from its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Name {
+pub(crate) enum WalFileName {
     /// A segment with this start LSN.
     Segment(u64),
     /// A spare with this number.
@@ -30,7 +30,7 @@ pub(crate) enum Name {
     Unfinished,
 }
 
-impl Name {
+impl WalFileName {
     /// Parses a file name. Returns `None` for files that do not belong to the log.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         if name.ends_with(".tmp") {
@@ -85,7 +85,7 @@ pub fn create_after(
 ) -> io::Result<()> {
     // The vote forces the first election, and thus all new entries, into a later term.
     let vote = Vote { term: after.term, node_id: identity.node_id, committed: false };
-    let purged = Purged { upto: after, complete_at: after.index };
+    let purged = PurgeMark { upto: after, complete_at: after.index };
     let frames = [Frame::Vote(vote), Frame::Committed(after), Frame::Purged(purged)];
     create_with(disk, config, identity, after.term, &frames)
 }
@@ -143,7 +143,7 @@ pub(crate) fn create_spare(
     number: u64,
     bytes: u64,
     pause: &mut dyn FnMut() -> bool,
-) -> Result<(), Fatal> {
+) -> Result<(), FatalError> {
     let unfinished = format!("{DIR}/spare-{number}.tmp");
     let path = spare_path(number);
     let failed = |action, path: &str, source: io::Error| {
@@ -153,7 +153,7 @@ pub(crate) fn create_spare(
             disk.remove(&unfinished).ok();
             disk.remove(&spare_path(number)).ok();
         }
-        Fatal::Io { action, path: path.to_owned(), source: Arc::new(source) }
+        FatalError::Io { action, path: path.to_owned(), source: Arc::new(source) }
     };
     fill(disk, &unfinished, bytes, pause).map_err(|error| failed("fill", &unfinished, error))?;
     disk.rename(&unfinished, &path).map_err(|error| failed("rename", &path, error))?;
@@ -161,18 +161,18 @@ pub(crate) fn create_spare(
 }
 
 /// Turns a spare into a segment.
-pub(crate) fn activate(disk: &dyn Disk, number: u64, start_lsn: u64) -> Result<(), Fatal> {
+pub(crate) fn activate(disk: &dyn Disk, number: u64, start_lsn: u64) -> Result<(), FatalError> {
     rename(disk, &spare_path(number), &segment_path(start_lsn))
 }
 
 /// Turns a purged segment into a spare. The stale contents remain until they are overwritten.
-pub(crate) fn recycle(disk: &dyn Disk, start_lsn: u64, number: u64) -> Result<(), Fatal> {
+pub(crate) fn recycle(disk: &dyn Disk, start_lsn: u64, number: u64) -> Result<(), FatalError> {
     // The rename is durable before the next one starts, so the remaining segments never have a gap.
     rename(disk, &segment_path(start_lsn), &spare_path(number))
 }
 
 /// Renames a file durably. The call may be retried if the directory sync found the disk full.
-fn rename(disk: &dyn Disk, from: &str, to: &str) -> Result<(), Fatal> {
+fn rename(disk: &dyn Disk, from: &str, to: &str) -> Result<(), FatalError> {
     match disk.rename(from, to) {
         // A previous attempt has already renamed the file.
         Err(error) if error.kind() == io::ErrorKind::NotFound && disk.open(to).is_ok() => {}
@@ -183,13 +183,13 @@ fn rename(disk: &dyn Disk, from: &str, to: &str) -> Result<(), Fatal> {
 
 /// Removes a spare. This is not synced, because a spare that reappears after a power cut is still
 /// usable.
-pub(crate) fn discard(disk: &dyn Disk, number: u64) -> Result<(), Fatal> {
+pub(crate) fn discard(disk: &dyn Disk, number: u64) -> Result<(), FatalError> {
     let path = spare_path(number);
     disk.remove(&path).map_err(failed("remove", &path))
 }
 
 /// Removes a purged segment durably. The call may be retried.
-pub(crate) fn remove(disk: &dyn Disk, start_lsn: u64) -> Result<(), Fatal> {
+pub(crate) fn remove(disk: &dyn Disk, start_lsn: u64) -> Result<(), FatalError> {
     let path = segment_path(start_lsn);
     match disk.remove(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -198,9 +198,12 @@ pub(crate) fn remove(disk: &dyn Disk, start_lsn: u64) -> Result<(), Fatal> {
     disk.sync_dir(DIR).map_err(failed("sync", DIR))
 }
 
-pub(crate) fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Fatal + use<> {
+pub(crate) fn failed(
+    action: &'static str,
+    path: &str,
+) -> impl FnOnce(io::Error) -> FatalError + use<> {
     let path = path.to_owned();
-    move |source| Fatal::Io { action, path, source: Arc::new(source) }
+    move |source| FatalError::Io { action, path, source: Arc::new(source) }
 }
 
 fn fill(
@@ -225,8 +228,8 @@ fn fill(
 /// Returns whether the log contains more than its first block.
 pub(crate) fn is_used(disk: &dyn Disk, names: &[String]) -> io::Result<bool> {
     for name in names {
-        match Name::parse(name) {
-            Some(Name::Segment(0)) => {
+        match WalFileName::parse(name) {
+            Some(WalFileName::Segment(0)) => {
                 let file = disk.open(&segment_path(0))?;
                 let mut head = [0; block::HEADER_LEN];
                 file.read_at(&mut head, block::ALIGN_LSN)?;
@@ -234,8 +237,8 @@ pub(crate) fn is_used(disk: &dyn Disk, names: &[String]) -> io::Result<bool> {
                     return Ok(true);
                 }
             }
-            Some(Name::Segment(_) | Name::Spare(_)) => return Ok(true),
-            Some(Name::Unfinished) | None => {}
+            Some(WalFileName::Segment(_) | WalFileName::Spare(_)) => return Ok(true),
+            Some(WalFileName::Unfinished) | None => {}
         }
     }
     Ok(false)

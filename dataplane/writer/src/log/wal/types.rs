@@ -54,7 +54,7 @@ impl LogEntry {
 
 /// A mark that records that the entries up to `upto` are purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Purged {
+pub struct PurgeMark {
     /// The last purged entry.
     pub upto: LogId,
     /// The index that must be applied before this replica may serve. Only then is every record at
@@ -139,7 +139,7 @@ pub const RESERVE_SEGMENTS: u64 = 4;
 
 /// The log state recorded in a checkpoint, which lets recovery skip the covered entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Base {
+pub struct CheckpointBase {
     /// The last entry that the checkpoint covers.
     pub covers: LogId,
     /// The LSN up to which the log was flushed when the checkpoint was written.
@@ -183,7 +183,7 @@ impl From<Error> for io::Error {
 /// An error that stops the log permanently. No further writes are acknowledged until a restart has
 /// scanned the log.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum Fatal {
+pub enum FatalError {
     /// A disk operation failed, and the result of the last write is unknown.
     #[error("{action} {path}")]
     Io { action: &'static str, path: String, source: Arc<io::Error> },
@@ -196,11 +196,11 @@ pub enum Fatal {
     BudgetExhausted { wal_bytes_max: u64 },
 }
 
-impl From<Fatal> for io::Error {
-    fn from(fatal: Fatal) -> Self {
+impl From<FatalError> for io::Error {
+    fn from(fatal: FatalError) -> Self {
         let kind = match &fatal {
-            Fatal::Io { source, .. } => source.kind(),
-            Fatal::BudgetExhausted { .. } => io::ErrorKind::QuotaExceeded,
+            FatalError::Io { source, .. } => source.kind(),
+            FatalError::BudgetExhausted { .. } => io::ErrorKind::QuotaExceeded,
         };
         Self::new(kind, fatal)
     }
@@ -217,8 +217,8 @@ const CATCH_UP_PERCENT: u64 = 50;
 
 /// The usage of the log's budget, which drives throttling and background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage {
-    /// The size of the log, plus the live index if [`Usage::with_memory`] has added it.
+pub struct WalUsage {
+    /// The size of the log, plus the live index if [`WalUsage::with_memory`] has added it.
     pub used_bytes: u64,
     /// The part of the budget that appends may use.
     pub max_bytes: u64,
@@ -226,7 +226,7 @@ pub struct Usage {
     pub is_disk_full: bool,
 }
 
-impl Usage {
+impl WalUsage {
     /// Adds memory whose size depends on the log. The memory is charged to both the log's budget
     /// and its own limit, and the higher utilization applies.
     #[must_use]
@@ -279,7 +279,7 @@ impl Usage {
 
 /// The space that the log can use before it needs another file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Space {
+pub struct AvailableSpace {
     /// The free space in the existing files.
     pub bytes: u64,
     /// The free space for appends, which must leave one spare if no more can be created.
@@ -297,28 +297,28 @@ mod tests {
 
     #[test]
     fn higher_utilization_of_the_two_budgets_applies() {
-        let log = Usage { used_bytes: 100, max_bytes: 1_000, is_disk_full: false };
+        let log = WalUsage { used_bytes: 100, max_bytes: 1_000, is_disk_full: false };
         let used = [0, 5, 45, 50].map(|memory_bytes| log.with_memory(memory_bytes, 50).used_bytes);
         assert_eq!(used, [100, 105, 900, 1_000]);
     }
 
     #[test]
     fn background_priority_rises_before_appends_are_throttled() {
-        let usage = |used_bytes| Usage { used_bytes, max_bytes: 1_000, is_disk_full: false };
+        let usage = |used_bytes| WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false };
         assert_eq!([0, 500].map(|used| usage(used).background_priority()), [Priority::Low; 2]);
         assert_eq!(
             [501, 2_000].map(|used| usage(used).background_priority()),
             [Priority::Normal; 2]
         );
         assert!(!usage(501).is_under_pressure());
-        let disk_full = Usage { is_disk_full: true, ..usage(0) };
+        let disk_full = WalUsage { is_disk_full: true, ..usage(0) };
         assert_eq!(disk_full.background_priority(), Priority::Normal);
     }
 
     #[test]
     fn admission_falls_linearly_between_pressure_and_refusal() {
         let permille = [0, 699, 700, 705, 800, 899, 900, 901, 2_000].map(|used_bytes| {
-            Usage { used_bytes, max_bytes: 1_000, is_disk_full: false }.admitted_permille()
+            WalUsage { used_bytes, max_bytes: 1_000, is_disk_full: false }.admitted_permille()
         });
         assert_eq!(permille, [1_000, 1_000, 1_000, 975, 500, 5, 0, 0, 0]);
     }

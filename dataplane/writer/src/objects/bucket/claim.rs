@@ -10,7 +10,7 @@ use pyramid_storage::cluster_file::{ClusterFile, Holder};
 use crate::state::{INCARNATION_LEN, Incarnation};
 
 /// A random value that identifies an incarnation or a challenge.
-pub(crate) type Id = [u8; INCARNATION_LEN];
+pub(crate) type RandomId = [u8; INCARNATION_LEN];
 
 /// How long the holder has to respond to a challenge. It checks for one every
 /// [`CHECK_INTERVAL`](super::CHECK_EVERY).
@@ -28,28 +28,28 @@ pub(crate) struct ClaimState {
     /// Whether the log refers to objects.
     pub(crate) has_objects: bool,
     /// The incarnation that this process has generated.
-    pub(crate) generated: Option<Id>,
+    pub(crate) generated: Option<RandomId>,
     /// The challenge that this process has written or found, and how long it had been pending when
     /// `cluster.json` was read.
-    pub(crate) challenge: Option<(Id, Duration)>,
+    pub(crate) challenge: Option<(RandomId, Duration)>,
 }
 
 /// The next step of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum ClaimStep {
     /// Write a challenge to find out whether the holder is still running.
     Challenge,
     /// Wait for the response to this challenge.
-    Wait(Id),
+    Wait(RandomId),
     /// Generate a new incarnation and commit it to the log.
     Generate {
         /// The incarnation to replace, or `None` if `cluster.json` is missing.
-        before: Option<Id>,
+        before: Option<RandomId>,
         /// Whether the log accepts it only because of `--take-over`.
         take_over: bool,
     },
     /// Write this incarnation, which is already in the log, to `cluster.json`.
-    Write(Id),
+    Write(RandomId),
     /// Log that `cluster.json` has the incarnation.
     Confirm(Incarnation),
     /// The claim is complete: this process owns the objects.
@@ -76,7 +76,7 @@ pub(crate) fn runs_elsewhere(holder: Holder, place: [u8; 32]) -> bool {
 }
 
 impl ClaimState {
-    pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<Step, Conflict> {
+    pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, Conflict> {
         let Self { place, take_over, own, has_objects, generated, challenge } = *self;
         let is_generated = own.is_some_and(|own| generated == Some(own.current));
         let Some(file) = file else {
@@ -85,8 +85,8 @@ impl ClaimState {
             }
             return Ok(match own {
                 // An earlier process may have logged it and written nothing.
-                Some(own) if is_generated || !has_objects => Step::Write(own.current),
-                Some(_) | None => Step::Generate { before: None, take_over },
+                Some(own) if is_generated || !has_objects => ClaimStep::Write(own.current),
+                Some(_) | None => ClaimStep::Generate { before: None, take_over },
             });
         };
         let (found, holder) = (file.incarnation, file.holder);
@@ -107,22 +107,22 @@ impl ClaimState {
                     return Err(Conflict::HolderResponded);
                 }
                 (Some((open, waited)), _) if waited < CHALLENGE_TIMEOUT => {
-                    return Ok(Step::Wait(open));
+                    return Ok(ClaimStep::Wait(open));
                 }
                 // The holder is dead, or it stopped before the challenge.
                 (Some(_), _) => {}
                 (None, _) if !holder.running => {}
-                (None, None) => return Ok(Step::Challenge),
-                (None, Some(open)) => return Ok(Step::Wait(open)),
+                (None, None) => return Ok(ClaimStep::Challenge),
+                (None, Some(open)) => return Ok(ClaimStep::Wait(open)),
             }
         }
         Ok(match own {
-            Some(own) if own.before == Some(found) => Step::Write(own.current),
+            Some(own) if own.before == Some(found) => ClaimStep::Write(own.current),
             Some(own) if own.current == found && own.before.is_some() => {
-                Step::Confirm(own.confirmed())
+                ClaimStep::Confirm(own.confirmed())
             }
-            Some(own) if own.current == found && is_generated => Step::Done,
-            Some(_) | None => Step::Generate { before: Some(found), take_over: !is_known },
+            Some(own) if own.current == found && is_generated => ClaimStep::Done,
+            Some(_) | None => ClaimStep::Generate { before: Some(found), take_over: !is_known },
         })
     }
 }
@@ -136,11 +136,11 @@ mod tests {
     const HERE: [u8; 32] = [1; 32];
     const ELSEWHERE: [u8; 32] = [2; 32];
 
-    fn id(byte: u8) -> Id {
+    fn id(byte: u8) -> RandomId {
         [byte; INCARNATION_LEN]
     }
 
-    fn own(current: u8, before: Option<u8>) -> Option<Incarnation> {
+    fn own_incarnation(current: u8, before: Option<u8>) -> Option<Incarnation> {
         Some(Incarnation { current: id(current), before: before.map(id) })
     }
 
@@ -167,44 +167,48 @@ mod tests {
         ClusterFile { holder, ..file(incarnation) }
     }
 
-    fn generate(before: Option<u8>) -> Result<Step, Conflict> {
-        Ok(Step::Generate { before: before.map(id), take_over: false })
+    fn generate(before: Option<u8>) -> Result<ClaimStep, Conflict> {
+        Ok(ClaimStep::Generate { before: before.map(id), take_over: false })
     }
 
     #[test]
     fn new_cluster_logs_incarnation_before_writing_it() {
         let new = started(None, false);
         assert_eq!(new.next_step(None), generate(None));
-        let generated = ClaimState { own: own(1, None), generated: Some(id(1)), ..new };
-        assert_eq!(generated.next_step(None), Ok(Step::Write(id(1))));
-        assert_eq!(generated.next_step(Some(&file(1))), Ok(Step::Done));
+        let generated = ClaimState { own: own_incarnation(1, None), generated: Some(id(1)), ..new };
+        assert_eq!(generated.next_step(None), Ok(ClaimStep::Write(id(1))));
+        assert_eq!(generated.next_step(Some(&file(1))), Ok(ClaimStep::Done));
     }
 
     #[test]
     fn each_start_replaces_the_last_incarnation() {
-        let again = started(own(1, None), true);
+        let again = started(own_incarnation(1, None), true);
         assert_eq!(again.next_step(Some(&file(1))), generate(Some(1)));
-        let generated = ClaimState { own: own(2, Some(1)), generated: Some(id(2)), ..again };
-        assert_eq!(generated.next_step(Some(&file(1))), Ok(Step::Write(id(2))));
-        let confirmed = own(2, None).unwrap();
-        assert_eq!(generated.next_step(Some(&file(2))), Ok(Step::Confirm(confirmed)));
+        let generated =
+            ClaimState { own: own_incarnation(2, Some(1)), generated: Some(id(2)), ..again };
+        assert_eq!(generated.next_step(Some(&file(1))), Ok(ClaimStep::Write(id(2))));
+        let confirmed = own_incarnation(2, None).unwrap();
+        assert_eq!(generated.next_step(Some(&file(2))), Ok(ClaimStep::Confirm(confirmed)));
         let confirmed = ClaimState { own: Some(confirmed), ..generated };
-        assert_eq!(confirmed.next_step(Some(&file(2))), Ok(Step::Done));
+        assert_eq!(confirmed.next_step(Some(&file(2))), Ok(ClaimStep::Done));
     }
 
     #[test]
     fn interrupted_claim_is_completed_first() {
-        let logged = started(own(2, Some(1)), true);
-        assert_eq!(logged.next_step(Some(&file(1))), Ok(Step::Write(id(2))));
-        let confirmed = own(2, None).unwrap();
-        assert_eq!(logged.next_step(Some(&file(2))), Ok(Step::Confirm(confirmed)));
+        let logged = started(own_incarnation(2, Some(1)), true);
+        assert_eq!(logged.next_step(Some(&file(1))), Ok(ClaimStep::Write(id(2))));
+        let confirmed = own_incarnation(2, None).unwrap();
+        assert_eq!(logged.next_step(Some(&file(2))), Ok(ClaimStep::Confirm(confirmed)));
         // The process was killed after the first entry of a new cluster.
-        assert_eq!(started(own(1, None), false).next_step(None), Ok(Step::Write(id(1))));
+        assert_eq!(
+            started(own_incarnation(1, None), false).next_step(None),
+            Ok(ClaimStep::Write(id(1)))
+        );
     }
 
     #[test]
     fn unknown_incarnation_belongs_to_another_writer() {
-        for own in [None, own(2, None), own(2, Some(1))] {
+        for own in [None, own_incarnation(2, None), own_incarnation(2, Some(1))] {
             let copy = started(own, true);
             assert_eq!(copy.next_step(Some(&file(3))), Err(Conflict::Superseded));
             assert_eq!(copy.next_step(Some(&held_elsewhere(3))), Err(Conflict::InUse));
@@ -213,23 +217,23 @@ mod tests {
 
     #[test]
     fn missing_cluster_file_conflicts_with_known_objects() {
-        for own in [None, own(1, None), own(2, Some(1))] {
+        for own in [None, own_incarnation(1, None), own_incarnation(2, Some(1))] {
             assert_eq!(started(own, true).next_step(None), Err(Conflict::NoFile));
         }
     }
 
     #[test]
     fn remote_holder_is_challenged_and_its_response_wins() {
-        let copy = started(own(1, None), true);
+        let copy = started(own_incarnation(1, None), true);
         let holder = held_elsewhere(1);
-        assert_eq!(copy.next_step(Some(&holder)), Ok(Step::Challenge));
+        assert_eq!(copy.next_step(Some(&holder)), Ok(ClaimStep::Challenge));
         // The compiler cannot handle a closure with `..copy` here.
         fn challenged(copy: ClaimState, waited: Duration) -> ClaimState {
             ClaimState { challenge: Some((id(8), waited)), ..copy }
         }
         let open = ClusterFile { challenger: Some(id(8)), ..holder.clone() };
         let almost = CHALLENGE_TIMEOUT.saturating_sub(Duration::from_millis(1));
-        assert_eq!(challenged(copy, almost).next_step(Some(&open)), Ok(Step::Wait(id(8))));
+        assert_eq!(challenged(copy, almost).next_step(Some(&open)), Ok(ClaimStep::Wait(id(8))));
         assert_eq!(challenged(copy, CHALLENGE_TIMEOUT).next_step(Some(&open)), generate(Some(1)));
         // The holder has removed the challenge. Since then a third Writer may have written its own,
         // or the holder may have stopped.
@@ -245,8 +249,8 @@ mod tests {
     #[test]
     fn pending_challenge_is_awaited() {
         let open = ClusterFile { challenger: Some(id(8)), ..held_elsewhere(1) };
-        let copy = started(own(1, None), true);
-        assert_eq!(copy.next_step(Some(&open)), Ok(Step::Wait(id(8))));
+        let copy = started(own_incarnation(1, None), true);
+        assert_eq!(copy.next_step(Some(&open)), Ok(ClaimStep::Wait(id(8))));
     }
 
     #[test]
@@ -254,19 +258,22 @@ mod tests {
         let stopped = Holder { place: ELSEWHERE, running: false };
         let open = ClusterFile { challenger: Some(id(8)), ..file(1) };
         for file in [ClusterFile { holder: stopped, ..file(1) }, file(1), open] {
-            assert_eq!(started(own(1, None), true).next_step(Some(&file)), generate(Some(1)));
+            assert_eq!(
+                started(own_incarnation(1, None), true).next_step(Some(&file)),
+                generate(Some(1))
+            );
         }
     }
 
     #[test]
     fn takeover_replaces_unknown_or_missing_file_once() {
-        let copy = ClaimState { take_over: true, ..started(own(1, None), true) };
+        let copy = ClaimState { take_over: true, ..started(own_incarnation(1, None), true) };
         for (file, before) in [(None, None), (Some(held_elsewhere(5)), Some(id(5)))] {
             let step = copy.next_step(file.as_ref());
-            assert_eq!(step, Ok(Step::Generate { before, take_over: true }));
+            assert_eq!(step, Ok(ClaimStep::Generate { before, take_over: true }));
             let own = Some(Incarnation { current: id(6), before });
             let generated = ClaimState { own, generated: Some(id(6)), ..copy };
-            assert_eq!(generated.next_step(file.as_ref()), Ok(Step::Write(id(6))));
+            assert_eq!(generated.next_step(file.as_ref()), Ok(ClaimStep::Write(id(6))));
             // Another Writer was faster.
             let other = held_elsewhere(7);
             assert_eq!(generated.next_step(Some(&other)), Err(Conflict::InUse));

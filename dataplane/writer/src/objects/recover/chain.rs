@@ -14,7 +14,7 @@ pub(super) type Digest = [u8; DIGEST_LEN];
 
 /// A chunk with an authenticated head.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Link {
+pub(super) struct ChainLink {
     pub(super) chunk: ChunkRef,
     /// The stream digests before and after the chunk.
     pub(super) before: Digest,
@@ -23,64 +23,64 @@ pub(super) struct Link {
 
 /// The current end of a stream.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct End {
+pub(super) struct ChainEnd {
     pub(super) next: u64,
     pub(super) digest: Digest,
     pub(super) time_ms: u64,
     pub(super) epoch: u32,
 }
 
-impl End {
-    fn of(link: &Link) -> Self {
+impl ChainEnd {
+    fn of(link: &ChainLink) -> Self {
         let ChunkRef { next_offset, last_time_ms, epoch, .. } = link.chunk;
         Self { next: next_offset, digest: link.after, time_ms: last_time_ms, epoch }
     }
 }
 
 /// The epoch, log time and offset at which a path ends. The highest score wins.
-type Score = (u32, u64, u64);
+type PathScore = (u32, u64, u64);
 
-struct Paths {
+struct ChainPaths {
     /// The chunks by base offset, each with the score of the path that starts with it.
-    links: BTreeMap<u64, Vec<(Score, Link)>>,
+    links: BTreeMap<u64, Vec<(PathScore, ChainLink)>>,
     /// The end offset and digest of every chunk.
     ends: HashSet<(u64, Digest)>,
 }
 
 /// Returns the chunks that continue a stream after `end`, in offset order. There may be gaps.
-pub(super) fn follow(mut end: End, found: Vec<Link>) -> Vec<Link> {
-    let paths = Paths::new(found);
+pub(super) fn follow(mut end: ChainEnd, found: Vec<ChainLink>) -> Vec<ChainLink> {
+    let paths = ChainPaths::new(found);
     let mut chosen = Vec::new();
     while let Some((_, link)) = paths.next(&end) {
-        end = End::of(link);
+        end = ChainEnd::of(link);
         chosen.push(link.clone());
     }
     chosen
 }
 
-impl Paths {
-    fn new(mut found: Vec<Link>) -> Self {
+impl ChainPaths {
+    fn new(mut found: Vec<ChainLink>) -> Self {
         let ends = found.iter().map(|link| (link.chunk.next_offset, link.after)).collect();
         let mut paths = Self { links: BTreeMap::new(), ends };
-        found.sort_by_key(|Link { chunk, .. }| (chunk.base_offset, chunk.intent, chunk.r));
+        found.sort_by_key(|ChainLink { chunk, .. }| (chunk.base_offset, chunk.intent, chunk.r));
         // Work backwards, because the score of a chunk depends on its successors.
         while let Some(link) = found.pop() {
             let ChunkRef { base_offset, next_offset, last_time_ms, epoch, .. } = link.chunk;
-            let later = paths.next(&End::of(&link)).map(|(score, _)| *score);
+            let later = paths.next(&ChainEnd::of(&link)).map(|(score, _)| *score);
             let score = later.unwrap_or((epoch, last_time_ms, next_offset));
             paths.links.entry(base_offset).or_default().push((score, link));
         }
         paths
     }
 
-    fn next(&self, end: &End) -> Option<&(Score, Link)> {
+    fn next(&self, end: &ChainEnd) -> Option<&(PathScore, ChainLink)> {
         self.links.range(end.next..).find_map(|(_, here)| {
             let followers = here.iter().filter(|(_, link)| self.may_follow(end, link));
             followers.max_by_key(|(score, _)| *score)
         })
     }
 
-    fn may_follow(&self, end: &End, link: &Link) -> bool {
+    fn may_follow(&self, end: &ChainEnd, link: &ChainLink) -> bool {
         let ChunkRef { base_offset, first_time_ms, epoch, .. } = link.chunk;
         let follows = if base_offset == end.next {
             link.before == end.digest
@@ -96,10 +96,10 @@ impl Paths {
 mod tests {
     use super::*;
 
-    const START: End = End { next: 0, digest: [0; DIGEST_LEN], time_ms: 0, epoch: 0 };
+    const START: ChainEnd = ChainEnd { next: 0, digest: [0; DIGEST_LEN], time_ms: 0, epoch: 0 };
 
     /// Returns a chunk of ten records. Each digest is one repeated byte that identifies a history.
-    fn link(base: u64, before: u8, after: u8) -> Link {
+    fn link(base: u64, before: u8, after: u8) -> ChainLink {
         let chunk = ChunkRef {
             base_offset: base,
             next_offset: base + 10,
@@ -108,15 +108,15 @@ mod tests {
             intent: base,
             ..ChunkRef::default()
         };
-        Link { chunk, before: [before; DIGEST_LEN], after: [after; DIGEST_LEN] }
+        ChainLink { chunk, before: [before; DIGEST_LEN], after: [after; DIGEST_LEN] }
     }
 
-    fn in_epoch(epoch: u32, link: Link) -> Link {
-        Link { chunk: ChunkRef { epoch, ..link.chunk }, ..link }
+    fn in_epoch(epoch: u32, link: ChainLink) -> ChainLink {
+        ChainLink { chunk: ChunkRef { epoch, ..link.chunk }, ..link }
     }
 
     #[track_caller]
-    fn assert_chosen(found: &[Link], expected: &[Link]) {
+    fn assert_chosen(found: &[ChainLink], expected: &[ChainLink]) {
         for rotation in 0..found.len() {
             let mut found = found.to_vec();
             found.rotate_left(rotation);
@@ -128,7 +128,7 @@ mod tests {
     fn chunks_follow_by_offset_and_digest() {
         let chain = [link(0, 0, 1), link(10, 1, 2), link(20, 2, 3)];
         assert_chosen(&chain, &chain);
-        let later = End { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 0 };
+        let later = ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 0 };
         assert_eq!(follow(later, chain.to_vec()), chain[1..]);
     }
 
@@ -136,7 +136,7 @@ mod tests {
     fn only_one_of_two_upload_attempts_is_chosen() {
         let again = |r| {
             let link = link(10, 1, 2);
-            Link { chunk: ChunkRef { r, ..link.chunk }, ..link }
+            ChainLink { chunk: ChunkRef { r, ..link.chunk }, ..link }
         };
         let found = [link(0, 0, 1), again(5), again(6), link(20, 2, 3)];
         let chosen = follow(START, found.to_vec());
@@ -161,9 +161,9 @@ mod tests {
         let found = [&first[..], &late, &new].concat();
         assert_chosen(&found, &[&first[..], &new].concat());
         // No chunk of the other history is chosen, not even after the end of this one.
-        let later = End { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0 };
+        let later = ChainEnd { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0 };
         assert_eq!(follow(later, late.to_vec()), []);
-        let later = End { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1 };
+        let later = ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1 };
         assert_eq!(follow(later, late.to_vec()), []);
     }
 }

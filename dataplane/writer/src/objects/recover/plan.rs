@@ -12,12 +12,12 @@ use std::ops::Range;
 use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Entropy, Offset, StreamId};
-use pyramid_storage::verify::{Expected, Head, WriterView};
+use pyramid_storage::verify::{ExpectedStream, ReferencedChunk, WriterView};
 use pyramid_storage::{Keks, ObjectKey, chunk};
 use stored::{ChunkRef, MarkedChunk, SafeOffset};
 
-use super::chain::{self, End, Link};
-use super::scan::{FoundKey, Objects, UnreadableSnapshot};
+use super::chain::{self, ChainEnd, ChainLink};
+use super::scan::{FoundKey, StreamObjects, UnreadableSnapshot};
 use crate::log::data_dir::Identity;
 use crate::state::entry::LogId;
 use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State, Stream};
@@ -39,7 +39,7 @@ pub(super) struct PlanInputs<'a> {
 }
 
 /// The result of planning.
-pub(super) struct Plan {
+pub(super) struct RecoveryPlan {
     pub(super) state: State,
     /// The recovered streams, sorted by name.
     pub(super) streams: Vec<RecoveredStream>,
@@ -76,9 +76,9 @@ struct ExtendedStream {
 /// them.
 pub(super) fn plan(
     snapshot: Option<&State>,
-    streams: &BTreeMap<StreamId, Objects>,
+    streams: &BTreeMap<StreamId, StreamObjects>,
     inputs: &PlanInputs<'_>,
-) -> Result<Plan, ImageError> {
+) -> Result<RecoveryPlan, ImageError> {
     let mut image = snapshot.cloned().unwrap_or_default().to_image();
     let planner = Planner::new(&image, streams, inputs);
     let known = std::mem::take(&mut image.streams).into_iter();
@@ -107,7 +107,7 @@ pub(super) fn plan(
     let recovered = by_name.values().map(ExtendedStream::report).collect();
     image.streams = by_name.into_values().map(|extended| extended.stream).collect();
     planner.finish(&mut image);
-    Ok(Plan { state: State::from_image(image)?, streams: recovered, lost_streams })
+    Ok(RecoveryPlan { state: State::from_image(image)?, streams: recovered, lost_streams })
 }
 
 /// Marks a stream as deleted, so that its objects are removed as usual.
@@ -125,13 +125,13 @@ fn delete(image: &mut stored::State, stream: &stored::Stream, index: u64) {
 impl<'a> Planner<'a> {
     fn new(
         image: &stored::State,
-        streams: &BTreeMap<StreamId, Objects>,
+        streams: &BTreeMap<StreamId, StreamObjects>,
         inputs: &'a PlanInputs<'a>,
     ) -> Self {
         let intents = streams.values().flat_map(|objects| &objects.chunks);
         let index = intents.map(|(_, intent, _)| *intent).max().max(Some(inputs.newest.index));
         // Without cluster.json, the chunks may be the only record of the newest epoch.
-        let epoch = streams.values().filter_map(Objects::newest_epoch).max().unwrap_or(0);
+        let epoch = streams.values().filter_map(StreamObjects::newest_epoch).max().unwrap_or(0);
         Self {
             inputs,
             at: LogId {
@@ -149,7 +149,7 @@ impl<'a> Planner<'a> {
         id: StreamId,
         known: Option<stored::Stream>,
         key: &FoundKey,
-        objects: &Objects,
+        objects: &StreamObjects,
     ) -> ExtendedStream {
         let is_new = known.is_none();
         let mut stream = known.unwrap_or_else(|| undeclared(id));
@@ -170,13 +170,13 @@ impl<'a> Planner<'a> {
                 add(&mut missing, chunk.base_offset..chunk.next_offset);
             }
         }
-        let mut end = End {
+        let mut end = ChainEnd {
             next: stream.shipped_offset,
             digest: digest(&stream.last_digest),
             time_ms: stream.chunks.last().map_or(0, |chunk| chunk.last_time_ms),
             epoch: self.epoch_before,
         };
-        for Link { chunk, after, .. } in chain::follow(end, objects.links()) {
+        for ChainLink { chunk, after, .. } in chain::follow(end, objects.links()) {
             if is_new && stream.chunks.is_empty() {
                 // Earlier records may have been trimmed, which the bucket does not show.
                 (stream.first_offset, end.next) = (chunk.base_offset, chunk.base_offset);
@@ -192,7 +192,7 @@ impl<'a> Planner<'a> {
                 stream.safe_offsets.push(SafeOffset { epoch, offset });
             }
             let ChunkRef { next_offset: next, last_time_ms: time_ms, epoch, .. } = chunk;
-            end = End { next, digest: after, time_ms, epoch };
+            end = ChainEnd { next, digest: after, time_ms, epoch };
             stream.chunks.push(ChunkRef { sealed_running_ms: self.running_ms, ..chunk });
         }
         self.cut(&mut stream, &end);
@@ -202,14 +202,14 @@ impl<'a> Planner<'a> {
         ExtendedStream { id, stream, missing, known_offset, is_new }
     }
 
-    fn lost_chunk(&self, lost: &Range<u64>, end: &End, key: &FoundKey) -> ChunkRef {
+    fn lost_chunk(&self, lost: &Range<u64>, end: &ChainEnd, key: &FoundKey) -> ChunkRef {
         let range = Offset::new(lost.start)..Offset::new(lost.end);
         let lost = chunk::lost(&range, end.epoch, end.time_ms, &key.key, self.inputs.entropy);
         ChunkRef { sealed_running_ms: self.running_ms, ..lost }
     }
 
     /// Truncates a stream at the end of its chunks.
-    fn cut(&self, stream: &mut stored::Stream, end: &End) {
+    fn cut(&self, stream: &mut stored::Stream, end: &ChainEnd) {
         (stream.next_offset, stream.shipped_offset) = (end.next, end.next);
         // The stream may have been trimmed beyond the shipped records.
         stream.first_offset = stream.first_offset.min(end.next);
@@ -317,7 +317,7 @@ fn add(missing: &mut Vec<Range<Offset>>, range: Range<u64>) {
 /// The result of a recovery. Records that had not been shipped are lost with the volume, and the
 /// bucket does not show how many there were.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct RecoveryReport {
     /// The epoch of the recovered Writer. It signals to readers that records may have been lost.
     pub epoch: u32,
     /// The snapshot that the recovery started from, or `None` if no snapshot is readable.
@@ -330,7 +330,7 @@ pub struct Report {
     pub lost_streams: Vec<LostStream>,
 }
 
-impl Report {
+impl RecoveryReport {
     /// Returns whether no shipped data is known to be missing from the bucket.
     #[must_use]
     pub fn is_complete(&self) -> bool {
@@ -395,13 +395,13 @@ pub(super) fn expected(state: &State) -> WriterView {
     WriterView { streams }
 }
 
-fn expected_of(stream: &Stream) -> Expected {
-    let heads = stream.chunks.iter().map(|chunk| Head {
+fn expected_of(stream: &Stream) -> ExpectedStream {
+    let heads = stream.chunks.iter().map(|chunk| ReferencedChunk {
         base_offset: Offset::new(chunk.base_offset),
         next_offset: Offset::new(chunk.next_offset),
         head_sha256: <[u8; 32]>::try_from(chunk.head_sha256.as_ref()).unwrap_or_default(),
     });
-    Expected {
+    ExpectedStream {
         name: stream.name.to_string(),
         first_offset: stream.first,
         shipped_offset: stream.shipped,

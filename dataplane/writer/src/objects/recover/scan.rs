@@ -13,15 +13,15 @@ use pyramid_protocol::{Offset, StreamId};
 use pyramid_storage::chunk::{self, Chunk};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
-use pyramid_storage::object_store::{self, Listed, Object};
+use pyramid_storage::object_store::{self, ListedObject, Object};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{ObjectKey, StreamKey};
 use tokio::sync::{Semaphore, watch};
 
-use super::chain::Link;
-use super::types::{Error, Options, Phase, Progress};
+use super::chain::ChainLink;
+use super::types::{Error, Options, Phase, RecoveryProgress};
 use crate::objects::chunks::Chunks;
-use crate::objects::retry::Pages;
+use crate::objects::retry::ListPaginator;
 use crate::state::{State, Stream};
 
 /// The maximum number of concurrent reads.
@@ -35,7 +35,7 @@ const READS_MAX: u32 = 4;
 const HEAD_BYTES: u64 = 4 << 10;
 
 /// The base offset, intent and random suffix (`r`) in the name of a chunk.
-pub(super) type Name = (u64, u64, u64);
+pub(super) type ChunkNameParts = (u64, u64, u64);
 
 /// The snapshots in the bucket, including the newest readable one.
 pub(super) struct Snapshots {
@@ -78,19 +78,19 @@ pub(super) struct FoundKeyObject {
 
 /// The objects of one stream that have been found so far.
 #[derive(Default)]
-pub(super) struct Objects {
+pub(super) struct StreamObjects {
     /// The random suffix (`r`) in the name of each key object.
     key_objects: BTreeSet<u64>,
     /// Chunks that are in the object store.
-    pub(super) chunks: BTreeSet<Name>,
+    pub(super) chunks: BTreeSet<ChunkNameParts>,
     /// The stream key, or `None` if no copy of it can be decrypted.
     pub(super) key: Option<FoundKey>,
     /// The chunks that no snapshot refers to. The value is `None` if the head is unreadable.
-    heads: BTreeMap<Name, Option<Link>>,
+    heads: BTreeMap<ChunkNameParts, Option<ChainLink>>,
 }
 
-impl Objects {
-    pub(super) fn links(&self) -> Vec<Link> {
+impl StreamObjects {
+    pub(super) fn links(&self) -> Vec<ChainLink> {
         self.heads.values().flatten().cloned().collect()
     }
 
@@ -100,14 +100,14 @@ impl Objects {
     }
 
     /// Returns the chunks whose heads are still unread. `known` is the stream in the snapshot.
-    fn unread(&self, known: Option<&Stream>) -> Vec<Name> {
+    fn unread(&self, known: Option<&Stream>) -> Vec<ChunkNameParts> {
         let from = known.map_or(0, |stream| stream.shipped.get());
         let later = self.chunks.range((from, 0, 0)..).copied();
         later.filter(|name| !self.heads.contains_key(name)).collect()
     }
 
     /// Returns the snapshot's committed chunks that no listing has shown.
-    fn unlisted(&self, known: Option<&Stream>) -> Vec<Name> {
+    fn unlisted(&self, known: Option<&Stream>) -> Vec<ChunkNameParts> {
         let committed = known.into_iter().flat_map(|stream| stream.chunks.iter());
         let names = committed.map(|chunk| (chunk.base_offset, chunk.intent, chunk.r));
         names.filter(|name| !self.chunks.contains(name)).collect()
@@ -128,13 +128,17 @@ fn lacks_key(error: &OpenError, verified_kek: Option<&str>) -> bool {
 pub(super) struct Scanner {
     chunks: Chunks,
     options: Options,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<RecoveryProgress>,
     /// Limits the number of concurrent reads.
     gets: Semaphore,
 }
 
 impl Scanner {
-    pub(super) fn new(chunks: Chunks, options: Options, progress: watch::Sender<Progress>) -> Self {
+    pub(super) fn new(
+        chunks: Chunks,
+        options: Options,
+        progress: watch::Sender<RecoveryProgress>,
+    ) -> Self {
         Self { chunks, options, progress, gets: Semaphore::new(GETS_MAX) }
     }
 
@@ -143,7 +147,7 @@ impl Scanner {
     pub(super) async fn verify_key(&self) -> Result<String, Error> {
         let names = &self.chunks.names;
         let mut objects = Vec::new();
-        let visit = |item: Listed| objects.extend(names.parse_key_object_name(&item.key));
+        let visit = |item: ListedObject| objects.extend(names.parse_key_object_name(&item.key));
         self.list(&names.all_key_objects_prefix(), visit).await?;
         let opened = objects.into_iter().map(|(stream_id, r)| self.key_object(stream_id, r));
         let mut opened = stream::iter(opened).buffer_unordered(GETS_MAX);
@@ -164,8 +168,9 @@ impl Scanner {
     pub(super) async fn snapshots(&self, verified_kek: Option<&str>) -> Result<Snapshots, Error> {
         let names = &self.chunks.names;
         let mut listed = Vec::new();
-        let visit =
-            |item: Listed| listed.extend(names.parse_snapshot(&item.key).map(|name| (name, item)));
+        let visit = |item: ListedObject| {
+            listed.extend(names.parse_snapshot(&item.key).map(|name| (name, item)))
+        };
         self.list(&names.snapshots_prefix(), visit).await?;
         let (mut newest, mut unreadable_keys) = (None, Vec::new());
         for (name, object) in listed.iter().rev() {
@@ -194,7 +199,7 @@ impl Scanner {
     async fn open_snapshot(
         &self,
         name: &SnapshotName,
-        object: &Listed,
+        object: &ListedObject,
     ) -> Result<Result<Snapshot, OpenError>, Error> {
         let (key, cluster_id) = (&object.key, self.chunks.names.cluster_id());
         let (place, keks) =
@@ -224,14 +229,14 @@ impl Scanner {
     pub(super) async fn list_streams(
         &self,
         snapshot: Option<&State>,
-        streams: &mut BTreeMap<StreamId, Objects>,
+        streams: &mut BTreeMap<StreamId, StreamObjects>,
     ) -> Result<(), Error> {
         let names = &self.chunks.names;
         // Objects of deleted streams may linger, and are ignored.
         let is_deleted = |id: StreamId| {
             snapshot.is_some_and(|state| state.stream(id).is_none() && state.is_id_used(id))
         };
-        let key_object = |item: Listed| {
+        let key_object = |item: ListedObject| {
             if let Some((id, r)) = names.parse_key_object_name(&item.key)
                 && !is_deleted(id)
             {
@@ -239,7 +244,7 @@ impl Scanner {
             }
         };
         self.list(&names.all_key_objects_prefix(), key_object).await?;
-        let chunk = |item: Listed| {
+        let chunk = |item: ListedObject| {
             if let Some(ChunkName { stream_id, base_offset, intent, r }) =
                 names.parse_chunk(&item.key)
                 && !is_deleted(stream_id)
@@ -263,11 +268,15 @@ impl Scanner {
         &self,
         snapshot: Option<&State>,
         verified_kek: &str,
-        streams: &mut BTreeMap<StreamId, Objects>,
+        streams: &mut BTreeMap<StreamId, StreamObjects>,
     ) -> Result<(), Error> {
         let known = |id| snapshot.and_then(|state| state.stream(id)).map(|stream| &**stream);
         let unread = streams.iter().map(|(id, objects)| objects.unread(known(*id)).len()).sum();
-        self.progress.send_replace(Progress { phase: Phase::Reading, done: 0, total: unread });
+        self.progress.send_replace(RecoveryProgress {
+            phase: Phase::Reading,
+            done: 0,
+            total: unread,
+        });
         let reads = std::mem::take(streams).into_iter();
         let reads =
             reads.map(|(id, objects)| self.read_stream(id, known(id), verified_kek, objects));
@@ -281,8 +290,8 @@ impl Scanner {
         id: StreamId,
         known: Option<&Stream>,
         verified_kek: &str,
-        mut objects: Objects,
-    ) -> Result<(StreamId, Objects), Error> {
+        mut objects: StreamObjects,
+    ) -> Result<(StreamId, StreamObjects), Error> {
         if objects.key.is_none() {
             objects.key = self.stream_key(id, known, verified_kek, &objects.key_objects).await?;
         }
@@ -290,12 +299,12 @@ impl Scanner {
         if let Some(FoundKey { key, .. }) = &objects.key {
             let heads = unread.into_iter().map(|name| self.head(id, name, key));
             let heads = stream::iter(heads).buffer_unordered(GETS_MAX);
-            let heads: Vec<(Name, Option<Link>)> = heads.try_collect().await?;
+            let heads: Vec<(ChunkNameParts, Option<ChainLink>)> = heads.try_collect().await?;
             objects.heads.extend(heads);
         }
         let unlisted = objects.unlisted(known).into_iter().map(|name| self.exists(id, name));
         let unlisted = stream::iter(unlisted).buffer_unordered(GETS_MAX);
-        let found: Vec<Option<Name>> = unlisted.try_collect().await?;
+        let found: Vec<Option<ChunkNameParts>> = unlisted.try_collect().await?;
         objects.chunks.extend(found.into_iter().flatten());
         Ok((id, objects))
     }
@@ -350,9 +359,9 @@ impl Scanner {
     async fn head(
         &self,
         id: StreamId,
-        name: Name,
+        name: ChunkNameParts,
         key: &StreamKey,
-    ) -> Result<(Name, Option<Link>), Error> {
+    ) -> Result<(ChunkNameParts, Option<ChainLink>), Error> {
         let object = self.chunk_key(id, name);
         let (mut len, mut link) = (HEAD_BYTES, None);
         for _ in 0..READS_MAX {
@@ -368,7 +377,13 @@ impl Scanner {
         Ok((name, link))
     }
 
-    fn open_head(&self, id: StreamId, name: Name, key: &StreamKey, found: &Object) -> Option<Link> {
+    fn open_head(
+        &self,
+        id: StreamId,
+        name: ChunkNameParts,
+        key: &StreamKey,
+        found: &Object,
+    ) -> Option<ChainLink> {
         let (base_offset, intent, r) = name;
         let chunk = Chunk::open("", key, &found.bytes).ok()?;
         let header = chunk.header();
@@ -377,17 +392,22 @@ impl Scanner {
             && header.base_offset.get() == base_offset
             && header.intent == intent
             && header.total_len == found.total_len;
-        let link = |chunk| Link { chunk, before: header.digest_before, after: header.digest_after };
+        let link =
+            |chunk| ChainLink { chunk, before: header.digest_before, after: header.digest_after };
         chunk.to_ref(&found.bytes, r).filter(|_| is_named).map(link)
     }
 
     /// Checks directly whether a chunk exists, because a listing may be stale.
-    async fn exists(&self, id: StreamId, name: Name) -> Result<Option<Name>, Error> {
+    async fn exists(
+        &self,
+        id: StreamId,
+        name: ChunkNameParts,
+    ) -> Result<Option<ChunkNameParts>, Error> {
         let found = self.get(&self.chunk_key(id, name), 1).await?;
         Ok(found.map(|_| name))
     }
 
-    fn chunk_key(&self, stream_id: StreamId, (base, intent, r): Name) -> ObjectKey {
+    fn chunk_key(&self, stream_id: StreamId, (base, intent, r): ChunkNameParts) -> ObjectKey {
         let base_offset = Offset::new(base);
         self.chunks.names.chunk(&ChunkName { stream_id, base_offset, intent, r })
     }
@@ -404,8 +424,8 @@ impl Scanner {
     }
 
     /// Passes each object under a prefix to `visit`, in key order.
-    async fn list(&self, prefix: &str, mut visit: impl FnMut(Listed)) -> Result<(), Error> {
-        let mut pages = Pages::new(&*self.chunks.store, prefix);
+    async fn list(&self, prefix: &str, mut visit: impl FnMut(ListedObject)) -> Result<(), Error> {
+        let mut pages = ListPaginator::new(&*self.chunks.store, prefix);
         while let Some(page) = pages.next().await.map_err(Error::Store)? {
             page.into_iter().for_each(&mut visit);
         }

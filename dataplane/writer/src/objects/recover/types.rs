@@ -13,7 +13,7 @@ use crate::objects::snapshot;
 use crate::state::ImageError;
 
 /// The inputs of a recovery.
-pub struct Source {
+pub struct RecoverySource {
     /// The store that holds the objects.
     pub store: Arc<dyn ObjectStore>,
     /// The cluster id and the naming scheme of the objects.
@@ -40,7 +40,7 @@ pub struct Options {
 
 /// The progress of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct RecoveryProgress {
     /// The current phase.
     pub phase: Phase,
     /// The number of objects read in this phase.
@@ -79,7 +79,7 @@ impl Phase {
     }
 }
 
-impl fmt::Display for Progress {
+impl fmt::Display for RecoveryProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { phase, done, total } = self;
         f.write_str(phase.text())?;

@@ -31,8 +31,8 @@ use crate::objects::chunks::Chunks;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::key_objects;
-use crate::objects::retry::{LogLimiter, Pages, retry_delay};
-use crate::state::{Deleting, Stream};
+use crate::objects::retry::{ListPaginator, LogLimiter, retry_delay};
+use crate::state::{DeletingStream, Stream};
 
 /// The backoff between attempts to delete a stream's objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
@@ -176,14 +176,16 @@ impl Deleter {
     }
 
     /// Returns the keys on the next page of a listing, or `None` after the last page.
-    pub(super) async fn next_keys(pages: &mut Pages<'_>) -> Result<Option<Vec<ObjectKey>>, Error> {
+    pub(super) async fn next_keys(
+        pages: &mut ListPaginator<'_>,
+    ) -> Result<Option<Vec<ObjectKey>>, Error> {
         let page = within_timeout(0, pages.next()).await?.map_err(Error::Store)?;
         Ok(page.map(|page| page.into_iter().map(|object| object.key).collect()))
     }
 
     /// Returns the keys of all objects under a prefix.
     pub(super) async fn list_all(&self, prefix: &str) -> Result<Vec<ObjectKey>, Error> {
-        let (mut keys, mut pages) = (Vec::new(), Pages::new(&*self.chunks.store, prefix));
+        let (mut keys, mut pages) = (Vec::new(), ListPaginator::new(&*self.chunks.store, prefix));
         while let Some(page) = Self::next_keys(&mut pages).await? {
             keys.extend(page);
         }
@@ -228,10 +230,10 @@ impl Deleter {
         &self,
         prefix: &str,
         stream_id: StreamId,
-        deleting: &Deleting,
+        deleting: &DeletingStream,
         deletions: &mut Deletions,
     ) -> Result<(), Error> {
-        let mut pages = Pages::new(&*self.chunks.store, prefix);
+        let mut pages = ListPaginator::new(&*self.chunks.store, prefix);
         while let Some(keys) = Self::next_keys(&mut pages).await? {
             if !keys.is_empty() {
                 self.check_bucket().await?;

@@ -9,8 +9,8 @@ fn id(id: u64) -> StreamId {
     StreamId::new(id).unwrap()
 }
 
-fn applied(index: u64, written: Vec<WrittenBatch>, change: Option<Change>) -> Applied {
-    Applied {
+fn applied(index: u64, written: Vec<WrittenBatch>, change: Option<StateChange>) -> ApplyResult {
+    ApplyResult {
         at: LogId { term: 1, index },
         voided: false,
         outcomes: vec![],
@@ -35,12 +35,12 @@ fn index_of(batches: u64) -> LiveIndex {
     live
 }
 
-fn sealed(next: u64) -> Option<Change> {
-    Some(Change::Sealed { stream_id: id(1), intent: 0, next: Offset::new(next) })
+fn sealed(next: u64) -> Option<StateChange> {
+    Some(StateChange::Sealed { stream_id: id(1), intent: 0, next: Offset::new(next) })
 }
 
-fn shipped(next: u64) -> Option<Change> {
-    Some(Change::Shipped { stream_id: id(1), next: Offset::new(next) })
+fn shipped(next: u64) -> Option<StateChange> {
+    Some(StateChange::Shipped { stream_id: id(1), next: Offset::new(next) })
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn shipped_and_deleted_batches_are_dropped() {
     assert_eq!((live.live_from(id(1)), live.live_bytes(id(1)), live.len_bytes()), (None, 0, 7));
     assert_eq!(live.live_since_ms(id(1)), None);
     let name = "two".parse().unwrap();
-    let deleted = Some(Change::StreamDeleted { stream_id: id(2), name });
+    let deleted = Some(StateChange::StreamDeleted { stream_id: id(2), name });
     live.apply(&applied(305, vec![], deleted));
     assert_eq!((live.len_bytes(), live.memory_bytes(), live.oldest_index()), (0, 0, None));
     assert_eq!(live, LiveIndex::default());
@@ -194,25 +194,25 @@ impl ReferenceIndex {
     }
 
     /// Seals up to a random batch boundary.
-    fn seal(&mut self, stream: u64, random: u64) -> Option<Change> {
+    fn seal(&mut self, stream: u64, random: u64) -> Option<StateChange> {
         let mut open = self.of(stream);
         open.retain(|batch| batch.base.get() >= self.sealed(stream));
         let next = open.get(usize::try_from(random).unwrap() % open.len().max(1))?.next();
         self.sealed.insert(stream, next.get());
-        Some(Change::Sealed { stream_id: id(stream), intent: 0, next })
+        Some(StateChange::Sealed { stream_id: id(stream), intent: 0, next })
     }
 
     /// Commits everything that is sealed.
-    fn ship(&mut self, stream: u64) -> Change {
+    fn ship(&mut self, stream: u64) -> StateChange {
         let next = Offset::new(self.sealed(stream));
         self.batches.retain(|(id, batch)| *id != stream || batch.base >= next);
-        Change::Shipped { stream_id: id(stream), next }
+        StateChange::Shipped { stream_id: id(stream), next }
     }
 
-    fn delete(&mut self, stream: u64) -> Change {
+    fn delete(&mut self, stream: u64) -> StateChange {
         self.batches.retain(|(id, _)| *id != stream);
         self.sealed.insert(stream, self.end(stream));
-        Change::StreamDeleted { stream_id: id(stream), name: "gone".parse().unwrap() }
+        StateChange::StreamDeleted { stream_id: id(stream), name: "gone".parse().unwrap() }
     }
 
     fn write(&mut self, stream: u64, batch: LiveBatch) -> WrittenBatch {

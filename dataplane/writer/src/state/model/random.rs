@@ -12,7 +12,7 @@ use stored::command::Command;
 use super::{EntryResult, Model, ModelStream};
 use crate::state::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
 use crate::state::live_index::LiveIndex;
-use crate::state::{Applied, Incarnation, State};
+use crate::state::{ApplyResult, Incarnation, State};
 
 /// The default number of histories. `PYRAMID_HISTORIES` overrides it.
 const HISTORIES: u64 = 200;
@@ -88,7 +88,7 @@ const KINDS: [&str; 62] = [
 ];
 
 /// One random log.
-struct Case {
+struct TestCase {
     generator: Generator,
     model: Model,
     state: State,
@@ -110,7 +110,7 @@ fn state_matches_the_model() {
     let histories = histories();
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     for seed in 0..histories {
-        let mut case = Case::new(seed);
+        let mut case = TestCase::new(seed);
         let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| case.run(seed)));
         assert!(ran.is_ok(), "seed {seed} failed, see above");
         for (kind, count) in case.counts {
@@ -127,7 +127,7 @@ fn state_matches_the_model() {
     assert_eq!(unknown, Vec::<&String>::new(), "outcomes that KINDS does not name");
 }
 
-impl Case {
+impl TestCase {
     fn new(seed: u64) -> Self {
         Self {
             generator: Generator::new(SeededEntropy::new(seed), seed.is_multiple_of(2)),
@@ -243,7 +243,7 @@ impl Case {
         *self.counts.entry(kind.into()).or_default() += 1;
     }
 
-    fn count_outcomes(&mut self, applied: &Applied) {
+    fn count_outcomes(&mut self, applied: &ApplyResult) {
         for outcome in &applied.outcomes {
             self.count(&kind(&format!("{outcome:?}")));
         }

@@ -7,17 +7,17 @@ use stored::command::Command;
 use super::fixture::*;
 use crate::state::entry::{Entry, LogId, Op, Stamp};
 use crate::state::{
-    Appended, ControlOutcome, ControlRefused, GrownStream, IDENTITY_BYTES_MAX, Outcome,
-    ProducerReady, Refused, State, WrittenBatch,
+    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal, GrownStream,
+    IDENTITY_BYTES_MAX, ProducerSession, State, WrittenBatch,
 };
 
-fn appended(first: u64, next: u64, epoch: u32, time_ms: u64) -> Appended {
-    Appended { first: Offset::new(first), next: Offset::new(next), epoch, time_ms }
+fn appended(first: u64, next: u64, epoch: u32, time_ms: u64) -> AppendPosition {
+    AppendPosition { first: Offset::new(first), next: Offset::new(next), epoch, time_ms }
 }
 
 #[test]
 fn offsets_are_contiguous_and_batches_are_reported() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     assert!(matches!(log.command(create("second", 12)), ControlOutcome::Created));
     log.time_ms += 5;
     let at = log.next_id();
@@ -26,10 +26,10 @@ fn offsets_are_contiguous_and_batches_are_reported() {
     assert_eq!(
         applied.outcomes,
         [
-            Outcome::Appended(appended(0, 3, 0, time_ms)),
-            Outcome::Appended(appended(0, 1, 0, time_ms)),
-            Outcome::Refused(Refused::NoStream),
-            Outcome::Appended(appended(3, 5, 0, time_ms)),
+            AppendOutcome::Appended(appended(0, 3, 0, time_ms)),
+            AppendOutcome::Appended(appended(0, 1, 0, time_ms)),
+            AppendOutcome::Refused(AppendRefusal::NoStream),
+            AppendOutcome::Appended(appended(3, 5, 0, time_ms)),
         ]
     );
     let written = |stream, op, base, record_count| WrittenBatch {
@@ -53,28 +53,31 @@ fn offsets_are_contiguous_and_batches_are_reported() {
 
 #[test]
 fn append_to_deleted_or_unknown_stream_is_refused() {
-    let mut log = Log::with_orders(1);
-    assert_eq!(log.not_written(op(12, 1)), Outcome::Refused(Refused::NoStream));
+    let mut log = TestLog::with_orders(1);
+    assert_eq!(log.not_written(op(12, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
     log.command(delete(ORDERS));
     log.command(create("orders", 12));
-    assert_eq!(log.not_written(op(ORDERS, 1)), Outcome::Refused(Refused::NoStream));
+    assert_eq!(log.not_written(op(ORDERS, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
     assert_eq!(log.appended(op(12, 1)), 0);
 }
 
 #[test]
 fn append_is_written_only_at_the_expected_offset() {
-    let mut log = Log::with_orders(3);
+    let mut log = TestLog::with_orders(3);
     for wrong in [0, 2, 4] {
         let outcome = log.not_written(expecting(op(ORDERS, 1), 0, wrong));
-        assert_eq!(outcome, Outcome::Refused(Refused::WrongOffset { next: Offset::new(3) }));
+        assert_eq!(
+            outcome,
+            AppendOutcome::Refused(AppendRefusal::WrongOffset { next: Offset::new(3) })
+        );
     }
     assert_eq!(log.appended(expecting(op(ORDERS, 2), 0, 3)), 3);
     assert_eq!(log.appended(expecting(op(ORDERS, 1), 0, 5)), 5);
 }
 
 /// Returns a log that recoveries cut at offset 3 (epoch 2) and at offset 2 (epoch 4).
-fn recovered_twice(next: u64) -> Log {
-    let mut log = Log::with_orders(2);
+fn recovered_twice(next: u64) -> TestLog {
+    let mut log = TestLog::with_orders(2);
     log = log.recovered(|image| {
         image.epoch = 4;
         image.streams[0].safe_offsets = vec![
@@ -90,8 +93,10 @@ fn recovered_twice(next: u64) -> Log {
 
 #[test]
 fn old_epoch_expectation_is_valid_up_to_safe_offset() {
-    let changed = |safe| Outcome::Refused(Refused::EpochChanged { safe: Offset::new(safe) });
-    let wrong = |next| Outcome::Refused(Refused::WrongOffset { next: Offset::new(next) });
+    let changed =
+        |safe| AppendOutcome::Refused(AppendRefusal::EpochChanged { safe: Offset::new(safe) });
+    let wrong =
+        |next| AppendOutcome::Refused(AppendRefusal::WrongOffset { next: Offset::new(next) });
     for epoch in [0, 1, 2, 3] {
         let mut log = recovered_twice(2);
         assert_eq!(log.not_written(expecting(op(ORDERS, 1), epoch, 3)), changed(2));
@@ -103,7 +108,7 @@ fn old_epoch_expectation_is_valid_up_to_safe_offset() {
     let mut log = recovered_twice(3);
     assert_eq!(log.not_written(expecting(op(ORDERS, 1), 4, 2)), wrong(3));
     let epoch = log.append(expecting(op(ORDERS, 1), 4, 3));
-    assert_eq!(epoch, Outcome::Appended(appended(3, 4, 4, START_MS)));
+    assert_eq!(epoch, AppendOutcome::Appended(appended(3, 4, 4, START_MS)));
 }
 
 #[test]
@@ -119,17 +124,17 @@ fn only_safe_offsets_of_later_epochs_apply() {
 fn expectation_from_later_epoch_is_deferred() {
     let mut log = recovered_twice(2);
     let outcome = log.not_written(expecting(op(ORDERS, 1), 5, 2));
-    assert_eq!(outcome, Outcome::Refused(Refused::EpochAhead { epoch: 4 }));
+    assert_eq!(outcome, AppendOutcome::Refused(AppendRefusal::EpochAhead { epoch: 4 }));
 }
 
 #[test]
 fn closed_stream_refuses_appends_until_reopened() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     log.command(set_closed(ORDERS, true));
     let of_revision = |stream_revision| Op { stream_revision, ..op(ORDERS, 1) };
-    let stale = |revision| Outcome::Refused(Refused::StaleRevision { revision });
+    let stale = |revision| AppendOutcome::Refused(AppendRefusal::StaleRevision { revision });
     assert_eq!(log.not_written(of_revision(1)), stale(2));
-    assert_eq!(log.not_written(of_revision(2)), Outcome::Refused(Refused::Closed));
+    assert_eq!(log.not_written(of_revision(2)), AppendOutcome::Refused(AppendRefusal::Closed));
     log.command(set_closed(ORDERS, false));
     for old in [1, 2] {
         assert_eq!(log.not_written(of_revision(old)), stale(3));
@@ -140,41 +145,44 @@ fn closed_stream_refuses_appends_until_reopened() {
 
 #[test]
 fn checks_run_in_the_documented_order() {
-    let mut log = Log::with_orders(5);
+    let mut log = TestLog::with_orders(5);
     let producer = log.producer("p", 70);
     let from = |op, epoch, sequence| from_producer(op, producer.id, epoch, sequence);
     log.appended(from(op(ORDERS, 2), 1, 0));
     log.command(set_closed(ORDERS, true));
     // The duplicate check comes first, even if every other check would fail.
     let again = expecting(from(op(ORDERS, 2), 1, 0), 9, 0);
-    let duplicate = Outcome::Duplicate(Some(appended(5, 7, 0, START_MS)));
+    let duplicate = AppendOutcome::Duplicate(Some(appended(5, 7, 0, START_MS)));
     assert_eq!(log.not_written(again), duplicate);
     // The revision is checked before the closed flag, the producer and the expectation.
     let wrong = expecting(from(op(ORDERS, 2), 0, 0), 9, 0);
-    let stale = Outcome::Refused(Refused::StaleRevision { revision: 2 });
+    let stale = AppendOutcome::Refused(AppendRefusal::StaleRevision { revision: 2 });
     assert_eq!(log.not_written(wrong), stale);
     // The closed flag is checked before the producer and the expectation.
     let wrong = Op { stream_revision: 2, ..wrong };
-    assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Closed));
+    assert_eq!(log.not_written(wrong), AppendOutcome::Refused(AppendRefusal::Closed));
     // The producer is checked before the expectation.
     log.command(set_closed(ORDERS, false));
     let wrong = Op { stream_revision: 3, ..wrong };
-    assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::Fenced { epoch: 1 }));
+    assert_eq!(log.not_written(wrong), AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 1 }));
     let wrong = Op { stream_revision: 3, ..expecting(from(wrong, 1, 2), 9, 0) };
-    assert_eq!(log.not_written(wrong), Outcome::Refused(Refused::EpochAhead { epoch: 0 }));
+    assert_eq!(
+        log.not_written(wrong),
+        AppendOutcome::Refused(AppendRefusal::EpochAhead { epoch: 0 })
+    );
     let right = Op { expectation: None, ..wrong };
     assert_eq!(log.appended(right), 7);
 }
 
 #[test]
 fn offset_overflow_is_refused() {
-    let log = Log::with_orders(0);
+    let log = TestLog::with_orders(0);
     let mut log = log.recovered(|image| {
         let stream = &mut image.streams[0];
         stream.next_offset = u64::MAX - 3;
         stream.shipped_offset = u64::MAX - 3;
     });
-    assert_eq!(log.not_written(op(ORDERS, 4)), Outcome::Refused(Refused::Overflow));
+    assert_eq!(log.not_written(op(ORDERS, 4)), AppendOutcome::Refused(AppendRefusal::Overflow));
     assert_eq!(log.appended(op(ORDERS, 3)), u64::MAX - 3);
 }
 
@@ -183,11 +191,11 @@ fn batch(stamp: Stamp) -> Entry {
 }
 
 /// Asserts that entries with this stamp are voided, and have the same effect as a blank entry.
-fn assert_voided(log: &Log, stamp: Stamp) {
+fn assert_voided(log: &TestLog, stamp: Stamp) {
     let mut voided = log.clone();
     let applied = voided.apply(&batch(stamp));
     assert!(applied.voided, "{stamp:?} was accepted");
-    assert_eq!(applied.outcomes, [Outcome::Refused(Refused::Voided); 2]);
+    assert_eq!(applied.outcomes, [AppendOutcome::Refused(AppendRefusal::Voided); 2]);
     assert_eq!((applied.written, applied.grown, applied.change), (vec![], vec![], None));
     let mut blank = log.clone();
     blank.apply(&Entry::Blank);
@@ -197,14 +205,14 @@ fn assert_voided(log: &Log, stamp: Stamp) {
     let command = create("other", 12);
     let applied = voided.apply(&Entry::Control { stamp, command });
     assert!(applied.voided);
-    assert_eq!(applied.control, Some(ControlOutcome::Refused(ControlRefused::Voided)));
+    assert_eq!(applied.control, Some(ControlOutcome::Refused(ControlRefusal::Voided)));
     assert_eq!(applied.change, None);
     assert_eq!(voided, blank, "{stamp:?} had an effect");
 }
 
 #[test]
 fn entry_after_a_dropped_one_is_voided() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     let next = log.next_stamp();
     for number in [0, 1, next.number - 1, next.number + 1, u64::MAX] {
         assert_voided(&log, Stamp { number, time_ms: u64::MAX, running_ms: u64::MAX, ..next });
@@ -217,7 +225,7 @@ fn entry_after_a_dropped_one_is_voided() {
 
 #[test]
 fn entry_stamped_with_another_term_is_voided() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     log.term = 3;
     for (term, number) in [(1, 4), (2, 1), (2, 4), (4, 1)] {
         assert_voided(&log, Stamp { term, number, time_ms: START_MS, running_ms: 0 });
@@ -229,7 +237,7 @@ fn entry_stamped_with_another_term_is_voided() {
 
 #[test]
 fn entry_numbers_restart_in_a_new_term() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     assert_eq!(log.state.last_number(1), 3);
     log.term = 2;
     assert_eq!(log.state.last_number(2), 0);
@@ -248,7 +256,7 @@ fn entry_numbers_restart_in_a_new_term() {
 
 #[test]
 fn log_time_never_decreases() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     log.time_ms = START_MS - 1;
     log.appended(op(ORDERS, 1));
     assert_eq!(log.state.time_ms(), START_MS);
@@ -263,7 +271,7 @@ fn log_time_never_decreases() {
 
 #[test]
 fn running_time_is_monotonic_and_independent_of_log_time() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     for (running_ms, expected_ms) in [(100, 100), (40, 100), (101, 101)] {
         log.running_ms = running_ms;
         log.time_ms += 1_000_000;
@@ -296,7 +304,7 @@ fn membership_and_removed_nodes_are_recorded() {
 
 #[test]
 fn out_of_order_entry_panics() {
-    let log = Log::with_orders(1);
+    let log = TestLog::with_orders(1);
     let last = log.state.applied().unwrap();
     for (term, index) in [(1, last.index), (1, last.index + 2), (0, last.index + 1)] {
         let mut state = log.state.clone();
@@ -312,23 +320,23 @@ fn from(count: u32, epoch: u32, sequence: u64) -> Op {
     from_producer(op(ORDERS, count), P, epoch, sequence)
 }
 
-fn duplicate_at(first: u64, next: u64) -> Outcome {
+fn duplicate_at(first: u64, next: u64) -> AppendOutcome {
     let (first, next) = (Offset::new(first), Offset::new(next));
-    Outcome::Duplicate(Some(Appended { first, next, epoch: 0, time_ms: START_MS }))
+    AppendOutcome::Duplicate(Some(AppendPosition { first, next, epoch: 0, time_ms: START_MS }))
 }
 
-fn out_of_order(expected: u64) -> Outcome {
-    Outcome::Refused(Refused::OutOfOrder { expected })
+fn out_of_order(expected: u64) -> AppendOutcome {
+    AppendOutcome::Refused(AppendRefusal::OutOfOrder { expected })
 }
 
 /// Returns the state of a new producer. All records in these tests have the checksum 0.
-fn ready(id: u64, epoch: u32, next_sequence: u64) -> ProducerReady {
-    ProducerReady { id, epoch, next_sequence, known: false, written_crc32c: Some(0) }
+fn ready(id: u64, epoch: u32, next_sequence: u64) -> ProducerSession {
+    ProducerSession { id, epoch, next_sequence, known: false, written_crc32c: Some(0) }
 }
 
 #[test]
 fn sequences_count_records() {
-    let mut log = Log::with_orders(4);
+    let mut log = TestLog::with_orders(4);
     let new = ready(P, 1, 0);
     assert_eq!(log.producer("p", P), new);
     assert_eq!(log.appended(from(3, 1, 0)), 4);
@@ -340,7 +348,7 @@ fn sequences_count_records() {
 
 #[test]
 fn resent_batch_gets_its_original_offsets() {
-    let mut log = Log::with_orders(4);
+    let mut log = TestLog::with_orders(4);
     log.producer("p", P);
     log.appended(from(3, 1, 0));
     log.appended(op(ORDERS, 1));
@@ -355,7 +363,7 @@ fn resent_batch_gets_its_original_offsets() {
 
 #[test]
 fn sixteen_batches_are_remembered() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     let max = PRODUCER_BATCHES_MAX as u64;
     for sequence in 0..max {
@@ -363,21 +371,21 @@ fn sixteen_batches_are_remembered() {
     }
     assert_eq!(log.not_written(from(1, 1, 0)), duplicate_at(0, 1));
     log.appended(from(1, 1, max));
-    assert_eq!(log.not_written(from(1, 1, 0)), Outcome::Duplicate(None));
+    assert_eq!(log.not_written(from(1, 1, 0)), AppendOutcome::Duplicate(None));
     assert_eq!(log.not_written(from(1, 1, 1)), duplicate_at(1, 2));
     // An append that overlaps the remembered batches cannot be one of the forgotten ones.
     assert_eq!(log.not_written(from(2, 1, 0)), out_of_order(max + 1));
     log.appended(from(2, 1, max + 1));
-    assert_eq!(log.not_written(from(2, 1, 0)), Outcome::Duplicate(None));
+    assert_eq!(log.not_written(from(2, 1, 0)), AppendOutcome::Duplicate(None));
 }
 
 #[test]
 fn new_epoch_fences_old_one_and_continues_the_sequence() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     log.appended(from(2, 1, 0));
-    assert_eq!(log.producer("p", 71), ProducerReady { known: true, ..ready(P, 2, 2) });
-    let fenced = Outcome::Refused(Refused::Fenced { epoch: 2 });
+    assert_eq!(log.producer("p", 71), ProducerSession { known: true, ..ready(P, 2, 2) });
+    let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
     // The old epoch's own appends are still duplicates. All its other appends are fenced.
     assert_eq!(log.not_written(from(2, 1, 0)), duplicate_at(0, 2));
     for sequence in [0, 1, 2, 3] {
@@ -386,23 +394,26 @@ fn new_epoch_fences_old_one_and_continues_the_sequence() {
     // The new epoch may resend that append, but nothing else below its next sequence.
     assert_eq!(log.not_written(from(2, 2, 0)), duplicate_at(0, 2));
     assert_eq!(log.not_written(from(1, 2, 0)), out_of_order(2));
-    assert_eq!(log.not_written(from(2, 3, 0)), Outcome::Refused(Refused::UnknownProducer));
+    assert_eq!(
+        log.not_written(from(2, 3, 0)),
+        AppendOutcome::Refused(AppendRefusal::UnknownProducer)
+    );
     assert_eq!(log.appended(from(1, 2, 2)), 2);
     // Once its batch is forgotten, the old epoch is fenced instead of getting a duplicate.
     for sequence in 3..20 {
         log.appended(from(1, 2, sequence));
     }
     assert_eq!(log.not_written(from(2, 1, 0)), fenced);
-    assert_eq!(log.not_written(from(2, 2, 0)), Outcome::Duplicate(None));
+    assert_eq!(log.not_written(from(2, 2, 0)), AppendOutcome::Duplicate(None));
 }
 
 #[test]
 fn different_records_with_used_sequence_are_refused() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     let with = |op: Op, records_crc32c| Op { records_crc32c, ..op };
     log.appended(with(from(2, 1, 0), 7));
-    let other = Outcome::Refused(Refused::OtherRecords { expected: 2 });
+    let other = AppendOutcome::Refused(AppendRefusal::OtherRecords { expected: 2 });
     assert_eq!(log.not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
     assert_eq!(log.not_written(with(from(2, 1, 0), 8)), other);
     log.producer("p", 71);
@@ -410,16 +421,16 @@ fn different_records_with_used_sequence_are_refused() {
     assert_eq!(log.not_written(with(from(2, 2, 0), 8)), other);
     // An older epoch is matched only against its own appends.
     assert_eq!(log.not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
-    let fenced = Outcome::Refused(Refused::Fenced { epoch: 2 });
+    let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
     assert_eq!(log.not_written(with(from(2, 1, 0), 8)), fenced);
 }
 
 #[test]
 fn unknown_producer_is_refused_at_every_sequence() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     log.command(create("second", 12));
-    let unknown = Outcome::Refused(Refused::UnknownProducer);
+    let unknown = AppendOutcome::Refused(AppendRefusal::UnknownProducer);
     for sequence in [0, 1, u64::MAX] {
         let append = from_producer(op(ORDERS, 1), 71, 1, sequence);
         assert_eq!(log.not_written(append), unknown);
@@ -432,7 +443,7 @@ fn unknown_producer_is_refused_at_every_sequence() {
 
 #[test]
 fn duplicate_is_detected_on_a_closed_stream() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     log.appended(from(1, 1, 0));
     log.command(set_closed(ORDERS, true));
@@ -444,33 +455,33 @@ fn duplicate_is_detected_on_a_closed_stream() {
 
 #[test]
 fn duplicate_is_detected_within_one_entry() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     let applied = log.batch(&[from(1, 1, 0), from(1, 1, 0), from(1, 1, 1)]);
-    assert!(matches!(applied.outcomes[0], Outcome::Appended(_)));
+    assert!(matches!(applied.outcomes[0], AppendOutcome::Appended(_)));
     assert_eq!(applied.outcomes[1], duplicate_at(0, 1));
-    assert!(matches!(applied.outcomes[2], Outcome::Appended(_)));
+    assert!(matches!(applied.outcomes[2], AppendOutcome::Appended(_)));
     assert_eq!(applied.written.len(), 2);
 }
 
 #[test]
 fn resuming_an_unknown_producer_name_is_refused() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     for resume in [0, 5] {
         let refused = log.refused(init_producer(ORDERS, "p", P, Some(resume)));
-        assert_eq!(refused, ControlRefused::UnknownProducer);
+        assert_eq!(refused, ControlRefusal::UnknownProducer);
     }
     log.producer("p", P);
     for (resume, epoch) in [(0, 2), (5, 3)] {
         let outcome = log.command(init_producer(ORDERS, "p", 71, Some(resume)));
-        let known = ProducerReady { known: true, ..ready(P, epoch, 0) };
+        let known = ProducerSession { known: true, ..ready(P, epoch, 0) };
         assert_eq!(outcome, ControlOutcome::ProducerReady(known));
     }
 }
 
 #[test]
 fn producer_names_are_scoped_by_identity() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     let mut other = init_producer(ORDERS, "p", 71, None);
     if let Command::InitProducer(init) = &mut other {
@@ -481,20 +492,20 @@ fn producer_names_are_scoped_by_identity() {
 
 #[test]
 fn producer_id_collision_is_refused() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
-    assert_eq!(log.refused(init_producer(ORDERS, "q", P, None)), ControlRefused::IdUsed);
+    assert_eq!(log.refused(init_producer(ORDERS, "q", P, None)), ControlRefusal::IdUsed);
     assert!(!log.producer("q", 71).known);
 }
 
 #[test]
 fn producer_names_and_ids_are_validated() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     for (name, new_id) in
         [(String::new(), 1), ("n".repeat(257), 1), ("n".into(), 0), ("n".into(), 1 << 53)]
     {
         let refused = log.refused(init_producer(ORDERS, &name, new_id, None));
-        assert!(matches!(refused, ControlRefused::Invalid { .. }), "{name} {new_id}: {refused:?}");
+        assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{name} {new_id}: {refused:?}");
     }
     log.producer(&"n".repeat(256), (1 << 53) - 1);
     log.producer("n", 1);
@@ -507,44 +518,44 @@ fn producer_names_and_ids_are_validated() {
         assert_eq!(matches!(outcome, ControlOutcome::ProducerReady(_)), good, "identity of {len}");
     }
     let refused = log.refused(init_producer(99, "n", 3, None));
-    assert_eq!(refused, ControlRefused::NotFound);
+    assert_eq!(refused, ControlRefusal::NotFound);
 }
 
 #[test]
 fn producer_limit_evicts_only_after_a_day_idle() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     let max = PRODUCERS_PER_STREAM_MAX as u64;
     for number in 1..=max {
         log.producer(&format!("p{number}"), number);
     }
-    let one_more = |log: &mut Log| log.command(init_producer(ORDERS, "more", 5000, None));
-    let full = ControlOutcome::Refused(ControlRefused::TooManyProducers);
+    let one_more = |log: &mut TestLog| log.command(init_producer(ORDERS, "more", 5000, None));
+    let full = ControlOutcome::Refused(ControlRefusal::TooManyProducers);
     // Producer 1 appends again, so producer 2 becomes the longest idle.
     log.running_ms = 1;
     log.appended(from_producer(op(ORDERS, 1), 1, 1, 0));
     log.running_ms = PRODUCER_IDLE_MS - 1;
     assert_eq!(one_more(&mut log), full);
     let refused = log.refused(init_producer(ORDERS, "more", 5000, None));
-    assert_eq!(refused, ControlRefused::TooManyProducers);
+    assert_eq!(refused, ControlRefusal::TooManyProducers);
     // A jump of the wall clock is not idle time.
     log.time_ms += 100 * PRODUCER_IDLE_MS;
     assert_eq!(one_more(&mut log), full);
     // A command that is refused for another reason evicts no producer.
     log.running_ms += 1;
-    assert_eq!(log.refused(init_producer(ORDERS, "more", 7, None)), ControlRefused::IdUsed);
+    assert_eq!(log.refused(init_producer(ORDERS, "more", 7, None)), ControlRefusal::IdUsed);
     let resumed = log.refused(init_producer(ORDERS, "more", 5000, Some(0)));
-    assert_eq!(resumed, ControlRefused::UnknownProducer);
+    assert_eq!(resumed, ControlRefusal::UnknownProducer);
     assert!(matches!(one_more(&mut log), ControlOutcome::ProducerReady(_)));
     let producers = &log.orders().producers;
     assert_eq!(producers.len(), PRODUCERS_PER_STREAM_MAX);
     assert!(producers.by_id(1).is_some() && producers.by_id(2).is_none());
     let dropped = log.not_written(from_producer(op(ORDERS, 1), 2, 1, 0));
-    assert_eq!(dropped, Outcome::Refused(Refused::UnknownProducer));
+    assert_eq!(dropped, AppendOutcome::Refused(AppendRefusal::UnknownProducer));
 }
 
 #[test]
 fn sequence_and_epoch_overflow_are_refused() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.producer("p", P);
     log.appended(from(1, 1, 0));
     let mut log = log.recovered(|image| {
@@ -554,7 +565,10 @@ fn sequence_and_epoch_overflow_are_refused() {
         producer.batches[0].first_sequence = u64::MAX - 3;
     });
     let (epoch, sequence) = (u32::MAX, u64::MAX - 2);
-    assert_eq!(log.refused(init_producer(ORDERS, "p", 71, None)), ControlRefused::Overflow);
-    assert_eq!(log.not_written(from(3, epoch, sequence)), Outcome::Refused(Refused::Overflow));
+    assert_eq!(log.refused(init_producer(ORDERS, "p", 71, None)), ControlRefusal::Overflow);
+    assert_eq!(
+        log.not_written(from(3, epoch, sequence)),
+        AppendOutcome::Refused(AppendRefusal::Overflow)
+    );
     assert_eq!(log.appended(from(2, epoch, sequence)), 1);
 }

@@ -6,14 +6,14 @@ use stored::command::Command;
 
 use super::fixture::*;
 use crate::state::{
-    Change, ControlOutcome, ControlRefused, Deleting, FIRST_DIGEST, Incarnation, Outcome, Refused,
-    State,
+    AppendOutcome, AppendRefusal, ControlOutcome, ControlRefusal, DeletingStream, FIRST_DIGEST,
+    Incarnation, State, StateChange,
 };
 
-fn assert_invalid(log: &mut Log, command: Command) {
+fn assert_invalid(log: &mut TestLog, command: Command) {
     let shown = format!("{command:?}");
     let refused = log.refused(command);
-    assert!(matches!(refused, ControlRefused::Invalid { .. }), "{shown}: {refused:?}");
+    assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{shown}: {refused:?}");
 }
 
 fn name(name: &str) -> StreamName {
@@ -22,25 +22,25 @@ fn name(name: &str) -> StreamName {
 
 #[test]
 fn commands_before_bootstrap_are_refused() {
-    let mut log = Log::empty();
-    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::NotBootstrapped);
+    let mut log = TestLog::empty();
+    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefusal::NotBootstrapped);
     for len in [0, 15, 17] {
         let cluster_id = vec![7; len].into();
         assert_invalid(&mut log, Command::Bootstrap(stored::Bootstrap { cluster_id }));
     }
     let applied = log.control(bootstrap(7));
     assert_eq!(applied.control, Some(ControlOutcome::Bootstrapped));
-    assert_eq!(applied.change, Some(Change::Cluster));
+    assert_eq!(applied.change, Some(StateChange::Cluster));
     assert_eq!(log.state.cluster_id(), Some([7; 16]));
     let again = log.control(bootstrap(7));
     assert_eq!((again.control, again.change), (Some(ControlOutcome::Bootstrapped), None));
-    assert_eq!(log.refused(bootstrap(8)), ControlRefused::OtherCluster);
+    assert_eq!(log.refused(bootstrap(8)), ControlRefusal::OtherCluster);
     assert_eq!((log.state.epoch(), log.state.feature_level()), (0, 1));
 }
 
 #[test]
 fn new_stream_is_empty_and_open() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     let command = Command::CreateStream(stored::CreateStream {
         object: object(3),
         name: "orders".into(),
@@ -52,7 +52,7 @@ fn new_stream_is_empty_and_open() {
     let applied = log.control(command);
     assert_eq!(applied.control, Some(ControlOutcome::Created));
     let (stream_id, stream_name) = (id(ORDERS), name("orders"));
-    let created = Change::StreamCreated { stream_id, name: stream_name.clone() };
+    let created = StateChange::StreamCreated { stream_id, name: stream_name.clone() };
     assert_eq!(applied.change, Some(created));
     let stream = log.state.stream_by_name(&stream_name).unwrap();
     assert_eq!(stream, log.state.stream(stream_id).unwrap());
@@ -72,26 +72,26 @@ fn new_stream_is_empty_and_open() {
 
 #[test]
 fn names_are_unique_and_ids_are_never_reused() {
-    let mut log = Log::with_orders(1);
-    let taken = ControlRefused::NameTaken { stream_id: id(ORDERS) };
+    let mut log = TestLog::with_orders(1);
+    let taken = ControlRefusal::NameTaken { stream_id: id(ORDERS) };
     assert_eq!(log.refused(create("orders", 12)), taken);
-    assert_eq!(log.refused(create("second", ORDERS)), ControlRefused::IdUsed);
+    assert_eq!(log.refused(create("second", ORDERS)), ControlRefusal::IdUsed);
     assert!(!log.state.is_id_used(id(12)));
     let applied = log.control(delete(ORDERS));
-    let deleted = Change::StreamDeleted { stream_id: id(ORDERS), name: name("orders") };
+    let deleted = StateChange::StreamDeleted { stream_id: id(ORDERS), name: name("orders") };
     assert_eq!((applied.control, applied.change), (Some(ControlOutcome::Deleted), Some(deleted)));
-    assert_eq!(log.refused(delete(ORDERS)), ControlRefused::NotFound);
+    assert_eq!(log.refused(delete(ORDERS)), ControlRefusal::NotFound);
     assert_eq!(log.state.stream_by_name(&name("orders")), None);
     assert!(log.state.is_id_used(id(ORDERS)));
     // The name is free again, the id is not.
-    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::IdUsed);
+    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefusal::IdUsed);
     assert_eq!(log.command(create("orders", 12)), ControlOutcome::Created);
     assert_eq!((log.state.stream_count(), log.offsets(12)), (1, (0, 0, 0)));
 }
 
 #[test]
 fn deletion_keeps_only_id_and_pending_objects() {
-    let mut log = Log::with_orders(3);
+    let mut log = TestLog::with_orders(3);
     log.command(key_stored(ORDERS, 1));
     let intent = log.next_id().index;
     log.command(seal(ORDERS, 0, 3));
@@ -100,7 +100,7 @@ fn deletion_keeps_only_id_and_pending_objects() {
     let (at, deleted_ms) = (log.next_id(), 5_000);
     log.running_ms = deleted_ms;
     log.command(delete(ORDERS));
-    let left = Deleting { index: at.index, deleted_ms, object_count: 2, had_uploads: true };
+    let left = DeletingStream { index: at.index, deleted_ms, object_count: 2, had_uploads: true };
     let image = log.state.to_image();
     assert_eq!((image.streams, image.used_stream_ids), (vec![], vec![ORDERS]));
     assert_eq!(log.state.all_deleting().collect::<Vec<_>>(), [(id(ORDERS), &left)]);
@@ -110,7 +110,7 @@ fn deletion_keeps_only_id_and_pending_objects() {
 #[test]
 fn deletion_records_whether_uploads_started() {
     let deleted_after = |command: Option<Command>| {
-        let mut log = Log::with_orders(3);
+        let mut log = TestLog::with_orders(3);
         command.map(|command| log.command(command));
         log.command(delete(ORDERS));
         let left = log.state.deleting(id(ORDERS)).unwrap();
@@ -125,16 +125,16 @@ fn deletion_records_whether_uploads_started() {
 fn recording_object_deletion_is_idempotent() {
     let done =
         |stream_id| Command::StreamObjectsDeleted(stored::StreamObjectsDeleted { stream_id });
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     log.command(create("second", 12));
     log.command(delete(12));
-    assert_eq!(log.refused(done(ORDERS)), ControlRefused::StreamAlive);
+    assert_eq!(log.refused(done(ORDERS)), ControlRefusal::StreamAlive);
     for unknown in [0, 13] {
-        assert_eq!(log.refused(done(unknown)), ControlRefused::NotFound);
+        assert_eq!(log.refused(done(unknown)), ControlRefusal::NotFound);
     }
     assert!(log.state.deleting(id(12)).is_some(), "a refusal changes nothing");
     let applied = log.control(done(12));
-    let change = Change::ObjectsDeleted { stream_id: id(12) };
+    let change = StateChange::ObjectsDeleted { stream_id: id(12) };
     assert_eq!(applied.change, Some(change));
     assert_eq!(log.state.deleting(id(12)), None);
     let again = log.control(done(12));
@@ -144,7 +144,7 @@ fn recording_object_deletion_is_idempotent() {
 
 #[test]
 fn invalid_stream_is_refused() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     for bad in [String::new(), "n".repeat(513), "a\nb".into()] {
         assert_invalid(&mut log, create(&bad, ORDERS));
     }
@@ -180,7 +180,7 @@ fn put(uid: &str, generation: u64, chunk_bytes: u64) -> Command {
 
 #[test]
 fn conditional_put_refuses_changed_declaration() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     log.command(put("uid", 4, 44));
     let put_if = |uid: &str, generation, of_uid: &str, of_generation| {
         let Command::PutStream(mut command) = put(uid, generation, 0) else { panic!() };
@@ -194,27 +194,27 @@ fn conditional_put_refuses_changed_declaration() {
     };
     for (uid, generation) in [("uid", 3), ("uid", 5), ("other", 4)] {
         let refused = log.refused(put_if("uid", 5, uid, generation));
-        assert_eq!(refused, ControlRefused::DeclarationChanged, "{uid} {generation}");
+        assert_eq!(refused, ControlRefusal::DeclarationChanged, "{uid} {generation}");
     }
     assert_eq!(log.orders().settings.chunk_bytes, 44);
     log.command(put_if("uid", 5, "uid", 4));
     // A second client that read the same declaration loses the race.
-    assert_eq!(log.refused(put_if("uid", 5, "uid", 4)), ControlRefused::DeclarationChanged);
+    assert_eq!(log.refused(put_if("uid", 5, "uid", 4)), ControlRefusal::DeclarationChanged);
     assert_eq!(
         log.refused(put_if("uid", 4, "uid", 5)),
-        ControlRefused::OlderGeneration { generation: 5 }
+        ControlRefusal::OlderGeneration { generation: 5 }
     );
 }
 
 #[test]
 fn older_generation_of_same_object_is_refused() {
-    let mut log = Log::with_orders(0);
-    let chunk_bytes = |log: &Log| log.orders().settings.chunk_bytes;
+    let mut log = TestLog::with_orders(0);
+    let chunk_bytes = |log: &TestLog| log.orders().settings.chunk_bytes;
     let applied = log.control(put("uid", 4, 44));
-    let changed = Change::StreamChanged { stream_id: id(ORDERS) };
+    let changed = StateChange::StreamChanged { stream_id: id(ORDERS) };
     assert_eq!((applied.control, applied.change), (Some(ControlOutcome::StreamPut), Some(changed)));
     for generation in [0, 3] {
-        let older = ControlRefused::OlderGeneration { generation: 4 };
+        let older = ControlRefusal::OlderGeneration { generation: 4 };
         assert_eq!(log.refused(put("uid", generation, 33)), older);
     }
     assert_eq!(chunk_bytes(&log), 44);
@@ -226,7 +226,7 @@ fn older_generation_of_same_object_is_refused() {
     log.command(put("other", 1, 11));
     assert_eq!(chunk_bytes(&log), 11);
     log.command(delete(ORDERS));
-    assert_eq!(log.refused(put("other", 2, 22)), ControlRefused::NotFound);
+    assert_eq!(log.refused(put("other", 2, 22)), ControlRefusal::NotFound);
 }
 
 #[test]
@@ -235,9 +235,9 @@ fn new_object_reopens_closed_stream() {
         let Command::PutStream(put) = put(uid, generation, 5) else { panic!() };
         Command::PutStream(stored::PutStream { opens_for_another, ..put })
     };
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     let close = Command::SetClosed(stored::SetClosed { stream_id: ORDERS, closed: true });
-    let observed = |log: &Log| {
+    let observed = |log: &TestLog| {
         let stream = log.orders();
         (stream.closed, stream.revision)
     };
@@ -255,7 +255,7 @@ fn new_object_reopens_closed_stream() {
 
 #[test]
 fn revision_rises_on_close_and_on_reopen() {
-    let mut log = Log::with_orders(0);
+    let mut log = TestLog::with_orders(0);
     for (closed, revision, changes) in
         [(false, 1, false), (true, 2, true), (true, 2, false), (false, 3, true)]
     {
@@ -264,15 +264,15 @@ fn revision_rises_on_close_and_on_reopen() {
         assert_eq!(applied.change.is_some(), changes, "{revision}");
         assert_eq!(log.orders().closed, closed);
     }
-    assert_eq!(log.refused(set_closed(99, true)), ControlRefused::NotFound);
+    assert_eq!(log.refused(set_closed(99, true)), ControlRefusal::NotFound);
     let mut log = log.recovered(|image| image.streams[0].revision = u32::MAX);
-    assert_eq!(log.refused(set_closed(ORDERS, true)), ControlRefused::Overflow);
+    assert_eq!(log.refused(set_closed(ORDERS, true)), ControlRefusal::Overflow);
     assert_eq!(log.control(set_closed(ORDERS, false)).change, None);
 }
 
 #[test]
 fn trim_never_moves_back_or_past_the_end() {
-    let mut log = Log::with_orders(5);
+    let mut log = TestLog::with_orders(5);
     let trimmed = |first| ControlOutcome::Trimmed { first: Offset::new(first) };
     for (to, first) in [(0, 0), (3, 3), (3, 3), (2, 3), (0, 3), (5, 5)] {
         let moves = to > log.offsets(ORDERS).0;
@@ -280,9 +280,9 @@ fn trim_never_moves_back_or_past_the_end() {
         assert_eq!(applied.control, Some(trimmed(first)), "trim to {to}");
         assert_eq!(applied.change.is_some(), moves, "trim to {to}");
     }
-    let beyond = ControlRefused::BeyondNext { next: Offset::new(5) };
+    let beyond = ControlRefusal::BeyondNext { next: Offset::new(5) };
     assert_eq!(log.refused(trim(ORDERS, 6)), beyond);
-    assert_eq!(log.refused(trim(99, 0)), ControlRefused::NotFound);
+    assert_eq!(log.refused(trim(99, 0)), ControlRefusal::NotFound);
     assert_eq!(log.offsets(ORDERS), (5, 0, 5));
     // A trimmed record does not count as shipped.
     assert_eq!(log.live.live_bytes(id(ORDERS)), 50);
@@ -292,14 +292,14 @@ fn trim_never_moves_back_or_past_the_end() {
 #[test]
 fn feature_level_only_rises() {
     let level = |level| Command::SetFeatureLevel(stored::SetFeatureLevel { level });
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     let same = log.control(level(1));
     assert_eq!((same.control, same.change), (Some(ControlOutcome::FeatureLevelSet), None));
-    assert_eq!(log.refused(level(0)), ControlRefused::LowerLevel { level: 1 });
+    assert_eq!(log.refused(level(0)), ControlRefusal::LowerLevel { level: 1 });
     let raised = log.control(level(2));
-    let done = (Some(ControlOutcome::FeatureLevelSet), Some(Change::Cluster));
+    let done = (Some(ControlOutcome::FeatureLevelSet), Some(StateChange::Cluster));
     assert_eq!((raised.control, raised.change), done);
-    assert_eq!(log.refused(level(1)), ControlRefused::LowerLevel { level: 2 });
+    assert_eq!(log.refused(level(1)), ControlRefusal::LowerLevel { level: 2 });
     assert_eq!(log.state.feature_level(), 2);
 }
 
@@ -321,17 +321,17 @@ fn put_subscription(subscription: stored::Subscription) -> Command {
 
 #[test]
 fn subscriptions_are_put_by_generation_and_removed_by_name() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     let remove =
         |name: &str| Command::DeleteSubscription(stored::DeleteSubscription { name: name.into() });
-    assert_eq!(log.refused(remove("s")), ControlRefused::NotFound);
-    let changed = Some(Change::Subscription { name: "s".into() });
+    assert_eq!(log.refused(remove("s")), ControlRefusal::NotFound);
+    let changed = Some(StateChange::Subscription { name: "s".into() });
     let applied = log.control(put_subscription(subscription("s", 2)));
     let done = Some(ControlOutcome::SubscriptionPut);
     assert_eq!((&applied.control, &applied.change), (&done, &changed));
     let same = log.control(put_subscription(subscription("s", 2)));
     assert_eq!((&same.control, same.change), (&done, None));
-    let older = ControlRefused::OlderGeneration { generation: 2 };
+    let older = ControlRefusal::OlderGeneration { generation: 2 };
     assert_eq!(log.refused(put_subscription(subscription("s", 1))), older);
     let newer = stored::Subscription { paused: true, ..subscription("s", 3) };
     log.command(put_subscription(newer.clone()));
@@ -350,7 +350,7 @@ fn subscriptions_are_put_by_generation_and_removed_by_name() {
 
 #[test]
 fn invalid_subscription_is_refused() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     assert_invalid(
         &mut log,
         Command::PutSubscription(stored::PutSubscription { subscription: None }),
@@ -381,7 +381,7 @@ fn invalid_subscription_is_refused() {
 
 #[test]
 fn streams_are_listed_by_name() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     let mut names: Vec<String> = (0..700).map(|number| format!("s{number}")).collect();
     names.extend(["a", "ab", "b", "é", "s"].map(String::from));
     for (number, name) in (1..).zip(&names) {
@@ -411,7 +411,7 @@ fn streams_are_listed_by_name() {
 
 #[test]
 fn clone_is_unaffected_by_later_entries() {
-    let mut log = Log::with_orders(2);
+    let mut log = TestLog::with_orders(2);
     let image = log.state.clone();
     let held = log.orders().clone();
     log.appended(op(ORDERS, 1));
@@ -420,7 +420,7 @@ fn clone_is_unaffected_by_later_entries() {
     assert_eq!(image.stream(id(ORDERS)).unwrap(), &held);
     assert_ne!(image, log.state);
     log.command(delete(ORDERS));
-    assert_eq!(log.not_written(op(ORDERS, 1)), Outcome::Refused(Refused::NoStream));
+    assert_eq!(log.not_written(op(ORDERS, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
     assert_eq!(image.stream(id(ORDERS)).unwrap(), &held);
 }
 
@@ -444,8 +444,8 @@ fn key_object_deleted() -> Command {
 
 #[test]
 fn active_kek_and_its_change_index_are_recorded() {
-    let mut log = Log::bootstrapped();
-    assert!(matches!(log.refused(use_kek("")), ControlRefused::Invalid { .. }));
+    let mut log = TestLog::bootstrapped();
+    assert!(matches!(log.refused(use_kek("")), ControlRefusal::Invalid { .. }));
     let at = log.next_id().index;
     assert_eq!(log.command(use_kek("a")), ControlOutcome::KekUsed);
     assert_eq!(log.command(use_kek("a")), ControlOutcome::KekUsed);
@@ -455,20 +455,20 @@ fn active_kek_and_its_change_index_are_recorded() {
 
 #[test]
 fn stream_is_created_only_with_the_active_kek() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     log.command(use_kek("new"));
-    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefused::OtherKek);
+    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefusal::OtherKek);
     log.command(use_kek("kek"));
     assert_eq!(log.command(create("orders", ORDERS)), ControlOutcome::Created);
 }
 
 #[test]
 fn rewrap_completes_when_old_key_object_is_deleted() {
-    let mut log = Log::with_orders(1);
-    let uses_only_kek = |log: &Log, kek: &str| log.orders().uses_only_kek(kek);
-    let needs = |log: &Log, kek: &str| log.orders().needs_kek(kek);
+    let mut log = TestLog::with_orders(1);
+    let uses_only_kek = |log: &TestLog, kek: &str| log.orders().uses_only_kek(kek);
+    let needs = |log: &TestLog, kek: &str| log.orders().needs_kek(kek);
     assert!(uses_only_kek(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
-    assert_eq!(log.refused(rewrap("new", Some(7))), ControlRefused::OtherKeyObject);
+    assert_eq!(log.refused(rewrap("new", Some(7))), ControlRefusal::OtherKeyObject);
     assert_eq!(log.command(rewrap("new", None)), ControlOutcome::KeyRewrapped);
     assert!(uses_only_kek(&log, "new") && !needs(&log, "kek"));
 
@@ -476,7 +476,7 @@ fn rewrap_completes_when_old_key_object_is_deleted() {
     let (stream_id, r, kek_id) = (ORDERS, 3, "kek".to_owned());
     log.command(Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id }));
     assert!(!uses_only_kek(&log, "new") && needs(&log, "kek") && needs(&log, "new"));
-    assert_eq!(log.refused(rewrap("new", None)), ControlRefused::OtherKeyObject);
+    assert_eq!(log.refused(rewrap("new", None)), ControlRefusal::OtherKeyObject);
     let at = log.next_id().index;
     log.command(rewrap("new", Some(4)));
     let stream = log.orders();
@@ -484,9 +484,9 @@ fn rewrap_completes_when_old_key_object_is_deleted() {
     assert_eq!(log.state.keys_changed_index(), at);
     assert!(!uses_only_kek(&log, "new") && !needs(&log, "kek"));
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
-    assert_eq!(log.refused(rewrap("newer", Some(5))), ControlRefused::OtherKeyObject);
+    assert_eq!(log.refused(rewrap("newer", Some(5))), ControlRefusal::OtherKeyObject);
     let applied = log.control(key_object_deleted());
-    assert_eq!(applied.change, Some(Change::ObjectsDeleted { stream_id: id(ORDERS) }));
+    assert_eq!(applied.change, Some(StateChange::ObjectsDeleted { stream_id: id(ORDERS) }));
     assert_eq!(log.control(key_object_deleted()).change, None);
     assert!(uses_only_kek(&log, "new"));
 }
@@ -494,7 +494,7 @@ fn rewrap_completes_when_old_key_object_is_deleted() {
 #[test]
 fn deleted_stream_may_still_need_an_older_kek() {
     for (kek_id, is_older) in [("kek", false), ("new", true)] {
-        let mut log = Log::with_orders(1);
+        let mut log = TestLog::with_orders(1);
         let before = log.next_id().index;
         log.command(use_kek(kek_id));
         let at = log.next_id().index;
@@ -503,14 +503,14 @@ fn deleted_stream_may_still_need_an_older_kek() {
     }
 }
 
-fn incarnation(log: &Log) -> Option<(u8, Option<u8>)> {
+fn incarnation(log: &TestLog) -> Option<(u8, Option<u8>)> {
     let Incarnation { current, before } = log.state.incarnation()?;
     Some((current[0], before.map(|before| before[0])))
 }
 
 #[test]
 fn incarnation_change_keeps_both_values_until_confirmed() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     assert_eq!(incarnation(&log), None);
     for (current, before) in [
         (1, None),
@@ -528,23 +528,23 @@ fn incarnation_change_keeps_both_values_until_confirmed() {
     // The object store may hold 2 or 3, so neither may be skipped.
     for (current, before) in [(4, Some(3)), (4, Some(2)), (2, None), (3, Some(1)), (4, None)] {
         let refused = log.refused(set_incarnation(current, before));
-        assert_eq!(refused, ControlRefused::OtherIncarnation, "{current} {before:?}");
+        assert_eq!(refused, ControlRefusal::OtherIncarnation, "{current} {before:?}");
     }
     assert_eq!(log.command(set_incarnation(3, None)), ControlOutcome::IncarnationSet);
     assert_eq!(incarnation(&log), Some((3, None)));
-    assert_eq!(log.refused(set_incarnation(1, None)), ControlRefused::OtherIncarnation);
+    assert_eq!(log.refused(set_incarnation(1, None)), ControlRefusal::OtherIncarnation);
 }
 
 #[test]
 fn first_incarnation_may_replace_an_unknown_one() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     assert_eq!(log.command(set_incarnation(2, Some(1))), ControlOutcome::IncarnationSet);
     assert_eq!(incarnation(&log), Some((2, Some(1))));
 }
 
 #[test]
 fn invalid_incarnation_is_refused() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     for (current, before) in [(0, 0), (15, 0), (17, 0), (16, 1), (16, 16)] {
         let bytes = |len: usize| Bytes::from(vec![1; len]);
         let (incarnation, before) = (bytes(current), bytes(before));
@@ -552,14 +552,14 @@ fn invalid_incarnation_is_refused() {
             let (incarnation, before) = (incarnation.clone(), before.clone());
             let set = stored::SetIncarnation { incarnation, before, force };
             let refused = log.refused(Command::SetIncarnation(set));
-            assert!(matches!(refused, ControlRefused::Invalid { .. }));
+            assert!(matches!(refused, ControlRefusal::Invalid { .. }));
         }
     }
 }
 
 #[test]
 fn forced_incarnation_replaces_any_other() {
-    let mut log = Log::bootstrapped();
+    let mut log = TestLog::bootstrapped();
     log.command(set_incarnation(2, Some(1)));
     for (current, before) in [(4, Some(3)), (5, None)] {
         let Command::SetIncarnation(set) = set_incarnation(current, before) else {
@@ -573,7 +573,7 @@ fn forced_incarnation_replaces_any_other() {
 
 #[test]
 fn log_has_objects_until_the_last_ones_are_deleted() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     let mut observed = vec![log.state.has_objects()];
     let deleted = stored::StreamObjectsDeleted { stream_id: ORDERS };
     for command in [key_stored(ORDERS, 3), delete(ORDERS), Command::StreamObjectsDeleted(deleted)] {
@@ -600,13 +600,13 @@ fn publish(snapshot: stored::SnapshotDescriptor) -> Command {
 
 #[test]
 fn newest_snapshot_is_recorded_and_older_is_refused() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     log.appended(op(ORDERS, 1));
     assert_eq!(log.state.snapshot(), None);
     assert_eq!(log.command(publish(published(2, 3))), ControlOutcome::SnapshotPublished);
     for index in [1, 2] {
         let refused = log.refused(publish(published(index, 4)));
-        assert_eq!(refused, ControlRefused::OlderSnapshot { newest: 2 });
+        assert_eq!(refused, ControlRefusal::OlderSnapshot { newest: 2 });
     }
     assert_eq!(log.command(publish(published(3, 4))), ControlOutcome::SnapshotPublished);
     let restored = State::decode(&log.state.encode()).unwrap();
@@ -615,9 +615,9 @@ fn newest_snapshot_is_recorded_and_older_is_refused() {
 
 #[test]
 fn invalid_snapshot_descriptor_is_refused() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     let next = log.next_id().index;
-    let invalid = |refused| matches!(refused, ControlRefused::Invalid { .. });
+    let invalid = |refused| matches!(refused, ControlRefusal::Invalid { .. });
     assert!(invalid(log.refused(publish(published(1, next)))));
     assert!(invalid(log.refused(publish(published(3, 2)))));
     let later_epoch = stored::SnapshotDescriptor { epoch: 1, ..published(1, 2) };

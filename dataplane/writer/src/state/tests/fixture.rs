@@ -10,7 +10,7 @@ use stored::command::Command;
 use crate::state::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
 use crate::state::live_index::LiveIndex;
 use crate::state::{
-    Applied, ControlOutcome, ControlRefused, Outcome, ProducerReady, State, Stream,
+    AppendOutcome, ApplyResult, ControlOutcome, ControlRefusal, ProducerSession, State, Stream,
 };
 
 /// The log time of the first entry.
@@ -21,7 +21,7 @@ pub(crate) const ORDERS: u64 = 11;
 
 /// A State and a live index, driven by a correctly stamped log.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Log {
+pub(crate) struct TestLog {
     pub(crate) state: State,
     pub(crate) live: LiveIndex,
     pub(crate) term: u64,
@@ -29,7 +29,7 @@ pub(crate) struct Log {
     pub(crate) running_ms: u64,
 }
 
-impl Log {
+impl TestLog {
     pub(crate) fn empty() -> Self {
         let (state, live) = (State::default(), LiveIndex::default());
         Self { state, live, term: 1, time_ms: START_MS, running_ms: 0 }
@@ -63,19 +63,19 @@ impl Log {
         Stamp { term: self.term, number, time_ms: self.time_ms, running_ms: self.running_ms }
     }
 
-    pub(crate) fn apply(&mut self, entry: &Entry) -> Applied {
+    pub(crate) fn apply(&mut self, entry: &Entry) -> ApplyResult {
         let applied = self.state.apply(self.next_id(), entry);
         self.live.apply(&applied);
         applied
     }
 
-    pub(crate) fn batch(&mut self, ops: &[Op]) -> Applied {
+    pub(crate) fn batch(&mut self, ops: &[Op]) -> ApplyResult {
         let entry =
             Entry::Batch { stamp: self.next_stamp(), ops: ops.to_vec(), data: Bytes::new() };
         self.apply(&entry)
     }
 
-    pub(crate) fn append(&mut self, op: Op) -> Outcome {
+    pub(crate) fn append(&mut self, op: Op) -> AppendOutcome {
         let applied = self.batch(&[op]);
         assert_eq!(applied.outcomes.len(), 1);
         applied.outcomes[0]
@@ -84,11 +84,13 @@ impl Log {
     /// Appends, and returns the offset of the first record.
     pub(crate) fn appended(&mut self, op: Op) -> u64 {
         let outcome = self.append(op);
-        let Outcome::Appended(appended) = outcome else { panic!("not appended: {outcome:?}") };
+        let AppendOutcome::Appended(appended) = outcome else {
+            panic!("not appended: {outcome:?}")
+        };
         appended.first.get()
     }
 
-    pub(crate) fn control(&mut self, command: Command) -> Applied {
+    pub(crate) fn control(&mut self, command: Command) -> ApplyResult {
         let entry = Entry::Control { stamp: self.next_stamp(), command };
         self.apply(&entry)
     }
@@ -98,7 +100,7 @@ impl Log {
     }
 
     /// Initializes a producer of `orders`.
-    pub(crate) fn producer(&mut self, name: &str, new_id: u64) -> ProducerReady {
+    pub(crate) fn producer(&mut self, name: &str, new_id: u64) -> ProducerSession {
         let outcome = self.command(init_producer(ORDERS, name, new_id, None));
         let ControlOutcome::ProducerReady(ready) = outcome else {
             panic!("no producer: {outcome:?}");
@@ -108,7 +110,7 @@ impl Log {
 
     /// Applies a command that must be refused, and asserts that it has no effect beyond a no-op
     /// entry.
-    pub(crate) fn refused(&mut self, command: Command) -> ControlRefused {
+    pub(crate) fn refused(&mut self, command: Command) -> ControlRefusal {
         let noop = self.after_noop();
         let applied = self.control(command);
         assert_eq!(*self, noop, "the refusal changed something");
@@ -121,7 +123,7 @@ impl Log {
 
     /// Applies an append that must not be written, and asserts that it has no effect beyond a no-op
     /// entry.
-    pub(crate) fn not_written(&mut self, op: Op) -> Outcome {
+    pub(crate) fn not_written(&mut self, op: Op) -> AppendOutcome {
         let noop = self.after_noop();
         let applied = self.batch(&[op]);
         assert_eq!(*self, noop, "the unwritten append changed something");
@@ -137,7 +139,7 @@ impl Log {
             assert_eq!(time, ControlOutcome::TimeSet { time_ms: log.state.time_ms() });
         } else {
             let refused = log.command(Command::SetTime(stored::SetTime::default()));
-            assert_eq!(refused, ControlOutcome::Refused(ControlRefused::NotBootstrapped));
+            assert_eq!(refused, ControlOutcome::Refused(ControlRefusal::NotBootstrapped));
         }
         log
     }

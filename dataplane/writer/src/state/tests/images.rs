@@ -7,8 +7,8 @@ use crate::state::entry::{Entry, LogId};
 use crate::state::{ControlOutcome, State};
 
 /// Returns a log whose State has every part populated.
-fn full() -> Log {
-    let mut log = Log::with_orders(1);
+fn full() -> TestLog {
+    let mut log = TestLog::with_orders(1);
     log.running_ms = 5_000;
     log.appended(op(ORDERS, 1));
     log.appended(op(ORDERS, 1));
@@ -76,8 +76,8 @@ fn absent_log_id_is_encoded_as_all_ones() {
 
 #[test]
 fn encoding_is_independent_of_insertion_order() {
-    let mut ascending = Log::bootstrapped();
-    let mut descending = Log::bootstrapped();
+    let mut ascending = TestLog::bootstrapped();
+    let mut descending = TestLog::bootstrapped();
     for number in 1..=300 {
         ascending.command(create(&format!("s{number}"), number));
         descending.command(create(&format!("s{}", 301 - number), 301 - number));

@@ -4,7 +4,7 @@ use pyramid_protocol::pb::v1::StreamSettings;
 use stored::command::Command;
 
 use super::fixture::*;
-use crate::state::{Change, ControlOutcome, ControlRefused, State};
+use crate::state::{ControlOutcome, ControlRefusal, State, StateChange};
 
 fn intent(outcome: &ControlOutcome) -> u64 {
     let ControlOutcome::Sealed { intent } = outcome else { panic!("not sealed: {outcome:?}") };
@@ -12,8 +12,8 @@ fn intent(outcome: &ControlOutcome) -> u64 {
 }
 
 /// Returns a stream with 5 single-record batches, a stored key, and the seals [0, 2) and [2, 4).
-fn two_seals() -> (Log, [u64; 2]) {
-    let mut log = Log::with_orders(1);
+fn two_seals() -> (TestLog, [u64; 2]) {
+    let mut log = TestLog::with_orders(1);
     for _ in 1..5 {
         log.appended(op(ORDERS, 1));
     }
@@ -29,26 +29,26 @@ fn committed(commit: stored::ChunkCommitted) -> Command {
 
 #[test]
 fn seals_must_be_contiguous_and_within_the_stream() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     log.appended(op(ORDERS, 1));
     log.appended(op(ORDERS, 1));
-    let not_contiguous = |sealed| ControlRefused::NotContiguous { sealed: Offset::new(sealed) };
+    let not_contiguous = |sealed| ControlRefusal::NotContiguous { sealed: Offset::new(sealed) };
     assert_eq!(log.refused(seal(ORDERS, 1, 2)), not_contiguous(0));
-    assert!(matches!(log.refused(seal(ORDERS, 0, 0)), ControlRefused::Invalid { .. }));
-    assert!(matches!(log.refused(seal(ORDERS, 2, 1)), ControlRefused::Invalid { .. }));
-    let beyond = ControlRefused::BeyondNext { next: Offset::new(3) };
+    assert!(matches!(log.refused(seal(ORDERS, 0, 0)), ControlRefusal::Invalid { .. }));
+    assert!(matches!(log.refused(seal(ORDERS, 2, 1)), ControlRefusal::Invalid { .. }));
+    let beyond = ControlRefusal::BeyondNext { next: Offset::new(3) };
     assert_eq!(log.refused(seal(ORDERS, 0, 4)), beyond);
     let at = log.next_id();
     let applied = log.control(seal(ORDERS, 0, 2));
     assert_eq!(applied.control, Some(ControlOutcome::Sealed { intent: at.index }));
     let (stream_id, intent, next) = (id(ORDERS), at.index, Offset::new(2));
-    assert_eq!(applied.change, Some(Change::Sealed { stream_id, intent, next }));
+    assert_eq!(applied.change, Some(StateChange::Sealed { stream_id, intent, next }));
     for base in [0, 1, 3] {
         assert_eq!(log.refused(seal(ORDERS, base, 4)), not_contiguous(2));
     }
     assert_eq!(log.refused(seal(ORDERS, 2, 4)), beyond);
     log.command(seal(ORDERS, 2, 3));
-    assert_eq!(log.refused(seal(99, 0, 1)), ControlRefused::NotFound);
+    assert_eq!(log.refused(seal(99, 0, 1)), ControlRefusal::NotFound);
     let stream = log.orders();
     assert_eq!((stream.sealed(), stream.shipped), (Offset::new(3), Offset::START));
     assert_eq!((stream.open_seals.len(), log.state.open_seal_count()), (2, 2));
@@ -58,20 +58,20 @@ fn seals_must_be_contiguous_and_within_the_stream() {
 #[test]
 fn chunks_commit_in_offset_order_with_chained_digests() {
     let (mut log, [first, second]) = two_seals();
-    let above = ControlRefused::AboveShipped { shipped: Offset::START };
+    let above = ControlRefusal::AboveShipped { shipped: Offset::START };
     assert_eq!(log.refused(committed(commit(second, 2, 4, (0, 2)))), above);
     let other_digest = log.refused(committed(commit(first, 0, 2, (1, 2))));
-    assert_eq!(other_digest, ControlRefused::OtherDigest);
+    assert_eq!(other_digest, ControlRefusal::OtherDigest);
     let applied = log.control(committed(commit(first, 0, 2, (0, 1))));
     assert_eq!(applied.control, Some(ControlOutcome::Committed));
     let (stream_id, next) = (id(ORDERS), Offset::new(2));
-    assert_eq!(applied.change, Some(Change::Shipped { stream_id, next }));
+    assert_eq!(applied.change, Some(StateChange::Shipped { stream_id, next }));
     assert_eq!((log.offsets(ORDERS), log.live.live_bytes(id(ORDERS))), ((0, 2, 5), 30));
     // A committed intent is closed, even for an identical command.
     let again = log.refused(committed(commit(first, 0, 2, (0, 1))));
-    assert_eq!(again, ControlRefused::IntentClosed);
+    assert_eq!(again, ControlRefusal::IntentClosed);
     let stale = log.refused(committed(commit(second, 2, 4, (0, 2))));
-    assert_eq!(stale, ControlRefused::OtherDigest);
+    assert_eq!(stale, ControlRefusal::OtherDigest);
     log.command(committed(commit(second, 2, 4, (1, 2))));
     let stream = log.orders();
     assert_eq!((stream.last_digest, stream.sealed()), ([2; 32], Offset::new(4)));
@@ -88,11 +88,11 @@ fn chunk_must_match_its_seal_even_after_a_trim() {
     let (mut log, [first, second]) = two_seals();
     for (base, next) in [(0, 1), (0, 3), (1, 2), (0, 4)] {
         let refused = log.refused(committed(commit(first, base, next, (0, 1))));
-        assert_eq!(refused, ControlRefused::OtherRange, "[{base}, {next})");
+        assert_eq!(refused, ControlRefusal::OtherRange, "[{base}, {next})");
     }
     let mut of_other = commit(first, 0, 2, (0, 1));
     of_other.chunk.as_mut().unwrap().intent = second;
-    assert_eq!(log.refused(committed(of_other)), ControlRefused::OtherRange);
+    assert_eq!(log.refused(committed(of_other)), ControlRefusal::OtherRange);
     // A trimmed range of an existing stream is shipped like any other.
     log.command(trim(ORDERS, 5));
     assert_eq!(log.command(committed(commit(first, 0, 2, (0, 1)))), ControlOutcome::Committed);
@@ -105,26 +105,26 @@ fn only_an_open_intent_can_be_committed() {
     let (mut log, [first, _]) = two_seals();
     for intent in [0, first - 1, first + 7, u64::MAX] {
         let refused = log.refused(committed(commit(intent, 0, 2, (0, 1))));
-        assert_eq!(refused, ControlRefused::IntentClosed, "intent {intent}");
+        assert_eq!(refused, ControlRefusal::IntentClosed, "intent {intent}");
     }
     log.command(delete(ORDERS));
     let deleted = log.refused(committed(commit(first, 0, 2, (0, 1))));
-    assert_eq!(deleted, ControlRefused::NotFound);
+    assert_eq!(deleted, ControlRefusal::NotFound);
 }
 
 #[test]
 fn chunk_commit_requires_the_key_object() {
-    let mut log = Log::with_orders(1);
+    let mut log = TestLog::with_orders(1);
     let intent = intent(&log.command(seal(ORDERS, 0, 1)));
     let refused = log.refused(committed(commit(intent, 0, 1, (0, 1))));
-    assert_eq!(refused, ControlRefused::KeyNotStored);
+    assert_eq!(refused, ControlRefusal::KeyNotStored);
     let applied = log.control(key_stored(ORDERS, 3));
     assert_eq!(applied.control, Some(ControlOutcome::KeyStored { r: 3 }));
-    assert_eq!(applied.change, Some(Change::KeyStored { stream_id: id(ORDERS) }));
+    assert_eq!(applied.change, Some(StateChange::KeyStored { stream_id: id(ORDERS) }));
     // The first key object wins.
     let again = log.control(key_stored(ORDERS, 4));
     assert_eq!((again.control, again.change), (Some(ControlOutcome::KeyStored { r: 3 }), None));
-    assert_eq!(log.refused(key_stored(99, 3)), ControlRefused::NotFound);
+    assert_eq!(log.refused(key_stored(99, 3)), ControlRefusal::NotFound);
     assert_eq!(log.command(committed(commit(intent, 0, 1, (0, 1)))), ControlOutcome::Committed);
 }
 
@@ -143,7 +143,7 @@ fn invalid_chunk_is_refused() {
         let mut commit = commit(first, 0, 2, (0, 1));
         bad(&mut commit);
         let refused = log.refused(committed(commit));
-        assert!(matches!(refused, ControlRefused::Invalid { .. }), "{refused:?}");
+        assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{refused:?}");
     }
 }
 
@@ -152,9 +152,9 @@ fn only_seals_of_deleted_streams_are_abandoned() {
     let (mut log, [first, _]) = two_seals();
     let abandon =
         |stream_id| Command::SealAbandoned(stored::SealAbandoned { stream_id, intent: first });
-    assert_eq!(log.refused(abandon(ORDERS)), ControlRefused::StreamAlive);
+    assert_eq!(log.refused(abandon(ORDERS)), ControlRefusal::StreamAlive);
     for never in [0, 99] {
-        assert_eq!(log.refused(abandon(never)), ControlRefused::NotFound);
+        assert_eq!(log.refused(abandon(never)), ControlRefusal::NotFound);
     }
     log.command(delete(ORDERS));
     assert_eq!(log.state.open_seal_count(), 0);
@@ -165,8 +165,8 @@ const HOUR_MS: u64 = 3_600_000;
 
 /// Returns `orders` with records 0 to 3 in 100-byte chunks of one record each, sealed an hour
 /// apart. Record 4 is live.
-fn hourly(settings: StreamSettings) -> Log {
-    let mut log = Log::with_orders(0);
+fn hourly(settings: StreamSettings) -> TestLog {
+    let mut log = TestLog::with_orders(0);
     log.command(Command::PutStream(stored::PutStream {
         object: object(2),
         stream_id: ORDERS,
@@ -184,7 +184,7 @@ fn hourly(settings: StreamSettings) -> Log {
 }
 
 /// Ships record `number` as its own chunk.
-fn ship(log: &mut Log, number: u8) {
+fn ship(log: &mut TestLog, number: u8) {
     let base = u64::from(number);
     let ControlOutcome::Sealed { intent } = log.command(seal(ORDERS, base, base + 1)) else {
         panic!("not sealed");
@@ -206,7 +206,7 @@ fn trimmed(first: u64) -> ControlOutcome {
 }
 
 /// Returns the base offsets of the marked chunks and of the remaining chunks.
-fn bases(log: &Log) -> (Vec<u64>, Vec<u64>) {
+fn bases(log: &TestLog) -> (Vec<u64>, Vec<u64>) {
     let stream = log.orders();
     let marked = stream.marked.iter().map(|item| item.base_offset).collect();
     (marked, stream.chunks.iter().map(|item| item.base_offset).collect())
@@ -218,7 +218,7 @@ fn chunks_expire_by_time_since_their_seal() {
     // Chunks 0 and 1 are 3 and 2 hours old.
     let applied = log.control(retain());
     assert_eq!(applied.control, Some(trimmed(2)));
-    assert_eq!(applied.change, Some(Change::Trimmed { stream_id: id(ORDERS) }));
+    assert_eq!(applied.change, Some(StateChange::Trimmed { stream_id: id(ORDERS) }));
     assert_eq!(bases(&log), (vec![0, 1], vec![2, 3]));
     let again = log.control(retain());
     assert_eq!((again.control, again.change), (Some(trimmed(2)), None));
@@ -276,14 +276,14 @@ fn deleted_chunks_are_removed_from_state() {
     let chunk = log.orders().chunks.iter().next().unwrap().clone();
     let marked = log.orders().marked[0];
     let refers_to =
-        |log: &Log, base, intent, r| log.orders().refers_to(Offset::new(base), intent, r);
+        |log: &TestLog, base, intent, r| log.orders().refers_to(Offset::new(base), intent, r);
     assert!(refers_to(&log, 3, chunk.intent, chunk.r));
     assert!(refers_to(&log, 0, marked.intent, marked.r));
     assert!(!refers_to(&log, 3, chunk.intent, chunk.r + 1));
     assert!(!refers_to(&log, 0, marked.intent, marked.r + 1));
     let applied = log.control(chunks_deleted(1));
     assert_eq!(applied.control, Some(ControlOutcome::ObjectsDeleted));
-    assert_eq!(applied.change, Some(Change::ObjectsDeleted { stream_id: id(ORDERS) }));
+    assert_eq!(applied.change, Some(StateChange::ObjectsDeleted { stream_id: id(ORDERS) }));
     assert_eq!(bases(&log), (vec![2], vec![3]));
     assert!(!refers_to(&log, 0, marked.intent, marked.r));
     assert_eq!(log.control(chunks_deleted(1)).change, None);
@@ -291,8 +291,8 @@ fn deleted_chunks_are_removed_from_state() {
     log.command(chunks_deleted(9));
     assert_eq!(bases(&log), (vec![], vec![3]));
     log.command(delete(ORDERS));
-    assert_eq!(log.refused(chunks_deleted(9)), ControlRefused::NotFound);
-    assert_eq!(log.refused(retain()), ControlRefused::NotFound);
+    assert_eq!(log.refused(chunks_deleted(9)), ControlRefusal::NotFound);
+    assert_eq!(log.refused(retain()), ControlRefusal::NotFound);
 }
 
 #[test]

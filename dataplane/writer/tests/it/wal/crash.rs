@@ -10,7 +10,8 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::cases;
 use super::workload::{
-    Expected, Harness, IDENTITY, Step, config, generate, generate_purging, new_disk, open,
+    ExpectedLog, Harness, IDENTITY, WorkloadStep, config, generate, generate_purging, new_disk,
+    open,
 };
 use crate::print_stats;
 
@@ -24,7 +25,7 @@ const RANDOM_SUBSETS: usize = 64;
 const REOPEN_EVERY: usize = 40;
 
 #[derive(Debug, Default)]
-struct Counts {
+struct CrashStats {
     crash_points: usize,
     states: usize,
     states_with_a_torn_tail: usize,
@@ -37,7 +38,7 @@ struct Counts {
 #[test]
 fn crash_at_any_point_loses_no_acknowledged_entry() {
     let workloads = cases(50, 500);
-    let mut counts = Counts::default();
+    let mut counts = CrashStats::default();
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
         let mut whole = Harness::new(new_disk(), seed);
@@ -85,7 +86,7 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
         assert!(!whole.fatal);
         (recycled(&whole.disk) > 0).then_some((seed, steps, whole))
     });
-    let mut counts = Counts::default();
+    let mut counts = CrashStats::default();
     for (seed, steps, whole) in recycling.take(workloads) {
         counts.acknowledged += whole.model.acknowledged();
         for at in (0..whole.disk.operations()).step_by(4) {
@@ -110,16 +111,16 @@ fn start_from_checkpoint_matches_full_scan() {
             let steps = generate_purging(seed + 1000, more);
             steps
                 .iter()
-                .filter(|step| !matches!(step, Step::Purge))
+                .filter(|step| !matches!(step, WorkloadStep::Purge))
                 .for_each(|one| harness.step(one));
             harness.turn();
             let disk = harness.disk.after_kill();
             let (wal, opened, _driver) = open(&disk).unwrap();
-            let whole = (opened.report.blocks, Expected::read(&wal, &opened));
+            let whole = (opened.report.blocks, ExpectedLog::read(&wal, &opened));
             let disk = Arc::new(harness.disk.after_kill());
             let opening = Wal::open_driven(disk, config(), &IDENTITY, Some(&base));
             let (wal, opened, _driver) = opening.unwrap();
-            assert_eq!(Expected::read(&wal, &opened), whole.1, "seed {seed}");
+            assert_eq!(ExpectedLog::read(&wal, &opened), whole.1, "seed {seed}");
             skipped += u64::from(opened.report.blocks < whole.0);
             compared += 1;
         }
@@ -130,7 +131,7 @@ fn start_from_checkpoint_matches_full_scan() {
     );
 }
 
-fn crash_at(at: usize, seed: u64, steps: &[Step], counts: &mut Counts) {
+fn crash_at(at: usize, seed: u64, steps: &[WorkloadStep], counts: &mut CrashStats) {
     let disk = new_disk();
     disk.crash_at(at);
     let mut harness = Harness::new(disk, seed);
@@ -166,9 +167,9 @@ fn subsets(pending: usize, random: &mut StdRng) -> Vec<Vec<bool>> {
 }
 
 /// Opens the log and compares it with the model. In some cases it then appends more and reopens.
-fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut Counts) {
+fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut CrashStats) {
     let (wal, opened, driver) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
-    let found = Expected::read(&wal, &opened);
+    let found = ExpectedLog::read(&wal, &opened);
     let held = harness.model.check(&found, context);
     counts.states += 1;
     counts.states_with_a_torn_tail += usize::from(opened.report.torn.is_some());
@@ -184,7 +185,7 @@ fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut Counts) 
     next.run_on();
     let disk = next.disk.after_power_cut(|_| false);
     let (wal, opened, _driver) = open(&disk).unwrap_or_else(|error| panic!("{context}: {error}"));
-    assert_eq!(Expected::read(&wal, &opened), next.model.now, "{context}, after more appends");
+    assert_eq!(ExpectedLog::read(&wal, &opened), next.model.now, "{context}, after more appends");
 }
 
 impl Harness {
@@ -202,7 +203,7 @@ fn crash_while_opening(
     harness: &Harness,
     disk: &SimDisk,
     random: &mut StdRng,
-    counts: &mut Counts,
+    counts: &mut CrashStats,
 ) {
     let whole = disk.after_kill();
     drop(open(&whole).unwrap());
@@ -222,7 +223,7 @@ fn crash_while_opening(
 #[test]
 fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
     let workloads = cases(10, 60);
-    let mut counts = Counts::default();
+    let mut counts = CrashStats::default();
     let mut failed = 0;
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
@@ -255,9 +256,9 @@ fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
 /// Asserts that everything that an opened log returns survives a power cut.
 fn assert_recovered_log_is_durable(disk: &SimDisk, context: &str) {
     let (wal, opened, _driver) = open(disk).unwrap();
-    let shown = Expected::read(&wal, &opened);
+    let shown = ExpectedLog::read(&wal, &opened);
     let (wal, opened, _driver) = open(&disk.after_power_cut(|_| false)).unwrap();
-    assert_eq!(Expected::read(&wal, &opened), shown, "{context}");
+    assert_eq!(ExpectedLog::read(&wal, &opened), shown, "{context}");
 }
 
 /// Fails each operation of an open once, and checks that the next open recovers.
@@ -270,7 +271,7 @@ fn fail_while_opening(harness: &Harness, disk: &SimDisk, context: &str) {
         open(&disk).unwrap_err();
         let disk = disk.after_kill();
         assert_recovered_log_is_durable(&disk, context);
-        check(harness, &disk, context, &mut Counts::default());
+        check(harness, &disk, context, &mut CrashStats::default());
     }
 }
 
@@ -293,7 +294,7 @@ fn failed_write_or_rename_stops_the_log() {
             assert!(harness.fatal, "workload {seed}, {operation:?}");
             failed += 1;
             let context = format!("workload {seed}, failed {operation:?}");
-            check(&harness, &harness.disk.after_kill(), &context, &mut Counts::default());
+            check(&harness, &harness.disk.after_kill(), &context, &mut CrashStats::default());
         }
     }
     print_stats(&format!("failing calls of the log: {failed} failed writes and renames"));

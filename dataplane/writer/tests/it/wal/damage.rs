@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use Verdict::{Quarantines, RefusesNewer, RefusesOtherReplica, ServesAll, Truncates};
+use OpenOutcome::{Quarantines, RefusesNewer, RefusesOtherReplica, ServesAll, Truncates};
 use bytes::Bytes;
 use pyramid_writer::log::data_dir::Identity;
 use pyramid_writer::log::disk::Disk as _;
@@ -17,7 +17,7 @@ use crate::print_stats;
 
 /// The result of opening a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum OpenOutcome {
     /// Every entry is present, and nothing was truncated.
     ServesAll,
     /// This many entries are truncated at this LSN.
@@ -66,11 +66,11 @@ fn whole_log() -> SimDisk {
     disk.after_power_cut(|_| false)
 }
 
-fn verdict(disk: &SimDisk) -> Verdict {
+fn verdict(disk: &SimDisk) -> OpenOutcome {
     verdict_for(disk, &IDENTITY, ENTRIES)
 }
 
-fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> Verdict {
+fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> OpenOutcome {
     let disk = disk.after_kill();
     let opened = Wal::open_driven(Arc::new(disk.clone()), config(), identity, None);
     if opened.is_err() {
@@ -102,7 +102,7 @@ fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> Verdict {
 fn every_flipped_bit_gets_its_verdict() {
     let disk = whole_log();
     let idle_is_cut = Truncates { at_lsn: 40960, entries: 0 };
-    let table: &[(&str, &str, Range<usize>, Verdict)] = &[
+    let table: &[(&str, &str, Range<usize>, OpenOutcome)] = &[
         ("bootstrap: header", FIRST, 0..64, Quarantines(0)),
         ("bootstrap: frame header", FIRST, 64..96, Quarantines(0)),
         ("bootstrap: WAL id", FIRST, 96..112, Quarantines(0)),

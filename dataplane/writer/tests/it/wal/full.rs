@@ -8,17 +8,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
 use pyramid_writer::log::disk::{Disk as _, Volume};
-use pyramid_writer::log::wal::{Config, Driver, Fatal, LogEntry, LogId, Purged, Turn, Wal};
+use pyramid_writer::log::wal::{
+    Config, Driver, FatalError, LogEntry, LogId, PurgeMark, TurnOutcome, Wal,
+};
 
 use super::workload::{IDENTITY, config, new_disk};
 
 /// Returns one entry that fills half a segment.
-fn half(index: u64) -> Vec<LogEntry> {
+fn half_segment_entry(index: u64) -> Vec<LogEntry> {
     let id = LogId { term: 1, index };
     vec![LogEntry { id, payload: Bytes::from(vec![7; 10_000]) }]
 }
 
-struct Log {
+struct TestWal {
     wal: Wal,
     driver: Driver,
     flushed: Arc<AtomicU64>,
@@ -26,7 +28,7 @@ struct Log {
     next: u64,
 }
 
-impl Log {
+impl TestWal {
     fn open(disk: &SimDisk, config: Config) -> Self {
         let (wal, opened, driver) =
             Wal::open_driven(Arc::new(disk.clone()), config, &IDENTITY, None).unwrap();
@@ -40,7 +42,7 @@ impl Log {
             let count = if result.is_ok() { &flushed } else { &failed };
             count.fetch_add(1, Ordering::Relaxed);
         };
-        self.wal.append(half(self.next), Box::new(notify)).unwrap();
+        self.wal.append(half_segment_entry(self.next), Box::new(notify)).unwrap();
         self.next += 1;
     }
 
@@ -53,11 +55,11 @@ impl Log {
     fn purge(&self, index: u64) {
         let upto = LogId { term: 1, index };
         self.wal.save_committed(upto).unwrap();
-        let purged = Purged { upto, complete_at: index };
+        let purged = PurgeMark { upto, complete_at: index };
         self.wal.purge(purged, Box::new(|result| result.unwrap())).unwrap();
     }
 
-    fn turn_at(&mut self, ms: u64) -> Turn {
+    fn turn_at(&mut self, ms: u64) -> TurnOutcome {
         self.driver.turn(Duration::from_millis(ms))
     }
 
@@ -70,7 +72,7 @@ impl Log {
 fn full_disk_refuses_appends_and_is_retried() {
     let disk = new_disk();
     disk.set_capacity(Some(24 << 10));
-    let mut log = Log::open(&disk, config());
+    let mut log = TestWal::open(&disk, config());
     assert!(!log.wal.usage().refuses_appends());
     log.write();
     assert_eq!(log.counts(), (1, 0), "the existing segment is still written");
@@ -79,13 +81,13 @@ fn full_disk_refuses_appends_and_is_retried() {
 
     // An entry that needs the next segment waits instead of failing.
     log.append();
-    assert_eq!(log.turn_at(50), Turn::Idle(Some(Duration::from_millis(100))));
+    assert_eq!(log.turn_at(50), TurnOutcome::Idle(Some(Duration::from_millis(100))));
     let attempts = |disk: &SimDisk| {
         let creates = disk.trace().into_iter().filter(|op| op.kind == OperationKind::Create);
         creates.count()
     };
     assert_eq!(attempts(&disk), 1);
-    assert_eq!(log.turn_at(100), Turn::Idle(Some(Duration::from_millis(300))));
+    assert_eq!(log.turn_at(100), TurnOutcome::Idle(Some(Duration::from_millis(300))));
     assert_eq!(attempts(&disk), 2, "the retry delay doubles");
     assert_eq!(log.counts(), (1, 0));
 
@@ -95,14 +97,14 @@ fn full_disk_refuses_appends_and_is_retried() {
     log.turn_at(300);
     assert_eq!(log.counts(), (2, 0));
     assert!(!log.wal.usage().refuses_appends());
-    let reopened = Log::open(&disk.after_power_cut(|_| false), config());
+    let reopened = TestWal::open(&disk.after_power_cut(|_| false), config());
     assert_eq!(reopened.next, 3);
 }
 
 #[test]
 fn enospc_while_creating_a_spare_is_not_fatal() {
     let whole = new_disk();
-    Log::open(&whole, config()).turn_at(0);
+    TestWal::open(&whole, config()).turn_at(0);
     // Skip the startup operations. The last step of creating a spare makes its name durable.
     let steps = whole.trace().into_iter().enumerate();
     let steps = steps.skip_while(|(_, operation)| !operation.path.contains("spare"));
@@ -110,7 +112,7 @@ fn enospc_while_creating_a_spare_is_not_fatal() {
     for (at, operation) in steps {
         let disk = new_disk();
         disk.fail_at(at, io::ErrorKind::StorageFull);
-        let mut log = Log::open(&disk, config());
+        let mut log = TestWal::open(&disk, config());
         log.append();
         log.write();
         assert_eq!(disk.failures_hit(), 1, "{operation:?}");
@@ -126,8 +128,8 @@ fn enospc_while_creating_a_spare_is_not_fatal() {
 }
 
 /// Fills three segments and starts a fourth, then purges the three.
-fn purge_three_segments(disk: &SimDisk, config: Config) -> (Log, usize) {
-    let mut log = Log::open(disk, config);
+fn purge_three_segments(disk: &SimDisk, config: Config) -> (TestWal, usize) {
+    let mut log = TestWal::open(disk, config);
     for _ in 1..=6 {
         log.write();
     }
@@ -156,12 +158,12 @@ fn enospc_while_releasing_a_segment_is_not_fatal() {
             disk.fail_at(at, io::ErrorKind::StorageFull);
             let (mut log, _) = purge_three_segments(&disk, config);
             assert_eq!(disk.failures_hit(), 1, "{step:?}");
-            assert_ne!(log.turn_at(100), Turn::Stopped, "{step:?}");
+            assert_ne!(log.turn_at(100), TurnOutcome::Stopped, "{step:?}");
             assert_eq!(disk.list("wal").unwrap().len(), files, "{step:?}");
             log.append();
             log.turn_at(100);
             assert_eq!(log.counts(), (7, 0), "{step:?}");
-            let reopened = Log::open(&disk.after_power_cut(|_| false), config);
+            let reopened = TestWal::open(&disk.after_power_cut(|_| false), config);
             assert_eq!(reopened.next, 8, "{step:?}");
         }
     }
@@ -170,7 +172,7 @@ fn enospc_while_releasing_a_segment_is_not_fatal() {
 #[test]
 fn startup_needs_no_free_space() {
     let disk = new_disk();
-    let mut log = Log::open(&disk, config());
+    let mut log = TestWal::open(&disk, config());
     for _ in 0..3 {
         log.write();
     }
@@ -181,9 +183,9 @@ fn startup_needs_no_free_space() {
     for kept in [false, true] {
         let disk = disk.after_power_cut(|_| kept);
         disk.set_capacity(Some(0));
-        let mut log = Log::open(&disk, config());
+        let mut log = TestWal::open(&disk, config());
         log.turn_at(0);
-        assert_eq!(log.wal.entry(half(3)[0].id).unwrap(), half(3)[0]);
+        assert_eq!(log.wal.entry(half_segment_entry(3)[0].id).unwrap(), half_segment_entry(3)[0]);
         log.write();
         assert_eq!(log.counts(), (1, 0), "kept {kept}");
     }
@@ -193,7 +195,7 @@ fn startup_needs_no_free_space() {
 fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     let four_segments = Config { wal_bytes_max: 4 * (24 << 10), ..config() };
     let disk = new_disk();
-    let mut log = Log::open(&disk, four_segments);
+    let mut log = TestWal::open(&disk, four_segments);
     let mut refused_at = None;
     let mut pressed_at = None;
     // An entry with its header needs half a segment, and so does the bootstrap block. So 4 + 4
@@ -215,14 +217,14 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
     let usage = log.wal.usage();
     assert!(usage.used_bytes * 10 > usage.max_bytes * 19, "{usage:?}");
     log.append();
-    assert_eq!(log.turn_at(0), Turn::Stopped);
+    assert_eq!(log.turn_at(0), TurnOutcome::Stopped);
     assert_eq!(log.counts(), (15, 1));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let fatal = runtime.block_on(log.wal.fatal());
-    assert!(matches!(fatal, Fatal::BudgetExhausted { wal_bytes_max: 98304 }), "{fatal}");
+    assert!(matches!(fatal, FatalError::BudgetExhausted { wal_bytes_max: 98304 }), "{fatal}");
 
     // A restart with a larger budget is enough to recover.
-    let mut log = Log::open(&disk.after_kill(), config());
+    let mut log = TestWal::open(&disk.after_kill(), config());
     assert_eq!(log.next, 16);
     log.write();
     assert_eq!(log.counts(), (1, 0));
@@ -239,7 +241,7 @@ fn write_without_space_releases_a_spare() {
     let config = Config { spares_min: 2, ..config() };
     let disk = new_disk();
     disk.copy_on_write();
-    let mut log = Log::open(&disk, config);
+    let mut log = TestWal::open(&disk, config);
     log.write();
     assert!(!log.wal.usage().refuses_appends());
     fill_up(&disk);
@@ -256,7 +258,7 @@ fn write_without_space_releases_a_spare() {
     log.turn_at(1000);
     assert_eq!(log.counts(), (3, 0));
     disk.set_capacity(None);
-    let reopened = Log::open(&disk.after_power_cut(|_| false), config);
+    let reopened = TestWal::open(&disk.after_power_cut(|_| false), config);
     assert_eq!(reopened.next, 4);
 }
 
@@ -265,56 +267,60 @@ fn write_without_space_blocks_neither_start_nor_stop() {
     let refused = || {
         let disk = new_disk();
         disk.copy_on_write();
-        let mut log = Log::open(&disk, config());
+        let mut log = TestWal::open(&disk, config());
         log.write();
         fill_up(&disk);
         log.append();
-        assert!(matches!(log.turn_at(0), Turn::Idle(Some(_))));
+        assert!(matches!(log.turn_at(0), TurnOutcome::Idle(Some(_))));
         assert_eq!(log.counts(), (1, 0));
         assert!(log.wal.usage().refuses_appends());
         (disk, log)
     };
     let (disk, mut log) = refused();
     for disk in [disk.after_kill(), disk.after_power_cut(|_| false)] {
-        assert_eq!(Log::open(&disk, config()).next, 2, "nothing of the second entry is written");
+        assert_eq!(
+            TestWal::open(&disk, config()).next,
+            2,
+            "nothing of the second entry is written"
+        );
     }
     disk.set_capacity(None);
     log.turn_at(1000);
     assert_eq!(log.counts(), (2, 0));
     assert!(!log.wal.usage().refuses_appends());
-    assert_eq!(Log::open(&disk.after_power_cut(|_| false), config()).next, 3);
+    assert_eq!(TestWal::open(&disk.after_power_cut(|_| false), config()).next, 3);
 
     let (_disk, mut log) = refused();
     log.wal.stop();
-    assert_eq!(log.turn_at(0), Turn::Stopped);
+    assert_eq!(log.turn_at(0), TurnOutcome::Stopped);
     drop(log.driver);
     assert_eq!(log.failed.load(Ordering::Relaxed), 1);
 }
 
 #[test]
 fn enospc_during_append_loses_nothing() {
-    let append_four = |log: &mut Log| {
+    let append_four = |log: &mut TestWal| {
         for _ in 1..=4 {
             log.write();
         }
     };
     let whole = new_disk();
-    let mut log = Log::open(&whole, config());
+    let mut log = TestWal::open(&whole, config());
     let from = whole.operations();
     append_four(&mut log);
     for (at, step) in whole.trace().into_iter().enumerate().skip(from) {
         let disk = new_disk();
         disk.fail_at(at, io::ErrorKind::StorageFull);
-        let mut log = Log::open(&disk, config());
+        let mut log = TestWal::open(&disk, config());
         append_four(&mut log);
         assert_eq!(disk.failures_hit(), 1, "{step:?}");
         for seconds in 1..=4 {
             log.turn_at(seconds * 1000);
         }
         assert_eq!(log.counts(), (4, 0), "{step:?}");
-        let reopened = Log::open(&disk.after_power_cut(|_| false), config());
+        let reopened = TestWal::open(&disk.after_power_cut(|_| false), config());
         for index in 1..=4 {
-            let entry = half(index).remove(0);
+            let entry = half_segment_entry(index).remove(0);
             assert_eq!(reopened.wal.entry(entry.id).unwrap(), entry, "{step:?}");
         }
     }
@@ -324,7 +330,7 @@ fn enospc_during_append_loses_nothing() {
 fn log_files_stay_within_budget() {
     let config = Config { wal_bytes_max: 4 * (24 << 10), spares_min: 2, ..config() };
     let disk = new_disk();
-    let mut log = Log::open(&disk, config);
+    let mut log = TestWal::open(&disk, config);
     let files = |disk: &SimDisk| disk.list("wal").unwrap().len();
     // An entry needs half a segment, and so does the bootstrap block. These fill three segments.
     for count in 1..=5 {
@@ -351,7 +357,7 @@ fn log_files_stay_within_budget() {
 fn released_spare_is_recreated_later() {
     let config = Config { spares_min: 2, ..config() };
     let disk = new_disk();
-    let mut log = Log::open(&disk, config);
+    let mut log = TestWal::open(&disk, config);
     log.turn_at(0);
     let spares = |disk: &SimDisk| {
         let names = disk.list("wal").unwrap();

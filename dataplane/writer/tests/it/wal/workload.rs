@@ -9,7 +9,8 @@ use bytes::Bytes;
 use pyramid_writer::log::data_dir::Identity;
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::wal::{
-    self, Callback, Config, Driver, LogEntry, LogId, Opened, Purged, Turn, Vote, Wal,
+    self, Callback, Config, Driver, InitialState, LogEntry, LogId, PurgeMark, TurnOutcome, Vote,
+    Wal,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -29,7 +30,7 @@ pub(crate) fn config() -> Config {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Step {
+pub(crate) enum WorkloadStep {
     /// Appends entries with payloads of these lengths.
     Append(Vec<usize>),
     Vote,
@@ -48,40 +49,40 @@ pub(crate) enum Step {
     Stop,
 }
 
-pub(crate) fn generate(seed: u64, steps: usize) -> Vec<Step> {
+pub(crate) fn generate(seed: u64, steps: usize) -> Vec<WorkloadStep> {
     let mut random = StdRng::seed_from_u64(seed);
     (0..steps)
         .map(|_| match random.random_range(0..100) {
-            0..30 => {
-                Step::Append((0..random.random_range(1..4)).map(|_| len(&mut random)).collect())
-            }
-            30..36 => Step::Vote,
-            36..44 => Step::Commit,
-            44..50 => Step::Truncate,
-            50..53 => Step::Purge,
-            53..84 => Step::Turn,
-            84..86 => Step::Compare,
-            86..94 => Step::Wait,
-            94..98 => Step::Kill,
-            _ => Step::Stop,
+            0..30 => WorkloadStep::Append(
+                (0..random.random_range(1..4)).map(|_| len(&mut random)).collect(),
+            ),
+            30..36 => WorkloadStep::Vote,
+            36..44 => WorkloadStep::Commit,
+            44..50 => WorkloadStep::Truncate,
+            50..53 => WorkloadStep::Purge,
+            53..84 => WorkloadStep::Turn,
+            84..86 => WorkloadStep::Compare,
+            86..94 => WorkloadStep::Wait,
+            94..98 => WorkloadStep::Kill,
+            _ => WorkloadStep::Stop,
         })
         .collect()
 }
 
 /// Generates a workload that fills and purges segments, so that they are recycled.
-pub(crate) fn generate_purging(seed: u64, steps: usize) -> Vec<Step> {
+pub(crate) fn generate_purging(seed: u64, steps: usize) -> Vec<WorkloadStep> {
     let mut random = StdRng::seed_from_u64(seed);
     (0..steps)
         .map(|_| match random.random_range(0..100) {
-            0..45 => Step::Append(vec![random.random_range(2000..9_000)]),
-            45..60 => Step::Commit,
-            60..75 => Step::Purge,
-            75..91 => Step::Turn,
-            91..93 => Step::Compare,
-            93..95 => Step::Truncate,
-            95..97 => Step::Wait,
-            97..99 => Step::Kill,
-            _ => Step::Stop,
+            0..45 => WorkloadStep::Append(vec![random.random_range(2000..9_000)]),
+            45..60 => WorkloadStep::Commit,
+            60..75 => WorkloadStep::Purge,
+            75..91 => WorkloadStep::Turn,
+            91..93 => WorkloadStep::Compare,
+            93..95 => WorkloadStep::Truncate,
+            95..97 => WorkloadStep::Wait,
+            97..99 => WorkloadStep::Kill,
+            _ => WorkloadStep::Stop,
         })
         .collect()
 }
@@ -108,7 +109,7 @@ pub(crate) struct Harness {
     pub(crate) fatal: bool,
 }
 
-pub(crate) fn open(disk: &SimDisk) -> Result<(Wal, Opened, Driver), wal::OpenError> {
+pub(crate) fn open(disk: &SimDisk) -> Result<(Wal, InitialState, Driver), wal::OpenError> {
     Wal::open_driven(Arc::new(disk.clone()), config(), &IDENTITY, None)
 }
 
@@ -133,7 +134,7 @@ impl Harness {
     }
 
     /// Runs the steps until the disk fails.
-    pub(crate) fn run(&mut self, steps: &[Step]) {
+    pub(crate) fn run(&mut self, steps: &[WorkloadStep]) {
         self.start();
         for step in steps {
             if self.running.is_none() {
@@ -154,7 +155,7 @@ impl Harness {
             self.fatal = true;
             return;
         };
-        let found = Expected::read(&wal, &opened);
+        let found = ExpectedLog::read(&wal, &opened);
         // Never reuse a term, even if its entries were truncated or lost.
         self.term = self.term.max(self.model.last_term());
         self.model.settle(found, "reopened");
@@ -162,13 +163,13 @@ impl Harness {
         self.now = Duration::ZERO;
     }
 
-    pub(crate) fn step(&mut self, step: &Step) {
+    pub(crate) fn step(&mut self, step: &WorkloadStep) {
         let committed = self.model.now.committed;
         let last = self.model.now.last();
         match step {
-            Step::Append(lens) => self.append(lens),
-            Step::Vote => self.vote(),
-            Step::Commit => {
+            WorkloadStep::Append(lens) => self.append(lens),
+            WorkloadStep::Vote => self.vote(),
+            WorkloadStep::Commit => {
                 let Some(last) = last.filter(|last| committed.is_none_or(|c| c.index < last.index))
                 else {
                     return;
@@ -176,32 +177,32 @@ impl Harness {
                 let from = committed.map_or(last.index, |committed| committed.index + 1);
                 let index = self.random.random_range(from..=last.index);
                 let id = self.id_at(index);
-                self.model.push(Atom::Committed(id));
+                self.model.push(AtomicWrite::Committed(id));
                 self.wal().save_committed(id).unwrap();
             }
-            Step::Truncate => self.truncate(),
-            Step::Purge => {
+            WorkloadStep::Truncate => self.truncate(),
+            WorkloadStep::Purge => {
                 let purged = self.model.now.purged.map(|purged| purged.upto.index);
                 let Some(upto) = committed.filter(|id| purged.is_none_or(|p| p < id.index)) else {
                     return;
                 };
-                let purged = Purged { upto, complete_at: upto.index + 7 };
-                self.model.push(Atom::Purged(purged));
+                let purged = PurgeMark { upto, complete_at: upto.index + 7 };
+                self.model.push(AtomicWrite::Purged(purged));
                 let callback = self.model.callback();
                 self.wal().purge(purged, callback).unwrap();
             }
             // A comparison changes nothing that the model tracks.
-            Step::Compare => self.wal().mark_verified(Box::new(|_| ())).unwrap(),
-            Step::Turn => self.turn(),
-            Step::Wait => {
+            WorkloadStep::Compare => self.wal().mark_verified(Box::new(|_| ())).unwrap(),
+            WorkloadStep::Turn => self.turn(),
+            WorkloadStep::Wait => {
                 self.now += Duration::from_millis(3);
                 self.turn();
             }
-            Step::Kill => {
+            WorkloadStep::Kill => {
                 self.running = None;
                 self.start();
             }
-            Step::Stop => {
+            WorkloadStep::Stop => {
                 self.stop();
                 if !self.fatal {
                     self.start();
@@ -216,7 +217,7 @@ impl Harness {
             let index = self.model.now.last().map_or(1, |last| last.index + 1);
             let id = LogId { term: self.term, index };
             let entry = LogEntry { id, payload: payload(self.model.atoms.len(), *len) };
-            self.model.push(Atom::Entry(entry.clone()));
+            self.model.push(AtomicWrite::Entry(entry.clone()));
             entries.push(entry);
         }
         let callback = self.model.callback();
@@ -230,7 +231,7 @@ impl Harness {
         self.term += 1;
         let committed = self.random.random();
         let vote = Vote { term: self.term, node_id: self.random.random_range(0..3), committed };
-        self.model.push(Atom::Vote(vote));
+        self.model.push(AtomicWrite::Vote(vote));
         let callback = self.model.callback();
         self.wal().save_vote(vote, callback).unwrap();
     }
@@ -246,7 +247,7 @@ impl Harness {
         }
         let id = self.id_at(index);
         self.term += 1;
-        self.model.push(Atom::TruncateAfter(Some(id)));
+        self.model.push(AtomicWrite::TruncateAfter(Some(id)));
         let callback = self.model.callback();
         self.wal().truncate_after(Some(id), callback).unwrap();
     }
@@ -263,7 +264,7 @@ impl Harness {
 
     pub(crate) fn turn(&mut self) {
         let Some((wal, driver)) = &mut self.running else { return };
-        if driver.turn(self.now) == Turn::Stopped {
+        if driver.turn(self.now) == TurnOutcome::Stopped {
             assert!(
                 self.disk.crashed() || self.disk.failures_hit() > 0,
                 "failed on a healthy disk"
@@ -276,7 +277,7 @@ impl Harness {
         }
         let issued = self.model.atoms.len();
         let deferred =
-            self.model.atoms.iter().rev().take_while(|a| matches!(a, Atom::Committed(_)));
+            self.model.atoms.iter().rev().take_while(|a| matches!(a, AtomicWrite::Committed(_)));
         let acknowledged = self.model.acknowledged();
         assert!(acknowledged >= issued - deferred.count(), "{acknowledged} of {issued} flushed");
         let found = wal.entries(0..u64::MAX, None).unwrap();
@@ -293,7 +294,7 @@ impl Harness {
     pub(crate) fn stop(&mut self) {
         let Some((wal, mut driver)) = self.running.take() else { return };
         drop(wal);
-        assert_eq!(driver.turn(self.now), Turn::Stopped);
+        assert_eq!(driver.turn(self.now), TurnOutcome::Stopped);
         self.fatal = self.disk.crashed() || self.disk.failures_hit() > 0;
     }
 }
@@ -310,36 +311,36 @@ fn payload(number: usize, len: usize) -> Bytes {
 // equal some prefix of the atoms, and that prefix must include everything that was acknowledged.
 
 #[derive(Clone, Debug)]
-pub(crate) enum Atom {
+pub(crate) enum AtomicWrite {
     Entry(LogEntry),
     Vote(Vote),
     Committed(LogId),
     TruncateAfter(Option<LogId>),
-    Purged(Purged),
+    Purged(PurgeMark),
 }
 
 /// The contents of the log after a prefix of the atoms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedLog {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
-    pub(crate) purged: Option<Purged>,
+    pub(crate) purged: Option<PurgeMark>,
     pub(crate) entries: BTreeMap<u64, LogEntry>,
 }
 
-impl Expected {
-    pub(crate) fn apply(&mut self, atom: &Atom) {
+impl ExpectedLog {
+    pub(crate) fn apply(&mut self, atom: &AtomicWrite) {
         match atom {
-            Atom::Entry(entry) => {
+            AtomicWrite::Entry(entry) => {
                 self.entries.insert(entry.id.index, entry.clone());
             }
-            Atom::Vote(vote) => self.vote = Some(*vote),
-            Atom::Committed(id) => self.committed = Some(*id),
-            Atom::TruncateAfter(after) => {
+            AtomicWrite::Vote(vote) => self.vote = Some(*vote),
+            AtomicWrite::Committed(id) => self.committed = Some(*id),
+            AtomicWrite::TruncateAfter(after) => {
                 let end = after.map_or(0, |after| after.index + 1);
                 self.entries.retain(|index, _| *index < end);
             }
-            Atom::Purged(purged) => {
+            AtomicWrite::Purged(purged) => {
                 self.purged = Some(*purged);
                 self.entries.retain(|index, _| *index > purged.upto.index);
             }
@@ -352,7 +353,7 @@ impl Expected {
     }
 
     /// Reads back the whole contents of an opened log.
-    pub(crate) fn read(wal: &Wal, opened: &Opened) -> Self {
+    pub(crate) fn read(wal: &Wal, opened: &InitialState) -> Self {
         let entries = wal.entries(0..u64::MAX, None).unwrap();
         let found = Self {
             vote: opened.vote,
@@ -369,13 +370,13 @@ impl Expected {
 /// All requested atoms, and how many of them were acknowledged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
-    pub(crate) atoms: Vec<Atom>,
-    pub(crate) now: Expected,
+    pub(crate) atoms: Vec<AtomicWrite>,
+    pub(crate) now: ExpectedLog,
     acknowledged: Arc<AtomicUsize>,
 }
 
 impl Model {
-    pub(crate) fn push(&mut self, atom: Atom) {
+    pub(crate) fn push(&mut self, atom: AtomicWrite) {
         self.now.apply(&atom);
         self.atoms.push(atom);
     }
@@ -383,9 +384,9 @@ impl Model {
     /// Returns the highest term that was ever used.
     pub(crate) fn last_term(&self) -> u64 {
         let terms = self.atoms.iter().map(|atom| match atom {
-            Atom::Entry(entry) => entry.id.term,
-            Atom::Vote(vote) => vote.term,
-            Atom::Committed(_) | Atom::TruncateAfter(_) | Atom::Purged(_) => 0,
+            AtomicWrite::Entry(entry) => entry.id.term,
+            AtomicWrite::Vote(vote) => vote.term,
+            AtomicWrite::Committed(_) | AtomicWrite::TruncateAfter(_) | AtomicWrite::Purged(_) => 0,
         });
         terms.max().unwrap_or(0)
     }
@@ -409,9 +410,9 @@ impl Model {
     ///
     /// Panics if an acknowledged atom is lost or changed, or if the log holds anything that was
     /// never requested.
-    pub(crate) fn check(&self, found: &Expected, context: &str) -> usize {
+    pub(crate) fn check(&self, found: &ExpectedLog, context: &str) -> usize {
         let acknowledged = self.acknowledged();
-        let mut expected = Expected::default();
+        let mut expected = ExpectedLog::default();
         for atom in &self.atoms[..acknowledged] {
             expected.apply(atom);
         }
@@ -438,7 +439,7 @@ impl Model {
     }
 
     /// Resets the model to what the log holds after a restart.
-    pub(crate) fn settle(&mut self, found: Expected, context: &str) {
+    pub(crate) fn settle(&mut self, found: ExpectedLog, context: &str) {
         let held = self.check(&found, context);
         self.atoms.truncate(held);
         self.now = found;
@@ -447,10 +448,13 @@ impl Model {
     }
 }
 
-fn short(atom: &Atom) -> String {
+fn short(atom: &AtomicWrite) -> String {
     match atom {
-        Atom::Entry(entry) => format!("{} ({})", entry.id, entry.payload.len()),
-        Atom::Vote(_) | Atom::Committed(_) | Atom::TruncateAfter(_) | Atom::Purged(_) => {
+        AtomicWrite::Entry(entry) => format!("{} ({})", entry.id, entry.payload.len()),
+        AtomicWrite::Vote(_)
+        | AtomicWrite::Committed(_)
+        | AtomicWrite::TruncateAfter(_)
+        | AtomicWrite::Purged(_) => {
             format!("{atom:?}")
         }
     }

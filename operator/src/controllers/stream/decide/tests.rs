@@ -35,7 +35,7 @@ struct Fixture {
     writers: Vec<Arc<Writer>>,
     availability: Availability,
     settings: DefaultWriter,
-    lookup: Lookup,
+    lookup: DeclarationLookup,
     objects_left: Option<u64>,
     is_reattached: bool,
     is_in_bootstrap: bool,
@@ -45,7 +45,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(lookup: Lookup) -> Self {
+    fn new(lookup: DeclarationLookup) -> Self {
         Self {
             writers: vec![writer(WRITER)],
             availability: Availability::Up,
@@ -60,8 +60,8 @@ impl Fixture {
         }
     }
 
-    fn decide(&self, stream: &Stream) -> Decision {
-        decide(&Observed {
+    fn decide(&self, stream: &Stream) -> StreamDecision {
+        decide(&StreamObservation {
             stream,
             is_terminating: self.is_terminating,
             namespace_uid: self.namespace_uid,
@@ -98,29 +98,32 @@ fn declaration() -> pb::PutStream {
     }
 }
 
-fn declared(uid: &str, generation: u64, closed: bool) -> Lookup {
+fn declared(uid: &str, generation: u64, closed: bool) -> DeclarationLookup {
     let wanted = DesiredState::stream(&declaration());
     let info = Some(StreamStats { closed, ..StreamStats::default() });
     let declared = Declaration { object: object(uid, generation), ..wanted.declared(7, info) };
-    Lookup::Done(DeclarationState { declared: Some(declared), put: None })
+    DeclarationLookup::Done(DeclarationState { declared: Some(declared), put: None })
 }
 
-fn nothing() -> Lookup {
-    Lookup::Done(DeclarationState::default())
+fn nothing() -> DeclarationLookup {
+    DeclarationLookup::Done(DeclarationState::default())
 }
 
-fn unreachable() -> Lookup {
-    Lookup::Failed(AdminError::Unreachable { address: "w:1".into(), message: "gone".into() })
+fn unreachable() -> DeclarationLookup {
+    DeclarationLookup::Failed(AdminError::Unreachable {
+        address: "w:1".into(),
+        message: "gone".into(),
+    })
 }
 
 /// Returns the type, status and reason of each condition.
-fn summary(decision: &Decision) -> Vec<(&'static str, &'static str, &'static str)> {
+fn summary(decision: &StreamDecision) -> Vec<(&'static str, &'static str, &'static str)> {
     decision.desired.iter().map(|c| (c.r#type, c.status.as_str(), c.reason)).collect()
 }
 
 #[test]
 fn new_stream_is_bound_declared_and_ready() {
-    let mut fixture = Fixture::new(Lookup::Pending);
+    let mut fixture = Fixture::new(DeclarationLookup::Pending);
     let default = WRITER.replace(
         "pyramid-system}\nspec",
         "pyramid-system, annotations: {pyramid.dev/is-default-writer: 'true'}}\nspec",
@@ -128,24 +131,24 @@ fn new_stream_is_bound_declared_and_ready() {
     fixture.writers = vec![writer(&default)];
     let name = WriterName { namespace: "pyramid-system".into(), name: "w".into() };
     let bare = fixture.decide(&stream("", "", ""));
-    assert_eq!(bare.step, Step::Bind { writer: name, ignored: Vec::new() });
+    assert_eq!(bare.step, StreamAction::Bind { writer: name, ignored: Vec::new() });
     let unknown = |r#type| (r#type, "Unknown", "Pending");
     assert_eq!(summary(&bare), [unknown("Ready"), unknown("Accepted"), unknown("Programmed")]);
 
     let bound = stream("", BOUND, "");
     let accepted = ("Accepted", "True", "Accepted");
     let looking_up = fixture.decide(&bound);
-    assert_eq!(looking_up.step, Step::LookUp(bootstrapped()));
+    assert_eq!(looking_up.step, StreamAction::LookUp(bootstrapped()));
     assert_eq!(summary(&looking_up), [unknown("Ready"), accepted, unknown("Programmed")]);
 
     let absent = Fixture::new(nothing()).decide(&bound);
     let put = declaration();
-    assert_eq!(absent.step, Step::Put { writer: bootstrapped(), put, is_drift: false });
+    assert_eq!(absent.step, StreamAction::Put { writer: bootstrapped(), put, is_drift: false });
 
     let done = Fixture::new(declared("mine", 2, false)).decide(&bound);
     let text = "Stored as stream 7 in Writer pyramid-system/w";
-    let expected = Decision {
-        step: Step::Idle,
+    let expected = StreamDecision {
+        step: StreamAction::Idle,
         stream_id: Some(7),
         desired: vec![
             DesiredCondition::new("Ready", True, "Ready", "The Stream accepts appends"),
@@ -183,7 +186,7 @@ fn ready_requires_a_bootstrap_entry() {
 #[test]
 fn writer_outage_affects_ready_but_not_programmed() {
     let bound = stream("", BOUND, "");
-    let ready_of = |availability: Availability, lookup: Lookup| {
+    let ready_of = |availability: Availability, lookup: DeclarationLookup| {
         let mut fixture = Fixture::new(lookup);
         fixture.availability = availability;
         let decision = fixture.decide(&bound);
@@ -203,7 +206,7 @@ fn writer_outage_affects_ready_but_not_programmed() {
     assert_eq!(restarting.1, [(True, "Ready"), accepted, programmed]);
     let no_response = (Unknown, "AdminUnreachable");
     assert_eq!(ready_of(down(), unreachable()).1, [not_ready, accepted, no_response]);
-    let refused = Lookup::Failed(AdminError::Invalid { message: "no".into() });
+    let refused = DeclarationLookup::Failed(AdminError::Invalid { message: "no".into() });
     assert_eq!(ready_of(down(), refused).1[0], (False, "RejectedByWriter"));
 }
 
@@ -212,12 +215,13 @@ fn mismatch_is_redeclared_and_drift_is_detected() {
     let bound = stream("", BOUND, "");
     for lookup in [declared("mine", 1, false), declared("other", 2, false), nothing()] {
         let step = Fixture::new(lookup.clone()).decide(&bound).step;
-        assert!(matches!(step, Step::Put { is_drift: false, .. }), "{step:?}");
-        let Lookup::Done(known) = lookup else { panic!("expected a completed lookup") };
+        assert!(matches!(step, StreamAction::Put { is_drift: false, .. }), "{step:?}");
+        let DeclarationLookup::Done(known) = lookup else { panic!("expected a completed lookup") };
         let put = Some(DesiredState::stream(&declaration()));
-        let step =
-            Fixture::new(Lookup::Done(DeclarationState { put, ..known })).decide(&bound).step;
-        assert!(matches!(step, Step::Put { is_drift: true, .. }), "{step:?}");
+        let step = Fixture::new(DeclarationLookup::Done(DeclarationState { put, ..known }))
+            .decide(&bound)
+            .step;
+        assert!(matches!(step, StreamAction::Put { is_drift: true, .. }), "{step:?}");
     }
 }
 
@@ -225,7 +229,7 @@ fn mismatch_is_redeclared_and_drift_is_detected() {
 fn recreated_stream_is_reopened_and_reattached() {
     let bound = stream("", BOUND, "");
     let closed = Fixture::new(declared("mine", 2, true)).decide(&bound);
-    assert_eq!(closed.step, Step::Open { writer: bootstrapped(), stream_id: 7 });
+    assert_eq!(closed.step, StreamAction::Open { writer: bootstrapped(), stream_id: 7 });
     let mut fixture = Fixture::new(declared("mine", 2, false));
     fixture.is_reattached = true;
     assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Reattached"));
@@ -244,7 +248,7 @@ fn recreated_stream_is_reopened_and_reattached() {
 fn unusable_writers_have_distinct_reasons() {
     let bound = stream("", BOUND, "");
     let with = |writers: Vec<Arc<Writer>>| {
-        let mut fixture = Fixture::new(Lookup::Pending);
+        let mut fixture = Fixture::new(DeclarationLookup::Pending);
         fixture.writers = writers;
         let decision = fixture.decide(&bound);
         let all = summary(&decision);
@@ -254,51 +258,51 @@ fn unusable_writers_have_distinct_reasons() {
         let stalled = all.iter().any(|(r#type, ..)| *r#type == "Stalled");
         (all[0].2, stalled, decision.step)
     };
-    assert_eq!(with(Vec::new()), ("WriterNotFound", false, Step::Idle));
+    assert_eq!(with(Vec::new()), ("WriterNotFound", false, StreamAction::Idle));
     let closed = WRITER.replace("from: All", "from: Same");
-    let looking_up = Step::LookUp(bootstrapped());
+    let looking_up = StreamAction::LookUp(bootstrapped());
     assert_eq!(with(vec![writer(&closed)]), ("NotAllowedByWriter", true, looking_up));
     let empty = WRITER.replace("[{name: w-writer-0, id: '1'}]", "[]");
-    assert_eq!(with(vec![writer(&empty)]), ("WriterNotReady", false, Step::Idle));
+    assert_eq!(with(vec![writer(&empty)]), ("WriterNotReady", false, StreamAction::Idle));
     let deleting = WRITER.replace(
         "pyramid-system}\nspec",
         "pyramid-system, deletionTimestamp: '2030-01-01T00:00:00Z'}\nspec",
     );
-    assert_eq!(with(vec![writer(&deleting)]), ("WriterNotReady", false, Step::Idle));
+    assert_eq!(with(vec![writer(&deleting)]), ("WriterNotReady", false, StreamAction::Idle));
     let pending = with(vec![writer(WRITER)]);
-    assert_eq!(pending, ("Pending", false, Step::LookUp(bootstrapped())));
+    assert_eq!(pending, ("Pending", false, StreamAction::LookUp(bootstrapped())));
 }
 
 #[test]
 fn disallowed_stream_is_closed() {
     let bound = stream("", BOUND, "");
-    let step = |lookup: Lookup| {
+    let step = |lookup: DeclarationLookup| {
         let mut fixture = Fixture::new(lookup);
         fixture.writers = vec![writer(&WRITER.replace("from: All", "from: Same"))];
         let decision = fixture.decide(&bound);
         assert_eq!(summary(&decision)[1], ("Accepted", "False", "NotAllowedByWriter"));
         decision.step
     };
-    let close = Step::Close { writer: bootstrapped(), stream_id: 7 };
+    let close = StreamAction::Close { writer: bootstrapped(), stream_id: 7 };
     assert_eq!(step(declared("mine", 2, false)), close);
     assert_eq!(step(declared(RECOVERED_UID, 0, false)), close);
     for idle in [declared("mine", 2, true), declared("other", 2, false), nothing()] {
-        assert_eq!(step(idle), Step::Idle);
+        assert_eq!(step(idle), StreamAction::Idle);
     }
-    assert_eq!(step(unreachable()), Step::Retry);
+    assert_eq!(step(unreachable()), StreamAction::Retry);
 }
 
 #[test]
 fn missing_default_writer_message_has_advice() {
     let text = |writer: &str, create: bool| {
-        let mut fixture = Fixture::new(Lookup::Pending);
+        let mut fixture = Fixture::new(DeclarationLookup::Pending);
         fixture.writers = Vec::new();
         let spec = Some(json!({"objectStorage": {"bucket": "acme"}}));
         fixture.settings = DefaultWriter { create, spec };
         let bound = stream("", &format!("writerRef: {{{writer}}}"), "");
         let decision = fixture.decide(&bound);
         assert_eq!(summary(&decision)[0], ("Ready", "False", "WriterNotFound"));
-        assert_eq!(decision.step, Step::Idle);
+        assert_eq!(decision.step, StreamAction::Idle);
         decision.desired[0].message.clone()
     };
     let default = "name: default, namespace: pyramid-system";
@@ -318,7 +322,7 @@ fn missing_default_writer_message_has_advice() {
 fn rejection_stalls_and_timeout_is_unknown() {
     let bound = stream("", BOUND, "");
     let no_response = Fixture::new(unreachable()).decide(&bound);
-    assert_eq!(no_response.step, Step::Retry);
+    assert_eq!(no_response.step, StreamAction::Retry);
     assert_eq!(
         summary(&no_response),
         [
@@ -327,9 +331,9 @@ fn rejection_stalls_and_timeout_is_unknown() {
             ("Programmed", "Unknown", "AdminUnreachable")
         ]
     );
-    let refused = Lookup::Failed(AdminError::Invalid { message: "no".into() });
+    let refused = DeclarationLookup::Failed(AdminError::Invalid { message: "no".into() });
     let refused = Fixture::new(refused).decide(&bound);
-    assert_eq!(refused.step, Step::Retry);
+    assert_eq!(refused.step, StreamAction::Retry);
     assert_eq!(
         summary(&refused),
         [
@@ -343,11 +347,11 @@ fn rejection_stalls_and_timeout_is_unknown() {
 
 #[test]
 fn missing_bucket_stalls_with_a_helm_command() {
-    let mut fixture = Fixture::new(Lookup::Pending);
+    let mut fixture = Fixture::new(DeclarationLookup::Pending);
     fixture.writers = Vec::new();
     fixture.settings = DefaultWriter { create: true, spec: None };
     let decision = fixture.decide(&stream("", "", ""));
-    assert_eq!(decision.step, Step::Idle);
+    assert_eq!(decision.step, StreamAction::Idle);
     assert_eq!(
         summary(&decision),
         [
@@ -361,7 +365,7 @@ fn missing_bucket_stalls_with_a_helm_command() {
     assert!(decision.desired[0].message.contains(command));
     let spec = json!({"objectStorage": {"bucket": "acme"}});
     fixture.settings = DefaultWriter { create: true, spec: Some(spec) };
-    assert!(matches!(fixture.decide(&stream("", "", "")).step, Step::CreateDefault(_)));
+    assert!(matches!(fixture.decide(&stream("", "", "")).step, StreamAction::CreateDefault(_)));
 }
 
 #[test]
@@ -369,13 +373,13 @@ fn finalizer_follows_the_deletion_policy() {
     let fixture = Fixture::new(nothing());
     let finalizer = ", finalizers: [pyramid.dev/purge-stream]";
     let delete = "deletionPolicy: Delete";
-    assert_eq!(fixture.decide(&stream("", delete, "")).step, Step::AddFinalizer);
-    assert_eq!(fixture.decide(&stream(finalizer, BOUND, "")).step, Step::RemoveFinalizer);
+    assert_eq!(fixture.decide(&stream("", delete, "")).step, StreamAction::AddFinalizer);
+    assert_eq!(fixture.decide(&stream(finalizer, BOUND, "")).step, StreamAction::RemoveFinalizer);
     let both = stream(finalizer, &format!("{delete}, {BOUND}"), "");
-    assert!(matches!(fixture.decide(&both).step, Step::Put { .. }));
+    assert!(matches!(fixture.decide(&both).step, StreamAction::Put { .. }));
     let mut terminating = Fixture::new(nothing());
     terminating.is_terminating = true;
-    assert_eq!(terminating.decide(&stream("", delete, "")).step, Step::AddFinalizer);
+    assert_eq!(terminating.decide(&stream("", delete, "")).step, StreamAction::AddFinalizer);
 }
 
 const DELETING: &str =
@@ -387,23 +391,26 @@ fn deleting(more: &str, status: &str) -> Stream {
 
 #[test]
 fn deleted_stream_is_purged_until_empty() {
-    let mut fixture = Fixture::new(Lookup::Pending);
+    let mut fixture = Fixture::new(DeclarationLookup::Pending);
     let stream = deleting("", "streamID: '7'");
-    assert_eq!(fixture.decide(&stream).step, Step::LookUp(bootstrapped()));
+    assert_eq!(fixture.decide(&stream).step, StreamAction::LookUp(bootstrapped()));
     fixture.lookup = declared("mine", 1, false);
     let purge = fixture.decide(&stream);
-    assert_eq!(purge.step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
+    assert_eq!(purge.step, StreamAction::Purge { writer: bootstrapped(), stream_id: 7 });
     assert!(summary(&purge).contains(&("Deleting", "True", "PurgePending")));
     // The Writer has dropped the stream, but its objects are still in the bucket.
     fixture.lookup = nothing();
-    assert_eq!(fixture.decide(&stream).step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
+    assert_eq!(
+        fixture.decide(&stream).step,
+        StreamAction::Purge { writer: bootstrapped(), stream_id: 7 }
+    );
     fixture.objects_left = Some(1);
-    assert_eq!(fixture.decide(&stream).step, Step::Requeue);
+    assert_eq!(fixture.decide(&stream).step, StreamAction::Requeue);
     fixture.objects_left = Some(0);
-    assert_eq!(fixture.decide(&stream).step, Step::RemoveFinalizer);
+    assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
     fixture.lookup = unreachable();
     let no_response = fixture.decide(&stream);
-    assert_eq!(no_response.step, Step::Retry);
+    assert_eq!(no_response.step, StreamAction::Retry);
     assert!(summary(&no_response).contains(&("Deleting", "True", "WriterUnreachable")));
 }
 
@@ -416,18 +423,21 @@ fn deletion_skips_an_impossible_or_forced_purge() {
         fixture.decide(stream).step
     };
     let keep = |_: &mut Fixture| {};
-    assert!(matches!(step(&keep, &deleting("", "")), Step::Purge { .. }));
+    assert!(matches!(step(&keep, &deleting("", "")), StreamAction::Purge { .. }));
     let forced = deleting(", annotations: {pyramid.dev/force-delete: 'true'}", "");
-    assert_eq!(step(&keep, &forced), Step::RemoveFinalizer);
+    assert_eq!(step(&keep, &forced), StreamAction::RemoveFinalizer);
     let not_forced = deleting(", annotations: {pyramid.dev/force-delete: 'false'}", "");
-    assert!(matches!(step(&keep, &not_forced), Step::Purge { .. }));
+    assert!(matches!(step(&keep, &not_forced), StreamAction::Purge { .. }));
     let name = WriterName { namespace: "pyramid-system".into(), name: "w".into() };
     let gone = step(&|fixture| fixture.writers.clear(), &deleting("", ""));
-    assert_eq!(gone, Step::ReleaseWithout(name));
-    assert_eq!(step(&keep, &stream(DELETING, BOUND, "")), Step::RemoveFinalizer);
-    assert_eq!(step(&keep, &stream(DELETING, "deletionPolicy: Delete", "")), Step::RemoveFinalizer);
+    assert_eq!(gone, StreamAction::ReleaseWithout(name));
+    assert_eq!(step(&keep, &stream(DELETING, BOUND, "")), StreamAction::RemoveFinalizer);
+    assert_eq!(
+        step(&keep, &stream(DELETING, "deletionPolicy: Delete", "")),
+        StreamAction::RemoveFinalizer
+    );
     let no_finalizer = ", deletionTimestamp: '2030-01-01T00:00:00Z'";
-    assert_eq!(step(&keep, &stream(no_finalizer, BOUND, "")), Step::Idle);
+    assert_eq!(step(&keep, &stream(no_finalizer, BOUND, "")), StreamAction::Idle);
 }
 
 #[test]
@@ -435,12 +445,15 @@ fn terminating_namespace_waits_only_for_the_call() {
     let stream = deleting("", "streamID: '7'");
     let mut fixture = Fixture::new(declared("mine", 2, false));
     fixture.is_terminating = true;
-    assert_eq!(fixture.decide(&stream).step, Step::Purge { writer: bootstrapped(), stream_id: 7 });
+    assert_eq!(
+        fixture.decide(&stream).step,
+        StreamAction::Purge { writer: bootstrapped(), stream_id: 7 }
+    );
     fixture.lookup = unreachable();
-    assert_eq!(fixture.decide(&stream).step, Step::Retry);
+    assert_eq!(fixture.decide(&stream).step, StreamAction::Retry);
     fixture.lookup = nothing();
     fixture.objects_left = Some(9);
-    assert_eq!(fixture.decide(&stream).step, Step::RemoveFinalizer);
+    assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
 }
 
 #[test]
@@ -448,12 +461,15 @@ fn adoption_across_namespaces_needs_approval() {
     let bound = stream("", BOUND, "");
     let mut fixture = Fixture::new(declared("other", 2, false));
     fixture.namespace_uid = None;
-    assert_eq!(fixture.decide(&bound).step, Step::ReadNamespace);
+    assert_eq!(fixture.decide(&bound).step, StreamAction::ReadNamespace);
     fixture.namespace_uid = Some("new");
-    assert_eq!(fixture.decide(&bound).step, Step::Close { writer: bootstrapped(), stream_id: 7 });
+    assert_eq!(
+        fixture.decide(&bound).step,
+        StreamAction::Close { writer: bootstrapped(), stream_id: 7 }
+    );
     fixture.lookup = declared("other", 2, true);
     let refused = fixture.decide(&bound);
-    assert_eq!((refused.step.clone(), refused.stream_id), (Step::Idle, None));
+    assert_eq!((refused.step.clone(), refused.stream_id), (StreamAction::Idle, None));
     assert_eq!(summary(&refused)[1], ("Accepted", "False", "NamespaceReplaced"));
     assert_eq!(summary(&refused)[3], ("Stalled", "True", "NamespaceReplaced"));
     let text = &refused.desired[1].message;
@@ -465,7 +481,9 @@ fn adoption_across_namespaces_needs_approval() {
         "pyramid-system, annotations: {pyramid.dev/approved-namespaces: 'old new'}}\nspec",
     );
     fixture.writers = vec![writer(&approving)];
-    let Step::Put { put, .. } = fixture.decide(&bound).step else { panic!("expected Step::Put") };
+    let StreamAction::Put { put, .. } = fixture.decide(&bound).step else {
+        panic!("expected Step::Put")
+    };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
 }
 
@@ -473,7 +491,7 @@ fn adoption_across_namespaces_needs_approval() {
 fn recovered_records_are_adopted_without_approval() {
     let mut fixture = Fixture::new(declared(RECOVERED_UID, 0, true));
     fixture.namespace_uid = Some("new");
-    let Step::Put { put, .. } = fixture.decide(&stream("", BOUND, "")).step else {
+    let StreamAction::Put { put, .. } = fixture.decide(&stream("", BOUND, "")).step else {
         panic!("expected Step::Put")
     };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
@@ -484,12 +502,12 @@ fn records_of_another_stream_are_never_purged() {
     let stream = deleting("", "streamID: '7'");
     assert!(matches!(
         Fixture::new(declared("mine", 2, false)).decide(&stream).step,
-        Step::Purge { .. }
+        StreamAction::Purge { .. }
     ));
     let others = Fixture::new(declared("other", 2, false)).decide(&stream);
-    assert_eq!(others.step, Step::RemoveFinalizer);
+    assert_eq!(others.step, StreamAction::RemoveFinalizer);
     let never = Fixture::new(nothing()).decide(&deleting("", ""));
-    assert_eq!(never.step, Step::RemoveFinalizer);
+    assert_eq!(never.step, StreamAction::RemoveFinalizer);
 }
 
 mod any_state {
@@ -497,18 +515,18 @@ mod any_state {
 
     use super::*;
 
-    fn lookup() -> impl Strategy<Value = Lookup> {
+    fn lookup() -> impl Strategy<Value = DeclarationLookup> {
         prop_oneof![
-            Just(Lookup::Pending),
+            Just(DeclarationLookup::Pending),
             Just(nothing()),
             Just(unreachable()),
-            Just(Lookup::Failed(AdminError::Unavailable {
+            Just(DeclarationLookup::Failed(AdminError::Unavailable {
                 message: "later".into(),
                 retry_after: Duration::ZERO
             })),
             ("(mine|other)", 1..4_u64, any::<bool>())
                 .prop_map(|(uid, generation, closed)| declared(&uid, generation, closed)),
-            Just(Lookup::Done(DeclarationState {
+            Just(DeclarationLookup::Done(DeclarationState {
                 declared: Some(Declaration {
                     object: object("mine", 2),
                     content_sha256: Bytes::from_static(b"other"),
@@ -552,16 +570,16 @@ mod any_state {
             fixture.is_terminating = is_terminating;
             let decision = fixture.decide(&stream);
             let is_ours = match &lookup {
-                Lookup::Done(DeclarationState { declared: Some(declared), .. }) => {
+                DeclarationLookup::Done(DeclarationState { declared: Some(declared), .. }) => {
                     declared.object.uid == "mine"
                 }
-                Lookup::Done(DeclarationState { declared: None, .. }) => has_id,
-                Lookup::Pending | Lookup::Failed(_) => false,
+                DeclarationLookup::Done(DeclarationState { declared: None, .. }) => has_id,
+                DeclarationLookup::Pending | DeclarationLookup::Failed(_) => false,
             };
-            if matches!(decision.step, Step::Purge { .. }) {
+            if matches!(decision.step, StreamAction::Purge { .. }) {
                 prop_assert!(is_deleting && has_finalizer && wants_purge && is_bound && is_ours);
             }
-            if matches!(decision.step, Step::Put { .. } | Step::Open { .. }) {
+            if matches!(decision.step, StreamAction::Put { .. } | StreamAction::Open { .. }) {
                 prop_assert!(!is_deleting && is_bound);
             }
             let is_ready = summary(&decision)[0] == ("Ready", "True", "Ready");

@@ -11,22 +11,22 @@ use proptest::prelude::*;
 use super::*;
 
 /// Generates an event and, optionally, a second one that occurs between planning and execution.
-fn event_pair(events: Vec<Event>) -> impl Strategy<Value = (Event, Option<Event>)> {
+fn event_pair(events: Vec<ModelEvent>) -> impl Strategy<Value = (ModelEvent, Option<ModelEvent>)> {
     let event = proptest::sample::select(events);
     // Most events are normal progress of the operator or the cluster.
     let what = prop_oneof![
-        4 => Just(Event::Operate),
-        2 => Just(Event::Controllers),
+        4 => Just(ModelEvent::Operate),
+        2 => Just(ModelEvent::Controllers),
         2 => event.clone(),
     ];
     (what, proptest::option::weighted(0.2, event))
 }
 
-fn run_events(events: &[(Event, Option<Event>)]) -> World {
-    let mut world = World::default();
-    world.apply_event(Event::CreateWriter);
+fn run_events(events: &[(ModelEvent, Option<ModelEvent>)]) -> ClusterModel {
+    let mut world = ClusterModel::default();
+    world.apply_event(ModelEvent::CreateWriter);
     for (event, interleaved) in events {
-        if *event == Event::Operate {
+        if *event == ModelEvent::Operate {
             world.operate(*interleaved);
         } else {
             world.apply_event(*event);
@@ -36,8 +36,8 @@ fn run_events(events: &[(Event, Option<Event>)]) -> World {
 }
 
 /// Leaves the world with one Writer that has one replica and is not being deleted.
-fn settle_user(world: &mut World) {
-    for event in [Event::Rejoin, Event::ScaleToOne] {
+fn settle_user(world: &mut ClusterModel) {
+    for event in [ModelEvent::Rejoin, ModelEvent::ScaleToOne] {
         world.apply_event(event);
     }
     if world.writer.as_ref().is_some_and(|writer| writer.is_deleting) {
@@ -45,7 +45,7 @@ fn settle_user(world: &mut World) {
         world.run_until_idle();
         assert!(world.writer.is_none(), "the Writer was not deleted: {:?}", world.done);
     }
-    world.apply_event(Event::CreateWriter);
+    world.apply_event(ModelEvent::CreateWriter);
 }
 
 proptest! {
@@ -65,7 +65,7 @@ proptest! {
         settle_user(&mut world);
         let last = world.run_until_idle();
         // The Writer either serves its original data or stalls for the user.
-        prop_assert!(matches!(last, Some(Step::Stable | Step::Stall(_))), "{:?}", world.done);
+        prop_assert!(matches!(last, Some(WriterAction::Stable | WriterAction::Stall(_))), "{:?}", world.done);
     }
 
     #[test]
@@ -74,22 +74,24 @@ proptest! {
     ) {
         let mut world = run_events(&events);
         settle_user(&mut world);
-        prop_assert_eq!(world.run_until_idle(), Some(Step::Stable), "{:?}", world.done);
+        prop_assert_eq!(world.run_until_idle(), Some(WriterAction::Stable), "{:?}", world.done);
         let steps = world.done.len();
         world.operate(None);
         // A stable Writer only has its children reapplied.
-        prop_assert_eq!(world.operate(None), Some(Step::Stable));
-        prop_assert_eq!(&world.done[steps..], [Step::ApplyChildren, Step::Stable]);
+        prop_assert_eq!(world.operate(None), Some(WriterAction::Stable));
+        prop_assert_eq!(&world.done[steps..], [WriterAction::ApplyChildren, WriterAction::Stable]);
     }
 }
 
 #[test]
 fn new_writer_takes_steps_in_order() {
-    let mut world = World::default();
-    world.apply_event(Event::CreateWriter);
-    assert_eq!(world.run_until_idle(), Some(Step::Stable));
+    let mut world = ClusterModel::default();
+    world.apply_event(ModelEvent::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(WriterAction::Stable));
     let mut acts = world.done;
-    acts.retain(|step| !matches!(step, Step::Wait(_) | Step::Stable | Step::ApplyChildren));
+    acts.retain(|step| {
+        !matches!(step, WriterAction::Wait(_) | WriterAction::Stable | WriterAction::ApplyChildren)
+    });
     let names: Vec<_> = acts.iter().map(|step| format!("{step:?}")).collect();
     let prefixes = ["AssignClusterId", "CreateKek", "Bootstrap", "StampClaim", "RecordMember"];
     assert_eq!(names.len(), prefixes.len(), "{names:?}");
@@ -108,13 +110,13 @@ enum CrashPoint {
 
 /// Returns the world after `steps` steps for a new Writer, or `None` if it is stable sooner. The
 /// Kubernetes controllers run whenever the operator waits.
-fn world_after(steps: usize) -> Option<World> {
-    let mut world = World::default();
-    world.apply_event(Event::CreateWriter);
+fn world_after(steps: usize) -> Option<ClusterModel> {
+    let mut world = ClusterModel::default();
+    world.apply_event(ModelEvent::CreateWriter);
     for _ in 0..steps {
         match world.operate(None) {
-            Some(Step::Wait(_)) => world.apply_event(Event::Controllers),
-            Some(Step::Stable) => return None,
+            Some(WriterAction::Wait(_)) => world.apply_event(ModelEvent::Controllers),
+            Some(WriterAction::Stable) => return None,
             Some(_) => {}
             None => unreachable!("the Writer is never deleted"),
         }
@@ -139,13 +141,18 @@ fn crash_at_any_step_bootstraps_one_cluster() {
                 CrashPoint::Before => {}
                 CrashPoint::After => drop(world.operate(None)),
             }
-            world.apply_event(Event::Crash);
+            world.apply_event(ModelEvent::Crash);
             if is_late {
-                world.apply_event(Event::Controllers);
+                world.apply_event(ModelEvent::Controllers);
             }
             let named = world.observe().and_then(|state| state.cluster_id);
             let what = format!("{crash_point:?} step {steps}, late: {is_late}");
-            assert_eq!(world.run_until_idle(), Some(Step::Stable), "{what}: {:?}", world.done);
+            assert_eq!(
+                world.run_until_idle(),
+                Some(WriterAction::Stable),
+                "{what}: {:?}",
+                world.done
+            );
             let state = world.observe().expect("the Writer exists");
             let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
             assert_eq!(named.unwrap_or(cluster_id), cluster_id, "{what}: {:?}", world.done);
@@ -175,46 +182,47 @@ fn crash_at_any_step_bootstraps_one_cluster() {
 /// The loss of the key is detected even if the Writer is deleted immediately after bootstrap.
 #[test]
 fn lost_key_of_retained_volume_is_not_replaced() {
-    let mut world = World::default();
-    world.apply_event(Event::CreateWriter);
-    while !matches!(world.done.last(), Some(Step::RecordMember { .. })) {
+    let mut world = ClusterModel::default();
+    world.apply_event(ModelEvent::CreateWriter);
+    while !matches!(world.done.last(), Some(WriterAction::RecordMember { .. })) {
         world.operate(None);
-        world.apply_event(Event::Controllers);
+        world.apply_event(ModelEvent::Controllers);
     }
-    world.apply_event(Event::DeleteWriter);
-    world.apply_event(Event::LoseKek);
-    world.apply_event(Event::CreateWriter);
-    assert_eq!(world.run_until_idle(), Some(Step::Stall(StallReason::KekLost)));
+    world.apply_event(ModelEvent::DeleteWriter);
+    world.apply_event(ModelEvent::LoseKek);
+    world.apply_event(ModelEvent::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(WriterAction::Stall(StallReason::KekLost)));
     assert_eq!(world.kek, None);
 }
 
 /// No record has been encrypted with the lost key yet.
 #[test]
 fn key_lost_before_first_use_is_regenerated() {
-    let mut world = World::default();
+    let mut world = ClusterModel::default();
     for last in ["Bootstrap", "AdoptCluster"] {
-        world.apply_event(Event::CreateWriter);
+        world.apply_event(ModelEvent::CreateWriter);
         while !world.done.last().is_some_and(|step| format!("{step:?}").starts_with(last)) {
             world.operate(None);
-            world.apply_event(Event::Controllers);
+            world.apply_event(ModelEvent::Controllers);
         }
-        world.apply_event(Event::DeleteWriter);
-        world.apply_event(Event::LoseKek);
+        world.apply_event(ModelEvent::DeleteWriter);
+        world.apply_event(ModelEvent::LoseKek);
     }
-    world.apply_event(Event::CreateWriter);
-    assert_eq!(world.run_until_idle(), Some(Step::Stable), "{:?}", world.done);
+    world.apply_event(ModelEvent::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(WriterAction::Stable), "{:?}", world.done);
     assert_eq!(world.bootstrapped.len(), 1);
 }
 
 #[test]
 fn model_detects_a_second_bootstrap() {
-    let mut world = World::default();
-    world.apply_event(Event::CreateWriter);
-    assert_eq!(world.run_until_idle(), Some(Step::Stable));
+    let mut world = ClusterModel::default();
+    world.apply_event(ModelEvent::CreateWriter);
+    assert_eq!(world.run_until_idle(), Some(WriterAction::Stable));
     let state = world.observe().expect("the Writer exists");
     let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
-    let found =
-        std::panic::AssertUnwindSafe(|| world.check(&state, &Step::Bootstrap { cluster_id }));
+    let found = std::panic::AssertUnwindSafe(|| {
+        world.check(&state, &WriterAction::Bootstrap { cluster_id })
+    });
     assert!(std::panic::catch_unwind(found).is_err());
 }
 
@@ -261,7 +269,7 @@ struct ClaimObject {
 }
 
 #[derive(Clone, Debug, Default)]
-struct World {
+struct ClusterModel {
     writer: Option<WriterObject>,
     set: Option<SetObject>,
     pod: Option<PodObject>,
@@ -277,12 +285,12 @@ struct World {
     /// Every cluster that has been bootstrapped.
     bootstrapped: BTreeSet<String>,
     /// The executed steps, for failure messages.
-    done: Vec<Step>,
+    done: Vec<WriterAction>,
 }
 
 /// An action of the user or the cluster, or a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Event {
+enum ModelEvent {
     /// The operator plans and executes one step.
     Operate,
     /// The operator restarts.
@@ -313,35 +321,39 @@ enum Event {
     ApproveRecovery,
 }
 
-const HARMLESS: [Event; 17] = [
-    Event::Crash,
-    Event::CrashAmongChildren,
-    Event::Controllers,
-    Event::CreateWriter,
-    Event::DeleteWriter,
-    Event::ForceDelete,
-    Event::ChangeTemplate,
-    Event::KeepVolumes,
-    Event::DropVolumes,
-    Event::ScaleToThree,
-    Event::ScaleToOne,
-    Event::Bind,
-    Event::Unbind,
-    Event::CutOff,
-    Event::Rejoin,
-    Event::KillPod,
-    Event::DeleteSet,
+const HARMLESS: [ModelEvent; 17] = [
+    ModelEvent::Crash,
+    ModelEvent::CrashAmongChildren,
+    ModelEvent::Controllers,
+    ModelEvent::CreateWriter,
+    ModelEvent::DeleteWriter,
+    ModelEvent::ForceDelete,
+    ModelEvent::ChangeTemplate,
+    ModelEvent::KeepVolumes,
+    ModelEvent::DropVolumes,
+    ModelEvent::ScaleToThree,
+    ModelEvent::ScaleToOne,
+    ModelEvent::Bind,
+    ModelEvent::Unbind,
+    ModelEvent::CutOff,
+    ModelEvent::Rejoin,
+    ModelEvent::KillPod,
+    ModelEvent::DeleteSet,
 ];
-const LOSSES: [Event; 4] =
-    [Event::WipeVolume, Event::ReplaceClaim, Event::LoseKek, Event::ApproveRecovery];
+const LOSSES: [ModelEvent; 4] = [
+    ModelEvent::WipeVolume,
+    ModelEvent::ReplaceClaim,
+    ModelEvent::LoseKek,
+    ModelEvent::ApproveRecovery,
+];
 
-impl World {
+impl ClusterModel {
     fn uid(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
-    fn observe(&self) -> Option<Observed> {
+    fn observe(&self) -> Option<ObservedState> {
         let writer = self.writer.as_ref()?;
         let set = self.set.as_ref();
         let is_owned = |set: &SetObject| set.owner == writer.uid;
@@ -355,7 +367,7 @@ impl World {
             owner: "Writer w".to_owned(),
             is_from_previous_writer: true,
         });
-        Some(Observed {
+        Some(ObservedState {
             replicas: writer.replicas,
             when_deleted: writer.when_deleted,
             deletion,
@@ -410,7 +422,7 @@ impl World {
     }
 
     /// Runs one step. The `interleaved` event occurs between planning and execution.
-    fn operate(&mut self, interleaved: Option<Event>) -> Option<Step> {
+    fn operate(&mut self, interleaved: Option<ModelEvent>) -> Option<WriterAction> {
         let state = self.observe()?;
         let version = self.writer.as_ref().map(|writer| (writer.uid, writer.version));
         let step = plan(&state);
@@ -425,35 +437,35 @@ impl World {
 
     /// Asserts the safety invariants for `step`.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps have no invariant")]
-    fn check(&self, state: &Observed, step: &Step) {
+    fn check(&self, state: &ObservedState, step: &WriterAction) {
         let done = &self.done;
         match step {
-            Step::Bootstrap { cluster_id } => assert!(
+            WriterAction::Bootstrap { cluster_id } => assert!(
                 !self.keys_by_cluster.contains_key(&cluster_id.to_string()),
                 "cluster bootstrapped twice: {done:?}"
             ),
-            Step::Recover { is_in_place, .. } => {
+            WriterAction::Recover { is_in_place, .. } => {
                 assert!(
                     *is_in_place && state.is_recovery_approved,
                     "recovery without approval: {done:?}"
                 );
             }
-            Step::CreateKek => {
+            WriterAction::CreateKek => {
                 let id = state.cluster_id.map(|id| id.to_string()).unwrap_or_default();
                 assert!(!self.keys_by_cluster.contains_key(&id), "key created twice: {done:?}");
             }
-            Step::DeleteClaim { .. } | Step::DeleteSet { .. } => {
+            WriterAction::DeleteClaim { .. } | WriterAction::DeleteSet { .. } => {
                 let deletion = state.deletion.expect("the Writer is being deleted");
                 assert_eq!((deletion.streams, deletion.is_forced), (0, false), "{done:?}");
                 assert!(
                     state.has_finalizer && state.when_deleted == DeletionPolicy::Delete,
                     "{done:?}"
                 );
-                if matches!(step, Step::DeleteClaim { .. }) {
+                if matches!(step, WriterAction::DeleteClaim { .. }) {
                     assert_eq!((&state.set, &state.pod), (&None, &None), "{done:?}");
                 }
             }
-            Step::Stable => {
+            WriterAction::Stable => {
                 let id = state.cluster_id.expect("the Writer has a cluster id").to_string();
                 assert_eq!(
                     self.keys_by_cluster.get(&id).copied(),
@@ -469,20 +481,23 @@ impl World {
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each step")]
-    fn act(&mut self, step: &Step, version: Option<(u64, u64)>) {
+    fn act(&mut self, step: &WriterAction, version: Option<(u64, u64)>) {
         let kek = self.kek;
         let fresh = self.uid();
         let is_same = self.writer.as_ref().map(|writer| (writer.uid, writer.version)) == version;
         let writer = self.writer.as_mut().filter(|_| is_same);
         match step {
-            Step::Stall(_) | Step::Wait(_) | Step::Stable | Step::Deleted => self.end_pass(),
-            Step::AddFinalizer => {
+            WriterAction::Stall(_)
+            | WriterAction::Wait(_)
+            | WriterAction::Stable
+            | WriterAction::Deleted => self.end_pass(),
+            WriterAction::AddFinalizer => {
                 if let Some(writer) = writer.filter(|writer| !writer.is_deleting) {
                     writer.has_finalizer = true;
                     writer.version += 1;
                 }
             }
-            Step::RemoveFinalizer => {
+            WriterAction::RemoveFinalizer => {
                 if let Some(writer) = writer {
                     writer.has_finalizer = false;
                     writer.version += 1;
@@ -491,13 +506,13 @@ impl World {
                     }
                 }
             }
-            Step::AssignClusterId { .. } => {
+            WriterAction::AssignClusterId { .. } => {
                 if let Some(writer) = writer {
                     writer.cluster_id = Some(ClusterId(u128::from(fresh).to_be_bytes()));
                     writer.version += 1;
                 }
             }
-            Step::AdoptCluster { cluster_id, volume_uid } => {
+            WriterAction::AdoptCluster { cluster_id, volume_uid } => {
                 if let Some(writer) = writer {
                     let volume_uid = Some(volume_uid.clone());
                     writer.cluster_id = Some(*cluster_id);
@@ -513,7 +528,7 @@ impl World {
                     }
                 }
             }
-            Step::RecordMember { node_id, volume_uid } => {
+            WriterAction::RecordMember { node_id, volume_uid } => {
                 if let Some(writer) = writer {
                     let id = writer.cluster_id.expect("the Writer has a cluster id").to_string();
                     let volume_uid = Some(volume_uid.clone());
@@ -522,10 +537,10 @@ impl World {
                     self.keys_by_cluster.entry(id).or_insert(kek.unwrap_or_default());
                 }
             }
-            Step::CreateKek => self.kek = self.kek.or(Some(fresh)),
-            Step::ApplyTls => self.is_tls_applied = true,
-            Step::ApplyChildren => self.apply_children(fresh),
-            Step::Bootstrap { cluster_id } => {
+            WriterAction::CreateKek => self.kek = self.kek.or(Some(fresh)),
+            WriterAction::ApplyTls => self.is_tls_applied = true,
+            WriterAction::ApplyChildren => self.apply_children(fresh),
+            WriterAction::Bootstrap { cluster_id } => {
                 let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up) && !self.is_cut_off;
                 if let Some(claim) = self.claim.as_mut().filter(|_| is_up)
                     && claim.data.is_none()
@@ -534,33 +549,33 @@ impl World {
                     self.bootstrapped.insert(cluster_id.to_string());
                 }
             }
-            Step::Recover { cluster_id, .. } => {
+            WriterAction::Recover { cluster_id, .. } => {
                 let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up) && !self.is_cut_off;
                 if let Some(claim) = self.claim.as_mut().filter(|_| is_up) {
                     claim.data.get_or_insert(*cluster_id);
                 }
             }
-            Step::ClearRecoveryApproval => {
+            WriterAction::ClearRecoveryApproval => {
                 if let Some(writer) = writer {
                     writer.is_recovery_approved = false;
                     writer.version += 1;
                 }
             }
-            Step::StampClaim { uid, cluster_id } => {
+            WriterAction::StampClaim { uid, cluster_id } => {
                 if let Some(claim) = self.claim.as_mut().filter(|c| c.uid.to_string() == *uid) {
                     claim.stamp = Some(*cluster_id);
                 }
             }
-            Step::GrowClaim { .. } => unreachable!("sizes do not change in this model"),
-            Step::EvictPod { uid } => {
+            WriterAction::GrowClaim { .. } => unreachable!("sizes do not change in this model"),
+            WriterAction::EvictPod { uid } => {
                 if let Some(pod) = self.pod.as_mut().filter(|pod| pod.uid.to_string() == *uid) {
                     pod.is_terminating = true;
                 }
             }
-            Step::DeleteSet { uid } => {
+            WriterAction::DeleteSet { uid } => {
                 self.set.take_if(|set| set.uid.to_string() == *uid);
             }
-            Step::DeleteClaim { uid } => {
+            WriterAction::DeleteClaim { uid } => {
                 if let Some(claim) = self.claim.as_mut().filter(|c| c.uid.to_string() == *uid) {
                     claim.is_terminating = true;
                 }
@@ -624,7 +639,7 @@ impl World {
         }
     }
 
-    fn apply_event(&mut self, event: Event) {
+    fn apply_event(&mut self, event: ModelEvent) {
         let fresh = self.uid();
         let change = |writer: Option<&mut WriterObject>, how: fn(&mut WriterObject)| {
             if let Some(writer) = writer {
@@ -633,17 +648,17 @@ impl World {
             }
         };
         match event {
-            Event::Operate => drop(self.operate(None)),
-            Event::Crash => self.end_pass(),
-            Event::CrashAmongChildren => {
+            ModelEvent::Operate => drop(self.operate(None)),
+            ModelEvent::Crash => self.end_pass(),
+            ModelEvent::CrashAmongChildren => {
                 let decided = self.observe().map(|state| plan(&state));
-                if decided == Some(Step::ApplyChildren) {
+                if decided == Some(WriterAction::ApplyChildren) {
                     self.apply_children(fresh);
                     self.end_pass();
                 }
             }
-            Event::Controllers => self.controllers(),
-            Event::CreateWriter => {
+            ModelEvent::Controllers => self.controllers(),
+            ModelEvent::CreateWriter => {
                 self.writer.get_or_insert(WriterObject {
                     uid: fresh,
                     version: 0,
@@ -658,47 +673,55 @@ impl World {
                     member: None,
                 });
             }
-            Event::DeleteWriter => {
+            ModelEvent::DeleteWriter => {
                 change(self.writer.as_mut(), |writer| writer.is_deleting = true);
                 self.writer.take_if(|writer| !writer.has_finalizer);
             }
-            Event::ForceDelete => change(self.writer.as_mut(), |writer| writer.is_forced = true),
-            Event::ChangeTemplate => change(self.writer.as_mut(), |writer| writer.template += 1),
-            Event::KeepVolumes => {
+            ModelEvent::ForceDelete => {
+                change(self.writer.as_mut(), |writer| writer.is_forced = true)
+            }
+            ModelEvent::ChangeTemplate => {
+                change(self.writer.as_mut(), |writer| writer.template += 1)
+            }
+            ModelEvent::KeepVolumes => {
                 change(self.writer.as_mut(), |writer| writer.when_deleted = DeletionPolicy::Retain);
             }
-            Event::DropVolumes => {
+            ModelEvent::DropVolumes => {
                 change(self.writer.as_mut(), |writer| writer.when_deleted = DeletionPolicy::Delete);
             }
-            Event::ScaleToThree => change(self.writer.as_mut(), |writer| writer.replicas = 3),
-            Event::ScaleToOne => change(self.writer.as_mut(), |writer| writer.replicas = 1),
-            Event::Bind => self.streams += 1,
-            Event::Unbind => self.streams = self.streams.saturating_sub(1),
-            Event::CutOff => self.is_cut_off = true,
-            Event::Rejoin => self.is_cut_off = false,
-            Event::KillPod => self.pod = None,
-            Event::DeleteSet => self.set = None,
-            Event::WipeVolume => {
+            ModelEvent::ScaleToThree => change(self.writer.as_mut(), |writer| writer.replicas = 3),
+            ModelEvent::ScaleToOne => change(self.writer.as_mut(), |writer| writer.replicas = 1),
+            ModelEvent::Bind => self.streams += 1,
+            ModelEvent::Unbind => self.streams = self.streams.saturating_sub(1),
+            ModelEvent::CutOff => self.is_cut_off = true,
+            ModelEvent::Rejoin => self.is_cut_off = false,
+            ModelEvent::KillPod => self.pod = None,
+            ModelEvent::DeleteSet => self.set = None,
+            ModelEvent::WipeVolume => {
                 if let Some(claim) = &mut self.claim {
                     claim.data = None;
                 }
             }
-            Event::ReplaceClaim => (self.claim, self.pod) = (None, None),
-            Event::LoseKek => self.kek = None,
-            Event::ApproveRecovery => {
+            ModelEvent::ReplaceClaim => (self.claim, self.pod) = (None, None),
+            ModelEvent::LoseKek => self.kek = None,
+            ModelEvent::ApproveRecovery => {
                 change(self.writer.as_mut(), |writer| writer.is_recovery_approved = true);
             }
         }
     }
 
     /// Runs the operator and the controllers without faults, and returns the last step.
-    fn run_until_idle(&mut self) -> Option<Step> {
+    fn run_until_idle(&mut self) -> Option<WriterAction> {
         let mut last = None;
         for _ in 0..80 {
             for _ in 0..24 {
                 last = self.operate(None);
-                let is_final =
-                    |step| matches!(step, &Step::Stall(_) | &Step::Wait(_) | &Step::Stable);
+                let is_final = |step| {
+                    matches!(
+                        step,
+                        &WriterAction::Stall(_) | &WriterAction::Wait(_) | &WriterAction::Stable
+                    )
+                };
                 if last.as_ref().is_none_or(is_final) {
                     break;
                 }
