@@ -1,10 +1,11 @@
 //! The history of a run: requests, responses and faults in a single order.
 //!
-//! A history is a file with one JSON [`HistoryLine`] per event, ordered by a monotonic clock. An operation
-//! is an [`HistoryEvent::Invoke`] followed by at most one completion: [`HistoryEvent::Ok`], [`HistoryEvent::Fail`]
-//! (nothing was or will be written) or [`HistoryEvent::Unknown`] (anything else, such as a broken
-//! connection). An operation without a completion counts as unknown and may take effect at any
-//! later time. A fault has a start, a confirmation that it really happened, and an end.
+//! A history is a file with one JSON [`HistoryLine`] per event, ordered by a monotonic clock. An
+//! operation is a [`HistoryEvent::Invoke`] followed by at most one completion:
+//! [`HistoryEvent::Ok`], [`HistoryEvent::Fail`] (nothing was or will be written) or
+//! [`HistoryEvent::Unknown`] (anything else, such as a broken connection). An operation without a
+//! completion counts as unknown and may take effect at any later time. A fault has a start, a
+//! confirmation that it really happened, and an end.
 //!
 //! Appends and tail queries are recorded before they are sent and after their response arrives. If
 //! one operation completed before another was invoked, it therefore also took effect first.

@@ -1,4 +1,5 @@
-//! The pusher's health checks. [`HealthSampler`] collects the inputs, and pure functions evaluate them.
+//! The pusher's health checks. [`HealthSampler`] collects the inputs, and pure functions evaluate
+//! them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

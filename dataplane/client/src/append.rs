@@ -49,8 +49,9 @@ pub struct Options {
     /// The time after which an append fails. Each successful append of the session restarts the
     /// timeout of all appends that have not been refused.
     pub timeout: Duration,
-    /// The age at which a call is drained and replaced. A Writer aborts a connection [`ConnectionAge::grace`]
-    /// after sending `GOAWAY`, so calls that are younger than that are never aborted.
+    /// The age at which a call is drained and replaced. A Writer aborts a connection
+    /// [`ConnectionAge::grace`] after sending `GOAWAY`, so calls that are younger than that are
+    /// never aborted.
     ///
     /// [`ConnectionAge::grace`]: pyramid_protocol::net::ConnectionAge::grace
     pub call_age: Duration,

@@ -26,7 +26,8 @@
 //! let stream: StreamName = "orders".parse()?;
 //!
 //! let options = append::Options::default();
-//! let mut producer = Producer::open(&client, stream.clone(), "shop", ResumeState::New, options).await?;
+//! let mut producer =
+//!     Producer::open(&client, stream.clone(), "shop", ResumeState::New, options).await?;
 //! let records = Records::encode(&[Record { value: "order 1".into(), headers: vec![] }])?;
 //! // The first await queues the append. The second waits until it is durable.
 //! let appended = producer.append(&records).await.await.map_err(|refusal| refusal.message)?;

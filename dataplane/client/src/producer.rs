@@ -10,8 +10,8 @@ use crate::connection::{Client, Error};
 ///
 /// The producer keeps as many appends in flight as the Writer can deduplicate, and resends them
 /// with the same sequence numbers until they complete. After a failed append, all later ones are
-/// refused. To continue, open a new producer with [`ResumeState::From`] and the first sequence number
-/// that is not known to be written.
+/// refused. To continue, open a new producer with [`ResumeState::From`] and the first sequence
+/// number that is not known to be written.
 #[derive(Debug)]
 pub struct Producer {
     session: AppendSession,

@@ -10,8 +10,8 @@
 //!
 //! [`seal`] creates a chunk, [`SealedChunk::verify`] checks it before the upload, [`location()`]
 //! returns its URL and keys, and [`ChunkReader`] reads it back. Every kind of corruption is
-//! reported as [`DamagedError`] without a reason, so an attacker who modifies objects learns nothing
-//! from the errors.
+//! reported as [`DamagedError`] without a reason, so an attacker who modifies objects learns
+//! nothing from the errors.
 //!
 //! A chunk deliberately exposes no unkeyed digest or checksum of the plaintext. Batches carry a
 //! CRC-32C, but it is encrypted with them.

@@ -192,7 +192,9 @@ pub struct IssuedCertificate {
 
 impl fmt::Debug for IssuedCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Issued").field("not_after_ms", &self.not_after_ms).finish_non_exhaustive()
+        f.debug_struct("IssuedCertificate")
+            .field("not_after_ms", &self.not_after_ms)
+            .finish_non_exhaustive()
     }
 }
 

@@ -12,7 +12,8 @@
 //! [`Tls::watch`] polls the directory and uses new files for new connections. Invalid files are
 //! ignored. A bundle may hold two roots, which allows CA rotation without downtime: add the new
 //! root everywhere, reissue the leaves, then remove the old root. From then on, certificates from
-//! the old root are refused, but open connections continue until their maximum age (`net::Age`).
+//! the old root are refused, but open connections continue until their maximum age
+//! (`net::ConnectionAge`).
 //!
 //! [`authority`] creates roots and leaves for the operator, `pyramid dev` and tests.
 //! [`write_directory`] updates a directory atomically. A client without a certificate obtains one

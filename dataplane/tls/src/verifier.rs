@@ -117,7 +117,7 @@ pub(crate) struct ClockAdapter(pub(crate) Arc<dyn Clock>);
 
 impl fmt::Debug for ClockAdapter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Time")
+        f.write_str("ClockAdapter")
     }
 }
 

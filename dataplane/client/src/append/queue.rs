@@ -41,7 +41,7 @@ impl UnackedAppend {
             let refusal = Refusal { effect: effect.into(), ..refusal };
             refusal.for_append(self.request.producer.is_some())
         });
-        // The caller may have dropped its `Pending`.
+        // The caller may have dropped its `PendingAppend`.
         drop(self.result.send(result));
     }
 }

@@ -5,8 +5,8 @@
 //!
 //! tonic keeps one buffer per direction of a call, as large as the longest message, until the call
 //! finishes. With many open calls these buffers would add up to gigabytes. Streaming calls
-//! therefore bypass tonic: the layer and the service exchange [`MessageStream`] through the request and
-//! response extensions, and tonic sees a call without messages.
+//! therefore bypass tonic: the layer and the service exchange [`MessageStream`] through the request
+//! and response extensions, and tonic sees a call without messages.
 
 use std::convert::Infallible;
 use std::future::ready;

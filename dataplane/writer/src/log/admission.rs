@@ -82,7 +82,7 @@ impl Admission {
     ///
     /// An append is always admitted if nothing else is in flight, even if it exceeds a budget.
     /// `permille` is the fraction of the process budget that is currently available; see
-    /// `Usage::admitted_permille`.
+    /// `WalUsage::admitted_permille`.
     ///
     /// # Errors
     ///

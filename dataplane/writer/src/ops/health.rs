@@ -1,5 +1,5 @@
-//! The startup, liveness and readiness probes. [`HealthSampler`] samples the inputs, and pure functions
-//! evaluate them.
+//! The startup, liveness and readiness probes. [`HealthSampler`] samples the inputs, and pure
+//! functions evaluate them.
 //!
 //! A replica that replays its log for an hour is not restarted, but a hung one is. Problems that a
 //! restart cannot fix, such as a missing leader, a full disk or an unreachable object store, never

@@ -519,7 +519,8 @@ impl BatchBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`EntryFull`] and adds nothing if the append does not fit. An empty builder never fails.
+    /// Returns [`EntryFull`] and adds nothing if the append does not fit. An empty builder never
+    /// fails.
     pub fn push(
         &mut self,
         stream_id: StreamId,

@@ -228,8 +228,8 @@ struct CacheEntry {
 #[derive(Clone, Copy, Debug)]
 struct ActiveListing {
     number: u64,
-    /// The value of [`CacheState::changes`] at the start. Later local changes take precedence over the
-    /// listing.
+    /// The value of [`CacheState::changes`] at the start. Later local changes take precedence over
+    /// the listing.
     changes_at_start: u64,
 }
 

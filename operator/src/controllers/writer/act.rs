@@ -1,5 +1,5 @@
-//! Executes one [`WriterAction`]. Each request identifies its object by UID or resource version, so a step
-//! that was planned from stale state has no effect.
+//! Executes one [`WriterAction`]. Each request identifies its object by UID or resource version, so
+//! a step that was planned from stale state has no effect.
 
 use std::collections::HashMap;
 use std::fmt::Debug;

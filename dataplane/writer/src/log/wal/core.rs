@@ -5,8 +5,8 @@
 //! simulation and crash tests run the same logic.
 //!
 //! One block is in flight at a time, and requests that arrive during the write form the next block.
-//! [`QueuedFrame`]s are written in request order. Commit marks never trigger a write; they are piggybacked
-//! on the next block.
+//! [`QueuedFrame`]s are written in request order. Commit marks never trigger a write; they are
+//! piggybacked on the next block.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -59,7 +59,8 @@ pub enum CoreInput {
 /// The actions that the driver must take.
 #[derive(Debug, Default)]
 pub struct CoreOutput {
-    /// The next write. Its result is reported with [`CoreInput::Written`] or [`CoreInput::DiskFull`].
+    /// The next write. Its result is reported with [`CoreInput::Written`] or
+    /// [`CoreInput::DiskFull`].
     pub write: Option<BlockWrite>,
     /// A background file operation. Its result is reported with [`CoreInput::FileWorkDone`].
     pub file_work: Option<FileWork>,

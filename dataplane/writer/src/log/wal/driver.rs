@@ -73,7 +73,10 @@ pub(crate) struct WalState {
 
 impl std::fmt::Debug for WalState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Inner").field("log", &self.log).field("items", &self.items.len()).finish()
+        f.debug_struct("WalState")
+            .field("log", &self.log)
+            .field("items", &self.items.len())
+            .finish()
     }
 }
 

@@ -306,7 +306,8 @@ impl Wal {
     }
 
     /// Records that this volume was verified against the bucket and has not been rolled back. The
-    /// next verification starts from the log's state at the next open; see [`InitialState::opened_at`].
+    /// next verification starts from the log's state at the next open; see
+    /// [`InitialState::opened_at`].
     ///
     /// # Errors
     ///

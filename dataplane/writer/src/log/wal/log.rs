@@ -3,10 +3,10 @@
 //! An entry is readable as soon as it is queued. It stays cached at least until it is flushed, and
 //! can be read from its segment afterwards.
 //!
-//! The index has one [`ScanStart`] per [`SAMPLE_BYTES`] of log, plus one at the start of each segment
-//! so that it stays valid when earlier segments are deleted. Samples ascend in both index and LSN.
-//! An entry is always stored at or after the last sample whose index does not exceed its own,
-//! because entries that are rewritten after a truncation get higher LSNs.
+//! The index has one [`ScanStart`] per [`SAMPLE_BYTES`] of log, plus one at the start of each
+//! segment so that it stays valid when earlier segments are deleted. Samples ascend in both index
+//! and LSN. An entry is always stored at or after the last sample whose index does not exceed its
+//! own, because entries that are rewritten after a truncation get higher LSNs.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};

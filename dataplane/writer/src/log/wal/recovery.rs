@@ -1,7 +1,7 @@
 //! Scans, validates and repairs the log at startup.
 //!
-//! The log is read block by block, starting at the position chosen by [`RecoveryScan::find_start`]. Let X
-//! be the first position without a valid block:
+//! The log is read block by block, starting at the position chosen by [`RecoveryScan::find_start`].
+//! Let X be the first position without a valid block:
 //!
 //! | found after X | verdict |
 //! |---|---|
