@@ -17,15 +17,15 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use crate::fake_writer::{KillableAccept, Shared, value};
+use crate::fake_writer::{KillableAccept, SharedState, value};
 
 pub(crate) struct FakeApplication {
     pub(crate) address: SocketAddr,
-    shared: Arc<Shared<ApplicationState>>,
+    shared: Arc<SharedState<ApplicationState>>,
     server: JoinSet<()>,
 }
 
-struct Service(Arc<Shared<ApplicationState>>);
+struct Service(Arc<SharedState<ApplicationState>>);
 
 #[derive(Default)]
 pub(crate) struct ApplicationState {
@@ -199,7 +199,7 @@ impl ApplicationState {
 }
 
 /// Counts a push as finished when dropped, even if the caller disconnected.
-struct InFlight(Arc<Shared<ApplicationState>>, String);
+struct InFlight(Arc<SharedState<ApplicationState>>, String);
 
 impl Drop for InFlight {
     fn drop(&mut self) {

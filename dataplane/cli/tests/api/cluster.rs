@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use self::data_path::DataPath;
-use crate::harness::{ChildGuard, Lines, Outcome, command, run};
+use crate::harness::{ChildGuard, OutputLines, CommandOutput, command, run};
 
 /// The timeout is long because the API server creates its built-in objects at startup.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -70,7 +70,7 @@ impl TestCluster {
         command
     }
 
-    fn run(&self, arguments: &[&str]) -> Outcome {
+    fn run(&self, arguments: &[&str]) -> CommandOutput {
         run(&mut self.command(arguments))
     }
 
@@ -156,11 +156,11 @@ async fn streams(cluster: &TestCluster) {
     let create = ["stream", "create", "orders", "--max-age", "90m", "--output", "json"];
     let mut create = cluster.command(&create);
     let mut created = create.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let notices = Lines::new(created.stderr.take().unwrap());
+    let notices = OutputLines::new(created.stderr.take().unwrap());
     let notice = "waiting for shop/orders to become ready: Pending: Waiting for the operator";
     assert_eq!(notices.next(), notice);
     cluster.set_ready("orders", "True", "Ready", "").await;
-    let created = Outcome::from(created.wait_with_output().unwrap()).json();
+    let created = CommandOutput::from(created.wait_with_output().unwrap()).json();
     assert_eq!(created, [json!({"name": "shop/orders", "stream_id": 7})]);
     let error = cluster.run(&["stream", "create", "orders"]).failed(1);
     assert!(error.starts_with("error: stream shop/orders already exists; "), "{error}");
@@ -297,7 +297,7 @@ async fn records(cluster: &TestCluster) {
 
     let mut follow = cluster.command(&["tail", "orders", "-n", "1", "-f"]);
     let mut following = follow.stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
-    let lines = Lines::new(following.0.stdout.take().unwrap());
+    let lines = OutputLines::new(following.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "coffee");
     cluster.run(&["stream", "append", "orders", "milk"]).ok();
     assert_eq!(lines.next(), "milk");

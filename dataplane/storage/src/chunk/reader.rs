@@ -149,10 +149,10 @@ impl ChunkReader {
             })?;
             match self.start {
                 StartPosition::Offset(offset) => {
-                    batches.retain(|batch| batch.next_offset() > offset)
+                    batches.retain(|batch| batch.next_offset() > offset);
                 }
                 StartPosition::Time(time_ms) => {
-                    batches.retain(|batch| batch.append_time_ms >= time_ms)
+                    batches.retain(|batch| batch.append_time_ms >= time_ms);
                 }
             }
             if !batches.is_empty() {

@@ -290,6 +290,7 @@ fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
     let known_id = known_id(stream);
     let purging =
         |step, stream_id, text: String| outcome(step, stream_id, reasons::PURGE_PENDING, text);
+    let unreachable = |step, text| outcome(step, known_id, reasons::WRITER_UNREACHABLE, text);
     let release = |text: &str| purging(StreamAction::RemoveFinalizer, known_id, text.to_owned());
     if !has_finalizer(stream) {
         return purging(StreamAction::Idle, known_id, "The Stream is being deleted".to_owned());
@@ -303,19 +304,14 @@ fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
     };
     let Some(writer) = find(state.writers, &name) else {
         let text = format!("Writer {name} no longer exists");
-        return outcome(
-            StreamAction::ReleaseWithout(name),
-            known_id,
-            reasons::WRITER_UNREACHABLE,
-            text,
-        );
+        return unreachable(StreamAction::ReleaseWithout(name), text);
     };
     let Some(bootstrapped) = WriterTarget::of(writer) else {
         if known_id.is_none() {
             return release("The Stream has no records to purge");
         }
         let text = format!("Writer {name} is not ready yet");
-        return outcome(StreamAction::Requeue, known_id, reasons::WRITER_UNREACHABLE, text);
+        return unreachable(StreamAction::Requeue, text);
     };
     let known = match state.lookup {
         DeclarationLookup::Pending => {
@@ -324,7 +320,7 @@ fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
         }
         DeclarationLookup::Failed(error) => {
             let text = error.to_string();
-            return outcome(StreamAction::Retry, known_id, reasons::WRITER_UNREACHABLE, text);
+            return unreachable(StreamAction::Retry, text);
         }
         DeclarationLookup::Done(known) => known,
     };

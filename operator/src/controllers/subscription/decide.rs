@@ -62,11 +62,8 @@ pub(super) struct SubscriptionDecision {
 }
 
 pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecision {
-    let decision = |step, desired| SubscriptionDecision {
-        step,
-        stream_count: state.resolution.streams.len(),
-        desired,
-    };
+    let stream_count = state.resolution.streams.len();
+    let decision = |step, desired| SubscriptionDecision { step, stream_count, desired };
     let resolved = resolved_refs(state.resolution);
     let outcome = |step, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);

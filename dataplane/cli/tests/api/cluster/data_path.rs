@@ -31,7 +31,7 @@ use tokio_tungstenite::tungstenite::handshake::server as handshake;
 use tonic::{Response, Status};
 
 use super::TestCluster;
-use crate::harness::Dev;
+use crate::harness::DevProcess;
 
 const SYSTEM: &str = "pyramid-system";
 const NODE: &str = "here";
@@ -40,7 +40,7 @@ const ISSUER: &str = "pyramid-operator.pyramid-system.svc";
 const DAY: Duration = Duration::from_secs(86_400);
 
 pub(super) struct DataPath {
-    _dev: Dev,
+    _dev: DevProcess,
     _kubelet: Kubelet,
     _issuer: JoinSet<()>,
 }
@@ -48,7 +48,7 @@ pub(super) struct DataPath {
 impl DataPath {
     /// Sets up the stream `orders` for the `default` service account of the test's namespace.
     pub(super) async fn open(cluster: &TestCluster) -> Self {
-        let dev = Dev::start();
+        let dev = DevProcess::start();
         let tls = dev.data_dir().join("tls");
         let authority = Authority::load(&tls.join("ca")).unwrap();
         let trust_domain = authority.trust_domain().to_owned();

@@ -175,7 +175,7 @@ impl SimDisk {
             }
             match piece {
                 UnsyncedData::Sector { node, sector } => {
-                    state.node_mut(node, |node| node.flush(sector))
+                    state.node_mut(node, |node| node.flush(sector));
                 }
                 UnsyncedData::Length { node } => state.node_mut(node, |node| {
                     let len = node.live.len();

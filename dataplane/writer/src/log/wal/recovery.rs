@@ -219,7 +219,7 @@ impl<'a> RecoveryScan<'a> {
                 }
                 Some(WalFileName::Spare(number)) => scan.spares.push(number),
                 Some(WalFileName::Unfinished) => {
-                    scan.unfinished.push(format!("{}/{name}", segment::DIR))
+                    scan.unfinished.push(format!("{}/{name}", segment::DIR));
                 }
                 // Ignore unrelated files such as `lost+found`.
                 None => {}

@@ -169,7 +169,7 @@ impl Scanner {
         let names = &self.chunks.names;
         let mut listed = Vec::new();
         let visit = |item: ListedObject| {
-            listed.extend(names.parse_snapshot(&item.key).map(|name| (name, item)))
+            listed.extend(names.parse_snapshot(&item.key).map(|name| (name, item)));
         };
         self.list(&names.snapshots_prefix(), visit).await?;
         let (mut newest, mut unreadable_keys) = (None, Vec::new());

@@ -678,10 +678,10 @@ impl ClusterModel {
                 self.writer.take_if(|writer| !writer.has_finalizer);
             }
             ModelEvent::ForceDelete => {
-                change(self.writer.as_mut(), |writer| writer.is_forced = true)
+                change(self.writer.as_mut(), |writer| writer.is_forced = true);
             }
             ModelEvent::ChangeTemplate => {
-                change(self.writer.as_mut(), |writer| writer.template += 1)
+                change(self.writer.as_mut(), |writer| writer.template += 1);
             }
             ModelEvent::KeepVolumes => {
                 change(self.writer.as_mut(), |writer| writer.when_deleted = DeletionPolicy::Retain);
