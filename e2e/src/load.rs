@@ -93,7 +93,7 @@ struct PendingAppend {
 }
 
 /// An attempt that has no response yet.
-struct Attempt {
+struct AppendAttempt {
     op: u64,
     numbers: Vec<u64>,
 }
@@ -104,7 +104,7 @@ pub struct Appender {
     stream: String,
     endpoint: Endpoint,
     kind: AppenderKind,
-    load: Arc<Load>,
+    load: Arc<LoadGenerator>,
     rng: StdRng,
     /// The unsent and unacknowledged appends, in sequence order.
     items: VecDeque<PendingAppend>,
@@ -125,7 +125,7 @@ impl Appender {
         stream: &str,
         endpoint: Endpoint,
         kind: AppenderKind,
-        load: &Arc<Load>,
+        load: &Arc<LoadGenerator>,
         seed: u64,
     ) -> Self {
         Self {
@@ -183,7 +183,7 @@ impl Appender {
         let mut responses =
             timeout(RESPONSE_TIMEOUT, client.append(ReceiverStream::new(receiver))).await??;
         // Pending items are sent first and in order. `sent` counts those in flight.
-        let mut attempts: VecDeque<Attempt> = VecDeque::new();
+        let mut attempts: VecDeque<AppendAttempt> = VecDeque::new();
         let mut sent = 0;
         let mut broken = false;
         let result = loop {
@@ -197,7 +197,7 @@ impl Appender {
                 }
                 let Some(item) = self.items.get(sent).cloned() else { break };
                 let request = self.request(&item);
-                attempts.push_back(Attempt { op: self.invoke(&item), numbers: item.numbers });
+                attempts.push_back(AppendAttempt { op: self.invoke(&item), numbers: item.numbers });
                 sent += 1;
                 // If the peer is gone, the response stream ends too.
                 drop(requests.send(request).await);
@@ -218,7 +218,7 @@ impl Appender {
                 SessionStep::Break => broken = true,
             }
         };
-        for Attempt { op, .. } in &attempts {
+        for AppendAttempt { op, .. } in &attempts {
             self.load.recorder.unknown(&self.name, *op, "the session broke");
         }
         if self.kind == AppenderKind::Plain {
@@ -392,7 +392,7 @@ impl Appender {
 
     fn handle_response(
         &mut self,
-        attempt: &Attempt,
+        attempt: &AppendAttempt,
         response: AppendResponse,
     ) -> anyhow::Result<SessionStep> {
         let recorder = Arc::clone(&self.load.recorder);
@@ -415,7 +415,11 @@ impl Appender {
         }
     }
 
-    fn refused(&mut self, attempt: &Attempt, refusal: &Refusal) -> anyhow::Result<SessionStep> {
+    fn refused(
+        &mut self,
+        attempt: &AppendAttempt,
+        refusal: &Refusal,
+    ) -> anyhow::Result<SessionStep> {
         let recorder = &self.load.recorder;
         let reason = format!("{:?}: {}", refusal.reason(), refusal.message);
         let next = match refusal.detail {
@@ -565,7 +569,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that all appenders share.
 #[derive(Debug)]
-pub struct Load {
+pub struct LoadGenerator {
     pub recorder: Arc<Recorder>,
     sizes: AppendSizes,
     /// The next unused record number.
@@ -582,7 +586,7 @@ pub struct Load {
     pub stop: CancellationToken,
 }
 
-impl Load {
+impl LoadGenerator {
     /// Creates a load that sends nothing until permits are added to `allowance`.
     #[must_use]
     pub fn new(recorder: Arc<Recorder>, sizes: AppendSizes) -> Arc<Self> {

@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt as _;
 
 use crate::metrics::Metrics;
-use crate::settings::Pusher;
+use crate::settings::PusherSettings;
 use crate::webhook::inject::Template;
 use crate::webhook::review::{HandlerState, router};
 use crate::webhook::subscriptions::{SubscriptionAccess, Subscriptions};
@@ -53,7 +53,7 @@ impl Subscriptions for FakeSubscriptions {
 }
 
 static WEBHOOK: LazyLock<(Runtime, Router)> = LazyLock::new(|| {
-    let pusher = Pusher {
+    let pusher = PusherSettings {
         image: "example.invalid/pyramid-pusher:0.1.0".to_owned(),
         pull_policy: "IfNotPresent".to_owned(),
         log_level: "info".to_owned(),

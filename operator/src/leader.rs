@@ -57,7 +57,7 @@ pub enum LeadershipLost {
 }
 
 /// A participant in the election.
-pub struct Candidate {
+pub struct ElectionCandidate {
     /// The Lease API of the operator's namespace.
     pub leases: Api<Lease>,
     /// The holder identity, which must be unique across all processes, past and present.
@@ -70,13 +70,13 @@ pub struct Candidate {
 
 /// A held lease. Dropping it does not release the lease, which then expires on its own.
 pub struct Leadership {
-    candidate: Candidate,
+    candidate: ElectionCandidate,
     held: Lease,
     /// When the last successful renewal request was sent.
     renewed: Instant,
 }
 
-impl Candidate {
+impl ElectionCandidate {
     fn poll_interval(&self) -> Duration {
         self.duration / POLLS_PER_LEASE
     }
@@ -223,7 +223,7 @@ impl Leadership {
     }
 
     async fn renew(&self) -> Result<RenewOutcome, kube::Error> {
-        let Candidate { leases, identity, .. } = &self.candidate;
+        let ElectionCandidate { leases, identity, .. } = &self.candidate;
         let renewed = self.with_spec(&self.held);
         match leases.replace(LEASE, &PostParams::default(), &renewed).await {
             Ok(lease) => return Ok(RenewOutcome::Held(Box::new(lease))),
@@ -460,14 +460,14 @@ mod tests {
             Ok(Response::builder().status(code).body(Body::from(serde_json::to_vec(&response)?))?)
         }
 
-        fn candidate(&self, identity: &str) -> Candidate {
+        fn candidate(&self, identity: &str) -> ElectionCandidate {
             let connection = self.clone();
             let service = tower::service_fn(move |request| {
                 let connection = connection.clone();
                 async move { connection.send(request).await }
             });
             let client = kube::Client::new(service, "pyramid-system");
-            Candidate {
+            ElectionCandidate {
                 leases: Api::namespaced(client, "pyramid-system"),
                 identity: identity.to_owned(),
                 duration: DURATION,

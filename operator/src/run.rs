@@ -33,7 +33,7 @@ use crate::context::Context;
 use crate::controllers;
 use crate::kubernetes;
 use crate::kubernetes::MANAGER;
-use crate::leader::{Candidate, Leadership};
+use crate::leader::{ElectionCandidate, Leadership};
 use crate::metrics::Metrics;
 use crate::pki::CaSecretData;
 use crate::pki::issuer::{self, AccessCache, Issuer};
@@ -147,7 +147,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let mut tasks = JoinSet::new();
     let subscriptions = serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
     spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
-    let candidate = Candidate {
+    let candidate = ElectionCandidate {
         leases: kube::Api::namespaced(context.client.clone(), &config.namespace),
         // The random suffix makes a restarted container in the same Pod a different holder.
         identity: format!("{}_{:016x}", config.pod, SystemEntropy.u64()),
@@ -408,7 +408,7 @@ async fn audit(
 /// Acquires the lease and runs the controllers. The lease is released only after they have stopped.
 /// If the lease is lost, the process exits and takes them with it.
 async fn lead(
-    candidate: Candidate,
+    candidate: ElectionCandidate,
     context: Arc<Context>,
     subscriptions: SubscriptionStore,
     shutdown: CancellationToken,

@@ -45,10 +45,10 @@ pub struct Settings {
     #[serde(default = "default_true")]
     pub writes_webhook_bundle: bool,
     /// The injected pusher container.
-    pub pusher: Pusher,
+    pub pusher: PusherSettings,
     /// Certificate lifetimes.
     #[serde(default)]
-    pub pki: Pki,
+    pub pki: PkiSettings,
     /// Intervals and timeouts.
     #[serde(default)]
     pub waits: TimingSettings,
@@ -71,7 +71,7 @@ pub struct DefaultWriter {
 /// The settings of the injected pusher container.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Pusher {
+pub struct PusherSettings {
     /// The container image.
     pub image: String,
     /// The image pull policy.
@@ -97,7 +97,7 @@ pub const ROOT_LIFETIME_SECONDS_MIN: u32 = 3_600 + LIFETIME_SECONDS_MIN;
 /// Certificate lifetimes. Leaf certificates are renewed after half of their lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct Pki {
+pub struct PkiSettings {
     /// The lifetime of the root certificate.
     pub root_lifetime_seconds: u32,
     /// The lifetime of Writer certificates.
@@ -110,7 +110,7 @@ pub struct Pki {
     pub unbound_lifetime_seconds: u32,
 }
 
-impl Default for Pki {
+impl Default for PkiSettings {
     fn default() -> Self {
         Self {
             root_lifetime_seconds: 5 * 365 * 86_400,
@@ -122,7 +122,7 @@ impl Default for Pki {
     }
 }
 
-impl Pki {
+impl PkiSettings {
     /// Returns an error for the first lifetime that is below its minimum.
     fn too_short(self) -> Option<Error> {
         [
@@ -316,14 +316,14 @@ pusher:
             excluded_namespaces: Vec::new(),
             pod_audit: true,
             writes_webhook_bundle: true,
-            pusher: Pusher {
+            pusher: PusherSettings {
                 image: "pusher:1".to_owned(),
                 pull_policy: "IfNotPresent".to_owned(),
                 log_level: "info".to_owned(),
                 resources: ResourceRequirements::default(),
                 image_pull_secrets: Vec::new(),
             },
-            pki: Pki {
+            pki: PkiSettings {
                 root_lifetime_seconds: 157_680_000,
                 writer_lifetime_seconds: 2_592_000,
                 operator_lifetime_seconds: 86_400,
@@ -386,7 +386,7 @@ waits:
             excluded_namespaces: vec!["legacy".to_owned()],
             pod_audit: false,
             writes_webhook_bundle: false,
-            pusher: Pusher {
+            pusher: PusherSettings {
                 image: "pusher:1".to_owned(),
                 pull_policy: "Always".to_owned(),
                 log_level: "debug".to_owned(),
@@ -396,7 +396,7 @@ waits:
                 },
                 image_pull_secrets: vec!["registry".to_owned()],
             },
-            pki: Pki {
+            pki: PkiSettings {
                 root_lifetime_seconds: 3_960,
                 writer_lifetime_seconds: 361,
                 operator_lifetime_seconds: 362,

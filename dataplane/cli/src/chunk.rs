@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::Subcommand;
 use pyramid_protocol::{Batch, StreamId};
-use pyramid_storage::chunk::{ChunkOutline, DigestChain, Header, outline};
+use pyramid_storage::chunk::{ChunkHeader, ChunkOutline, DigestChain, outline};
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
@@ -153,7 +153,11 @@ fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>
 }
 
 /// Returns the first candidate that can be decrypted.
-fn open_key(candidates: &[PathBuf], header: &Header, keks: &Keks) -> anyhow::Result<KeyObject> {
+fn open_key(
+    candidates: &[PathBuf],
+    header: &ChunkHeader,
+    keks: &Keks,
+) -> anyhow::Result<KeyObject> {
     let mut last_error = None;
     for path in candidates {
         let name = path.display().to_string();

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use pyramid_protocol::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::ObjectArgs;
-use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, Identity};
+use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::wal;
 use pyramid_writer::objects::recover::{
@@ -177,7 +177,7 @@ impl RecoveryJob {
         let path = &locked.path;
         let disk = RealDisk::open(path).context("open the data directory")?;
         let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
-        if let DataDirState::Member(Identity { node_id, .. }) = directory.contents() {
+        if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
             return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }).into());
         }
         with_progress(|progress| async move {

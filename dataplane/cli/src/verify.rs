@@ -16,8 +16,8 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_storage::object_store::StoreSettings;
 use pyramid_storage::verify::{
-    self, ExpectedStream, Finding, FindingKind, Note, NoteKind, Options, ReferencedChunk, Report,
-    Span, StreamLabel, WriterView,
+    self, ExpectedStream, Finding, FindingKind, Note, NoteKind, OffsetSpan, Options,
+    ReferencedChunk, Report, StreamLabel, WriterView,
 };
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::ObjectArgs;
@@ -584,7 +584,11 @@ fn describe_finding(finding: &Finding) -> String {
     describe(finding.stream.as_ref(), finding.offsets, finding.object.as_deref())
 }
 
-fn describe(stream: Option<&StreamLabel>, offsets: Option<Span>, object: Option<&str>) -> String {
+fn describe(
+    stream: Option<&StreamLabel>,
+    offsets: Option<OffsetSpan>,
+    object: Option<&str>,
+) -> String {
     let mut parts = Vec::new();
     if let Some(stream) = stream {
         parts.push(match &stream.name {
@@ -593,10 +597,10 @@ fn describe(stream: Option<&StreamLabel>, offsets: Option<Span>, object: Option<
         });
     }
     match offsets {
-        Some(Span { from, to: Some(to) }) => {
+        Some(OffsetSpan { from, to: Some(to) }) => {
             parts.push(format!("offsets {from} to {to} (exclusive)"));
         }
-        Some(Span { from, to: None }) => parts.push(format!("offsets {from} and later")),
+        Some(OffsetSpan { from, to: None }) => parts.push(format!("offsets {from} and later")),
         None => {}
     }
     parts.extend(object.map(ToOwned::to_owned));
@@ -719,7 +723,7 @@ fn to_json(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Value {
 fn finding_json(
     kind: &str,
     stream: Option<&StreamLabel>,
-    offsets: Option<Span>,
+    offsets: Option<OffsetSpan>,
     object: Option<&String>,
 ) -> Map<String, Value> {
     let mut json = Map::new();

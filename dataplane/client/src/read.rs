@@ -101,7 +101,7 @@ impl Reader {
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
         let (sender, items) = mpsc::channel(1);
-        Self { items, session: Some(Box::pin(Session::new(client, options, sender).run())) }
+        Self { items, session: Some(Box::pin(ReadDriver::new(client, options, sender).run())) }
     }
 }
 
@@ -128,7 +128,7 @@ impl Stream for Reader {
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Drives a read, repeating the `Read` call until the read is complete.
-struct Session {
+struct ReadDriver {
     client: Client,
     progress: ReadProgress,
     /// This reader's account in the budget.
@@ -170,7 +170,7 @@ enum CallEnd {
 /// A result whose error ends the current call.
 type CallResult<T> = Result<T, CallEnd>;
 
-impl Session {
+impl ReadDriver {
     fn new(
         client: Client,
         options: Options,

@@ -4,9 +4,9 @@
 //! header (224) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
 //! ```
 //!
-//! [`Header`] documents the header, and `frame.rs` documents the table, the frames and the MAC. A
-//! frame holds about 256 KiB of whole batches; a larger batch gets its own frame. The concatenated
-//! plaintext of all frames can be read with `protoc --decode pyramid.v1.ChunkContent`.
+//! [`ChunkHeader`] documents the header, and `frame.rs` documents the table, the frames and the
+//! MAC. A frame holds about 256 KiB of whole batches; a larger batch gets its own frame. The
+//! concatenated plaintext of all frames can be read with `protoc --decode pyramid.v1.ChunkContent`.
 //!
 //! [`seal`] creates a chunk, [`SealedChunk::verify`] checks it before the upload, [`location()`]
 //! returns its URL and keys, and [`ChunkReader`] reads it back. Every kind of corruption is
@@ -31,8 +31,8 @@ pub use self::{
     decode::Chunk,
     encode::{Identity, SealError, SealedChunk, head_len, lost, seal},
     format::{
-        ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, FRAMES_MAX, Frame,
-        HEADER_LEN, Header, PLAIN_BYTES_MAX, outline,
+        ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, FRAMES_MAX,
+        Frame, HEADER_LEN, PLAIN_BYTES_MAX, outline,
     },
     reader::{ChunkReader, FRAMES_AHEAD_MAX, LocateError, ReadError, StartPosition, location},
 };

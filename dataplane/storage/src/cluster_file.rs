@@ -33,14 +33,14 @@ pub struct ClusterFile {
     pub epoch: u32,
     /// A random id that is generated each time a Writer starts.
     pub incarnation: [u8; 16],
-    pub holder: Holder,
+    pub holder: ClusterHolder,
     /// The random id of a pending challenge. A running holder removes it.
     pub challenger: Option<[u8; 16]>,
 }
 
 /// The Writer that may modify the cluster's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct ClusterHolder {
     /// A hash that identifies the Writer's data directory and machine until the next reboot.
     pub place: [u8; 32],
     /// Cleared on a graceful shutdown. It remains set after a crash.
@@ -163,7 +163,7 @@ impl ClusterFile {
             return None;
         }
         let (cluster_id, incarnation) = (cluster_id.parse().ok()?, decode_hex(&incarnation)?);
-        let holder = Holder { place: decode_hex(&holder.place)?, running: holder.running };
+        let holder = ClusterHolder { place: decode_hex(&holder.place)?, running: holder.running };
         let challenger = match challenger {
             Some(id) => Some(decode_hex(&id)?),
             None => None,
@@ -186,7 +186,7 @@ mod tests {
             cluster_id: names().cluster_id(),
             epoch,
             incarnation: [0xab; 16],
-            holder: Holder { place: [0xcd; 32], running: true },
+            holder: ClusterHolder { place: [0xcd; 32], running: true },
             challenger: None,
         }
     }

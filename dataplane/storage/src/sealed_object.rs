@@ -105,7 +105,7 @@ impl From<CorruptError> for OpenError {
 }
 
 #[derive(Debug)]
-struct Header {
+struct ObjectHeader {
     name: ObjectIdentity,
     frame_count: u32,
     plain_bytes: u64,
@@ -142,7 +142,7 @@ pub(crate) fn seal(
         first_offset += TARGET_LEN;
     }
     let (kek_id, wrapped_key) = keks.wrap_chunk_key(&key);
-    let header = Header {
+    let header = ObjectHeader {
         name: *name,
         frame_count,
         plain_bytes,
@@ -191,7 +191,7 @@ impl SealedObject {
         bytes: &[u8],
         keks: &Keks,
     ) -> Result<Self, OpenError> {
-        let header = Header::decode(bytes)?;
+        let header = ObjectHeader::decode(bytes)?;
         let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
         let head = bytes.get(..head_len).ok_or(CorruptError)?;
         if header.name != *name {
@@ -218,7 +218,7 @@ impl SealedObject {
     /// Returns the head length in bytes of the object that starts with `bytes`, or `None` if the
     /// header is invalid.
     pub(crate) fn head_len(bytes: &[u8]) -> Option<usize> {
-        frame::head_len(HEADER_LEN, Header::decode(bytes).ok()?.frame_count)
+        frame::head_len(HEADER_LEN, ObjectHeader::decode(bytes).ok()?.frame_count)
     }
 
     /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`FrameTable::range`].
@@ -243,7 +243,7 @@ impl SealedObject {
 /// Returns the unauthenticated name and KEK id from the header, to diagnose an object that fails to
 /// open.
 pub(crate) fn peek_header(bytes: &[u8]) -> Option<(ObjectIdentity, String)> {
-    let Header { name, kek_id, .. } = Header::decode(bytes).ok()?;
+    let ObjectHeader { name, kek_id, .. } = ObjectHeader::decode(bytes).ok()?;
     Some((name, kek_id))
 }
 
@@ -268,7 +268,7 @@ impl ObjectIdentity {
     }
 }
 
-impl Header {
+impl ObjectHeader {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);

@@ -38,7 +38,8 @@ use self::objects::{
 pub use self::{
     chain::{ExpectedStream, ReferencedChunk, WriterView},
     report::{
-        Finding, FindingKind, LISTED_MAX, Note, NoteKind, Report, Span, StreamLabel, StreamTotal,
+        Finding, FindingKind, LISTED_MAX, Note, NoteKind, OffsetSpan, Report, StreamLabel,
+        StreamTotal,
     },
 };
 use crate::{
@@ -438,7 +439,7 @@ impl Verifier<'_, '_> {
             return;
         }
         let from = candidates.first().map_or(Offset::START, |first| first.name.base_offset);
-        let (stream, offsets) = (Some(label.clone()), Some(Span { from, to: None }));
+        let (stream, offsets) = (Some(label.clone()), Some(OffsetSpan { from, to: None }));
         let object = None;
         if self.options.writer.is_some() && expected.is_none() {
             let kind = NoteKind::DeletedStream;
@@ -593,7 +594,7 @@ type SortKey<'a> = (Option<StreamId>, Option<Offset>, Option<&'a str>);
 /// Returns the sort key of a finding or note.
 fn sort_key<'a>(
     stream: &Option<StreamLabel>,
-    offsets: Option<Span>,
+    offsets: Option<OffsetSpan>,
     object: &'a Option<String>,
 ) -> SortKey<'a> {
     (stream.as_ref().map(|stream| stream.id), offsets.map(|span| span.from), object.as_deref())

@@ -13,10 +13,10 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
 use sha2::{Digest, Sha256};
 
-use crate::log::data_dir::Identity;
+use crate::log::data_dir::WalIdentity;
 use crate::log::disk::Disk;
 use crate::log::disk::sim::SimDisk;
-use crate::log::wal::block::{self, Header, Placement};
+use crate::log::wal::block::{self, BlockHeader, Placement};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::{self, Config, LogEntry, PurgeMark, Vote, Wal};
 use crate::objects::checkpoint::{self, Checkpoint};
@@ -39,15 +39,15 @@ pub const TARGETS: [(&str, FuzzTarget); 5] = [
 /// Fuzzes the identity file of a data directory, with a valid checksum.
 fn identity(bytes: &[u8]) {
     let file = [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat();
-    if let Ok(identity) = Identity::decode(&file) {
+    if let Ok(identity) = WalIdentity::decode(&file) {
         assert_eq!(identity.encode(), file);
     }
 }
 
 // WAL targets: blocks with valid checksums and arbitrary content.
 
-const IDENTITY: Identity =
-    Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+const IDENTITY: WalIdentity =
+    WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
 
 /// A segment holds six pages.
 const SEGMENT_BYTES: u64 = 24 << 10;
@@ -80,7 +80,7 @@ fn frames(bytes: &[u8]) {
     };
     let (seed, mut block) = (block::seed(&IDENTITY.wal_id), Vec::new());
     let checked = block::encode(place, seed, frames.iter(), &mut block);
-    assert_eq!(Header::decode(&block, seed, 0), Some(checked));
+    assert_eq!(BlockHeader::decode(&block, seed, 0), Some(checked));
     let end =
         block::HEADER_LEN + usize::try_from(checked.header.body_len).expect("the block is short");
     let body = Bytes::from(block).slice(block::HEADER_LEN..end);

@@ -19,13 +19,13 @@ use self::attachments::Attachments;
 use self::refusals::{control_refusal, failure, wal_full};
 use crate::log::admission::Admission;
 use crate::log::appender::{AppenderHandle, EntryClass};
-use crate::log::data_dir::Identity;
+use crate::log::data_dir::WalIdentity;
 use crate::log::disk::Disk;
 use crate::log::raft::Consensus;
 use crate::log::wal::{Wal, WalUsage};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::shipper::ShipperHandle;
 use crate::state::ControlOutcome;
 use crate::state::view::View;
@@ -35,17 +35,17 @@ const FREE_DISK_EVERY: Duration = Duration::from_secs(10);
 
 /// The lifecycle phase of a replica.
 #[derive(Clone)]
-pub enum Phase {
+pub enum MemberPhase {
     /// The replica has no data and is waiting to be bootstrapped.
     Empty,
     /// The replica has data but is still replaying its log or waiting for an election. It must
     /// never be mistaken for an empty replica, which would mean that its data is lost.
-    Starting(Identity),
+    Starting(WalIdentity),
     /// The replica is serving requests.
     Serving(Arc<Member>),
 }
 
-impl Phase {
+impl MemberPhase {
     /// Returns the member, or a retryable refusal if the replica is not serving yet.
     pub(crate) fn member(&self) -> Result<Arc<Member>, Refusal> {
         let message = match self {
@@ -76,7 +76,7 @@ pub struct Member {
     /// The source of live records.
     pub wal: Wal,
     /// The source of shipped records.
-    pub chunks: Chunks,
+    pub chunks: ChunkStore,
     /// Seals streams on request.
     pub shipper: ShipperHandle,
     /// Limits the bytes in flight.

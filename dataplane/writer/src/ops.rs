@@ -23,7 +23,7 @@ use self::collector::ReplicaCollector;
 use self::health::HealthSampler;
 use self::observed::{ObservedDisk, ObservedStore};
 use crate::log::disk::Disk;
-use crate::member::Phase;
+use crate::member::MemberPhase;
 use crate::metrics::{self, Metrics, Port};
 
 /// The monitoring of a replica.
@@ -39,7 +39,7 @@ pub(crate) struct Ops {
 impl Ops {
     /// Starts monitoring, and serves probes and metrics if `accept` is given.
     pub(crate) fn start(
-        phase: watch::Receiver<Phase>,
+        phase: watch::Receiver<MemberPhase>,
         accept: Option<Box<dyn Accept>>,
         tls: Option<Tls>,
         shutdown: &CancellationToken,

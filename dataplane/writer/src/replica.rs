@@ -42,7 +42,7 @@ use crate::config::Config;
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::log::disk::{Disk, RealDisk};
 use crate::log::wal;
-use crate::member::Phase;
+use crate::member::MemberPhase;
 use crate::memory::Memory;
 use crate::objects::keks::SharedKeks;
 use crate::objects::recover::{
@@ -139,10 +139,10 @@ pub async fn run(
     outcome
 }
 
-fn initial_phase(contents: DataDirState) -> Phase {
+fn initial_phase(contents: DataDirState) -> MemberPhase {
     match contents {
-        DataDirState::Member(identity) => Phase::Starting(identity),
-        DataDirState::Empty => Phase::Empty,
+        DataDirState::Member(identity) => MemberPhase::Starting(identity),
+        DataDirState::Empty => MemberPhase::Empty,
     }
 }
 
@@ -150,13 +150,13 @@ fn initial_phase(contents: DataDirState) -> Phase {
 async fn start(
     contents: DataDirState,
     parts: &MemberParts,
-    phase: &watch::Sender<Phase>,
+    phase: &watch::Sender<MemberPhase>,
     shutdown: &CancellationToken,
 ) -> Result<Option<RunningMember>, Error> {
     let DataDirState::Member(identity) = contents else { return Ok(None) };
-    phase.send_replace(Phase::Starting(identity));
+    phase.send_replace(MemberPhase::Starting(identity));
     let running = RunningMember::start(parts, identity, shutdown).await?;
-    phase.send_replace(Phase::Serving(Arc::clone(&running.member)));
+    phase.send_replace(MemberPhase::Serving(Arc::clone(&running.member)));
     Ok(Some(running))
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::cluster::audit;
-use crate::cluster::layout::{API_PORT, Family, Layout};
+use crate::cluster::layout::{API_PORT, IpFamily, Layout};
 use crate::cluster::tools::Tools;
 use crate::cluster::unit::{Unit, UnitProgram};
 
@@ -99,7 +99,7 @@ fn api_server(layout: &Layout) -> Vec<String> {
     let pki = |file: &str| text(&layout.pki(file));
     let own = flags(&[
         ("advertise-address", layout.first_family().plane().to_string()),
-        ("service-cluster-ip-range", layout.list(Family::services)),
+        ("service-cluster-ip-range", layout.list(IpFamily::services)),
         ("kubelet-certificate-authority", pki("ca.crt")),
         ("kubelet-client-certificate", pki("apiserver-kubelet.crt")),
         ("kubelet-client-key", pki("apiserver-kubelet.key")),

@@ -159,18 +159,18 @@ impl Layout {
     }
 
     /// Returns the default IP family of Services, which is also the primary one of nodes and Pods.
-    pub(super) fn first_family(&self) -> Family {
-        if self.ipv6_only { Family::Ipv6(self.net) } else { Family::Ipv4(self.net) }
+    pub(super) fn first_family(&self) -> IpFamily {
+        if self.ipv6_only { IpFamily::Ipv6(self.net) } else { IpFamily::Ipv4(self.net) }
     }
 
     /// Returns the IP families of the cluster, primary first.
-    pub(super) fn families(&self) -> Vec<Family> {
-        let second = (!self.ipv6_only).then_some(Family::Ipv6(self.net));
+    pub(super) fn families(&self) -> Vec<IpFamily> {
+        let second = (!self.ipv6_only).then_some(IpFamily::Ipv6(self.net));
         std::iter::once(self.first_family()).chain(second).collect()
     }
 
     /// Formats a comma-separated flag value with one element per IP family.
-    pub(super) fn list<T: ToString>(&self, value: impl Fn(Family) -> T) -> String {
+    pub(super) fn list<T: ToString>(&self, value: impl Fn(IpFamily) -> T) -> String {
         let values = self.families().into_iter().map(|family| value(family).to_string());
         values.collect::<Vec<_>>().join(",")
     }
@@ -202,7 +202,7 @@ pub fn node_name(number: u8) -> String {
 /// The control plane and the nodes share one subnet. The Pods of each node and the Services have
 /// their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Family {
+pub(super) enum IpFamily {
     Ipv4(u8),
     Ipv6(u8),
 }
@@ -210,7 +210,7 @@ pub(super) enum Family {
 /// The subnet of Services.
 const SERVICES: u8 = 192;
 
-impl Family {
+impl IpFamily {
     fn address(self, subnet: u8, host: u8) -> IpAddr {
         match self {
             Self::Ipv4(cluster) => Ipv4Addr::new(10, cluster, subnet, host).into(),
@@ -291,8 +291,8 @@ mod tests {
         let dual_stack = Layout { ipv6_only: false, ..Layout::of(dir.path()).unwrap() };
         let ipv6_only = Layout { ipv6_only: true, ..dual_stack.clone() };
         let net = dual_stack.net;
-        assert_eq!(dual_stack.families(), [Family::Ipv4(net), Family::Ipv6(net)]);
-        assert_eq!(ipv6_only.families(), [Family::Ipv6(net)]);
+        assert_eq!(dual_stack.families(), [IpFamily::Ipv4(net), IpFamily::Ipv6(net)]);
+        assert_eq!(ipv6_only.families(), [IpFamily::Ipv6(net)]);
         for layout in [dual_stack, ipv6_only] {
             layout.mark().unwrap();
             assert_eq!(Layout::of(dir.path()).unwrap(), layout);
@@ -323,21 +323,21 @@ mod tests {
 
     #[test]
     fn both_families_have_the_same_subnets() {
-        let addresses = |family: Family| {
+        let addresses = |family: IpFamily| {
             let nodes = [family.plane(), family.node(2), family.kubernetes_service()];
             let ranges = [family.cluster(), family.pods(2), family.services()];
             (nodes.map(|address| address.to_string()), ranges)
         };
         let owned = |texts: [&str; 3]| texts.map(str::to_owned);
         assert_eq!(
-            addresses(Family::Ipv4(77)),
+            addresses(IpFamily::Ipv4(77)),
             (
                 owned(["10.77.0.1", "10.77.0.12", "10.77.192.1"]),
                 owned(["10.77.0.0/16", "10.77.2.0/24", "10.77.192.0/20"])
             )
         );
         assert_eq!(
-            addresses(Family::Ipv6(77)),
+            addresses(IpFamily::Ipv6(77)),
             (
                 owned(["fd70:7972:4d::1", "fd70:7972:4d::c", "fd70:7972:4d:c0::1"]),
                 owned(["fd70:7972:4d::/48", "fd70:7972:4d:2::/64", "fd70:7972:4d:c0::/112"])

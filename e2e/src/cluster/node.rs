@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use crate::cluster::certificates::write_json;
-use crate::cluster::layout::{Family, Layout, PRIVATE_DIRS, node_name};
+use crate::cluster::layout::{IpFamily, Layout, PRIVATE_DIRS, node_name};
 use crate::cluster::tools::Tools;
 use crate::cluster::unit::{Unit, UnitProgram, quoted};
 
@@ -97,8 +97,8 @@ pub(super) fn containers(layout: &Layout, number: u8) -> anyhow::Result<Vec<Stri
 
 fn pod_network(layout: &Layout, number: u8) -> serde_json::Value {
     let families = layout.families();
-    let range = |family: &Family| json!([{ "subnet": family.pods(number) }]);
-    let route = |family: &Family| json!({ "dst": family.default_route() });
+    let range = |family: &IpFamily| json!([{ "subnet": family.pods(number) }]);
+    let route = |family: &IpFamily| json!({ "dst": family.default_route() });
     json!({
         "cniVersion": "0.4.0",
         "name": "pods",
@@ -171,7 +171,7 @@ fn proxy(layout: &Layout, number: u8) -> serde_json::Value {
         "kind": "KubeProxyConfiguration",
         "mode": "nftables",
         "hostnameOverride": node_name(number),
-        "clusterCIDR": layout.list(Family::cluster),
+        "clusterCIDR": layout.list(IpFamily::cluster),
         "clientConnection": { "kubeconfig": layout.kubeconfig("proxy") },
         // Leave the host's conntrack settings unchanged.
         "conntrack": {

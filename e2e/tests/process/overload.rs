@@ -93,7 +93,7 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
         stalled.push(run.world.client()?.read(from(0)).await?.into_inner());
     }
     application.pause().await?;
-    let mut peaks = Peaks::default();
+    let mut peaks = ResourcePeaks::default();
     peaks.sample(ops).await?;
     let appends = OVERLOAD * peaks.max("in_flight")? / APPEND_BYTES as u64 / CONNECTIONS;
     let (mut flood, responses) = (JoinSet::new(), Arc::<ResponseCounts>::default());
@@ -248,7 +248,7 @@ const FILES: DisplayUnit = (1, "files");
 
 /// The peak usage of a resource and its limit, in bytes or files.
 #[derive(Clone, Copy, Debug)]
-struct Peak {
+struct PeakUsage {
     used: u64,
     max: u64,
     unit: DisplayUnit,
@@ -256,9 +256,9 @@ struct Peak {
 
 /// The peak of each resource by name.
 #[derive(Debug, Default)]
-struct Peaks(BTreeMap<String, Peak>);
+struct ResourcePeaks(BTreeMap<String, PeakUsage>);
 
-impl Peaks {
+impl ResourcePeaks {
     /// Samples every resource for which the Writer exports both `x_bytes` and `x_max_bytes`.
     #[expect(
         clippy::cast_possible_truncation,
@@ -281,7 +281,7 @@ impl Peaks {
     }
 
     fn add(&mut self, name: &str, used: u64, max: u64, unit: DisplayUnit) {
-        let peak = self.0.entry(name.to_owned()).or_insert(Peak { used, max, unit });
+        let peak = self.0.entry(name.to_owned()).or_insert(PeakUsage { used, max, unit });
         peak.used = peak.used.max(used);
     }
 
@@ -290,7 +290,7 @@ impl Peaks {
     }
 
     fn check(&self) -> anyhow::Result<()> {
-        for (name, Peak { used, max, unit: (size, unit) }) in &self.0 {
+        for (name, PeakUsage { used, max, unit: (size, unit) }) in &self.0 {
             log_line(&format!("{name}: at most {} of {} {unit}", used / size, max / size));
         }
         let above: Vec<_> = self.0.iter().filter(|(_, peak)| peak.used > peak.max).collect();

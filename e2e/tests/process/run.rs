@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use pyramid_e2e::check::{MinActivity, Report, check};
 use pyramid_e2e::history::{Fault, Invocation, OperationResult, ReadPath, Recorder, record_number};
-use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, Load, PROGRESS_TIMEOUT};
+use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, LoadGenerator, PROGRESS_TIMEOUT};
 use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_e2e::readers::{ReaderConfig, SourceStream, piece};
 use pyramid_protocol::net::{TcpAccept, incoming, server};
@@ -125,7 +125,7 @@ pub(crate) fn min_activity(rounds: u32, faults: impl IntoIterator<Item = Fault>)
 
 pub(crate) struct TestRun {
     pub(crate) world: TestEnv,
-    pub(crate) load: Arc<Load>,
+    pub(crate) load: Arc<LoadGenerator>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) rng: StdRng,
     reader_config: ReaderConfig,
@@ -145,8 +145,10 @@ impl TestRun {
         let mut world = TestEnv::bootstrap(options, &STREAMS).await?;
         world.subscribe(ORDERS, &STREAMS).await?;
         let recorder = Arc::new(Recorder::start());
-        let load =
-            Load::new(Arc::clone(&recorder), AppendSizes { value_bytes, ..AppendSizes::default() });
+        let load = LoadGenerator::new(
+            Arc::clone(&recorder),
+            AppendSizes { value_bytes, ..AppendSizes::default() },
+        );
         let (tasks, readers) = (JoinSet::new(), JoinSet::new());
         let mut rng = StdRng::seed_from_u64(seed);
         let audit = Audit::new(&recorder, rng.random());

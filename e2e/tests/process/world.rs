@@ -81,7 +81,7 @@ pub(crate) struct RunningProcesses {
 }
 
 /// The offset and body of a row in the application's table.
-pub(crate) type Row = (u64, Vec<u8>);
+pub(crate) type TableRow = (u64, Vec<u8>);
 
 impl TestEnv {
     /// Starts a Writer, bootstraps its cluster and declares these streams.
@@ -146,7 +146,7 @@ impl TestEnv {
             ProcessSpecs { dir: &dir, ports, identities: &identities, store: store.as_path() };
 
         let directory = || vec![("--object-store", format!("file:{}", store.display()))];
-        let mut flags: Vec<Flag> =
+        let mut flags: Vec<CliFlag> =
             flags.into_iter().map(|(flag, value)| (flag, value.to_string())).collect();
         flags.extend(bucket.as_ref().map_or_else(directory, Bucket::flags));
         let mut writer = specs.writer(&dir.join(DATA), flags)?;
@@ -339,7 +339,7 @@ impl TestEnv {
     }
 
     /// Returns the application's rows and position from one transaction.
-    pub(crate) fn table(&self, stream: &str) -> anyhow::Result<(Vec<Row>, Option<u64>)> {
+    pub(crate) fn table(&self, stream: &str) -> anyhow::Result<(Vec<TableRow>, Option<u64>)> {
         let mut database =
             Connection::open_with_flags(self.database(), OpenFlags::SQLITE_OPEN_READ_WRITE)?;
         let transaction = database.transaction()?;
@@ -386,7 +386,7 @@ const SEGMENT_BYTES: u32 = 16 << 20;
 const ALLOCATOR: [&str; 2] = ["MALLOC_ARENA_MAX=2", "MALLOC_MMAP_THRESHOLD_=131072"];
 
 /// A command-line flag and its value.
-pub(crate) type Flag = (&'static str, String);
+pub(crate) type CliFlag = (&'static str, String);
 
 /// The loopback ports of a run.
 #[derive(Clone, Copy, Debug)]
@@ -424,7 +424,7 @@ pub(crate) struct ProcessSpecs<'a> {
 
 impl ProcessSpecs<'_> {
     /// Describes the Writer, with a data directory and additional flags.
-    pub(crate) fn writer(&self, data: &Path, flags: Vec<Flag>) -> anyhow::Result<ProcessSpec> {
+    pub(crate) fn writer(&self, data: &Path, flags: Vec<CliFlag>) -> anyhow::Result<ProcessSpec> {
         let mut arguments = vec![
             ("--data-dir", data.display().to_string()),
             ("--kek-file", self.dir.join("kek").display().to_string()),
@@ -467,7 +467,7 @@ impl ProcessSpecs<'_> {
         &self,
         name: &str,
         program_name: &str,
-        arguments: Vec<Flag>,
+        arguments: Vec<CliFlag>,
     ) -> anyhow::Result<ProcessSpec> {
         let mut words: Vec<String> = ALLOCATOR.map(str::to_owned).into();
         words.push(program(program_name)?.display().to_string());

@@ -38,7 +38,7 @@ const CALLS_PER_CHUNK: u64 = 3;
 const CALLS_PER_STREAM: u64 = 2;
 
 /// An appender that remembers what it appended.
-struct Load {
+struct RecordingAppender {
     calls: WriterClient<Channel>,
     record_bytes: usize,
     /// Random bytes that keep chunks from compressing.
@@ -47,7 +47,7 @@ struct Load {
     values: Vec<Vec<Vec<u8>>>,
 }
 
-impl Load {
+impl RecordingAppender {
     fn new(world: &TestEnv, seed: u64, record_bytes: usize) -> Self {
         let mut noise = vec![0; NOISE_BYTES];
         StdRng::seed_from_u64(seed).fill(&mut noise[..]);
@@ -117,7 +117,7 @@ fn requests(world: &TestEnv) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_faults_lose_nothing_and_retries_are_bounded() {
     let world = start_world(Bucket::http().await, 11, CHUNK_BYTES, &[]).await.unwrap();
-    let mut load = Load::new(&world, 11, RECORD_BYTES);
+    let mut load = RecordingAppender::new(&world, 11, RECORD_BYTES);
     // Inject each fault at least once, regardless of the random draws.
     for fault in Fault::ALL {
         for call in [S3Operation::Put, S3Operation::Get] {
@@ -163,7 +163,7 @@ async fn random_faults_lose_nothing_and_retries_are_bounded() {
 async fn shipping_resumes_after_the_store_restarts() {
     let bucket = Bucket::on_own_server().await;
     let world = start_world(bucket, 12, CHUNK_BYTES, &[]).await.unwrap();
-    let mut load = Load::new(&world, 12, RECORD_BYTES);
+    let mut load = RecordingAppender::new(&world, 12, RECORD_BYTES);
     let shipped = async |minimum: u64| {
         wait_until("chunks are shipped", DEADLINE, async || {
             let mut chunks = 0;
@@ -211,7 +211,7 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
 
     let flags = ["--wal-bytes-max", &BUDGET.to_string()];
     let world = start_world(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags).await.unwrap();
-    let mut load = Load::new(&world, 13, LARGE_RECORD_BYTES);
+    let mut load = RecordingAppender::new(&world, 13, LARGE_RECORD_BYTES);
     load.append().await.unwrap();
 
     // First, the store accepts requests and never responds.

@@ -38,7 +38,7 @@ pub(crate) struct TestEnv {
 }
 
 /// A record's offset and value.
-pub(crate) type Row = (u64, Vec<u8>);
+pub(crate) type TableRow = (u64, Vec<u8>);
 
 impl TestEnv {
     /// Starts and bootstraps a Writer that reaches `bucket` through a proxy.
@@ -216,7 +216,11 @@ impl TestEnv {
     }
 
     /// Reads a whole stream through the Writer or, with `from_chunks`, directly from its chunks.
-    pub(crate) async fn read(&self, stream: &str, from_chunks: bool) -> anyhow::Result<Vec<Row>> {
+    pub(crate) async fn read(
+        &self,
+        stream: &str,
+        from_chunks: bool,
+    ) -> anyhow::Result<Vec<TableRow>> {
         let start = Start::Offset(Offset::new(0));
         let mut options = Options::new(stream.parse()?, start);
         options.fetcher = from_chunks.then(|| fetcher(self.bucket.options.ca_file.clone()));

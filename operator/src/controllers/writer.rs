@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
-use self::act::{AppliedChildren, Executor};
+use self::act::{ActionExecutor, AppliedChildren};
 use self::children::Parent;
 use self::error::Error;
 use self::observe::{LiveObjects, PassProgress, now};
@@ -250,7 +250,7 @@ impl Reconciler {
                 tracing::info!(namespace, name, ?step, "executing Writer step");
             }
             let executor =
-                Executor { context: &self.context, parent, live: &live, applied: &applied };
+                ActionExecutor { context: &self.context, parent, live: &live, applied: &applied };
             if let Err(error) = executor.act(&step, &mut pass).await {
                 let refused =
                     error.rejection().map(|detail| StallReason::Refused(detail.to_owned()));

@@ -48,7 +48,7 @@ use self::holder::{Grant, TokenHolder, grant};
 use crate::kubernetes::error_message;
 use crate::metrics::{IssueOutcome, Metrics};
 use crate::pki::authority::CaSecretData;
-use crate::settings::Pki;
+use crate::settings::PkiSettings;
 
 pub use self::access::{AccessCache, Watch};
 
@@ -74,7 +74,7 @@ pub struct Issuer {
     /// The access lists of all Streams and Subscriptions.
     pub access: AccessCache,
     /// The certificate lifetimes.
-    pub lifetimes: Pki,
+    pub lifetimes: PkiSettings,
     /// The clock for certificate validity.
     pub clock: Arc<dyn Clock>,
     /// Records the outcome of each request.
@@ -99,7 +99,7 @@ pub async fn serve(
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
-        .add_service(BufferRequests::new(service, metrics))
+        .add_service(BufferingService::new(service, metrics))
         .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned())
         .await
 }
@@ -268,7 +268,7 @@ fn decide(holder: &TokenHolder, pod: Option<&Pod>, access: &AccessCache) -> Resu
 /// Issues the certificate for an authorized holder.
 fn issue_certificate(
     trust: &CaSecretData,
-    lifetimes: Pki,
+    lifetimes: PkiSettings,
     clock: &dyn Clock,
     TokenHolder { namespace, account, .. }: &TokenHolder,
     namespace_uid: &str,
@@ -322,23 +322,23 @@ async fn api_request<T>(
 const BUFFERING_MAX: usize = 256;
 
 #[derive(Clone)]
-struct BufferRequests<S> {
+struct BufferingService<S> {
     service: S,
     limit: FairLimit,
     metrics: Metrics,
 }
 
-impl<S> BufferRequests<S> {
+impl<S> BufferingService<S> {
     fn new(service: S, metrics: Metrics) -> Self {
         Self { service, limit: FairLimit::new(BUFFERING_MAX), metrics }
     }
 }
 
-impl<S: NamedService> NamedService for BufferRequests<S> {
+impl<S: NamedService> NamedService for BufferingService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for BufferRequests<S>
+impl<S> Service<Request<Body>> for BufferingService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
         + Clone
@@ -654,7 +654,7 @@ mod tests {
         let accepts = tower::service_fn(|_: Request<Body>| async {
             Ok::<_, Infallible>(Response::new(Body::empty()))
         });
-        let mut service = BufferRequests::new(accepts, metrics.clone());
+        let mut service = BufferingService::new(accepts, metrics.clone());
         let mut flood = JoinSet::new();
         for _ in 0..BUFFERING_MAX + 50 {
             flood.spawn(refused(service.call(from("10.0.0.2:1", stalled_body()))));

@@ -91,16 +91,16 @@ pub(crate) fn router(state: HandlerState) -> Router {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Review<'a> {
+struct AdmissionReview<'a> {
     api_version: String,
     kind: String,
     #[serde(borrow)]
-    request: Request<'a>,
+    request: AdmissionRequest<'a>,
 }
 
 /// The request fields that the handler uses. All others are skipped, notably `oldObject`.
 #[derive(Deserialize)]
-struct Request<'a> {
+struct AdmissionRequest<'a> {
     uid: String,
     operation: String,
     resource: Resource,
@@ -133,7 +133,7 @@ struct AdmissionResponse {
     uid: String,
     allowed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<Status>,
+    status: Option<AdmissionStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     patch_type: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,7 +143,7 @@ struct AdmissionResponse {
 }
 
 #[derive(Serialize)]
-struct Status {
+struct AdmissionStatus {
     status: &'static str,
     code: u16,
     reason: &'static str,
@@ -229,8 +229,8 @@ async fn read(body: Body) -> Result<Bytes, ReviewError> {
     }
 }
 
-fn decode(body: &[u8]) -> Result<Request<'_>, ReviewError> {
-    let Review { api_version, kind, request } =
+fn decode(body: &[u8]) -> Result<AdmissionRequest<'_>, ReviewError> {
+    let AdmissionReview { api_version, kind, request } =
         serde_json::from_slice(body).map_err(ReviewError::Json)?;
     if api_version != API_VERSION || kind != KIND {
         return Err(ReviewError::Kind { api_version, kind });
@@ -242,7 +242,7 @@ fn decode(body: &[u8]) -> Result<Request<'_>, ReviewError> {
     Ok(request)
 }
 
-impl Request<'_> {
+impl AdmissionRequest<'_> {
     fn pod(&self) -> Result<Value, ReviewError> {
         let Some(object) = self.object else { return Ok(Value::Null) };
         if !has_at_most_values(VALUES_MAX, object).map_err(ReviewError::Json)? {
@@ -295,7 +295,7 @@ fn allowed(uid: String, patch: Option<&Patch>, warnings: Vec<String>) -> Respons
 }
 
 fn refused(uid: String, message: String) -> Response {
-    let status = Some(Status { status: "Failure", code: 422, reason: "Invalid", message });
+    let status = Some(AdmissionStatus { status: "Failure", code: 422, reason: "Invalid", message });
     let warnings = Vec::new();
     send(AdmissionResponse { uid, allowed: false, status, patch_type: None, patch: None, warnings })
 }

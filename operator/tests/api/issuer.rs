@@ -15,7 +15,7 @@ use kube::{Api, ResourceExt as _};
 use pyramid_crds::{Stream, Subscription};
 use pyramid_e2e::process::wait_until;
 use pyramid_operator::pki::issuer::{self, AccessCache, Issuer};
-use pyramid_operator::settings::Pki;
+use pyramid_operator::settings::PkiSettings;
 use pyramid_operator::{CaSecretData, IssueOutcome, Metrics};
 use pyramid_protocol::net::{self, TcpAccept, TcpConnect};
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
@@ -68,7 +68,7 @@ impl TestIssuer {
             client: connection.client(),
             trust,
             access,
-            lifetimes: Pki::default(),
+            lifetimes: PkiSettings::default(),
             clock: Arc::new(SystemClock),
             metrics: metrics.clone(),
         };

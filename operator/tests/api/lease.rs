@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
-use pyramid_operator::leader::{Candidate, LEASE, Leadership};
+use pyramid_operator::leader::{ElectionCandidate, LEASE, Leadership};
 use pyramid_protocol::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
@@ -27,7 +27,7 @@ async fn try_once(
     connection: &FaultyClient,
     identity: &str,
 ) -> Option<Leadership> {
-    let candidate = Candidate {
+    let candidate = ElectionCandidate {
         leases: kube::Api::namespaced(connection.client(), &world.namespace),
         identity: identity.to_owned(),
         duration: DURATION,

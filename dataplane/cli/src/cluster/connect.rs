@@ -259,11 +259,11 @@ pub(super) struct PortForwarder {
 struct ClusterAddress<'a> {
     namespace: &'a str,
     port: u16,
-    host: Host<'a>,
+    host: ClusterHost<'a>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Host<'a> {
+enum ClusterHost<'a> {
     Pod(&'a str),
     /// Any ready Pod of the Service.
     Service(&'a str),
@@ -278,9 +278,11 @@ impl<'a> ClusterAddress<'a> {
         let labels: Vec<&str> = name.split('.').collect();
         match labels[..] {
             [service, namespace, "svc", ..] => {
-                Some(Self { namespace, port, host: Host::Service(service) })
+                Some(Self { namespace, port, host: ClusterHost::Service(service) })
             }
-            [pod, _, namespace, "svc", ..] => Some(Self { namespace, port, host: Host::Pod(pod) }),
+            [pod, _, namespace, "svc", ..] => {
+                Some(Self { namespace, port, host: ClusterHost::Pod(pod) })
+            }
             _ => None,
         }
     }
@@ -302,8 +304,8 @@ impl PortForwarder {
             anyhow::bail!("{address} is not a Pod or Service address");
         };
         let (pod, port) = match host {
-            Host::Pod(name) => (name.to_owned(), port),
-            Host::Service(name) => {
+            ClusterHost::Pod(name) => (name.to_owned(), port),
+            ClusterHost::Service(name) => {
                 let params = ListParams::default().labels(&format!("{NAME_LABEL}={name}"));
                 let pods = self.cluster.untyped::<Pod>(namespace);
                 let found = match pods.list(&params).await {
@@ -412,12 +414,12 @@ mod tests {
             let address = format!("{pod}{domain}:7400");
             assert_eq!(
                 ClusterAddress::parse(&address),
-                parsed(7400, Host::Pod("default-writer-0"))
+                parsed(7400, ClusterHost::Pod("default-writer-0"))
             );
             let address = format!("pyramid-operator.pyramid-system.svc{domain}:8443");
             assert_eq!(
                 ClusterAddress::parse(&address),
-                parsed(8443, Host::Service("pyramid-operator"))
+                parsed(8443, ClusterHost::Service("pyramid-operator"))
             );
         }
         for address in ["10.0.0.1:7400", "writer:7400", "a.b.svc", "a.b.svc:x", "svc:1", ""] {

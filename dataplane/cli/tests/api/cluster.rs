@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use self::data_path::DataPath;
-use crate::harness::{ChildGuard, OutputLines, CommandOutput, command, run};
+use crate::harness::{ChildGuard, CommandOutput, OutputLines, command, run};
 
 /// The timeout is long because the API server creates its built-in objects at startup.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -8,7 +8,9 @@ use pyramid_protocol::{
 };
 use sha2::{Digest, Sha256};
 
-use super::format::{DamagedError, Frame, HEADER_LEN, Header, KIND, decode_batches, table_frames};
+use super::format::{
+    ChunkHeader, DamagedError, Frame, HEADER_LEN, KIND, decode_batches, table_frames,
+};
 use crate::{
     cluster_id::ClusterId,
     frame::{self, CorruptError, Decompressor, FrameBinding, FrameRow, FrameTable},
@@ -20,7 +22,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Chunk {
     object: String,
-    header: Header,
+    header: ChunkHeader,
     pub(crate) table: FrameTable,
     keys: FrameKeys,
     context: Vec<u8>,
@@ -66,7 +68,7 @@ impl Chunk {
             head_sha256: &location.head_sha256,
         };
         let head = expected.check_hash(head)?;
-        let header = expected.check_header(Header::decode(head)?)?;
+        let header = expected.check_header(ChunkHeader::decode(head)?)?;
         let keys = FrameKeys::from_slices(&location.encryption_key, &location.mac_key)
             .ok_or(CorruptError)?;
         Self::authenticate(object, header, head, keys)
@@ -98,7 +100,7 @@ impl Chunk {
                 head_sha256: &chunk.head_sha256,
             };
             let head = expected.check_hash(head)?;
-            let header = expected.check_header(Header::decode(head)?)?;
+            let header = expected.check_header(ChunkHeader::decode(head)?)?;
             let matches_name = header.epoch == chunk.epoch
                 && header.intent == chunk.intent
                 && header.first_time_ms == chunk.first_time_ms
@@ -122,7 +124,7 @@ impl Chunk {
     /// Fails if the bytes are not a chunk, or if it was sealed under another stream key.
     pub fn open(object: &str, stream_key: &StreamKey, bytes: &[u8]) -> Result<Self, DamagedError> {
         let open = || {
-            let header = Header::decode(bytes)?;
+            let header = ChunkHeader::decode(bytes)?;
             let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
             let head = bytes.get(..head_len).ok_or(CorruptError)?;
             let keys = stream_key.unwrap(&header.wrapped_key).ok_or(CorruptError)?.frame_keys(KIND);
@@ -133,7 +135,7 @@ impl Chunk {
 
     fn authenticate(
         object: &str,
-        header: Header,
+        header: ChunkHeader,
         head: &[u8],
         keys: FrameKeys,
     ) -> Result<Self, CorruptError> {
@@ -157,7 +159,7 @@ impl Chunk {
 
     /// Returns the authenticated header.
     #[must_use]
-    pub fn header(&self) -> &Header {
+    pub fn header(&self) -> &ChunkHeader {
         &self.header
     }
 
@@ -297,7 +299,7 @@ impl ExpectedHead<'_> {
         }
     }
 
-    fn check_header(&self, header: Header) -> Result<Header, CorruptError> {
+    fn check_header(&self, header: ChunkHeader) -> Result<ChunkHeader, CorruptError> {
         let matches_name = header.cluster_id == self.cluster_id
             && header.stream_id.get() == self.stream_id
             && header.base_offset.get() == self.base_offset
@@ -310,7 +312,7 @@ impl ExpectedHead<'_> {
 
 /// Returns whether the header and the table are consistent. Both are already authenticated, so a
 /// mismatch indicates a bug in the sealing code, and the chunk must not be read.
-fn rows_agree(header: &Header, rows: &[FrameRow]) -> bool {
+fn rows_agree(header: &ChunkHeader, rows: &[FrameRow]) -> bool {
     let batch_count: u64 = rows.iter().map(|row| u64::from(row.batch_count)).sum();
     let starts = rows.first().is_some_and(|first| {
         first.first_offset == header.base_offset.get()

@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 use super::{
     decode::Chunk,
     format::{
-        BATCH_LEN_MAX, DIGEST_LEN, DamagedError, DigestChain, FRAMES_MAX, HEADER_LEN, Header, KIND,
-        PLAIN_BYTES_MAX, encode_batch, field_len,
+        BATCH_LEN_MAX, ChunkHeader, DIGEST_LEN, DamagedError, DigestChain, FRAMES_MAX, HEADER_LEN,
+        KIND, PLAIN_BYTES_MAX, encode_batch, field_len,
     },
 };
 use crate::{
@@ -114,7 +114,7 @@ pub fn seal(
         rows.push(frame::seal(&plain, &binding, &mut compressor, entropy, &mut object));
     }
 
-    let header = Header {
+    let header = ChunkHeader {
         frame_count,
         total_len: u64::try_from(object.len()).map_err(|_| SealError::TooLarge)?,
         wrapped_key: identity.stream_key.wrap(&chunk_key),
@@ -134,7 +134,7 @@ pub fn seal(
 }
 
 /// Builds the header fields that are known without reading any record. The others are zero.
-fn partial_header(identity: &Identity<'_>, batches: &[Batch]) -> Result<Header, SealError> {
+fn partial_header(identity: &Identity<'_>, batches: &[Batch]) -> Result<ChunkHeader, SealError> {
     let first = batches.first().ok_or(SealError::Empty)?;
     let (mut next_offset, mut last_time_ms) = (first.base_offset, first.append_time_ms);
     let mut plain_bytes = 0;
@@ -157,7 +157,7 @@ fn partial_header(identity: &Identity<'_>, batches: &[Batch]) -> Result<Header, 
             return Err(SealError::TooLarge);
         }
     }
-    Ok(Header {
+    Ok(ChunkHeader {
         cluster_id: identity.names.cluster_id(),
         epoch: identity.epoch,
         stream_id: identity.stream_id,
@@ -213,7 +213,7 @@ fn encode_frame<'a>(
 
 /// Builds the reference that the Writer's state stores for the chunk with this head.
 pub(super) fn chunk_ref(
-    header: &Header,
+    header: &ChunkHeader,
     head: &[u8],
     r: u64,
 ) -> Result<stored::ChunkRef, SealError> {
@@ -314,7 +314,7 @@ impl SealedChunk {
 /// is invalid.
 #[must_use]
 pub fn head_len(bytes: &[u8]) -> Option<u64> {
-    let header = Header::decode(bytes).ok()?;
+    let header = ChunkHeader::decode(bytes).ok()?;
     u64::try_from(frame::head_len(HEADER_LEN, header.frame_count)?).ok()
 }
 

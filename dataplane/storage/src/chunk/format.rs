@@ -43,7 +43,7 @@ const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 /// 160 32 digest before  192 32 digest after
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct ChunkHeader {
     pub cluster_id: ClusterId,
     /// The epoch in which the chunk is sealed.
     pub epoch: u32,
@@ -75,7 +75,7 @@ pub struct Header {
     pub digest_after: [u8; DIGEST_LEN],
 }
 
-impl Header {
+impl ChunkHeader {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);
@@ -321,7 +321,7 @@ impl DigestChain {
 /// The unauthenticated layout of a chunk. It can be read without a key and is for diagnostics only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkOutline {
-    pub header: Header,
+    pub header: ChunkHeader,
     /// The length of the header, table and MAC in bytes.
     pub head_len: usize,
     pub frames: Vec<Frame>,
@@ -346,7 +346,7 @@ pub struct Frame {
 /// Fails if the bytes are not a chunk.
 pub fn outline(object: &str, bytes: &[u8]) -> Result<ChunkOutline, DamagedError> {
     let read = || {
-        let header = Header::decode(bytes)?;
+        let header = ChunkHeader::decode(bytes)?;
         let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
         let table = header.table(bytes.get(..head_len).ok_or(CorruptError)?)?;
         Ok(ChunkOutline { header, head_len, frames: table_frames(&table).collect() })

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::{
     decode::Chunk,
-    format::{DIGEST_START, HEADER_LEN, Header, KIND, outline},
+    format::{ChunkHeader, DIGEST_START, HEADER_LEN, KIND, outline},
 };
 use crate::{
     cluster_id::ClusterId,
@@ -69,9 +69,9 @@ fn assert_consistent(chunk: &Chunk, batches: &[Batch]) {
 /// base 8, next 8, first time 8, last time 8, batches 4
 /// frames: first offset 8, first time 8, batches 4, form 1, length 2, bytes
 /// ```
-fn read(mut rest: &[u8]) -> Option<(Header, Vec<ForgedFrame>)> {
+fn read(mut rest: &[u8]) -> Option<(ChunkHeader, Vec<ForgedFrame>)> {
     let rest = &mut rest;
-    let header = Header {
+    let header = ChunkHeader {
         cluster_id: ClusterId::new([0xc1; 16]),
         epoch: 3,
         stream_id: StreamId::new(77)?,
@@ -128,11 +128,11 @@ fn frame(rest: &mut &[u8]) -> Option<ForgedFrame> {
 /// lengths, frame count and wrapped key in `header` are filled in correctly before `change` is
 /// applied.
 pub(super) fn forge_chunk(
-    mut header: Header,
+    mut header: ChunkHeader,
     frames: &[ForgedFrame],
     stream_key: &StreamKey,
     entropy: &dyn Entropy,
-    change: impl FnOnce(&mut Header),
+    change: impl FnOnce(&mut ChunkHeader),
 ) -> Vec<u8> {
     let chunk_key = ChunkKey::random(entropy);
     let keys = chunk_key.frame_keys(KIND);

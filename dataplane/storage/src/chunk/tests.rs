@@ -8,7 +8,7 @@ use pyramid_protocol::{
 use sha2::{Digest, Sha256};
 
 use super::{
-    Chunk, HEADER_LEN, Header, Identity, SealedChunk,
+    Chunk, ChunkHeader, HEADER_LEN, Identity, SealedChunk,
     fixture::{TestStream, batch, run},
     format::{BATCH_LEN_MAX, DamagedError, FRAME_LEN_MAX, PLAIN_BYTES_MAX, encode_batch},
     fuzz::forge_chunk,
@@ -357,17 +357,17 @@ fn packed(packed: Vec<u8>, plain_len: u32) -> ForgedFrame {
 }
 
 /// Forges a chunk from `frames`, applies `change` to its otherwise correct header, and opens it.
-fn open(frames: &[ForgedFrame], change: impl FnOnce(&mut Header)) -> Result<Vec<Batch>, ()> {
+fn open(frames: &[ForgedFrame], change: impl FnOnce(&mut ChunkHeader)) -> Result<Vec<Batch>, ()> {
     let stream = TestStream::new(1);
     let sealed = stream.seal(&batches());
-    let header = Header::decode(sealed.bytes()).unwrap();
+    let header = ChunkHeader::decode(sealed.bytes()).unwrap();
     let bytes = forge_chunk(header, frames, &stream.key, &stream.entropy, change);
     Chunk::open("chunk", &stream.key, &bytes)
         .and_then(|chunk| chunk.open_all(&bytes))
         .map_err(|_| ())
 }
 
-fn unchanged(_: &mut Header) {}
+fn unchanged(_: &mut ChunkHeader) {}
 
 #[test]
 fn well_formed_forged_chunk_opens() {
@@ -446,7 +446,7 @@ fn row_that_contradicts_its_frame_is_rejected() {
         ForgedFrame { first_time_ms: 1_001, ..valid_frame() },
     ] {
         // Make the header match the row, so that only the frame content reveals the mismatch.
-        let agree = |header: &mut Header| {
+        let agree = |header: &mut ChunkHeader| {
             header.batch_count = frame.batch_count;
             header.base_offset = Offset::new(frame.first_offset);
             header.first_time_ms = frame.first_time_ms;
@@ -459,7 +459,7 @@ fn row_that_contradicts_its_frame_is_rejected() {
 /// Covers invariant I8 for headers with a valid MAC.
 #[test]
 fn header_that_contradicts_its_table_is_rejected() {
-    type Change = fn(&mut Header);
+    type Change = fn(&mut ChunkHeader);
     let changes: [(&str, Change); 13] = [
         ("batches", |header| header.batch_count += 1),
         ("no batches", |header| header.batch_count = 0),

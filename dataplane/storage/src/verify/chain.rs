@@ -14,7 +14,7 @@ use pyramid_protocol::{Offset, StreamId};
 
 use super::{
     objects::{CandidateChunk, ChunkInfo},
-    report::{Finding, FindingKind, Note, NoteKind, Span, StreamLabel, StreamTotal},
+    report::{Finding, FindingKind, Note, NoteKind, OffsetSpan, StreamLabel, StreamTotal},
 };
 use crate::chunk::{DIGEST_LEN, DIGEST_START};
 
@@ -233,7 +233,7 @@ impl<'a> ChainWalk<'a> {
             kind: FindingKind::Missing,
             object: None,
             stream: Some(self.stream.clone()),
-            offsets: Some(Span { from, to: Some(to) }),
+            offsets: Some(OffsetSpan { from, to: Some(to) }),
         });
     }
 
@@ -244,7 +244,7 @@ impl<'a> ChainWalk<'a> {
             kind,
             object: Some(candidate.key.to_string()),
             stream: Some(self.stream.clone()),
-            offsets: Some(Span { from: candidate.name.base_offset, to }),
+            offsets: Some(OffsetSpan { from: candidate.name.base_offset, to }),
         });
     }
 
@@ -274,7 +274,7 @@ impl<'a> ChainWalk<'a> {
             offsets: Some(offsets),
         };
         if expected.is_none() && start > Offset::START {
-            let offsets = Span { from: Offset::START, to: Some(start) };
+            let offsets = OffsetSpan { from: Offset::START, to: Some(start) };
             notes.push(note(NoteKind::StartsLater, None, offsets));
         }
         let chosen: BTreeSet<usize> = self.chosen.iter().map(|chosen| chosen.index).collect();
@@ -296,7 +296,7 @@ impl<'a> ChainWalk<'a> {
                 None => NoteKind::Extra,
                 Some(problem) => NoteKind::BadExtra { problem: problem.clone() },
             };
-            notes.push(note(kind, Some(candidate), Span { from: base, to }));
+            notes.push(note(kind, Some(candidate), OffsetSpan { from: base, to }));
         }
         for (index, problem, to) in unlinked {
             self.report_chunk(index, problem.unwrap_or(FindingKind::BrokenChain), to);

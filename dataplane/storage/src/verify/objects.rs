@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 use super::report::{FindingKind, StreamLabel};
 use crate::{
-    chunk::{Chunk, DIGEST_LEN, DigestChain, Header},
+    chunk::{Chunk, ChunkHeader, DIGEST_LEN, DigestChain},
     frame::{CorruptError, FrameTable},
     key_object::{KeyObject, OpenError},
     keys::{Keks, StreamKey},
@@ -398,8 +398,8 @@ fn open_head(
     front: &[u8],
 ) -> Result<(Chunk, StreamKey), FindingKind> {
     let VerifyContext { names, keys, .. } = context;
-    let Ok(header) = Header::decode(front) else {
-        let is_newer = Header::has_unknown_version(front);
+    let Ok(header) = ChunkHeader::decode(front) else {
+        let is_newer = ChunkHeader::has_unknown_version(front);
         return Err(if is_newer { FindingKind::UnknownVersion } else { FindingKind::Damaged });
     };
     let open = |stream_id: StreamId| {
@@ -446,7 +446,7 @@ fn info(chunk: &Chunk, front: &Bytes) -> Option<ChunkInfo> {
 }
 
 fn claimed_next(name: &ChunkName, front: &[u8]) -> Option<Offset> {
-    let header = Header::decode(front).ok()?;
+    let header = ChunkHeader::decode(front).ok()?;
     (header.base_offset == name.base_offset).then_some(header.next_offset)
 }
 

@@ -65,7 +65,7 @@ pub struct Finding {
     /// The affected stream.
     pub stream: Option<StreamLabel>,
     /// The affected offsets, if they are known.
-    pub offsets: Option<Span>,
+    pub offsets: Option<OffsetSpan>,
 }
 
 /// Identifies a stream in a finding or note.
@@ -78,7 +78,7 @@ pub struct StreamLabel {
 
 /// A range of offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
+pub struct OffsetSpan {
     /// The inclusive start.
     pub from: Offset,
     /// The exclusive end, or `None` if it cannot be determined from authenticated data.
@@ -145,7 +145,7 @@ pub struct Note {
     /// The affected stream.
     pub stream: Option<StreamLabel>,
     /// The affected offsets, if they are known.
-    pub offsets: Option<Span>,
+    pub offsets: Option<OffsetSpan>,
 }
 
 /// The type of a note.

@@ -10,14 +10,14 @@ use bytes::Bytes;
 use pyramid_protocol::{Batch, Entropy, Offset, SeededEntropy, StreamId};
 
 use super::{
-    Error, Finding, FindingKind, Note, NoteKind, Options, Report, Span, StreamLabel,
+    Error, Finding, FindingKind, Note, NoteKind, OffsetSpan, Options, Report, StreamLabel,
     VerifyProgress,
     chain::{ExpectedStream, ReferencedChunk, WriterView},
     verify,
 };
 use crate::{
     chunk::{DIGEST_START, Identity, SealedChunk, fixture::batch, seal},
-    cluster_file::{self, ClusterFile, Holder},
+    cluster_file::{self, ClusterFile, ClusterHolder},
     cluster_id::ClusterId,
     key_object::KeyObject,
     keys::{Keks, StreamKey},
@@ -96,7 +96,7 @@ impl Bucket {
             cluster_id: CLUSTER,
             epoch: EPOCH,
             incarnation: [7; 16],
-            holder: Holder { place: [8; 32], running: true },
+            holder: ClusterHolder { place: [8; 32], running: true },
             challenger: None,
         };
         cluster_file::create(store.as_ref(), &names, &file).await.unwrap();
@@ -211,7 +211,7 @@ impl Bucket {
         kind: FindingKind,
         object: Option<&ObjectKey>,
         stream: &str,
-        offsets: Option<Span>,
+        offsets: Option<OffsetSpan>,
     ) -> Finding {
         Finding {
             kind,
@@ -226,7 +226,7 @@ impl Bucket {
         kind: NoteKind,
         object: Option<&ObjectKey>,
         stream: &str,
-        offsets: Option<Span>,
+        offsets: Option<OffsetSpan>,
     ) -> Note {
         Note {
             kind,
@@ -237,12 +237,12 @@ impl Bucket {
     }
 }
 
-fn span(from: u64, to: u64) -> Option<Span> {
-    Some(Span { from: Offset::new(from), to: Some(Offset::new(to)) })
+fn span(from: u64, to: u64) -> Option<OffsetSpan> {
+    Some(OffsetSpan { from: Offset::new(from), to: Some(Offset::new(to)) })
 }
 
-fn span_from(from: u64) -> Option<Span> {
-    Some(Span { from: Offset::new(from), to: None })
+fn span_from(from: u64) -> Option<OffsetSpan> {
+    Some(OffsetSpan { from: Offset::new(from), to: None })
 }
 
 /// Maps each stream name to its chunk count, record count, first offset and next offset.

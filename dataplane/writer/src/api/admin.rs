@@ -19,9 +19,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status};
 
 use crate::api::streams::{ID_ATTEMPTS_MAX, ensure_leader, page_len, stream_info, unexpected};
-use crate::log::data_dir::Identity;
+use crate::log::data_dir::WalIdentity;
 use crate::member::refusals::{control_refusal, invalid, recreated};
-use crate::member::{Member, Phase, stats};
+use crate::member::{Member, MemberPhase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
 use crate::state::live_index::LiveIndex;
@@ -52,7 +52,7 @@ const QUOTED_BYTES_MAX: usize = 128;
 
 /// The implementation of the `Admin` service.
 pub struct AdminService {
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<MemberPhase>,
     bootstrapper: Bootstrapper,
     tls: Option<Tls>,
 }
@@ -62,7 +62,7 @@ impl AdminService {
     /// `Recover` succeed.
     #[must_use]
     pub fn new(
-        phase: watch::Receiver<Phase>,
+        phase: watch::Receiver<MemberPhase>,
         bootstrapper: Bootstrapper,
         tls: Option<Tls>,
     ) -> Self {
@@ -487,16 +487,16 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
 }
 
 /// Builds the `GetInfo` response, which is available in every phase.
-fn replica_info(phase: &Phase, tls: Option<&Tls>) -> pb::GetInfoResponse {
+fn replica_info(phase: &MemberPhase, tls: Option<&Tls>) -> pb::GetInfoResponse {
     let info = match phase {
-        Phase::Serving(member) => member_info(member),
-        Phase::Starting(Identity { cluster_id, node_id, .. }) => pb::GetInfoResponse {
+        MemberPhase::Serving(member) => member_info(member),
+        MemberPhase::Starting(WalIdentity { cluster_id, node_id, .. }) => pb::GetInfoResponse {
             cluster_id: cluster_id.to_vec().into(),
             node_id: *node_id,
             data_state: DataState::Member.into(),
             ..Default::default()
         },
-        Phase::Empty => {
+        MemberPhase::Empty => {
             pb::GetInfoResponse { data_state: DataState::Empty.into(), ..Default::default() }
         }
     };

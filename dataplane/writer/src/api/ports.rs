@@ -26,7 +26,7 @@ use tonic_health::server::{HealthReporter, health_reporter};
 use crate::api::admin::{AdminService, Bootstrapper};
 use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
-use crate::member::{Phase, permissions};
+use crate::member::{MemberPhase, permissions};
 use crate::memory::Memory;
 use crate::metrics::{Call, Metrics, Port};
 use crate::ops::Ops;
@@ -44,7 +44,7 @@ pub struct Error {
 
 /// Serves both ports in every phase. After `shutdown`, the servers drain their open calls.
 pub(crate) fn serve(
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<MemberPhase>,
     bootstrapper: Bootstrapper,
     ops: &Ops,
     [writer, admin]: [Box<dyn Accept>; 2],
@@ -145,7 +145,7 @@ where
 /// Reports the status for `grpc.health.v1.Health` until `shutdown`: `SERVING` while the Writer
 /// accepts requests, and `NOT_SERVING` before that.
 async fn report_health(
-    mut phase: watch::Receiver<Phase>,
+    mut phase: watch::Receiver<MemberPhase>,
     mut health: HealthReporter,
     shutdown: CancellationToken,
 ) {
@@ -153,8 +153,8 @@ async fn report_health(
     let services = ["", WriterServer::<WriterService>::NAME];
     loop {
         let status = match &*phase.borrow_and_update() {
-            Phase::Serving(_) => ServingStatus::Serving,
-            Phase::Starting(_) | Phase::Empty => ServingStatus::NotServing,
+            MemberPhase::Serving(_) => ServingStatus::Serving,
+            MemberPhase::Starting(_) | MemberPhase::Empty => ServingStatus::NotServing,
         };
         for service in services {
             health.set_service_status(service, status).await;

@@ -25,7 +25,7 @@ use crate::api::{attach, read};
 use crate::log::admission::Permit;
 use crate::log::appender::{Append, AppendResult, AppenderFailure, SessionStream};
 use crate::member::permissions::{Caller, Permission};
-use crate::member::{Member, Phase, refusals};
+use crate::member::{Member, MemberPhase, refusals};
 use crate::memory::{Account, MemoryShare, Reservation};
 use crate::metrics::Call;
 use crate::state::entry::{Expectation, Producer};
@@ -41,13 +41,13 @@ type ResponsePlaceholder<T> = Empty<Result<T, Status>>;
 /// The implementation of the `Writer` service. It returns a retryable refusal until the replica is
 /// a cluster member.
 pub struct WriterService {
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<MemberPhase>,
 }
 
 impl WriterService {
     /// Creates the service.
     #[must_use]
-    pub fn new(phase: watch::Receiver<Phase>) -> Self {
+    pub fn new(phase: watch::Receiver<MemberPhase>) -> Self {
         Self { phase }
     }
 

@@ -40,7 +40,7 @@ struct InFlight {
 
 /// The budget that an append would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Exhausted {
+pub enum AdmissionError {
     /// The process budget is exhausted. All producers should slow down.
     #[error("the Writer is at its limit with {used_bytes} bytes of appends in flight; retry")]
     Process { used_bytes: usize },
@@ -92,21 +92,21 @@ impl Admission {
         stream: StreamId,
         records_bytes: usize,
         permille: u32,
-    ) -> Result<Permit, Exhausted> {
+    ) -> Result<Permit, AdmissionError> {
         let bytes = records_bytes + APPEND_OVERHEAD_BYTES;
         let mut used = self.used.lock();
         let process_bytes = used.process_bytes;
         if process_bytes > 0 && process_bytes + bytes > self.limits.process_bytes_max {
-            return Err(Exhausted::Process { used_bytes: process_bytes });
+            return Err(AdmissionError::Process { used_bytes: process_bytes });
         }
         let share = usize::try_from(permille.min(1000)).unwrap_or(1000);
         let throttled_max = self.limits.process_bytes_max.saturating_mul(share) / 1000;
         if share < 1000 && process_bytes > 0 && process_bytes + bytes > throttled_max {
-            return Err(Exhausted::Throttled { used_bytes: process_bytes });
+            return Err(AdmissionError::Throttled { used_bytes: process_bytes });
         }
         let stream_bytes = used.streams.get(&stream).copied().unwrap_or(0);
         if stream_bytes > 0 && stream_bytes + bytes > self.limits.stream_bytes_max {
-            return Err(Exhausted::Stream { used_bytes: stream_bytes });
+            return Err(AdmissionError::Stream { used_bytes: stream_bytes });
         }
         used.process_bytes += bytes;
         used.streams.insert(stream, stream_bytes + bytes);
@@ -148,7 +148,7 @@ mod tests {
         let second = admission.admit(stream(1), 1_000, 1_000).unwrap();
         assert_eq!(
             admission.admit(stream(1), 1_000, 1_000).unwrap_err(),
-            Exhausted::Stream { used_bytes: 2 * ONE }
+            AdmissionError::Stream { used_bytes: 2 * ONE }
         );
         assert!(admission.admit(stream(2), 1_000, 1_000).is_ok());
         drop(second);
@@ -162,7 +162,7 @@ mod tests {
         let second = admission.admit(stream(2), 1_000, 1_000).unwrap();
         assert_eq!(
             admission.admit(stream(3), 1_000, 1_000).unwrap_err(),
-            Exhausted::Process { used_bytes: 2 * ONE }
+            AdmissionError::Process { used_bytes: 2 * ONE }
         );
         drop(second);
         assert!(admission.admit(stream(3), 1_000, 1_000).is_ok());
@@ -175,7 +175,7 @@ mod tests {
         let second = admission.admit(stream(2), 1_000, 500).unwrap();
         assert_eq!(
             admission.admit(stream(3), 1_000, 500).unwrap_err(),
-            Exhausted::Throttled { used_bytes: 2 * ONE }
+            AdmissionError::Throttled { used_bytes: 2 * ONE }
         );
         assert!(admission.admit(stream(3), 1_000, 1_000).is_ok());
         drop((first, second));

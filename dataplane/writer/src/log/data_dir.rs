@@ -30,7 +30,7 @@ use pyramid_protocol::Entropy;
 
 use crate::log::disk::{self, Disk, Volume};
 use crate::log::wal;
-pub use crate::log::wal::Identity;
+pub use crate::log::wal::WalIdentity;
 
 /// The directory of the checkpoint files.
 pub(crate) const CHECKPOINT_DIR: &str = "checkpoint";
@@ -51,7 +51,7 @@ pub enum DataDirState {
     /// The directory has no identity yet.
     Empty,
     /// The directory belongs to this cluster member.
-    Member(Identity),
+    Member(WalIdentity),
 }
 
 /// The reason why a data directory cannot be used.
@@ -120,7 +120,7 @@ impl DataDir {
         })?;
         let contents = match read(disk.as_ref())? {
             Some(bytes) => {
-                let identity = Identity::decode(&bytes)?;
+                let identity = WalIdentity::decode(&bytes)?;
                 // A previous process may have been killed before it synced the rename.
                 disk.sync_dir("").map_err(failed("sync", "the data directory"))?;
                 DataDirState::Member(identity)
@@ -167,14 +167,14 @@ impl DataDir {
         node_id: u64,
         entropy: &dyn Entropy,
         config: &wal::Config,
-    ) -> Result<Identity, Error> {
+    ) -> Result<WalIdentity, Error> {
         if let DataDirState::Member(identity) = self.contents {
             if (identity.cluster_id, identity.node_id) == (cluster_id, node_id) {
                 return Ok(identity);
             }
             return Err(Error::OtherNode { node_id: identity.node_id });
         }
-        let identity = Identity::generate(cluster_id, node_id, entropy);
+        let identity = WalIdentity::generate(cluster_id, node_id, entropy);
         let disk = self.disk.as_ref();
         create_log(disk, config, || wal::create(disk, config, &identity))?;
         // An interrupted recovery may have left a checkpoint, which must not apply to the new log.
@@ -192,12 +192,12 @@ impl DataDir {
     /// Fails like [`DataDir::bootstrap`].
     pub(crate) fn restore(
         &self,
-        identity: &Identity,
+        identity: &WalIdentity,
         covers: wal::LogId,
         config: &wal::Config,
         write_checkpoint: impl FnOnce(&dyn Disk) -> io::Result<u64>,
     ) -> Result<(), Error> {
-        if let DataDirState::Member(Identity { node_id, .. }) = self.contents {
+        if let DataDirState::Member(WalIdentity { node_id, .. }) = self.contents {
             return Err(Error::OtherNode { node_id });
         }
         let disk = self.disk.as_ref();
@@ -211,7 +211,7 @@ impl DataDir {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the write fails.
-    pub(crate) fn write_identity(&mut self, identity: Identity) -> Result<(), Error> {
+    pub(crate) fn write_identity(&mut self, identity: WalIdentity) -> Result<(), Error> {
         let disk = self.disk.as_ref();
         let write = || -> io::Result<()> {
             let file = disk.create(TEMP_FILE)?;
@@ -226,7 +226,7 @@ impl DataDir {
     }
 }
 
-impl Identity {
+impl WalIdentity {
     /// Generates the identity of a new volume and log.
     pub(crate) fn generate(cluster_id: [u8; 16], node_id: u64, entropy: &dyn Entropy) -> Self {
         let (mut disk_id, mut wal_id) = ([0; 16], [0; 16]);
@@ -357,7 +357,7 @@ mod tests {
     use crate::log::disk::sim::{OperationKind, SimDisk};
     use crate::objects::checkpoint::{self, Checkpoint};
     use crate::state::State;
-    use crate::state::view::Image;
+    use crate::state::view::StateImage;
 
     const CLUSTER: [u8; 16] = [7; 16];
 
@@ -374,7 +374,7 @@ mod tests {
         DataDir::open(Arc::new(disk.clone()))
     }
 
-    fn bootstrap(disk: &SimDisk) -> Result<Identity, Error> {
+    fn bootstrap(disk: &SimDisk) -> Result<WalIdentity, Error> {
         open(disk)?.bootstrap(CLUSTER, 3, &SeededEntropy::new(1), &config())
     }
 
@@ -444,7 +444,7 @@ mod tests {
     }
 
     /// Restores the directory from a minimal checkpoint, as a recovery would.
-    fn restore(dir: &DataDir, identity: &Identity, covers: wal::LogId) {
+    fn restore(dir: &DataDir, identity: &WalIdentity, covers: wal::LogId) {
         let state = State::from_image(stored::State {
             feature_level: 1,
             applied_term: covers.term,
@@ -452,7 +452,7 @@ mod tests {
             membership_index: u64::MAX,
             ..stored::State::default()
         });
-        let image = Image { state: state.unwrap(), ..Image::default() };
+        let image = StateImage { state: state.unwrap(), ..StateImage::default() };
         let base = wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() };
         let write = |disk: &dyn Disk| Checkpoint { image, base }.write(disk, &CLUSTER);
         dir.restore(identity, covers, &config(), write).unwrap();
@@ -462,7 +462,7 @@ mod tests {
     fn restored_log_continues_after_the_checkpoint() {
         let (disk, covers) = (SimDisk::new(), wal::LogId { term: 7, index: 1 << 40 });
         let mut dir = open(&disk).unwrap();
-        let identity = Identity::generate(CLUSTER, 3, &SeededEntropy::new(1));
+        let identity = WalIdentity::generate(CLUSTER, 3, &SeededEntropy::new(1));
         // The first iteration simulates an interrupted recovery.
         for covers in [wal::LogId { term: 6, index: 9 }, covers] {
             restore(&dir, &identity, covers);
@@ -491,7 +491,7 @@ mod tests {
     fn bootstrap_removes_checkpoints_of_an_interrupted_recovery() {
         let disk = SimDisk::new();
         let dir = open(&disk).unwrap();
-        let identity = Identity::generate(CLUSTER, 3, &SeededEntropy::new(1));
+        let identity = WalIdentity::generate(CLUSTER, 3, &SeededEntropy::new(1));
         restore(&dir, &identity, wal::LogId { term: 7, index: 9 });
         drop(dir);
         assert_eq!(open(&disk).unwrap().contents(), DataDirState::Empty);
@@ -504,7 +504,7 @@ mod tests {
         let disk = SimDisk::new();
         disk.set_capacity(Some(12 << 10));
         let refused = bootstrap(&disk);
-        let expected: Result<Identity, _> =
+        let expected: Result<WalIdentity, _> =
             Err(Error::NoSpace { needed_bytes: 48 << 10, free_bytes: 12 << 10 });
         assert_eq!(format!("{refused:?}"), format!("{expected:?}"), "{expected:?}");
         assert_eq!(disk.list("wal").unwrap(), Vec::<String>::new());

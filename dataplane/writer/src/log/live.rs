@@ -203,7 +203,7 @@ mod tests {
     use crate::log::wal::fixture;
     use crate::state::entry::{BatchBuilder, Stamp};
     use crate::state::tests::fixture::{ORDERS, TestLog, id};
-    use crate::state::view::Image;
+    use crate::state::view::StateImage;
 
     fn batch_of(value_bytes: usize) -> Bytes {
         let record = pb::Record { value: vec![0; value_bytes].into(), headers: vec![] };
@@ -237,7 +237,7 @@ mod tests {
     #[tokio::test]
     async fn live_batch_missing_from_the_log_is_an_error() {
         let TestLog { state, live, .. } = TestLog::with_orders(1);
-        let view = View::new(Image { state, live, ..Image::default() });
+        let view = View::new(StateImage { state, live, ..StateImage::default() });
         let (wal, _driver) = fixture::empty();
         let read = read(&view, &wal, id(ORDERS), Offset::START, Offset::new(1), 1).await;
         assert!(matches!(read, Err(Error::Log { .. })), "{read:?}");
@@ -246,7 +246,7 @@ mod tests {
     #[tokio::test]
     async fn read_many_runs_on_a_blocking_thread() {
         let TestLog { state, live, .. } = TestLog::with_orders(1);
-        let view = View::new(Image { state, live, ..Image::default() });
+        let view = View::new(StateImage { state, live, ..StateImage::default() });
         let (wal, _driver) = fixture::empty();
         let end = Offset::new(1);
         let read = read_many(&view, &wal, id(ORDERS), Offset::START, end, 1).now_or_never();

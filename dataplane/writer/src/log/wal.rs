@@ -46,6 +46,6 @@ pub use recovery::{OpenError, ScanReport};
 pub(crate) use segment::is_used;
 pub use segment::{DIR, create, create_after};
 pub use types::{
-    AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, Identity, LogEntry, LogId,
-    PurgeMark, RESERVE_SEGMENTS, Vote, WAL_BYTES_MAX, WalUsage, default_bytes_max,
+    AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, LogEntry, LogId,
+    PurgeMark, RESERVE_SEGMENTS, Vote, WAL_BYTES_MAX, WalIdentity, WalUsage, default_bytes_max,
 };

@@ -4,7 +4,7 @@ use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal, append_response};
 
-use crate::log::admission::{self, Exhausted};
+use crate::log::admission::{self, AdmissionError};
 use crate::log::appender::{AppenderFailure, QueueFull};
 use crate::log::wal::WalUsage;
 use crate::member::attachments::TooManyPushers;
@@ -123,7 +123,7 @@ pub(crate) fn failure(failure: AppenderFailure) -> Refusal {
     }
 }
 
-pub(crate) fn exhausted(exhausted: Exhausted) -> Refusal {
+pub(crate) fn exhausted(exhausted: AdmissionError) -> Refusal {
     Refusal::new(Reason::ResourceExhausted, exhausted.to_string())
         .with_retry_after_ms(admission::RETRY_AFTER_MS)
 }

@@ -25,7 +25,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::text::error_chain;
 use pyramid_storage::ObjectKey;
-use pyramid_storage::cluster_file::{self, ClusterFile, Holder};
+use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::{self, Version};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use self::claim::{CHALLENGE_TIMEOUT, ClaimState, ClaimStep, Conflict, RandomId, runs_elsewhere};
 use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::log::wal::Wal;
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::{ListPaginator, call_timeout};
 use crate::state::view::View;
 use crate::state::{ControlRefusal, INCARNATION_LEN, Incarnation};
@@ -70,7 +70,7 @@ pub struct Bucket {
     view: Arc<View>,
     wal: Wal,
     appender: AppenderHandle,
-    chunks: Chunks,
+    chunks: ChunkStore,
     entropy: Arc<dyn Entropy>,
     claimant: Claimant,
     claim: Mutex<Claim>,
@@ -82,7 +82,7 @@ pub struct Bucket {
 /// The process that claims the objects.
 #[derive(Clone, Copy, Debug)]
 pub struct Claimant {
-    /// See [`Holder::place`].
+    /// See [`ClusterHolder::place`].
     pub place: [u8; 32],
     /// Whether the Writer was started with `--take-over`.
     pub take_over: bool,
@@ -240,7 +240,7 @@ impl Bucket {
         view: Arc<View>,
         wal: Wal,
         appender: AppenderHandle,
-        chunks: Chunks,
+        chunks: ChunkStore,
         entropy: Arc<dyn Entropy>,
         claimant: Claimant,
     ) -> Self {
@@ -554,7 +554,7 @@ impl Bucket {
 
     /// Returns the snapshots that the log on this volume cannot have produced, oldest first.
     async fn newer_snapshots(&self) -> Result<Vec<ObjectKey>, Error> {
-        let Chunks { store, names, .. } = &self.chunks;
+        let ChunkStore { store, names, .. } = &self.chunks;
         let log_end = (self.view.read(|state, _| state.epoch()), self.claimant.opened_at);
         let is_newer = |key: &ObjectKey| {
             names.parse_snapshot(key).is_some_and(|name| (name.epoch, Some(name.index)) > log_end)
@@ -594,7 +594,7 @@ impl Bucket {
             cluster_id: self.chunks.names.cluster_id(),
             epoch: self.view.read(|state, _| state.epoch()),
             incarnation,
-            holder: Holder { place: self.claimant.place, running: true },
+            holder: ClusterHolder { place: self.claimant.place, running: true },
             challenger: None,
         }
     }
@@ -612,7 +612,7 @@ impl Bucket {
 
     /// Prevents a log without objects from taking over the objects of a missing volume.
     async fn check_volume(&self) -> Result<(), Error> {
-        let Chunks { store, names, .. } = &self.chunks;
+        let ChunkStore { store, names, .. } = &self.chunks;
         let prefix = names.root_prefix();
         let listing = store.list(&prefix, None);
         let page = within(call_timeout(0), listing).await?.map_err(Error::Compare)?;
@@ -651,7 +651,7 @@ impl Bucket {
 }
 
 /// Reads `cluster.json` once.
-pub(crate) async fn read_file(chunks: &Chunks) -> Result<FileVersion, cluster_file::Error> {
+pub(crate) async fn read_file(chunks: &ChunkStore) -> Result<FileVersion, cluster_file::Error> {
     match cluster_file::read(&*chunks.store, &chunks.names).await {
         Err(cluster_file::Error::Store(object_store::Error::NotFound { .. })) => Ok(None),
         found => found.map(Some),
@@ -661,11 +661,11 @@ pub(crate) async fn read_file(chunks: &Chunks) -> Result<FileVersion, cluster_fi
 /// Replaces the version of `cluster.json` that was read, or creates the file if there was none.
 /// Returns the new version, or `None` if the file has changed since the read.
 pub(crate) async fn write_file(
-    chunks: &Chunks,
+    chunks: &ChunkStore,
     file: &ClusterFile,
     read: Option<&Version>,
 ) -> Result<Option<Version>, cluster_file::Error> {
-    let Chunks { store, names, .. } = chunks;
+    let ChunkStore { store, names, .. } = chunks;
     let written = match read {
         Some(version) => cluster_file::replace(&**store, names, file, version).await,
         None => cluster_file::create(&**store, names, file).await,

@@ -33,7 +33,7 @@ use crate::log::wal;
 use crate::state::State;
 use crate::state::entry::LogId;
 use crate::state::live_index::LiveIndex;
-use crate::state::view::Image;
+use crate::state::view::StateImage;
 
 const MAGIC: &[u8; 8] = b"PYRCKPT1";
 const VERSION: u32 = 1;
@@ -48,7 +48,7 @@ const NONE: u64 = u64::MAX;
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
     /// State and the live index.
-    pub image: Image,
+    pub image: StateImage,
     /// The position in the WAL that the checkpoint covers.
     pub base: wal::CheckpointBase,
 }
@@ -131,7 +131,7 @@ impl Checkpoint {
     }
 
     fn encode(&self, cluster_id: &[u8; 16]) -> Vec<u8> {
-        let Image { state, live, snapshot, changed_index } = &self.image;
+        let StateImage { state, live, snapshot, changed_index } = &self.image;
         let body = stored::Checkpoint {
             state: Some(state.to_image()),
             live_streams: live.to_image(),
@@ -158,7 +158,7 @@ impl Checkpoint {
 
     fn decode(bytes: &[u8], cluster_id: &[u8; 16]) -> Option<Self> {
         let checked = strip_hash(bytes)?;
-        let (header, body) = (Header::decode(checked)?, checked.get(HEADER_LEN..)?);
+        let (header, body) = (CheckpointHeader::decode(checked)?, checked.get(HEADER_LEN..)?);
         if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
             return None;
         }
@@ -172,7 +172,7 @@ impl Checkpoint {
         let terms = body.terms.iter().map(|run| LogId { term: run.term, index: run.index });
         let (snapshot, changed_index) = (body.snapshot.map(Arc::new), body.changed_index);
         Some(Self {
-            image: Image { state, live, snapshot, changed_index },
+            image: StateImage { state, live, snapshot, changed_index },
             base: wal::CheckpointBase {
                 covers: header.covers,
                 flushed_lsn: header.lsn,
@@ -186,7 +186,7 @@ fn to_term_start(run: &LogId) -> stored::TermStart {
     stored::TermStart { term: run.term, index: run.index }
 }
 
-struct Header {
+struct CheckpointHeader {
     cluster_id: [u8; 16],
     covers: LogId,
     lsn: u64,
@@ -194,7 +194,7 @@ struct Header {
     body_len: u64,
 }
 
-impl Header {
+impl CheckpointHeader {
     /// Returns `None` unless the bytes start with a checkpoint header of this version.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut fields = bytes.get(..HEADER_LEN)?.strip_prefix(MAGIC.as_slice())?;
@@ -288,11 +288,11 @@ fn indexes(disk: &dyn Disk) -> Result<Vec<u64>, Error> {
     Ok(indexes)
 }
 
-fn header(disk: &dyn Disk, path: &str) -> Result<Option<Header>, Error> {
+fn header(disk: &dyn Disk, path: &str) -> Result<Option<CheckpointHeader>, Error> {
     let file = disk.open(path).map_err(failed("open", path))?;
     let mut bytes = [0; HEADER_LEN];
     let read = file.read_at(&mut bytes, 0).map_err(failed("read", path))?;
-    Ok(Header::decode(bytes.get(..read).unwrap_or_default()))
+    Ok(CheckpointHeader::decode(bytes.get(..read).unwrap_or_default()))
 }
 
 /// Returns the bytes before the trailing hash, or `None` if the hash does not match them.
@@ -337,7 +337,7 @@ mod tests {
         let (snapshot, changed_index) = (Some(Arc::new(snapshot)), Some(covers.index));
         let terms = vec![LogId { term: 0, index: 0 }, LogId { term: 1, index: 1 }];
         Checkpoint {
-            image: Image { state: log.state, live: log.live, snapshot, changed_index },
+            image: StateImage { state: log.state, live: log.live, snapshot, changed_index },
             base: wal::CheckpointBase { covers, flushed_lsn: 4096 * covers.index, terms },
         }
     }

@@ -73,7 +73,7 @@ pub struct CheckpointerParts {
 /// The background task that keeps the log short.
 pub struct Checkpointer {
     parts: CheckpointerParts,
-    limits: Limits,
+    limits: CheckpointLimits,
     retention: SnapshotRetention,
     /// The checkpoints on disk, oldest first.
     kept: Vec<CheckpointInfo>,
@@ -101,7 +101,11 @@ struct LastCheckpoint {
 impl Checkpointer {
     /// Creates a checkpointer. `kept` lists the checkpoints on disk, oldest first.
     #[must_use]
-    pub fn new(parts: CheckpointerParts, limits: Limits, kept: Vec<CheckpointInfo>) -> Self {
+    pub fn new(
+        parts: CheckpointerParts,
+        limits: CheckpointLimits,
+        kept: Vec<CheckpointInfo>,
+    ) -> Self {
         // The log that was replayed at startup counts towards the next checkpoint.
         let lsn = kept.last().map_or(0, |newest| newest.flushed_lsn);
         let candidate_lsn = parts.wal.flushed_lsn();
@@ -410,7 +414,7 @@ async fn flushed_upto(wal: &Wal, index: u64) -> io::Result<()> {
 
 /// The thresholds that trigger a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct CheckpointLimits {
     /// The minimum number of log bytes between two checkpoints.
     pub log_bytes_min: u64,
     /// The maximum time until a change is included in a checkpoint.
@@ -432,7 +436,7 @@ struct LogActivity {
     is_blocking: bool,
 }
 
-impl Limits {
+impl CheckpointLimits {
     fn is_due(&self, since: &LogActivity) -> bool {
         let bytes = self.log_bytes_min.max(SIZE_FACTOR * since.len_bytes);
         let bytes = bytes.min(self.wal_bytes_max / BUDGET_DIVISOR);
@@ -505,8 +509,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
     const AGE: Duration = Duration::from_secs(600);
-    const LIMITS: Limits =
-        Limits { log_bytes_min: 64 * MIB, age: AGE, wal_bytes_max: 8 * 1024 * MIB };
+    const LIMITS: CheckpointLimits =
+        CheckpointLimits { log_bytes_min: 64 * MIB, age: AGE, wal_bytes_max: 8 * 1024 * MIB };
 
     const QUIET: LogActivity = LogActivity {
         log_bytes: 0,
@@ -522,7 +526,7 @@ mod tests {
             let at = |log_bytes| LIMITS.is_due(&LogActivity { log_bytes, len_bytes, ..QUIET });
             assert_eq!([at(due * MIB - 1), at(due * MIB)], [false, true], "{len_bytes}");
         }
-        let small = Limits { wal_bytes_max: 80 * MIB, ..LIMITS };
+        let small = CheckpointLimits { wal_bytes_max: 80 * MIB, ..LIMITS };
         assert!(
             small.is_due(&LogActivity { log_bytes: 10 * MIB, ..QUIET }),
             "an eighth of the budget"

@@ -1,4 +1,4 @@
-//! [`Chunks`] is the Writer's handle to the object store.
+//! [`ChunkStore`] is the Writer's handle to the object store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::state::Stream;
 
 /// The object store, the object names and the keys of one cluster.
 #[derive(Clone)]
-pub struct Chunks {
+pub struct ChunkStore {
     /// The store that holds the objects.
     pub store: Arc<dyn ObjectStore>,
     /// The naming scheme of the objects.
@@ -39,7 +39,7 @@ pub enum Error {
     Locate(#[source] LocateError),
 }
 
-impl Chunks {
+impl ChunkStore {
     /// Returns the unwrapped stream key.
     ///
     /// # Errors

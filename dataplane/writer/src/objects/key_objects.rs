@@ -11,13 +11,13 @@ use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject};
 use pyramid_storage::object_store::{self, Condition, Object};
 use pyramid_storage::{DamagedError, Keks, ObjectKey, StreamKey};
 
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::error::Error;
 use crate::state::Stream;
 
 /// Stores a stream key in a new key object. Returns the random part `r` of its name.
 pub(super) async fn store(
-    chunks: &Chunks,
+    chunks: &ChunkStore,
     entropy: &dyn Entropy,
     stream: &Stream,
     key: StreamKey,
@@ -32,7 +32,7 @@ pub(super) async fn store(
 /// Ensures that the key object `r` of a stream exists and is readable. Returns whether it had to be
 /// restored.
 pub(super) async fn ensure(
-    chunks: &Chunks,
+    chunks: &ChunkStore,
     entropy: &dyn Entropy,
     stream: &Stream,
     r: u64,
@@ -61,7 +61,7 @@ pub(super) async fn ensure(
 }
 
 fn seal(
-    chunks: &Chunks,
+    chunks: &ChunkStore,
     entropy: &dyn Entropy,
     stream: &Stream,
     key: StreamKey,
@@ -73,7 +73,7 @@ fn seal(
 }
 
 async fn put(
-    chunks: &Chunks,
+    chunks: &ChunkStore,
     name: &ObjectKey,
     bytes: Bytes,
     condition: Condition,
@@ -83,7 +83,7 @@ async fn put(
     if stored.bytes == bytes { Ok(()) } else { Err(damaged(name)) }
 }
 
-async fn read(chunks: &Chunks, name: &ObjectKey) -> Result<Object, object_store::Error> {
+async fn read(chunks: &ChunkStore, name: &ObjectKey) -> Result<Object, object_store::Error> {
     // Read one byte more than the maximum length to detect an oversized object.
     chunks.store.get(name, 0..KEY_OBJECT_BYTES_MAX + 1).await
 }

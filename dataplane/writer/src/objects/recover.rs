@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::{Entropy, Priority};
-use pyramid_storage::cluster_file::{ClusterFile, Holder};
+use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
 use pyramid_storage::object_store::{RetryingStore, Version};
 use pyramid_storage::verify::WriterView;
 use tokio::sync::watch;
@@ -35,8 +35,8 @@ pub use self::plan::{LostStream, RecoveredStream, RecoveryReport};
 use self::plan::{PlanInputs, RecoveryPlan};
 pub use self::scan::UnreadableSnapshot;
 use self::scan::{Scanner, Snapshots};
-pub use self::types::{Error, Options, Phase, RecoveryProgress, RecoverySource};
-use crate::log::data_dir::{self, DataDir, DataDirState, Identity};
+pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
+use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use crate::log::disk::Disk;
 use crate::log::wal;
 use crate::objects::bucket::claim::{ClaimState, ClaimStep, Conflict, RandomId};
@@ -44,12 +44,12 @@ use crate::objects::bucket::{
     self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_VALID_FOR, FileVersion,
 };
 use crate::objects::checkpoint::Checkpoint;
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::keks::SharedKeks;
 use crate::objects::snapshot;
 use crate::state::State;
 use crate::state::entry::LogId;
-use crate::state::view::Image;
+use crate::state::view::StateImage;
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -64,7 +64,7 @@ const STORE_ATTEMPTS_MAX: u32 = 3;
 
 /// A bucket, together with a key file that is known to decrypt it.
 pub struct Recovery {
-    chunks: Chunks,
+    chunks: ChunkStore,
     entropy: Arc<dyn Entropy>,
     options: Options,
     progress: watch::Sender<RecoveryProgress>,
@@ -87,7 +87,7 @@ impl Recovery {
         progress: watch::Sender<RecoveryProgress>,
     ) -> Result<Self, Error> {
         let RecoverySource { store, names, keks, entropy, threads } = source;
-        let chunks = Chunks {
+        let chunks = ChunkStore {
             store: Arc::new(RetryingStore::new(store, TRIES_MAX)),
             names,
             keks: SharedKeks::new(keks),
@@ -98,7 +98,7 @@ impl Recovery {
         let (verified_kek, epoch_max) = (String::new(), 0);
         let mut recovery =
             Self { chunks, entropy, options, progress, scanner, verified_kek, epoch_max };
-        recovery.set_phase(Phase::VerifyingKey);
+        recovery.set_phase(RecoveryPhase::VerifyingKey);
         let file = recovery.read_file().await?;
         let snapshots = recovery.scanner.snapshots(None).await?;
         recovery.epoch_max = snapshots.names.last().map_or(0, |newest| newest.epoch);
@@ -136,7 +136,7 @@ impl Recovery {
         directory: &mut DataDir,
         wal: &wal::Config,
     ) -> Result<RecoveryReport, Error> {
-        if let DataDirState::Member(Identity { node_id, .. }) = directory.contents() {
+        if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
             return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }));
         }
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
@@ -144,7 +144,7 @@ impl Recovery {
         let identity = self.identity(&fence);
         let (plan, snapshots) = self.read(&fence, identity).await?;
         self.check(&fence).await?;
-        self.set_phase(Phase::Writing);
+        self.set_phase(RecoveryPhase::Writing);
         let checkpoint = self.store(plan.state.clone()).await?;
         let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
         directory.restore(&identity, checkpoint.base.covers, wal, write).map_err(Error::DataDir)?;
@@ -156,16 +156,16 @@ impl Recovery {
 
     /// Generates an identity that no earlier log can have had: bootstrapped nodes have small ids,
     /// and no other recovery has this epoch.
-    fn identity(&self, fence: &Fence) -> Identity {
+    fn identity(&self, fence: &Fence) -> WalIdentity {
         let node_id = (u64::from(fence.epoch) << 32) | 1;
-        Identity::generate(*self.chunks.names.cluster_id().as_bytes(), node_id, &*self.entropy)
+        WalIdentity::generate(*self.chunks.names.cluster_id().as_bytes(), node_id, &*self.entropy)
     }
 
     /// Scans the bucket and plans the new State. Lists again if objects are missing.
     async fn read(
         &self,
         fence: &Fence,
-        identity: Identity,
+        identity: WalIdentity,
     ) -> Result<(RecoveryPlan, Snapshots), Error> {
         let snapshots = self.scanner.snapshots(Some(&self.verified_kek)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
@@ -184,7 +184,7 @@ impl Recovery {
         };
         let (mut streams, mut listings) = (BTreeMap::new(), 0);
         let plan = loop {
-            self.set_phase(Phase::Listing);
+            self.set_phase(RecoveryPhase::Listing);
             self.scanner.list_streams(snapshot, &mut streams).await?;
             self.scanner.read_streams(snapshot, &self.verified_kek, &mut streams).await?;
             let plan = plan::plan(snapshot, &streams, &inputs).map_err(Error::Image)?;
@@ -211,11 +211,11 @@ impl Recovery {
                 Err(_) => stores += 1,
             }
         };
-        let image = Image {
+        let image = StateImage {
             state,
             snapshot: snapshot.map(Arc::new),
             changed_index: Some(covers.index),
-            ..Image::default()
+            ..StateImage::default()
         };
         Ok(Checkpoint {
             image,
@@ -223,7 +223,7 @@ impl Recovery {
         })
     }
 
-    fn set_phase(&self, phase: Phase) {
+    fn set_phase(&self, phase: RecoveryPhase) {
         self.progress.send_replace(RecoveryProgress { phase, done: 0, total: 0 });
     }
 }
@@ -257,7 +257,7 @@ impl Recovery {
     async fn fence(&self) -> Result<Fence, Error> {
         let (place, incarnation) = (self.generate(), self.generate());
         let (mut first, mut challenge, mut may_run) = (None, None::<(RandomId, Instant)>, false);
-        self.set_phase(Phase::Claiming);
+        self.set_phase(RecoveryPhase::Claiming);
         loop {
             let started = Instant::now();
             let found = self.read_file().await?;
@@ -308,7 +308,7 @@ impl Recovery {
                     let epoch =
                         file.map_or(0, |file| file.epoch).max(self.epoch_max).saturating_add(1);
                     // Mark the holder as stopped, so the new Writer need not challenge it.
-                    let holder = Holder { place, running: false };
+                    let holder = ClusterHolder { place, running: false };
                     let cluster_id = self.chunks.names.cluster_id();
                     let challenger = None;
                     let own = ClusterFile { cluster_id, epoch, incarnation, holder, challenger };

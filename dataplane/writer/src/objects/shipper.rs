@@ -22,14 +22,14 @@ use tokio_util::sync::CancellationToken;
 use crate::log::wal::{self, Wal};
 use crate::metrics::Metrics;
 use crate::objects::bucket::Bucket;
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 pub use crate::objects::handle::ShipperHandle;
 use crate::objects::handle::{is_due, is_unreferenced};
 pub(crate) use crate::objects::plan::CHUNK_BYTES_MAX;
 use crate::objects::plan::{self, TICK};
 pub use crate::objects::plan::{CHUNK_MEMORY, ShipperSettings};
 use crate::objects::retry::LogLimiter;
-use crate::objects::upkeep::{Cleaner, Deleter};
+use crate::objects::upkeep::{Deleter, ObjectCleaner};
 use crate::objects::upload::{ChunkMemory, UploadSlots, Uploader};
 
 /// The maximum number of concurrent chunk uploads.
@@ -55,7 +55,7 @@ impl Shipper {
     pub fn new(
         handle: ShipperHandle,
         wal: Wal,
-        chunks: Chunks,
+        chunks: ChunkStore,
         bucket: Arc<Bucket>,
         entropy: Arc<dyn Entropy>,
         metrics: Arc<Metrics>,
@@ -95,7 +95,7 @@ impl Shipper {
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&self.uploader).watch_store());
         let (handle, deleter) = (self.handle.clone(), Arc::clone(&self.deleter));
-        background.spawn(Cleaner::new(handle, self.wal.clone(), deleter).run());
+        background.spawn(ObjectCleaner::new(handle, self.wal.clone(), deleter).run());
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::objects::bucket::{self, Bucket};
 use crate::objects::checkpoint;
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::{ListPaginator, call_timeout};
 use crate::state::entry::LogId;
 use crate::state::{ControlRefusal, State};
@@ -100,7 +100,7 @@ impl Error {
 /// Publishes snapshots while this replica is the leader.
 pub struct Publisher {
     /// The object store that receives the snapshots.
-    pub chunks: Chunks,
+    pub chunks: ChunkStore,
     /// Verifies that this Writer owns the objects.
     pub bucket: Arc<Bucket>,
     /// Commits published snapshots to the log.
@@ -176,7 +176,7 @@ impl Publisher {
 ///
 /// Fails if the image cannot be encrypted, stored or read back.
 pub(crate) async fn store(
-    chunks: &Chunks,
+    chunks: &ChunkStore,
     entropy: &Arc<dyn Entropy>,
     state: State,
     complete_at: u64,
@@ -209,7 +209,7 @@ pub(crate) async fn store(
 
 /// Encrypts the image, then decrypts and compares it, on a background thread.
 async fn seal(
-    chunks: &Chunks,
+    chunks: &ChunkStore,
     entropy: &Arc<dyn Entropy>,
     state: State,
     applied: LogId,
@@ -275,7 +275,7 @@ fn is_obsolete(
 }
 
 /// Lists all snapshots in the store, oldest first.
-async fn list(chunks: &Chunks) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
+async fn list(chunks: &ChunkStore) -> Result<Vec<(ObjectKey, SnapshotName)>, Error> {
     let prefix = chunks.names.snapshots_prefix();
     let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
     while let Some(page) = within_timeout(0, pages.next()).await?.map_err(Error::Store)? {

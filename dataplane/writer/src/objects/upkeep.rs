@@ -55,7 +55,7 @@ const SUSPECTS_MAX: usize = 100_000;
 const REWRAPS_PER_ROUND_MAX: usize = 1_000;
 
 /// The background task that applies retention, rewraps keys and sweeps the object store.
-pub(super) struct Cleaner {
+pub(super) struct ObjectCleaner {
     handle: ShipperHandle,
     wal: Wal,
     deleter: Arc<Deleter>,
@@ -67,7 +67,7 @@ pub(super) struct Cleaner {
     lost_log_limiter: LogLimiter,
 }
 
-impl Cleaner {
+impl ObjectCleaner {
     pub(super) fn new(handle: ShipperHandle, wal: Wal, deleter: Arc<Deleter>) -> Self {
         let next_sweep = Instant::now() + FIRST_SWEEP_AFTER.min(handle.sweep_interval());
         Self {
@@ -328,7 +328,7 @@ fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
     )
 }
 
-impl Cleaner {
+impl ObjectCleaner {
     /// Moves all stream keys to the newest KEK.
     ///
     /// The log first records the new active KEK. Then, for each stream, a key object is stored under
@@ -434,7 +434,7 @@ impl UnlistedChunks {
     }
 }
 
-impl Cleaner {
+impl ObjectCleaner {
     /// Counts the committed chunks that the object store has lost, and logs them.
     async fn report_lost_chunks(&mut self, unlisted: &UnlistedChunks) -> Result<(), Error> {
         let streams: Vec<StreamId> = unlisted.streams().collect();

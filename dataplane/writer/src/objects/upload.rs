@@ -34,7 +34,7 @@ use crate::log::live;
 use crate::log::wal::Wal;
 use crate::metrics::{Metrics, UploadFailure};
 use crate::objects::bucket::{self, Bucket, CHECK_INTERVAL};
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::key_objects;
@@ -56,7 +56,7 @@ const READ_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Uploader {
     pub(super) wal: Wal,
-    pub(super) chunks: Chunks,
+    pub(super) chunks: ChunkStore,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) memory: ChunkMemory,

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::log::raft::Consensus;
 use crate::member::attachments::Pusher;
-use crate::member::{Member, Phase};
+use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryShare;
 use crate::ops::health::HealthSampler;
 use crate::state::live_index::LiveIndex;
@@ -33,7 +33,7 @@ const PRODUCER_BYTES: usize = 1_500;
 
 /// Collects the gauges of a replica.
 pub(crate) struct ReplicaCollector {
-    pub(crate) phase: watch::Receiver<Phase>,
+    pub(crate) phase: watch::Receiver<MemberPhase>,
     pub(crate) vitals: Arc<HealthSampler>,
 }
 

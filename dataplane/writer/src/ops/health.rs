@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::raft::Consensus;
 use crate::log::wal::Wal;
-use crate::member::Phase;
+use crate::member::MemberPhase;
 use crate::state::entry::LogId;
 
 /// How long a replica stays ready without a leader, so that an election does not move clients.
@@ -96,7 +96,7 @@ fn ready(sample: &HealthSample) -> ProbeResult {
 
 /// Collects the inputs of a replica's probes.
 pub(crate) struct HealthSampler {
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<MemberPhase>,
     shutdown: CancellationToken,
     /// Beats on every disk read.
     pub(crate) reads: Pulse,
@@ -134,7 +134,10 @@ struct OpenLog {
 }
 
 impl HealthSampler {
-    pub(crate) fn new(phase: watch::Receiver<Phase>, shutdown: CancellationToken) -> Arc<Self> {
+    pub(crate) fn new(
+        phase: watch::Receiver<MemberPhase>,
+        shutdown: CancellationToken,
+    ) -> Arc<Self> {
         Arc::new(Self {
             phase,
             shutdown,
@@ -197,10 +200,10 @@ impl HealthSampler {
         let is_applied = opened.is_some_and(|opened| opened.committed <= applied);
         let stage = match &*self.phase.borrow() {
             _ if self.shutdown.is_cancelled() => LifecycleStage::Stopping,
-            Phase::Empty => LifecycleStage::Empty,
-            Phase::Starting(_) if is_applied => LifecycleStage::Recovered,
-            Phase::Starting(_) => LifecycleStage::Recovering,
-            Phase::Serving(_) => LifecycleStage::Serving,
+            MemberPhase::Empty => LifecycleStage::Empty,
+            MemberPhase::Starting(_) if is_applied => LifecycleStage::Recovered,
+            MemberPhase::Starting(_) => LifecycleStage::Recovering,
+            MemberPhase::Serving(_) => LifecycleStage::Serving,
         };
         let knows_leader = consensus.is_some_and(|consensus| consensus.leader().is_some());
         HealthSample {

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Config;
 use crate::log::admission::Admission;
 use crate::log::appender::{Appender, AppenderHandle};
-use crate::log::data_dir::Identity;
+use crate::log::data_dir::WalIdentity;
 use crate::log::disk::Disk;
 use crate::log::raft::{self, Consensus, RaftThread};
 use crate::log::wal::{self, Wal};
@@ -27,7 +27,7 @@ use crate::metrics::Metrics;
 use crate::objects::bucket::{Bucket, Claimant};
 use crate::objects::checkpoint::{self, CheckpointInfo};
 use crate::objects::checkpointer::{self, Checkpointer};
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::keks::SharedKeks;
 use crate::objects::shared_volume::SharedVolume;
 use crate::objects::shipper::{Shipper, ShipperHandle};
@@ -79,7 +79,7 @@ struct LoadedData {
 async fn load(
     disk: Arc<dyn Disk>,
     config: wal::Config,
-    identity: Identity,
+    identity: WalIdentity,
     threads: Threads,
 ) -> Result<LoadedData, Error> {
     let reading = threads.spawn_blocking(move || {
@@ -124,7 +124,7 @@ async fn start_raft(
     parts: &MemberParts,
     wal: Wal,
     view: &Arc<View>,
-    identity: Identity,
+    identity: WalIdentity,
 ) -> Result<Consensus, Error> {
     let (view, timing) = (Arc::clone(view), parts.config.timing);
     let entropy = Arc::clone(&parts.entropy);
@@ -137,7 +137,7 @@ async fn start_raft(
 }
 
 /// Builds the accessor for this cluster's objects.
-fn chunks(parts: &MemberParts, identity: Identity, wal: &Wal) -> Result<Chunks, Error> {
+fn chunks(parts: &MemberParts, identity: WalIdentity, wal: &Wal) -> Result<ChunkStore, Error> {
     let MemberParts { config, disk, store, keks, threads, .. } = parts;
     let names = ObjectNames::new(&config.object_prefix, ClusterId::new(identity.cluster_id))
         .map_err(settings("--object-prefix"))?;
@@ -147,7 +147,7 @@ fn chunks(parts: &MemberParts, identity: Identity, wal: &Wal) -> Result<Chunks, 
         wal: wal.clone(),
         threads: *threads,
     };
-    Ok(Chunks {
+    Ok(ChunkStore {
         store: Arc::new(store),
         names,
         keks: keks.clone(),
@@ -158,7 +158,7 @@ fn chunks(parts: &MemberParts, identity: Identity, wal: &Wal) -> Result<Chunks, 
 
 /// Describes this process for claiming the bucket. The lock location is hashed because
 /// `cluster.json` is not encrypted.
-fn claimant(parts: &MemberParts, identity: Identity, opened_at: Option<u64>) -> Claimant {
+fn claimant(parts: &MemberParts, identity: WalIdentity, opened_at: Option<u64>) -> Claimant {
     let place = [identity.disk_id.as_slice(), parts.lock_location.as_bytes()].concat();
     let take_over = parts.config.take_over;
     Claimant { place: Sha256::digest(place).into(), take_over, opened_at }
@@ -183,7 +183,7 @@ pub(super) struct RunningMember {
 impl RunningMember {
     pub(super) async fn start(
         parts: &MemberParts,
-        identity: Identity,
+        identity: WalIdentity,
         shutdown: &CancellationToken,
     ) -> Result<Self, Error> {
         let MemberParts { config, wal, disk, clock, entropy, threads, metrics, vitals, .. } = parts;
@@ -269,7 +269,7 @@ impl RunningMember {
         let (serving, leads) = (member.appender.serving(), self.consensus.clone());
         let attachments = member.attachments.clone();
         self.tasks.spawn(attachments.follow_terms(serving, leads, shutdown.clone()));
-        let limits = checkpointer::Limits {
+        let limits = checkpointer::CheckpointLimits {
             log_bytes_min: config.checkpoint_bytes,
             age: config.chunks.chunk_age,
             wal_bytes_max: wal.wal_bytes_max,

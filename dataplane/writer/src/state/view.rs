@@ -61,7 +61,7 @@ struct ViewContents {
 
 /// A point-in-time copy of the applied state.
 #[derive(Clone, Debug, Default)]
-pub struct Image {
+pub struct StateImage {
     /// The replicated state.
     pub state: State,
     /// The log positions of the batches that are not in a committed chunk yet.
@@ -81,8 +81,8 @@ struct Subscriber {
 impl View {
     /// Creates a view that starts from `image`.
     #[must_use]
-    pub fn new(image: Image) -> Self {
-        let Image { state, live, snapshot: installed, changed_index } = image;
+    pub fn new(image: StateImage) -> Self {
+        let StateImage { state, live, snapshot: installed, changed_index } = image;
         let applied = state.applied();
         Self {
             applied: RwLock::new(ViewContents { state, live, installed, changed_index }),
@@ -131,10 +131,10 @@ impl View {
 
     /// Returns a copy of the applied state. This is cheap, because unchanged parts are shared.
     #[must_use]
-    pub fn image(&self) -> Image {
+    pub fn image(&self) -> StateImage {
         let contents = self.applied.read();
         let ViewContents { state, live, installed, changed_index } = &*contents;
-        Image {
+        StateImage {
             state: state.clone(),
             live: live.clone(),
             snapshot: newest(state, installed.as_ref()),
@@ -355,7 +355,7 @@ mod tests {
 
     fn view_of(log: &TestLog) -> Arc<View> {
         let (state, live) = (log.state.clone(), log.live.clone());
-        Arc::new(View::new(Image { state, live, ..Image::default() }))
+        Arc::new(View::new(StateImage { state, live, ..StateImage::default() }))
     }
 
     fn apply(log: &mut TestLog, view: &View, command: Command) {

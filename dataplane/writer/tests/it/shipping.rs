@@ -22,7 +22,7 @@ use pyramid_writer::log::wal::{self, LogEntry, PurgeMark, Wal};
 use pyramid_writer::objects::checkpoint::{self, Checkpoint};
 use pyramid_writer::replica;
 use pyramid_writer::state::State;
-use pyramid_writer::state::view::Image;
+use pyramid_writer::state::view::StateImage;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets, wait_until};
@@ -582,7 +582,7 @@ async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> Snapsho
     let identity = target.bootstrap(CLUSTER, 1, &SystemEntropy, &config).unwrap();
     let covers = state.applied().unwrap();
     assert_eq!((covers.term, covers.index), (term, index));
-    let image = Image { state, snapshot: Some(snapshot.clone()), ..Image::default() };
+    let image = StateImage { state, snapshot: Some(snapshot.clone()), ..StateImage::default() };
     let base = wal::CheckpointBase { covers, flushed_lsn: 0, terms: Vec::new() };
     Checkpoint { image, base }.write(&**target.disk(), &CLUSTER).unwrap();
     let (copy, _) = Wal::open(target.disk().clone(), config, &identity, None).unwrap();

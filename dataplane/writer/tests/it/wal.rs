@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_protocol::SystemEntropy;
-use pyramid_writer::log::data_dir::{DataDir, DataDirState, Identity};
+use pyramid_writer::log::data_dir::{DataDir, DataDirState, WalIdentity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
 use pyramid_writer::log::wal::{
@@ -40,7 +40,7 @@ fn cases(usual: u64, full: u64) -> u64 {
 
 const FIRST: &str = "wal/0000000000000000.wal";
 
-const IDENTITY: Identity = Identity {
+const IDENTITY: WalIdentity = WalIdentity {
     cluster_id: *b"a cluster's name",
     node_id: 0x0102_0304_0506_0708,
     disk_id: *b"the volume's id.",

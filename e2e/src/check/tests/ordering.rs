@@ -178,14 +178,8 @@ fn retried_append_is_written_by_one_of_its_attempts() {
     };
     // The record precedes an append that was acknowledged before the second attempt was sent.
     assert_eq!(again(History::default().unknown(&[10]), written(true)), none());
-    assert_eq!(
-        again(History::default().unknown(&[10]), written(false)),
-        only(Rule::RealTime)
-    );
-    assert_eq!(
-        again(History::default().refused(&[10]), written(true)),
-        only(Rule::RealTime)
-    );
+    assert_eq!(again(History::default().unknown(&[10]), written(false)), only(Rule::RealTime));
+    assert_eq!(again(History::default().refused(&[10]), written(true)), only(Rule::RealTime));
 }
 
 #[test]

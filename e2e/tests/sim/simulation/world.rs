@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use pyramid_e2e::check::{Loss, MinActivity, Report, check};
 use pyramid_e2e::history::{ReadPath, Recorder};
-use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, Endpoint, Load, Service};
+use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, Endpoint, LoadGenerator, Service};
 use pyramid_e2e::readers::{ReaderConfig, SourceStream};
 use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::pb::v1::DeliveryMode;
@@ -105,7 +105,7 @@ pub(super) struct SimEnv {
     /// The records of [`Scenario::MaxAge`].
     visits: RetentionTracker,
     recorder: Arc<Recorder>,
-    load: Arc<Load>,
+    load: Arc<LoadGenerator>,
     /// The appenders, which exit when the load is stopped.
     appenders: JoinSet<anyhow::Result<()>>,
     /// The readers, which run until the world is dropped.
@@ -136,8 +136,10 @@ impl SimEnv {
         let pusher = |pod| Pusher::new(pod, &network, &machine.store, rng.random());
         let pushers = (0..plan.pods).map(pusher).collect();
         let application = Application::new(&recorder, &network, rng.random());
-        let load =
-            Load::new(Arc::clone(&recorder), AppendSizes { records_max: 4, value_bytes: 8..60 });
+        let load = LoadGenerator::new(
+            Arc::clone(&recorder),
+            AppendSizes { records_max: 4, value_bytes: 8..60 },
+        );
         Ok(Self {
             plan,
             network,

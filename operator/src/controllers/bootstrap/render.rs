@@ -151,7 +151,7 @@ pub(super) fn fit_into(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap 
     let Bootstrap { trust_domain, issuer, writers, subscriptions, streams, omitted: _ } = all;
     let bootstrap = Bootstrap { trust_domain, issuer, ..Bootstrap::default() };
     let remaining = capacity.saturating_sub(bootstrap.to_json().len() + MAPS_BYTES);
-    let mut fitted = Packer { bootstrap, addresses: writers, remaining };
+    let mut fitted = BootstrapPacker { bootstrap, addresses: writers, remaining };
     for (name, route) in subscriptions {
         if fitted.admit(&route.writer, entry_len(&name, &route)) {
             fitted.bootstrap.subscriptions.insert(name, route);
@@ -174,7 +174,7 @@ pub(super) fn fit_into(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap 
     fitted.bootstrap
 }
 
-struct Packer {
+struct BootstrapPacker {
     bootstrap: Bootstrap,
     /// The addresses of all Writers, including those that have not been admitted yet.
     addresses: BTreeMap<String, WriterAddress>,
@@ -182,7 +182,7 @@ struct Packer {
     remaining: usize,
 }
 
-impl Packer {
+impl BootstrapPacker {
     /// Reserves `len` bytes for an entry, plus the size of its Writer's address if that is not
     /// included yet. Returns false if the entry does not fit.
     fn admit(&mut self, writer: &str, len: usize) -> bool {

@@ -31,14 +31,14 @@ use crate::kubernetes::MANAGER;
 use crate::pki;
 
 /// Executes steps for one Writer.
-pub(crate) struct Executor<'a> {
+pub(crate) struct ActionExecutor<'a> {
     pub(crate) context: &'a Context,
     pub(crate) parent: Parent<'a>,
     pub(crate) live: &'a LiveObjects,
     pub(crate) applied: &'a AppliedChildren,
 }
 
-impl Executor<'_> {
+impl ActionExecutor<'_> {
     /// Executes `step` and records in `pass` what does not need to be repeated.
     pub(crate) async fn act(
         &self,

@@ -46,11 +46,11 @@ pub(crate) const FIRST_KEK: &str = "1";
 
 /// The names of a Writer's child objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Names {
+pub(crate) struct ChildNames {
     writer: String,
 }
 
-impl Names {
+impl ChildNames {
     pub(crate) fn of(writer: &str) -> Self {
         Self { writer: writer.to_owned() }
     }
@@ -120,8 +120,8 @@ pub(crate) struct Parent<'a> {
 }
 
 impl Parent<'_> {
-    pub(crate) fn names(&self) -> Names {
-        Names::of(self.name)
+    pub(crate) fn names(&self) -> ChildNames {
+        ChildNames::of(self.name)
     }
 
     fn metadata(&self, name: String, existing_uid: Option<&str>) -> ObjectMeta {
@@ -672,7 +672,7 @@ mod tests {
     #[test]
     fn longest_writer_name_yields_valid_labels() {
         let longest = "w".repeat(pyramid_crds::writer::NAME_LEN_MAX);
-        let names = Names::of(&longest);
+        let names = ChildNames::of(&longest);
         // A Pod's revision label is the name of the StatefulSet plus a ten-character hash.
         let longest_label = [names.peers(), format!("{}-0123456789", names.main()), names.pod()]
             .iter()

@@ -26,7 +26,7 @@ use pyramid_protocol::pb::v1::{self as pb, DataState};
 use pyramid_protocol::{Clock as _, SystemClock};
 use serde::de::DeserializeOwned;
 
-use super::children::{self, Names, Parent, Volume};
+use super::children::{self, ChildNames, Parent, Volume};
 use super::error::Error;
 use super::plan::{
     ClusterId, DataStatus, Deletion, ForeignChild, KekState, ObservedClaim, ObservedMember,
@@ -454,7 +454,7 @@ fn parse_cluster_id(text: &str) -> Result<ClusterId, Error> {
     text.parse().map_err(|source| Error::ClusterId { text: text.to_owned(), source })
 }
 
-fn member(status: &WriterStatus, names: &Names) -> Option<ObservedMember> {
+fn member(status: &WriterStatus, names: &ChildNames) -> Option<ObservedMember> {
     let member = status.members.iter().find(|member| member.name == names.pod())?;
     Some(ObservedMember {
         node_id: member.id.parse().unwrap_or(UNKNOWN_NODE),

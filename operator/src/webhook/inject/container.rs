@@ -39,13 +39,13 @@ const TOKEN_SECONDS: u64 = 3_600;
 /// The chart's settings for all pushers.
 #[derive(Clone, Debug)]
 pub(crate) struct Template {
-    pusher: settings::Pusher,
+    pusher: settings::PusherSettings,
     injected_by: String,
 }
 
 impl Template {
     /// Creates the template. `version` is the operator's version.
-    pub(crate) fn new(version: &str, pusher: settings::Pusher) -> Self {
+    pub(crate) fn new(version: &str, pusher: settings::PusherSettings) -> Self {
         let mut template = Self { pusher, injected_by: String::new() };
         let resources = template.pusher.resources.clone();
         let blank =
@@ -96,8 +96,13 @@ impl Template {
         grace_seconds: u64,
         resources: &ResourceRequirements,
     ) -> Value {
-        let settings::Pusher { image, pull_policy, log_level, resources: _, image_pull_secrets: _ } =
-            &self.pusher;
+        let settings::PusherSettings {
+            image,
+            pull_policy,
+            log_level,
+            resources: _,
+            image_pull_secrets: _,
+        } = &self.pusher;
         json!({
             "name": CONTAINER,
             "image": image,

@@ -30,12 +30,12 @@ impl Subscriptions for Shop {
 }
 
 /// Returns the pusher settings of a chart with default values.
-fn pusher() -> settings::Pusher {
+fn pusher() -> settings::PusherSettings {
     let resources = json!({
         "requests": { "cpu": "20m", "memory": "32Mi" },
         "limits": { "memory": "128Mi" },
     });
-    settings::Pusher {
+    settings::PusherSettings {
         image: "example.invalid/pyramid-pusher:0.1.0".to_owned(),
         pull_policy: "IfNotPresent".to_owned(),
         log_level: "info".to_owned(),
@@ -157,7 +157,7 @@ fn pusher_of_another_version_is_kept_with_a_warning() {
 
 #[test]
 fn hash_changes_with_each_setting() {
-    let changed = |change: fn(&mut settings::Pusher)| {
+    let changed = |change: fn(&mut settings::PusherSettings)| {
         let mut pusher = pusher();
         change(&mut pusher);
         Template::new("0.1.0", pusher).injected_by().to_owned()

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Bucket, CHUNK_RECORDS, CLUSTER, EPOCH, batches, counts, keks, span, span_from};
 use crate::{
-    chunk::{Chunk, DIGEST_START, HEADER_LEN, Header},
+    chunk::{Chunk, ChunkHeader, DIGEST_START, HEADER_LEN},
     cluster_id::ClusterId,
     frame,
     keys::StreamKey,
@@ -270,7 +270,7 @@ async fn wrong_digest_under_a_valid_mac_is_damage() {
     let stream = &bucket.streams["orders"];
     let key = stream.key(3).clone();
     let good = bucket.bytes(&key);
-    let reseal = |change: fn(&mut Header)| {
+    let reseal = |change: fn(&mut ChunkHeader)| {
         let chunk = Chunk::open("chunk", &stream.key, &good).unwrap();
         let mut header = chunk.header().clone();
         change(&mut header);

@@ -60,7 +60,7 @@ pub struct SimDisk {
 
 #[derive(Clone, Debug, Default)]
 struct SimDiskState {
-    nodes: BTreeMap<u64, Arc<Node>>,
+    nodes: BTreeMap<u64, Arc<Inode>>,
     next_node: u64,
     /// The paths that programs see. `None` denotes a directory.
     names: BTreeMap<String, Option<u64>>,
@@ -309,7 +309,7 @@ impl SimDiskState {
         }
     }
 
-    fn node_mut(&mut self, node: u64, change: impl FnOnce(&mut Node)) {
+    fn node_mut(&mut self, node: u64, change: impl FnOnce(&mut Inode)) {
         if let Some(node) = self.nodes.get_mut(&node) {
             change(Arc::make_mut(node));
         }
@@ -536,7 +536,7 @@ impl Drop for SimLock {
 
 /// The cached and durable contents of a file.
 #[derive(Clone, Debug, Default)]
-struct Node {
+struct Inode {
     live: Vec<u8>,
     durable: Vec<u8>,
     /// The sectors of `live` that the next sync writes.
@@ -563,7 +563,7 @@ fn set_len(bytes: &mut Vec<u8>, len: usize) {
     }
 }
 
-impl Node {
+impl Inode {
     fn write(&mut self, bytes: &[u8], at: usize) {
         let end = at + bytes.len();
         if end > self.live.len() {

@@ -93,7 +93,7 @@ impl RaftSnapshotBuilder<TypeConfig> for MemoryMachine {
     }
 }
 
-struct Builder;
+struct SuiteBuilder;
 
 /// Closes the log before its directory is removed.
 struct WalGuard {
@@ -108,7 +108,7 @@ impl Drop for WalGuard {
     }
 }
 
-impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, WalGuard> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, WalGuard> for SuiteBuilder {
     async fn build(&self) -> Result<(WalGuard, LogStore, MemoryMachine), StorageError<TypeConfig>> {
         // Use small segments, because every test case zero-fills the files of a new log.
         let config = Config {
@@ -132,6 +132,6 @@ impl StoreBuilder<TypeConfig, LogStore, MemoryMachine, WalGuard> for Builder {
 #[test]
 fn wal_passes_the_openraft_storage_suite() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let suite = DeterministicRng::<TokioRuntime>::scope(1, Suite::test_all(Builder));
+    let suite = DeterministicRng::<TokioRuntime>::scope(1, Suite::test_all(SuiteBuilder));
     runtime.block_on(suite).unwrap();
 }

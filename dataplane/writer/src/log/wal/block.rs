@@ -49,7 +49,7 @@ pub const FLAG_USED: u32 = 4;
 
 /// The header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct BlockHeader {
     /// The position of the block in the log.
     pub lsn: u64,
     /// The LSN below which the log was flushed when this block was written.
@@ -75,7 +75,7 @@ pub struct Header {
 /// A header with its checksum, which the next block repeats to form a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckedHeader {
-    pub header: Header,
+    pub header: BlockHeader,
     pub header_crc: u32,
 }
 
@@ -85,7 +85,7 @@ pub fn seed(wal_id: &[u8; 16]) -> u32 {
     crc32c::crc32c(wal_id)
 }
 
-impl Header {
+impl BlockHeader {
     /// Returns whether this is the first block of a segment.
     #[must_use]
     pub fn is_first(&self) -> bool {
@@ -219,7 +219,7 @@ pub fn encode<'a>(
             first_index = Some(entry.id.index);
         }
     }
-    let header = Header {
+    let header = BlockHeader {
         lsn: placement.lsn,
         durable_lsn: placement.lsn,
         body_len: u32::try_from(out.len() - HEADER_LEN).expect("a block is smaller than 4 GiB"),
@@ -246,7 +246,10 @@ pub fn encode<'a>(
 /// # Errors
 ///
 /// Fails if a frame is invalid or the frames do not match the header.
-pub fn decode_body(header: &Header, mut body: Bytes) -> Result<Vec<Frame>, frame::DecodeError> {
+pub fn decode_body(
+    header: &BlockHeader,
+    mut body: Bytes,
+) -> Result<Vec<Frame>, frame::DecodeError> {
     let mut frames = Vec::new();
     let mut frames_crc = 0;
     for _ in 0..header.frame_count {
@@ -299,7 +302,7 @@ mod tests {
         (bytes, checked)
     }
 
-    fn body(bytes: &[u8], header: &Header) -> Bytes {
+    fn body(bytes: &[u8], header: &BlockHeader) -> Bytes {
         let end = HEADER_LEN + usize::try_from(header.body_len).unwrap();
         Bytes::copy_from_slice(&bytes[HEADER_LEN..end])
     }
@@ -310,7 +313,7 @@ mod tests {
             let (bytes, checked) = encoded(&frames);
             prop_assert_eq!(bytes.len() % ALIGN, 0);
             prop_assert_eq!(u64::try_from(bytes.len()).unwrap(), checked.header.block_len());
-            prop_assert_eq!(Header::decode(&bytes, SEED, 8192), Some(checked));
+            prop_assert_eq!(BlockHeader::decode(&bytes, SEED, 8192), Some(checked));
             prop_assert_eq!(decode_body(&checked.header, body(&bytes, &checked.header)), Ok(frames));
         }
 
@@ -318,7 +321,7 @@ mod tests {
         fn flipped_header_bit_is_detected(bit in 0..HEADER_LEN * 8) {
             let (mut bytes, _) = encoded(&[Frame::Idle]);
             bytes[bit / 8] ^= 1 << (bit % 8);
-            prop_assert_eq!(Header::decode(&bytes, SEED, 8192), None);
+            prop_assert_eq!(BlockHeader::decode(&bytes, SEED, 8192), None);
         }
 
         #[test]
@@ -344,10 +347,10 @@ mod tests {
     #[test]
     fn header_is_valid_only_at_its_lsn_and_in_its_log() {
         let (bytes, checked) = encoded(&[Frame::Idle]);
-        assert_eq!(Header::decode(&bytes, SEED, 8192), Some(checked));
-        assert_eq!(Header::decode(&bytes, SEED, 4096), None);
-        assert_eq!(Header::decode(&bytes, SEED + 1, 8192), None);
-        assert_eq!(Header::decode(&bytes[..63], SEED, 8192), None);
+        assert_eq!(BlockHeader::decode(&bytes, SEED, 8192), Some(checked));
+        assert_eq!(BlockHeader::decode(&bytes, SEED, 4096), None);
+        assert_eq!(BlockHeader::decode(&bytes, SEED + 1, 8192), None);
+        assert_eq!(BlockHeader::decode(&bytes[..63], SEED, 8192), None);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::log::wal::files::{FileWork, FileWorkResult, Files};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::ScanStart;
 use crate::log::wal::types::{
-    AvailableSpace, Config, FatalError, Identity, LogId, PurgeMark, Vote,
+    AvailableSpace, Config, FatalError, LogId, PurgeMark, Vote, WalIdentity,
 };
 
 /// One frame in the queue.
@@ -135,7 +135,7 @@ pub struct LogTail {
 #[derive(Debug)]
 pub struct WalCore {
     config: Config,
-    identity: Identity,
+    identity: WalIdentity,
     seed: u32,
     queue: VecDeque<QueuedFrame>,
     /// The number of queued frames, excluding commit marks.
@@ -177,7 +177,7 @@ struct BlockPlan {
 impl WalCore {
     /// Creates the state machine for a log that was just opened.
     #[must_use]
-    pub fn new(config: Config, identity: Identity, start: LogTail, mut files: Files) -> Self {
+    pub fn new(config: Config, identity: WalIdentity, start: LogTail, mut files: Files) -> Self {
         // The previous process may have exited before it freed the purged segments.
         if let Some(purged) = start.purged {
             files.free(purged.upto.index);
@@ -514,11 +514,11 @@ mod tests {
 
     use super::*;
     use crate::log::wal::LogEntry;
-    use crate::log::wal::block::Header;
+    use crate::log::wal::block::BlockHeader;
     use crate::log::wal::files::{FileWorkKind, Segment};
 
-    const IDENTITY: Identity =
-        Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+    const IDENTITY: WalIdentity =
+        WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
 
     const MS: Duration = Duration::from_millis(1);
 
@@ -533,7 +533,7 @@ mod tests {
 
     /// Returns a core with two spares, whose log ends with an idle block before `position`.
     fn core_at(position: u64) -> WalCore {
-        let header = Header {
+        let header = BlockHeader {
             lsn: position - 4096,
             durable_lsn: position - 4096,
             body_len: 32,
@@ -578,7 +578,7 @@ mod tests {
         let seed = block::seed(&IDENTITY.wal_id);
         let lsn = write.start_lsn + write.at;
         let header =
-            Header::decode(&write.block, seed, lsn).expect("the header must be valid").header;
+            BlockHeader::decode(&write.block, seed, lsn).expect("the header must be valid").header;
         let end = block::HEADER_LEN + usize::try_from(header.body_len).unwrap();
         let body = Bytes::copy_from_slice(&write.block[block::HEADER_LEN..end]);
         block::decode_body(&header, body).unwrap()

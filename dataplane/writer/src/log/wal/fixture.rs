@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::log::disk::sim::SimDisk;
-use crate::log::wal::{self, Config, Driver, Identity, Wal};
+use crate::log::wal::{self, Config, Driver, Wal, WalIdentity};
 
 /// Returns an empty log that only writes when the test turns its driver.
 pub(crate) fn empty() -> (Wal, Driver) {
@@ -14,7 +14,8 @@ pub(crate) fn empty() -> (Wal, Driver) {
         entry_bytes_max: 6 << 10,
         ..Config::new(1 << 20, 0)
     };
-    let identity = Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+    let identity =
+        WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
     wal::create(&*disk, &config, &identity).unwrap();
     let (wal, _, driver) = Wal::open_driven(disk, config, &identity, None).unwrap();
     (wal, driver)

@@ -30,7 +30,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use crate::log::wal::types::{Identity, LogEntry, LogId, PurgeMark, Vote};
+use crate::log::wal::types::{LogEntry, LogId, PurgeMark, Vote, WalIdentity};
 
 /// The length of a frame header in bytes.
 pub const HEADER_LEN: usize = 32;
@@ -75,7 +75,7 @@ pub enum Frame {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHead {
     /// The replica that owns the log.
-    pub identity: Identity,
+    pub identity: WalIdentity,
     /// The last vote before this frame.
     pub vote: Option<Vote>,
     /// The last commit mark before this frame.
@@ -231,7 +231,7 @@ impl SegmentHead {
         let mut disk_id = [0; 16];
         payload.try_copy_to_slice(&mut disk_id).ok()?;
         let head = Self {
-            identity: Identity { cluster_id, node_id, disk_id, wal_id },
+            identity: WalIdentity { cluster_id, node_id, disk_id, wal_id },
             vote: get_vote(payload)?,
             committed: get_log_id(payload)?,
             purged: get_purged(payload)?,
@@ -313,7 +313,7 @@ pub(crate) mod tests {
         (identity, marks, any::<u32>()).prop_map(|(identity, marks, open_count)| {
             let (cluster_id, node_id, disk_id, wal_id) = identity;
             let (vote, committed, purged, opened_at) = marks;
-            let identity = Identity { cluster_id, node_id, disk_id, wal_id };
+            let identity = WalIdentity { cluster_id, node_id, disk_id, wal_id };
             SegmentHead { identity, vote, committed, purged, opened_at, open_count }
         })
     }

@@ -21,8 +21,8 @@ use crate::log::wal::log::Log;
 use crate::log::wal::read::{self, Cursor, ReadError};
 use crate::log::wal::recovery::{self, OpenError, ScanReport};
 use crate::log::wal::types::{
-    AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, Identity, LogEntry, LogId,
-    PurgeMark, Vote, WalUsage,
+    AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, LogEntry, LogId,
+    PurgeMark, Vote, WalIdentity, WalUsage,
 };
 
 /// The state of a log at the time it was opened.
@@ -79,7 +79,7 @@ pub struct Wal {
 #[derive(Debug)]
 struct OpenLog {
     shared: Arc<WalShared>,
-    identity: Identity,
+    identity: WalIdentity,
     open_count: u32,
     /// The threads on which disk reads may block.
     reads: Threads,
@@ -121,7 +121,7 @@ impl Wal {
     pub fn open(
         disk: Arc<dyn Disk>,
         config: Config,
-        identity: &Identity,
+        identity: &WalIdentity,
         base: Option<&CheckpointBase>,
     ) -> Result<(Self, InitialState), OpenError> {
         let (wal, opened, driver) = Self::recover(disk, config, identity, base, Threads::Many)?;
@@ -147,7 +147,7 @@ impl Wal {
     pub fn open_driven(
         disk: Arc<dyn Disk>,
         config: Config,
-        identity: &Identity,
+        identity: &WalIdentity,
         base: Option<&CheckpointBase>,
     ) -> Result<(Self, InitialState, Driver), OpenError> {
         Self::recover(disk, config, identity, base, Threads::One)
@@ -156,7 +156,7 @@ impl Wal {
     fn recover(
         disk: Arc<dyn Disk>,
         config: Config,
-        identity: &Identity,
+        identity: &WalIdentity,
         base: Option<&CheckpointBase>,
         reads: Threads,
     ) -> Result<(Self, InitialState, Driver), OpenError> {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::log::wal::block::{self, CheckedHeader, HEADER_LEN, Header};
+use crate::log::wal::block::{self, BlockHeader, CheckedHeader, HEADER_LEN};
 use crate::log::wal::driver::WalShared;
 use crate::log::wal::frame::Frame;
 use crate::log::wal::log::Log;
@@ -195,7 +195,7 @@ impl BlockScan<'_> {
 
     fn header_at(&self, at: u64) -> Result<Option<CheckedHeader>, ReadError> {
         let bytes = self.read(at, HEADER_LEN)?;
-        Ok(Header::decode(&bytes, self.shared.seed, at))
+        Ok(BlockHeader::decode(&bytes, self.shared.seed, at))
     }
 
     fn frames(&self, checked: &CheckedHeader) -> Result<Vec<Frame>, ReadError> {

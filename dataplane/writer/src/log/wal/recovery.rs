@@ -30,12 +30,12 @@ use bytes::Bytes;
 use pyramid_protocol::Canary;
 
 use crate::log::disk::{self, Disk, File};
-use crate::log::wal::block::{self, CheckedHeader, Header};
+use crate::log::wal::block::{self, BlockHeader, CheckedHeader};
 use crate::log::wal::files::Segment;
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::{Log, ScanStart, SkippedSegments};
 use crate::log::wal::segment::{self, WalFileName};
-use crate::log::wal::types::{CheckpointBase, Config, Identity};
+use crate::log::wal::types::{CheckpointBase, Config, WalIdentity};
 
 /// The size of one read during the scan.
 const READ_BYTES: u64 = 1 << 20;
@@ -118,7 +118,7 @@ pub(crate) struct RecoveredLog {
 pub(crate) fn recover(
     disk: &dyn Disk,
     config: &Config,
-    identity: &Identity,
+    identity: &WalIdentity,
     base: Option<&CheckpointBase>,
 ) -> Result<RecoveredLog, OpenError> {
     let mut scan = RecoveryScan::start(disk, config, identity)?;
@@ -166,11 +166,11 @@ struct Block {
 struct RecoveryScan<'a> {
     disk: &'a dyn Disk,
     config: &'a Config,
-    identity: &'a Identity,
+    identity: &'a WalIdentity,
     seed: u32,
     files: BTreeMap<u64, Arc<dyn File>>,
     /// The first header of each segment, if it is valid.
-    heads: BTreeMap<u64, Option<Header>>,
+    heads: BTreeMap<u64, Option<BlockHeader>>,
     before: SkippedSegments,
     spares: Vec<u64>,
     /// The segments that contain a valid header, at its own LSN, after X.
@@ -179,14 +179,14 @@ struct RecoveryScan<'a> {
     log: Log,
     last: Option<Block>,
     report: ScanReport,
-    window: RefCell<Window>,
+    window: RefCell<ReadWindow>,
 }
 
 impl<'a> RecoveryScan<'a> {
     fn start(
         disk: &'a dyn Disk,
         config: &'a Config,
-        identity: &'a Identity,
+        identity: &'a WalIdentity,
     ) -> Result<Self, OpenError> {
         let names = disk.list(segment::DIR).map_err(|error| {
             if error.kind() == io::ErrorKind::NotFound {
@@ -289,7 +289,7 @@ impl<'a> RecoveryScan<'a> {
             return Ok(false);
         };
         let own_seed = block::seed(&head.identity.wal_id);
-        let is_valid = Header::decode(&bytes, own_seed, start).is_some();
+        let is_valid = BlockHeader::decode(&bytes, own_seed, start).is_some();
         Ok(is_valid && head.identity != *self.identity)
     }
 
@@ -337,7 +337,7 @@ impl<'a> RecoveryScan<'a> {
 
     fn header_at(&self, at: u64) -> Result<Option<CheckedHeader>, OpenError> {
         let bytes = self.read(at, block::HEADER_LEN as u64)?;
-        Ok(Header::decode(&bytes, self.seed, at))
+        Ok(BlockHeader::decode(&bytes, self.seed, at))
     }
 
     /// Returns the valid block at a position, if there is one.
@@ -421,7 +421,7 @@ impl<'a> RecoveryScan<'a> {
         let mut bytes = vec![0; usize::try_from(ahead).unwrap_or(usize::MAX)];
         let read = file.read_at(&mut bytes, at - start).map_err(failed("read", &path))?;
         bytes.truncate(read);
-        *window = Window { at, bytes: bytes.into() };
+        *window = ReadWindow { at, bytes: bytes.into() };
         let len = usize::try_from(len).unwrap_or(usize::MAX).min(window.bytes.len());
         Ok(window.bytes.slice(..len))
     }
@@ -484,11 +484,11 @@ impl<'a> RecoveryScan<'a> {
         Ok(before)
     }
 
-    fn first_headers(&self) -> Result<BTreeMap<u64, Option<Header>>, OpenError> {
+    fn first_headers(&self) -> Result<BTreeMap<u64, Option<BlockHeader>>, OpenError> {
         let starts = self.files.keys();
         let heads = starts.map(|start| {
             let head = self.header_at(*start)?.map(|checked| checked.header);
-            Ok((*start, head.filter(Header::is_first)))
+            Ok((*start, head.filter(BlockHeader::is_first)))
         });
         heads.collect()
     }
@@ -551,7 +551,7 @@ impl<'a> RecoveryScan<'a> {
             return Ok(head.is_used());
         }
         let bytes = self.read(start, block::HEADER_LEN as u64)?;
-        Ok(Header::decode_anywhere(&bytes, self.seed).is_some())
+        Ok(BlockHeader::decode_anywhere(&bytes, self.seed).is_some())
     }
 
     /// Returns the end of the last page in `bytes` that starts with a header for its own LSN.
@@ -560,7 +560,7 @@ impl<'a> RecoveryScan<'a> {
         let hides_damage = Canary::CutsDamagedData.is_planted();
         let (mut lsn, mut end) = (at, None);
         for head in bytes.chunks(block::ALIGN) {
-            match Header::decode(head, self.seed, lsn) {
+            match BlockHeader::decode(head, self.seed, lsn) {
                 Some(later) if later.header.durable_lsn > x && !hides_damage => {
                     return Err(quarantined(
                         x,
@@ -669,12 +669,12 @@ fn len_without_zeros(bytes: &[u8]) -> Option<u64> {
 
 /// A read-ahead buffer, which avoids one system call for each of many small blocks.
 #[derive(Debug, Default)]
-struct Window {
+struct ReadWindow {
     at: u64,
     bytes: Bytes,
 }
 
-impl Window {
+impl ReadWindow {
     fn slice(&self, at: u64, len: u64) -> Option<Bytes> {
         let from = usize::try_from(at.checked_sub(self.at)?).ok()?;
         let to = from.checked_add(usize::try_from(len).ok()?)?;

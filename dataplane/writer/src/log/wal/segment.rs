@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::block::{self, Placement};
 use crate::log::wal::frame::{Frame, SegmentHead};
-use crate::log::wal::types::{Config, FatalError, Identity, LogId, PurgeMark, Vote};
+use crate::log::wal::types::{Config, FatalError, LogId, PurgeMark, Vote, WalIdentity};
 
 /// The directory of the log, relative to the root of the disk.
 pub const DIR: &str = "wal";
@@ -63,7 +63,7 @@ pub(crate) fn spare_path(number: u64) -> String {
 /// # Panics
 ///
 /// Panics if the largest block does not fit in a segment.
-pub fn create(disk: &dyn Disk, config: &Config, identity: &Identity) -> io::Result<()> {
+pub fn create(disk: &dyn Disk, config: &Config, identity: &WalIdentity) -> io::Result<()> {
     create_with(disk, config, identity, 0, &[])
 }
 
@@ -80,7 +80,7 @@ pub fn create(disk: &dyn Disk, config: &Config, identity: &Identity) -> io::Resu
 pub fn create_after(
     disk: &dyn Disk,
     config: &Config,
-    identity: &Identity,
+    identity: &WalIdentity,
     after: LogId,
 ) -> io::Result<()> {
     // The vote forces the first election, and thus all new entries, into a later term.
@@ -93,7 +93,7 @@ pub fn create_after(
 fn create_with(
     disk: &dyn Disk,
     config: &Config,
-    identity: &Identity,
+    identity: &WalIdentity,
     term: u64,
     frames: &[Frame],
 ) -> io::Result<()> {

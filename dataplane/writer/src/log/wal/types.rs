@@ -12,7 +12,7 @@ pub use crate::state::entry::LogId;
 
 /// Identifies a replica, its volume and its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct WalIdentity {
     /// The cluster id, which is chosen at bootstrap.
     pub cluster_id: [u8; 16],
     /// The Raft node id. `u64::MAX` is reserved.

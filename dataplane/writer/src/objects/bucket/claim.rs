@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pyramid_storage::cluster_file::{ClusterFile, Holder};
+use pyramid_storage::cluster_file::{ClusterFile, ClusterHolder};
 
 use crate::state::{INCARNATION_LEN, Incarnation};
 
@@ -71,7 +71,7 @@ pub(crate) enum Conflict {
 }
 
 /// Returns whether the holder may be running somewhere other than `place`.
-pub(crate) fn runs_elsewhere(holder: Holder, place: [u8; 32]) -> bool {
+pub(crate) fn runs_elsewhere(holder: ClusterHolder, place: [u8; 32]) -> bool {
     holder.running && holder.place != place
 }
 
@@ -156,14 +156,14 @@ mod tests {
             cluster_id: ClusterId::new([7; 16]),
             epoch: 0,
             incarnation: id(incarnation),
-            holder: Holder { place: HERE, running: true },
+            holder: ClusterHolder { place: HERE, running: true },
             challenger: None,
         }
     }
 
     /// Returns a file whose holder may be running elsewhere.
     fn held_elsewhere(incarnation: u8) -> ClusterFile {
-        let holder = Holder { place: ELSEWHERE, running: true };
+        let holder = ClusterHolder { place: ELSEWHERE, running: true };
         ClusterFile { holder, ..file(incarnation) }
     }
 
@@ -238,7 +238,7 @@ mod tests {
         // The holder has removed the challenge. Since then a third Writer may have written its own,
         // or the holder may have stopped.
         let other = ClusterFile { challenger: Some(id(9)), ..holder.clone() };
-        let stopped = Holder { place: ELSEWHERE, running: false };
+        let stopped = ClusterHolder { place: ELSEWHERE, running: false };
         let stopped = ClusterFile { holder: stopped, ..holder.clone() };
         for responded in [holder, other, stopped] {
             let late = challenged(copy, CHALLENGE_TIMEOUT);
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn stopped_or_local_holder_is_not_challenged() {
-        let stopped = Holder { place: ELSEWHERE, running: false };
+        let stopped = ClusterHolder { place: ELSEWHERE, running: false };
         let open = ClusterFile { challenger: Some(id(8)), ..file(1) };
         for file in [ClusterFile { holder: stopped, ..file(1) }, file(1), open] {
             assert_eq!(

@@ -18,7 +18,7 @@ use stored::{ChunkRef, MarkedChunk, SafeOffset};
 
 use super::chain::{self, ChainEnd, ChainLink};
 use super::scan::{FoundKey, StreamObjects, UnreadableSnapshot};
-use crate::log::data_dir::Identity;
+use crate::log::data_dir::WalIdentity;
 use crate::state::entry::LogId;
 use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State, Stream};
 
@@ -29,7 +29,7 @@ const INDEX_GAP: u64 = 1 << 32;
 pub(super) struct PlanInputs<'a> {
     pub(super) epoch: u32,
     pub(super) incarnation: [u8; INCARNATION_LEN],
-    pub(super) identity: Identity,
+    pub(super) identity: WalIdentity,
     /// The highest term and the highest index of all snapshots.
     pub(super) newest: LogId,
     pub(super) keks: &'a Keks,
@@ -235,7 +235,7 @@ impl<'a> Planner<'a> {
 
     /// Fills in the cluster-wide fields.
     fn finish(&self, image: &mut stored::State) {
-        let (LogId { term, index }, Identity { cluster_id, node_id, disk_id, .. }) =
+        let (LogId { term, index }, WalIdentity { cluster_id, node_id, disk_id, .. }) =
             (self.at, self.inputs.identity);
         let times = image.streams.iter().map(|stream| stream.last_time_ms);
         image.time_ms = times.max().unwrap_or(0).max(image.time_ms);

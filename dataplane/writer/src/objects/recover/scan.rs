@@ -19,8 +19,8 @@ use pyramid_storage::{ObjectKey, StreamKey};
 use tokio::sync::{Semaphore, watch};
 
 use super::chain::ChainLink;
-use super::types::{Error, Options, Phase, RecoveryProgress};
-use crate::objects::chunks::Chunks;
+use super::types::{Error, Options, RecoveryPhase, RecoveryProgress};
+use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::ListPaginator;
 use crate::state::{State, Stream};
 
@@ -126,7 +126,7 @@ fn lacks_key(error: &OpenError, verified_kek: Option<&str>) -> bool {
 
 /// Reads the objects that a recovery needs. It never writes to the bucket.
 pub(super) struct Scanner {
-    chunks: Chunks,
+    chunks: ChunkStore,
     options: Options,
     progress: watch::Sender<RecoveryProgress>,
     /// Limits the number of concurrent reads.
@@ -135,7 +135,7 @@ pub(super) struct Scanner {
 
 impl Scanner {
     pub(super) fn new(
-        chunks: Chunks,
+        chunks: ChunkStore,
         options: Options,
         progress: watch::Sender<RecoveryProgress>,
     ) -> Self {
@@ -273,7 +273,7 @@ impl Scanner {
         let known = |id| snapshot.and_then(|state| state.stream(id)).map(|stream| &**stream);
         let unread = streams.iter().map(|(id, objects)| objects.unread(known(*id)).len()).sum();
         self.progress.send_replace(RecoveryProgress {
-            phase: Phase::Reading,
+            phase: RecoveryPhase::Reading,
             done: 0,
             total: unread,
         });

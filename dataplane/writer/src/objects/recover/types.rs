@@ -42,7 +42,7 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryProgress {
     /// The current phase.
-    pub phase: Phase,
+    pub phase: RecoveryPhase,
     /// The number of objects read in this phase.
     pub done: usize,
     /// The total number of objects in this phase, or 0 if it is unknown.
@@ -51,7 +51,7 @@ pub struct RecoveryProgress {
 
 /// A phase of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Phase {
+pub enum RecoveryPhase {
     /// Verifying that the key file decrypts the objects.
     #[default]
     VerifyingKey,
@@ -65,7 +65,7 @@ pub enum Phase {
     Writing,
 }
 
-impl Phase {
+impl RecoveryPhase {
     /// Returns a description for progress output.
     #[must_use]
     pub fn text(self) -> &'static str {

@@ -27,7 +27,7 @@ use tokio::time::sleep;
 
 use crate::metrics::Metrics;
 use crate::objects::bucket::Bucket;
-use crate::objects::chunks::Chunks;
+use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::ShipperHandle;
 use crate::objects::key_objects;
@@ -51,7 +51,7 @@ const PASSES_MAX: usize = 3;
 
 /// Deletes and restores objects, after verifying that this Writer owns the bucket.
 pub(crate) struct Deleter {
-    pub(super) chunks: Chunks,
+    pub(super) chunks: ChunkStore,
     bucket: Arc<Bucket>,
     entropy: Arc<dyn Entropy>,
     pub(super) metrics: Arc<Metrics>,
@@ -63,7 +63,7 @@ pub(crate) struct Deleter {
 impl Deleter {
     pub(crate) fn new(
         handle: &ShipperHandle,
-        chunks: Chunks,
+        chunks: ChunkStore,
         bucket: &Arc<Bucket>,
         entropy: &Arc<dyn Entropy>,
         metrics: &Arc<Metrics>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use OpenOutcome::{Quarantines, RefusesNewer, RefusesOtherReplica, ServesAll, Truncates};
 use bytes::Bytes;
-use pyramid_writer::log::data_dir::Identity;
+use pyramid_writer::log::data_dir::WalIdentity;
 use pyramid_writer::log::disk::Disk as _;
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::wal::{self, LogEntry, LogId, OpenError, Vote, Wal};
@@ -70,7 +70,7 @@ fn verdict(disk: &SimDisk) -> OpenOutcome {
     verdict_for(disk, &IDENTITY, ENTRIES)
 }
 
-fn verdict_for(disk: &SimDisk, identity: &Identity, written: u64) -> OpenOutcome {
+fn verdict_for(disk: &SimDisk, identity: &WalIdentity, written: u64) -> OpenOutcome {
     let disk = disk.after_kill();
     let opened = Wal::open_driven(Arc::new(disk.clone()), config(), identity, None);
     if opened.is_err() {
@@ -362,10 +362,10 @@ fn torn_block_right_after_checkpoint_is_truncated() {
 fn log_of_another_replica_is_refused() {
     let disk = whole_log();
     for other in [
-        Identity { wal_id: [9; 16], ..IDENTITY },
-        Identity { disk_id: [9; 16], ..IDENTITY },
-        Identity { cluster_id: [9; 16], ..IDENTITY },
-        Identity { node_id: 9, ..IDENTITY },
+        WalIdentity { wal_id: [9; 16], ..IDENTITY },
+        WalIdentity { disk_id: [9; 16], ..IDENTITY },
+        WalIdentity { cluster_id: [9; 16], ..IDENTITY },
+        WalIdentity { node_id: 9, ..IDENTITY },
     ] {
         assert_eq!(verdict_for(&disk, &other, ENTRIES), RefusesOtherReplica, "{other:?}");
         let other_disk = SimDisk::new();

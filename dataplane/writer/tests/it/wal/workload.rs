@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_writer::log::data_dir::Identity;
+use pyramid_writer::log::data_dir::WalIdentity;
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::wal::{
     self, Callback, Config, Driver, InitialState, LogEntry, LogId, PurgeMark, TurnOutcome, Vote,
@@ -15,8 +15,8 @@ use pyramid_writer::log::wal::{
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-pub(crate) const IDENTITY: Identity =
-    Identity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
+pub(crate) const IDENTITY: WalIdentity =
+    WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
 
 /// Returns a small configuration, so that a few appends fill a segment.
 pub(crate) fn config() -> Config {
