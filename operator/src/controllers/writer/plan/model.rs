@@ -221,7 +221,7 @@ fn model_detects_a_second_bootstrap() {
     let state = world.observe().expect("the Writer exists");
     let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
     let found = std::panic::AssertUnwindSafe(|| {
-        world.check(&state, &WriterAction::Bootstrap { cluster_id })
+        world.check(&state, &WriterAction::Bootstrap { cluster_id });
     });
     assert!(std::panic::catch_unwind(found).is_err());
 }
