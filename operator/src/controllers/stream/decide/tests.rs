@@ -482,7 +482,7 @@ fn adoption_across_namespaces_needs_approval() {
     );
     fixture.writers = vec![writer(&approving)];
     let StreamAction::Put { put, .. } = fixture.decide(&bound).step else {
-        panic!("expected Step::Put")
+        panic!("expected StreamAction::Put")
     };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
 }
@@ -492,7 +492,7 @@ fn recovered_records_are_adopted_without_approval() {
     let mut fixture = Fixture::new(declared(RECOVERED_UID, 0, true));
     fixture.namespace_uid = Some("new");
     let StreamAction::Put { put, .. } = fixture.decide(&stream("", BOUND, "")).step else {
-        panic!("expected Step::Put")
+        panic!("expected StreamAction::Put")
     };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
 }
