@@ -9,6 +9,9 @@ use crate::harness::{CommandOutput, DevProcess, run, shell, text};
 /// The commands on this page are run verbatim.
 const PAGE: &str = include_str!("../../../../docs/disaster-recovery.md");
 
+/// The restore drill is run with the arguments in this manifest.
+const CRON_JOB: &str = include_str!("../../../../docs/examples/restore-drill/cronjob.yaml");
+
 /// Returns a stopped Writer whose stream has one shipped and one unshipped record.
 fn stopped() -> DevProcess {
     let mut dev = DevProcess::start().with_orders(&["tea"]);
@@ -85,6 +88,28 @@ fn recovery_into_a_new_directory_copies_the_key() {
     let mut other = other.with_flags(&["--object-store", &objects]);
     other.restart();
     assert_eq!(other.run(["stream", "read", "orders"]).ok(), "tea\n");
+}
+
+#[test]
+fn restore_drill_names_a_damaged_chunk() {
+    let args = CRON_JOB.lines().find_map(|line| line.trim().strip_prefix("args: ")).unwrap();
+    let args: [&str; 3] = serde_json::from_str(args).unwrap();
+    assert_eq!(args, ["recover", "--dry-run", "--verify"]);
+    let dev = stopped();
+    dev.run(args).ok();
+
+    let chunk = dev.objects("pyc").remove(0);
+    let mut bytes = std::fs::read(&chunk).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&chunk, bytes).unwrap();
+    // The head is intact, so only --verify finds the damage.
+    dev.run(["recover", "--dry-run"]).ok();
+    let outcome = dev.run(args);
+    assert_eq!(outcome.code, Some(1), "{outcome:?}");
+    let object = chunk.strip_prefix(dev.data_dir().join("objects")).unwrap();
+    let is_finding =
+        |line: &str| line.contains("damaged: ") && line.ends_with(object.to_str().unwrap());
+    assert!(outcome.stdout.lines().any(is_finding), "{outcome:?}");
 }
 
 /// Returns the shell blocks in a section of the page.

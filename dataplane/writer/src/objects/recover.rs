@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 pub use self::plan::{LostStream, RecoveredStream, RecoveryReport};
 use self::plan::{PlanInputs, RecoveryPlan};
 pub use self::scan::UnreadableSnapshot;
-use self::scan::{Scanner, Snapshots};
+use self::scan::{Scanner, Snapshots, StreamObjects};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use crate::log::disk::Disk;
@@ -54,8 +54,8 @@ use crate::state::view::StateImage;
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
 
-/// How often the bucket is listed before an object counts as missing, and the delay between
-/// listings. Some stores return stale listings.
+/// How often the bucket is listed before an object counts as missing or a listing that keeps
+/// growing is accepted, and the delay between listings. Some stores return stale listings.
 const LISTINGS_MAX: u32 = 3;
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -142,8 +142,12 @@ impl Recovery {
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
         let fence = self.fence().await?;
         let identity = self.identity(&fence);
-        let (plan, snapshots) = self.read(&fence, identity).await?;
-        self.check(&fence).await?;
+        let read = self.read(&fence, identity).await;
+        // The snapshot of a later recovery may contradict this epoch, so report the takeover first.
+        if matches!(read, Ok(_) | Err(Error::Image(_))) {
+            self.check(&fence).await?;
+        }
+        let (plan, snapshots) = read?;
         self.set_phase(RecoveryPhase::Writing);
         let checkpoint = self.store(plan.state.clone()).await?;
         let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
@@ -161,7 +165,10 @@ impl Recovery {
         WalIdentity::generate(*self.chunks.names.cluster_id().as_bytes(), node_id, &*self.entropy)
     }
 
-    /// Scans the bucket and plans the new State. Lists again if objects are missing.
+    /// Scans the bucket and plans the new State.
+    ///
+    /// A stale listing that omits the newest chunk of a stream looks complete, so the bucket is
+    /// listed until nothing is missing and a listing adds no object. Each head is read only once.
     async fn read(
         &self,
         fence: &Fence,
@@ -182,17 +189,26 @@ impl Recovery {
             entropy: &*self.entropy,
             release_streams: self.options.release_streams,
         };
-        let (mut streams, mut listings) = (BTreeMap::new(), 0);
+        let mut streams = BTreeMap::new();
+        let (mut listings, mut incomplete_listings, mut previous_count) = (0, 0, None);
         let plan = loop {
             self.set_phase(RecoveryPhase::Listing);
             self.scanner.list_streams(snapshot, &mut streams).await?;
             self.scanner.read_streams(snapshot, &self.verified_kek, &mut streams).await?;
             let plan = plan::plan(snapshot, &streams, &inputs).map_err(Error::Image)?;
             listings += 1;
-            let is_complete = plan::is_complete(&plan.streams, &plan.lost_streams);
-            if is_complete || listings == LISTINGS_MAX {
+            let count: usize = streams.values().map(StreamObjects::count).sum();
+            let is_final = if plan::is_complete(&plan.streams, &plan.lost_streams) {
+                // During a dry run, a running Writer may add objects to every listing.
+                previous_count == Some(count) || listings >= LISTINGS_MAX
+            } else {
+                incomplete_listings += 1;
+                incomplete_listings == LISTINGS_MAX
+            };
+            if is_final {
                 break plan;
             }
+            previous_count = Some(count);
             sleep(LIST_RETRY_DELAY).await;
         };
         Ok((plan, snapshots))

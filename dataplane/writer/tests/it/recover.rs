@@ -327,6 +327,42 @@ async fn only_one_of_two_concurrent_recoveries_wins() {
     assert_serves(&winner, &["0", "1", "2"]).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn later_recovery_overtakes_one_that_has_fenced() {
+    let machine = killed_ahead_of_its_snapshot().await;
+    let (first, second) = (replacement(&machine), replacement(&machine));
+    let has_fenced = async || {
+        let file = names().cluster_file();
+        let found = machine.store.objects().into_iter().find(|(key, _)| *key == file).unwrap().1;
+        String::from_utf8_lossy(&found).contains("\"epoch\":1")
+    };
+    let mut suspended = Box::pin(recover(&first, TAKE_OVER));
+    tokio::select! {
+        biased;
+        () = wait_until("the first claim", has_fenced) => {}
+        report = &mut suspended => panic!("the first recovery finished early: {report:?}"),
+    }
+    assert_eq!(recover(&second, Options::default()).await.unwrap().epoch, 2);
+    let objects = machine.store.objects();
+    let overtaken = suspended.await;
+    assert!(matches!(overtaken, Err(Error::Overtaken { .. })), "{overtaken:?}");
+    assert_eq!(machine.store.objects(), objects);
+    assert_serves(&second, &["0", "1", "2"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_point_is_reported_until_records_are_shipped() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    assert_eq!(writer.info("a").await.unshipped_since_ms, 0);
+    writer.append("a", &["0"]).await;
+    let since_ms = writer.info("a").await.unshipped_since_ms;
+    assert!(since_ms > 0);
+    writer.append("a", &["1"]).await;
+    assert_eq!(writer.info("a").await.unshipped_since_ms, since_ms);
+    assert_eq!(writer.seal("a").await.unshipped_since_ms, 0);
+    writer.stop().await;
+}
+
 /// Requests a recovery through the Admin API, and waits until it has finished in this data state.
 async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataState) -> pb::Recovery {
     let cluster_id = cluster_id.to_vec().into();
@@ -621,7 +657,10 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
             let is_done = tokio::select! {
                 biased;
                 () = store.hooks.killed.notified() => false,
-                report = recover_from(&machine, Arc::clone(&store) as _, TAKE_OVER) => report.is_ok(),
+                report = recover_from(&machine, Arc::clone(&store) as _, TAKE_OVER) => {
+                    assert_eq!(ranges(&report.unwrap()), [("a", 0, 3, vec![])], "call {calls}");
+                    true
+                }
             };
             if !is_done {
                 machine.disk = machine.disk.after_kill();
@@ -647,8 +686,9 @@ async fn stale_listing_is_repeated() {
     let id = id(&mut writer, "a").await;
     machine.kill(writer).await;
     let chunks = chunks(&machine.store, id);
-    // A chunk that the snapshot refers to is found by name, however stale the listings are.
-    for (unlisted, stale_listings) in [(0, u32::MAX), (1, 5)] {
+    // A chunk that the snapshot refers to is found by name, however stale the listings are. The
+    // absence of chunk 1 leaves a gap, but a listing without the newest chunk looks complete.
+    for (unlisted, stale_listings) in [(0, u32::MAX), (1, 5), (2, 5)] {
         let (unlisted, stale_listings) = (vec![chunks[unlisted].clone()], stale_listings.into());
         let hooks =
             Faults { calls_left: u64::MAX.into(), unlisted, stale_listings, ..Faults::default() };

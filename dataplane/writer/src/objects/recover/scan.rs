@@ -90,6 +90,11 @@ pub(super) struct StreamObjects {
 }
 
 impl StreamObjects {
+    /// Returns the number of objects found so far. It never decreases, because listings are merged.
+    pub(super) fn count(&self) -> usize {
+        self.key_objects.len() + self.chunks.len()
+    }
+
     pub(super) fn links(&self) -> Vec<ChainLink> {
         self.heads.values().flatten().cloned().collect()
     }
