@@ -278,7 +278,7 @@ async fn wait_applied_timeout_reports_the_position() {
 
 #[tokio::test]
 async fn status_reports_each_stream() {
-    let (writer, _application, pusher) = start_all().await;
+    let (writer, application, pusher) = start_all().await;
     wait_until_accepted(&writer, 40).await;
     let mut local = local(&pusher).await;
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();

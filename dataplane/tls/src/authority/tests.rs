@@ -209,12 +209,12 @@ fn identity_from_another_trust_domain_is_refused() {
 #[test]
 fn leaf_has_at_most_64_names() {
     let authority = authority();
-    let with = |count: usize| {
+    let issue_with = |count: usize| {
         let dns_names = (1..count).map(|name| format!("n{name}")).collect();
         authority.issue(&Request { dns_names, ..writer_without_addresses() }, &NOW)
     };
-    assert!(with_parsed(NAMES_MAX).is_ok());
-    assert!(matches!(with_parsed(NAMES_MAX + 1), Err(Error::Names { names: 65 })));
+    assert!(issue_with(NAMES_MAX).is_ok());
+    assert!(matches!(issue_with(NAMES_MAX + 1), Err(Error::Names { names: 65 })));
 }
 
 fn writer_without_addresses() -> Request {
@@ -223,15 +223,15 @@ fn writer_without_addresses() -> Request {
 
 #[test]
 fn invalid_dns_names_are_refused() {
-    let with = |name: &str| {
+    let issue_with = |name: &str| {
         let dns_names = vec![name.to_owned()];
         authority().issue(&Request { dns_names, ..writer() }, &NOW)
     };
     for name in ["localhost", "*.a.b", "main-0.svc"] {
-        assert!(with_parsed(name).is_ok(), "{name}");
+        assert!(issue_with(name).is_ok(), "{name}");
     }
     for name in ["", "*", "a.*.b", "*.*.b", "a b", "\u{e4}", "127.0.0.1", "a/b", "spiffe://a"] {
-        assert!(matches!(with_parsed(name), Err(Error::DnsName { .. })), "{name}");
+        assert!(matches!(issue_with(name), Err(Error::DnsName { .. })), "{name}");
     }
 }
 
