@@ -95,7 +95,7 @@ check: ## check format and lints, and run the unit and crate tests affected by a
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 	PYRAMID_WORKLOADS=10 $(CARGO) test --workspace --locked --lib --bins --test it --test repo \
-		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/run-if-changed.sh"]' -- --skip seaweed:: --skip volume::
+		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/run-if-changed.sh"]' -- --skip seaweed:: --skip fault_proxy:: --skip volume::
 
 test: build examples generate tools api-tools ## run every suite that needs no cluster
 	$(CARGO) test --workspace --locked --tests --no-fail-fast
