@@ -6,7 +6,7 @@
 
 /// The maximum number of digits in a [`Quantity`]. The API server never writes more.
 const DIGITS_MAX: usize = 18;
-/// The number of fraction digits that [`bytes`] uses, so that a long fraction cannot overflow.
+/// The number of fraction digits that [`bytes()`] uses, so that a long fraction cannot overflow.
 const FRACTION_DIGITS_MAX: usize = 9;
 /// The number of billionths in one unit. Finer values are rounded up.
 const NANO: u128 = 1_000_000_000;

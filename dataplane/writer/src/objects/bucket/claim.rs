@@ -13,7 +13,7 @@ use crate::state::{INCARNATION_LEN, Incarnation};
 pub(crate) type RandomId = [u8; INCARNATION_LEN];
 
 /// How long the holder has to respond to a challenge. It checks for one every
-/// [`CHECK_INTERVAL`](super::CHECK_EVERY).
+/// [`CHECK_INTERVAL`](super::CHECK_INTERVAL).
 pub(crate) const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The inputs of the next step, other than `cluster.json`.
