@@ -97,7 +97,10 @@ impl Admin {
 
     /// Creates or updates one stream.
     pub(crate) async fn put_stream(&mut self, put: pb::PutStream) -> anyhow::Result<PutOutcome> {
-        self.put_streams(vec![put]).await?.pop().context("the Writer returned no result")
+        self.put_streams(vec![put])
+            .await?
+            .pop()
+            .context("the Writer returned no result for the Admin request")
     }
 
     /// Creates or updates streams. The outcomes are in request order.
@@ -121,7 +124,7 @@ impl Admin {
             Some(pb::put_stream_result::Result::Refused(refusal)) => {
                 Ok(PutOutcome::Refused(refusal))
             }
-            None => bail!("the Writer returned an empty result"),
+            None => bail!("the Writer returned an empty result for the Admin request"),
         };
         results.into_iter().map(put).collect()
     }

@@ -264,7 +264,7 @@ async fn run_read(
     let live = rate(read_concurrently(readers, source(None)).await?);
     seal_stream(&client, stream, AccessMethod::Direct, true).await?;
     let chunks = read_concurrently(readers, source(Some(fetcher))).await;
-    let chunks = rate(chunks.context("read from the object store")?);
+    let chunks = rate(chunks.context("read the records from the object store")?);
     let text = format!(
         "{} of {record_bytes} B\nfrom the Writer: {live}\nfrom chunks:     {chunks}",
         pluralize(records, "record")

@@ -33,7 +33,7 @@ pub(crate) struct InspectArgs {
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
-    /// Key file of the Writer. If set, the whole chunk is verified.
+    /// Path of the Writer's key file. If set, the whole chunk is verified.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
 
@@ -172,7 +172,7 @@ fn open_key(
             "cannot decrypt the stream key with the key file; the key object is damaged or \
              belongs to another stream, or the key file belongs to another Writer",
         ),
-        None => bail!("no key object found"),
+        None => bail!("no key object found for the chunk's stream"),
     }
 }
 

@@ -169,7 +169,8 @@ impl Args {
             server,
             namespace,
             account: service_account.unwrap_or_else(|| DEFAULT_ACCOUNT.to_owned()),
-            cache: cache.context("no home directory found; set XDG_CACHE_HOME")?,
+            cache: cache
+                .context("no home directory found for the certificate cache; set XDG_CACHE_HOME")?,
         })
     }
 }
@@ -261,7 +262,7 @@ impl Role {
     /// Allows appending and reading as the `default` service account of the namespace.
     pub(crate) const USE: Self = Self {
         cluster_role: "pyramid-use",
-        purpose: "append and read as its service accounts",
+        purpose: "append and read as a service account",
         access_rules: &[
             AccessRule { name: CONFIG_MAP, ..access_rule("get", "configmaps") },
             AccessRule {

@@ -374,7 +374,7 @@ impl WriterTarget {
 /// Adds a hint on how to start a Writer if nothing is listening.
 fn hint_start_dev(error: anyhow::Error, more: &str) -> anyhow::Error {
     if error.is::<NotListening>() {
-        return anyhow!("{error}; start it with `pyramid dev`{more}");
+        return anyhow!("{error}; start a local Writer with `pyramid dev`{more}");
     }
     error
 }
@@ -581,11 +581,11 @@ pub(crate) fn explain_refusal(
         ),
         // The Writer does not distinguish a missing stream from one the caller cannot access.
         (AccessMethod::Direct, Reason::NotFound) => anyhow!(
-            "{message}; create it with `pyramid stream create {quoted}`, or grant access with \
-             `pyramid stream grant {quoted} --append NAME --read NAME`"
+            "{message}; create the stream with `pyramid stream create {quoted}`, or grant access \
+             with `pyramid stream grant {quoted} --append NAME --read NAME`"
         ),
         (AccessMethod::Direct, Reason::Denied) => {
-            anyhow!("{message}; grant it with `pyramid stream grant {quoted}`")
+            anyhow!("{message}; grant the permission with `pyramid stream grant {quoted}`")
         }
         _ => anyhow!("{message}"),
     }

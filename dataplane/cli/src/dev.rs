@@ -134,7 +134,7 @@ pub(crate) struct Args {
     )]
     log: String,
 
-    /// Log format.
+    /// Format of log lines.
     #[arg(long, env = "PYRAMID_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
     log_format: LogFormat,
 }

@@ -189,8 +189,9 @@ fn ensure_log_exists(path: &Path, objects: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     bail!(
-        "the log in {0} is missing, but {1} contains chunks from it; restore the log, recover the \
-         shipped records with `pyramid recover --data-dir {2}`, or choose another --data-dir",
+        "the log in {0} is missing, but {1} contains chunks from that log; restore the log, \
+         recover the shipped records with `pyramid recover --data-dir {2}`, or choose another \
+         --data-dir",
         path.display(),
         objects.display(),
         shell_quote(&path.display().to_string())
@@ -344,7 +345,7 @@ mod tests {
         drop(DevDir::open(temporary.path()).await.unwrap());
         fs::write(objects.join("a/cluster.json"), "").unwrap();
         let error = DevDir::open(temporary.path()).await.unwrap_err().to_string();
-        assert!(error.contains("contains chunks from it"), "{error}");
+        assert!(error.contains("contains chunks from that log"), "{error}");
         fs::write(temporary.path().join("identity"), "").unwrap();
         drop(DevDir::open(temporary.path()).await.unwrap());
     }

@@ -166,7 +166,7 @@ impl Checker {
             .filter(|kind| !served.contains(*kind))
             .collect();
         Ok(match missing[..] {
-            [] => Finding::ok(CHECK, "Writer, Stream and Subscription are installed"),
+            [] => Finding::ok(CHECK, "the Writer, Stream and Subscription CRDs are installed"),
             [_, _, _] => {
                 let message = "Pyramid is not installed in this cluster";
                 Finding::failed(CHECK, message, install(&self.system))
@@ -198,7 +198,7 @@ impl Checker {
                 let scale = format!(
                     "kubectl scale deployment/{OPERATOR} --namespace {system} --replicas=2"
                 );
-                Finding::failed(CHECK, "scaled to zero replicas", scale)
+                Finding::failed(CHECK, "the operator is scaled to zero replicas", scale)
             }
             (0, _) => {
                 let describe = format!(
@@ -324,9 +324,10 @@ impl Checker {
         };
         match try_issuer(&self.cluster, discovery).await {
             Ok(()) => Finding::ok(CHECK, "certificates are issued"),
-            Err(error) if error.is::<AccountNotAllowed>() => {
-                Finding::info(CHECK, format!("reachable, but refused a certificate: {error}"))
-            }
+            Err(error) if error.is::<AccountNotAllowed>() => Finding::info(
+                CHECK,
+                format!("the issuer is reachable, but refused a certificate: {error}"),
+            ),
             Err(error) => {
                 let logs =
                     format!("kubectl logs deployment/{OPERATOR} --namespace {}", self.system);
@@ -354,8 +355,9 @@ impl Checker {
         let found = match api.get_opt(name).await {
             Ok(Some(found)) => found,
             Ok(None) => {
-                let message =
-                    format!("{full_name} does not exist yet; it is created with the first stream");
+                let message = format!(
+                    "{full_name} does not exist yet; the operator creates it with the first stream"
+                );
                 return vec![Finding::info(CHECK, message)];
             }
             Err(error) => {

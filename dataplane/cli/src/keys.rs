@@ -146,13 +146,13 @@ async fn check_file(kek_file: &Path, admin: &mut Admin) -> anyhow::Result<()> {
         let path = kek_file.display();
         ensure!(
             file.starts_with(&loaded),
-            "{path} is not this Writer's key file: the key ids differ; pass the right one with \
-             --kek-file"
+            "{path} is not this Writer's key file: the key ids differ; pass the Writer's key file \
+             with --kek-file"
         );
         ensure!(
             Instant::now() < deadline,
-            "the Writer has not loaded the newest key in {path} yet; if this persists, check its \
-             log"
+            "the Writer has not loaded the newest key in {path} yet; if this persists, check the \
+             Writer's log"
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -163,7 +163,7 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     // Another rotation may have added a newer key since.
     let Some(older) = keys.iter().position(|key| key.id == id).and_then(|at| keys.get(..at)) else {
         return Some(
-            "waiting for the Writer to load it; if this persists, check the Writer's log"
+            "waiting for the Writer to load the new key; if this persists, check the Writer's log"
                 .to_owned(),
         );
     };
@@ -277,7 +277,8 @@ mod tests {
         let (old, new) = (key("a", 3, false), key("b", 0, false));
         let pending = |keys: &[pb::KekInfo]| pending_step("b", keys).unwrap_or_default();
         assert!(
-            pending(std::slice::from_ref(&old)).starts_with("waiting for the Writer to load it")
+            pending(std::slice::from_ref(&old))
+                .starts_with("waiting for the Writer to load the new key")
         );
         assert!(pending(&[old, new.clone()]).starts_with("waiting for the keys of 3 streams"));
         assert!(

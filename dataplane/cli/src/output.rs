@@ -291,9 +291,11 @@ pub(crate) fn format_time(time_ms: u64) -> String {
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     if let Ok(time_ms) = text.parse() {
         return if LIKELY_SECONDS.contains(&time_ms) {
-            Err(format!("this looks like seconds, but milliseconds are expected; use {text}000"))
+            Err(format!(
+                "the timestamp looks like seconds, but milliseconds are expected; use {text}000"
+            ))
         } else if time_ms >= LIKELY_MICROS_MIN {
-            Err("this looks like microseconds or nanoseconds; use milliseconds".to_owned())
+            Err("the timestamp looks like microseconds or nanoseconds; use milliseconds".to_owned())
         } else {
             Ok(time_ms)
         };

@@ -237,7 +237,8 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
     if to.exists() {
         ensure!(
             Keks::load(to)? == *keks,
-            "{} contains different keys than {}; move or delete it if you no longer need it",
+            "{} contains different keys than {}; move or delete the first file if you no longer \
+             need its keys",
             to.display(),
             from.display()
         );
@@ -333,7 +334,10 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
 
 fn lost(stream: &LostStream) -> String {
     let name = stream.name.clone().unwrap_or_else(|| format!("stream id {}", stream.stream_id));
-    format!("{name} is lost: its key is missing or it was deleted; its objects are left in place")
+    format!(
+        "{name} is lost: the stream key is missing or the stream was deleted; the stream's objects \
+         are left in place"
+    )
 }
 
 fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Value {

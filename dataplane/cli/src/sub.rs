@@ -79,7 +79,7 @@ async fn list_from_writer(target: &WriterTarget) -> anyhow::Result<Vec<Subscript
         .message()
         .await
         .map_err(status_error)?
-        .context("the Writer returned no statistics")?;
+        .context("the Writer returned no subscription statistics")?;
     let to_subscription =
         |object: pb::ConfiguredObject| Subscription::new(object.name, &stats.pushers);
     Ok(configured.into_iter().map(to_subscription).collect())
@@ -316,7 +316,9 @@ mod objects {
                 String::new()
             }
             Some(failing) => reason(failing),
-            None if ready.is_none() => "not yet reconciled by the operator".to_owned(),
+            None if ready.is_none() => {
+                "the operator has not reconciled the Subscription yet".to_owned()
+            }
             None => String::new(),
         }
     }
@@ -385,7 +387,8 @@ mod objects {
                  shop/y",
                 "b             a-0     shop/orders  PUSHING          7    10    3",
                 "c             -       -            -                -     -    -  NoConsumers: no pod",
-                "d             -       -            -                -     -    -  not yet reconciled by the operator",
+                "d             -       -            -                -     -    -  the operator \
+                 has not reconciled the Subscription yet",
             ];
             assert_eq!(to_text(&subscriptions), expected);
         }

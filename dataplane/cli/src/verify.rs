@@ -381,7 +381,8 @@ async fn expected_chunks(
             (Reason::NotFound | Reason::StreamRecreated, _) => return Ok(None),
             (Reason::Denied, _) => {
                 print_notice(&format!(
-                    "verifying {} without the Writer, because this identity may not read it",
+                    "verifying {} without the Writer, because this identity is not allowed to read \
+                     the stream",
                     info.name
                 ));
                 return Ok(None);
@@ -537,7 +538,7 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
     if rows.iter().flatten().any(|cell| cell.ends_with(NOT_LISTED)) {
         lines.push(
             "not listed: the stream was removed and its objects will be deleted soon, or this \
-             identity has no access to it"
+             identity has no access to the stream"
                 .to_owned(),
         );
     }
@@ -609,7 +610,7 @@ fn describe(
 
 /// Explains a finding and how to fix it.
 fn advice(kind: &FindingKind) -> String {
-    let restore = "restore it from an older version or a backup of the bucket";
+    let restore = "restore the object from an older version or a backup of the bucket";
     match kind {
         FindingKind::Damaged => format!("the object is corrupted; {restore}"),
         FindingKind::Misplaced => {
@@ -622,12 +623,12 @@ fn advice(kind: &FindingKind) -> String {
         }
         FindingKind::BrokenChain => {
             "the chunk does not continue the previous one, so one of them is from a different \
-             history; restore the correct one from a backup of the bucket"
+             history; restore the correct chunk from a backup of the bucket"
                 .to_owned()
         }
         FindingKind::MissingKey => {
             "the stream's key object k/<stream id>-*.pyk is missing, so its chunks cannot be \
-             decrypted; restore it from a backup of the bucket"
+             decrypted; restore the key object from a backup of the bucket"
                 .to_owned()
         }
         FindingKind::WrongKek { kek_id, is_known: true } => format!(
@@ -646,7 +647,8 @@ fn advice(kind: &FindingKind) -> String {
                 .to_owned()
         }
         FindingKind::Foreign => {
-            "the object does not belong to this cluster; find out what wrote it".to_owned()
+            "the object does not belong to this cluster; find out which program wrote the object"
+                .to_owned()
         }
         FindingKind::UnknownVersion => {
             "the object is damaged or has an unknown format version; run the same version of \
@@ -669,7 +671,10 @@ fn note_text(note: &Note) -> String {
             )
         }
         NoteKind::StartsLater => {
-            format!("{location}: not present, which is expected if they were trimmed")
+            format!(
+                "{location}: not in the object store, which is expected if these offsets were \
+                 trimmed"
+            )
         }
         NoteKind::DeletedStream => {
             format!("{location}: chunks without a key, from a stream that the Writer no longer has")

@@ -105,14 +105,18 @@ impl Fetcher {
     pub async fn open(&self, url: &str, range: Range<u64>) -> Result<Body, Error> {
         let name = url.split(['?', '#']).next().unwrap_or(url);
         let Some(range) = within_url(url, range) else {
-            return Err(refused(name, "the URL's range is malformed"));
+            return Err(refused(name, "the chunk URL has a malformed byte range"));
         };
         if let Some(key) = name.strip_prefix("mem:") {
             let Some(store) = &self.memory else {
-                return Err(refused(name, "this reader has no in-memory store"));
+                return Err(refused(
+                    name,
+                    "this reader has no in-memory store, so it cannot read mem: URLs",
+                ));
             };
-            let key =
-                key.parse().map_err(|_| refused(name, "the URL has an invalid object key"))?;
+            let key = key
+                .parse()
+                .map_err(|_| refused(name, "the chunk URL has an invalid object key"))?;
             Ok(Body::stored(Arc::clone(store), key, range))
         } else if name.starts_with("file:") {
             let Some(directory) = &self.directory else {
@@ -200,7 +204,7 @@ struct FileBody {
 
 /// Opens a `file:` URL if it resolves to a regular file inside `directory`.
 async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<FileBody, Error> {
-    let outside = || refused(name, "the path is outside this reader's object directory");
+    let outside = || refused(name, "the chunk path is outside this reader's object directory");
     let path = file_url::path(name).ok_or_else(outside)?;
     let failed = |source: &io::Error| {
         if source.kind() == ErrorKind::NotFound {
@@ -228,7 +232,7 @@ async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<Fi
     // Opening a FIFO would block forever, and a device is not an object.
     let is_file = tokio::fs::metadata(&real).await.map_err(|source| failed(&source))?.is_file();
     if !is_file {
-        return Err(refused(name, "the path is not a regular file"));
+        return Err(refused(name, "the chunk path is not a regular file"));
     }
     let mut file = File::open(&real).await.map_err(|source| failed(&source))?;
     file.seek(SeekFrom::Start(range.start)).await.map_err(|source| failed(&source))?;

@@ -38,7 +38,9 @@ pub struct KeyObject {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The required KEK must be added to the key file.
-    #[error("{object} was sealed with key {kek_id:?}, which is missing; add it to the key file")]
+    #[error(
+        "{object} was sealed with key {kek_id:?}, which is missing; add that key to the key file"
+    )]
     UnknownKek { object: String, kek_id: String },
     /// The key file has a different key under this id, so the correct file must be restored. The
     /// header is not yet authenticated at this point, so the object may also be damaged.
@@ -230,7 +232,7 @@ mod tests {
         // The old key was removed from the file too early.
         assert_eq!(
             message(7, &[newer]),
-            "k/1.pyk was sealed with key \"k1\", which is missing; add it to the key file"
+            "k/1.pyk was sealed with key \"k1\", which is missing; add that key to the key file"
         );
         // The KEK is correct, but the key object belongs to another stream.
         assert_eq!(

@@ -326,7 +326,7 @@ impl Keks {
     /// Returns [`LoadError::Malformed`] or [`LoadError::Empty`].
     pub fn parse(text: &str) -> Result<Self, LoadError> {
         if text.len() > FILE_BYTES_MAX {
-            return Err(LoadError::Malformed { line: 1, reason: "the file exceeds 64 KiB" });
+            return Err(LoadError::Malformed { line: 1, reason: "the key file exceeds 64 KiB" });
         }
         let mut keys = Vec::new();
         for (index, line) in text.lines().enumerate() {

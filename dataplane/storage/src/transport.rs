@@ -90,7 +90,7 @@ impl FailureCause {
             ),
             Self::HostnameMismatch => format!(
                 "the certificate of {server} does not match the host name; use a name that the \
-                 certificate lists, or reissue it for this one"
+                 certificate lists, or reissue the certificate for this host name"
             ),
             Self::OutsideValidity => format!(
                 "the certificate of {server} has expired or is not yet valid; renew it or \
@@ -98,7 +98,7 @@ impl FailureCause {
             ),
             Self::NotTls => format!("{server} does not speak TLS; use http:// or another port"),
             Self::NotHttp => {
-                format!("{server} does not speak plain HTTP; use https:// if it has TLS")
+                format!("{server} does not speak plain HTTP; use https:// if the server has TLS")
             }
             Self::Tls(text) => format!("the TLS handshake with {server} failed: {text}"),
             Self::Other(text) => format!("{server}: {text}"),
@@ -230,7 +230,7 @@ pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<u8>, TrustError> {
     let len = std::fs::metadata(path).map_err(|error| failed(error.to_string()))?.len();
     if len > CA_FILE_LEN_MAX {
         return Err(failed(format!(
-            "the file has {len} bytes, but the limit is {CA_FILE_LEN_MAX}"
+            "the CA file has {len} bytes, but the limit is {CA_FILE_LEN_MAX}"
         )));
     }
     let pem = std::fs::read(path).map_err(|error| failed(error.to_string()))?;

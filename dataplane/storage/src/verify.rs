@@ -88,7 +88,7 @@ pub struct VerifyProgress {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The listing failed, so the state of the objects is unknown.
-    #[error("list the objects")]
+    #[error("list the objects to verify")]
     Store(#[source] object_store::Error),
     /// Too many objects were unreadable. Check the store and verify again.
     #[error(

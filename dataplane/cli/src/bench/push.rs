@@ -104,7 +104,7 @@ pub(super) async fn run(
     };
     stop.cancel();
     let pushed = application.latencies(schedule);
-    let latency = |times| Latency::of(times).context("no samples were recorded");
+    let latency = |times| Latency::of(times).context("no latency samples were recorded");
     let (acknowledged, pushed) = (latency(acknowledged)?, latency(pushed)?);
     let text = format!(
         "{} of {record_bytes} B, {rate} per second\nacknowledged: {acknowledged}\n\
@@ -197,8 +197,8 @@ async fn wait_for(reached: &mut watch::Receiver<Option<u64>>, offset: u64) -> an
         let changed = changed.with_context(|| {
             let received = reached.borrow().unwrap_or(0);
             format!(
-                "no push for {} s after receiving {received} of {offset} records; check the \
-                 Writer's log",
+                "no push arrived for {} s after receiving {received} of {offset} records; check \
+                 the Writer's log",
                 PUSH_TIMEOUT.as_secs()
             )
         });

@@ -195,7 +195,9 @@ impl Account {
             accounts.create_token_request(account, &PostParams::default(), &request).await;
         match created {
             Ok(TokenRequest { status: Some(status), .. }) => Ok(status.token),
-            Ok(TokenRequest { status: None, .. }) => bail!("the API server returned no token"),
+            Ok(TokenRequest { status: None, .. }) => {
+                bail!("the API server returned no service account token")
+            }
             Err(kube::Error::Api(status)) if status.is_not_found() => bail!(
                 "service account {account} not found in namespace {namespace}; choose another \
                  with --service-account"

@@ -113,7 +113,9 @@ pub(crate) enum StreamReadiness {
 pub(crate) fn state(stream: &Stream) -> StreamReadiness {
     let conditions = stream.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let Some(ready) = find(conditions, types::READY) else {
-        return StreamReadiness::NotReady("not yet reconciled by the operator".to_owned());
+        return StreamReadiness::NotReady(
+            "the operator has not reconciled the Stream yet".to_owned(),
+        );
     };
     let is_current = ready.observed_generation == stream.metadata.generation;
     if is_current && condition::is_true(conditions, types::READY) {
@@ -169,7 +171,9 @@ impl Cluster {
             print_notice(&match state(object) {
                 StreamReadiness::NotReady(cause) => format!("{name} is not ready: {cause}"),
                 StreamReadiness::Ready => {
-                    format!("{name} is not shown: it does not allow the current service account")
+                    format!(
+                        "{name} is not shown: the stream does not allow the current service account"
+                    )
                 }
             });
         }
@@ -197,7 +201,7 @@ impl Cluster {
             }
             Err(kube::Error::Api(status)) if status.is_already_exists() => bail!(
                 "stream {namespace}/{local_name} already exists; choose another name, or pass \
-                 --if-not-exists to ignore this"
+                 --if-not-exists to keep the existing stream"
             ),
             Err(error) => return Err(explain(self, &error, &Role::EDIT, namespace).await),
         };
@@ -368,7 +372,7 @@ mod tests {
             assert_eq!(state(&stream(&conditions)), not_ready, "{conditions}");
         }
         let unreconciled =
-            StreamReadiness::NotReady("not yet reconciled by the operator".to_owned());
+            StreamReadiness::NotReady("the operator has not reconciled the Stream yet".to_owned());
         assert_eq!(state(&stream(&json!([]))), unreconciled);
     }
 

@@ -169,7 +169,9 @@ impl Store {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(ProbeError::Store(Error::Unavailable { reason, .. }))) => reason,
             Ok(Err(error)) => return Err(error).with_context(|| format!("--object-store {label}")),
-            Err(_elapsed) => format!("no response within {} s", PROBE_TIMEOUT.as_secs()),
+            Err(_elapsed) => {
+                format!("the server sent no response within {} s", PROBE_TIMEOUT.as_secs())
+            }
         };
         print_notice(&format!(
             "--object-store {label} is unreachable: {reason}; retrying, and accepting appends \

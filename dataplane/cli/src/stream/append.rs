@@ -142,7 +142,7 @@ fn report(
         _ => format!("appended {records_text} to {name}"),
     };
     if skipped > 0 {
-        text.push_str(&format!("; skipped {skipped} already written by this producer"));
+        text.push_str(&format!("; skipped {skipped} that this producer had already written"));
     }
     if let Some(line) = unfinished {
         text.push_str(&format!(
@@ -559,7 +559,7 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
             Err("the header name is empty; expected NAME=VALUE".to_owned())
         }
         Err(records::Error::HeaderName { .. }) => {
-            Err(format!("header name {name:?} is reserved; choose another"))
+            Err(format!("header name {name:?} is reserved; choose another name"))
         }
         Err(_) => Err(format!("header {name:?} is too long")),
     }

@@ -127,8 +127,8 @@ pub(super) async fn create(
                 refusals.push(format!("create stream {name}: {}", refusal.message));
             } else if !if_not_exists {
                 refusals.push(format!(
-                    "stream {name} already exists; choose another name, or pass --if-not-exists \
-                     to ignore this"
+                    "stream {name} already exists; choose another name, or pass --if-not-exists to \
+                     keep the existing stream"
                 ));
             } else {
                 let found = admin.stream_config(name).await?.and_then(|found| found.stream);
@@ -231,7 +231,7 @@ pub(crate) async fn seal_stream(
         if Instant::now() >= deadline {
             bail!(
                 "sealed {name} up to offset {sealed}, but the upload is stuck at offset {}; the \
-                 Writer keeps retrying, check its log",
+                 Writer keeps retrying, so check its log for the cause",
                 info.shipped_offset
             );
         }
@@ -315,7 +315,7 @@ pub(super) async fn remove(
     let remaining = admin.delete_stream(&name, stream_id).await?;
     let json =
         json!({ "removed": name.as_str(), "stream_id": stream_id, "objects_left": remaining });
-    let mut objects = "it has no objects in the object store".to_owned();
+    let mut objects = "the stream has no objects in the object store".to_owned();
     if remaining > 0 {
         objects = format!(
             "its {} will be deleted from the object store once no reader needs them",
@@ -519,7 +519,7 @@ pub(super) async fn set_retention(
     let SetRetentionArgs { name, retention, forever } = args;
     let is_limited = retention.max_age.is_some() || retention.max_bytes.is_some();
     if !is_limited && !forever {
-        bail!("specify --max-age, --max-bytes or both, or --forever");
+        bail!("no retention limit was given; specify --max-age, --max-bytes or both, or --forever");
     }
     let change = |settings: &mut pb::StreamSettings| {
         settings.retention_ms = retention.age_ms();

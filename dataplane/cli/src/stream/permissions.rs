@@ -172,7 +172,7 @@ pub(super) async fn update_stream(
     for _ in 0..ATTEMPTS_MAX {
         let pb::GetStreamConfigResponse { stream, object, rights } =
             get_config(admin, name).await?;
-        let stream = stream.context("the Writer returned no stream")?;
+        let stream = stream.context("the Writer returned no stream configuration")?;
         let object = object.context("the Writer returned no object reference for the stream")?;
         let before = (stream.settings.unwrap_or_default(), rights.unwrap_or_default());
         let mut after = before.clone();

@@ -10,8 +10,8 @@ fn unreachable_writer_suggests_pyramid_dev() {
     // The port was free a moment ago, so nothing is listening on it.
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let expected = format!(
-        "error: cannot connect to {free}: Connection refused (os error 111); start it with \
-         `pyramid dev`"
+        "error: cannot connect to {free}: Connection refused (os error 111); start a local Writer \
+         with `pyramid dev`"
     );
     for arguments in [
         &["stream", "ls"][..],
@@ -93,8 +93,8 @@ fn writer_only_commands_fail_on_a_cluster() {
 #[test]
 fn missing_stream_suggests_stream_create() {
     let dev = DevProcess::start();
-    let hint = "; create it with `pyramid stream create orders`, or grant access with `pyramid \
-                stream grant orders --append NAME --read NAME`\n";
+    let hint = "; create the stream with `pyramid stream create orders`, or grant access with \
+         `pyramid stream grant orders --append NAME --read NAME`\n";
     for arguments in [
         &["info", "orders"][..],
         &["append", "orders", "tea"],
@@ -143,7 +143,7 @@ fn create_continues_after_a_failure() {
         code: Some(1),
         stdout: "created stream a\ncreated stream c\n".to_owned(),
         stderr: "error: stream b already exists; choose another name, or pass --if-not-exists to \
-             ignore this\n"
+             keep the existing stream\n"
             .to_owned(),
     };
     assert_eq!(outcome, expected);

@@ -53,7 +53,7 @@ impl Identity<'_> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// The range is empty.
-    #[error("cannot seal an empty range")]
+    #[error("cannot seal a chunk without records")]
     Empty,
     /// The batches have a gap or an overlap, so they are not a range of one stream.
     #[error("expected a batch at offset {expected}, found offset {found}")]
@@ -65,7 +65,7 @@ pub enum SealError {
     #[error("the batch at offset {base_offset} is damaged")]
     DamagedBatch { base_offset: Offset },
     /// The caller must split the range.
-    #[error("the range exceeds {PLAIN_BYTES_MAX} bytes")]
+    #[error("the records to seal exceed {PLAIN_BYTES_MAX} bytes")]
     TooLarge,
 }
 

@@ -51,7 +51,7 @@ pub enum ReadError {
     #[error(transparent)]
     Damaged(#[from] DamagedError),
     /// The request to the object store failed. The source error determines whether to retry.
-    #[error("read a chunk")]
+    #[error("read a chunk from the object store")]
     Store(#[source] object_store::Error),
 }
 

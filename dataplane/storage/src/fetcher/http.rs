@@ -163,7 +163,8 @@ impl Client {
             .next()
             .and_then(|url| url.parse().ok())
             .ok_or_else(|| refused(name, "invalid URL"))?;
-        let server = server(&uri).ok_or_else(|| refused(name, "the URL has no valid host"))?;
+        let server =
+            server(&uri).ok_or_else(|| refused(name, "the chunk URL has no valid host"))?;
         if range.start >= range.end {
             return Ok(HttpBody::new(None, 0, name, server));
         }
@@ -269,7 +270,7 @@ impl HttpBody {
                         self.rest = data;
                         continue;
                     }
-                    FailureCause::Other("the body is longer than announced".to_owned())
+                    FailureCause::Other("the response body is longer than announced".to_owned())
                 }
                 Ok(None) => FailureCause::Closed,
                 Ok(Some(Err(error))) => cause(&error),

@@ -149,7 +149,7 @@ impl MemoryStore {
             return Err(Error::unavailable(
                 StoreOperation::Put.action(),
                 key.as_str(),
-                "timed out on a slow link",
+                "the request timed out on a slow link",
             ));
         }
         Ok(())

@@ -64,7 +64,8 @@ impl RetryingStore {
         let limit = CALL_TIMEOUT + Duration::from_secs(len / RATE_MIN);
         let timed = || async {
             timeout(limit, call()).await.unwrap_or_else(|_elapsed| {
-                let reason = format!("no response within {} s", limit.as_secs());
+                let reason =
+                    format!("the object store sent no response within {} s", limit.as_secs());
                 Err(Error::unavailable(action, key, reason))
             })
         };

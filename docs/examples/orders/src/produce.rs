@@ -41,13 +41,13 @@ pub(crate) struct Args {
     /// URL at which the pod's pusher accepts appends.
     #[arg(long, env = "PYRAMID_APPEND_ENDPOINT", default_value = "http://127.0.0.1:7410")]
     endpoint: Endpoint,
-    /// Name of the stream.
+    /// Name of the stream to append orders to.
     #[arg(long, default_value = "orders")]
     stream: String,
-    /// Producer name, under which the Writer tracks the written orders.
+    /// Producer name. The Writer uses it to deduplicate orders.
     #[arg(long, env = "PYRAMID_PRODUCER", default_value = "orders")]
     producer: String,
-    /// Orders per second.
+    /// Number of orders to append per second.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     rate: u64,
     /// Maximum number of unacknowledged orders. The Writer may allow fewer.
@@ -174,8 +174,8 @@ impl Session {
                 drop(writeln!(
                     io::stderr(),
                     "producer {producer} is no longer known in {stream}: the stream was recreated \
-                     or the producer expired; found {next} of its orders, continuing with number \
-                     {next}"
+                     or the producer expired; found {next} orders from this producer, continuing \
+                     with number {next}"
                 ));
                 // Save this first, because the response to the next call may be lost.
                 *progress = Some(OrderProgress { acknowledged: next, first: next });
@@ -230,7 +230,7 @@ impl Session {
             producer: Some(Producer { id: self.id, epoch: self.epoch, sequence }),
             ..AppendRequest::default()
         };
-        self.requests.try_send(request).ok().context("the pusher closed the call")?;
+        self.requests.try_send(request).ok().context("the pusher closed the append call")?;
         self.next_number += 1;
         Ok(())
     }
@@ -238,7 +238,10 @@ impl Session {
     /// Waits for the oldest in-flight order to be acknowledged. This method is cancel safe.
     async fn next_ack(&mut self) -> anyhow::Result<()> {
         let response = self.responses.message().await.map_err(status_error)?;
-        match response.and_then(|response| response.answer).context("the pusher closed the call")? {
+        match response
+            .and_then(|response| response.answer)
+            .context("the pusher closed the append call")?
+        {
             Answer::Appended(_) => {
                 self.progress.acknowledged += 1;
                 Ok(())
@@ -274,7 +277,7 @@ async fn next_in_stream(local: &mut LocalClient<Channel>, args: &Args) -> anyhow
     let mut items = local.read(request).await.map_err(status_error)?.into_inner();
     let mut next = 0;
     while let Some(item) = items.message().await.map_err(status_error)? {
-        match item.item.context("the pusher closed the read")? {
+        match item.item.context("the pusher closed the read call")? {
             Item::Batches(batches) => {
                 for batch in batches.batches {
                     for record in Batch::decode(batch)?.iter() {
@@ -296,7 +299,7 @@ async fn next_in_stream(local: &mut LocalClient<Channel>, args: &Args) -> anyhow
             }
         }
     }
-    anyhow::bail!("the pusher closed the read before the end of the stream")
+    anyhow::bail!("the pusher closed the read call before the end of the stream")
 }
 
 /// Converts a status into an error that contains only its message.

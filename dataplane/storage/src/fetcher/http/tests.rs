@@ -315,7 +315,7 @@ async fn metadata_services_are_blocked_by_address_and_name() {
         let reason = refusal(format!("http://{host}/latest/meta-data?{SECRET}")).await;
         assert!(reason.contains("is blocked"), "{host}: {reason}");
     }
-    assert_eq!(refusal("https://2852039166/a".to_owned()).await, "the URL has no valid host");
+    assert_eq!(refusal("https://2852039166/a".to_owned()).await, "the chunk URL has no valid host");
     // The same notations are allowed for loopback.
     for host in ["127.0.0.1", "localhost", "2130706433", "0x7f000001"] {
         let url = format!("http://{host}:{port}/b/a");

@@ -113,13 +113,17 @@ async fn read(path: &Path) -> Result<Option<String>, FileError> {
         Err(error) => return Err(failed(error.to_string())),
     };
     if len > FILE_LEN_MAX {
-        return Err(failed(format!("the file has {len} bytes, but the limit is {FILE_LEN_MAX}")));
+        return Err(failed(format!(
+            "the credentials file has {len} bytes, but the limit is {FILE_LEN_MAX}"
+        )));
     }
     let text = tokio::fs::read_to_string(path).await.map_err(|error| failed(error.to_string()))?;
     let text = text.trim();
     // The value must be valid in an HTTP header.
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(failed("the file must contain printable ASCII without spaces".to_owned()));
+        return Err(failed(
+            "the credentials file must contain printable ASCII without spaces".to_owned(),
+        ));
     }
     Ok(Some(text.to_owned()))
 }
@@ -204,7 +208,7 @@ mod tests {
         fs::write(path(ACCESS_KEY_ID), "key").unwrap();
         assert_eq!(refusal(&files).await, is_missing(SECRET_ACCESS_KEY));
         let invalid = format!(
-            "{}: the file must contain printable ASCII without spaces",
+            "{}: the credentials file must contain printable ASCII without spaces",
             path(SECRET_ACCESS_KEY).display()
         );
         for content in ["", " \n", "two words", "line1\nline2", "gehei\u{df}"] {

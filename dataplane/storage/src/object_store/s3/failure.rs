@@ -92,7 +92,7 @@ pub(super) fn classify(failure: &S3Failure, context: &FailureContext<'_>) -> Err
         }
         S3Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, CA_SETTING)),
         S3Failure::CredentialFiles(reason) => {
-            (true, format!("cannot read the credentials: {reason}; check --s3-credentials"))
+            (true, format!("cannot read the S3 credentials: {reason}; check --s3-credentials"))
         }
         S3Failure::Credentials { is_permanent, cause } => {
             let cause = cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
@@ -100,9 +100,11 @@ pub(super) fn classify(failure: &S3Failure, context: &FailureContext<'_>) -> Err
                           or assign a role to this machine or pod";
             (*is_permanent, format!("no credentials were found{cause}; {advice}"))
         }
-        S3Failure::Unusable(what) => (false, format!("{server} sent {what}; is it an S3 server?")),
+        S3Failure::Unusable(what) => {
+            (false, format!("{server} sent {what}; check that it is an S3 server"))
+        }
         S3Failure::Unordered => {
-            let advice = "so objects could be missed; use a server that does";
+            let advice = "so objects could be missed; use a server with ordered listings";
             (true, format!("{server} does not list the keys of {bucket} in order, {advice}"))
         }
         S3Failure::LifeTooLong => {
@@ -129,7 +131,9 @@ fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Er
         }
         401 | 403 => format!("{summary}; check {}", credentials(context)),
         // A bare 404 does not mean `NotFound`, because any web server could have sent it.
-        404 => format!("{summary} without a known S3 error code; is it an S3 server?"),
+        404 => format!(
+            "{summary} without a known S3 error code; check that the endpoint is an S3 server"
+        ),
         501 => format!("{summary}: a required operation is not supported; use another server"),
         _ => summary,
     };
@@ -490,7 +494,11 @@ mod tests {
     fn permanent_error_responses_include_advice() {
         for (responses, reason) in [
             ("400 InvalidBucketName", "https://s3 rejects the name chunks; change --object-store"),
-            ("404", "https://s3 returned 404 without a known S3 error code; is it an S3 server?"),
+            (
+                "404",
+                "https://s3 returned 404 without a known S3 error code; check that the endpoint is \
+                 an S3 server",
+            ),
             (
                 "403 AccessDenied, 403 AllAccessDisabled, 403 AccountProblem",
                 "the credentials in /keys are not allowed to put in bucket chunks; grant \
@@ -582,7 +590,7 @@ mod tests {
             ),
             (Transport(FailureCause::OutsideValidity), true, "renew it or correct the local clock"),
             (Transport(FailureCause::NotTls), true, "use http:// or another port"),
-            (Transport(FailureCause::NotHttp), true, "use https:// if it has TLS"),
+            (Transport(FailureCause::NotHttp), true, "use https:// if the server has TLS"),
             (
                 Transport(FailureCause::Tls(detail())),
                 true,
@@ -601,7 +609,11 @@ mod tests {
             (CredentialFiles(detail()), true, "detail; check --s3-credentials"),
             (Credentials { is_permanent: true, cause: None }, true, "found; set --s3-credentials"),
             (Credentials { is_permanent: false, cause: Some(detail()) }, false, "(detail); set"),
-            (S3Failure::Unusable("detail"), false, "https://s3 sent detail; is it an S3 server?"),
+            (
+                S3Failure::Unusable("detail"),
+                false,
+                "https://s3 sent detail; check that it is an S3 server",
+            ),
             (S3Failure::Unordered, true, "does not list the keys of chunks in order"),
             (S3Failure::LifeTooLong, true, "at most 7 days; reduce the URL lifetime"),
         ] {
@@ -771,7 +783,7 @@ mod tests {
         };
         assert_eq!(
             failure("Client sent an HTTP request to an HTTPS server."),
-            refused_put("https://s3 does not speak plain HTTP; use https:// if it has TLS")
+            refused_put("https://s3 does not speak plain HTTP; use https:// if the server has TLS")
         );
         assert_eq!(failure("bad request"), refused_put("https://s3 returned 400 (bad request)"));
     }
