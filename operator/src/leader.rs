@@ -195,7 +195,7 @@ impl Leadership {
             .await;
             let remaining = deadline.saturating_sub(self.renewed.elapsed());
             if remaining.is_zero() {
-                let no_response = || "the API server does not respond".to_owned();
+                let no_response = || "the API server is not responding".to_owned();
                 let cause = last.unwrap_or_else(no_response);
                 return LeadershipLost::Expired { after: self.renewed.elapsed(), cause };
             }
@@ -535,7 +535,7 @@ mod tests {
         let lost = first.renew_until_lost().await;
         let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
         assert_eq!(after.as_secs(), DEADLINE_SECONDS);
-        assert_eq!(cause, "the API server does not respond");
+        assert_eq!(cause, "the API server is not responding");
         assert!(waiting.try_join_next().is_none(), "two leaders at the same time");
         next(&mut waiting).await;
         assert_eq!(server.holder(), ("b".to_owned(), 2));

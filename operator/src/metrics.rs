@@ -247,11 +247,12 @@ impl Metrics {
         operator.register("leader", "1 if this replica is the leader", self.leader.clone());
         let help = "Duration of admin calls to Writers, by RPC and result";
         operator.register_with_unit("admin_call", help, Unit::Seconds, self.admin_calls.clone());
-        let help = "Writer settings that were corrected because they differed from the objects";
+        let help = "Writer settings that were corrected because they had drifted from the \
+                    Kubernetes objects";
         operator.register("drift_corrected", help, self.drift_corrected.clone());
         let help = "Webhook or issuer requests that panicked, which indicates a bug";
         operator.register("request_panics", help, self.request_panics.clone());
-        let help = "Writes of the trust bundle to the webhook configuration";
+        let help = "Updates of the CA bundle in the webhook configuration";
         operator.register("webhook_bundle_writes", help, self.bundle_writes.clone());
         let watched = tls.clone();
         let certificate = move || {

@@ -73,7 +73,7 @@ pub struct Config {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The settings are invalid. Fix the chart's values.
-    #[error("read the settings")]
+    #[error("load the operator's settings")]
     Settings(#[source] settings::Error),
     /// The operator needs a Pod service account or a kubeconfig.
     #[error("configure the Kubernetes client")]
@@ -105,7 +105,7 @@ pub enum Error {
     #[error("an operator task panicked")]
     Panicked(#[source] JoinError),
     /// The issuer's listener failed.
-    #[error("serve the issuer")]
+    #[error("run the certificate issuer")]
     Issuer(#[source] tonic::transport::Error),
 }
 

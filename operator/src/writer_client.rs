@@ -223,7 +223,9 @@ impl Replica {
         let response = self.call(AdminCall::PutStreams, self.rpc().put_streams(request)).await?;
         let results = response.results;
         if results.len() != requested {
-            return Err(AdminError::internal("wrong number of stream results"));
+            return Err(AdminError::internal(
+                "the Writer returned the wrong number of stream results",
+            ));
         }
         let results =
             results.into_iter().map(|pb::PutStreamResult { result, created }| match result {
@@ -278,7 +280,9 @@ impl Replica {
             self.call(AdminCall::PutSubscriptions, self.rpc().put_subscriptions(request)).await?;
         let results = response.results;
         if results.len() != requested {
-            return Err(AdminError::internal("wrong number of subscription results"));
+            return Err(AdminError::internal(
+                "the Writer returned the wrong number of subscription results",
+            ));
         }
         let results = results.into_iter().map(|pb::PutSubscriptionResult { refused }| {
             refused.map_or(Ok(()), |refusal| Err(AdminError::from_refusal(refusal)))
@@ -313,7 +317,8 @@ impl Replica {
     ) -> Result<(), AdminError> {
         let listed = timeout(LISTING_TIMEOUT, Box::pin(self.list_pages(on_page))).await;
         listed.unwrap_or_else(|_elapsed| {
-            let message = format!("listing timed out after {LISTING_TIMEOUT:?}");
+            let message =
+                format!("listing the Writer's objects timed out after {LISTING_TIMEOUT:?}");
             Err(AdminError::Unreachable { address: self.address.clone(), message })
         })
     }
@@ -378,7 +383,7 @@ impl Replica {
             Ok(Err(status)) => status,
             Err(_elapsed) => {
                 self.drop_connection();
-                return Err(unreachable(format!("timed out after {CALL_TIMEOUT:?}")));
+                return Err(unreachable(format!("the call timed out after {CALL_TIMEOUT:?}")));
             }
         };
         if status.metadata().get_bin(TRAILER).is_some() {

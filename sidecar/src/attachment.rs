@@ -94,7 +94,11 @@ impl Attachment {
                     refusal.message
                 );
             } else {
-                tracing::debug!(subscription, "retrying attach in {wait:?}: {}", refusal.message);
+                tracing::debug!(
+                    subscription,
+                    "failed to attach to the Writer, retrying in {wait:?}: {}",
+                    refusal.message
+                );
             }
             last_error = refusal.message;
             tokio::select! {
@@ -207,7 +211,10 @@ impl Attachment {
 
     /// Handles a message from the Writer.
     fn handle_message(&self, message: Option<pb::AttachResponse>) -> Result<(), Refusal> {
-        match message.ok_or_else(|| lost("the Writer closed the attachment"))?.message {
+        match message
+            .ok_or_else(|| lost("the Writer closed the subscription's connection"))?
+            .message
+        {
             Some(Response::Assignment(assignment)) => {
                 self.assign(assignment);
                 Ok(())

@@ -14,7 +14,7 @@ pub enum Error {
     #[error("connect to the Writer")]
     Writer(#[source] connection::Error),
     /// The TLS directory is missing or invalid.
-    #[error("--tls")]
+    #[error("load the --tls directory")]
     Tls(#[source] pyramid_tls::Error),
     /// A remote Writer was configured without TLS.
     #[error(
@@ -23,7 +23,7 @@ pub enum Error {
     )]
     NoTls { address: String },
     /// The CA file for the object store is invalid.
-    #[error("--object-store-ca")]
+    #[error("load the --object-store-ca file")]
     ObjectStoreCa(#[source] TrustError),
     /// An application's address is invalid.
     #[error("invalid application address {address:?}; expected host:port")]
@@ -35,7 +35,7 @@ pub enum Error {
     #[error("listen on {address}")]
     Listen { address: SocketAddr, source: io::Error },
     /// The `Local` service failed.
-    #[error("serve on {address}")]
+    #[error("serve requests on {address}")]
     Serve { address: SocketAddr, source: tonic::transport::Error },
     /// A task panicked, which is a bug. The pusher must be restarted.
     #[error("a pusher task failed")]

@@ -264,7 +264,7 @@ impl Service {
             if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
                 let what = statuses.iter().map(describe).collect::<Vec<_>>().join("; ");
                 return Err(Status::deadline_exceeded(format!(
-                    "position {position} not reached yet: {what}"
+                    "position {position} has not been reached yet: {what}"
                 )));
             }
         }

@@ -41,7 +41,7 @@ struct Command {
 enum RunMode {
     /// Run as an injected sidecar in a Kubernetes pod.
     Run(Box<PodArgs>),
-    /// Stop the pushes of the pusher in this pod, and wait for them to finish.
+    /// Drain this pod's pusher: stop new pushes and wait for in-flight pushes to finish.
     Drain(drain::Args),
 }
 

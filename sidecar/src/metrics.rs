@@ -197,7 +197,7 @@ impl Metrics {
         );
         registry.register_with_unit(
             "push_latency",
-            "Time from sending a push with records until its response",
+            "Time from sending a push with records until the application responds",
             Unit::Seconds,
             self.push_latency.clone(),
         );
@@ -225,7 +225,7 @@ impl Metrics {
         );
         registry.register(
             "attach_failures",
-            "Attachments to the Writer that were lost or refused",
+            "Subscription connections to the Writer that were lost or refused",
             self.attach_failures.clone(),
         );
     }
@@ -239,11 +239,16 @@ impl Collector for BoardCollector {
         scrape.info("build", "Build information", &[("version", env!("CARGO_PKG_VERSION"))])?;
         let links = self.0.links();
         let attached = links.iter().filter(|link| link.lost_for.is_some_and(|lost| lost.is_zero()));
-        scrape.gauge("subscriptions", None, "Subscriptions of this pusher", links.len())?;
+        scrape.gauge(
+            "subscriptions",
+            None,
+            "Number of subscriptions that this pusher serves",
+            links.len(),
+        )?;
         scrape.gauge(
             "attached",
             None,
-            "Subscriptions of this pusher that are attached to the Writer",
+            "Number of this pusher's subscriptions that are attached to the Writer",
             attached.count(),
         )?;
         self.streams(scrape)
@@ -272,7 +277,7 @@ impl BoardCollector {
         scrape.gauges(
             "streams",
             None,
-            "Streams by the state that is reported to the Writer",
+            "Number of streams, by the delivery state reported to the Writer",
             states.iter().map(|(state, count)| ([(PushState::NAME, *state)], *count)),
         )?;
         let per_stream = if lags.len() > SERIES_MAX { &[][..] } else { &lags };

@@ -80,7 +80,10 @@ pub(crate) enum ProtocolViolation {
     )]
     Empty,
     /// `Accepted` has a missing or invalid position.
-    #[error("the application accepted without a position; set `next` to the position it stored")]
+    #[error(
+        "the application accepted the push without a position; set `next` to the position it \
+         stored"
+    )]
     MissingPosition,
     /// `Accepted` has a position outside the push.
     #[error(

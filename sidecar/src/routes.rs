@@ -118,7 +118,7 @@ impl Routes {
         }
         find_stream(upstreams, qualified_name).ok_or_else(|| {
             let message = format!(
-                "stream {qualified_name} is not known in namespace {namespace} (yet); check \
+                "stream {qualified_name} is not known in namespace {namespace} yet; check \
                  `kubectl get streams` and the stream's append permissions"
             );
             // The stream may still appear without a restart.

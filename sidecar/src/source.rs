@@ -128,7 +128,7 @@ impl StreamSource {
                 self.end = Some(error);
             }
             None => {
-                let last = "the read ended unexpectedly".to_owned();
+                let last = "the read from the Writer ended unexpectedly".to_owned();
                 self.end.get_or_insert(read::Error::NoAnswer { last });
             }
         }

@@ -73,7 +73,10 @@ impl SubscriptionTask {
         let moved = async {
             // If the sender is gone, the route can no longer change.
             if routes.wait_for(is_another).await.is_ok() {
-                tracing::info!(subscription = &**name, "the route has changed");
+                tracing::info!(
+                    subscription = &**name,
+                    "the subscription's route has changed, reconnecting"
+                );
                 route_stop.cancel();
             }
         };

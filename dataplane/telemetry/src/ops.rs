@@ -125,7 +125,8 @@ async fn serve_connection(ops: Arc<Ops>, connection: AcceptedConnection, mut per
 impl Ops {
     fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if *method != Method::GET && *method != Method::HEAD {
-            let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n");
+            let mut response =
+                text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed\n");
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
         }

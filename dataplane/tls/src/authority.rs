@@ -112,7 +112,7 @@ pub enum Error {
     },
     /// The request has more names than peers accept.
     #[error(
-        "{names} names are too many for one certificate; the limit is {NAMES_MAX}, including the \
+        "the certificate would have {names} names; the limit is {NAMES_MAX}, including the \
          identity"
     )]
     Names {

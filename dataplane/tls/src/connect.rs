@@ -176,8 +176,8 @@ pub enum Error {
     },
     /// The client's certificate is not valid according to the server's clock.
     #[error(
-        "the server refused the certificate of {identity}: it is not valid by the server's clock \
-         and expires at {not_after}; renew it or check both clocks"
+        "the server refused the certificate of {identity}: the certificate is not valid by the \
+         server's clock and expires at {not_after}; renew it or check both clocks"
     )]
     ClientCertExpired {
         /// The client's identity.

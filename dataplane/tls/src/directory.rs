@@ -166,8 +166,8 @@ pub enum Error {
     },
     /// A reload found another identity. Changing the identity requires a restart.
     #[error(
-        "{}: tls.crt is for {found}, but this process runs as {expected}; restart it to change \
-         its identity",
+        "{}: tls.crt is for {found}, but this process runs as {expected}; restart the process to \
+         change its identity",
         .directory.display()
     )]
     IdentityChanged {

@@ -39,7 +39,7 @@ pub struct Issuer {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The issuer refused the request. The refusal states whether and when to retry.
-    #[error("the issuer at {address}: {}", .refusal.message)]
+    #[error("the issuer at {address} refused the request: {}", .refusal.message)]
     Refused {
         /// The address of the issuer.
         address: String,
@@ -62,7 +62,7 @@ pub enum Error {
     #[error("build the issuer's identity")]
     TrustDomain(#[from] ParseSpiffeIdError),
     /// The trust bundle is invalid.
-    #[error("the trust bundle")]
+    #[error("load the trust bundle")]
     Bundle(#[from] bundle::Error),
     /// The key or the CSR could not be generated. No caller input causes this.
     #[error(transparent)]

@@ -49,7 +49,10 @@ pub enum Error {
         names: usize,
     },
     /// The certificate has no URI name.
-    #[error("the certificate has no identity: it needs one URI spiffe://... among its names")]
+    #[error(
+        "the certificate has no identity: it needs one spiffe:// URI among its subject \
+         alternative names"
+    )]
     NoUri,
     /// The certificate has several URI names, so its identity is ambiguous.
     #[error("the certificate has {uris} URIs among its names; it must have exactly one")]

@@ -52,7 +52,7 @@ pub enum PeerRefusal {
         identity: SpiffeId,
     },
     /// The server is not the one that the client expects.
-    #[error("its identity is {identity}, expected {expected}")]
+    #[error("the peer's identity is {identity}, expected {expected}")]
     Unexpected {
         /// The identity of the peer.
         identity: SpiffeId,

@@ -288,7 +288,7 @@ async fn clean_up_in(
         let failure = error.failure();
         let wait = cache.retries.failed(&cleanup_key(&name), failure);
         let error = &error as &dyn std::error::Error;
-        tracing::warn!(%name, ?wait, error, "failed to clean up declaration, retrying");
+        tracing::warn!(%name, ?wait, error, "failed to clean up an orphaned declaration, retrying");
         (failure, wait)
     })
 }
@@ -477,7 +477,12 @@ fn previous_fields(status: &Value) -> Vec<(&'static str, Value)> {
 fn log_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str) {
     if let Err(error) = written {
         let error = &error as &dyn std::error::Error;
-        tracing::warn!(namespace, name, error, "failed to write statistics to status");
+        tracing::warn!(
+            namespace,
+            name,
+            error,
+            "failed to update the statistics in the object's status"
+        );
     }
 }
 

@@ -295,7 +295,7 @@ impl<'a> Reconciliation<'a> {
     async fn read_namespace_uid(&self) -> Result<String, Error> {
         let api = Api::<Namespace>::all(self.cache.context.client.clone());
         let found = api.get_metadata(&self.namespace).await;
-        let found = found.map_err(Error::kube("read the namespace of the Stream"))?;
+        let found = found.map_err(Error::kube("read the Stream's namespace"))?;
         Ok(found.metadata.uid.unwrap_or_default())
     }
 
@@ -373,7 +373,7 @@ impl<'a> Reconciliation<'a> {
         match api.patch(&self.stream.name_any(), &params, &patch).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-            Err(source) => Err(Error::kube("update the finalizers of the Stream")(source)),
+            Err(source) => Err(Error::kube("update the Stream's finalizers")(source)),
         }
     }
 }

@@ -340,7 +340,7 @@ pub async fn watch(
             ),
             Ok(Some(watcher::Event::Init | watcher::Event::InitDone)) => {}
             Ok(None) => return,
-            Err(error) => tracing::debug!(%error, "watch of {SECRET} failed, retrying"),
+            Err(error) => tracing::debug!(%error, "watching the Secret {SECRET} failed, retrying"),
         }
     }
 }

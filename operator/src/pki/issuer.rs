@@ -186,7 +186,8 @@ impl IssuerService {
         let holder = TokenHolder::read(self.issuer.review(token).await?)?;
         if holder.namespace != namespace {
             let reason =
-                "its namespace differs from the one that the API server reports".to_owned();
+                "the namespace in the token differs from the one that the API server reports"
+                    .to_owned();
             return Err(Error::Token { reason, outcome: IssueOutcome::BadToken });
         }
         self.limit.take(&holder.key()).map_err(|after| Error::Limited { after })?;
@@ -200,7 +201,7 @@ impl Issuer {
         let namespaces: Api<Namespace> = Api::all(self.client.clone());
         let found = api_request("the namespace", namespaces.get_metadata_opt(namespace)).await?;
         found.and_then(|found| found.metadata.uid).ok_or_else(|| Error::Token {
-            reason: "its namespace does not exist".to_owned(),
+            reason: "the token's namespace does not exist".to_owned(),
             outcome: IssueOutcome::InvalidatedToken,
         })
     }
@@ -278,7 +279,7 @@ fn issue_certificate(
     let identity =
         SpiffeId::service_account(&trust.trust_domain, namespace, account).map_err(|_invalid| {
             Error::Token {
-                reason: "its service account is not valid in a SPIFFE ID".to_owned(),
+                reason: "the token's service account name is not valid in a SPIFFE ID".to_owned(),
                 outcome: IssueOutcome::BadToken,
             }
         })?;

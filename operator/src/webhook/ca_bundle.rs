@@ -141,7 +141,7 @@ async fn reconcile(
                 }
                 Ok(None) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "watch of {WEBHOOK} failed, retrying");
+                    tracing::debug!(%error, "watching the webhook {WEBHOOK} failed, retrying");
                     continue;
                 }
             },
@@ -166,11 +166,11 @@ async fn reconcile(
                 observed = Some(written);
                 filled.set();
                 context.metrics.bundle_writes.inc();
-                tracing::info!("updated the CA bundle of the webhook");
+                tracing::info!("updated the webhook's CA bundle");
             }
             Err(error) => {
                 let cause = error_message(&error);
-                tracing::warn!("updating the CA bundle of the webhook failed, retrying: {cause}");
+                tracing::warn!("updating the webhook's CA bundle failed, retrying: {cause}");
             }
         }
     }

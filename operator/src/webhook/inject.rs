@@ -118,7 +118,8 @@ fn add_subscription_warnings(
         match subscriptions.access(namespace, name, account) {
             SubscriptionAccess::Allowed => {}
             SubscriptionAccess::Missing => warnings.push(format!(
-                "Subscription {namespace}/{name} does not exist; the pusher waits for it"
+                "Subscription {namespace}/{name} does not exist; the pusher will wait until it \
+                 is created"
             )),
             SubscriptionAccess::Denied => warnings.push(format!(
                 "Subscription {namespace}/{name} does not allow service account {account}; add it \

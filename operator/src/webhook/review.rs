@@ -153,17 +153,17 @@ struct AdmissionStatus {
 /// The request is not a valid Pod review, or exceeds a limit.
 #[derive(Debug, thiserror::Error)]
 enum ReviewError {
-    #[error("the review is larger than {} MiB; make the Pod smaller", BODY_LEN_MAX >> 20)]
+    #[error("the admission review is larger than {} MiB; make the Pod smaller", BODY_LEN_MAX >> 20)]
     TooLong,
-    #[error("the Pod has more than {VALUES_MAX} values; make it smaller")]
+    #[error("the Pod has more than {VALUES_MAX} JSON values; make the Pod smaller")]
     TooManyValues,
-    #[error("the review was not received within {} s", BODY_TIMEOUT.as_secs())]
+    #[error("the admission review was not received within {} s", BODY_TIMEOUT.as_secs())]
     Timeout,
     #[error("the webhook is overloaded; retry the request")]
     Overloaded,
-    #[error("read the review")]
+    #[error("read the admission review")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("decode the review")]
+    #[error("decode the admission review")]
     Json(#[source] serde_json::Error),
     #[error("{kind} of {api_version} is not supported; expected {KIND} of {API_VERSION}")]
     Kind { api_version: String, kind: String },
@@ -476,7 +476,8 @@ mod tests {
             "allowed": true,
             "patchType": "JSONPatch",
             "patch": null,
-            "warnings": ["Subscription shop/orders does not exist; the pusher waits for it"],
+            "warnings": ["Subscription shop/orders does not exist; the pusher will wait until \
+                          it is created"],
         });
         assert_eq!(response, expected);
         let decided = inject(&pod, "shop", &NoSubscriptions, &state.0.template).unwrap();
@@ -541,10 +542,10 @@ mod tests {
         };
         let deep = "[".repeat(100_000).into_bytes();
         let cases = [
-            (Vec::new(), "decode the review"),
-            (b"{}".to_vec(), "decode the review"),
-            (deep, "decode the review"),
-            (changed("/request", json!(null)), "decode the review"),
+            (Vec::new(), "decode the admission review"),
+            (b"{}".to_vec(), "decode the admission review"),
+            (deep, "decode the admission review"),
+            (changed("/request", json!(null)), "decode the admission review"),
             (
                 changed("/kind", json!("Pod")),
                 "Pod of admission.k8s.io/v1 is not supported; expected AdmissionReview of \
@@ -582,7 +583,7 @@ mod tests {
         let (status, text) = send_to(&state, body).await;
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
         let text = String::from_utf8(text).unwrap();
-        assert_eq!(text, "the review is larger than 3 MiB; make the Pod smaller");
+        assert_eq!(text, "the admission review is larger than 3 MiB; make the Pod smaller");
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::BadRequest), 1);
     }
 
@@ -603,7 +604,7 @@ mod tests {
         let (status, text) = send_to(&state, body).await;
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
         let text = String::from_utf8(text).unwrap();
-        assert_eq!(text, "the Pod has more than 65536 values; make it smaller");
+        assert_eq!(text, "the Pod has more than 65536 JSON values; make the Pod smaller");
     }
 
     #[tokio::test]

@@ -307,7 +307,7 @@ async fn unresponsive_replica_times_out() {
         error,
         AdminError::Unreachable {
             address: "billing-writer-0.billing-writer-peers.shop.svc.k8s.test:7402".to_owned(),
-            message: "timed out after 5s".to_owned(),
+            message: "the call timed out after 5s".to_owned(),
         }
     );
     assert_eq!(start.elapsed(), CALL_TIMEOUT);

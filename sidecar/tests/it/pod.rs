@@ -234,8 +234,8 @@ async fn appends_go_to_the_writer_of_their_stream() {
         request("shop/orders", "5"),
         request("stock/items", "b"),
     ];
-    let unknown = "stream shop/returns is not known in namespace shop (yet); check `kubectl get streams` \
-     and the stream's append permissions";
+    let unknown = "stream shop/returns is not known in namespace shop yet; check \
+                   `kubectl get streams` and the stream's append permissions";
     let refusal = Refusal::new(Reason::NotFound, unknown);
     let responses = append(&mut local, requests).await;
     assert_eq!(responses, [Ok(3), Ok(0), Err(refusal), Ok(4), Ok(1)]);

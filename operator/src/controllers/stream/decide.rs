@@ -263,9 +263,9 @@ fn namespace_replaced(
     let annotate =
         format!("kubectl annotate writers.pyramid.dev {name} -n {namespace} --overwrite");
     let text = format!(
-        "Writer {namespace}/{name} holds records from a deleted namespace with the same name; its \
-         owner can approve their adoption: {annotate} {}={namespace_uid}, or purge them: \
-         {annotate} {}={stream_id}",
+        "Writer {namespace}/{name} holds records from a deleted namespace with the same name; \
+         the Writer's owner can approve adopting the records: {annotate} {}={namespace_uid}, or \
+         purge them: {annotate} {}={stream_id}",
         annotation::APPROVED_NAMESPACES,
         annotation::PURGE_STREAMS
     );

@@ -203,14 +203,14 @@ fn resolved_refs(resolution: &Resolution) -> DesiredCondition {
         no(reasons::INVALID_SPEC, format!("spec.selector: {text}"))
     } else if count > SUBSCRIPTION_STREAMS_MAX {
         let text = format!(
-            "{count} Streams exceed the limit of {SUBSCRIPTION_STREAMS_MAX}; split them across \
-             several Subscriptions"
+            "The Subscription has {count} Streams, which exceeds the limit of \
+             {SUBSCRIPTION_STREAMS_MAX}; split them across several Subscriptions"
         );
         no(reasons::INVALID_SPEC, text)
     } else if !resolution.forbidden.is_empty() {
         let text = format!(
-            "Not permitted to read {}; add all service accounts of this Subscription to \
-             spec.subscribers of the Stream",
+            "The Subscription is not permitted to read {}; add all service accounts of this \
+             Subscription to spec.subscribers of the Stream",
             names(&resolution.forbidden)
         );
         no(reasons::REF_NOT_PERMITTED, text)

@@ -190,8 +190,9 @@ impl StatusInputs<'_> {
             }
             WriterAction::Wait(WaitReason::Rollout { writer }) => {
                 let message = format!(
-                    "The Pod will be replaced once Writer {writer} is ready, which is being \
-                     updated first; if this takes minutes, check the conditions of that Writer"
+                    "Writer {writer} is being updated first, and this Writer's Pod will be \
+                     replaced once that Writer is ready; if this takes minutes, check the \
+                     conditions of that Writer"
                 );
                 (False, reasons::ROLLOUT_BLOCKED, message)
             }
@@ -213,8 +214,10 @@ impl StatusInputs<'_> {
                 yes(reasons::RECOVERING, "The replica is recovering from the bucket")
             }
             WriterAction::Wait(WaitReason::MissingInput) if self.observed.is_serving() => {
-                let message =
-                    format!("Missing {}; the Pod will be replaced once it exists", self.missing());
+                let message = format!(
+                    "Missing {}; the Pod will be replaced once all required objects exist",
+                    self.missing()
+                );
                 (True, reasons::INPUT_MISSING, message)
             }
             WriterAction::Wait(_)
@@ -365,8 +368,9 @@ impl StatusInputs<'_> {
                 reasons::KEY_LOST,
                 format!(
                     "Secret {namespace}/{} with the encryption key for the bucket is missing; \
-                     restore it from your backup, and do not restart the Pod until then: it still \
-                     has the key in use, and a new key cannot decrypt the existing data",
+                     restore it from your backup, and do not restart the Pod until then: the \
+                     running Pod still holds the key, and a new key cannot decrypt the existing \
+                     data",
                     self.kek()
                 ),
             ),

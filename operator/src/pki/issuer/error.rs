@@ -52,7 +52,8 @@ pub(super) enum Error {
     Request(authority::Error),
     /// The request was too large or did not arrive in time.
     #[error(
-        "no complete request of at most {} KiB arrived within {} s; send it again",
+        "the certificate request exceeded {} KiB or did not arrive within {} s; send the request \
+         again",
         REQUEST_BYTES_MAX >> 10,
         RECEIVE_TIMEOUT.as_secs()
     )]

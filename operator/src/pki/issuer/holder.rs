@@ -53,7 +53,7 @@ impl TokenHolder {
         // `authenticated` is omitted when the review fails.
         if authenticated != Some(true) {
             return Err(refused(
-                error.as_deref().unwrap_or("the API server does not recognize it"),
+                error.as_deref().unwrap_or("the API server does not recognize the token"),
             ));
         }
         // An API server without audience support omits the field and has not checked the audience.
@@ -65,13 +65,13 @@ impl TokenHolder {
         let (namespace, account) = username
             .strip_prefix(ACCOUNT_PREFIX)
             .and_then(|rest| rest.split_once(':'))
-            .ok_or_else(|| refused("it does not belong to a service account"))?;
+            .ok_or_else(|| refused("the token does not belong to a service account"))?;
         let extra = extra.unwrap_or_default();
         let pod = match (single_value(&extra, POD_NAME), single_value(&extra, POD_UID)) {
             (Some(name), Some(uid)) => Some(BoundPod { name, uid }),
             (None, None) => None,
             (Some(_), None) | (None, Some(_)) => {
-                return Err(refused("its pod binding is incomplete"));
+                return Err(refused("the token's pod binding is incomplete"));
             }
         };
         Ok(Self { namespace: namespace.to_owned(), account: account.to_owned(), pod })
@@ -238,8 +238,8 @@ mod tests {
     fn failed_review_is_refused_with_its_reason() {
         type Change = fn(&mut TokenReviewStatus);
         let changes: [(Change, &str); 7] = [
-            (|it| it.authenticated = None, "the API server does not recognize it"),
-            (|it| it.authenticated = Some(false), "the API server does not recognize it"),
+            (|it| it.authenticated = None, "the API server does not recognize the token"),
+            (|it| it.authenticated = Some(false), "the API server does not recognize the token"),
             (
                 |it| {
                     it.authenticated = None;
@@ -251,13 +251,13 @@ mod tests {
             (|it| it.audiences = Some(vec!["api".to_owned()]), "it is for another audience"),
             (
                 |it| it.user.as_mut().unwrap().username = Some("kubernetes-admin".to_owned()),
-                "it does not belong to a service account",
+                "the token does not belong to a service account",
             ),
             (
                 |it| {
                     extra(it).remove(POD_UID);
                 },
-                "its pod binding is incomplete",
+                "the token's pod binding is incomplete",
             ),
         ];
         for (change, reason) in changes {

@@ -108,7 +108,11 @@ impl InjectionRequest {
             None | Some(TRUE) => {}
             Some(FALSE) => return Ok(InjectionMode::OptOut),
             Some(other) => {
-                return Err(refusal(INJECT, other, "use \"false\" to opt out, or remove it"));
+                return Err(refusal(
+                    INJECT,
+                    other,
+                    "use \"false\" to opt out, or remove the annotation",
+                ));
             }
         }
         let requested = Self {
@@ -242,7 +246,7 @@ fn read_port(text: &str) -> Result<u16, Refusal> {
     let port = text.parse().ok().filter(|port| is_number && *port != 0);
     let port: u16 = port.ok_or_else(|| refusal(APP_PORT, text, hint))?;
     if PORTS.contains(&port.into()) {
-        let hint = "the pusher reserves this port, use a different one";
+        let hint = "the pusher reserves this port; use a different one";
         return Err(refusal(APP_PORT, text, hint));
     }
     Ok(port)
@@ -374,7 +378,7 @@ mod tests {
         assert_eq!(inject("false"), Ok(InjectionMode::OptOut));
         assert!(matches!(inject("true"), Ok(InjectionMode::Inject(_))));
         for value in ["", "no", "False", "0"] {
-            let hint = "use \"false\" to opt out, or remove it";
+            let hint = "use \"false\" to opt out, or remove the annotation";
             assert_eq!(inject(value), invalid_value(INJECT, value, hint));
         }
     }
@@ -478,7 +482,7 @@ mod tests {
             assert_eq!(parse_with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
         }
         for text in ["7410", "7411"] {
-            let hint = "the pusher reserves this port, use a different one";
+            let hint = "the pusher reserves this port; use a different one";
             assert_eq!(parse_with(APP_PORT, text), invalid_value(APP_PORT, text, hint));
         }
     }

@@ -604,13 +604,13 @@ fn invalid_annotations_are_refused() {
         for all Streams that the pod's service account may append to";
     check("append", &many.join(","), message);
     let message = "annotation pyramid.dev/inject is \"no\"; use \"false\" to opt out, or remove \
-        it";
+                   the annotation";
     check("inject", "no", message);
     let message = "annotation pyramid.dev/app-port is \"http\"; use the application's port, a \
         number from 1 to 65535";
     check("app-port", "http", message);
-    let message = "annotation pyramid.dev/app-port is \"7410\"; the pusher reserves this port, \
-        use a different one";
+    let message = "annotation pyramid.dev/app-port is \"7410\"; the pusher reserves this port; \
+                   use a different one";
     check("app-port", "7410", message);
     let message = "annotation pyramid.dev/readiness is \"Yes\"; use Local, Connected or CaughtUp";
     check("readiness", "Yes\n", message);
