@@ -305,7 +305,7 @@ impl ReadDriver {
             None if self.progress.has_limits() && self.progress.has_delivered() => {
                 Err(CallEnd::Finished)
             }
-            None => Err(lost("the Writer closed the read")),
+            None => Err(lost("the Writer closed the read call")),
         }
     }
 
@@ -410,7 +410,7 @@ async fn next(messages: &mut Streaming<pb::ReadResponse>) -> Result<Option<PbIte
     match messages.message().await? {
         Some(pb::ReadResponse { item: Some(item) }) => Ok(Some(item)),
         Some(pb::ReadResponse { item: None }) => {
-            Err(tonic::Status::unknown("the Writer sent an empty item"))
+            Err(tonic::Status::unknown("the Writer sent an empty read response"))
         }
         None => Ok(None),
     }

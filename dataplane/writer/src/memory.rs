@@ -544,7 +544,7 @@ impl Ledger {
             tracing::warn!(
                 client = address,
                 bytes = connection.used.of(share),
-                "closed the connection that used the most memory for {share}, which was exhausted \
+                "memory for {share} is exhausted; closed the connection that used the most memory \
                  (logged once a minute)"
             );
         }

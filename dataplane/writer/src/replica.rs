@@ -164,7 +164,10 @@ async fn start(
 /// the next startup has to wait for a response from this process.
 fn lock_location(directory: &DataDir, entropy: &dyn Entropy) -> String {
     directory.location().unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot identify this machine; crash restarts will be slower");
+        tracing::warn!(
+            %error,
+            "cannot identify this machine; a restart after a crash will be slower"
+        );
         entropy.u64().to_string()
     })
 }
@@ -485,7 +488,7 @@ mod tests {
         };
         let summary = summary(&report);
         assert_eq!((summary.stream_count, summary.streams.len()), (200, SUMMARY_STREAMS_MAX));
-        assert!(summary.streams[0].loss.starts_with("offsets 0 to below 1 are missing"));
+        assert!(summary.streams[0].loss.starts_with("offsets 0 to 1 (exclusive) are missing"));
         let len = summary.encoded_len();
         assert!(len < 60 << 10, "{len}");
     }

@@ -12,13 +12,13 @@ pub(crate) enum Violation {
     NotContiguous { expected: Offset, got: Offset },
     #[error("read started in stream {expected} but continued in stream {got}")]
     OtherStream { expected: u64, got: u64 },
-    #[error("received an item before the start position of the read")]
+    #[error("received a read response before the start position was reported")]
     NotStarted,
     #[error("received an invalid batch: {0}")]
     Batch(#[from] pyramid_protocol::batch::Error),
     #[error("received an invalid start position: {0}")]
     Position(#[from] pyramid_protocol::offset::InvalidStreamId),
-    #[error("received an empty item")]
+    #[error("received an empty read response")]
     Empty,
 }
 

@@ -563,7 +563,7 @@ const SUBSCRIPTION: &str = "subscription";
 fn parse_object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
     match declared {
         Some(object) if !object.uid.is_empty() => Ok(stored_object(object)),
-        Some(_) | None => Err(invalid("object: the uid is required")),
+        Some(_) | None => Err(invalid("the object uid is required")),
     }
 }
 
@@ -616,7 +616,10 @@ enum PageStart<'a> {
 }
 
 fn invalid_page_token(after: &str) -> Refusal {
-    invalid(format!("invalid page token {after:?}; pass `next` of the previous page, or nothing"))
+    invalid(format!(
+        "invalid page token {after:?}; pass the `next` value of the previous page, or omit the \
+         token"
+    ))
 }
 
 fn configured_stream(state: &State, live: &LiveIndex, stream: &Stream) -> pb::ConfiguredObject {

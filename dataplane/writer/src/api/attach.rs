@@ -209,7 +209,7 @@ impl AttachCall {
                 Ok(())
             }
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
-                Err(refusals::invalid("hello may only be sent once"))
+                Err(refusals::invalid("the hello message may be sent only once"))
             }
             (Some(attach_request::Message::Report(_)), None) | (None, _) => {
                 Err(refusals::invalid("the first message must be a hello"))

@@ -278,7 +278,8 @@ impl RequestReader {
                 Some(Err(status)) => return Some(Err(self.abort(status))),
                 None if self.message.is_empty() => return None,
                 None => {
-                    let refusal = Refusal::new(Reason::Invalid, "the last request is incomplete");
+                    let refusal =
+                        Refusal::new(Reason::Invalid, "the call ended in the middle of a request");
                     return Some(Err(self.abort(refusal.into())));
                 }
             }

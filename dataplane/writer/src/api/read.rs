@@ -513,7 +513,8 @@ fn check_epoch(
         return Err(Refusal::new(
             Reason::Unavailable,
             format!(
-                "this replica is at epoch {epoch} and has not seen {position_epoch} yet; retry"
+                "this replica is at epoch {epoch} and has not seen epoch {position_epoch} yet; \
+                 retry"
             ),
         ));
     }

@@ -221,7 +221,7 @@ pub(super) async fn init_producer(
             Err(refusal) => return Err(refusal),
         }
     }
-    Err(Refusal::new(Reason::Unavailable, "the entry was dropped before it was written; retry"))
+    Err(Refusal::new(Reason::Unavailable, "the log entry was dropped before it was written; retry"))
 }
 
 pub(super) async fn trim(

@@ -80,7 +80,7 @@ pub enum AppenderFailure {
     #[error("an earlier append in this session was not written; start a new session")]
     SessionBroken,
     /// The entry was dropped before it was written. The client may retry in a new session.
-    #[error("the entry was dropped before it was written; start a new session and retry")]
+    #[error("the log entry was dropped before it was written; start a new session and retry")]
     Dropped,
     /// This replica is not the leader. The client should try another replica.
     #[error("this replica is not the leader")]

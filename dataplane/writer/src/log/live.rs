@@ -18,10 +18,10 @@ const FIELD_LEN_MAX: usize = 6;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The batches were shipped or the stream was deleted. The caller should reread the state.
-    #[error("the records are no longer live")]
+    #[error("the records are no longer in the write-ahead log")]
     Moved,
     /// The local log cannot be read.
-    #[error("read log index {index}")]
+    #[error("read the log entry at index {index}")]
     Log { index: u64, source: wal::ReadError },
     /// The entry does not match the live index, so one of them is corrupt.
     #[error("log index {index} does not contain the batch at offset {offset}")]

@@ -277,7 +277,7 @@ impl Consensus {
             trigger.snapshot().await
         };
         if let Err(error) = triggered {
-            tracing::debug!(%error, "skipping the purge because raft has stopped");
+            tracing::debug!(%error, "skipping the log purge because raft has stopped");
         }
     }
 
@@ -378,7 +378,9 @@ fn from_wal(stored: wal::LogEntry) -> io::Result<EntryOf> {
                     EntryPayload::Membership(membership(stored).map_err(io::Error::other)?)
                 }
                 Entry::Batch { .. } | Entry::Control { .. } | Entry::Blank => {
-                    return Err(io::Error::other("a MEMBERSHIP entry has a different payload"));
+                    return Err(io::Error::other(
+                        "a MEMBERSHIP log entry does not contain a membership",
+                    ));
                 }
             }
         }
@@ -659,7 +661,7 @@ impl RaftNetworkFactory<TypeConfig> for NoPeers {
 }
 
 fn unreachable() -> Unreachable<TypeConfig> {
-    Unreachable::from_string("this Writer has one replica")
+    Unreachable::from_string("cannot reach a peer because this Writer has only one replica")
 }
 
 impl RaftNetworkV2<TypeConfig> for NoPeers {

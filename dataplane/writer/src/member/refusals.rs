@@ -70,7 +70,10 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
         ),
         AppendRefusal::OutOfOrder { expected } => Refusal::new(
             Reason::OutOfOrder,
-            format!("the next sequence of this producer is {expected}; resend from there"),
+            format!(
+                "the next sequence of this producer is {expected}; resend starting at that \
+                 sequence"
+            ),
         )
         .with_detail(Detail::ExpectedSequence(expected)),
         AppendRefusal::OtherRecords { expected } => Refusal::new(
@@ -84,7 +87,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
         AppendRefusal::EpochAhead { epoch } => Refusal::new(
             Reason::Unavailable,
             format!(
-                "this replica is at epoch {epoch} and has not seen the expected one yet; retry"
+                "this replica is at epoch {epoch} and has not seen the expected epoch yet; retry"
             ),
         ),
         AppendRefusal::EpochChanged { safe } => Refusal::new(
@@ -225,7 +228,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         ),
         ControlRefusal::BeyondNext { next } => Refusal::new(
             Reason::BeyondNext,
-            format!("the stream ends at {next}; the offset must not be greater"),
+            format!("the offset is beyond the end of the stream, which ends at {next}"),
         )
         .with_detail(Detail::NextOffset(next.get())),
         ControlRefusal::UnknownProducer => Refusal::new(
@@ -245,7 +248,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),
         ),
-        ControlRefusal::Overflow => invalid("a counter of the stream is exhausted"),
+        ControlRefusal::Overflow => invalid("a stream counter has reached its maximum value"),
         // Only the shipper's commands can get these refusals, and it handles them itself.
         ControlRefusal::NotContiguous { .. }
         | ControlRefusal::KeyNotStored

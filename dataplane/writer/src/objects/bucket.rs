@@ -112,7 +112,8 @@ pub enum StopReason {
     #[error(
         "another Writer uses these objects, according to {key}; copy the objects to another \
          --object-prefix, or stop that Writer permanently; then start this one with --take-over; \
-         without it every start is refused from now on, even while the other Writer is stopped"
+         without that flag every start is refused from now on, even while the other Writer is \
+         stopped"
     )]
     OtherWriter {
         /// The key of `cluster.json`.
@@ -143,7 +144,7 @@ pub enum StopReason {
     },
     /// The volume is new, and the objects belong to another volume that must be restored.
     #[error(
-        "the log on this volume does not know {key}, which the object store holds for this \
+        "the log on this volume has no record of {key}, which the object store holds for this \
          cluster: the original volume is missing; restore it, or recover the shipped records from \
          the object store"
     )]
@@ -155,8 +156,8 @@ pub enum StopReason {
     #[error(
         "a recovery has assigned these objects to a new Writer with epoch {epoch}, according to \
          {key}, and this volume can never reclaim them, not even with --take-over; start the new \
-         Writer instead; to read records that only this volume holds, start it with --take-over on \
-         a copy of the objects under another --object-prefix, without cluster.json"
+         Writer instead; to read records that only this volume holds, start this Writer with \
+         --take-over on a copy of the objects under another --object-prefix, without cluster.json"
     )]
     Recovered {
         /// The key of `cluster.json`.
@@ -187,8 +188,8 @@ pub enum Error {
     /// The store is the wrong one. An administrator must mount or configure the correct one.
     #[error(
         "the object store has no cluster.json although chunks were shipped, so it is not the \
-         store that holds them; mount or restore that store, or start with --take-over if this is \
-         a copy for this volume"
+         original store; mount or restore the original store, or start with --take-over if this \
+         store is a copy made for this volume"
     )]
     OtherStore,
     /// This replica has lost leadership or is shutting down.
@@ -198,7 +199,7 @@ pub enum Error {
     #[error("the write-ahead log did not write an entry in time")]
     LogTimeout,
     /// A concurrent command has changed the incarnation.
-    #[error("the log refused the incarnation: {0:?}")]
+    #[error("the log refused the command to set the Writer's incarnation: {0:?}")]
     Refused(ControlRefusal),
 }
 
@@ -573,8 +574,8 @@ impl Bucket {
     fn describe_log_end(&self) -> String {
         let epoch = self.view.read(|state, _| state.epoch());
         self.claimant.opened_at.map_or_else(
-            || "it was empty".to_owned(),
-            |index| format!("it ended at entry {index} of epoch {epoch}"),
+            || "the log was empty".to_owned(),
+            |index| format!("the log ended at entry {index} of epoch {epoch}"),
         )
     }
 

@@ -18,13 +18,13 @@ use crate::state::ControlRefusal;
 pub(super) enum Error {
     #[error("read the records to seal")]
     Read(#[source] live::Error),
-    #[error("the records to seal are neither live nor in a chunk")]
+    #[error("the records to seal are neither in the write-ahead log nor in a chunk")]
     RecordsMissing,
     #[error("unwrap the stream key; is this the KEK file of this cluster?")]
     Key(#[source] UnwrapError),
     #[error("seal a chunk")]
     Seal(#[source] chunk::SealError),
-    #[error("verify an object")]
+    #[error("verify a stored object")]
     Damaged(#[source] DamagedError),
     #[error("access the object store")]
     Store(#[source] object_store::Error),

@@ -102,7 +102,7 @@ impl SharedKeks {
         let wrapping = state.kek_id();
         // A pending `CreateStream` entry may have been wrapped with this KEK.
         if !wrapping.is_empty() && keks.ids().all(|id| id != wrapping) {
-            return Some(format!("the key {wrapping:?} is missing, but it is the active KEK"));
+            return Some(format!("the active KEK {wrapping:?} is missing from the key file"));
         }
         let opened = state.streams().try_for_each(|item| keks.unwrap(&item.wrapped_key).map(drop));
         if let Err(error) = opened {

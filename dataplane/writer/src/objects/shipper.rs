@@ -108,7 +108,7 @@ impl Shipper {
                     }
                     // The panic hook terminates the process, so only tests get here.
                     Err(error) => {
-                        tracing::error!(%error, "an upload panicked");
+                        tracing::error!(%error, "an upload task panicked");
                         return;
                     }
                 },
@@ -117,7 +117,7 @@ impl Shipper {
                         self.deleting.remove(&stream_id);
                     }
                     Err(error) => {
-                        tracing::error!(%error, "a deletion panicked");
+                        tracing::error!(%error, "a deletion task panicked");
                         return;
                     }
                 },

@@ -43,7 +43,7 @@ pub enum Error {
     #[error("the checkpoint is damaged")]
     Damaged,
     /// The State exceeds 4 GiB, so the log cannot be purged. Report this to the developers.
-    #[error("an image of {bytes} bytes is too large for a snapshot")]
+    #[error("a state image of {bytes} bytes is too large for a snapshot")]
     TooLarge {
         /// The length of the image.
         bytes: usize,
@@ -52,13 +52,13 @@ pub enum Error {
     #[error("verify a snapshot")]
     Sealed(#[source] key_object::OpenError),
     /// The object that was read back differs from the one that was written.
-    #[error("{key} differs from what was written")]
+    #[error("snapshot {key} differs from the data that was uploaded")]
     ReadBackMismatch {
         /// The key of the object.
         key: ObjectKey,
     },
     /// Ownership of the objects could not be verified.
-    #[error("claim the objects")]
+    #[error("claim the objects of this cluster")]
     Bucket(#[source] bucket::Error),
     /// An object store request failed.
     #[error("store a snapshot")]

@@ -123,7 +123,8 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
     let log_time_ms = member.and_then(|member| member.appender.log_time_ms());
     gauges! { scrape;
         "wal_used" in Bytes = usage.map(|usage| usage.used_bytes),
-            "Size of the write-ahead log, plus its live index and the space needed to ship it";
+            "Size of the write-ahead log, plus its live index and the space needed to ship its \
+             records";
         "wal_max" in Bytes = usage.map(|usage| usage.max_bytes),
             "Budget of the write-ahead log, excluding one spare segment";
         "wal_full" = usage.map(|usage| u64::from(usage.refuses_appends())),
@@ -245,7 +246,7 @@ impl StateSample {
         scrape.gauges(
             "closed_stream",
             Some(Unit::Bytes),
-            "Size of each closed stream, by name and id; the largest 1000 only",
+            "Size of each closed stream, by name and id; limited to the 1000 largest streams",
             self.closed_streams.iter().map(|closed| {
                 let labels = [("stream", closed.name.as_str()), ("stream_id", closed.id.as_str())];
                 (labels, closed.size_bytes)
@@ -264,7 +265,8 @@ impl StateSample {
         scrape.gauges(
             "pusher_lag_records",
             None,
-            "Number of unaccepted records, by subscription, stream and pod; the largest 1000 only",
+            "Number of unaccepted records, by subscription, stream and pod; limited to the 1000 \
+             largest values",
             self.lags.largest.iter().map(|lag| {
                 let labels = [
                     ("subscription", lag.subscription.as_str()),

@@ -79,7 +79,7 @@ fn ready(sample: &HealthSample) -> ProbeResult {
         }
         LifecycleStage::Recovering => Err("replaying the log".to_owned()),
         LifecycleStage::Recovered if sample.leader_lost == Some(Duration::ZERO) => {
-            Err("checking that no other Writer uses its objects".to_owned())
+            Err("checking that no other Writer uses this cluster's objects".to_owned())
         }
         LifecycleStage::Recovered => Err("waiting for a leader".to_owned()),
         LifecycleStage::Stopping => Err("shutting down".to_owned()),
@@ -285,7 +285,7 @@ mod tests {
         let leader = Err("waiting for a leader".to_owned());
         assert_eq!([None, Some(SECOND)].map(waits), [leader.clone(), leader]);
         let objects = waits(Some(Duration::ZERO)).unwrap_err();
-        assert!(objects.contains("that no other Writer uses its objects"), "{objects}");
+        assert!(objects.contains("that no other Writer uses this cluster's objects"), "{objects}");
     }
 
     #[test]

@@ -73,7 +73,7 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let cluster_id = <[u8; CLUSTER_ID_LEN]>::try_from(command.cluster_id.as_ref())
-            .map_err(|_| invalid("length of the cluster id"))?;
+            .map_err(|_| invalid("invalid cluster id length"))?;
         match self.cluster_id {
             None => {
                 self.cluster_id = Some(cluster_id);
@@ -91,11 +91,11 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let object = object(command.object.as_ref())?;
-        let name: StreamName = command.name.parse().map_err(|_| invalid("name of the stream"))?;
-        let id = StreamId::new(command.stream_id).ok_or(invalid("id of the stream"))?;
+        let name: StreamName = command.name.parse().map_err(|_| invalid("invalid stream name"))?;
+        let id = StreamId::new(command.stream_id).ok_or(invalid("invalid stream id"))?;
         let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
         if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
-            return Err(invalid("length of the wrapped key"));
+            return Err(invalid("the wrapped key has an invalid length"));
         }
         if let Some(stream_id) = self.streams.id(&name) {
             return Err(ControlRefusal::NameTaken { stream_id });
@@ -246,7 +246,7 @@ impl State {
         let digest_before = digest(&command.digest_before)?;
         let digest_after = digest(&command.digest_after)?;
         if chunk.head_sha256.len() != SHA256_LEN || chunk.wrapped_key.len() != WRAPPED_KEY_LEN {
-            return Err(invalid("length of a hash or key of the chunk"));
+            return Err(invalid("the chunk's hash or wrapped key has an invalid length"));
         }
         if stream.key_object_r.is_none() {
             return Err(ControlRefusal::KeyNotStored);
@@ -323,13 +323,13 @@ impl State {
 
     fn init_producer(&mut self, command: &stored::InitProducer) -> Result {
         if command.name.is_empty() || command.name.len() > NAME_BYTES_MAX {
-            return Err(invalid("length of the producer's name"));
+            return Err(invalid("the producer name is empty or too long"));
         }
         if command.identity.is_empty() || command.identity.len() > IDENTITY_BYTES_MAX {
-            return Err(invalid("length of the producer's identity"));
+            return Err(invalid("the producer identity is empty or too long"));
         }
         if !(1..=ID_MAX).contains(&command.new_id) {
-            return Err(invalid("id of the producer"));
+            return Err(invalid("the producer id is out of range"));
         }
         let running_ms = self.running_ms;
         let id = self.existing(command.stream_id)?.id;
@@ -405,24 +405,30 @@ impl State {
 pub(super) fn check_subscription(subscription: &stored::Subscription) -> Result<()> {
     object(subscription.object.as_ref())?;
     if subscription.name.is_empty() || subscription.name.len() > NAME_BYTES_MAX {
-        return Err(invalid("length of the subscription's name"));
+        return Err(invalid("the subscription name is empty or too long"));
     }
     if !(1..=SUBSCRIPTION_STREAMS_MAX).contains(&subscription.streams.len()) {
-        return Err(invalid("number of streams of the subscription"));
+        return Err(invalid("the subscription lists no streams or too many streams"));
     }
     if !is_ascending(&subscription.streams) || !is_ascending(&subscription.service_accounts) {
-        return Err(invalid("lists of the subscription are not sorted or not unique"));
+        return Err(invalid(
+            "the subscription's streams and service accounts must be sorted and unique",
+        ));
     }
     if subscription.streams.iter().any(|name| name.parse::<StreamName>().is_err()) {
-        return Err(invalid("name of a stream of the subscription"));
+        return Err(invalid("the subscription lists an invalid stream name"));
     }
     match stored::StoredStartFrom::try_from(subscription.start_from) {
         Ok(stored::StoredStartFrom::Earliest | stored::StoredStartFrom::Latest) => {}
-        Ok(stored::StoredStartFrom::Unspecified) | Err(_) => return Err(invalid("start")),
+        Ok(stored::StoredStartFrom::Unspecified) | Err(_) => {
+            return Err(invalid("invalid start position"));
+        }
     }
     match stored::StoredDeliveryMode::try_from(subscription.mode) {
         Ok(stored::StoredDeliveryMode::Broadcast | stored::StoredDeliveryMode::Exclusive) => Ok(()),
-        Ok(stored::StoredDeliveryMode::Unspecified) | Err(_) => Err(invalid("delivery mode")),
+        Ok(stored::StoredDeliveryMode::Unspecified) | Err(_) => {
+            Err(invalid("invalid delivery mode"))
+        }
     }
 }
 
@@ -453,7 +459,7 @@ fn check_generation(existing: &stored::ObjectRef, put: &stored::ObjectRef) -> Re
 }
 
 fn digest(bytes: &[u8]) -> Result<[u8; DIGEST_LEN]> {
-    <[u8; DIGEST_LEN]>::try_from(bytes).map_err(|_| invalid("length of a digest"))
+    <[u8; DIGEST_LEN]>::try_from(bytes).map_err(|_| invalid("invalid digest length"))
 }
 
 pub(super) const fn invalid(what: &'static str) -> ControlRefusal {
@@ -598,7 +604,7 @@ impl State {
 
     pub(super) fn use_kek(&mut self, at: LogId, command: &stored::UseKek) -> Result {
         if command.kek_id.is_empty() {
-            return Err(invalid("no id of a KEK"));
+            return Err(invalid("the KEK id is missing"));
         }
         if self.kek_id != command.kek_id {
             self.kek_id.clone_from(&command.kek_id);
@@ -615,7 +621,7 @@ impl State {
         let stream = self.existing(command.stream_id)?;
         let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
         if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
-            return Err(invalid("length of the wrapped key"));
+            return Err(invalid("the wrapped key has an invalid length"));
         }
         // Refuse if a key object was stored concurrently, or the replaced one still exists.
         let is_same_kind = stream.key_object_r.is_some() == command.key_object_r.is_some();
@@ -679,7 +685,7 @@ impl State {
     /// is never skipped, because the object store may hold it. `force` overrides these rules.
     pub(super) fn set_incarnation(&mut self, command: &stored::SetIncarnation) -> Result {
         let new = Incarnation::from_bytes(&command.incarnation, &command.before)
-            .ok_or(invalid("bytes of the incarnation"))?;
+            .ok_or(invalid("the incarnation id is malformed"))?;
         let follows = self.incarnation.is_none_or(|current| {
             new == current
                 || new == current.confirmed()
@@ -741,13 +747,13 @@ pub(super) fn check_snapshot(
     snapshot: &stored::SnapshotDescriptor,
 ) -> std::result::Result<(), &'static str> {
     if snapshot.sha256.len() != SHA256_LEN {
-        return Err("length of the hash of the snapshot");
+        return Err("the snapshot hash has an invalid length");
     }
     if snapshot.membership.is_none() || snapshot.membership_index > snapshot.index {
-        return Err("membership of the snapshot");
+        return Err("the snapshot's membership is missing or newer than the snapshot");
     }
     if snapshot.complete_at < snapshot.index {
-        return Err("a snapshot that is complete before its last entry");
+        return Err("the snapshot's completion index is lower than its last log index");
     }
     Ok(())
 }

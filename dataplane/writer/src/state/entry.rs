@@ -196,7 +196,10 @@ impl Producer {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// A newer version wrote the entry.
-    #[error("entry has {what} {found}, this program knows up to {known}; install a newer version")]
+    #[error(
+        "log entry has {what} {found}, but this Writer supports at most {known}; install a newer \
+         version"
+    )]
     Unknown {
         /// The field that has an unsupported value.
         what: &'static str,
@@ -206,7 +209,9 @@ pub enum Error {
         known: u32,
     },
     /// A newer version wrote the entry: its message has an unknown variant or field.
-    #[error("entry has a part of {what} that this program does not know; install a newer version")]
+    #[error(
+        "log entry has a {what} field that this Writer does not support; install a newer version"
+    )]
     UnknownPart {
         /// The name of the protobuf message.
         what: &'static str,
@@ -246,7 +251,9 @@ impl Op {
         let expected_offset = u64_le(row)?;
         let expectation = match (expected_offset, expected_epoch) {
             (NO_OFFSET, 0) => None,
-            (NO_OFFSET, _) => return Err(malformed("expected epoch without an expected offset")),
+            (NO_OFFSET, _) => {
+                return Err(malformed("an append has an expected epoch but no expected offset"));
+            }
             (offset, epoch) => Some(Expectation { epoch, offset: Offset::new(offset) }),
         };
         let id = u64_le(row)?;
@@ -257,7 +264,7 @@ impl Op {
         let first_sequence = u64_le(row)?;
         let producer = match (id, epoch, first_sequence) {
             (0, 0, 0) => None,
-            (0, _, _) => return Err(malformed("sequence without a producer id")),
+            (0, _, _) => return Err(malformed("an append has a sequence but no producer id")),
             _ => Some(
                 Producer::new(id, epoch, first_sequence)
                     .ok_or(malformed("producer id out of range"))?,
@@ -274,7 +281,7 @@ impl Op {
             data_len: u32_le(row)?,
         };
         if op.record_count == 0 {
-            return Err(malformed("append without a record"));
+            return Err(malformed("an append has no records"));
         }
         Ok(op)
     }
@@ -316,13 +323,15 @@ impl Entry {
                 for row in rows.chunks_exact(OP_LEN) {
                     let op = Op::decode(row)?;
                     if op.data_pos != data_pos {
-                        return Err(malformed("gap between the records of two appends"));
+                        return Err(malformed("the records of two appends are not contiguous"));
                     }
                     data_pos = data_pos.checked_add(op.data_len).ok_or(malformed("data length"))?;
                     ops.push(op);
                 }
                 if to_usize(data_pos)? != rest.len() {
-                    return Err(malformed("appends do not fill the data"));
+                    return Err(malformed(
+                        "the appends do not cover all of the entry's record data",
+                    ));
                 }
                 Ok(Self::Batch { stamp: batch.stamp, ops, data: rest })
             }
@@ -343,7 +352,7 @@ impl Entry {
                 Ok(Self::Control { stamp, command })
             }
             KIND_BLANK if rest.is_empty() => Ok(Self::Blank),
-            KIND_BLANK => Err(malformed("blank entry with content")),
+            KIND_BLANK => Err(malformed("a blank entry has a payload")),
             KIND_MEMBERSHIP => Ok(Self::Membership(canonical("stored.v1.Membership", &rest)?)),
             found => Err(Error::Unknown {
                 what: "kind",
@@ -387,7 +396,7 @@ impl Entry {
 pub fn stored_append(payload: &Bytes, op: u32) -> Result<StoredAppend, Error> {
     let mut rest = payload.clone();
     if kind(&mut rest)? != KIND_BATCH {
-        return Err(malformed("not a batch of appends"));
+        return Err(malformed("the entry is not a batch of appends"));
     }
     let batch = BatchHeader::decode(&mut rest)?;
     let rows = rest.split_to(batch.ops_len);
@@ -443,7 +452,7 @@ fn put_stamp(bytes: &mut Vec<u8>, stamp: Stamp) {
 
 fn kind(rest: &mut Bytes) -> Result<u16, Error> {
     if rest.len() < HEADER_LEN {
-        return Err(malformed("shorter than its header"));
+        return Err(malformed("the entry is shorter than its header"));
     }
     let kind = rest.get_u16_le();
     let version = rest.get_u16_le();
@@ -470,7 +479,8 @@ fn stamp(rest: &mut Bytes) -> Result<Stamp, Error> {
 /// fields, and an entry must never be applied partially.
 fn canonical<M: Message + Default>(what: &'static str, bytes: &Bytes) -> Result<M, Error> {
     // Decode from a slice, so that State does not pin the WAL block in memory.
-    let message = M::decode(bytes.as_ref()).map_err(|_| malformed("not a protobuf message"))?;
+    let message = M::decode(bytes.as_ref())
+        .map_err(|_| malformed("the payload is not a valid protobuf message"))?;
     if message.encode_to_vec() == *bytes { Ok(message) } else { Err(Error::UnknownPart { what }) }
 }
 
@@ -478,7 +488,7 @@ fn slice(data: &Bytes, pos: u32, len: u32) -> Result<Bytes, Error> {
     let (pos, len) = (to_usize(pos)?, to_usize(len)?);
     match pos.checked_add(len) {
         Some(end) if end <= data.len() => Ok(data.slice(pos..end)),
-        Some(_) | None => Err(malformed("records outside of the entry")),
+        Some(_) | None => Err(malformed("the records extend beyond the end of the entry")),
     }
 }
 
@@ -491,7 +501,8 @@ fn u64_le(rest: &mut impl Buf) -> Result<u64, Error> {
 }
 
 fn to_usize(number: u32) -> Result<usize, Error> {
-    usize::try_from(number).map_err(|_| malformed("too large for this machine"))
+    usize::try_from(number)
+        .map_err(|_| malformed("a length or position exceeds this machine's address space"))
 }
 
 const fn malformed(what: &'static str) -> Error {
@@ -740,7 +751,7 @@ mod tests {
         assert_eq!(stored_append(&payload, 2), Err(malformed("no such append")));
         assert_eq!(
             stored_append(&Entry::Blank.encode(), 0),
-            Err(malformed("not a batch of appends"))
+            Err(malformed("the entry is not a batch of appends"))
         );
     }
 
@@ -837,12 +848,12 @@ mod tests {
             (40, 0, "number of appends"),
             (40, 1, "length"),
             (first + 8 - 1, 0xff, "stream id out of range"),
-            (first + 12, 1, "expected epoch without an expected offset"),
-            (first + 32, 1, "sequence without a producer id"),
+            (first + 12, 1, "an append has an expected epoch but no expected offset"),
+            (first + 32, 1, "an append has a sequence but no producer id"),
             (first + 36, 1, "reserved bytes are not zero"),
-            (first + 48, 0, "append without a record"),
-            (first + OP_LEN + 56, 1, "gap between the records of two appends"),
-            (first + OP_LEN + 60, 1, "appends do not fill the data"),
+            (first + 48, 0, "an append has no records"),
+            (first + OP_LEN + 56, 1, "the records of two appends are not contiguous"),
+            (first + OP_LEN + 60, 1, "the appends do not cover all of the entry's record data"),
         ];
         for (pos, to, what) in cases {
             let mut bytes = payload.to_vec();

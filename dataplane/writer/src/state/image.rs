@@ -46,11 +46,12 @@ impl State {
     ///
     /// Fails if the bytes are not a valid image, or contain a field unknown to this version.
     pub fn decode(bytes: &Bytes) -> Result<Self> {
-        let image = stored::State::decode(bytes.clone())
-            .map_err(|error| invalid(format!("not a protobuf message: {error}")))?;
+        let image = stored::State::decode(bytes.clone()).map_err(|error| {
+            invalid(format!("the image is not a valid protobuf message: {error}"))
+        })?;
         let state = Self::from_image(image)?;
         check(state.encode() == bytes, || {
-            "not in canonical form, or written by a newer version".into()
+            "the image is not in canonical form, or was written by a newer version".into()
         })?;
         Ok(state)
     }
@@ -110,10 +111,13 @@ impl State {
     pub fn from_image(image: stored::State) -> Result<Self> {
         let cluster_id = match image.cluster_id.as_ref() {
             [] => None,
-            id => Some(id.try_into().map_err(|_| invalid("length of the cluster id"))?),
+            id => Some(id.try_into().map_err(|_| invalid("the cluster id has an invalid length"))?),
         };
         check((1..=FEATURE_LEVEL_MAX).contains(&image.feature_level), || {
-            format!("feature level {}, known up to {FEATURE_LEVEL_MAX}", image.feature_level)
+            format!(
+                "feature level {} is not in the supported range of 1 to {FEATURE_LEVEL_MAX}",
+                image.feature_level
+            )
         })?;
         let membership_id = from_numbers(image.membership_term, image.membership_index);
         let membership = match (membership_id, image.membership) {
@@ -125,7 +129,7 @@ impl State {
             ([], []) => None,
             (current, before) => Some(
                 Incarnation::from_bytes(current, before)
-                    .ok_or(invalid("bytes of the incarnation"))?,
+                    .ok_or(invalid("the incarnation id is malformed"))?,
             ),
         };
         let mut streams = streams(image.streams, &image.used_stream_ids, image.epoch)?;
@@ -174,13 +178,17 @@ fn streams(images: Vec<stored::Stream>, deleted: &[u64], epoch: u32) -> Result<S
         let id = image.id;
         let stream = Stream::from_image(image, epoch)
             .map_err(|error| invalid(format!("stream {id}: {}", error.what)))?;
-        check(streams.id(&stream.name).is_none(), || format!("stream {id}: name used twice"))?;
+        check(streams.id(&stream.name).is_none(), || {
+            format!("stream {id} has the same name as another stream")
+        })?;
         streams.insert(stream);
     }
-    check(deleted.is_sorted_by(|a, b| a < b), || "used ids are not sorted".into())?;
+    check(deleted.is_sorted_by(|a, b| a < b), || "used stream ids are not sorted".into())?;
     for id in deleted {
-        let id = StreamId::new(*id).ok_or(invalid("used id out of range"))?;
-        check(streams.stream(id).is_none(), || format!("stream {id}: alive and deleted"))?;
+        let id = StreamId::new(*id).ok_or(invalid("a used stream id is out of range"))?;
+        check(streams.stream(id).is_none(), || {
+            format!("stream {id} is listed as both existing and deleted")
+        })?;
         streams.remember_deleted(id);
     }
     Ok(streams)
@@ -194,7 +202,11 @@ fn deleting(streams: &mut Shards, images: Vec<stored::DeletingStream>) -> Result
         let stored::DeletingStream { stream_id, index, deleted_ms, object_count, had_uploads } =
             image;
         let id = StreamId::new(stream_id).filter(|id| streams.is_deleted(*id));
-        let id = id.ok_or_else(|| invalid(format!("stream {stream_id}: not deleted")))?;
+        let id = id.ok_or_else(|| {
+            invalid(format!(
+                "stream {stream_id} is queued for object deletion but is not marked as deleted"
+            ))
+        })?;
         streams
             .remember_deleting(id, DeletingStream { index, deleted_ms, object_count, had_uploads });
     }
@@ -244,18 +256,26 @@ impl Stream {
             .map_err(|refused| invalid(format!("{refused:?}")))?
             .clone();
         let wrapped_key = image.wrapped_key.ok_or(invalid("no wrapped key"))?;
-        check(wrapped_key.wrapped.len() == WRAPPED_KEY_LEN, || "length of the key".into())?;
+        check(wrapped_key.wrapped.len() == WRAPPED_KEY_LEN, || {
+            "the wrapped key has an invalid length".into()
+        })?;
         let last_digest = <[u8; DIGEST_LEN]>::try_from(image.last_digest.as_ref())
-            .map_err(|_| invalid("length of the digest"))?;
-        check(image.first_offset <= image.next_offset, || "first above next".into())?;
-        check(image.shipped_offset <= image.next_offset, || "shipped above next".into())?;
+            .map_err(|_| invalid("the digest has an invalid length"))?;
+        check(image.first_offset <= image.next_offset, || {
+            "the first offset is greater than the next offset".into()
+        })?;
+        check(image.shipped_offset <= image.next_offset, || {
+            "the shipped offset is greater than the next offset".into()
+        })?;
         let safe = &image.safe_offsets;
-        check(safe.is_sorted_by(|a, b| a.epoch < b.epoch), || "safe offsets not sorted".into())?;
+        check(safe.is_sorted_by(|a, b| a.epoch < b.epoch), || {
+            "safe offsets are not sorted by epoch".into()
+        })?;
         check(safe.last().is_none_or(|last| last.epoch <= epoch), || {
-            "safe offset of a later epoch".into()
+            "a safe offset belongs to a future epoch".into()
         })?;
         let mut stream = Self {
-            id: StreamId::new(image.id).ok_or(invalid("id out of range"))?,
+            id: StreamId::new(image.id).ok_or(invalid("the stream id is out of range"))?,
             name: image.name.parse::<StreamName>().map_err(|error| invalid(error.to_string()))?,
             object,
             closed: image.closed,
@@ -282,11 +302,14 @@ impl Stream {
         check(
             marked.is_sorted_by(|a, b| a.base_offset < b.base_offset && a.index <= b.index)
                 && marked.last().is_none_or(|last| last.base_offset < kept_from),
-            || "marked chunks are not sorted, or not below the others".into(),
+            || {
+                "chunks marked for deletion are not sorted, or do not precede the retained chunks"
+                    .into()
+            },
         )?;
         let mut end = image.chunks.first().map(|chunk| chunk.base_offset);
         for chunk in image.chunks {
-            check(end == Some(chunk.base_offset), || "gap between two chunks".into())?;
+            check(end == Some(chunk.base_offset), || "chunk offsets are not contiguous".into())?;
             check(chunk.base_offset < chunk.next_offset, || "empty chunk".into())?;
             end = Some(chunk.next_offset);
             stream.chunks.push(chunk);
@@ -296,11 +319,13 @@ impl Stream {
         })?;
         let mut sealed = image.shipped_offset;
         for seal in &stream.open_seals {
-            check(seal.base_offset == sealed, || "gap between two seals".into())?;
+            check(seal.base_offset == sealed, || "sealed ranges are not contiguous".into())?;
             check(seal.base_offset < seal.next_offset, || "empty seal".into())?;
             sealed = seal.next_offset;
         }
-        check(sealed <= image.next_offset, || "sealed above next".into())?;
+        check(sealed <= image.next_offset, || {
+            "the sealed offset is greater than the next offset".into()
+        })?;
         Ok(stream)
     }
 }
@@ -315,7 +340,7 @@ fn producers(images: Vec<stored::ProducerState>) -> Result<Producers> {
         check((1..=ID_MAX).contains(&id), || "producer id out of range".into())?;
         let producer = Producer::from_image(image)?;
         check(names.insert((producer.identity.clone(), producer.name.clone())), || {
-            format!("producer {id}: name used twice")
+            format!("producer {id} has the same name as another producer")
         })?;
         producers.by_id.insert(id, Arc::new(producer));
     }
@@ -340,11 +365,16 @@ impl Producer {
         check(image.batches.len() <= PRODUCER_BATCHES_MAX, || "too many batches".into())?;
         let mut sequence = image.batches.first().map(|batch| batch.first_sequence);
         for batch in &image.batches {
-            check(sequence == Some(batch.first_sequence), || "gap between two batches".into())?;
+            check(sequence == Some(batch.first_sequence), || {
+                "a producer's batch sequences are not contiguous".into()
+            })?;
             sequence = batch.first_sequence.checked_add(batch.record_count.into());
         }
         check(sequence.unwrap_or(0) == image.next_sequence, || {
-            format!("producer {}: batches do not end at its next sequence", image.id)
+            format!(
+                "the batches of producer {} do not end at the producer's next sequence",
+                image.id
+            )
         })?;
         Ok(Self {
             identity: image.identity,

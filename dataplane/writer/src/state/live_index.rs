@@ -619,7 +619,9 @@ impl LiveIndex {
         let mut index = Self::default();
         for image in images {
             let number = image.stream_id;
-            let invalid = || ImageError { what: format!("live batches of stream {number}") };
+            let invalid = || ImageError {
+                what: format!("the live batch index of stream {number} is inconsistent"),
+            };
             let id = StreamId::new(number).ok_or_else(invalid)?;
             let stored_stream = state.stream(id).ok_or_else(invalid)?;
             let mut stream = StreamIndex::from_blocks(&image.blocks).ok_or_else(invalid)?;

@@ -671,7 +671,7 @@ impl Model {
 
     fn set_incarnation(&mut self, set: &stored::SetIncarnation) -> Result {
         if set.incarnation == set.before {
-            return Err(ControlRefusal::Invalid { what: "bytes of the incarnation" });
+            return Err(ControlRefusal::Invalid { what: "the incarnation id is malformed" });
         }
         let force = set.force;
         let set = stored::SetIncarnation { force: false, ..set.clone() };

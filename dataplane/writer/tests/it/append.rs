@@ -670,7 +670,7 @@ async fn append_refusals_include_advice() {
         (
             of(second.id, second.epoch, 5),
             Reason::OutOfOrder,
-            "this producer is 0; resend from there",
+            "this producer is 0; resend starting at that sequence",
         ),
         (
             of(9, 1, 0),

@@ -58,8 +58,8 @@ fn in_use() -> (u8, String) {
     let text = format!(
         "use the object store: another Writer uses these objects, according to {}; copy the \
          objects to another --object-prefix, or stop that Writer permanently; then start this one \
-         with --take-over; without it every start is refused from now on, even while the other \
-         Writer is stopped",
+         with --take-over; without that flag every start is refused from now on, even while the \
+         other Writer is stopped",
         names().cluster_file()
     );
     (76, text)
@@ -401,7 +401,7 @@ async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
     let (code, text) = failure(other.exited().await);
-    let prefix = "use the object store: the log on this volume does not know ";
+    let prefix = "use the object store: the log on this volume has no record of ";
     let end = "the original volume is missing; restore it, or recover the shipped records from the \
          object store";
     assert!(code == 75 && text.starts_with(prefix) && text.ends_with(end), "{code}: {text}");
@@ -442,7 +442,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
     let (code, text) = failure(try_start(&machine).await);
     let prefix = format!(
         "use the object store: the volume was rolled back: the object store holds {key}, which is \
-         newer than the log on this volume was at startup (it ended at entry "
+         newer than the log on this volume was at startup (the log ended at entry "
     );
     let then = " of epoch 0); restore the newer volume, or copy the objects ";
     assert!(code == 75 && text.starts_with(&prefix) && text.contains(then), "{code}: {text}");

@@ -376,7 +376,7 @@ impl Drop for Driver {
     fn drop(&mut self) {
         self.close();
         for (_, callback) in mem::take(&mut self.callbacks.0) {
-            callback(Err(io::Error::other("the log has stopped")));
+            callback(Err(io::Error::other("the write-ahead log has stopped")));
         }
     }
 }
@@ -386,7 +386,7 @@ fn is_disk_full(result: &Result<(), FatalError>) -> bool {
     let Err(FatalError::Io { action, path, source }) = result else { return false };
     let is_full = disk::is_full(source);
     if is_full {
-        tracing::warn!(action, path, "no space to write the log; refusing appends");
+        tracing::warn!(action, path, "no disk space for the write-ahead log; refusing appends");
     }
     is_full
 }
@@ -409,7 +409,11 @@ pub(crate) fn do_work(
     match done {
         Ok(()) => FileWorkResult::Ready,
         Err(FatalError::Io { action, path, source }) if disk::is_full(&source) => {
-            tracing::warn!(action, path, "no space for the next segment; refusing appends");
+            tracing::warn!(
+                action,
+                path,
+                "no disk space for the next log segment; refusing appends"
+            );
             FileWorkResult::DiskFull
         }
         Err(fatal) => FileWorkResult::Failed(fatal),

@@ -564,7 +564,10 @@ impl<'a> RecoveryScan<'a> {
                 Some(later) if later.header.durable_lsn > x && !hides_damage => {
                     return Err(quarantined(
                         x,
-                        format!("the block at byte {lsn} shows that it was flushed"),
+                        format!(
+                            "the later block at byte {lsn} shows that the damaged data had been \
+                             flushed"
+                        ),
                     ));
                 }
                 Some(_) => end = Some(lsn + block::ALIGN_LSN),

@@ -170,7 +170,7 @@ pub enum Error {
     StaleVote { term: u64, last_term: u64 },
 
     /// The log has stopped. See [`Wal::fatal`](super::Wal::fatal).
-    #[error("the log has stopped")]
+    #[error("the write-ahead log has stopped")]
     Stopped,
 }
 

@@ -369,11 +369,14 @@ impl RecoveredStream {
         let Self { next_offset, known_offset, missing, .. } = self;
         let missing = missing.iter().map(|Range { start, end }| {
             format!(
-                "offsets {start} to below {end} are missing: restore their chunks from a copy of the bucket"
+                "offsets {start} to {end} (exclusive) are missing: restore their chunks from a \
+                 copy of the bucket"
             )
         });
         let unshipped = (known_offset > next_offset).then(|| {
-            format!("offsets {next_offset} to below {known_offset}, at least, had not been shipped")
+            format!(
+                "at least offsets {next_offset} to {known_offset} (exclusive) had not been shipped"
+            )
         });
         missing.chain(unshipped).collect()
     }

@@ -71,7 +71,9 @@ impl RecoveryPhase {
     pub fn text(self) -> &'static str {
         match self {
             Self::VerifyingKey => "checking the key",
-            Self::Claiming => "claiming the objects; their last Writer has 20 seconds to respond",
+            Self::Claiming => {
+                "claiming the objects; waiting up to 20 seconds for the previous Writer to respond"
+            }
             Self::Listing => "listing the objects",
             Self::Reading => "reading chunk heads",
             Self::Writing => "writing the data directory",
@@ -152,7 +154,7 @@ pub enum Error {
     #[error("build the data directory")]
     DataDir(#[source] data_dir::Error),
     /// The object store is unavailable or refused a request.
-    #[error("read the objects")]
+    #[error("read from the object store")]
     Store(#[source] object_store::Error),
     /// The snapshot of the recovered State could not be stored.
     #[error("store the recovered state")]
