@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::authorization::{ProbePod, copy_bootstrap};
 use super::fake_webhooks::{Configuration, Webhooks, chart_configuration};
 use super::metrics::PodMetrics;
-use super::shop::{Shop, example};
+use super::shop::Shop;
 
 /// The metric label of requests that are not valid reviews.
 const BAD_REQUEST: [&str; 1] = [r#"reason="bad_request""#];
