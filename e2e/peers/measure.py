@@ -320,7 +320,7 @@ def main():
                 results.append({"row": row.number, "title": row.title, "unit": row.unit, **figures})
         finally:
             for store in tools.stores:
-                store.stop()
+                store.stop(signal.SIGKILL)
         arguments.json.write_text(json.dumps({"machine": machine, "rows": results}, indent=1))
 
 

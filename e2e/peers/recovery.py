@@ -105,7 +105,7 @@ def main():
                         urllib.request.urlopen(request).close()
                     print_line(start + recover(writer, "second", records))
         finally:
-            store.stop()
+            store.stop(signal.SIGKILL)
 
 
 if __name__ == "__main__":
