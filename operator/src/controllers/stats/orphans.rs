@@ -101,7 +101,7 @@ pub(super) async fn clean_up(
         ObjectKind::Stream => live::<Stream>(cache, name).await,
         ObjectKind::Subscription => live::<Subscription>(cache, name).await,
     };
-    let live = live.map_err(Error::kube("check whether the Stream or Subscription exists"))?;
+    let live = live.map_err(Error::kube("check whether the object exists"))?;
     let declared_by = &declared.object.uid;
     let is_purged = name.kind == ObjectKind::Stream
         && is_replaced(&live, declared_by)
@@ -154,8 +154,7 @@ pub(super) async fn clean_up(
         }
         ObjectKind::Subscription => cache.declarations.removed(writer, name),
     }
-    tracing::info!(writer = %writer.name, name = full_name, reason, "cleaned up an orphaned \
-        stream or subscription");
+    tracing::info!(writer = %writer.name, name = full_name, reason, "cleaned up orphan");
     if let Some(guarded) = cache.writer(&writer.name)
         && let Ok(object) = &guarded.0
     {
