@@ -1,6 +1,8 @@
 outcome: injected
 warnings:
-- Subscription shop/not-yet does not exist; the pusher will wait until it is created
+- >-
+  Subscription shop/not-yet does not exist; the pusher will wait until it is
+  created
 pod:
   apiVersion: v1
   kind: Pod

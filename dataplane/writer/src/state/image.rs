@@ -317,17 +317,22 @@ impl Stream {
         check(end.is_none_or(|end| end == image.shipped_offset), || {
             "chunks do not end at the shipped offset".into()
         })?;
-        let mut sealed = image.shipped_offset;
-        for seal in &stream.open_seals {
-            check(seal.base_offset == sealed, || "sealed ranges are not contiguous".into())?;
-            check(seal.base_offset < seal.next_offset, || "empty seal".into())?;
-            sealed = seal.next_offset;
-        }
-        check(sealed <= image.next_offset, || {
-            "the sealed offset is greater than the next offset".into()
-        })?;
+        check_open_seals(&stream)?;
         Ok(stream)
     }
+}
+
+/// Checks that the sealed ranges continue the shipped chunks without gaps.
+fn check_open_seals(stream: &Stream) -> Result<()> {
+    let mut sealed = stream.shipped.get();
+    for seal in &stream.open_seals {
+        check(seal.base_offset == sealed, || "sealed ranges are not contiguous".into())?;
+        check(seal.base_offset < seal.next_offset, || "empty seal".into())?;
+        sealed = seal.next_offset;
+    }
+    check(sealed <= stream.next.get(), || {
+        "the sealed offset is greater than the next offset".into()
+    })
 }
 
 fn producers(images: Vec<stored::ProducerState>) -> Result<Producers> {

@@ -895,7 +895,7 @@ mod tests {
             [("Ready", "True", "Ready"), ("Progressing", "False", "RolloutBlocked")]
         );
         let message = message(&status, "Progressing");
-        assert!(message.contains("once Writer bank/main is ready"), "{message}");
+        assert!(message.contains("Writer bank/main is being updated first"), "{message}");
     }
 
     #[test]
