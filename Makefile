@@ -35,8 +35,8 @@ PROGRAMS := pyramid-operator pyramid-writer pyramid-pusher pyramid orders pyrami
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build programs images test-images demo examples examples-all generate check test torture bench bench-recovery tools api-tools \
-	kubernetes cluster-tools cluster-packages cluster-up cluster-down cluster-test cluster-test-ipv6 cluster-figures \
+.PHONY: help build programs images test-images demo-programs demo demo-ha examples examples-all generate check test torture \
+	bench bench-failover bench-recovery tools api-tools kubernetes cluster-tools cluster-packages cluster-up cluster-down cluster-test cluster-test-ipv6 cluster-figures \
 	monitoring-test lint metrics fmt docs sim canaries fuzz
 
 help: ## list the targets
@@ -58,11 +58,16 @@ images: programs ## build the images to publish, as archives in target/images
 test-images: build ## build images of the programs that tests use
 	e2e/cluster/images.sh $(TARGET)/debug target/test-images
 
-# The demo leaves out S3 and Kubernetes support, which halves the build time.
-demo: ## send orders through a Writer and a pusher to the sample application, and check the result
+# The demos leave out S3 and Kubernetes support, which halves the build time.
+demo-programs:
 	@echo "Compiling two programs: 3 to 7 minutes on two cores the first time. The demo then takes seconds."
 	$(CARGO) build --locked -p pyramid -p orders --no-default-features
+
+demo: demo-programs ## send orders through a Writer and a pusher to the sample application, and check the result
 	docs/examples/orders/demo.sh
+
+demo-ha: demo-programs ## send orders through three replicas while the leader is killed five times, and check the result
+	docs/examples/orders/demo-ha.sh
 
 examples: $(PYTHON) $(BUF) | go ## build the sample application and the producer in Python and Go
 	@mkdir -p .tools
@@ -80,14 +85,16 @@ examples-all: examples ## also build the TypeScript and Java samples; needs Node
 
 # Each generator runs with its defaults, so every option must be in the .proto files.
 generate: GENERATED := $(abspath $(TARGET))/generated
-generate: $(PROTOC) $(TS_PROTO) | go ## generate code from the .proto files for Python, Go, TypeScript, Java and C#
+generate: $(PROTOC) $(BUF) $(TS_PROTO) | go ## generate code with protoc and with buf for Python, Go, TypeScript, Java and C#
 	rm -rf $(GENERATED)
 	cd docs/examples/orders-go && GOBIN=$(GENERATED)/bin go install \
 		google.golang.org/protobuf/cmd/protoc-gen-go google.golang.org/grpc/cmd/protoc-gen-go-grpc
-	cd dataplane/protocol/proto && for generator in python go go-grpc ts_proto java csharp; do \
+	cd dataplane/protocol/proto && PATH="$(GENERATED)/bin:$(dir $(TS_PROTO)):$(dir $(PROTOC)):$$PATH" && \
+	for generator in python go go-grpc ts_proto java csharp; do \
 		mkdir -p $(GENERATED)/$$generator && \
-		PATH="$(GENERATED)/bin:$(dir $(TS_PROTO)):$$PATH" $(PROTOC) \
-			--$${generator}_out=$(GENERATED)/$$generator $$(find pyramid -name '*.proto') || exit 1; \
+		$(PROTOC) --$${generator}_out=$(GENERATED)/$$generator $$(find pyramid -name '*.proto') && \
+		$(BUF) generate --output $(GENERATED)/buf \
+			--template "{version: v1, plugins: [{plugin: $$generator, out: $$generator}]}" || exit 1; \
 	done
 
 # The skipped tests start SeaweedFS or mount disks as root. `make test` runs more WAL workloads.
@@ -113,13 +120,18 @@ else
 	$(MEASURE) --peers $(TARGET)/peers/release/pyramid-peers --nats $(NATS_SERVER) --s2 $(S2_LITE) $(ROWS)
 endif
 
+bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
+	e2e/peers/failover.py --programs $(TARGET)/$(PLATFORM)/dist
+
 bench-recovery: programs tools ## measure the recovery of 10,000 chunks and of 10 GB from S3
 	e2e/peers/recovery.py $(TARGET)/$(PLATFORM)/dist $(WEED)
 
 # With SEEDS=1 the logs of all components are printed, and the long idle simulations are skipped.
-sim: ## simulate the whole system with SEEDS seeds, starting at FROM
+# Each seed runs with one replica and with several, unless REPLICAS is 1, 3 or 5.
+sim: ## simulate the whole system with SEEDS seeds, starting at FROM; optionally only with REPLICAS
 	SEEDS=$(or $(SEEDS),1000) FROM=$(or $(FROM),1) HOURS=$(or $(HOURS),3) \
-		$(CARGO) test --workspace --locked --test sim $(if $(filter 1,$(SEEDS)),every_seed) -- --nocapture
+		$(CARGO) test --workspace --locked --test sim \
+		$(if $(filter 1,$(SEEDS))$(REPLICAS),every_seed) -- --nocapture
 
 canaries: ## plant each deliberate bug in turn, and show which test catches it
 	CARGO="$(CARGO)" e2e/canaries.sh $(TARGET)/canaries
@@ -132,9 +144,9 @@ fuzz: ## fuzz each decoder for SECONDS; TARGETS="records wal" selects decoders
 
 torture: build examples tools ## run the crash tests with their full numbers, such as 100 kills and 50 power cuts
 	PYRAMID_WORKLOADS=500 PYRAMID_HISTORIES=2000 PYRAMID_KILL_ROUNDS=20 PYRAMID_KILLS=100 PYRAMID_POWER_CUTS=50 \
-		PYRAMID_REPLAY_BYTES=1073741824 \
+		PYRAMID_REPLAY_BYTES=1073741824 PYRAMID_PUSHERS=300 PYRAMID_REPLICA_ROUNDS=5 PYRAMID_PAUSE_SECONDS=30 \
 		$(CARGO) test --workspace --locked --no-fail-fast --lib --test it --test process --test s3 -- \
-		wal:: state::model kill:: crash_points:: disk:: overload:: languages:: replay::
+		wal:: state::model kill:: crash_points:: disk:: overload:: trims:: languages:: replay:: three_replicas_survive
 
 tools: $(WEED) ## install the programs that suites need
 	@mkdir -p .tools

@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 # run NUMBER TESTS...: runs the tests with this bug injected, or with none for 0.
 run() {
     PYRAMID_CANARY=$1 $cargo test --workspace --locked --features pyramid-protocol/canary \
-        --lib --test it -- "${@:2}" </dev/null >"$logs/$1.log" 2>&1
+        --lib --test it --test sim -- "${@:2}" </dev/null >"$logs/$1.log" 2>&1
 }
 
 # Prints the tests that must detect a bug.
@@ -18,10 +18,15 @@ tests_for() {
     case $1 in
         AcknowledgesBeforeFlush) echo survives_power_cut ;;
         CutsDamagedData) echo wal::damage ;;
-        PurgesBeforeCommit | CheckpointsBeforeFlush) echo checkpointer:: ;;
+        PurgesBeforeCommit) echo checkpointer:: ;;
+        CheckpointsBeforeFlush) echo scripted::checkpoint_is_never_ahead ;;
         CommitsOutOfOrder) echo state::tests::shipping ;;
         ForgetsProducers) echo state::tests::images ;;
         IgnoresStreamId | SkipsAtFirstPush) echo negotiation::tests ;;
+        AcknowledgesForOtherNode) echo scripted::replica_at_a_wrong_address ;;
+        StaleLeaderDeletes) echo replicas::objects:: ;;
+        VotesBeforeFlush) echo scripted::vote_that_is_not_durable ;;
+        TrustsLeaderClock) echo scripted::fast_clock ;;
         *)
             echo "no test is listed for the bug $1" >&2
             return 1
@@ -29,7 +34,13 @@ tests_for() {
     esac
 }
 
-if ! run 0 survives_power_cut wal::damage checkpointer:: state::tests:: negotiation::tests; then
+bugs=$(sed -n 's/^    \([A-Za-z]*\) = \([0-9]*\),$/\2 \1/p' dataplane/protocol/src/canary.rs)
+all_tests=()
+while read -r _ bug; do
+    all_tests+=("$(tests_for "$bug")")
+done <<<"$bugs"
+
+if ! run 0 "${all_tests[@]}"; then
     tail -n 50 "$logs/0.log" >&2
     echo "the tests fail even without an injected bug" >&2
     exit 1
@@ -52,8 +63,8 @@ while read -r number bug; do
         unnoticed=$((unnoticed + 1))
         suite=none
     fi
-    printf '%s  %-24s %-16s %s\n' "$number" "$bug" "$suite" "$test"
-done < <(sed -n 's/^    \([A-Za-z]*\) = \([0-9]*\),$/\2 \1/p' dataplane/protocol/src/canary.rs)
+    printf '%2s  %-24s %-16s %s\n' "$number" "$bug" "$suite" "$test"
+done <<<"$bugs"
 
 if [ "$unnoticed" -gt 0 ]; then
     echo "$unnoticed injected bugs were not detected; see $logs" >&2

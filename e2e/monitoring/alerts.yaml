@@ -15,6 +15,52 @@ tests:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_writer_replicas{namespace="a",pod="good"}', values: 3x20}
+      - {series: 'pyramid_writer_replicas{namespace="a",pod="bad"}', values: 3x20}
+      - {series: 'pyramid_writer_replicas_reachable{namespace="a",pod="good"}', values: 2x20}
+      - {series: 'pyramid_writer_replicas_reachable{namespace="a",pod="bad"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidMajorityLost, eval_time: 0m}
+      - alertname: PyramidMajorityLost
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: a, pod: bad}
+  - interval: 1m
+    input_series:
+      - {series: 'pyramid_writer_replicas{namespace="a",pod="good"}', values: 3x20}
+      - {series: 'pyramid_writer_replicas_reachable{namespace="a",pod="good"}', values: 3x20}
+      - {series: 'pyramid_writer_leader{namespace="a",pod="good"}', values: 1x20}
+      - {series: 'pyramid_writer_replicas{namespace="a",pod="bad"}', values: 3x20}
+      - {series: 'pyramid_writer_replicas_reachable{namespace="a",pod="bad"}', values: 2x20}
+      - {series: 'pyramid_writer_leader{namespace="a",pod="bad"}', values: 1x20}
+      - {series: 'pyramid_writer_replicas{namespace="a",pod="cut"}', values: 3x20}
+      - {series: 'pyramid_writer_replicas_reachable{namespace="a",pod="cut"}', values: 1x20}
+      - {series: 'pyramid_writer_leader{namespace="a",pod="cut"}', values: 0x20}
+    alert_rule_test:
+      - {alertname: PyramidReplicaLost, eval_time: 1m}
+      - alertname: PyramidReplicaLost
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, pod: bad}
+  - interval: 1m
+    input_series:
+      - {series: 'pyramid_writer_peer_lag_entries{namespace="a",pod="leader",peer="2"}', values: 5x20}
+      - {series: 'pyramid_writer_peer_matched_index{namespace="a",pod="leader",peer="2"}', values: 1+9x20}
+      - {series: 'pyramid_writer_peer_contact_age_seconds{namespace="a",pod="leader",peer="2"}', values: 0x20}
+      - {series: 'pyramid_writer_peer_lag_entries{namespace="a",pod="leader",peer="3"}', values: 5x20}
+      - {series: 'pyramid_writer_peer_matched_index{namespace="a",pod="leader",peer="3"}', values: 7x20}
+      - {series: 'pyramid_writer_peer_contact_age_seconds{namespace="a",pod="leader",peer="3"}', values: 0x20}
+      - {series: 'pyramid_writer_peer_lag_entries{namespace="a",pod="leader",peer="4"}', values: 5x20}
+      - {series: 'pyramid_writer_peer_matched_index{namespace="a",pod="leader",peer="4"}', values: 7x20}
+      - {series: 'pyramid_writer_peer_contact_age_seconds{namespace="a",pod="leader",peer="4"}', values: 60x20}
+    alert_rule_test:
+      - {alertname: PyramidReplicaStuck, eval_time: 2m}
+      - alertname: PyramidReplicaStuck
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, pod: leader, peer: "3"}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="good"}', values: 0x20}
       - {series: 'pyramid_writer_wal_full{namespace="a",pod="bad"}', values: 1x20}
     alert_rule_test:

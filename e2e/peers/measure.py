@@ -12,13 +12,14 @@ import os
 import signal
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from systems import (S2, Nats, NatsAtomic, NatsDefault, Pyramid, PyramidOnS3, PyramidWithSmallLog, S2OnS3,
-                     Store)
+from systems import (S2, Nats, NatsAtomic, NatsDefault, NatsReplicated, NatsReplicatedAtomic, Pyramid,
+                     PyramidOnS3, PyramidReplicated, PyramidWithSmallLog, S2OnS3, Store)
 
 RUNS = 3
 # The duration of one load, in seconds.
@@ -30,6 +31,7 @@ CHUNKS, CHUNK_RECORDS = 10, 60_000
 # Row 22 appends four times the capacity of its WAL.
 LOG_APPENDS = 2_000
 PROCESSOR = "server CPU time per record"
+SYNCED_NATS = (Nats, NatsAtomic, NatsReplicated, NatsReplicatedAtomic)
 
 
 @dataclass
@@ -54,6 +56,8 @@ class Row:
 
 
 def rate(report):
+    if report.get("refusals"):
+        print(f"warning: appends were refused: {report['refusals']}", file=sys.stderr)
     return {"": report["rate"]["records_per_second"]}
 
 
@@ -171,9 +175,17 @@ def restarted(system):
     return (time.monotonic() - start) * 1e3
 
 
+def replicated(number, row, nats=NatsReplicated):
+    """Returns the same workload on three replicas, where the goal is to be ahead of NATS."""
+    return replace(row, number=number, title=f"3 replicas: {row.title}", systems=(PyramidReplicated, nats),
+                   goals=dict.fromkeys(row.goals, 1))
+
+
+ONE_APPEND = Row(1, "one append at a time", "ms", (Pyramid, Nats, S2, NatsDefault), one_append,
+                 {"p50": 1.3, "p99": 1.2})
 ROWS = [
-    Row(1, "one append at a time", "ms", (Pyramid, Nats, S2, NatsDefault), one_append,
-        {"p50": 1.3, "p99": 1.2}),
+    ONE_APPEND,
+    replicated(2, ONE_APPEND),
     append(3, 1, 10, 1024, 5.5),
     append(4, 1, 100, 1024, 5.8),
     append(5, 1, 1000, 1024, 3.7),
@@ -182,10 +194,12 @@ ROWS = [
     append(8, 16, 1000, 1024, 4, processor=6),
     append(9, 16, 1000, 100, 3.9),
     append(10, 16, 100, 16384, 3.8),
+    replicated(11, append(8, 16, 1000, 1024, 4), NatsReplicatedAtomic),
     Row(12, "4 x 500 records, sustained to S3", "MB/s", (PyramidOnS3, S2OnS3), ingest, {"": 3.2}),
     push(1000, 1.2, 1.1),
     push(5000, 17, 11),
     push(20000, 8, 11),
+    replicated(15, push(1000, 1.2, 1.1)),
     read(16, "catch-up from the server", (Pyramid, NatsAtomic, S2), "from_writer", 1.9),
     read(17, "catch-up from S3", (PyramidOnS3, S2OnS3), "from_chunks", 4),
     Row(18, f"{STREAMS:,} streams", {"created": "/s", "memory per stream": "KB", "kill -9 to the first append": "ms"},
@@ -231,10 +245,10 @@ class Tools:
         return self.stores[0]
 
 
-def medians(row, contestants):
+def medians(row, contestants, count):
     """Returns the figures by contestant and name. The rotation spreads background noise evenly."""
     runs = {label: [] for label in contestants}
-    for _ in range(RUNS):
+    for _ in range(count):
         for label, (system, tools) in contestants.items():
             with system(tools) as running:
                 runs[label].append(row.measure(running))
@@ -266,8 +280,8 @@ def cells(row, name, figures, baselines):
         theirs = ([figures[baseline.name][name]] for baseline in baselines)
         return start + [cell for values in theirs for cell in (show(values), speedup(values))]
     goal = "" if row.goals[name] is None else f"{row.goals[name]:g}"
-    return start + [show(of(Nats, NatsAtomic)), show(of(S2, S2OnS3)), show(of(NatsDefault)),
-                    speedup(of(Nats, NatsAtomic, S2, S2OnS3)), goal]
+    return start + [show(of(*SYNCED_NATS)), show(of(S2, S2OnS3)), show(of(NatsDefault)),
+                    speedup(of(*SYNCED_NATS, S2, S2OnS3)), goal]
 
 
 def print_line(values):
@@ -280,17 +294,20 @@ def parse_arguments():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", type=path, required=True, help="the directory with `pyramid`")
-    parser.add_argument("--weed", type=path, required=True, help="the program `weed` of SeaweedFS")
+    parser.add_argument("--weed", type=path, help="the program `weed` of SeaweedFS; required by rows 12 and 17")
     parser.add_argument("--nats", type=path, help="the program `nats-server`")
     parser.add_argument("--s2", type=path, help="the program `server` of s2-lite")
     parser.add_argument("--peers", type=path, help="the program `pyramid-peers`; required by --nats and --s2")
     parser.add_argument("--baseline", type=path, action="append", default=[], metavar="DIR",
                         help="compare with the `pyramid` in this directory instead of with other systems")
+    parser.add_argument("--runs", type=int, default=RUNS, help="the number of runs per workload and system")
     parser.add_argument("--json", type=Path, metavar="FILE", default="performance.json")
     parser.add_argument("rows", type=int, nargs="*", metavar="ROW", help="run only these rows")
     arguments = parser.parse_args()
     if (arguments.nats or arguments.s2) and (arguments.baseline or not arguments.peers):
         parser.error("--nats and --s2 require --peers and cannot be combined with --baseline")
+    if not arguments.weed and (not arguments.rows or {12, 17} & set(arguments.rows)):
+        parser.error("rows 12 and 17 require --weed")
     return arguments
 
 
@@ -314,7 +331,7 @@ def main():
                 contestants = {system.name: (system, tools) for system in row.systems if tools.can_run(system)}
                 for baseline in baselines:
                     contestants[baseline.name] = (row.systems[0], tools.with_programs(baseline))
-                figures = medians(row, contestants)
+                figures = medians(row, contestants, arguments.runs)
                 for name in row.goals:
                     print_line(cells(row, name, figures, baselines))
                 results.append({"row": row.number, "title": row.title, "unit": row.unit, **figures})

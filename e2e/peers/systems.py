@@ -26,6 +26,7 @@ class Program:
     def __init__(self, arguments, ready, directory, environment=None):
         self.arguments, self.ready, self.directory = arguments, ready, Path(directory)
         self.environment = {**os.environ, **(environment or {})}
+        self.process = None
 
     def start(self):
         log = self.directory / "log"
@@ -41,9 +42,29 @@ class Program:
             time.sleep(0.005)
 
     def stop(self, how=signal.SIGTERM):
-        if self.process.poll() is None:
+        if self.process and self.process.poll() is None:
             self.process.send_signal(how)
             self.process.wait()
+
+
+class Cluster:
+    """Server processes that start and stop together."""
+
+    def __init__(self, programs):
+        self.programs = programs
+
+    def start(self):
+        try:
+            for program in self.programs:
+                program.start()
+        except BaseException:
+            self.stop()
+            raise
+
+    def stop(self):
+        # A graceful stop would wait for peers that have already gone.
+        for program in self.programs:
+            program.stop(signal.SIGKILL)
 
 
 class System:
@@ -135,6 +156,14 @@ class PyramidWithSmallLog(Pyramid):
     options = ("--wal-bytes-max", 512 << 20)
 
 
+class PyramidReplicated(Pyramid):
+    """Three replicas as processes that share this machine and its disk, with TLS between them."""
+
+    name = "Pyramid, 3 replicas"
+    options = ("--replicas", 3, "--listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0",
+               "--local-listen", "127.0.0.1:0")
+
+
 class Nats(System):
     """JetStream that acknowledges a record after it is synced to disk."""
 
@@ -157,6 +186,34 @@ class NatsAtomic(Nats):
     """Synced JetStream with each append as one atomic batch."""
 
     name = "NATS, synced, atomic batches"
+    kind = "nats-atomic"
+
+
+class NatsReplicated(Nats):
+    """Three synced JetStream servers, with a replica of each stream on every one. Clients use its leader."""
+
+    name = "NATS R3, synced"
+
+    def program(self):
+        listen, routes = ([f"127.0.0.1:{free_port()}" for _ in range(3)] for _ in range(2))
+        self.address = ",".join(listen)
+        urls = ", ".join(f'"nats://{route}"' for route in routes)
+        servers = []
+        for number, (address, route) in enumerate(zip(listen, routes)):
+            directory = self.directory / f"server-{number}"
+            directory.mkdir()
+            (directory / "nats.conf").write_text(
+                f'server_name: "server-{number}"\nlisten: "{address}"\n'
+                f'jetstream {{ store_dir: "data", {self.sync} }}\n'
+                f'cluster {{ name: "bench", listen: "{route}", routes: [{urls}] }}\n')
+            servers.append(Program([self.tools.nats, "-c", "nats.conf"], "Server is ready", directory))
+        return Cluster(servers)
+
+
+class NatsReplicatedAtomic(NatsReplicated):
+    """Replicated, synced JetStream with each append as one atomic batch."""
+
+    name = "NATS R3, synced, atomic batches"
     kind = "nats-atomic"
 
 

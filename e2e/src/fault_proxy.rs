@@ -144,7 +144,12 @@ pub struct FaultProxy {
 impl FaultProxy {
     /// Starts a proxy for `server` on a free port, with no faults enabled.
     pub async fn start(server: SocketAddr, seed: u64) -> anyhow::Result<Self> {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
+        Self::start_on(Ipv4Addr::LOCALHOST, server, seed).await
+    }
+
+    /// Works like [`Self::start`], but listens inside a [private network](crate::network).
+    pub async fn start_on(ip: Ipv4Addr, server: SocketAddr, seed: u64) -> anyhow::Result<Self> {
+        let address = SocketAddr::from((ip, free_port()?));
         let plan = Arc::new(FaultPlan::new(seed));
         let proxy = Self { address, server, plan, serving: Mutex::new(None) };
         proxy.accept_connections().await?;

@@ -183,6 +183,24 @@ pub enum Fault {
     FullDisk,
     /// Appends far exceed the Writer's capacity while readers and the application are stalled.
     Overload,
+    /// The leader receives SIGTERM and transfers its leadership.
+    StopLeader,
+    /// The leader is paused with SIGSTOP.
+    PauseLeader,
+    /// The leader's network link is down.
+    LinkDown,
+    /// Packets between replicas are lost in one direction.
+    OneWayLoss,
+    /// All replicas lose power at once.
+    PowerLossOfAll,
+    /// A follower's disk is completely full.
+    FullFollowerDisk,
+    /// The object store refuses connections.
+    StoreOutage,
+    /// Two of three replicas are killed.
+    MajorityLost,
+    /// A replica's log is overwritten.
+    DamagedReplica,
 }
 
 impl Fault {

@@ -11,6 +11,8 @@ use pyramid_protocol::{SpiffeId, SystemClock};
 use pyramid_tls::authority::{Authority, LeafUsage, Request};
 use pyramid_tls::{Tls, write_directory};
 
+use crate::network::Host;
+
 const TRUST_DOMAIN: &str = "e2e.pyramid";
 const NAMESPACE: &str = "e2e";
 /// The certificate lifetime, which exceeds any test run.
@@ -19,10 +21,13 @@ const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The certificate directories of the programs and the TLS configuration of the test clients.
 #[derive(Clone, Debug)]
 pub struct Identities {
-    /// The Writer's certificate directory, valid for 127.0.0.1.
+    /// The Writer's certificate directory, valid for 127.0.0.1 and for the hosts of a private
+    /// network.
     pub writer: PathBuf,
     /// The pusher's certificate directory.
     pub pusher: PathBuf,
+    /// The certificate directory of another Writer with the same CA.
+    pub other_writer: PathBuf,
     operator: Tls,
     user: Tls,
 }
@@ -44,15 +49,18 @@ impl Identities {
             write_directory(&directory, &issued, ca.bundle_pem())?;
             anyhow::Ok(directory)
         };
-        let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST)];
+        let hosts = Host::ALL.map(Host::ip).into_iter().chain([Ipv4Addr::LOCALHOST]);
+        let hosts: Vec<IpAddr> = hosts.map(IpAddr::V4).collect();
         let writer = SpiffeId::writer(TRUST_DOMAIN, NAMESPACE, "writer")?;
-        let writer = issue("writer", writer, LeafUsage::ServerAndClient, &loopback)?;
+        let writer = issue("writer", writer, LeafUsage::ServerAndClient, &hosts)?;
+        let other = SpiffeId::writer(TRUST_DOMAIN, NAMESPACE, "other")?;
+        let other_writer = issue("other-writer", other, LeafUsage::ServerAndClient, &hosts)?;
         let pusher = issue("pusher", account("pusher")?, LeafUsage::Client, &[])?;
         let operator = SpiffeId::operator(TRUST_DOMAIN)?;
         let operator = issue("operator", operator, LeafUsage::Client, &[])?;
         let user = issue("user", account("user")?, LeafUsage::Client, &[])?;
         let open = |directory: &Path| Tls::open(directory, Arc::new(SystemClock));
-        Ok(Self { writer, pusher, operator: open(&operator)?, user: open(&user)? })
+        Ok(Self { writer, pusher, other_writer, operator: open(&operator)?, user: open(&user)? })
     }
 
     /// Returns a connector for the stream API.
@@ -65,6 +73,11 @@ impl Identities {
     #[must_use]
     pub fn operator(&self) -> Arc<dyn Connect> {
         Arc::new(self.operator.connect(Arc::new(TcpConnect)))
+    }
+
+    /// Returns a connector that presents the certificate in this directory.
+    pub fn connector(directory: &Path) -> anyhow::Result<Arc<dyn Connect>> {
+        Ok(Arc::new(Tls::open(directory, Arc::new(SystemClock))?.connect(Arc::new(TcpConnect))))
     }
 
     /// Returns stream permissions that let the test do everything and the pusher append and read.

@@ -7,8 +7,9 @@
 //!
 //! [`identities`] issues certificates for the programs and the tests. Object storage is a real S3
 //! server ([`seaweed`]) behind a [`fault_proxy`]. A [`volume`] is a disk that can fill up or lose
-//! power, and a [`counting_proxy`] measures traffic. [`cluster`] runs a real Kubernetes cluster,
-//! and [`probe`] is the client that runs inside its Pods.
+//! power, a [`network`] can lose packets, and a [`counting_proxy`] measures traffic. A [`producer`]
+//! appends with the client library. [`cluster`] runs a real Kubernetes cluster, and [`probe`] is
+//! the client that runs inside its Pods.
 
 #![allow(clippy::missing_errors_doc, reason = "callers handle every error by failing the test")]
 
@@ -21,9 +22,11 @@ pub mod history;
 pub mod identities;
 pub mod load;
 pub mod metrics;
+pub mod network;
 pub mod plain_writer;
 pub mod probe;
 pub mod process;
+pub mod producer;
 pub mod readers;
 pub mod seaweed;
 pub mod volume;

@@ -114,6 +114,8 @@ pub struct Appender {
     /// Whether the last `InitProducer` got no response and may have started a new epoch.
     may_be_fenced: bool,
     sessions: u32,
+    /// Whether the replica of the current session has failed or does not lead.
+    needs_other_replica: bool,
     /// The next offset and epoch that a conditional appender observed last.
     end: Option<(u64, u32)>,
 }
@@ -140,6 +142,7 @@ impl Appender {
             next_sequence: 0,
             may_be_fenced: false,
             sessions: 0,
+            needs_other_replica: false,
             end: None,
         }
     }
@@ -150,13 +153,14 @@ impl Appender {
     /// # Errors
     /// Fails if the Writer or the pusher violates the protocol.
     pub async fn run(mut self) -> anyhow::Result<()> {
-        let client = Client::new(&self.endpoint)?;
+        let mut channels = self.endpoint.open_all()?;
         let mut delay = RETRY_DELAY;
         loop {
             let started = Instant::now();
             if self.load.stop.is_cancelled() && (!self.is_producer() || self.items.is_empty()) {
                 return Ok(());
             }
+            let client = Client::new(self.endpoint.service, channels.current());
             // Broken sessions are expected during faults. Only protocol violations fail the test.
             if let Err(error) = self.session(&client).await {
                 ensure!(
@@ -164,6 +168,10 @@ impl Appender {
                     "{}: {error:#}",
                     self.name
                 );
+                self.needs_other_replica = true;
+            }
+            if std::mem::take(&mut self.needs_other_replica) {
+                channels.advance();
             }
             self.sessions += 1;
             let has_lasted = started.elapsed() > RETRY_DELAY_MAX;
@@ -344,18 +352,8 @@ impl Appender {
     }
 
     fn generate_item(&mut self, expected: Option<(u64, u32)>) -> PendingAppend {
-        let AppendSizes { records_max, value_bytes } = self.load.sizes.clone();
-        let count = u64::from(self.rng.random_range(1..=records_max));
-        let first = self.load.next_number.fetch_add(count, Ordering::Relaxed);
-        let numbers: Vec<u64> = (first..first + count).collect();
-        let records: Vec<Record> = numbers
-            .iter()
-            .map(|number| {
-                let length = self.rng.random_range(value_bytes.clone());
-                Record { value: record_body(*number, length).into(), headers: vec![] }
-            })
-            .collect();
-        let records = Records::encode(&records).expect("the append is within all limits");
+        let count = u64::from(self.rng.random_range(1..=self.load.sizes.records_max));
+        let (numbers, records) = self.load.generate(count, &mut self.rng);
         let sequence = self.next_sequence;
         self.next_sequence += count;
         PendingAppend { numbers, records: records.bytes().clone(), sequence, expected }
@@ -448,6 +446,8 @@ impl Appender {
             ensure!(helps, ProtocolViolation(format!("refusal suggests no remedy: {reason}")));
             self.load.refused.send_modify(|refused| *refused += 1);
         }
+        self.needs_other_replica |=
+            matches!(refusal.reason(), Reason::NotLeader | Reason::Unavailable);
         // These refusals are expected after a refused or lost attempt, or during a Writer restart.
         let is_expected = matches!(
             refusal.reason(),
@@ -490,19 +490,42 @@ pub enum Service {
     Local,
 }
 
-/// The service and address that an appender or reader connects to.
+/// The service and addresses that an appender or reader connects to.
 #[derive(Clone)]
 pub struct Endpoint {
     pub service: Service,
     pub connect: Arc<dyn Connect>,
-    /// The address as `host:port`.
-    pub address: String,
+    /// The `host:port` of each replica. Appenders and readers ignore redirects and try the next
+    /// address after a failure, so followers and former leaders receive requests too.
+    pub addresses: Vec<String>,
 }
 
 impl Endpoint {
-    /// Returns a channel that connects on first use and reconnects after each failure.
+    /// Returns a channel to the first address. It connects on first use and reconnects after each
+    /// failure.
     pub fn open(&self) -> anyhow::Result<Channel> {
-        Ok(channel(Arc::clone(&self.connect), &self.address)?)
+        Ok(self.open_all()?.current())
+    }
+
+    /// Returns such a channel for each address.
+    pub(crate) fn open_all(&self) -> anyhow::Result<Channels> {
+        ensure!(!self.addresses.is_empty(), "the endpoint has no address");
+        let open = |address: &String| channel(Arc::clone(&self.connect), address);
+        Ok(Channels(self.addresses.iter().map(open).collect::<Result<_, _>>()?))
+    }
+}
+
+/// The channels of an [`Endpoint`], of which one is in use.
+pub(crate) struct Channels(VecDeque<Channel>);
+
+impl Channels {
+    pub(crate) fn current(&self) -> Channel {
+        self.0.front().expect("an endpoint has an address").clone()
+    }
+
+    /// Switches to the next address.
+    pub(crate) fn advance(&mut self) {
+        self.0.rotate_left(1);
     }
 }
 
@@ -513,11 +536,11 @@ enum Client {
 }
 
 impl Client {
-    fn new(endpoint: &Endpoint) -> anyhow::Result<Self> {
-        Ok(match endpoint.service {
-            Service::Writer => Self::Writer(WriterClient::new(endpoint.open()?)),
-            Service::Local => Self::Local(LocalClient::new(endpoint.open()?)),
-        })
+    fn new(service: Service, channel: Channel) -> Self {
+        match service {
+            Service::Writer => Self::Writer(WriterClient::new(channel)),
+            Service::Local => Self::Local(LocalClient::new(channel)),
+        }
     }
 
     async fn append(
@@ -600,6 +623,20 @@ impl LoadGenerator {
             refused: watch::Sender::new(0),
             stop: CancellationToken::new(),
         })
+    }
+
+    /// Generates the records of one append, and returns them with their numbers.
+    pub(crate) fn generate(&self, count: u64, rng: &mut StdRng) -> (Vec<u64>, Records) {
+        let first = self.next_number.fetch_add(count, Ordering::Relaxed);
+        let numbers: Vec<u64> = (first..first + count).collect();
+        let records: Vec<Record> = numbers
+            .iter()
+            .map(|number| {
+                let length = rng.random_range(self.sizes.value_bytes.clone());
+                Record { value: record_body(*number, length).into(), headers: vec![] }
+            })
+            .collect();
+        (numbers, Records::encode(&records).expect("the append is within all limits"))
     }
 
     /// Waits until this many more records are acknowledged. Records of broken sessions never are,

@@ -1,5 +1,7 @@
 //! A Writer for benchmarks, without TLS and on ephemeral ports.
 
+use std::path::PathBuf;
+
 use pyramid_protocol::SystemEntropy;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -7,11 +9,17 @@ use tonic::transport::Channel;
 
 use crate::process::{Process, ProcessSpec, TestDir, release_program};
 
-const CLUSTER: [u8; 16] = [9; 16];
+/// The id of the cluster that [`bootstrap`] creates.
+pub const CLUSTER: [u8; 16] = [9; 16];
 
 /// Describes a Writer that stores its data in a test directory. Objects go there too, unless
 /// `flags` names an object store.
 pub fn spec(dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
+    spec_of(release_program("pyramid-writer")?, dir, flags)
+}
+
+/// Like [`spec`], but for another build of the Writer.
+pub fn spec_of(program: PathBuf, dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
     let path = |name: &str| dir.join(name).display().to_string();
     let kek = pyramid_storage::Keks::generate("kek-1", &SystemEntropy);
     std::fs::write(dir.join("kek"), kek.as_bytes())?;
@@ -26,7 +34,7 @@ pub fn spec(dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
     arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
     Ok(ProcessSpec {
         name: "writer".to_owned(),
-        program: release_program("pyramid-writer")?,
+        program,
         arguments,
         ready: "ready ".to_owned(),
         log: dir.join("writer.log"),
@@ -36,7 +44,12 @@ pub fn spec(dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
 /// Bootstraps the cluster of a new Writer and returns its Admin client.
 pub async fn bootstrap(writer: &Process) -> anyhow::Result<AdminClient<Channel>> {
     let mut admin = AdminClient::connect(format!("http://{}", writer.value("admin")?)).await?;
-    admin.bootstrap(pb::BootstrapRequest { cluster_id: CLUSTER.to_vec().into() }).await?;
+    admin
+        .bootstrap(pb::BootstrapRequest {
+            cluster_id: CLUSTER.to_vec().into(),
+            replicas: Vec::new(),
+        })
+        .await?;
     Ok(admin)
 }
 

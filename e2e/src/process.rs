@@ -248,6 +248,12 @@ impl Process {
         Ok(())
     }
 
+    /// Fails if the process has exited.
+    pub fn check_running(&mut self) -> anyhow::Result<()> {
+        let Some(status) = self.child.try_wait()? else { return Ok(()) };
+        bail!("{} has exited: {status}", self.name)
+    }
+
     /// Waits for the process to exit. On timeout, the process is killed and an error is returned.
     pub async fn wait_for_exit(mut self, within: Duration) -> anyhow::Result<ExitStatus> {
         let ended = timeout(within, self.child.wait()).await;

@@ -33,6 +33,9 @@ const TAIL_DELAY: Duration = Duration::from_millis(100);
 /// would take CPU time from the programs under test.
 const READ_DELAY: Duration = Duration::from_millis(700);
 
+/// The outcome of starting a read.
+type ReadCall = Result<Response<Streaming<ReadResponse>>, Status>;
+
 /// The endpoints and clients that readers use.
 #[derive(Clone)]
 pub struct ReaderConfig {
@@ -80,12 +83,14 @@ impl SourceStream {
     /// Fails if the Writer violates the protocol.
     pub async fn follow(self) -> anyhow::Result<()> {
         let name = format!("follower-{}", self.stream);
-        let (mut writer, mut next_offset) = (self.writer()?, 0);
+        let (mut channels, mut next_offset) = (self.reader_config.writer.open_all()?, 0);
         loop {
+            let mut writer = WriterClient::new(channels.current());
             let responses = writer.read(self.request(next_offset, true)).await;
             if let Ok(responses) = responses {
                 self.follow_one(&name, responses.into_inner(), &mut next_offset).await?;
             }
+            channels.advance();
             sleep(RETRY_DELAY).await;
         }
     }
@@ -118,20 +123,24 @@ impl SourceStream {
         }
     }
 
-    /// Queries the tail of the stream in a loop.
+    /// Queries the tail of the stream in a loop. It stays with a replica for as long as that
+    /// responds, which exposes a former leader that serves stale reads.
     pub async fn watch_end(self) -> anyhow::Result<()> {
         let name = format!("watcher-{}", self.stream);
-        let mut writer = self.writer()?;
+        let mut channels = self.reader_config.writer.open_all()?;
         loop {
             let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
             let op = self.recorder.invoke(&name, call);
             let request = GetStreamRequest { stream: self.stream.clone(), min_next_offset: None };
-            match writer.get_stream(request).await {
+            match WriterClient::new(channels.current()).get_stream(request).await {
                 Ok(info) => {
                     let next = info.into_inner().next_offset;
                     self.recorder.ok(&name, op, OperationResult::Tail { next });
                 }
-                Err(status) => self.recorder.fail(&name, op, status.message()),
+                Err(status) => {
+                    self.recorder.fail(&name, op, status.message());
+                    channels.advance();
+                }
             }
             sleep(TAIL_DELAY).await;
         }
@@ -158,15 +167,7 @@ impl SourceStream {
     /// Reads from an offset to the end with the chunk-fetching client. It retries indefinitely
     /// while the Writer is unavailable.
     async fn read_via_chunks(&self, from: u64) -> anyhow::Result<(Vec<RecordRun>, u64)> {
-        let ReaderConfig { writer, fetcher, entropy, .. } = &self.reader_config;
-        let client = Client::new(connection::Options {
-            connect: Arc::clone(&writer.connect),
-            entropy: Arc::clone(entropy),
-            ..connection::Options::tcp(vec![writer.address.clone()])
-        })?;
-        let mut options = Options::new(self.stream.parse()?, Start::Offset(Offset::new(from)));
-        options.fetcher = Some(fetcher.clone());
-        let mut reader = Reader::new(client, options);
+        let mut reader = self.chunk_reader(from)?;
         let mut pieces = Vec::new();
         while let Some(item) = reader.next().await {
             match item? {
@@ -180,6 +181,36 @@ impl SourceStream {
             }
         }
         bail!("the read ended before it caught up")
+    }
+
+    /// Records a read of the records below `end` with the chunk-fetching client. It does not need
+    /// to catch up, so it also works without a leader.
+    pub async fn read_history(&self, end: u64) -> anyhow::Result<()> {
+        let name = "history-reader";
+        let op = self.recorder.invoke(name, self.call(ReadPath::Chunks, 0, 0, false));
+        let (mut reader, mut pieces) = (self.chunk_reader(0)?, Vec::new());
+        while pieces.last().map_or(0, next_of) < end {
+            let item = timeout(PROGRESS_TIMEOUT, reader.next()).await.context("read history")?;
+            if let ReadEvent::Batches(batches) = item.context("the read ended early")?? {
+                for batch in &batches.batches {
+                    pieces.push(piece(batch)?);
+                }
+            }
+        }
+        self.recorder.ok(name, op, OperationResult::Read { pieces, caught_up: None });
+        Ok(())
+    }
+
+    fn chunk_reader(&self, from: u64) -> anyhow::Result<Reader> {
+        let ReaderConfig { writer, fetcher, entropy, .. } = &self.reader_config;
+        let client = Client::new(connection::Options {
+            connect: Arc::clone(&writer.connect),
+            entropy: Arc::clone(entropy),
+            ..connection::Options::tcp(writer.addresses.clone())
+        })?;
+        let mut options = Options::new(self.stream.parse()?, Start::Offset(Offset::new(from)));
+        options.fetcher = Some(fetcher.clone());
+        Ok(Reader::new(client, options))
     }
 
     /// Records the final read of the whole stream, after all appends have stopped.
@@ -198,14 +229,14 @@ impl SourceStream {
         let read = async {
             match path {
                 ReadPath::Writer => {
-                    let writer = self.writer()?;
-                    let read = async |request| writer.clone().read(request).await;
-                    self.read_to_end(read).await
+                    let read =
+                        async |channel, request| WriterClient::new(channel).read(request).await;
+                    self.read_to_end(&self.reader_config.writer, read).await
                 }
                 ReadPath::Pusher => {
-                    let local = LocalClient::new(self.reader_config.local.open()?);
-                    let read = async |request| local.clone().read(request).await;
-                    self.read_to_end(read).await
+                    let read =
+                        async |channel, request| LocalClient::new(channel).read(request).await;
+                    self.read_to_end(&self.reader_config.local, read).await
                 }
                 ReadPath::Chunks => self.read_via_chunks(0).await,
             }
@@ -220,31 +251,29 @@ impl SourceStream {
     /// retryable refusal.
     async fn read_to_end(
         &self,
-        read: impl AsyncFn(ReadRequest) -> Result<Response<Streaming<ReadResponse>>, Status>,
+        endpoint: &Endpoint,
+        read: impl AsyncFn(Channel, ReadRequest) -> ReadCall,
     ) -> anyhow::Result<(Vec<RecordRun>, u64)> {
-        let mut all = Vec::new();
+        let (mut channels, mut all) = (endpoint.open_all()?, Vec::new());
         loop {
             let next_offset = all.last().map_or(0, next_of);
             let before = all.len();
-            match read_call(read(self.request(next_offset, false)).await, &mut all).await {
+            let responses = read(channels.current(), self.request(next_offset, false)).await;
+            match read_call(responses, &mut all).await {
                 Ok(Some(end)) => return Ok((all, end)),
                 Ok(None) => ensure!(all.len() > before, "the read stopped at {next_offset}"),
-                Err(error) if is_retryable(&error) => sleep(RETRY_DELAY).await,
+                Err(error) if is_retryable(&error) => {
+                    channels.advance();
+                    sleep(RETRY_DELAY).await;
+                }
                 Err(error) => return Err(error),
             }
         }
     }
-
-    fn writer(&self) -> anyhow::Result<WriterClient<Channel>> {
-        Ok(WriterClient::new(self.reader_config.writer.open()?))
-    }
 }
 
 /// Collects the pieces of one call and returns the end offset if the read caught up.
-async fn read_call(
-    responses: Result<Response<Streaming<ReadResponse>>, Status>,
-    all: &mut Vec<RecordRun>,
-) -> anyhow::Result<Option<u64>> {
+async fn read_call(responses: ReadCall, all: &mut Vec<RecordRun>) -> anyhow::Result<Option<u64>> {
     let mut responses = responses?.into_inner();
     while let Some(ReadResponse { item: Some(item) }) = responses.message().await? {
         if let read_response::Item::Refused(refusal) = item {

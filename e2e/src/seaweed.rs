@@ -234,6 +234,15 @@ impl Seaweed {
         Ok(())
     }
 
+    /// Makes a bucket keep the old versions of its objects.
+    pub async fn enable_versioning(&self, bucket: &str) -> anyhow::Result<()> {
+        let body = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+        let request = Request::new(Method::PUT, format!("/{bucket}?versioning=")).body(body.into());
+        let (status, body) = self.send(request).await?;
+        ensure!(status.is_success(), "enable versioning: {status} {body:?}");
+        Ok(())
+    }
+
     /// Sends a request directly to the server as the admin user.
     pub async fn send(&self, request: Request) -> anyhow::Result<(StatusCode, Bytes)> {
         request.send(self.address(), &Credentials::admin()).await

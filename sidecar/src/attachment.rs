@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_client::Client;
+use pyramid_client::retry::Retry;
 use pyramid_protocol::Backoff;
 use pyramid_protocol::pb::v1::attach_request::Message as Request;
 use pyramid_protocol::pb::v1::attach_response::Message as Response;
@@ -67,25 +68,30 @@ enum AttachEnd {
 impl Attachment {
     /// Attaches and reattaches until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut backoff = RETRY;
+        let mut retry = Retry::new(RETRY);
         let mut last_error = String::new();
         loop {
             let writer = self.client.writer();
-            let refusal = match self.attach(writer.calls(), &mut backoff, &stop).await {
+            let end = tokio::select! {
+                biased;
+                end = self.attach(writer.calls(), &mut retry, &stop) => end,
+                refusal = writer.abandoned() => AttachEnd::Refused(refusal),
+            };
+            let refusal = match end {
                 AttachEnd::Stopped => return,
                 AttachEnd::Outdated => continue,
                 AttachEnd::Refused(refusal) => refusal,
             };
-            writer.failed(&refusal);
+            let is_first_failure = !retry.has_backed_off();
+            let Some(wait) = retry.failed(&writer, &refusal) else { continue };
+            let refusal = retry.explain(refusal);
             self.metrics.attach_failures.inc();
             if matches!(refusal.reason(), Reason::NotFound | Reason::Denied) {
                 // The subscription was deleted, or this pod has lost its permission.
                 self.assign(pb::Assignment::default());
             }
             // Warn only once per error, because it may persist until the permission is restored.
-            let is_new_error = backoff.failures() == 0 || last_error != refusal.message;
-            let advised = Duration::from_millis(refusal.retry_after_ms.into());
-            let wait = backoff.next_jittered(self.client.entropy()).max(advised);
+            let is_new_error = is_first_failure || last_error != refusal.message;
             let subscription = &*self.subscription;
             if is_new_error {
                 tracing::warn!(
@@ -113,7 +119,7 @@ impl Attachment {
     async fn attach(
         &self,
         mut calls: pb::writer_client::WriterClient<tonic::transport::Channel>,
-        backoff: &mut Backoff,
+        retry: &mut Retry,
         stop: &CancellationToken,
     ) -> AttachEnd {
         let (requests, outgoing) = mpsc::channel(REQUESTS_LEN_MAX);
@@ -144,7 +150,7 @@ impl Attachment {
         if let Err(refusal) = self.handle_message(first) {
             return AttachEnd::Refused(refusal);
         }
-        backoff.reset();
+        retry.reset();
         let _attached = self.board.attach(&self.subscription);
         let mut full_reports = interval(FULL_REPORT_INTERVAL);
         full_reports.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -11,6 +11,8 @@ use crate::health::Readiness;
 
 /// The default number of concurrent pushes to one application.
 pub const PUSHES_MAX: usize = 32;
+/// The largest value of `--pushes-max`.
+const PUSHES_LIMIT: usize = 65_536;
 /// The maximum number of subscriptions per pod.
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
 
@@ -102,7 +104,7 @@ pub struct Args {
           value_parser = clap::value_parser!(u32).range(1..))]
     push_timeout_ms: u32,
 
-    /// Maximum number of concurrent pushes to one application, across streams.
+    /// Maximum number of concurrent pushes to one application, across streams (1 to 65536).
     #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = PUSHES_MAX, value_name = "N")]
     pushes_max: usize,
 }
@@ -185,9 +187,9 @@ pub enum Error {
     /// There are too many subscriptions.
     #[error("too many subscriptions: {given}, but the limit per pod is {SUBSCRIPTIONS_MAX}")]
     TooMany { given: usize },
-    /// The push concurrency is zero.
-    #[error("--pushes-max must be at least 1")]
-    ZeroPushes,
+    /// The push concurrency is out of range.
+    #[error("--pushes-max {given}: must be between 1 and {PUSHES_LIMIT}")]
+    Pushes { given: usize },
 }
 
 impl TryFrom<Args> for Config {
@@ -198,8 +200,8 @@ impl TryFrom<Args> for Config {
         if texts.len() > SUBSCRIPTIONS_MAX {
             return Err(Error::TooMany { given: texts.len() });
         }
-        if pushes_max == 0 {
-            return Err(Error::ZeroPushes);
+        if !(1..=PUSHES_LIMIT).contains(&pushes_max) {
+            return Err(Error::Pushes { given: pushes_max });
         }
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
@@ -301,6 +303,21 @@ mod tests {
         }
         assert!(config(&"n".repeat(NAME_BYTES_MAX)).is_ok());
         assert_eq!(config("x=1,x=2"), Err(Error::Duplicate { name: "x".to_owned() }));
+    }
+
+    #[test]
+    fn push_concurrency_must_be_in_range() {
+        let pushes_max = |given: usize| {
+            let flag = format!("--pushes-max={given}");
+            let flags = ["pusher", "--writer", "a:1", "--subscriptions", "x", &flag];
+            Config::try_from(Command::try_parse_from(flags).unwrap().args).map(|it| it.pushes_max)
+        };
+        for given in [1, PUSHES_LIMIT] {
+            assert_eq!(pushes_max(given), Ok(given));
+        }
+        for given in [0, PUSHES_LIMIT + 1] {
+            assert_eq!(pushes_max(given), Err(Error::Pushes { given }));
+        }
     }
 
     #[test]

@@ -133,7 +133,7 @@ impl Local for Service {
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
         let result = upstream.client.init_producer(request).await;
-        result.map(Response::new).map_err(|error| error.into_refusal().into())
+        result.map(Response::new).map_err(|error| for_application(error.into_refusal()).into())
     }
 
     async fn get_stream(
@@ -144,7 +144,7 @@ impl Local for Service {
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
         let result = upstream.client.get_stream(request).await;
-        result.map(Response::new).map_err(|error| error.into_refusal().into())
+        result.map(Response::new).map_err(|error| for_application(error.into_refusal()).into())
     }
 
     async fn read(
@@ -308,12 +308,13 @@ fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse,
                     let refusal = Refusal::new(Reason::Unavailable, message);
                     return Some((read_response(PbItem::Refused(refusal)), (None, epoch)));
                 }
-                Ok(ReadEvent::Started { position, first_offset, next_offset }) => {
+                Ok(ReadEvent::Started { position, first_offset, next_offset, is_stale }) => {
                     epoch = Some(position.epoch);
                     PbItem::Start(pb::ReadStart {
                         position: Some(position.into()),
                         first_offset: first_offset.get(),
                         next_offset: next_offset.get(),
+                        stale: is_stale,
                     })
                 }
                 Ok(ReadEvent::Batches(batches)) => PbItem::Batches(pb::ReadBatches {
@@ -334,6 +335,14 @@ fn read_responses(reader: Reader) -> impl Stream<Item = Result<pb::ReadResponse,
 
 fn read_response(item: PbItem) -> Result<pb::ReadResponse, Status> {
     Ok(pb::ReadResponse { item: Some(item) })
+}
+
+/// Hides a redirect from the application, which must retry at the pusher.
+fn for_application(refusal: Refusal) -> Refusal {
+    if refusal.reason() != Reason::NotLeader {
+        return refusal;
+    }
+    Refusal { reason: Reason::Unavailable.into(), detail: None, ..refusal }
 }
 
 fn invalid(message: &str) -> Status {
@@ -402,7 +411,7 @@ impl PendingAppend {
         let answer = match self {
             Self::Sent { pending, _session } => match pending.await {
                 Ok(appended) => Answer::Appended(appended),
-                Err(refusal) => Answer::Refused(refusal),
+                Err(refusal) => Answer::Refused(for_application(refusal)),
             },
             Self::Refused(refusal) => Answer::Refused(refusal),
         };
@@ -479,6 +488,13 @@ impl Writer for Service {
         &self,
         _request: Request<pb::SealRequest>,
     ) -> Result<Response<pb::SealResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn check_leader(
+        &self,
+        _request: Request<pb::CheckLeaderRequest>,
+    ) -> Result<Response<pb::CheckLeaderResponse>, Status> {
         Err(unsupported_call())
     }
 }

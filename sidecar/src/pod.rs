@@ -278,7 +278,7 @@ impl Upstreams {
         }
         let client = match self.open.get(name) {
             Some((_, upstream)) => {
-                upstream.client.set_addresses(address.replicas.clone())?;
+                upstream.client.set_addresses(&address.replicas)?;
                 upstream.client.clone()
             }
             None => self.client(name, address, trust_domain, tls)?,

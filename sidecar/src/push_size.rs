@@ -1,10 +1,10 @@
 //! Adaptive push sizing: [`PushSize`] limits the records and time of a stream's next push, and
 //! [`InFlight`] limits the bytes of all pushes together.
 //!
-//! A failed push is never repeated unchanged: the next one has half as many records, down to one.
-//! An application that is too slow for large pushes therefore makes progress, and the records
-//! before a poison record are accepted. Accepted pushes grow the size again. `NotReady` is
-//! unrelated to the records and leaves the size unchanged.
+//! The size starts small and doubles with each accepted push, like TCP's slow start. A failed push
+//! is never repeated unchanged: the next one has half as many records, down to one. An application
+//! that is too slow for large pushes therefore makes progress, and the records before a poison
+//! record are accepted. `NotReady` is unrelated to the records and leaves the size unchanged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,6 +12,10 @@ use std::time::Duration;
 
 use pyramid_protocol::Offset;
 use pyramid_protocol::limits::PUSH_BYTES_MAX;
+
+/// The record limit of a stream's first push. An application that needs 100 ms per record accepts
+/// it within the default timeout, and a fast one gets 32,768 records with its eighth push.
+const FIRST_RECORDS_MAX: u64 = 256;
 
 /// The maximum timeout for a single-record push, unless the subscription allows more.
 const SINGLE_RECORD_TIMEOUT_MAX: Duration = Duration::from_secs(300);
@@ -36,10 +40,10 @@ pub(crate) struct PushSize {
 }
 
 impl PushSize {
-    /// Starts without a record limit, so only the byte limits apply.
+    /// Returns the size for a stream's first push.
     pub(crate) const fn new() -> Self {
         Self {
-            records_max: u64::MAX,
+            records_max: FIRST_RECORDS_MAX,
             timeouts: 0,
             timed_out: u64::MAX,
             slow_pushes: 0,
@@ -204,8 +208,22 @@ mod tests {
         let slow = |_first: u64, records: u64| (Duration::from_millis(10 * records), true);
         let (_size, at, spent) = deliver(PushSize::new(), slow, 30);
         assert_eq!(at, 20_000);
-        // The work takes 200 s, and it takes three timeouts to find the right size.
-        assert_eq!(spent, Duration::from_secs(200) + 3 * TIMEOUT);
+        // The work takes 200 s, and it takes one timeout to find the right size.
+        assert_eq!(spent, Duration::from_secs(200) + TIMEOUT);
+    }
+
+    #[test]
+    fn slow_application_accepts_its_first_push() {
+        let slow = |_first: u64, records: u64| (Duration::from_millis(100 * records), true);
+        let (_size, at, spent) = deliver(PushSize::new(), slow, 1);
+        assert_eq!((at, spent), (256, Duration::from_millis(25_600)));
+    }
+
+    #[test]
+    fn fast_application_gets_large_pushes_after_a_few() {
+        let fast = |_first: u64, _records: u64| (Duration::ZERO, true);
+        let (_size, at, _spent) = deliver(PushSize::new(), fast, 7);
+        assert_eq!(at, 20_000);
     }
 
     #[test]

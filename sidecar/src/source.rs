@@ -105,12 +105,16 @@ impl StreamSource {
     /// Reads the next item into the buffer. This method is cancel safe.
     pub(crate) async fn fill(&mut self) {
         match self.reader.next().await {
-            Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset })) => {
+            Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset, is_stale })) => {
                 self.interrupted = None;
                 // Everything buffered is at or below a position that is valid in this epoch.
                 self.position.epoch = position.epoch;
                 self.is_live = false;
-                self.observe_end(next_offset);
+                if is_stale {
+                    self.stream_next = self.stream_next.max(next_offset);
+                } else {
+                    self.observe_end(next_offset);
+                }
             }
             Some(Ok(ReadEvent::Batches(batches))) => {
                 if let Err(error) = self.buffer(batches) {

@@ -1,17 +1,24 @@
-//! A client for the Writer's Admin service, and builders for its requests.
+//! A client for the Writer's Admin service that follows the leader, and builders for its requests.
 
-use std::sync::Arc;
+pub(crate) mod replicas;
+
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
-use pyramid_protocol::net::{self, Connect};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{SpiffeId, StreamName};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use self::replicas::ReplicaClients;
 use crate::dev_dir::certificates::{self, IdentityArg};
+
+/// How long a call is retried across leader changes.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The identity with which the CLI appends and reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +33,9 @@ pub(crate) enum Caller {
 
 /// A connection to the Admin service of one Writer.
 pub(crate) struct Admin {
+    /// The client of the replica that was last known to lead.
     pub(crate) rpc: AdminClient<Channel>,
+    replicas: ReplicaClients,
     /// The 16-byte cluster id, which is empty until the replica is bootstrapped.
     pub(crate) cluster_id: Bytes,
     caller: Caller,
@@ -38,18 +47,65 @@ pub(crate) enum PutOutcome {
     Refused(Refusal),
 }
 
+impl PutOutcome {
+    fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            Self::Applied { .. } => None,
+            Self::Refused(refusal) => Some(refusal),
+        }
+    }
+}
+
+/// Returns whether the refusal may be caused by a change of leader.
+fn is_failover(refusal: &Refusal) -> bool {
+    [Reason::NotLeader, Reason::Unavailable].contains(&refusal.reason())
+}
+
 impl Admin {
-    /// Connects and fetches the cluster id.
-    pub(crate) async fn open(
-        connect: Arc<dyn Connect>,
-        address: &str,
-        caller: Caller,
-    ) -> anyhow::Result<Self> {
-        let channel = net::channel(connect, address)
-            .with_context(|| format!("invalid address {address:?}; expected host:port"))?;
-        let mut rpc = AdminClient::new(channel);
-        let info = rpc.get_info(pb::GetInfoRequest {}).await.map_err(status_error)?.into_inner();
-        Ok(Self { rpc, cluster_id: info.cluster_id, caller })
+    /// Finds the leader and fetches the cluster id.
+    pub(crate) async fn open(replicas: ReplicaClients, caller: Caller) -> anyhow::Result<Self> {
+        let (rpc, info) = replicas.leader().await?;
+        Ok(Self { rpc, replicas, cluster_id: info.cluster_id, caller })
+    }
+
+    /// Finds the current leader and returns its status.
+    pub(crate) async fn leader_info(&mut self) -> anyhow::Result<pb::GetInfoResponse> {
+        let (rpc, info) = self.replicas.leader().await?;
+        self.rpc = rpc;
+        Ok(info)
+    }
+
+    /// Sends a request to the leader, and again to the next one if leadership changes. The request
+    /// must be safe to repeat. The outer error means that there is no leader.
+    async fn call<R: Clone, T, F: Future<Output = Result<T, Status>>>(
+        &mut self,
+        request: R,
+        attempt: impl Fn(AdminClient<Channel>, R) -> F,
+    ) -> anyhow::Result<Result<T, Status>> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let result = attempt(self.rpc.clone(), request.clone()).await;
+            let refusal = result.as_ref().err().map(Refusal::from_status);
+            if !self.should_retry(refusal.as_ref(), deadline).await? {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Returns whether another replica may accept a refused request, after finding that replica.
+    async fn should_retry(
+        &mut self,
+        refusal: Option<&Refusal>,
+        deadline: Instant,
+    ) -> anyhow::Result<bool> {
+        if self.replicas.len() == 1
+            || !refusal.is_some_and(is_failover)
+            || Instant::now() > deadline
+        {
+            return Ok(false);
+        }
+        sleep(RETRY_DELAY).await;
+        self.leader_info().await.map(|_| true)
     }
 
     pub(crate) fn caller(&self) -> &Caller {
@@ -70,7 +126,9 @@ impl Admin {
         name: &StreamName,
     ) -> anyhow::Result<Option<pb::GetStreamConfigResponse>> {
         let request = pb::GetStreamConfigRequest { name: name.to_string() };
-        match self.rpc.get_stream_config(request).await {
+        let get =
+            |mut rpc: AdminClient<_>, request| async move { rpc.get_stream_config(request).await };
+        match self.call(request, get).await? {
             Ok(found) => Ok(Some(found.into_inner())),
             Err(status) if Refusal::from_status(&status).reason() == Reason::NotFound => Ok(None),
             Err(status) => Err(status_error(status)),
@@ -86,13 +144,23 @@ impl Admin {
         let mut after = String::new();
         loop {
             let request = pb::ListConfigRequest { after, limit: 0 };
-            let page = self.rpc.list_config(request).await.map_err(status_error)?.into_inner();
+            let page = self.call(request, |mut rpc, it| async move { rpc.list_config(it).await });
+            let page = page.await?.map_err(status_error)?.into_inner();
             found.extend(page.objects.into_iter().filter(|object| object.kind == kind));
             if page.next.is_empty() {
                 return Ok(found);
             }
             after = page.next;
         }
+    }
+
+    /// Returns the current sizes and the reports of the attached pushers.
+    pub(crate) async fn stats(&mut self) -> anyhow::Result<pb::WatchStatsResponse> {
+        let stats = self.call(pb::WatchStatsRequest::default(), |mut rpc, request| async move {
+            rpc.watch_stats(request).await?.into_inner().message().await
+        });
+        let stats = stats.await?.map_err(status_error)?;
+        stats.context("the Writer returned no subscription statistics")
     }
 
     /// Creates or updates one stream.
@@ -108,10 +176,37 @@ impl Admin {
         &mut self,
         streams: Vec<pb::PutStream>,
     ) -> anyhow::Result<Vec<PutOutcome>> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let mut outcomes = self.try_put_streams(streams.clone()).await?;
+        for (put, outcome) in streams.into_iter().zip(&mut outcomes) {
+            while self.should_retry(outcome.refusal(), deadline).await? {
+                let retried = self.try_put_streams(vec![put.clone()]).await?.pop();
+                *outcome =
+                    retried.context("the Writer returned no result for the Admin request")?;
+            }
+            // An attempt whose response was lost with its leader may have created the stream.
+            let is_create = put.expected.as_ref().is_some_and(|it| it.uid.is_empty());
+            let exists = outcome.refusal().is_some_and(|it| it.reason() == Reason::AlreadyExists);
+            if is_create
+                && exists
+                && self.replicas.len() > 1
+                && let Some(config) = self.stream_config(&put.name.parse()?).await?
+                && let Some(info) = config.stream.filter(|_| config.object == put.object)
+            {
+                *outcome = PutOutcome::Applied { info, created: false };
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn try_put_streams(
+        &mut self,
+        streams: Vec<pb::PutStream>,
+    ) -> anyhow::Result<Vec<PutOutcome>> {
         let (cluster_id, expected) = (self.cluster_id.clone(), streams.len());
         let request = pb::PutStreamsRequest { cluster_id, streams };
-        let results =
-            self.rpc.put_streams(request).await.map_err(status_error)?.into_inner().results;
+        let response = self.call(request, |mut rpc, it| async move { rpc.put_streams(it).await });
+        let results = response.await?.map_err(status_error)?.into_inner().results;
         ensure!(
             results.len() == expected,
             "the Writer returned {} of {expected} results",
@@ -136,8 +231,29 @@ impl Admin {
     ) -> anyhow::Result<Vec<Option<Refusal>>> {
         let request =
             pb::PutSubscriptionsRequest { cluster_id: self.cluster_id.clone(), subscriptions };
-        let response = self.rpc.put_subscriptions(request).await.map_err(status_error)?;
-        Ok(response.into_inner().results.into_iter().map(|result| result.refused).collect())
+        let refusals = self.call(request, |mut rpc, request| async move {
+            let results = rpc.put_subscriptions(request).await?.into_inner().results;
+            let refusals: Vec<_> = results.into_iter().map(|result| result.refused).collect();
+            if let Some(refusal) = refusals.iter().flatten().find(|refusal| is_failover(refusal)) {
+                return Err(refusal.clone().into_status());
+            }
+            Ok(refusals)
+        });
+        refusals.await?.map_err(status_error)
+    }
+
+    /// Deletes a subscription, unless another object has declared it since.
+    pub(crate) async fn delete_subscription(
+        &mut self,
+        name: &str,
+        object: pb::ObjectRef,
+    ) -> anyhow::Result<()> {
+        let (cluster_id, object) = (self.cluster_id.clone(), Some(object));
+        let request = pb::DeleteSubscriptionRequest { cluster_id, name: name.to_owned(), object };
+        let removed =
+            self.call(request, |mut rpc, it| async move { rpc.delete_subscription(it).await });
+        let removed = removed.await.and_then(|removed| removed.map_err(status_error));
+        removed.map(drop).with_context(|| format!("delete subscription {name}"))
     }
 
     /// Deletes a stream and returns the number of its objects that remain in the object store.
@@ -148,7 +264,8 @@ impl Admin {
     ) -> anyhow::Result<u64> {
         let cluster_id = self.cluster_id.clone();
         let request = pb::DeleteStreamRequest { cluster_id, name: name.to_string(), stream_id };
-        let removed = self.rpc.delete_stream(request).await.map_err(status_error);
+        let removed = self.call(request, |mut rpc, it| async move { rpc.delete_stream(it).await });
+        let removed = removed.await.and_then(|removed| removed.map_err(status_error));
         Ok(removed.with_context(|| format!("remove stream {name}"))?.into_inner().objects_left)
     }
 }
@@ -159,6 +276,9 @@ pub(crate) fn status_error(status: Status) -> anyhow::Error {
     let refusal = Refusal::from_status(&status);
     if refusal.reason() == Reason::Denied {
         return anyhow!("{}; pass --tls with an operator certificate", refusal.message);
+    }
+    if refusal.reason() == Reason::NotLeader {
+        return anyhow!("{}; list the Admin addresses of all replicas in --admin", refusal.message);
     }
     anyhow!(refusal.message)
 }

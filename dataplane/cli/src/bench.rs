@@ -12,13 +12,15 @@ use futures::StreamExt;
 use pyramid_client::read::{BatchOrigin, Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
 use pyramid_protocol::limits::APPEND_RECORDS_MAX;
-use pyramid_protocol::{Offset, StreamName};
+use pyramid_protocol::{Offset, StreamName, millis};
 use pyramid_storage::Fetcher;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::harness::{BenchResult, Latency, StopCondition, TempStream, Throughput, Workload};
+use self::harness::{
+    AppendStats, BenchResult, Latency, StopCondition, TempStream, Throughput, Workload,
+};
 use crate::connection::{self, AccessMethod, ChunkArgs, WriterTarget};
 use crate::output::{Output, ProgressIndicator, pluralize, print_notice};
 use crate::signals::{InterruptedError, ShutdownSignal};
@@ -108,7 +110,9 @@ Examples:
   pyramid bench append --producers 16 --in-flight 64 --seconds 2 --output json
   pyramid bench append --seconds 2 --shipped   # Throughput that the object store sustains
 
-Latency is the time from sending an append to its acknowledgement, including the sync to disk.")]
+Latency is the time from sending an append to its acknowledgement, including the sync to disk. A
+pause of more than 100 ms between two acknowledgements, as after the loss of a leader, is reported
+separately.")]
 struct AppendArgs {
     /// Number of concurrent producers, each with its own session.
     #[arg(long, default_value_t = 1, value_name = "N",
@@ -142,15 +146,22 @@ struct AppendArgs {
     /// Include the time it takes to upload all records to the object store.
     #[arg(long)]
     shipped: bool,
+
+    /// Append with producer ids. Appends that are in flight when the leader fails are then retried
+    /// without duplicates, instead of failing with an unknown outcome.
+    #[arg(long)]
+    idempotent: bool,
 }
+
+/// Shorter pauses between acknowledgements are not worth a line in the report.
+const NOTABLE_PAUSE: Duration = Duration::from_millis(100);
 
 async fn run_append(
     args: AppendArgs,
     target: &WriterTarget,
     temp: &TempStream,
 ) -> anyhow::Result<BenchResult> {
-    let AppendArgs { producers, records, record_bytes, in_flight, seconds, appends, shipped } =
-        args;
+    let AppendArgs { producers, records, record_bytes, in_flight, seconds, appends, .. } = args;
     let (end, progress) = match appends {
         Some(appends) => (
             StopCondition::Appends(appends),
@@ -166,27 +177,26 @@ async fn run_append(
         records_per_append: records.into(),
         record_bytes: usize::try_from(record_bytes)?,
         in_flight: in_flight.into(),
+        is_idempotent: args.idempotent,
         end,
     };
     let client = target.client().await?;
     let start = Instant::now();
     let mut appended = load.run(&client, &temp.stream, &progress).await?;
     drop(progress);
-    if shipped {
+    if args.shipped {
         seal_stream(&client, &temp.stream, target.access(), true).await?;
         appended.elapsed = start.elapsed();
     }
 
     let written = u64::try_from(appended.latencies.len())?;
     let rate = Throughput::new(written * u64::from(records), load.record_bytes, appended.elapsed);
-    let latency = Latency::of(appended.latencies);
+    let latency = Latency::of(std::mem::take(&mut appended.latencies));
     let mut text = format!("{}: {rate}", pluralize(written, "append"));
     if let Some(latency) = latency {
         text.push_str(&format!("\nlatency: {latency}"));
     }
-    for (reason, count) in &appended.refusals {
-        text.push_str(&format!("\nrefused: {} with {reason}", pluralize(*count, "append")));
-    }
+    text.push_str(&disruptions(&appended, args.idempotent));
     let json = json!({
         "producers": producers,
         "records_per_append": records,
@@ -196,9 +206,29 @@ async fn run_append(
         "appends": written,
         "rate": rate.to_json(),
         "latency_ms": latency.map(Latency::to_json),
+        "longest_pause_ms": millis(appended.longest_pause),
         "refusals": appended.refusals,
     });
     Ok(BenchResult { text, json })
+}
+
+/// Returns the report lines about pauses and refusals, each with a leading newline.
+fn disruptions(appended: &AppendStats, is_idempotent: bool) -> String {
+    let mut text = String::new();
+    if appended.longest_pause > NOTABLE_PAUSE {
+        let pause_ms = millis(appended.longest_pause);
+        text.push_str(&format!("\nlongest pause between acknowledgements: {pause_ms} ms"));
+    }
+    for (reason, count) in &appended.refusals {
+        text.push_str(&format!("\nrefused: {} with {reason}", pluralize(*count, "append")));
+    }
+    if appended.unknown > 0 && !is_idempotent {
+        text.push_str(&format!(
+            "\n{} of these may have been written; with --idempotent they are retried safely",
+            appended.unknown
+        ));
+    }
+    text
 }
 
 /// How long the stream is read repeatedly from each source.
@@ -251,6 +281,7 @@ async fn run_read(
         records_per_append: RECORDS_PER_APPEND.into(),
         record_bytes: usize::try_from(record_bytes)?,
         in_flight: 16,
+        is_idempotent: false,
         end: StopCondition::Appends(appends),
     };
     let client = target.client().await?;

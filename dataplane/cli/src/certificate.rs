@@ -1,4 +1,5 @@
-//! `pyramid certificate issue`: issues a certificate from the CA of a `pyramid dev` instance.
+//! `pyramid certificate`: issues certificates from the CA of a `pyramid dev` data directory, and
+//! creates such a directory for Writers that run elsewhere.
 
 use std::fs;
 use std::net::IpAddr;
@@ -12,8 +13,8 @@ use pyramid_tls::Tls;
 use pyramid_tls::authority::{LeafUsage, Request};
 use serde_json::json;
 
-use crate::dev_dir::DATA_DIR;
-use crate::dev_dir::certificates::{self, IdentityArg, days};
+use crate::dev_dir::certificates::{self, Certificates, IdentityArg, days};
+use crate::dev_dir::{DATA_DIR, DevDir};
 use crate::output::{Output, format_time};
 
 /// The default certificate lifetime.
@@ -25,6 +26,26 @@ const DAYS_MAX: i64 = 3652;
 pub(crate) enum Command {
     /// Issue a key and a certificate for an additional identity.
     Issue(IssueArgs),
+    /// Create a CA, client certificates and a key file for a Writer outside Kubernetes.
+    Init(InitArgs),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid certificate init --data-dir pki
+  pyramid certificate issue --data-dir pki --replica --host a.example.org --out a-tls
+
+Copy the key file pki/kek and one replica certificate to each machine, and pass them to
+`pyramid-writer` as --kek-file and --tls. Run other commands with --tls pki/tls.
+
+The directory contains the private key of the CA, so keep it secret. Back up the key file: chunks
+cannot be decrypted without it. Client certificates are valid for 90 days. Running the command
+again renews those that are older than 45 days, and keeps the CA and the key file.")]
+pub(crate) struct InitArgs {
+    /// Directory for the CA, the certificates and the key file. Created if it does not exist.
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
@@ -40,8 +61,13 @@ stream grant` to add them.")]
 pub(crate) struct IssueArgs {
     /// Identity to issue the certificate for: a name, or `spiffe://TRUST-DOMAIN/PATH` in the trust
     /// domain of the data directory.
-    #[arg(long, value_name = "IDENTITY")]
-    identity: IdentityArg,
+    #[arg(long, value_name = "IDENTITY", required_unless_present = "replica")]
+    identity: Option<IdentityArg>,
+
+    /// Issue the certificate of a Writer replica. Pass every name and address that clients and
+    /// other replicas use for it as --host.
+    #[arg(long, conflicts_with = "identity", requires = "host")]
+    replica: bool,
 
     /// Output directory. An existing certificate for the same identity is renewed.
     #[arg(long, value_name = "DIR")]
@@ -61,13 +87,37 @@ pub(crate) struct IssueArgs {
     data_dir: PathBuf,
 }
 
+pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
+    match command {
+        Command::Issue(args) => issue(args, output),
+        Command::Init(InitArgs { data_dir }) => init(&data_dir, output).await,
+    }
+}
+
+/// Creates the files that are missing, and renews the certificates that are due.
+async fn init(data_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
+    let dir = DevDir::open(data_dir).await?;
+    let certificates = Certificates::open(&dir.path, &[], Arc::new(SystemClock))?;
+    let (tls, trust_domain) = (certificates::tls(&dir.path), certificates.trust_domain());
+    let text = format!(
+        "the CA of trust domain {trust_domain} and the client certificates are in {}, and the key \
+         file is {}",
+        tls.display(),
+        dir.kek_file.display()
+    );
+    let json = json!({ "trust_domain": trust_domain, "tls": tls, "kek_file": dir.kek_file });
+    output.print(&text, &json)
+}
+
 /// Issues the certificate. Fails if the CA is missing or if the identity is outside its trust
 /// domain.
-pub(crate) fn run(command: Command, output: &mut Output) -> anyhow::Result<()> {
-    let Command::Issue(args) = command;
-    let IssueArgs { identity, out, days: life_days, host, data_dir } = args;
+fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
+    let IssueArgs { identity, replica: _, out, days: life_days, host, data_dir } = args;
     let authority = certificates::load_ca(&data_dir)?;
-    let identity = identity.resolve(Some(authority.trust_domain()))?;
+    let identity = match identity {
+        Some(identity) => identity.resolve(Some(authority.trust_domain()))?,
+        None => certificates::writer(authority.trust_domain())?,
+    };
     ensure_tls_directory(&out)?;
     ensure_same_identity(&out, &identity)?;
     let (mut dns_names, mut ip_addresses) = (Vec::new(), Vec::new());

@@ -24,8 +24,9 @@ use pyramid_sidecar::health::Readiness;
 use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use crate::admin::replicas::ReplicaClients;
 use crate::admin::{Admin, Caller};
 use crate::dev_dir::certificates::CertificateDirs;
 use crate::dev_dir::{self, DATA_DIR, DevInfo};
@@ -55,11 +56,11 @@ pub(crate) struct Args {
     )]
     writer: Vec<String>,
 
-    /// Address (host:port) of the Writer's Admin service. Required with --writer to create or
-    /// remove streams and to change permissions.
-    #[arg(long, global = true, env = "PYRAMID_ADMIN", value_name = "ADDRESS",
-          help_heading = HEADING)]
-    admin: Option<String>,
+    /// Comma-separated host:port addresses of the replicas' Admin services. Required with --writer
+    /// to create or remove streams and to change permissions.
+    #[arg(long, global = true, env = "PYRAMID_ADMIN", value_delimiter = ',',
+          value_name = "ADDRESS", help_heading = HEADING)]
+    admin: Option<Vec<String>>,
 
     /// Directory with the client certificate (tls.key, tls.crt and ca.crt), or the tls directory of
     /// `pyramid dev`. Required with --writer, unless the Writer serves plaintext on localhost.
@@ -111,7 +112,7 @@ impl ChunkArgs {
 pub(crate) struct WriterTarget {
     writers: Vec<String>,
     /// `None` if no address was specified. A default could belong to a different Writer.
-    admin: Option<String>,
+    admin: Option<Vec<String>>,
     tls: Option<Credentials>,
     dev: Option<DevInfo>,
     /// Set if the Writer is reached from outside its cluster.
@@ -186,23 +187,23 @@ impl Args {
         let tls = tls.as_deref().map(Credentials::find);
         if !writer.is_empty() {
             let is_default = writer.iter().all(|address| address == WRITER);
-            let admin = admin.or_else(|| is_default.then(|| ADMIN.to_owned()));
+            let admin = admin.or_else(|| is_default.then(|| vec![ADMIN.to_owned()]));
             return Ok(WriterTarget { admin, tls, ..WriterTarget::plain(writer) });
         }
         let is_named = data_dir.is_some();
         let data_dir = data_dir.unwrap_or_else(|| DATA_DIR.into());
         Ok(match running(&data_dir, is_named)? {
             Some(dev) => {
-                let writers = vec![dev.writer.to_string()];
+                let (writers, admins) = dev.addresses();
                 WriterTarget {
-                    admin: admin.or_else(|| Some(dev.admin.to_string())),
+                    admin: admin.or(Some(admins)),
                     tls: tls.or_else(|| Some(Credentials::find(&dev.tls))),
                     dev: Some(dev),
                     ..WriterTarget::plain(writers)
                 }
             }
             None => WriterTarget {
-                admin: admin.or_else(|| Some(ADMIN.to_owned())),
+                admin: admin.or_else(|| Some(vec![ADMIN.to_owned()])),
                 tls,
                 ..WriterTarget::plain(vec![WRITER.to_owned()])
             },
@@ -240,6 +241,19 @@ impl WriterTarget {
         self.access
     }
 
+    pub(crate) fn writers(&self) -> &[String] {
+        &self.writers
+    }
+
+    /// Returns the process id of a running replica of `pyramid dev`.
+    pub(crate) fn pid(&self, node_id: u64) -> Option<u32> {
+        let dev = self.dev.as_ref()?;
+        match dev.replicas.iter().find(|replica| u64::from(replica.id) == node_id) {
+            Some(replica) => replica.pid(),
+            None => dev.replicas.is_empty().then_some(dev.pid),
+        }
+    }
+
     /// Returns whether the object store is known to be a local directory.
     pub(crate) fn has_object_directory(&self) -> bool {
         self.dev.as_ref().is_some_and(|dev| dev.objects.is_some())
@@ -253,14 +267,8 @@ impl WriterTarget {
             (None, None) => plain_connector(&self.writers)?,
         };
         let is_secure = self.route.is_some() || self.tls.is_some();
-        let mut probed = Err(anyhow!("--writer requires at least one address"));
-        for address in &self.writers {
-            probed = probe(&*connect, address, is_secure).await;
-            if probed.is_ok() {
-                break;
-            }
-        }
-        probed.map_err(|error| match self.access {
+        let probed = probe_any(&*connect, &self.writers, is_secure).await;
+        let responsive = probed.map_err(|error| match self.access {
             AccessMethod::Direct => hint_start_dev(error, ""),
             AccessMethod::Pusher => hint_missing_pusher(&error),
             AccessMethod::ServiceAccount => {
@@ -269,9 +277,9 @@ impl WriterTarget {
                 )
             }
         })?;
-        let options =
-            connection::Options { connect, ..connection::Options::tcp(self.writers.clone()) };
-        Ok(Client::new(options)?)
+        let mut addresses = self.writers.clone();
+        addresses.rotate_left(responsive);
+        Ok(Client::new(connection::Options { connect, ..connection::Options::tcp(addresses) })?)
     }
 
     /// Returns all streams that are visible to the caller and whose names start with `prefix`.
@@ -290,8 +298,14 @@ impl WriterTarget {
         }
     }
 
-    /// Connects to the Admin service after checking that it accepts the caller.
+    /// Connects to the Admin service of the leader.
     pub(crate) async fn admin(&self) -> anyhow::Result<Admin> {
+        let (replicas, caller) = self.replica_clients().await?;
+        Admin::open(replicas, caller).await
+    }
+
+    /// Returns the Admin clients after checking that a replica is reachable and accepts the caller.
+    pub(crate) async fn replica_clients(&self) -> anyhow::Result<(ReplicaClients, Caller)> {
         if self.access != AccessMethod::Direct {
             return Err(managed_by_operator());
         }
@@ -305,9 +319,9 @@ impl WriterTarget {
                     if user == operator { operator_identity } else { tls_connector(user)?.1 };
                 (connect, Some(user))
             }
-            None => (plain_connector(std::slice::from_ref(admin))?, None),
+            None => (plain_connector(admin)?, None),
         };
-        let probed = probe(&*connect, admin, self.tls.is_some()).await;
+        let probed = probe_any(&*connect, admin, self.tls.is_some()).await;
         probed.map_err(|error| {
             let more = ", or pass --admin with the address of the Writer's Admin service";
             hint_start_dev(error, more)
@@ -317,7 +331,7 @@ impl WriterTarget {
             (Some(user), None) => Caller::Certificate { user },
             (None, _) => Caller::Anonymous,
         };
-        Admin::open(connect, admin, caller).await
+        Ok((ReplicaClients::new(&connect, admin)?, caller))
     }
 
     /// Returns a fetcher for the chunk locations that the Writer sends. Fails if the configured CA
@@ -450,6 +464,9 @@ fn running(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<DevInfo>> {
 /// The timeout of a probe. A TLS handshake times out earlier.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The head start of each probe over the next one, which is usually not needed.
+const PROBE_STAGGER: Duration = Duration::from_millis(100);
+
 /// The HTTP/2 client preface, followed by an empty SETTINGS frame (RFC 9113, 3.4 and 6.5).
 const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// The length of an HTTP/2 frame header in bytes.
@@ -465,6 +482,25 @@ const TLS_ALERT: u8 = 21;
 struct NotListening {
     address: String,
     source: io::Error,
+}
+
+/// Probes the replicas and returns the index of the first one that responds, or the last error. The
+/// probes overlap, so that a replica that hangs does not hold up the command.
+async fn probe_any(
+    connect: &dyn Connect,
+    addresses: &[String],
+    is_secure: bool,
+) -> anyhow::Result<usize> {
+    if addresses.is_empty() {
+        bail!("--writer requires at least one address");
+    }
+    let probes = addresses.iter().enumerate().zip(0..).map(|((index, address), turn)| {
+        Box::pin(async move {
+            sleep(PROBE_STAGGER * turn).await;
+            probe(connect, address, is_secure).await.map(|()| index)
+        })
+    });
+    Ok(futures::future::select_ok(probes).await?.0)
 }
 
 /// Checks before the first RPC that the server accepts the caller, to produce a helpful error.
@@ -667,6 +703,7 @@ mod tests {
             cluster_id: String::new(),
             writer: address,
             admin: address,
+            replicas: Vec::new(),
             local: address,
             ops: None,
             pusher_ops: None,
@@ -775,7 +812,7 @@ mod tests {
         assert_eq!(target(args(true)), pusher);
         assert_eq!(target(args(false)), writer);
         for named in [
-            Args { admin: Some("127.0.0.1:1".to_owned()), ..args(true) },
+            Args { admin: Some(vec!["127.0.0.1:1".to_owned()]), ..args(true) },
             Args { tls: Some(PathBuf::from("tls")), ..args(true) },
             Args { writer: vec![WRITER.to_owned()], ..args(true) },
         ] {

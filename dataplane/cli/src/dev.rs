@@ -1,4 +1,7 @@
-//! `pyramid dev`: runs a single-replica Writer and a pusher in one process.
+//! `pyramid dev`: runs a Writer and a pusher.
+//!
+//! A single replica runs in this process, like the pusher. Several replicas run as child processes
+//! of the [`supervisor`].
 //!
 //! Startup locks the data directory, creates the key and certificates, starts the Writer,
 //! bootstraps a new cluster, creates the subscriptions, starts the pusher and prints the addresses.
@@ -6,6 +9,8 @@
 //!
 //! Shutdown stops the pusher and then the Writer. A second signal exits immediately, which loses no
 //! acknowledged records.
+
+mod supervisor;
 
 use std::fmt::Write;
 use std::fs;
@@ -16,9 +21,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use pyramid_protocol::limits::PUSHER_BYTES_MAX;
-use pyramid_protocol::net::TcpConnect;
+use pyramid_protocol::net::{Connect, TcpConnect};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Entropy, StreamName, SystemClock, SystemEntropy};
 use pyramid_sidecar::config::Timing;
@@ -26,22 +32,26 @@ use pyramid_sidecar::health::Readiness;
 use pyramid_storage::ClusterId;
 use pyramid_telemetry::logs::{self, LogFormat};
 use pyramid_tls::Tls;
-use pyramid_writer::config::{ClaimArgs, Config, LimitArgs, ReplicaArgs, WaitArgs};
+use pyramid_writer::config::{ClaimArgs, Config, LimitArgs, RaftArgs, ReplicaArgs, WaitArgs};
 use pyramid_writer::log::disk::Volume;
 use pyramid_writer::log::{data_dir, wal};
+use pyramid_writer::memory::{MEMORY_BYTES_MIN, memory_limit};
 use pyramid_writer::replica::{self, Addresses, Environment};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::supervisor::{ChildSpec, Supervisor};
+use crate::admin::replicas::ReplicaClients;
 use crate::admin::{
     Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error,
     subscription_request, update_request,
 };
-use crate::dev_dir::certificates::{self, Certificates};
+use crate::dev_dir::certificates::{self, CertificateDirs, Certificates};
+use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
 use crate::dev_dir::store::{self, Store};
-use crate::dev_dir::{DATA_DIR, DevDir, DevInfo, IDENTITY};
+use crate::dev_dir::{self, DATA_DIR, DevDir, DevInfo};
 use crate::output::{Output, OutputClosed, print_notice, shell_quote};
 use crate::signals::{INTERRUPTED, Signals};
 
@@ -62,6 +72,8 @@ Examples:
   pyramid dev
   pyramid dev --subscribe orders=50051         # Push `orders` to an application that serves
                                                # pyramid.v1.Consumer on 127.0.0.1:50051
+  pyramid dev --replicas 3                     # Run three replicas; kill the leader to see a
+                                               # failover
   pyramid dev --object-store s3://orders --s3-endpoint https://s3.example.org --s3-credentials keys
                                                # Store chunks in S3, with the credentials in
                                                # keys/accessKeyId and keys/secretAccessKey
@@ -76,6 +88,17 @@ pub(crate) struct Args {
     /// created if it does not exist. Can be repeated.
     #[arg(long, value_name = "STREAM=PORT", value_parser = subscription)]
     subscribe: Vec<SubscribeArg>,
+
+    /// Number of replicas. Several replicas run as child processes on 127.0.0.1, 127.0.0.2 and so
+    /// on, share --memory-bytes-max, and are restarted when they die. Default: the number that the
+    /// data directory was created with, or 1.
+    #[arg(long, env = "PYRAMID_REPLICAS", value_name = "N",
+        value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|it| it.parse::<u8>()))]
+    replicas: Option<u8>,
+
+    /// Run as a child process of the supervisor.
+    #[arg(long, hide = true, value_name = "JSON", value_parser = child_spec)]
+    as_replica: Option<ChildSpec>,
 
     /// Listen address for producers and the CLI. Port 0 picks a free port.
     #[arg(long, env = "PYRAMID_LISTEN", default_value = "127.0.0.1:7400", value_name = "ADDRESS")]
@@ -169,56 +192,105 @@ fn subscription(text: &str) -> Result<SubscribeArg, String> {
     Ok(SubscribeArg { stream, port })
 }
 
+fn child_spec(json: &str) -> serde_json::Result<ChildSpec> {
+    serde_json::from_str(json)
+}
+
+impl Args {
+    /// Returns the configuration of a replica in the data directory `root`: of the only one, or of
+    /// one child out of `count`.
+    fn config(
+        &self,
+        root: &Path,
+        object_store: &str,
+        child: Option<(&ReplicaInfo, u8)>,
+    ) -> anyhow::Result<Config> {
+        let limits = match child {
+            Some((_, count)) => divide_limits(&self.limits, Volume::of(root).ok(), count)?,
+            None => LimitArgs { other_memory_bytes: PUSHER_MEMORY_BYTES, ..self.limits.clone() },
+        };
+        let args = ReplicaArgs {
+            data_dir: child.map_or(root, |(replica, _)| replica.data_dir.as_path()).to_owned(),
+            object_store: object_store.to_owned(),
+            objects: self.store.objects.clone(),
+            kek_file: dev_dir::kek_file(root),
+            tls: Some(CertificateDirs::in_dir(&certificates::tls(root)).writer),
+            limits,
+            waits: self.waits,
+            claim: self.claim,
+            raft: RaftArgs {
+                raft_listen: child.map(|(replica, _)| replica.raft),
+                ..RaftArgs::default()
+            },
+        };
+        Ok(args.into_config()?)
+    }
+}
+
+/// Returns the limits of one of `count` replicas, which share the memory and the volume.
+fn divide_limits(
+    limits: &LimitArgs,
+    volume: Option<Volume>,
+    count: u8,
+) -> anyhow::Result<LimitArgs> {
+    let bytes = limits.memory_bytes_max.unwrap_or_else(memory_limit);
+    let bytes_min = u64::from(count) * MEMORY_BYTES_MIN + PUSHER_MEMORY_BYTES;
+    ensure!(
+        bytes >= bytes_min,
+        "{count} replicas and the pusher need at least {bytes_min} bytes of memory, but the limit \
+         is {bytes}; raise --memory-bytes-max or the limit of the container"
+    );
+    Ok(LimitArgs {
+        memory_bytes_max: Some((bytes - PUSHER_MEMORY_BYTES) / u64::from(count)),
+        wal_bytes_max: Some(wal_bytes_max(limits, volume_share(volume, count))),
+        ..limits.clone()
+    })
+}
+
+fn volume_share(volume: Option<Volume>, count: u8) -> Option<Volume> {
+    let (Volume { total_bytes, free_bytes }, count) = (volume?, u64::from(count));
+    Some(Volume { total_bytes: total_bytes / count, free_bytes: free_bytes / count })
+}
+
+fn wal_bytes_max(limits: &LimitArgs, volume: Option<Volume>) -> u64 {
+    limits.wal_bytes_max.unwrap_or_else(|| wal::default_bytes_max(volume))
+}
+
 /// Runs until a signal arrives or a component fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Args {
-        data_dir,
-        subscribe,
-        listen,
-        admin_listen,
-        local_listen,
-        ops_listen,
-        pusher_ops_listen,
-        store,
-        limits,
-        waits,
-        claim,
-        log,
-        log_format,
-    } = args;
-    logs::init(&log, log_format).context("--log")?;
+    logs::init(&args.log, args.log_format).context("--log")?;
     logs::abort_on_panic();
-    reject_duplicates(&subscribe)?;
-    check_free_space(&data_dir, &limits)?;
+    if let Some(ChildSpec { replica, count, object_store }) = &args.as_replica {
+        let root = replica.data_dir.parent().context("--as-replica: invalid data directory")?;
+        let config = args.config(root, object_store, Some((replica, *count)))?;
+        return Box::pin(supervisor::run_child(replica, config, output)).await;
+    }
+    reject_duplicates(&args.subscribe)?;
+    check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = Signals::listen()?;
-    let (dir, clock) = (DevDir::open(&data_dir).await?, Arc::new(SystemClock));
-    let certificates = Certificates::open(&dir.path, &[listen, admin_listen], clock)?;
-    let store = Store::choose(store, &dir, claim.take_over)?;
-    let args = ReplicaArgs {
-        data_dir: dir.path.clone(),
-        object_store: store.url.clone(),
-        objects: store.objects.clone(),
-        kek_file: dir.kek_file.clone(),
-        tls: Some(certificates.directories.writer.clone()),
-        limits: LimitArgs { other_memory_bytes: PUSHER_MEMORY_BYTES, ..limits },
-        waits,
-        claim,
-    };
-    let config = args.into_config()?;
+    let dir = DevDir::open(&args.data_dir).await?;
+    let listen =
+        ListenAddresses { writer: args.listen, admin: args.admin_listen, ops: args.ops_listen };
+    let replicas = layout::choose(&dir.path, args.replicas, listen)?;
+    let mut served_on = vec![listen.writer, listen.admin];
+    served_on.extend(replicas.iter().map(|replica| replica.writer));
+    let certificates = Certificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
+    let store = Store::choose(args.store.clone(), &dir, args.claim.take_over)?;
+    let count = u8::try_from(replicas.len())?;
+    let config = args.config(&dir.path, &store.url, replicas.first().map(|it| (it, count)))?;
     config.object_store.warning().iter().for_each(|warning| print_notice(warning));
-    let opened = Environment::open(&config, listen, admin_listen, Some(ops_listen)).await;
-    let (environment, addresses) = opened.map_err(|error| hint_port_in_use(error.into()))?;
     let label = config.object_store.to_string();
-    tokio::select! {
+    let identities = Identities::open(&certificates)?;
+    let start = StartupContext { args: &args, dir: &dir, store, label, identities, replicas };
+    let (writer, addresses) = tokio::select! {
         biased;
         () = signals.next() => return Ok(()),
-        probed = store.probe(&*environment.store, &label) => probed?,
-    }
-    store.record(&dir.path)?;
+        opened = Box::pin(start.open_writer(config)) => opened?,
+    };
+    start.store.record(&dir.path)?;
     let mut components = ComponentTasks::default();
-    let identities = Identities::open(&certificates)?;
     components.certificates.spawn(certificates.run_renewal(components.stop_certificates.clone()));
-    let served = components.start_writer(config, environment);
+    let served = components.start_writer(writer);
     let outcome = tokio::select! {
         biased;
         () = signals.next() => Ok(()),
@@ -228,10 +300,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
                 // The Writer has exited, and the branch above returns its error.
                 std::future::pending::<()>().await;
             }
-            let (dir, store, subscribe) = (&dir, &store, &subscribe);
-            let listen = (local_listen, pusher_ops_listen);
-            let start = StartupContext { dir, store, label, identities, subscribe, addresses, listen };
-            start.finish_startup(&mut components.pusher, &components.stop_pusher, output).await
+            let (pusher, stop) = (&mut components.pusher, &components.stop_pusher);
+            start.finish_startup(addresses, pusher, stop, output).await
         } => outcome,
     };
     let outcome = match outcome {
@@ -272,14 +342,14 @@ async fn finish(
     }
 }
 
-/// Checks that the volume has space for the WAL of a new cluster, before anything is written.
-fn check_free_space(data_dir: &Path, limits: &LimitArgs) -> anyhow::Result<()> {
-    if data_dir.join(IDENTITY).exists() {
+/// Checks that the volume has space for the WALs of a new cluster, before anything is written.
+fn check_free_space(data_dir: &Path, limits: &LimitArgs, count: u8) -> anyhow::Result<()> {
+    if dev_dir::has_log(data_dir) {
         return Ok(());
     }
     let nearest = data_dir.ancestors().find(|directory| directory.exists());
-    let volume = Volume::of(nearest.unwrap_or(Path::new("."))).ok();
-    let wal_bytes_max = limits.wal_bytes_max.unwrap_or_else(|| wal::default_bytes_max(volume));
+    let volume = volume_share(Volume::of(nearest.unwrap_or(Path::new("."))).ok(), count);
+    let wal_bytes_max = wal_bytes_max(limits, volume);
     let config =
         wal::Config { segment_bytes: limits.segment_bytes, ..wal::Config::new(wal_bytes_max, 0) };
     Ok(data_dir::check_free_space(volume, &config).map_err(replica::Error::DataDir)?)
@@ -294,54 +364,66 @@ fn reject_duplicates(subscribe: &[SubscribeArg]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The inputs of the startup steps that run after the Writer starts serving.
+/// A Writer that is ready to be started.
+enum Writer {
+    InProcess(Box<(Config, Environment)>),
+    Children(Supervisor),
+}
+
+/// The inputs of the startup steps.
 struct StartupContext<'a> {
+    args: &'a Args,
     dir: &'a DevDir,
-    store: &'a Store,
+    store: Store,
     /// The object store, formatted for display.
     label: String,
     identities: Identities,
-    subscribe: &'a [SubscribeArg],
-    addresses: Addresses,
-    /// The pusher's listen addresses for applications, and for health checks and metrics.
-    listen: (SocketAddr, SocketAddr),
+    /// The replicas that run as child processes. There are none for a single replica.
+    replicas: Vec<ReplicaInfo>,
 }
 
 impl StartupContext<'_> {
+    /// Prepares the Writer and probes its object store. Also returns its first replica's addresses.
+    async fn open_writer(&self, config: Config) -> anyhow::Result<(Writer, Addresses)> {
+        let Self { args, dir, store, label, identities, replicas } = self;
+        let Some(&ReplicaInfo { writer, admin, raft, ops, .. }) = replicas.first() else {
+            let ops = Some(args.ops_listen);
+            let opened = Environment::open(&config, args.listen, args.admin_listen, ops).await;
+            let (environment, addresses) =
+                opened.map_err(|error| hint_port_in_use(error.into()))?;
+            store.probe(&*environment.store, label).await?;
+            return Ok((Writer::InProcess(Box::new((config, environment))), addresses));
+        };
+        let objects = config.object_store.open().await;
+        store.probe(&*objects.with_context(|| format!("--object-store {label}"))?, label).await?;
+        let (_, admins) = dev_dir::addresses(writer, admin, replicas);
+        let supervisor = Supervisor {
+            data_dir: dir.path.clone(),
+            replicas: replicas.clone(),
+            clients: ReplicaClients::new(&identities.operator, &admins)?,
+            object_store: store.url.clone(),
+            log_format: args.log_format,
+        };
+        let addresses = Addresses { writer, admin, ops: Some(ops), raft: Some(raft) };
+        Ok((Writer::Children(supervisor), addresses))
+    }
+
+    /// Provisions the serving Writer, starts the pusher, and prints the addresses.
     async fn finish_startup(
-        self,
+        &self,
+        addresses: Addresses,
         pusher: &mut JoinSet<anyhow::Result<()>>,
         stop: &CancellationToken,
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        let Self { dir, store, label, identities, subscribe, addresses, listen } = self;
-        let Identities { trust_domain, operator, pusher_directory } = identities;
-        let writer = reachable(addresses.writer);
-        let admin = reachable(addresses.admin);
-        let caller = Caller::Dev { user: certificates::user(&trust_domain)? };
-        let connect = Arc::new(operator.connect(Arc::new(TcpConnect)));
-        let client = Admin::open(connect, &admin.to_string(), caller).await?;
-        let provisioned = provision(client, dir, &trust_domain, subscribe).await?;
-        let config = pyramid_sidecar::Config {
-            writers: vec![writer.to_string()],
-            subscriptions: subscribe
-                .iter()
-                .map(|subscribed| pyramid_sidecar::config::Subscription {
-                    name: subscribed.name(),
-                    application: subscribed.application().to_string(),
-                })
-                .collect(),
-            pod: "dev".to_owned(),
-            local: Some(listen.0),
-            ops: Some(listen.1),
-            readiness: Readiness::Local,
-            chunk_directory: store.directory.clone(),
-            tls: Some(pusher_directory),
-            object_store_ca: store.objects.s3_ca.clone(),
-            object_store_http: store.is_plain_http,
-            pushes_max: PUSHES_MAX,
-            timing: Timing::DEFAULT,
-        };
+        let Self { args, dir, store, label, identities, replicas } = self;
+        let Identities { trust_domain, operator, .. } = identities;
+        let (writer, admin) = (reachable(addresses.writer), reachable(addresses.admin));
+        let (writers, admins) = dev_dir::addresses(writer, admin, replicas);
+        let caller = Caller::Dev { user: certificates::user(trust_domain)? };
+        let client = Admin::open(ReplicaClients::new(operator, &admins)?, caller).await?;
+        let provisioned = provision(client, dir, trust_domain, &args.subscribe).await?;
+        let config = self.pusher_config(writers.clone());
         let (ready, serves) = oneshot::channel();
         let stop = stop.clone();
         pusher.spawn(async move {
@@ -358,11 +440,12 @@ impl StartupContext<'_> {
             cluster_id: provisioned.cluster_id.to_string(),
             writer,
             admin,
+            replicas: replicas.clone(),
             local,
             ops: addresses.ops,
             pusher_ops,
             tls: certificates::tls(&dir.path),
-            object_store: label,
+            object_store: label.clone(),
             objects: store.directory.clone(),
             object_store_ca: store.objects.s3_ca.clone(),
             object_store_http: store.is_plain_http,
@@ -372,14 +455,38 @@ impl StartupContext<'_> {
             // Keep running, because the data must stay readable even if the disk is full.
             print_notice(&format!(
                 "{error:#}; other commands cannot discover this Writer, so run them with --writer \
-                 {writer} --admin {admin} --tls {}",
+                 {} --admin {} --tls {}",
+                writers.join(","),
+                admins.join(","),
                 running.tls.display()
             ));
         }
-        match output.print(&banner(&running, dir, subscribe, &provisioned), &running) {
+        match output.print(&banner(&running, dir, &args.subscribe, &provisioned), &running) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
             printed => printed,
+        }
+    }
+
+    fn pusher_config(&self, writers: Vec<String>) -> pyramid_sidecar::Config {
+        let Self { args, store, identities, .. } = self;
+        let subscription = |subscribed: &SubscribeArg| pyramid_sidecar::config::Subscription {
+            name: subscribed.name(),
+            application: subscribed.application().to_string(),
+        };
+        pyramid_sidecar::Config {
+            writers,
+            subscriptions: args.subscribe.iter().map(subscription).collect(),
+            pod: "dev".to_owned(),
+            local: Some(args.local_listen),
+            ops: Some(args.pusher_ops_listen),
+            readiness: Readiness::Local,
+            chunk_directory: store.directory.clone(),
+            tls: Some(identities.pusher_directory.clone()),
+            object_store_ca: store.objects.s3_ca.clone(),
+            object_store_http: store.is_plain_http,
+            pushes_max: PUSHES_MAX,
+            timing: Timing::DEFAULT,
         }
     }
 }
@@ -387,16 +494,18 @@ impl StartupContext<'_> {
 /// The credentials of the in-process components.
 struct Identities {
     trust_domain: String,
-    operator: Tls,
+    /// Connects with the operator's certificate.
+    operator: Arc<dyn Connect>,
     pusher_directory: PathBuf,
 }
 
 impl Identities {
     fn open(certificates: &Certificates) -> anyhow::Result<Self> {
         let directories = &certificates.directories;
+        let operator = Tls::open(&directories.operator, Arc::new(SystemClock))?;
         Ok(Self {
             trust_domain: certificates.trust_domain().to_owned(),
-            operator: Tls::open(&directories.operator, Arc::new(SystemClock))?,
+            operator: Arc::new(operator.connect(Arc::new(TcpConnect))),
             pusher_directory: directories.pusher.clone(),
         })
     }
@@ -448,10 +557,14 @@ impl ComponentTasks {
     }
 
     /// Starts the Writer. The receiver completes once it serves, or fails if it exits first.
-    fn start_writer(&mut self, config: Config, environment: Environment) -> oneshot::Receiver<()> {
+    fn start_writer(&mut self, writer: Writer) -> oneshot::Receiver<()> {
         let (serving, served) = oneshot::channel();
         let stop = self.stop_writer.clone();
         self.writer.spawn(async move {
+            let (config, environment) = match writer {
+                Writer::InProcess(opened) => *opened,
+                Writer::Children(supervisor) => return supervisor.run(serving, stop).await,
+            };
             // The receiver is gone if startup was interrupted.
             let serving = move || {
                 serving.send(()).ok();
@@ -491,6 +604,8 @@ impl ComponentTasks {
 /// The result of provisioning.
 struct ProvisionResult {
     cluster_id: ClusterId,
+    /// The node id of the leader.
+    leader: u64,
     /// The streams that were newly created.
     created: Vec<StreamName>,
 }
@@ -509,7 +624,8 @@ async fn provision(
         let mut cluster_id = [0; ClusterId::LEN];
         SystemEntropy.fill(&mut cluster_id);
         admin.cluster_id = cluster_id.to_vec().into();
-        let request = pb::BootstrapRequest { cluster_id: admin.cluster_id.clone() };
+        let request =
+            pb::BootstrapRequest { cluster_id: admin.cluster_id.clone(), replicas: Vec::new() };
         let bootstrapped = admin.rpc.bootstrap(request).await.map_err(status_error);
         bootstrapped.context("bootstrap the cluster")?;
     }
@@ -522,6 +638,7 @@ async fn provision(
         fs::remove_file(&dir.grants_pending)
             .with_context(|| format!("remove {}", dir.grants_pending.display()))?;
     }
+    let leader = admin.leader_info().await?.node_id;
     let mut created = Vec::new();
     for SubscribeArg { stream, .. } in subscribe {
         if create_if_missing(&mut admin, stream).await? {
@@ -529,7 +646,7 @@ async fn provision(
         }
     }
     if subscribe.is_empty() {
-        return Ok(ProvisionResult { cluster_id, created });
+        return Ok(ProvisionResult { cluster_id, leader, created });
     }
     let pusher = certificates::pusher(trust_domain)?.as_str().to_owned();
     let request =
@@ -541,7 +658,7 @@ async fn provision(
             return Err(error.context(format!("--subscribe {}", subscribed.stream)));
         }
     }
-    Ok(ProvisionResult { cluster_id, created })
+    Ok(ProvisionResult { cluster_id, leader, created })
 }
 
 /// Returns whether the stream was created. An existing stream keeps its settings and permissions.
@@ -586,10 +703,18 @@ fn banner(
     let mut row = |name: &str, value: &str| {
         writeln!(text, "  {name:<8}{value}").expect("writing to a String cannot fail");
     };
-    row("Writer", &running.writer.to_string());
-    row("Admin", &running.admin.to_string());
+    for replica in &running.replicas {
+        let pid = replica.pid().map_or("not running".to_owned(), |pid| format!("pid {pid}"));
+        let role = if u64::from(replica.id) == provisioned.leader { ", leader" } else { "" };
+        row("Writer", &format!("{}  (replica {}, {pid}{role})", replica.writer, replica.id));
+    }
+    if running.replicas.is_empty() {
+        row("Writer", &running.writer.to_string());
+    }
+    row("Admin", &running.addresses().1.join(","));
     row("Local", &format!("{}  (for applications, through the pusher)", running.local));
-    for (component, address) in [("Writer", running.ops), ("pusher", running.pusher_ops)] {
+    let writer = if running.replicas.is_empty() { "Writer" } else { "same port on each replica" };
+    for (component, address) in [(writer, running.ops), ("pusher", running.pusher_ops)] {
         if let Some(address) = address {
             row("Metrics", &format!("http://{address}/metrics  ({component})"));
         }
@@ -618,8 +743,12 @@ fn banner(
     }
     text.push_str(&format!(
         "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  \
-         pyramid stream read {stream}\n\nPress Ctrl-C to stop."
+         pyramid stream read {stream}\n"
     ));
+    if !running.replicas.is_empty() {
+        text.push_str("  pyramid replica list\n");
+    }
+    text.push_str("\nPress Ctrl-C to stop.");
     text
 }
 
@@ -642,6 +771,26 @@ mod tests {
     fn subscription_is_in_the_namespace_of_its_stream() {
         let names = ["orders=1", "shop/orders=1"].map(|text| subscription(text).unwrap().name());
         assert_eq!(names, ["dev-orders", "shop/dev-orders"]);
+    }
+
+    #[test]
+    fn replicas_share_the_memory_and_the_volume() {
+        let divided = |memory_mib: u64, wal_bytes_max| {
+            let limits = LimitArgs {
+                chunk_bytes: 1,
+                chunk_age_ms: 1,
+                wal_bytes_max,
+                segment_bytes: 1,
+                memory_bytes_max: Some(memory_mib << 20),
+                other_memory_bytes: 0,
+            };
+            let volume = Volume { total_bytes: 30_000, free_bytes: 0 };
+            let limits = divide_limits(&limits, Some(volume), 3).ok()?;
+            limits.memory_bytes_max.zip(limits.wal_bytes_max)
+        };
+        assert_eq!(divided(640, None), Some((192 << 20, 6000)));
+        assert_eq!(divided(964, Some(7)), Some((300 << 20, 7)));
+        assert_eq!(divided(639, None), None);
     }
 
     #[test]

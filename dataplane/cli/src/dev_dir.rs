@@ -8,10 +8,13 @@
 //! rights-due         marks that the dev user still needs access to existing streams
 //! object-store       the location of the chunks; see `store`
 //! objects/           the default object store
-//! lock identity wal/ the Writer's files
+//! lock identity wal/ the Writer's files, if it has a single replica
+//! replicas.json      the number of replicas and their ports, if it has several; see `layout`
+//! replica-N/         the files of each of those replicas
 //! ```
 
 pub(crate) mod certificates;
+pub(crate) mod layout;
 pub(crate) mod store;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -27,6 +30,7 @@ use pyramid_storage::Keks;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use self::layout::ReplicaInfo;
 use crate::output::shell_quote;
 
 /// The default data directory.
@@ -37,7 +41,7 @@ const KEK_ID: &str = "dev-1";
 
 const LOCK: &str = "dev.lock";
 /// The Writer's identity file. If it exists, the directory may contain streams.
-pub(crate) const IDENTITY: &str = "identity";
+const IDENTITY: &str = "identity";
 pub(crate) const GRANTS_PENDING: &str = "rights-due";
 /// How long to wait for the lock. The OS releases the lock of a killed process with a short delay,
 /// and other commands hold it briefly to check whether an instance is running.
@@ -73,7 +77,7 @@ impl DevDir {
         DevInfo::remove(&path);
         let objects = path.join("objects");
         ensure_log_exists(&path, &objects)?;
-        let kek_file = path.join("kek");
+        let kek_file = kek_file(&path);
         create_key(&path, &kek_file)?;
         create_directory(&objects, 0o700)
             .with_context(|| format!("--data-dir {}", path.display()))?;
@@ -141,6 +145,16 @@ pub(crate) fn is_dev_dir(path: &Path) -> bool {
     path.join(LOCK).exists()
 }
 
+/// Returns the path of the key file.
+pub(crate) fn kek_file(path: &Path) -> PathBuf {
+    path.join("kek")
+}
+
+/// Returns whether any replica in the directory has a log, so that streams may exist.
+pub(crate) fn has_log(path: &Path) -> bool {
+    path.join(IDENTITY).exists() || layout::any_has_log(path)
+}
+
 /// Refuses to use a directory that contains unrelated files.
 fn ensure_no_other_files(path: &Path) -> anyhow::Result<()> {
     if MARKER_FILES.iter().any(|name| path.join(name).exists()) {
@@ -185,7 +199,7 @@ fn ensure_log_exists(path: &Path, objects: &Path) -> anyhow::Result<()> {
     let holds_cluster = |entry: io::Result<fs::DirEntry>| {
         entry.is_ok_and(|entry| entry.path().join("cluster.json").exists())
     };
-    if path.join("identity").exists() || !entries.any(holds_cluster) {
+    if has_log(path) || !entries.any(holds_cluster) {
         return Ok(());
     }
     bail!(
@@ -204,7 +218,7 @@ fn create_key(path: &Path, kek_file: &Path) -> anyhow::Result<()> {
     if kek_file.exists() {
         return Ok(());
     }
-    if path.join(IDENTITY).exists() {
+    if has_log(path) {
         bail!(
             "key file {} is missing, and the stored chunks cannot be decrypted without it; \
              restore it, or choose another --data-dir",
@@ -241,6 +255,9 @@ pub(crate) struct DevInfo {
     pub(crate) writer: SocketAddr,
     /// The address of the `Admin` service.
     pub(crate) admin: SocketAddr,
+    /// All replicas, if there are several. `writer`, `admin` and `ops` belong to the first one.
+    #[serde(default)]
+    pub(crate) replicas: Vec<ReplicaInfo>,
     /// The address of the pusher's `Local` service.
     pub(crate) local: SocketAddr,
     /// The address of the Writer's health checks and metrics.
@@ -279,6 +296,11 @@ impl DevInfo {
         Ok(Some(running))
     }
 
+    /// Returns the addresses of the `Writer` service and of the `Admin` service of all replicas.
+    pub(crate) fn addresses(&self) -> (Vec<String>, Vec<String>) {
+        addresses(self.writer, self.admin, &self.replicas)
+    }
+
     pub(crate) fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
         let path = Self::path(data_dir);
         let mut json = serde_json::to_vec_pretty(self)?;
@@ -290,6 +312,18 @@ impl DevInfo {
     pub(crate) fn remove(data_dir: &Path) {
         drop(fs::remove_file(Self::path(data_dir)));
     }
+}
+
+/// Returns the `Writer` and `Admin` addresses of the replicas, or the given ones if there are none.
+pub(crate) fn addresses(
+    writer: SocketAddr,
+    admin: SocketAddr,
+    replicas: &[ReplicaInfo],
+) -> (Vec<String>, Vec<String>) {
+    if replicas.is_empty() {
+        return (vec![writer.to_string()], vec![admin.to_string()]);
+    }
+    replicas.iter().map(|replica| (replica.writer.to_string(), replica.admin.to_string())).unzip()
 }
 
 #[cfg(test)]

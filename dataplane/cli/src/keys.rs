@@ -14,7 +14,7 @@ use pyramid_storage::Keks;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::admin::{Admin, status_error};
+use crate::admin::Admin;
 use crate::connection;
 use crate::output::{Output, print_notice, table};
 
@@ -180,7 +180,7 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
 }
 
 async fn keys(admin: &mut Admin) -> anyhow::Result<Vec<pb::KekInfo>> {
-    let info = admin.rpc.get_info(pb::GetInfoRequest {}).await.map_err(status_error)?.into_inner();
+    let info = admin.leader_info().await?;
     ensure!(!info.keks.is_empty(), "this version of the Writer does not report its keys");
     Ok(info.keks)
 }

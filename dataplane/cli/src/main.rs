@@ -27,6 +27,7 @@ mod install_check;
 mod keys;
 mod output;
 mod recover;
+mod replica;
 mod signals;
 mod stream;
 mod sub;
@@ -90,7 +91,9 @@ enum Command {
     Tail(Box<stream::TailCommand>),
     /// Show subscriptions and their lag.
     Sub(sub::Args),
-    /// Issue certificates from the CA of `pyramid dev`.
+    /// List and bootstrap the replicas of a Writer, and transfer leadership.
+    Replica(replica::Args),
+    /// Issue certificates for `pyramid dev`, or for Writers outside Kubernetes.
     #[command(subcommand)]
     Certificate(certificate::Command),
     /// Inspect chunk files from the object store.
@@ -127,10 +130,11 @@ fn main() -> ExitCode {
             Command::Tail(args) => Box::pin(stream::tail(*args, &mut output)).await,
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,
             Command::Sub(args) => Box::pin(sub::run(args, &mut output)).await,
+            Command::Replica(args) => Box::pin(replica::run(args, &mut output)).await,
             Command::Bench(args) => Box::pin(bench::run(*args, &mut output)).await,
             #[cfg(feature = "kubernetes")]
             Command::InstallCheck(args) => Box::pin(install_check::run(args, &mut output)).await,
-            Command::Certificate(command) => certificate::run(command, &mut output),
+            Command::Certificate(command) => certificate::run(command, &mut output).await,
             Command::Chunk(command) => chunk::run(command, &mut output).await,
             Command::Completion(args) => print_completion(&args, &mut output),
         };

@@ -55,8 +55,8 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Object store to recover from: `s3://BUCKET` or `file:DIR`. Default: the objects directory
-    /// inside the data directory.
+    /// Object store to recover from: `s3://BUCKET` or `file:DIR`. Default: the object store of the
+    /// data directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
 
@@ -93,6 +93,9 @@ pub(crate) struct Args {
 /// Runs or plans the recovery and returns the exit code. After an error, nothing has been
 /// recovered.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
+    let (object_store, objects) =
+        store::or_recorded(&args.data_dir, args.object_store, args.objects)?;
+    let args = Args { object_store, objects, ..args };
     let url = match &args.object_store {
         Some(url) => url.clone(),
         None => format!("file:{}", verify::objects_dir(&args.data_dir)?.display()),
@@ -115,7 +118,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         .await
         .map_err(anyhow::Error::from)
         .context(verify::StoreUnavailableError)?;
-    let report = job.build(store, &args, &prefix).await?;
+    let report = job.build(store, &args).await?;
     ignore_closed(print_report(&report, &job.names, Some(&next_command(&args)), output))?;
     Ok(0)
 }
@@ -171,10 +174,15 @@ impl RecoveryJob {
         &self,
         store: Arc<dyn ObjectStore>,
         args: &Args,
-        prefix: &str,
     ) -> anyhow::Result<RecoveryReport> {
         let locked = dev_dir::lock(&args.data_dir).await?;
         let path = &locked.path;
+        ensure!(
+            !dev_dir::layout::any_has_log(path),
+            "a replica in {} still has its log; move the replica-* directories away, or choose \
+             another --data-dir",
+            path.display()
+        );
         let disk = RealDisk::open(path).context("open the data directory")?;
         let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
         if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
@@ -187,7 +195,7 @@ impl RecoveryJob {
             if let Some(kek_file) = &args.kek_file {
                 install_key(kek_file, &path.join("kek"), &self.keks)?;
             }
-            store::record(path, args.object_store.as_deref(), prefix)?;
+            store::record(path, args.object_store.as_deref(), &args.objects)?;
             // Streams that are in no snapshot are recovered without permissions.
             dev_dir::write(&path.join(dev_dir::GRANTS_PENDING), b"")?;
             let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());

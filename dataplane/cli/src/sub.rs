@@ -3,12 +3,11 @@
 //! A Writer returns what its pushers report. On a cluster, the operator copies these reports into
 //! the status of each Subscription.
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Subcommand;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 
-use crate::admin::status_error;
 use crate::backend::{Backend, BackendArgs};
 use crate::connection::WriterTarget;
 use crate::output::{Output, pluralize, table};
@@ -73,13 +72,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 async fn list_from_writer(target: &WriterTarget) -> anyhow::Result<Vec<Subscription>> {
     let mut admin = target.admin().await?;
     let configured = admin.list_config("subscription").await?;
-    let request = pb::WatchStatsRequest { interval_ms: 0 };
-    let mut stats = admin.rpc.watch_stats(request).await.map_err(status_error)?.into_inner();
-    let stats = stats
-        .message()
-        .await
-        .map_err(status_error)?
-        .context("the Writer returned no subscription statistics")?;
+    let stats = admin.stats().await?;
     let to_subscription =
         |object: pb::ConfiguredObject| Subscription::new(object.name, &stats.pushers);
     Ok(configured.into_iter().map(to_subscription).collect())

@@ -49,7 +49,7 @@ Examples:
 Every object is read in full and decrypted, and each chunk is checked against its predecessor.
 Missing chunks at the end of a stream can only be detected by comparing with a Writer.
 
-If the Writer was started with --object-store or --object-prefix, pass the same flags here.
+Without --object-store, the object store flags that `pyramid dev` was last started with apply.
 
 Exit codes:
   0   No problems were found
@@ -57,8 +57,8 @@ Exit codes:
   2   Invalid usage
   74  The object store could not be read")]
 pub(crate) struct Args {
-    /// Object store to verify: `s3://BUCKET` or `file:DIR`. Default: the objects directory inside
-    /// the data directory.
+    /// Object store to verify: `s3://BUCKET` or `file:DIR`. Default: the object store of the data
+    /// directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
 
@@ -193,6 +193,7 @@ fn verify_target(
     connection: connection::Args,
 ) -> anyhow::Result<VerifyTarget> {
     let data_dir = connection.data_dir().to_owned();
+    let (object_store, objects) = store::or_recorded(&data_dir, object_store, objects)?;
     let url = match object_store {
         Some(url) => url,
         None => format!("file:{}", objects_dir(&data_dir)?.display()),
@@ -207,13 +208,6 @@ fn verify_target(
 
 /// Returns the object directory of a `pyramid dev`, which does not have to be running.
 pub(crate) fn objects_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    if let Some(external_store) = store::external_store(data_dir)? {
-        bail!(
-            "{} stores its chunks in {external_store}; pass the same --object-store and S3 flags \
-             that `pyramid dev` was started with",
-            data_dir.display()
-        );
-    }
     let objects = data_dir.join("objects");
     if !objects.is_dir() {
         bail!(

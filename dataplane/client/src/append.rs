@@ -37,21 +37,22 @@ use tonic::Status;
 
 pub use crate::append::queue::AppendResult;
 use crate::append::queue::{AppendQueue, UnackedAppend};
-use crate::connection::{Client, RETRY, Writer, retry_delay};
+use crate::connection::{Client, TIMEOUT_MAX, Writer};
+use crate::retry::Retry;
 
 /// The limits of an [`AppendSession`].
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The maximum number of unacknowledged appends, at least 1. Further appends wait.
     pub in_flight_max: usize,
-    /// The maximum total size of unacknowledged appends. One append is always admitted.
+    /// The maximum total size of unacknowledged appends, at least 1. One append is always admitted.
     pub in_flight_bytes_max: u32,
     /// The time after which an append fails. Each successful append of the session restarts the
     /// timeout of all appends that have not been refused.
     pub timeout: Duration,
     /// The age at which a call is drained and replaced. A Writer aborts a connection
     /// [`ConnectionAge::grace`] after sending `GOAWAY`, so calls that are younger than that are
-    /// never aborted.
+    /// never aborted. It must be at least 1 ms.
     ///
     /// [`ConnectionAge::grace`]: pyramid_protocol::net::ConnectionAge::grace
     pub call_age: Duration,
@@ -65,6 +66,20 @@ impl Default for Options {
             timeout: Duration::from_secs(30),
             // This leaves time for the responses to in-flight appends.
             call_age: ConnectionAge::default().grace / 2,
+        }
+    }
+}
+
+impl Options {
+    /// Rejects limits with which no append would ever be sent, and caps those that would overflow.
+    fn validated(self) -> Self {
+        assert!(self.in_flight_bytes_max > 0, "in_flight_bytes_max must be at least 1");
+        assert!(self.call_age >= Duration::from_millis(1), "call_age must be at least 1 ms");
+        Self {
+            in_flight_max: self.in_flight_max.clamp(1, Semaphore::MAX_PERMITS),
+            timeout: self.timeout.min(TIMEOUT_MAX),
+            call_age: self.call_age.min(TIMEOUT_MAX),
+            ..self
         }
     }
 }
@@ -90,14 +105,19 @@ pub struct PendingAppend {
 
 impl AppendSession {
     /// Creates a session that connects on its first append.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`Options::in_flight_bytes_max`] or [`Options::call_age`] is below its minimum.
     #[must_use]
     pub fn new(client: Client, options: Options) -> Self {
-        let (sender, incoming) = mpsc::channel(options.in_flight_max.max(1));
+        let options = options.validated();
+        let (sender, incoming) = mpsc::channel(options.in_flight_max);
         let mut tasks = JoinSet::new();
         tasks.spawn(SessionDriver::new(client, incoming, &options).run());
         Self {
             queue: sender,
-            slots: Arc::new(Semaphore::new(options.in_flight_max.max(1))),
+            slots: Arc::new(Semaphore::new(options.in_flight_max)),
             bytes: Arc::new(Semaphore::new(
                 usize::try_from(options.in_flight_bytes_max).unwrap_or(Semaphore::MAX_PERMITS),
             )),
@@ -119,7 +139,7 @@ impl AppendSession {
     /// Reserves capacity for an append of `records_len` bytes. This method is cancel safe.
     pub(crate) async fn reserve(&self, records_len: usize) -> Reservation<'_> {
         let bytes = u32::try_from(records_len.min(APPEND_BYTES_MAX)).unwrap_or(u32::MAX);
-        let bytes = bytes.clamp(1, self.options.in_flight_bytes_max.max(1));
+        let bytes = bytes.clamp(1, self.options.in_flight_bytes_max);
         let slot = Arc::clone(&self.slots).acquire_owned().await;
         let bytes = Arc::clone(&self.bytes).acquire_many_owned(bytes).await;
         let permits = [
@@ -203,7 +223,7 @@ impl SessionDriver {
     }
 
     async fn run(mut self) {
-        let mut backoff = RETRY;
+        let mut retry = Retry::default();
         loop {
             if self.queue.is_empty() {
                 match self.incoming.recv().await {
@@ -217,13 +237,17 @@ impl SessionDriver {
             let requests = RequestStream::new(queued);
             let mut responses = Box::pin(call(&writer, requests.clone()));
             let mut received = ReceivedResponses::default();
-            let end = self.drive_call(outgoing, &mut responses, &mut received).await;
+            let end = tokio::select! {
+                biased;
+                end = self.drive_call(outgoing, &mut responses, &mut received) => end,
+                refusal = writer.abandoned() => CallEnd::Lost(refusal),
+            };
             // The requests must be closed explicitly. Otherwise the connection keeps sending them
             // after the response stream is dropped.
             let taken = requests.close();
             drop(responses);
             if received.appended {
-                backoff.reset();
+                retry.reset();
             }
             let (refusal, unacknowledged) = match end {
                 CallEnd::Finished => return,
@@ -231,16 +255,17 @@ impl SessionDriver {
                 CallEnd::Refused(refusal) => (refusal, 0),
                 CallEnd::Lost(refusal) => (refusal, taken.saturating_sub(received.count)),
             };
-            writer.failed(&refusal);
-            self.queue.disconnected(unacknowledged, Instant::now(), &refusal);
-            if !self.queue.is_empty() {
-                self.pause(retry_delay(&refusal, &mut backoff, self.client.entropy()), &refusal)
-                    .await;
+            let delay = retry.failed(&writer, &refusal);
+            let cause = retry.explain(refusal);
+            self.queue.disconnected(unacknowledged, Instant::now(), &cause);
+            if let Some(delay) = delay.filter(|_| !self.queue.is_empty()) {
+                self.pause(delay, &cause).await;
             }
         }
     }
 
-    /// Sends requests and processes responses until the call has to end.
+    /// Sends requests and processes responses until the call has to end. This method is cancel
+    /// safe.
     async fn drive_call(
         &mut self,
         outgoing: mpsc::Sender<pb::AppendRequest>,

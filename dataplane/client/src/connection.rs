@@ -1,34 +1,34 @@
 //! [`Client`]: leader discovery and retries for unary calls.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
 use pyramid_protocol::net::{self, Connect};
-use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Backoff, Entropy, SystemEntropy};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use pyramid_protocol::{Entropy, SystemEntropy};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-/// The backoff for reconnecting to a Writer.
-pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+use crate::replicas::{Replica, ReplicaSet};
+use crate::retry::Retry;
+
 /// The default time for which a unary call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for one attempt, so that a hung replica does not use up the whole call timeout.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of cached channels, including those to leaders learned from redirects.
-const CHANNELS_MAX: usize = 16;
+
+/// The cap on configured timeouts, about 30 years. A longer one could overflow a deadline.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// The configuration of a [`Client`].
 #[derive(Clone)]
 pub struct Options {
     /// The `host:port` of at least one replica. They are tried in turn until the leader is found.
+    /// List all replicas: the client learns further ones only from redirects.
     pub addresses: Vec<String>,
     /// The transport, for example plain TCP or TLS.
     pub connect: Arc<dyn Connect>,
@@ -98,24 +98,15 @@ pub struct Client {
 
 struct ClientInner {
     options: Options,
-    target: Mutex<CurrentReplica>,
-}
-
-/// The replica that calls are currently sent to.
-struct CurrentReplica {
-    /// The `host:port` of the replicas to try in turn.
-    addresses: Vec<String>,
-    address: String,
-    /// A counter that increases whenever the target changes.
-    generation: u64,
-    /// The index of the next address to try.
-    next: usize,
-    channels: HashMap<String, Channel>,
+    replicas: Arc<ReplicaSet>,
+    // Dropping the last clone of the client aborts the monitor.
+    _monitor: JoinSet<()>,
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("address", &self.target().address).finish_non_exhaustive()
+        let (replica, _) = self.shared.replicas.current();
+        f.debug_struct("Client").field("address", &replica.address).finish_non_exhaustive()
     }
 }
 
@@ -123,9 +114,9 @@ impl fmt::Debug for Client {
 #[derive(Clone, Debug)]
 pub struct Writer {
     client: Client,
-    calls: WriterClient<Channel>,
-    address: String,
+    replica: Arc<Replica>,
     generation: u64,
+    created_at: Instant,
 }
 
 impl Client {
@@ -135,12 +126,11 @@ impl Client {
     ///
     /// Returns [`Error::Address`] if an address is invalid or none is given.
     pub fn new(options: Options) -> Result<Self, Error> {
-        let addresses = options.addresses.clone();
-        let channels = channels(&options.connect, &addresses)?;
-        let address = addresses.first().cloned().unwrap_or_default();
-        let target =
-            Mutex::new(CurrentReplica { addresses, address, generation: 0, next: 1, channels });
-        Ok(Self { shared: Arc::new(ClientInner { options, target }) })
+        let replicas = ReplicaSet::new(Arc::clone(&options.connect), &options.addresses);
+        let replicas = Arc::new(replicas.map_err(|address| Error::Address { address })?);
+        let mut monitor = JoinSet::new();
+        monitor.spawn(Arc::clone(&replicas).monitor());
+        Ok(Self { shared: Arc::new(ClientInner { options, replicas, _monitor: monitor }) })
     }
 
     /// Replaces the replica addresses. The current replica remains the target if it is still
@@ -149,42 +139,21 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`Error::Address`] and leaves the client unchanged if the addresses are invalid.
-    pub fn set_addresses(&self, addresses: Vec<String>) -> Result<(), Error> {
-        let mut channels = channels(&self.shared.options.connect, &addresses)?;
-        let mut target = self.target();
-        for (address, channel) in &mut channels {
-            if let Some(open) = target.channels.get(address) {
-                channel.clone_from(open);
-            }
-        }
-        if !channels.contains_key(&target.address) {
-            target.address = addresses.first().cloned().unwrap_or_default();
-            target.generation += 1;
-        }
-        target.next = 1;
-        target.channels = channels;
-        target.addresses = addresses;
-        Ok(())
+    pub fn set_addresses(&self, addresses: &[String]) -> Result<(), Error> {
+        self.shared.replicas.set_addresses(addresses).map_err(|address| Error::Address { address })
+    }
+
+    /// Returns the number of known replicas, including those from redirects.
+    #[must_use]
+    pub fn replica_count(&self) -> usize {
+        self.shared.replicas.count()
     }
 
     /// Returns a handle for the current target replica.
-    ///
-    /// # Panics
-    ///
-    /// Does not panic, because the target always has a channel.
     #[must_use]
     pub fn writer(&self) -> Writer {
-        let target = self.target();
-        let channel = target.channels.get(&target.address).expect("the target has a channel");
-        let calls = WriterClient::new(channel.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Writer {
-            client: self.clone(),
-            calls,
-            address: target.address.clone(),
-            generation: target.generation,
-        }
+        let (replica, generation) = self.shared.replicas.current();
+        Writer { client: self.clone(), replica, generation, created_at: Instant::now() }
     }
 
     /// Returns the random source for retry jitter.
@@ -253,112 +222,81 @@ impl Client {
         F: Fn(WriterClient<Channel>, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + self.shared.options.call_timeout;
-        let mut backoff = RETRY;
+        let deadline = Instant::now() + self.shared.options.call_timeout.min(TIMEOUT_MAX);
+        let mut retry = Retry::default();
         loop {
             let writer = self.writer();
             let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
-            let response = attempt(writer.calls(), request.clone());
-            let refusal = match timeout_at(attempt_deadline, response).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => Refusal::from_status(&status),
-                Err(_elapsed) => Refusal::unknown(Reason::Unavailable, "request timed out"),
+            let refusal = tokio::select! {
+                biased;
+                response = attempt(writer.calls(), request.clone()) => match response {
+                    Ok(response) => return Ok(response.into_inner()),
+                    Err(status) => Refusal::from_status(&status),
+                },
+                refusal = writer.abandoned() => refusal,
+                () = sleep_until(attempt_deadline) => {
+                    Refusal::unknown(Reason::Unavailable, "request timed out")
+                }
             };
-            writer.failed(&refusal);
+            let delay = retry.failed(&writer, &refusal);
             if !refusal.retry {
                 return Err(Error::Refused(Box::new(refusal)));
             }
-            let retry_at = Instant::now() + retry_delay(&refusal, &mut backoff, self.entropy());
+            let retry_at = Instant::now() + delay.unwrap_or_default();
             if retry_at >= deadline {
-                return Err(Error::NoAnswer { address: writer.address, last: Box::new(refusal) });
+                let (address, last) = (writer.address().to_owned(), retry.explain(refusal));
+                return Err(Error::NoAnswer { address, last: Box::new(last) });
             }
             sleep_until(retry_at).await;
         }
     }
-
-    fn target(&self) -> MutexGuard<'_, CurrentReplica> {
-        self.shared.target.lock()
-    }
-
-    /// Switches to another replica, unless the target has already changed since the failed call.
-    fn switch_replica(&self, generation: u64, refusal: &Refusal) {
-        let options = &self.shared.options;
-        let mut target = self.target();
-        if target.generation != generation {
-            return;
-        }
-        let leader = match (&refusal.detail, refusal.reason()) {
-            (Some(Detail::LeaderAddress(address)), Reason::NotLeader) if !address.is_empty() => {
-                net::channel(Arc::clone(&options.connect), address)
-                    .ok()
-                    .map(|channel| (address.clone(), channel))
-            }
-            _ => None,
-        };
-        if let Some((address, channel)) = leader {
-            if target.channels.len() >= CHANNELS_MAX {
-                let CurrentReplica { channels, addresses, .. } = &mut *target;
-                channels.retain(|kept, _| addresses.contains(kept));
-            }
-            target.channels.entry(address.clone()).or_insert(channel);
-            target.address = address;
-        } else {
-            let next = target.next.checked_rem(target.addresses.len()).unwrap_or(0);
-            if let Some(address) = target.addresses.get(next).cloned() {
-                target.address = address;
-            }
-            target.next = next + 1;
-        }
-        target.generation += 1;
-    }
-}
-
-/// Creates a channel for each address. The list must not be empty.
-fn channels(
-    connect: &Arc<dyn Connect>,
-    addresses: &[String],
-) -> Result<HashMap<String, Channel>, Error> {
-    if addresses.is_empty() {
-        return Err(Error::Address { address: String::new() });
-    }
-    let channel = |address: &String| match net::channel(Arc::clone(connect), address) {
-        Ok(channel) => Ok((address.clone(), channel)),
-        Err(_invalid) => Err(Error::Address { address: address.clone() }),
-    };
-    addresses.iter().map(channel).collect()
 }
 
 impl Writer {
     /// Returns the gRPC client for this replica.
     #[must_use]
     pub fn calls(&self) -> WriterClient<Channel> {
-        self.calls.clone()
+        self.replica.calls.clone()
     }
 
     /// Returns the replica's `host:port`.
     #[must_use]
     pub fn address(&self) -> &str {
-        &self.address
+        &self.replica.address
     }
 
     /// Reports a refusal. If this replica cannot serve calls, the client switches to another one.
     pub fn failed(&self, refusal: &Refusal) {
-        if refusal.reason() == Reason::NotLeader || refusal.reason() == Reason::Unavailable {
-            self.client.switch_replica(self.generation, refusal);
+        if Self::is_left_after(refusal) {
+            self.client.shared.replicas.switch(self.generation, refusal);
         }
     }
-}
 
-/// Returns the delay before a retry: the backoff, or the Writer's suggestion if that is longer.
-pub(crate) fn retry_delay(
-    refusal: &Refusal,
-    backoff: &mut Backoff,
-    entropy: &dyn Entropy,
-) -> Duration {
-    let advised = Duration::from_millis(refusal.retry_after_ms.into());
-    // Follow the first redirect immediately. Later ones back off, in case of a redirect loop.
-    let is_first_redirect = matches!(&refusal.detail, Some(Detail::LeaderAddress(address)) if !address.is_empty())
-        && backoff.failures() == 0;
-    let own = backoff.next_jittered(entropy);
-    if is_first_redirect { Duration::ZERO } else { own.max(advised) }
+    /// Waits until this replica has stopped responding and the others confirm that it does not
+    /// lead. A call that is still open should then end with the returned refusal. The client checks
+    /// the replica for as long as the future exists.
+    pub fn abandoned(&self) -> impl Future<Output = Refusal> + Send + use<> {
+        let replica = Arc::clone(&self.replica);
+        let mut abandoned = self.client.shared.replicas.register_call(&replica);
+        async move {
+            // The replica owns the sender, so this cannot fail.
+            abandoned.changed().await.ok();
+            let message = format!("the replica at {} has stopped responding", replica.address);
+            Refusal::unknown(Reason::Unavailable, message)
+        }
+    }
+
+    /// Returns whether the client tries another replica after this refusal.
+    pub(crate) fn is_left_after(refusal: &Refusal) -> bool {
+        matches!(refusal.reason(), Reason::NotLeader | Reason::Unavailable)
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Returns the start of the attempt for which this handle was created.
+    pub(crate) fn created_at(&self) -> Instant {
+        self.created_at
+    }
 }

@@ -68,6 +68,8 @@ pub mod budget;
 pub mod connection;
 pub mod producer;
 pub mod read;
+mod replicas;
+pub mod retry;
 pub mod watch;
 
 pub use append::AppendSession;

@@ -9,24 +9,25 @@ mod options;
 mod progress;
 
 use std::fmt;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{FutureExt, Stream};
 use pyramid_protocol::pb::v1::read_response::Item as PbItem;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Backoff, Batch, Offset, Position, batch};
+use pyramid_protocol::{Batch, Offset, Position, batch};
 use pyramid_storage::chunk::{self, ReadError};
 use pyramid_storage::{ChunkReader, Fetcher, object_store};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::Streaming;
 
 use crate::budget::{BudgetShare, BytePermit, OpenChunk};
-use crate::connection::{Client, RETRY, Writer, retry_delay};
+use crate::connection::{Client, Writer};
 pub use crate::read::options::{Options, Start};
 use crate::read::progress::{BatchVerdict, ReadProgress, Violation};
+use crate::retry::Retry;
 
 /// An event in a read.
 #[derive(Debug)]
@@ -37,14 +38,18 @@ pub enum ReadEvent {
         position: Position,
         /// The offset of the oldest retained record.
         first_offset: Offset,
-        /// The current end of the stream.
+        /// The current end of the stream, or only a lower bound if `is_stale` is set.
         next_offset: Offset,
+        /// Whether the replica has no leader. The reader gets the records that the replica has, and
+        /// then reconnects until there is a leader.
+        is_stale: bool,
     },
     /// One or more contiguous batches. Only the first batch of a read may omit leading records.
     Batches(Batches),
     /// All records up to this offset have been read.
     CaughtUp(Offset),
     /// The connection was lost and the reader is reconnecting. The text is a human-readable cause.
+    /// A switch to another replica is not reported if it succeeds at once.
     Interrupted(String),
 }
 
@@ -134,7 +139,7 @@ struct ReadDriver {
     /// This reader's account in the budget.
     share: BudgetShare,
     items: mpsc::Sender<Result<ReadEvent, Error>>,
-    backoff: Backoff,
+    retry: Retry,
     /// The start of the current run of failures.
     failing_since: Option<Instant>,
     /// The number of chunk failures since the last success.
@@ -183,7 +188,7 @@ impl ReadDriver {
             progress,
             share,
             items,
-            backoff: RETRY,
+            retry: Retry::default(),
             failing_since: None,
             chunk_failures: 0,
         }
@@ -207,7 +212,8 @@ impl ReadDriver {
                     return;
                 }
             };
-            writer.failed(&refusal);
+            let delay = self.retry.failed(&writer, &refusal);
+            let refusal = self.retry.explain(refusal);
             let since = *self.failing_since.get_or_insert_with(Instant::now);
             let limit = self.progress.options().give_up_after;
             if limit.is_some_and(|limit| since.elapsed() >= limit) {
@@ -215,10 +221,11 @@ impl ReadDriver {
                 drop(self.items.send(Err(Error::NoAnswer { last })).await);
                 return;
             }
-            if self.deliver(ReadEvent::Interrupted(refusal.message.clone())).await.is_err() {
+            let Some(delay) = delay else { continue };
+            if self.deliver(ReadEvent::Interrupted(refusal.message)).await.is_err() {
                 return;
             }
-            sleep(retry_delay(&refusal, &mut self.backoff, self.client.entropy())).await;
+            sleep(delay).await;
         }
     }
 
@@ -232,10 +239,13 @@ impl ReadDriver {
             let first = next(&mut messages).await?;
             Ok::<_, tonic::Status>((first, messages))
         };
-        let opened = if timed {
-            timeout(START_TIMEOUT, opening).await.map_err(|_elapsed| lost("request timed out"))?
-        } else {
-            opening.await
+        // Only the waits for the Writer are interrupted, because a delivery is not cancel safe.
+        let mut abandoned = pin!(writer.abandoned());
+        let opened = tokio::select! {
+            biased;
+            opened = opening => opened,
+            refusal = &mut abandoned => return Err(CallEnd::Lost(refusal)),
+            () = sleep(START_TIMEOUT), if timed => return Err(lost("request timed out")),
         };
         let (first, messages) =
             opened.map_err(|status| end_for_refusal(Refusal::from_status(&status)))?;
@@ -248,7 +258,11 @@ impl ReadDriver {
             }
             let item = match messages.peeked.take() {
                 Some(item) => item,
-                None => next(&mut messages.messages).await,
+                None => tokio::select! {
+                    biased;
+                    item = next(&mut messages.messages) => item,
+                    refusal = &mut abandoned => return Err(CallEnd::Lost(refusal)),
+                },
             };
             let item = item.map_err(|status| end_for_refusal(Refusal::from_status(&status)))?;
             self.handle_item(item, &mut messages).await?;
@@ -262,12 +276,13 @@ impl ReadDriver {
     ) -> CallResult<()> {
         match item {
             Some(PbItem::Start(start)) => {
-                let (first_offset, next_offset) = (start.first_offset, start.next_offset);
+                let pb::ReadStart { first_offset, next_offset, stale, .. } = start;
                 let position = self.progress.started(start).map_err(violation)?;
                 self.deliver(ReadEvent::Started {
                     position,
                     first_offset: Offset::new(first_offset),
                     next_offset: Offset::new(next_offset),
+                    is_stale: stale,
                 })
                 .await
             }
@@ -396,7 +411,7 @@ impl ReadDriver {
 
     /// Resets the failure tracking after progress.
     fn record_progress(&mut self) {
-        self.backoff.reset();
+        self.retry.reset();
         self.failing_since = None;
         self.chunk_failures = 0;
     }

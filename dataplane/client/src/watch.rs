@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use futures::Stream;
 use futures::stream::unfold;
+use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Backoff, StreamName};
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::connection::{Client, Error, RETRY, Writer, retry_delay};
+use crate::connection::{Client, Error, Writer};
+use crate::retry::Retry;
 
 /// The time a replica has to accept the call.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,7 +19,7 @@ struct Watch {
     client: Client,
     request: pb::WatchRequest,
     open: Option<(Writer, Streaming<pb::WatchResponse>)>,
-    backoff: Backoff,
+    retry: Retry,
     ended: bool,
 }
 
@@ -30,7 +31,7 @@ pub fn watch(
 ) -> impl Stream<Item = Result<Vec<pb::WatchedStream>, Error>> + Send + use<> {
     let streams = streams.iter().map(StreamName::to_string).collect();
     let request = pb::WatchRequest { streams };
-    let watch = Watch { client, request, open: None, backoff: RETRY, ended: false };
+    let watch = Watch { client, request, open: None, retry: Retry::default(), ended: false };
     unfold(watch, |mut watch| async move {
         if watch.ended {
             return None;
@@ -44,36 +45,42 @@ pub fn watch(
 impl Watch {
     async fn next(&mut self) -> Result<Vec<pb::WatchedStream>, Error> {
         loop {
-            let writer = self.client.writer();
-            let lost = match self.open.take() {
-                None => {
-                    let mut calls = writer.calls();
-                    match timeout(OPEN_TIMEOUT, calls.watch(self.request.clone())).await {
-                        Ok(Ok(response)) => {
-                            self.open = Some((writer, response.into_inner()));
-                            continue;
-                        }
-                        Ok(Err(status)) => Refusal::from_status(&status),
-                        Err(_elapsed) => Refusal::unknown(Reason::Unavailable, "request timed out"),
-                    }
-                }
-                Some((writer, mut messages)) => match messages.message().await {
-                    Ok(Some(message)) => {
-                        self.backoff.reset();
-                        self.open = Some((writer, messages));
-                        return Ok(message.streams);
-                    }
-                    Ok(None) => {
-                        Refusal::unknown(Reason::Unavailable, "the Writer closed the watch")
-                    }
-                    Err(status) => Refusal::from_status(&status),
-                },
+            let (writer, messages) = self.open.take().unzip();
+            let writer = writer.unwrap_or_else(|| self.client.writer());
+            let received = tokio::select! {
+                biased;
+                received = receive(&writer, messages, &self.request) => received,
+                refusal = writer.abandoned() => Err(refusal),
             };
-            if !lost.retry {
-                return Err(Error::Refused(Box::new(lost)));
+            match received {
+                Ok((message, messages)) => {
+                    self.retry.reset();
+                    self.open = Some((writer, messages));
+                    return Ok(message.streams);
+                }
+                Err(lost) if !lost.retry => return Err(Error::Refused(Box::new(lost))),
+                Err(lost) => sleep(self.retry.failed(&writer, &lost).unwrap_or_default()).await,
             }
-            writer.failed(&lost);
-            sleep(retry_delay(&lost, &mut self.backoff, self.client.entropy())).await;
         }
     }
+}
+
+/// Returns the next message of a call, after starting the call if `messages` is `None`.
+async fn receive(
+    writer: &Writer,
+    messages: Option<Streaming<pb::WatchResponse>>,
+    request: &pb::WatchRequest,
+) -> Result<(pb::WatchResponse, Streaming<pb::WatchResponse>), Refusal> {
+    let lost = |message| Refusal::unknown(Reason::Unavailable, message);
+    let mut messages = match messages {
+        Some(messages) => messages,
+        None => {
+            let mut calls = writer.calls();
+            let opened = timeout(OPEN_TIMEOUT, calls.watch(request.clone())).await;
+            let opened = opened.map_err(|_elapsed| lost("request timed out"))?;
+            opened.map_err(|status| Refusal::from_status(&status))?.into_inner()
+        }
+    };
+    let message = messages.message().await.map_err(|status| Refusal::from_status(&status))?;
+    Ok((message.ok_or_else(|| lost("the Writer closed the watch"))?, messages))
 }

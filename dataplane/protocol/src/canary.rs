@@ -32,6 +32,14 @@ pub enum Canary {
     IgnoresStreamId = 7,
     /// An application without a position starts at the end, even if it requested all records.
     SkipsAtFirstPush = 8,
+    /// A replica acknowledges entries that were meant for another node id or disk.
+    AcknowledgesForOtherNode = 9,
+    /// A leader deletes objects without confirming that it still leads.
+    StaleLeaderDeletes = 10,
+    /// A replica grants its vote before the vote is durable.
+    VotesBeforeFlush = 11,
+    /// Log time follows the leader's clock instead of the majority's.
+    TrustsLeaderClock = 12,
 }
 
 impl Canary {

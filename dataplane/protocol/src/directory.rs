@@ -14,9 +14,18 @@ use std::path::Path;
 ///
 /// Returns the file system's error. Some directories may have been created; retrying is safe.
 pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+    create_levels(path, mode, sync_directory)
+}
+
+/// Creates the missing levels of `path` from the top, and calls `sync` on the parent of each.
+fn create_levels(
+    path: &Path,
+    mode: u32,
+    mut sync: impl FnMut(&Path) -> io::Result<()>,
+) -> io::Result<()> {
     for level in levels(path, |level| or_current(level).is_dir()) {
         let created = DirBuilder::new().mode(mode).create(level);
-        let synced = level.parent().map_or(Ok(()), sync_directory);
+        let synced = level.parent().map_or(Ok(()), &mut sync);
         match created {
             Ok(()) => synced?,
             // An earlier call may have crashed before its sync. A sync error is ignored here,
@@ -59,6 +68,36 @@ fn or_current(path: &Path) -> &Path {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parent_is_synced_after_each_level_is_created() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path();
+        let (parent, data) = (root.join("parent"), root.join("parent/data"));
+        // Returns each synced directory below `root`, and its number of entries at that time.
+        let create = || {
+            let mut synced = Vec::new();
+            let sync = |directory: &Path| {
+                if directory.starts_with(root) {
+                    synced.push((directory.to_owned(), directory.read_dir()?.count()));
+                }
+                Ok(())
+            };
+            create_levels(&data, 0o700, sync).unwrap();
+            synced
+        };
+        assert_eq!(create(), [(root.to_owned(), 1), (parent.clone(), 1)]);
+        assert_eq!(create(), [(parent, 1)], "the first call may have crashed before its sync");
+    }
+
+    #[test]
+    fn failed_sync_is_an_error_only_for_a_new_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let denied = |_: &Path| Err(io::ErrorKind::PermissionDenied.into());
+        let create = || create_levels(&root.path().join("data"), 0o700, denied);
+        assert_eq!(create().unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        create().unwrap();
+    }
 
     #[test]
     fn levels_start_at_the_deepest_existing_ancestor() {

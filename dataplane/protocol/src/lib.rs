@@ -50,6 +50,7 @@ mod operator_term;
 pub mod pb;
 pub mod records;
 pub mod refusal;
+pub mod replicas;
 mod spiffe_id;
 pub mod stream_name;
 pub mod text;

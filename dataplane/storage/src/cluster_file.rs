@@ -2,7 +2,7 @@
 //!
 //! ```json
 //! {"cluster_id": "<32 hex digits>", "epoch": 1, "incarnation": "<32 hex digits>",
-//!  "holder": {"place": "<64 hex digits>", "running": true},
+//!  "holder": {"place": "<64 hex digits>", "running": true, "term": 7},
 //!  "challenger": "<32 hex digits>", "format": 2}
 //! ```
 //!
@@ -31,7 +31,7 @@ pub struct ClusterFile {
     pub cluster_id: ClusterId,
     /// The current epoch.
     pub epoch: u32,
-    /// A random id that is generated each time a Writer starts.
+    /// A random id that is generated each time a Writer starts or gets a new leader.
     pub incarnation: [u8; 16],
     pub holder: ClusterHolder,
     /// The random id of a pending challenge. A running holder removes it.
@@ -45,6 +45,8 @@ pub struct ClusterHolder {
     pub place: [u8; 32],
     /// Cleared on a graceful shutdown. It remains set after a crash.
     pub running: bool,
+    /// The Raft term of the leader that holds the objects, or `None` for a single replica.
+    pub term: Option<u64>,
 }
 
 /// An error from reading or writing the cluster file.
@@ -78,6 +80,8 @@ struct ClusterFileJson {
 struct JsonHolder {
     place: String,
     running: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    term: Option<u64>,
 }
 
 /// Writes the file of a new cluster.
@@ -138,11 +142,12 @@ pub async fn read(
 impl ClusterFile {
     fn encode(&self) -> Vec<u8> {
         let Self { cluster_id, epoch, incarnation, holder, challenger } = self;
+        let ClusterHolder { place, running, term } = *holder;
         let json = ClusterFileJson {
             cluster_id: cluster_id.to_string(),
             epoch: *epoch,
             incarnation: hex::encode(incarnation),
-            holder: JsonHolder { place: hex::encode(holder.place), running: holder.running },
+            holder: JsonHolder { place: hex::encode(place), running, term },
             challenger: challenger.map(hex::encode),
             format: FORMAT,
         };
@@ -163,7 +168,8 @@ impl ClusterFile {
             return None;
         }
         let (cluster_id, incarnation) = (cluster_id.parse().ok()?, decode_hex(&incarnation)?);
-        let holder = ClusterHolder { place: decode_hex(&holder.place)?, running: holder.running };
+        let JsonHolder { place, running, term } = holder;
+        let holder = ClusterHolder { place: decode_hex(&place)?, running, term };
         let challenger = match challenger {
             Some(id) => Some(decode_hex(&id)?),
             None => None,
@@ -186,7 +192,7 @@ mod tests {
             cluster_id: names().cluster_id(),
             epoch,
             incarnation: [0xab; 16],
-            holder: ClusterHolder { place: [0xcd; 32], running: true },
+            holder: ClusterHolder { place: [0xcd; 32], running: true, term: None },
             challenger: None,
         }
     }
@@ -233,7 +239,15 @@ mod tests {
         replace(&store, &names, &challenged, &version).await.unwrap();
         let challenger = format!("\"challenger\":\"{}\",", "ef".repeat(16));
         assert_eq!(text().await, format!("{prefix}{holder}{challenger}\"format\":2}}"));
-        assert_eq!(read(&store, &names).await.unwrap().0, challenged);
+        let (found, version) = read(&store, &names).await.unwrap();
+        assert_eq!(found, challenged);
+
+        let mut replicated = file(7);
+        replicated.holder.term = Some(3);
+        replace(&store, &names, &replicated, &version).await.unwrap();
+        let holder = holder.replace("true", "true,\"term\":3");
+        assert_eq!(text().await, format!("{prefix}{holder}\"format\":2}}"));
+        assert_eq!(read(&store, &names).await.unwrap().0, replicated);
     }
 
     #[tokio::test]

@@ -371,6 +371,15 @@ impl Keks {
         self.newest().0
     }
 
+    /// Returns the same keys, with the key `id` as the one that is used for wrapping. An unknown id
+    /// changes nothing.
+    #[must_use]
+    pub fn with_newest(&self, id: &str) -> Self {
+        let mut keks = self.clone();
+        keks.keys.sort_by_key(|(other, _)| other == id);
+        keks
+    }
+
     fn newest(&self) -> (&str, &Secret) {
         let (id, key) = self.keys.last().expect("there is always at least one key");
         (id, key)

@@ -19,7 +19,7 @@ use tracing_subscriber::{
 #[group(skip)]
 pub struct Args {
     /// Log filter: a level, or per-target levels such as `pyramid_writer=debug,warn`.
-    #[arg(long, env = "PYRAMID_LOG", default_value = "info,openraft=warn", value_name = "FILTER")]
+    #[arg(long, env = "PYRAMID_LOG", default_value = "info", value_name = "FILTER")]
     pub log: String,
 
     /// Log output format.
@@ -96,6 +96,7 @@ pub fn subscriber(
     format: LogFormat,
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> Result<Box<dyn Subscriber + Send + Sync>, Error> {
+    let names_raft = filter.contains(RAFT_LIBRARY);
     let filter = EnvFilter::try_new(filter)
         .map_err(|source| Error::Filter { filter: filter.to_owned(), source })?;
     let lines = fmt::layer().with_writer(writer);
@@ -105,8 +106,22 @@ pub fn subscriber(
             lines.json().flatten_event(true).with_current_span(false).with_span_list(false).boxed()
         }
     };
-    let filter = filter.and(filter_fn(is_safe_to_log));
+    let filter = filter.and(filter_fn(move |event| {
+        is_safe_to_log(event) && (names_raft || !is_raft_noise(event))
+    }));
     Ok(Box::new(tracing_subscriber::registry().with(lines.with_filter(filter))))
+}
+
+/// The Raft library, whose events are logged only if the filter names it.
+const RAFT_LIBRARY: &str = "openraft";
+
+/// Returns whether an event is internal to the Raft library, which logs every failed heartbeat and
+/// vote as a warning or an error. The Writer logs each outage once, and reports fatal errors when it
+/// exits. Only the library notices that a follower has lost acknowledged entries.
+fn is_raft_noise(event: &Metadata<'_>) -> bool {
+    let is_log_reversion =
+        event.target().starts_with("openraft::progress") && *event.level() <= Level::WARN;
+    event.target().starts_with(RAFT_LIBRARY) && !is_log_reversion
 }
 
 /// Returns whether an event is free of request dumps. This check applies regardless of the user's
@@ -183,6 +198,19 @@ mod tests {
 
             assert!(!written.contains("a signature") && !written.contains("a URL"), "{written}");
             assert!(written.contains("connection lost"), "{written}");
+        }
+    }
+
+    #[test]
+    fn raft_library_is_quiet_unless_the_filter_names_it() {
+        for (filter, expected) in [("debug", false), ("info,openraft=warn", true)] {
+            let written = capture(filter, LogFormat::Text, || {
+                tracing::error!(target: "openraft::core::raft_core", "a failed vote");
+                tracing::warn!(target: "openraft::progress::entry::update", "a reverted log");
+            });
+
+            assert_eq!(written.contains("a failed vote"), expected, "{written}");
+            assert!(written.contains("a reverted log"), "{written}");
         }
     }
 

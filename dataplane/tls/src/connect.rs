@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,14 +122,11 @@ pub enum Error {
         bundle: PathBuf,
     },
     /// The address belongs to another server, or the certificate lacks this name.
-    #[error(
-        "the server's certificate is not valid for {expected}, only for {}; use one of these names",
-        .presented.join(", ")
-    )]
+    #[error("the server's certificate is not valid for {expected}{}", alternatives(.presented))]
     Name {
         /// The host in the address.
         expected: String,
-        /// The first few names in the certificate.
+        /// The first few DNS names and IP addresses in the certificate.
         presented: Vec<String>,
     },
     /// The server's certificate has expired according to the local clock.
@@ -305,8 +303,8 @@ impl TlsConnect {
         }
         if let CertificateError::NotValidForNameContext { expected, presented } = error {
             let expected = expected.to_str().into_owned();
-            let presented = presented.iter().take(NAMES_LISTED_MAX).cloned().collect();
-            return Error::Name { expected, presented };
+            let hosts = presented.iter().filter_map(|name| host_name(name));
+            return Error::Name { expected, presented: hosts.take(NAMES_LISTED_MAX).collect() };
         }
         if matches!(error, CertificateError::InvalidPurposeContext { .. }) {
             return Error::Purpose;
@@ -378,6 +376,24 @@ fn server_name(address: &str) -> Option<ServerName<'static>> {
     let (host, _port) = address.rsplit_once(':')?;
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     ServerName::try_from(host.to_owned()).ok()
+}
+
+/// Extracts a DNS name or IP address from an alternative name, which rustls provides only in its
+/// `Debug` format. Returns `None` for other kinds, such as the URI with the identity.
+fn host_name(name: &str) -> Option<String> {
+    if let Some(address) = name.strip_prefix("IpAddress(") {
+        let address: IpAddr = address.strip_suffix(')')?.parse().ok()?;
+        return Some(address.to_string());
+    }
+    name.strip_prefix("DnsName(\"")?.strip_suffix("\")").map(str::to_owned)
+}
+
+/// Returns the end of the message of [`Error::Name`].
+fn alternatives(hosts: &[String]) -> String {
+    if hosts.is_empty() {
+        return " or any other host; reissue it with this name".to_owned();
+    }
+    format!(", only for {}; use one of these names", hosts.join(", "))
 }
 
 fn timestamp(time: UnixTime) -> Timestamp {

@@ -21,6 +21,9 @@ const STREAM_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 /// The minimum WAL budget. A smaller log would be full before the first stream is created.
 const WAL_BYTES_MIN: u64 = 1 << 20;
 
+/// The default of the shortest election timeout.
+const ELECTION_TIMEOUT_MS: u64 = 500;
+
 /// The Writer accepts appends, makes them durable and ships chunks to the object store.
 #[derive(Debug, Parser)]
 #[command(name = "pyramid-writer", version)]
@@ -95,6 +98,32 @@ pub struct ReplicaArgs {
     /// Ownership of the objects.
     #[command(flatten)]
     pub claim: ClaimArgs,
+
+    /// The connection to other replicas.
+    #[command(flatten)]
+    pub raft: RaftArgs,
+}
+
+/// The settings of a Writer that has several replicas.
+#[derive(Clone, Copy, Debug, ClapArgs)]
+pub struct RaftArgs {
+    /// Listen address for the other replicas, conventionally on port 7401. A Writer with a single
+    /// replica does not need it.
+    #[arg(long, env = "PYRAMID_RAFT_LISTEN", value_name = "ADDRESS")]
+    pub raft_listen: Option<SocketAddr>,
+
+    /// Raft election timeout in milliseconds (100 to 60000), equal on all replicas. A failover
+    /// takes three to four times as long. It should be at least 10 times the round-trip time
+    /// between replicas, and longer than their slowest disk flush.
+    #[arg(long, env = "PYRAMID_ELECTION_TIMEOUT_MS", default_value_t = ELECTION_TIMEOUT_MS,
+        value_name = "MS", value_parser = clap::value_parser!(u64).range(100..=60_000))]
+    pub election_timeout_ms: u64,
+}
+
+impl Default for RaftArgs {
+    fn default() -> Self {
+        Self { raft_listen: None, election_timeout_ms: ELECTION_TIMEOUT_MS }
+    }
 }
 
 /// The object store settings, shared by all programs that open one.
@@ -257,6 +286,8 @@ pub struct Config {
     pub memory: MemoryShares,
     /// The Raft heartbeat interval and election timeouts.
     pub timing: Timing,
+    /// The listen address for the other replicas.
+    pub raft_listen: Option<SocketAddr>,
 }
 
 /// An invalid setting.
@@ -292,7 +323,8 @@ impl ReplicaArgs {
     ///
     /// The error names the invalid flag.
     pub fn into_config(self) -> Result<Config, Error> {
-        let Self { data_dir, object_store, objects, kek_file, tls, limits, waits, claim } = self;
+        let Self { data_dir, object_store, objects, kek_file, tls, limits, waits, claim, raft } =
+            self;
         let WaitArgs { url_life_seconds, delete_wait_seconds, orphan_age_seconds } = waits;
         let wait_seconds_min = 2 * url_life_seconds;
         let wait_seconds = delete_wait_seconds.unwrap_or(wait_seconds_min);
@@ -332,11 +364,8 @@ impl ReplicaArgs {
                 stream_bytes_max: process_bytes_max.min(STREAM_IN_FLIGHT_BYTES_MAX),
             },
             memory,
-            timing: Timing {
-                heartbeat: Duration::from_millis(100),
-                election_min: Duration::from_millis(500),
-                election_max: Duration::from_millis(1_000),
-            },
+            timing: Timing::new(Duration::from_millis(raft.election_timeout_ms)),
+            raft_listen: raft.raft_listen,
         })
     }
 }

@@ -4,6 +4,7 @@ pub mod admission;
 pub mod appender;
 pub mod data_dir;
 pub mod disk;
+pub mod handover;
 pub mod live;
 pub mod log_time;
 pub mod raft;

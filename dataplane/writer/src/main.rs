@@ -53,9 +53,10 @@ async fn run(args: Args) -> Result<(), ExitError> {
     let ready = move || {
         let mut out = std::io::stdout().lock();
         // Ignore write errors, because the parent process may have closed stdout.
-        let Addresses { writer, admin, ops } = addresses;
+        let Addresses { writer, admin, ops, raft } = addresses;
+        let raft = raft.map(|raft| format!(" raft={raft}")).unwrap_or_default();
         let ops = ops.map(|ops| format!(" ops={ops}")).unwrap_or_default();
-        drop(writeln!(out, "ready writer={writer} admin={admin}{ops}"));
+        drop(writeln!(out, "ready writer={writer} admin={admin}{ops}{raft}"));
         drop(out.flush());
     };
     let shutdown = CancellationToken::new();

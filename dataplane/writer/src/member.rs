@@ -1,6 +1,7 @@
 //! [`Member`], a running replica as the services see it.
 
 pub mod attachments;
+mod leadership;
 pub mod permissions;
 pub(crate) mod refusals;
 pub(crate) mod stats;
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::attachments::Attachments;
-use self::refusals::{control_refusal, failure, wal_full};
+use self::refusals::{control_refusal, wal_full};
 use crate::log::admission::Admission;
 use crate::log::appender::{AppenderHandle, EntryClass};
 use crate::log::data_dir::WalIdentity;
@@ -34,9 +35,10 @@ use crate::state::view::View;
 const FREE_DISK_EVERY: Duration = Duration::from_secs(10);
 
 /// The lifecycle phase of a replica.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub enum MemberPhase {
     /// The replica has no data and is waiting to be bootstrapped.
+    #[default]
     Empty,
     /// The replica has data but is still replaying its log or waiting for an election. It must
     /// never be mistaken for an empty replica, which would mean that its data is lost.
@@ -142,7 +144,8 @@ impl Member {
     ///
     /// # Errors
     ///
-    /// Returns the refusal of the appender.
+    /// Returns the refusal of the appender, or refuses a command that needs log space or memory
+    /// while there is none.
     ///
     /// # Panics
     ///
@@ -152,7 +155,12 @@ impl Member {
         if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::Growing {
             return Err(wal_full(usage));
         }
-        let (_, applied) = self.appender.command(command).await.map_err(failure)?;
+        // Concurrent commands pass the same check, so they may exceed the limit by their own size.
+        self.view.read(|state, _| {
+            self.memory.shares.check_command(state.memory_bytes(), state.growth_bytes(&command))
+        })?;
+        let result = self.appender.command(command).await;
+        let (_, applied) = result.map_err(|failure| self.refusal(failure))?;
         Ok(applied.control.clone().expect("a CONTROL entry always has an outcome"))
     }
 }

@@ -11,7 +11,7 @@
 //! | cache | log entries cached for readers | the write-ahead log |
 //! | live index | locations of live records | the shipper, which throttles appends |
 //! | uploads | chunks being built and uploaded | the shipper |
-//! | state | streams, chunks and producers | not enforced; covered by a metric and an alert |
+//! | state | streams, chunks, producers and subscriptions | the leader, before it proposes |
 //!
 //! The remainder is left for the program itself and for allocator overhead.
 
@@ -41,6 +41,17 @@ const CACHE_BYTES_MAX: u64 = 512 << 20;
 /// The maximum bytes in flight, regardless of the memory limit.
 const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 
+/// The maximum share for State. An image is smaller than the estimated memory of its State, so this
+/// keeps snapshots well below their limit of 4 GiB.
+const STATE_BYTES_MAX: u64 = 2 << 30;
+
+/// Commands may fill this percentage of the share for State. The rest is left for chunks, so that
+/// creating streams and producers cannot stop appends.
+const STATE_COMMANDS_PERCENT: u64 = 90;
+
+/// How long a client should wait before it retries while the share for State is full.
+const STATE_RETRY_AFTER_MS: u32 = 5_000;
+
 /// The division of a Writer's memory limit, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryShares {
@@ -58,7 +69,7 @@ pub struct MemoryShares {
     pub live_index: u64,
     /// The share for chunks that are being built and uploaded.
     pub uploads: u64,
-    /// The share for the metadata of streams, chunks and producers.
+    /// The share for the metadata of streams, chunks, producers and subscriptions.
     pub state: u64,
 }
 
@@ -79,8 +90,52 @@ impl MemoryShares {
             cache,
             live_index: shared / 32,
             uploads: shared / 4,
-            state: shared / 8,
+            state: (shared / 8).min(STATE_BYTES_MAX),
         }
+    }
+
+    /// Checks whether a command may add `growth_bytes` to a State that uses `used_bytes`. A command
+    /// that adds nothing always passes, because it may be the one that frees memory.
+    pub(crate) fn check_command(
+        &self,
+        used_bytes: usize,
+        growth_bytes: usize,
+    ) -> Result<(), StateFull> {
+        let after = used_bytes.saturating_add(growth_bytes) as u64;
+        if growth_bytes == 0 || after <= self.state * STATE_COMMANDS_PERCENT / 100 {
+            return Ok(());
+        }
+        let refused = "new streams, producers, subscriptions and permissions";
+        Err(StateFull { used_bytes, max_bytes: self.state, refused })
+    }
+
+    /// Checks whether appends are accepted while State uses `used_bytes`. Accepted records must be
+    /// shipped, so refusing appends is the only way to stop the growth of chunk references.
+    pub(crate) fn check_append(&self, used_bytes: usize) -> Result<(), StateFull> {
+        if used_bytes as u64 <= self.state {
+            return Ok(());
+        }
+        Err(StateFull { used_bytes, max_bytes: self.state, refused: "appends" })
+    }
+}
+
+/// The share for State is too full for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the Writer's metadata uses {used_bytes} of {max_bytes} bytes of memory, so {refused} are \
+     refused; set retention on streams with many chunks, delete streams, or raise \
+     --memory-bytes-max (on Kubernetes, the Writer's memory limit)"
+)]
+pub(crate) struct StateFull {
+    used_bytes: usize,
+    max_bytes: u64,
+    refused: &'static str,
+}
+
+impl From<StateFull> for Refusal {
+    fn from(full: StateFull) -> Self {
+        Self::new(Reason::ResourceExhausted, full.to_string())
+            .with_retry_after_ms(STATE_RETRY_AFTER_MS)
     }
 }
 
@@ -106,7 +161,8 @@ const FALLBACK_LIMIT_BYTES: u64 = 1 << 30;
 
 /// Returns the default memory limit in bytes: the smallest limit of the process's cgroup and its
 /// ancestors, or else the machine's memory.
-pub(crate) fn memory_limit() -> u64 {
+#[must_use]
+pub fn memory_limit() -> u64 {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_else(|| "0::/".to_owned());
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| total_memory(&text));
@@ -565,6 +621,20 @@ mod tests {
             let all = BASE_BYTES + of_clients + cache + live_index + uploads + state;
             assert!(all < memory_bytes, "{all} of {memory_bytes}");
         }
+    }
+
+    #[test]
+    fn state_share_refuses_commands_before_appends() {
+        let shares = MemoryShares { state: 1_000, ..MemoryShares::of(0) };
+        let commands = [(890, 10), (890, 11), (2_000, 0)];
+        let commands = commands.map(|(used, growth)| shares.check_command(used, growth).is_ok());
+        assert_eq!(commands, [true, false, true]);
+        assert_eq!([1_000, 1_001].map(|used| shares.check_append(used).is_ok()), [true, false]);
+    }
+
+    #[test]
+    fn state_share_is_below_the_snapshot_limit() {
+        assert!(MemoryShares::of(1 << 40).state < u64::from(u32::MAX));
     }
 
     fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {

@@ -6,7 +6,10 @@
 //! directory waits for `Admin.Bootstrap`, or for `Admin.Recover` if the cluster has lost its
 //! volume. It never guesses its identity.
 //!
-//! At shutdown, streaming calls are closed, the appender completes in-flight work and refuses the
+//! One of several replicas does not wait for an election. It redirects requests until it leads. All
+//! but the first of them get their identity from `Admin.Adopt`.
+//!
+//! At shutdown, a leader first transfers its leadership. Then streaming calls are closed, the appender completes in-flight work and refuses the
 //! rest, and the shipper abandons its uploads, whose intents stay open. Then Raft stops, a final
 //! checkpoint is written, and the log writes its last block. A log that cannot write because its
 //! volume is full delays shutdown by a few seconds at most.
@@ -21,7 +24,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{Accept, TcpAccept};
+use parking_lot::Mutex;
+use pyramid_protocol::net::{Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::text::error_chain;
@@ -36,12 +40,13 @@ use tokio_util::sync::CancellationToken;
 pub use self::error::Error;
 use self::error::settings;
 use self::running::{MemberParts, RunningMember, failed};
-use crate::api::admin::{BootstrapCall, Bootstrapper};
+use crate::api::admin::{BootstrapCall, BootstrapKind, Bootstrapper, FIRST_NODE_ID};
 use crate::api::ports;
 use crate::config::Config;
-use crate::log::data_dir::{self, DataDir, DataDirState};
+use crate::log::data_dir::{DataDir, DataDirState, WalIdentity};
 use crate::log::disk::{Disk, RealDisk};
-use crate::log::wal;
+use crate::log::raft::RaftPort;
+use crate::log::{handover, wal};
 use crate::member::MemberPhase;
 use crate::memory::Memory;
 use crate::objects::keks::SharedKeks;
@@ -49,9 +54,6 @@ use crate::objects::recover::{
     self, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
 };
 use crate::ops::Ops;
-
-/// The id of the node that bootstraps a cluster. Later nodes get their ids from the log.
-const FIRST_NODE_ID: u64 = 1;
 
 /// How long shutdown waits for connections to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,10 +70,64 @@ pub async fn run(
     on_ready: impl FnOnce() + Send,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let Environment { disk, store, keks, clock, entropy, threads, writer, admin, ops, tls } =
-        environment;
+    run_until(config, environment, on_ready, shutdown, CancellationToken::new()).await
+}
+
+/// Like [`run`], but cancelling `stopping` shuts down without transferring leadership. That is
+/// faster if all replicas stop together.
+///
+/// # Errors
+///
+/// Returns the error that stopped the replica.
+pub async fn run_until(
+    config: Config,
+    environment: Environment,
+    on_ready: impl FnOnce() + Send,
+    shutdown: CancellationToken,
+    stopping: CancellationToken,
+) -> Result<(), Error> {
+    let phases = environment.phase.subscribe();
+    let mut serving = Box::pin(serve(config, environment, on_ready, stopping.clone()));
+    let handed_over = async {
+        shutdown.cancelled().await;
+        hand_over(phases).await;
+    };
+    let outcome = tokio::select! {
+        biased;
+        () = handed_over => {
+            stopping.cancel();
+            serving.await
+        }
+        outcome = &mut serving => outcome,
+    };
+    shutdown.cancel();
+    outcome
+}
+
+/// Transfers leadership if this replica leads others, so that they need not wait for an election.
+async fn hand_over(phases: watch::Receiver<MemberPhase>) {
+    let Ok(member) = phases.borrow().member() else { return };
+    if !member.consensus.is_replicated() || member.consensus.leader_term().is_none() {
+        return;
+    }
+    match handover::transfer(&member.consensus, &member.appender, None).await {
+        Ok(leader) => tracing::info!(leader, "transferred leadership before shutting down"),
+        Err(error) => tracing::warn!(%error, "shutting down without a new leader"),
+    }
+}
+
+/// Opens the directory and the ports, and runs the member until `shutdown`.
+async fn serve(
+    config: Config,
+    environment: Environment,
+    on_ready: impl FnOnce() + Send,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
+    let Environment { disk, store, keks, clock, entropy, threads, phase, .. } = environment;
+    let Environment { writer, admin, ops, raft, tls, .. } = environment;
     let mut directory = DataDir::open(Arc::clone(&disk)).map_err(Error::DataDir)?;
-    let (phase, phases) = watch::channel(initial_phase(directory.contents()));
+    phase.send_replace(initial_phase(directory.contents()));
+    let phases = phase.subscribe();
     let ops = Ops::start(phases.clone(), ops, tls.clone(), &shutdown);
     let parts = MemberParts {
         memory: Memory::new(config.memory),
@@ -86,6 +142,7 @@ pub async fn run(
         threads,
         metrics: Arc::clone(&ops.metrics),
         vitals: Arc::clone(&ops.vitals),
+        raft_port: Mutex::new(raft),
     };
 
     let (requests, mut bootstrap_calls) = mpsc::channel(1);
@@ -104,11 +161,9 @@ pub async fn run(
             () = shutdown.cancelled() => break Ok(()),
             error = failed(running.as_mut()) => break Err(error),
             Some(served) = servers.join_next() => break server_exited(served),
-            Some(BootstrapCall { cluster_id, recovery, reply }) = bootstrap_calls.recv() => {
-                if running.is_none() {
-                    to_recover = to_recover.or(recovery.map(|options| (cluster_id, options)));
-                }
-                let result = match bootstrap(&mut directory, to_recover, cluster_id, &parts) {
+            Some(BootstrapCall { cluster_id, kind, reply }) = bootstrap_calls.recv() => {
+                let result = bootstrap(&mut directory, &mut to_recover, cluster_id, kind, &parts);
+                let result = match result {
                     Ok(result) => result,
                     Err(error) => break Err(error),
                 };
@@ -215,8 +270,12 @@ pub struct Environment {
     pub admin: Box<dyn Accept>,
     /// The listener for probes and metrics, or `None` to disable them.
     pub ops: Option<Box<dyn Accept>>,
-    /// The TLS identity of both gRPC ports, which is reloaded while the replica runs.
+    /// The network between replicas. A single replica does not need it.
+    pub raft: Option<RaftPort>,
+    /// The TLS identity of the gRPC ports, which is reloaded while the replica runs.
     pub tls: Option<Tls>,
+    /// The replica publishes its phase here, so that the caller can observe the running member.
+    pub phase: watch::Sender<MemberPhase>,
 }
 
 /// The addresses on which a replica listens.
@@ -228,6 +287,8 @@ pub struct Addresses {
     pub admin: SocketAddr,
     /// The address for probes and metrics, if they are served.
     pub ops: Option<SocketAddr>,
+    /// The address of the `Raft` service, if it is served.
+    pub raft: Option<SocketAddr>,
 }
 
 impl Environment {
@@ -267,8 +328,13 @@ impl Environment {
             Some(address) => Some(listen("--ops-listen", address).await?),
             None => None,
         };
+        let (raft, raft_address) = match config.raft_listen {
+            Some(address) => Some(raft_port(address, tls.as_ref()).await?).unzip(),
+            None => (None, None),
+        };
         let listening = ops.as_ref().map(|ops| ops.1);
-        let addresses = Addresses { writer: writer.1, admin: admin.1, ops: listening };
+        let addresses =
+            Addresses { writer: writer.1, admin: admin.1, ops: listening, raft: raft_address };
         let environment = Self {
             disk: Arc::new(disk),
             store,
@@ -279,10 +345,25 @@ impl Environment {
             writer: writer.0,
             admin: admin.0,
             ops: ops.map(|ops| Box::new(ops.0.for_probes()) as Box<dyn Accept>),
+            raft,
             tls,
+            phase: watch::Sender::default(),
         };
         Ok((environment, addresses))
     }
+}
+
+/// Opens the Raft port. With TLS, both sides of a connection must have this Writer's identity.
+async fn raft_port(
+    address: SocketAddr,
+    tls: Option<&Tls>,
+) -> Result<(RaftPort, SocketAddr), Error> {
+    let (accept, address) = bind("--raft-listen", address, tls).await?;
+    let connect: Arc<dyn Connect> = match tls {
+        Some(tls) => Arc::new(tls.connect(Arc::new(TcpConnect)).expecting(tls.identity().clone())),
+        None => Arc::new(TcpConnect),
+    };
+    Ok((RaftPort { accept, connect, identity: tls.map(|tls| tls.identity().clone()) }, address))
 }
 
 async fn bind(
@@ -326,32 +407,46 @@ pub fn wal_config(config: &Config, disk: &dyn Disk) -> wal::Config {
     }
 }
 
-/// Bootstraps an empty directory at the operator's request. Returns the node id, or 0 while a
-/// recovery is in progress.
+/// Gives an empty directory its identity at the operator's request, or schedules its recovery.
+/// Returns the identity, or `None` while a recovery is in progress.
 fn bootstrap(
     directory: &mut DataDir,
-    to_recover: Option<RecoveryRequest>,
+    to_recover: &mut Option<RecoveryRequest>,
     cluster_id: [u8; 16],
+    kind: BootstrapKind,
     parts: &MemberParts,
-) -> Result<Result<u64, Refusal>, Error> {
-    if to_recover.is_some() {
-        return Ok(Ok(0));
+) -> Result<Result<Option<WalIdentity>, Refusal>, Error> {
+    if let DataDirState::Member(identity) = directory.contents() {
+        let message = match kind {
+            _ if identity.cluster_id != cluster_id => "belongs to another cluster".to_owned(),
+            BootstrapKind::Adopt(node_id) if node_id != identity.node_id => {
+                format!("is already node {}", identity.node_id)
+            }
+            BootstrapKind::Found(_) | BootstrapKind::Adopt(_) | BootstrapKind::Recover(_) => {
+                return Ok(Ok(Some(identity)));
+            }
+        };
+        let message = format!("this replica {message}; use an empty data directory");
+        return Ok(Err(Refusal::new(Reason::Foreign, message)));
     }
-    // A recovered member has a different node id than the first node.
-    if let DataDirState::Member(identity) = directory.contents()
-        && identity.cluster_id == cluster_id
-    {
-        return Ok(Ok(identity.node_id));
+    let (node_id, voters) = match kind {
+        _ if to_recover.is_some() => return Ok(Ok(None)),
+        BootstrapKind::Recover(options) => {
+            *to_recover = Some((cluster_id, options));
+            return Ok(Ok(None));
+        }
+        BootstrapKind::Found(voters) => (FIRST_NODE_ID, voters),
+        BootstrapKind::Adopt(node_id) => (node_id, Vec::new()),
+    };
+    let has_peers = node_id != FIRST_NODE_ID || !voters.is_empty();
+    if has_peers && parts.raft_port.lock().is_none() {
+        let message = "this replica has no Raft port; restart it with --raft-listen";
+        return Ok(Err(Refusal::new(Reason::Invalid, message)));
     }
-    match directory.bootstrap(cluster_id, FIRST_NODE_ID, &*parts.entropy, &parts.wal) {
-        Ok(identity) => Ok(Ok(identity.node_id)),
-        Err(data_dir::Error::OtherNode { .. }) => Ok(Err(Refusal::new(
-            Reason::Foreign,
-            "this replica belongs to another cluster; use an empty data directory",
-        ))),
-        // After a failed sync the state of the files is unknown, so a new process must retry.
-        Err(error) => Err(Error::DataDir(error)),
-    }
+    // After a failed sync the state of the files is unknown, so a new process must retry.
+    directory.write_initial_voters(voters).map_err(Error::DataDir)?;
+    let identity = directory.bootstrap(cluster_id, node_id, &*parts.entropy, &parts.wal);
+    identity.map(|identity| Ok(Some(identity))).map_err(Error::DataDir)
 }
 
 /// The delay between recovery attempts while the object store is failing. Each attempt has already

@@ -23,6 +23,7 @@ mod image;
 pub mod live_index;
 mod outcome;
 mod producers;
+mod size;
 mod stream;
 mod subscriptions;
 pub mod view;

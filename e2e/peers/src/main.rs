@@ -5,6 +5,7 @@
 
 mod load;
 mod nats;
+#[cfg(feature = "s2")]
 mod s2;
 
 use clap::{Parser, Subcommand, ValueEnum};
@@ -16,7 +17,8 @@ use crate::load::{AppendArgs, CreateArgs, Peer, PushArgs, ReadArgs};
 #[derive(Parser)]
 struct Args {
     peer: PeerKind,
-    /// Where the server listens, as `127.0.0.1:4222`.
+    /// Where the server listens, as `127.0.0.1:4222`. For a NATS cluster, list all servers with
+    /// commas; each stream then has a replica on every one.
     address: String,
     #[command(subcommand)]
     workload: Workload,
@@ -28,6 +30,7 @@ enum PeerKind {
     Nats,
     /// NATS JetStream, all records of an append published as one atomic batch.
     NatsAtomic,
+    #[cfg(feature = "s2")]
     S2,
 }
 
@@ -49,6 +52,7 @@ async fn main() -> anyhow::Result<()> {
     let measured = match peer {
         PeerKind::Nats => run(nats::Nats::connect(&address, false).await?, workload).await?,
         PeerKind::NatsAtomic => run(nats::Nats::connect(&address, true).await?, workload).await?,
+        #[cfg(feature = "s2")]
         PeerKind::S2 => run(s2::S2::connect(&address).await?, workload).await?,
     };
     println!("{measured}");

@@ -1,6 +1,8 @@
 //! NATS JetStream.
 
-use anyhow::Context as _;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
 use async_nats::jetstream::consumer::{DeliverPolicy, push};
 use async_nats::jetstream::context::{Context, ContextBuilder};
 use async_nats::jetstream::stream::Config;
@@ -9,19 +11,41 @@ use futures::future::try_join_all;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt};
 use jetstream_extra::batch_publish::BatchPublishExt;
+use tokio::time::{Instant, sleep};
 
 use crate::load::{AckFuture, Peer, Producer};
 
+/// A new cluster refuses to create streams until its servers have found each other.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 pub(crate) struct Nats {
-    address: String,
+    addresses: Vec<String>,
     context: Context,
     is_atomic: bool,
 }
 
 impl Nats {
-    pub(crate) async fn connect(address: &str, is_atomic: bool) -> anyhow::Result<Self> {
-        let address = address.to_owned();
-        Ok(Self { context: connect(&address).await?, address, is_atomic })
+    pub(crate) async fn connect(addresses: &str, is_atomic: bool) -> anyhow::Result<Self> {
+        let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
+        Ok(Self { context: connect(&addresses[0]).await?, addresses, is_atomic })
+    }
+
+    /// Connects to the server that leads the stream. Any other server would add a hop, which
+    /// Pyramid's clients do not have.
+    async fn connect_to_leader(&self, stream: &str) -> anyhow::Result<Context> {
+        if let [address] = &self.addresses[..] {
+            return connect(address).await;
+        }
+        let stream = self.context.get_stream(stream).await?;
+        let leader = stream.cached_info().cluster.as_ref().and_then(|it| it.leader.clone());
+        for address in &self.addresses {
+            let context = connect(address).await?;
+            if Some(context.client().server_info().server_name) == leader {
+                return Ok(context);
+            }
+        }
+        bail!("none of the servers is the stream's leader {leader:?}")
     }
 }
 
@@ -39,15 +63,22 @@ impl Peer for Nats {
             name: stream.to_owned(),
             subjects: vec![stream.to_owned()],
             allow_atomic_publish: self.is_atomic,
+            num_replicas: self.addresses.len(),
             ..Config::default()
         };
-        self.context.create_stream(config).await?;
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        while let Err(error) = self.context.create_stream(config.clone()).await {
+            if self.addresses.len() == 1 || Instant::now() > deadline {
+                return Err(error.into());
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
         Ok(())
     }
 
     /// Opens a separate connection for the producer.
     async fn producer(&self, stream: &str) -> anyhow::Result<NatsProducer> {
-        let context = connect(&self.address).await?;
+        let context = self.connect_to_leader(stream).await?;
         Ok(NatsProducer { context, subject: stream.to_owned(), is_atomic: self.is_atomic })
     }
 
@@ -57,7 +88,7 @@ impl Peer for Nats {
         &self,
         stream: &str,
     ) -> anyhow::Result<BoxStream<'static, anyhow::Result<usize>>> {
-        let context = connect(&self.address).await?;
+        let context = self.connect_to_leader(stream).await?;
         let config = push::OrderedConfig {
             deliver_subject: context.client().new_inbox(),
             deliver_policy: DeliverPolicy::All,

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Stdio};
 
 use anyhow::Context;
-use tokio::process::Command;
 
 use crate::cluster::layout::{Layout, NODES};
-use crate::process::{log_line, run, stdout_of};
+use crate::network::batch;
+use crate::process::{log_line, run};
 
 /// Creates the network namespaces, links and routes.
 pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {
@@ -119,15 +119,6 @@ pub(super) async fn remove_network(layout: &Layout) -> anyhow::Result<()> {
 pub(super) fn namespaces(layout: &Layout) -> Vec<String> {
     let nodes = (1..=NODES).map(|node| layout.node_namespace(node));
     std::iter::once(layout.plane_namespace()).chain(nodes).collect()
-}
-
-/// Runs `ip -batch` with these commands, optionally inside a namespace.
-async fn batch(namespace: Option<&str>, lines: &str) -> anyhow::Result<()> {
-    let mut ip = Command::new("ip");
-    if let Some(namespace) = namespace {
-        ip.args(["-n", namespace]);
-    }
-    stdout_of(ip.args(["-batch", "-"]), Some(lines)).await.map(drop)
 }
 
 /// The sysctls that a kubelet changes at startup and does not restore.

@@ -68,7 +68,7 @@ impl Credentials {
 #[derive(Clone, Debug)]
 pub struct Request {
     method: Method,
-    /// The path, which must not need escaping.
+    /// The path with at most one query parameter, such as `?versioning=`. Neither is escaped.
     path: String,
     headers: Vec<(&'static str, String)>,
     body: Bytes,
@@ -129,7 +129,8 @@ impl Request {
 
         let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
         let names = names.join(";");
-        let mut canonical = format!("{}\n{}\n\n", self.method, self.path);
+        let (path, query) = self.path.split_once('?').unwrap_or((&self.path, ""));
+        let mut canonical = format!("{}\n{path}\n{query}\n", self.method);
         for (name, value) in &headers {
             writeln!(canonical, "{name}:{value}")?;
         }

@@ -13,6 +13,8 @@ mod disk;
 mod kill;
 mod languages;
 mod overload;
+mod replicas;
 mod run;
 mod scan;
+mod trims;
 mod world;

@@ -131,7 +131,7 @@ pub(crate) struct TestRun {
     reader_config: ReaderConfig,
     audit: Arc<Audit>,
     /// The appenders, which exit when the load is stopped.
-    tasks: JoinSet<anyhow::Result<()>>,
+    pub(crate) tasks: JoinSet<anyhow::Result<()>>,
     /// The readers and the audit, which run until the run is dropped.
     readers: JoinSet<anyhow::Result<()>>,
 }

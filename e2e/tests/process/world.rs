@@ -1,5 +1,6 @@
 //! A bootstrapped Writer with its pushers and an application, running as processes.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use pyramid_client::{Client, connection};
 use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
 use pyramid_e2e::load::{Endpoint, PROGRESS_TIMEOUT, Service};
+use pyramid_e2e::network::TEST_IP;
 use pyramid_e2e::process::{
     Process, ProcessSpec, TestDir, free_port, log_line, program, wait_until,
 };
@@ -20,13 +22,16 @@ use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
     AppendRequest, BootstrapRequest, DeliveryMode, GetStreamRequest, ObjectRef, PutStream,
-    PutStreamsRequest, PutSubscription, PutSubscriptionsRequest, Record, SealRequest, StartFrom,
-    StreamInfo, put_stream_result,
+    PutStreamsRequest, PutSubscription, PutSubscriptionsRequest, Record, Refusal, SealRequest,
+    StartFrom, StreamInfo, put_stream_result,
 };
 use pyramid_protocol::{Entropy, Records, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use crate::replicas::cluster::{self, Cluster};
 
 /// The mount point of the private disk, and the Writer's data directory with or without that disk.
 const DISK: &str = "disk";
@@ -46,6 +51,9 @@ pub(crate) struct TestEnvOptions {
     pub(crate) disk_bytes: Option<u64>,
     /// Whether objects go to an S3 server instead of a directory.
     pub(crate) has_bucket: bool,
+    /// Whether the Writer has three replicas, each with a disk of `disk_bytes`. The test must run
+    /// in a private network.
+    pub(crate) is_replicated: bool,
     /// Additional flags for the Writer.
     pub(crate) flags: Vec<(&'static str, u64)>,
     /// The command that starts the application, or `None` for the sample application.
@@ -56,16 +64,20 @@ pub(crate) struct TestEnvOptions {
 pub(crate) struct TestEnv {
     pub(crate) running: RunningProcesses,
     pub(crate) disk: Option<Volume>,
+    /// The replicas of a replicated Writer, which replace `running.writer` and `disk`.
+    pub(crate) cluster: Option<Cluster>,
     pub(crate) bucket: Option<Bucket>,
     pub(crate) ports: Ports,
     pub(crate) kek: [u8; 32],
     pub(crate) identities: Identities,
+    /// The `host:port` of the Writer service of each replica.
+    writers: Vec<String>,
     writer: ProcessSpec,
     pusher: ProcessSpec,
     audit_pusher: ProcessSpec,
     application: ProcessSpec,
     /// A client that retries after a lost connection, as users' clients do.
-    retrying_client: Client,
+    pub(crate) retrying_client: Client,
     cluster_id: [u8; 16],
     /// This field is dropped last, because all others use the directory.
     pub(crate) dir: TestDir,
@@ -90,10 +102,14 @@ impl TestEnv {
         streams: &[&str],
     ) -> anyhow::Result<Self> {
         let mut world = Self::prepare(options).await?;
-        world.start_writer().await?;
-        let mut admin = world.admin()?;
-        let request = BootstrapRequest { cluster_id: world.cluster_id.to_vec().into() };
-        admin.bootstrap(request).await.context("bootstrap the cluster")?;
+        if let Some(cluster) = &mut world.cluster {
+            cluster.bootstrap(world.cluster_id).await?;
+        } else {
+            world.start_writer().await?;
+            let cluster_id = world.cluster_id.to_vec().into();
+            let request = BootstrapRequest { cluster_id, replicas: Vec::new() };
+            world.admin()?.bootstrap(request).await.context("bootstrap the cluster")?;
+        }
         world.put_streams(streams.iter().map(|name| (*name).to_owned())).await?;
         Ok(world)
     }
@@ -117,39 +133,62 @@ impl TestEnv {
         let expected = streams.len();
         let cluster_id = self.cluster_id.to_vec().into();
         let request = PutStreamsRequest { cluster_id, streams };
-        // A bootstrapped Writer may not have been elected yet.
-        let (admin, mut results) = (self.admin()?, Vec::new());
-        wait_until("the streams are declared", PROGRESS_TIMEOUT, async || {
-            let Ok(response) = admin.clone().put_streams(request.clone()).await else {
-                return Ok(false);
-            };
-            results = response.into_inner().results;
-            Ok(true)
-        })
-        .await?;
+        let put = async |mut admin: AdminClient<_>| admin.put_streams(request.clone()).await;
+        let results = self.call_leader(put).await.context("declare the streams")?.results;
         let put = |result: &&_| matches!(result, put_stream_result::Result::Stream(_));
         let put = results.iter().filter_map(|result| result.result.as_ref()).filter(put).count();
         ensure!(put == expected, "not every stream was declared: {results:?}");
         Ok(())
     }
 
+    /// Repeats an Admin call until a replica serves it. A Writer may not have been elected yet.
+    async fn call_leader<T>(
+        &self,
+        call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> anyhow::Result<T> {
+        let mut response = None;
+        wait_until("a leader responds", PROGRESS_TIMEOUT, async || {
+            let admin = match &self.cluster {
+                Some(cluster) => cluster.replica(cluster.leader().await?).admin.clone(),
+                None => self.admin()?,
+            };
+            match call(admin).await {
+                Ok(served) => response = Some(served.into_inner()),
+                Err(status) => ensure!(Refusal::from_status(&status).retry, status),
+            }
+            Ok(response.is_some())
+        })
+        .await?;
+        response.context("no response")
+    }
+
     async fn prepare(options: TestEnvOptions) -> anyhow::Result<Self> {
-        let TestEnvOptions { disk_bytes, has_bucket, flags, application } = options;
+        let TestEnvOptions { disk_bytes, has_bucket, is_replicated, flags, application } = options;
         let dir = TestDir::new()?;
         let ports = Ports::free()?;
         let kek = write_kek(&dir.join("kek"))?;
         let identities = Identities::generate(&dir.join("tls"))?;
         let store = dir.join("store");
         std::fs::create_dir(&store)?;
-        let bucket = if has_bucket { Some(Bucket::new(&dir).await?) } else { None };
-        let specs =
-            ProcessSpecs { dir: &dir, ports, identities: &identities, store: store.as_path() };
+        let (own_ip, writers) = if is_replicated {
+            (TEST_IP, cluster::writer_addresses())
+        } else {
+            (Ipv4Addr::LOCALHOST, vec![loopback(ports.writer)])
+        };
+        let bucket = if has_bucket { Some(Bucket::new(&dir, own_ip).await?) } else { None };
+        let specs = ProcessSpecs {
+            dir: &dir,
+            ports,
+            writers: &writers,
+            identities: &identities,
+            store: store.as_path(),
+        };
 
         let directory = || vec![("--object-store", format!("file:{}", store.display()))];
         let mut flags: Vec<CliFlag> =
             flags.into_iter().map(|(flag, value)| (flag, value.to_string())).collect();
         flags.extend(bucket.as_ref().map_or_else(directory, Bucket::flags));
-        let mut writer = specs.writer(&dir.join(DATA), flags)?;
+        let mut writer = specs.writer(&dir.join(DATA), flags.clone())?;
         let application = match application {
             Some(command) => command,
             None => vec![program("orders")?.display().to_string()],
@@ -159,10 +198,13 @@ impl TestEnv {
         let retrying_client = Client::new(connection::Options {
             connect: identities.user(),
             call_timeout: PROGRESS_TIMEOUT,
-            ..connection::Options::tcp(vec![format!("127.0.0.1:{}", ports.writer)])
+            ..connection::Options::tcp(writers.clone())
         })?;
-        let mut disk = None;
-        if let Some(bytes) = disk_bytes {
+        let (mut disk, mut cluster) = (None, None);
+        if is_replicated {
+            let bytes = disk_bytes.context("replicas need private disks")?;
+            cluster = Some(Cluster::new(&specs, &flags, bytes).await?);
+        } else if let Some(bytes) = disk_bytes {
             let new = Volume::new(&dir.join("disk.img"), &dir.join(DISK), bytes).await?;
             writer = new.spec(writer);
             disk = Some(new);
@@ -170,6 +212,7 @@ impl TestEnv {
         Ok(Self {
             running: RunningProcesses::default(),
             disk,
+            cluster,
             bucket,
             ports,
             kek,
@@ -177,6 +220,7 @@ impl TestEnv {
             pusher: specs.pusher("pusher", SUBSCRIPTION, ports.application, ports.local)?,
             audit_pusher: specs.pusher("audit-pusher", AUDIT, ports.audit, ports.audit_local)?,
             application,
+            writers,
             retrying_client,
             cluster_id: random(),
             identities,
@@ -211,7 +255,8 @@ impl TestEnv {
                 subscription(AUDIT, audited),
             ],
         };
-        let response = self.admin()?.put_subscriptions(request).await?.into_inner();
+        let put = async |mut admin: AdminClient<_>| admin.put_subscriptions(request.clone()).await;
+        let response = self.call_leader(put).await.context("declare the subscriptions")?;
         ensure!(
             response.results.iter().all(|result| result.refused.is_none()),
             "a subscription was refused: {response:?}"
@@ -274,14 +319,14 @@ impl TestEnv {
 
     /// Returns the Writer's endpoint for appenders and readers.
     pub(crate) fn writer_endpoint(&self) -> Endpoint {
-        let address = loopback(self.ports.writer);
-        Endpoint { service: Service::Writer, connect: self.identities.user(), address }
+        let addresses = self.writers.clone();
+        Endpoint { service: Service::Writer, connect: self.identities.user(), addresses }
     }
 
     /// Returns the local endpoint of the application's pusher.
     pub(crate) fn local_endpoint(&self) -> Endpoint {
-        let address = format!("127.0.0.1:{}", self.ports.local);
-        Endpoint { service: Service::Local, connect: Arc::new(TcpConnect), address }
+        let addresses = vec![loopback(self.ports.local)];
+        Endpoint { service: Service::Local, connect: Arc::new(TcpConnect), addresses }
     }
 
     /// Returns the configuration for readers.
@@ -417,13 +462,15 @@ impl Ports {
 pub(crate) struct ProcessSpecs<'a> {
     pub(crate) dir: &'a TestDir,
     pub(crate) ports: Ports,
+    /// The `host:port` of the Writer service of each replica.
+    pub(crate) writers: &'a [String],
     pub(crate) identities: &'a Identities,
     /// The directory that serves as object store if no bucket is used.
     pub(crate) store: &'a Path,
 }
 
 impl ProcessSpecs<'_> {
-    /// Describes the Writer, with a data directory and additional flags.
+    /// Describes the Writer, with a data directory and flags that override the defaults.
     pub(crate) fn writer(&self, data: &Path, flags: Vec<CliFlag>) -> anyhow::Result<ProcessSpec> {
         let mut arguments = vec![
             ("--data-dir", data.display().to_string()),
@@ -433,10 +480,9 @@ impl ProcessSpecs<'_> {
             ("--admin-listen", loopback(self.ports.admin)),
             ("--ops-listen", loopback(0)),
             ("--segment-bytes", SEGMENT_BYTES.to_string()),
+            ("--chunk-bytes", CHUNK_BYTES.to_string()),
         ];
-        if !flags.iter().any(|(flag, _)| *flag == "--chunk-bytes") {
-            arguments.push(("--chunk-bytes", CHUNK_BYTES.to_string()));
-        }
+        arguments.retain(|(default, _)| flags.iter().all(|(flag, _)| flag != default));
         arguments.extend(flags);
         self.spec("writer", "pyramid-writer", arguments)
     }
@@ -450,7 +496,7 @@ impl ProcessSpecs<'_> {
         local: u16,
     ) -> anyhow::Result<ProcessSpec> {
         let arguments = vec![
-            ("--writer", loopback(self.ports.writer)),
+            ("--writer", self.writers.join(",")),
             ("--subscriptions", subscription.to_owned()),
             ("--app-port", application.to_string()),
             ("--local", loopback(local)),
@@ -519,13 +565,13 @@ pub(crate) struct Bucket {
 }
 
 impl Bucket {
-    /// Creates a bucket on the shared server.
-    pub(crate) async fn new(dir: &TestDir) -> anyhow::Result<Self> {
+    /// Creates a bucket on the shared server. The proxy listens on `ip`.
+    pub(crate) async fn new(dir: &TestDir, ip: Ipv4Addr) -> anyhow::Result<Self> {
         let server = Seaweed::shared().await?;
         let name = server.new_bucket().await?;
         let credentials = dir.join("credentials");
         Credentials::admin().write_into(&credentials)?;
-        let proxy = FaultProxy::start(server.address(), 0).await?;
+        let proxy = FaultProxy::start_on(ip, server.address(), 0).await?;
         Ok(Self { name, credentials: credentials.display().to_string(), proxy })
     }
 

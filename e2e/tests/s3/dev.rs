@@ -81,9 +81,6 @@ impl DevProcess {
     async fn run(&self, arguments: &[&str]) -> (Option<i32>, String) {
         let mut command = Command::new(program("pyramid").unwrap());
         command.args(arguments).arg("--data-dir").arg(self.dir.join("data"));
-        if arguments.contains(&"verify") {
-            command.args(&self.store);
-        }
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
         let output = timeout(DEADLINE, output).await.unwrap().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
@@ -180,5 +177,24 @@ async fn copied_data_directory_refuses_to_start() {
     dev.ok(&["stream", "seal", "orders", "--wait"]).await;
     assert_eq!(dev.ok(&["stream", "read", "orders"]).await, input);
     dev.ok(&["verify"]).await;
+    dev.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn versioned_bucket_is_reported_once_and_at_removal() {
+    let bucket = Bucket::https().await;
+    let mut dev = DevProcess::start(&bucket).await;
+    dev.ok(&["stream", "create", "orders"]).await;
+    let ship_and_count_warnings = async || {
+        dev.ok(&["stream", "append", "orders", "tea"]).await;
+        dev.ok(&["stream", "seal", "orders", "--wait"]).await;
+        let log = std::fs::read_to_string(dev.spec("data").log).unwrap();
+        log.matches("bucket versioning is enabled").count()
+    };
+    assert_eq!(ship_and_count_warnings().await, 0);
+    bucket.server.enable_versioning(&bucket.name).await.unwrap();
+    assert_eq!([ship_and_count_warnings().await, ship_and_count_warnings().await], [1, 1]);
+    let removed = dev.ok(&["stream", "rm", "orders", "--yes"]).await;
+    assert!(removed.contains("A versioned bucket keeps old versions"), "{removed}");
     dev.stop().await;
 }

@@ -111,7 +111,8 @@ impl TestEnv {
     /// Starts the Writer for the first time and bootstraps its cluster.
     pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
         self.start_writer().await?;
-        let request = pb::BootstrapRequest { cluster_id: CLUSTER.to_vec().into() };
+        let request =
+            pb::BootstrapRequest { cluster_id: CLUSTER.to_vec().into(), replicas: Vec::new() };
         self.admin()?.bootstrap(request).await.context("bootstrap the cluster")?;
         Ok(())
     }

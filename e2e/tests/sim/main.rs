@@ -1,13 +1,18 @@
 //! Deterministic simulation of the whole system. Each seed has its own faults.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "all of this is test code")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "all of this is test code"
+)]
 
 mod simulation;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, Once};
 use std::thread;
 use std::time::Duration;
 
@@ -18,8 +23,14 @@ use self::simulation::{
     Fault, RunReport, Scenario, churn, cold_stream, idle_hour, simulate, simulate_with,
 };
 
-/// The default number of seeds.
+/// The default number of seeds with a single replica.
 const SEEDS: u64 = 40;
+
+/// The default number of seeds with several replicas. Every fourth has five, the others three.
+const REPLICATED_SEEDS: u64 = 16;
+
+/// The totals so far are printed after this many seeds.
+const PROGRESS_SEEDS: u64 = 50;
 
 /// The number of seeds that run concurrently.
 const THREADS: usize = 2;
@@ -43,10 +54,11 @@ struct RunTotals {
     freed_files: usize,
     snapshots: usize,
     takeovers: u64,
+    leader_changes: usize,
     simulated: Duration,
     faults: BTreeMap<Fault, u64>,
     scenarios: BTreeMap<Scenario, u64>,
-    failed: Vec<(u64, String)>,
+    failed: Vec<u64>,
 }
 
 impl RunTotals {
@@ -59,6 +71,7 @@ impl RunTotals {
         self.freed_files += run.trace.freed_files();
         self.snapshots += run.trace.snapshots();
         self.takeovers += run.takeovers;
+        self.leader_changes += run.leader_changes;
         self.simulated += run.trace.time();
         for (fault, count) in &run.faults {
             *self.faults.entry(*fault).or_default() += count;
@@ -67,58 +80,93 @@ impl RunTotals {
     }
 }
 
-#[test]
-fn every_seed_upholds_all_guarantees() {
-    let (from, seeds) = (setting("FROM").unwrap_or(1), setting("SEEDS").unwrap_or(SEEDS));
+/// Runs `SEEDS` seeds from `FROM`, each with the number of replicas that `replicas_of` returns.
+fn run_seeds(seeds_default: u64, replicas_of: impl Fn(u64) -> u64 + Sync) -> RunTotals {
+    let (from, seeds) = (setting("FROM").unwrap_or(1), setting("SEEDS").unwrap_or(seeds_default));
     if seeds == 1 {
-        let filter = std::env::var_os("PYRAMID_LOG").map(|text| text.into_string().unwrap());
-        let filter = filter.as_deref().unwrap_or("info,openraft=warn");
-        logs::init(filter, LogFormat::Text).unwrap();
+        print_logs();
     }
     let (next, total) = (AtomicU64::new(from), Mutex::new(RunTotals::default()));
+    let run_seed = |seed| {
+        let replicas = replicas_of(seed);
+        let run = simulate(seed, usize::try_from(replicas).unwrap());
+        let mut total = total.lock().unwrap();
+        match run {
+            Ok(run) => total.add(&run),
+            Err(error) => {
+                let command = format!("make sim SEEDS=1 FROM={seed} REPLICAS={replicas}");
+                log_line(&format!("{error:#}\nreproduce with: {command}"));
+                total.failed.push(seed);
+            }
+        }
+        let done = total.runs + total.failed.len() as u64;
+        if done.is_multiple_of(PROGRESS_SEEDS) && done < seeds {
+            log_line(&format!("{done} of {seeds} seeds: {total:?}"));
+        }
+    };
     thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= from + seeds {
-                        return;
-                    }
-                    let run = simulate(seed);
-                    let mut total = total.lock().unwrap();
-                    match run {
-                        Ok(run) => total.add(&run),
-                        Err(error) => {
-                            let text = format!("{error:#}");
-                            log_line(&format!(
-                                "{text}\nreproduce with: make sim SEEDS=1 FROM={seed}"
-                            ));
-                            total.failed.push((seed, text));
-                        }
-                    }
-                }
+                let claimed = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+                claimed.take_while(|seed| *seed < from + seeds).for_each(run_seed);
             });
         }
     });
     let total = total.into_inner().unwrap();
     log_line(&format!("simulation: {total:#?}"));
     assert!(total.failed.is_empty(), "{} of {seeds} seeds failed", total.failed.len());
-    if seeds >= SEEDS {
-        for fault in Fault::ALL {
-            let count = total.faults.get(&fault).copied().unwrap_or(0);
-            assert!(count >= seeds / 20, "too quiet: {fault:?} occurred {count} times");
-        }
-        for scenario in Scenario::ALL {
+    total
+}
+
+fn print_logs() {
+    static LOGS: Once = Once::new();
+    LOGS.call_once(|| {
+        let filter = std::env::var_os("PYRAMID_LOG").map(|text| text.into_string().unwrap());
+        logs::init(filter.as_deref().unwrap_or("info,openraft=warn"), LogFormat::Text).unwrap();
+    });
+}
+
+/// Checks that the runs had enough of these faults and of the Writer's background work.
+fn assert_busy(total: &RunTotals, faults: &[Fault]) {
+    let seeds = total.runs;
+    for fault in faults {
+        let count = total.faults.get(fault).copied().unwrap_or(0);
+        assert!(count >= (seeds / 20).max(1), "too quiet: {fault:?} occurred {count} times");
+    }
+    assert!(total.acknowledged >= 100 * seeds, "too quiet: {total:?}");
+    assert!(total.chunks >= seeds, "too quiet: {total:?}");
+    let minimum = usize::try_from(seeds / 2).unwrap();
+    assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
+    assert!(total.freed_files > 0, "too quiet: {total:?}");
+    assert!(total.snapshots >= minimum, "too quiet: {total:?}");
+}
+
+#[test]
+fn every_seed_upholds_all_guarantees() {
+    if setting("REPLICAS").is_some_and(|replicas| replicas != 1) {
+        return;
+    }
+    let total = run_seeds(SEEDS, |_| 1);
+    if total.runs >= SEEDS {
+        assert_busy(&total, &Fault::SINGLE);
+        for scenario in Scenario::SINGLE {
             let count = total.scenarios.get(&scenario).copied().unwrap_or(0);
-            assert!(count >= seeds / 20, "too quiet: {scenario:?} occurred {count} times");
+            assert!(count >= total.runs / 20, "too quiet: {scenario:?} occurred {count} times");
         }
-        assert!(total.acknowledged >= 100 * seeds, "too quiet: {total:?}");
-        assert!(total.chunks >= seeds, "too quiet: {total:?}");
-        let minimum = usize::try_from(seeds / 2).unwrap();
-        assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
-        assert!(total.freed_files > 0, "too quiet: {total:?}");
-        assert!(total.snapshots >= minimum, "too quiet: {total:?}");
-        assert!(total.takeovers >= seeds / 5, "too quiet: {total:?}");
+        assert!(total.takeovers >= total.runs / 5, "too quiet: {total:?}");
+    }
+}
+
+#[test]
+fn every_seed_upholds_all_guarantees_with_replicas() {
+    let replicas = setting("REPLICAS");
+    if replicas == Some(1) {
+        return;
+    }
+    let by_seed = |seed: u64| if seed.is_multiple_of(4) { 5 } else { 3 };
+    let total = run_seeds(REPLICATED_SEEDS, |seed| replicas.unwrap_or_else(|| by_seed(seed)));
+    if total.runs >= REPLICATED_SEEDS {
+        assert_busy(&total, &Fault::REPLICATED);
     }
 }
 
@@ -127,7 +175,7 @@ fn lost_volume_loses_only_unshipped_records() {
     let from = setting("FROM").unwrap_or(1);
     let (mut total, mut gone) = (RunTotals::default(), 0);
     for seed in from..from + setting("LOSSES").unwrap_or(LOSSES) {
-        let run = simulate_with(seed, Some(Scenario::LostVolume)).unwrap();
+        let run = simulate_with(seed, 1, Some(Scenario::LostVolume)).unwrap();
         gone += run.report.counts.unknown_not_found;
         total.add(&run);
     }
@@ -169,8 +217,8 @@ fn cold_stream_does_not_block_snapshots() {
 
 #[test]
 fn same_seed_gives_the_same_trace() {
-    let [one, other] = [1, 2].map(|seed| {
-        let [first, second] = [simulate(seed), simulate(seed)].map(|run| run.unwrap().trace);
+    let [one, other, _] = [(1, 1), (2, 1), (3, 3)].map(|(seed, replicas)| {
+        let [first, second] = [(); 2].map(|()| simulate(seed, replicas).unwrap().trace);
         let differs = first.history.iter().zip(&second.history).find(|(a, b)| a != b);
         assert_eq!(differs, None, "seed {seed}");
         assert!(first == second, "seed {seed}: the disk or the object store differs");

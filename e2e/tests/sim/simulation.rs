@@ -9,6 +9,10 @@
 //! and all work must finish in time once they are healed (`world`). The
 //! [`check`](pyramid_e2e::check) of the history gives the verdict. Each run also has one
 //! [`Scenario`], such as a copied volume.
+//!
+//! The Writer has one, three or five replicas (`replicas`), each on its own `machine`. With
+//! several, the `observer` checks Raft's invariants, and `scripted` plays sequences of faults that
+//! seeds rarely find.
 
 mod admin;
 mod application;
@@ -17,9 +21,12 @@ mod idle;
 mod machine;
 mod network;
 mod objects;
+mod observer;
 mod plan;
 mod pusher;
+mod replicas;
 mod retention;
+mod scripted;
 mod world;
 
 use std::cell::RefCell;
@@ -47,7 +54,7 @@ use pyramid_e2e::history::HistoryLine;
 pub(crate) struct Trace {
     /// The requests and responses.
     pub(crate) history: Vec<HistoryLine>,
-    /// The Writer's disk operations.
+    /// The disk operations of each replica in turn.
     pub(crate) disk: Vec<Operation>,
     /// The final contents of the object store.
     pub(crate) objects: Vec<(ObjectKey, Bytes)>,
@@ -96,18 +103,25 @@ pub(crate) struct RunReport {
     pub(crate) scenario: Scenario,
     /// How often another pod took over an Exclusive stream.
     pub(crate) takeovers: u64,
+    /// How often another replica became the leader.
+    pub(crate) leader_changes: usize,
     pub(crate) trace: Trace,
 }
 
-/// Runs the simulation for this seed. An error describes the violated guarantee.
-pub(crate) fn simulate(seed: u64) -> anyhow::Result<RunReport> {
-    simulate_with(seed, None)
+/// Runs the simulation for this seed and number of replicas. An error describes the violated
+/// guarantee.
+pub(crate) fn simulate(seed: u64, replicas: usize) -> anyhow::Result<RunReport> {
+    simulate_with(seed, replicas, None)
 }
 
 /// Runs the simulation, optionally overriding the scenario that the seed selects.
-pub(crate) fn simulate_with(seed: u64, scenario: Option<Scenario>) -> anyhow::Result<RunReport> {
+pub(crate) fn simulate_with(
+    seed: u64,
+    replicas: usize,
+    scenario: Option<Scenario>,
+) -> anyhow::Result<RunReport> {
     run_simulated(seed, async {
-        let mut world = SimEnv::new(seed, scenario)?;
+        let mut world = SimEnv::new(seed, replicas, scenario)?;
         let report = world.run().await?;
         let report = report.verdict().map_err(|report| anyhow!("\n{report}"))?;
         let (faults, takeovers) = (world.faults().clone(), world.takeovers());
@@ -116,6 +130,7 @@ pub(crate) fn simulate_with(seed: u64, scenario: Option<Scenario>) -> anyhow::Re
             faults,
             scenario: world.scenario(),
             takeovers,
+            leader_changes: world.leader_changes(),
             trace: world.trace(),
         })
     })

@@ -19,6 +19,33 @@ spec:
           annotations:
             summary: A Writer replica has no leader; appends are refused.
             runbook_url: {{ $runbooks }}#pyramidwriternoleader
+        - alert: PyramidMajorityLost
+          expr: 2 * pyramid_writer_replicas_reachable <= pyramid_writer_replicas
+          for: 1m
+          labels:
+            severity: critical
+          annotations:
+            summary: A Writer replica cannot reach a majority of the replicas; it refuses appends.
+            runbook_url: {{ $runbooks }}#pyramidmajoritylost
+        - alert: PyramidReplicaLost
+          expr: pyramid_writer_replicas_reachable < pyramid_writer_replicas and pyramid_writer_leader == 1
+          for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: A Writer's leader has lost contact with a replica; it tolerates one failure less.
+            runbook_url: {{ $runbooks }}#pyramidreplicalost
+        - alert: PyramidReplicaStuck
+          expr: >-
+            pyramid_writer_peer_lag_entries > 0
+            and changes(pyramid_writer_peer_matched_index[2m]) == 0
+            and pyramid_writer_peer_contact_age_seconds < 10
+          for: 3m
+          labels:
+            severity: warning
+          annotations:
+            summary: A Writer replica responds but does not accept log entries.
+            runbook_url: {{ $runbooks }}#pyramidreplicastuck
         - alert: PyramidWriterRefusesAppends
           expr: max by (namespace, pod) (pyramid_writer_wal_full) == 1
           for: 1m

@@ -9,6 +9,7 @@ use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, PushState, Reason, Refusal};
 use pyramid_sidecar::Error;
 use tokio::sync::oneshot;
@@ -99,6 +100,36 @@ async fn get_stream_is_forwarded() {
     let status = local.get_stream(get("b")).await.unwrap_err();
     assert_eq!(status.code(), Code::NotFound);
     assert_eq!(Refusal::from_status(&status).reason(), Reason::NotFound);
+}
+
+#[tokio::test]
+async fn pusher_and_its_appends_continue_at_the_new_leader() {
+    let (old, application) =
+        (FakeWriter::with_streams(&["a"]).await, FakeApplication::start().await);
+    let new = FakeWriter::with_streams(&["a"]).await;
+    for writer in [&old, &new] {
+        writer.assign("s", &["a"]);
+        writer.append("a", &["replicated"]);
+    }
+    let pusher = Pusher::start(&old, &application).await;
+    application.wait_for_values("a", &old.values("a")).await;
+    old.change(|state| state.leader = Some(new.address.to_string()));
+    old.network.break_connections();
+    wait_for_report(&new, "a", "a report", |_| true).await;
+    assert_eq!(append(&mut local(&pusher).await, vec![request("a", "later")]).await, [Ok(1)]);
+    application.wait_for_values("a", &new.values("a")).await;
+    application.check();
+}
+
+#[tokio::test]
+async fn application_is_not_redirected_to_a_replica() {
+    let (writer, _application, pusher) = start_all().await;
+    let leader = Detail::LeaderAddress("replica:7400".to_owned());
+    let in_flight = Refusal::unknown(Reason::NotLeader, "leadership was lost").with_detail(leader);
+    writer.change(|state| state.refuse_appends.push_back(in_flight));
+    let responses = append(&mut local(&pusher).await, vec![request("a", "x")]).await;
+    let expected = Refusal::unknown(Reason::Unavailable, "leadership was lost").for_append(false);
+    assert_eq!(responses, [Err(expected)]);
 }
 
 #[tokio::test]

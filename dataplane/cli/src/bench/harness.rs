@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use pyramid_client::append::{AppendResult, Options};
+use pyramid_client::append::{AppendResult, Options, PendingAppend};
+use pyramid_client::producer::ResumeState;
 use pyramid_client::{AppendSession, Client};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Entropy, Records, StreamName, SystemEntropy};
@@ -17,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admin::{
-    Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error, subscription_request,
+    Admin, Caller, PutOutcome, create_request, grant_to_creator, subscription_request,
 };
 use crate::connection::WriterTarget;
 use crate::output::ProgressIndicator;
@@ -32,6 +33,8 @@ pub(super) struct Workload {
     pub(super) records_per_append: usize,
     pub(super) record_bytes: usize,
     pub(super) in_flight: usize,
+    /// Whether the appends have producer ids, so that they are retried after a failover.
+    pub(super) is_idempotent: bool,
     pub(super) end: StopCondition,
 }
 
@@ -48,7 +51,12 @@ pub(super) struct AppendStats {
     pub(super) latencies: Vec<Duration>,
     /// The number of refused appends, by reason.
     pub(super) refusals: BTreeMap<&'static str, u64>,
+    /// The number of refused appends that may have been written.
+    pub(super) unknown: u64,
     last_refusal: Option<String>,
+    /// The longest time that a producer waited between two acknowledgements.
+    pub(super) longest_pause: Duration,
+    last_acknowledged: Option<Instant>,
     pub(super) elapsed: Duration,
 }
 
@@ -66,6 +74,7 @@ impl Workload {
         for number in 0..self.producers {
             let producer = Producer {
                 client: client.clone(),
+                name: self.is_idempotent.then(|| format!("bench-{number}")),
                 options: Options { in_flight_max: self.in_flight, ..Options::default() },
                 stream: stream.clone(),
                 appends: Arc::clone(&appends),
@@ -79,7 +88,7 @@ impl Workload {
         }
         let mut all = AppendStats::default();
         while let Some(one) = producers.join_next().await {
-            all.add(one.context("producer task failed")?);
+            all.add(one.context("producer task failed")??);
         }
         all.elapsed = start.elapsed();
         match all.last_refusal {
@@ -126,8 +135,14 @@ impl AppendStats {
     /// Records the response and returns whether the append succeeded.
     fn record(&mut self, response: AppendResult, elapsed: Duration) -> bool {
         match response {
-            Ok(_) => self.latencies.push(elapsed),
+            Ok(_) => {
+                self.latencies.push(elapsed);
+                let now = Instant::now();
+                let previous = self.last_acknowledged.replace(now).unwrap_or(now);
+                self.longest_pause = self.longest_pause.max(now - previous);
+            }
             Err(refusal) => {
+                self.unknown += u64::from(refusal.effect() == pb::Effect::Unknown);
                 *self.refusals.entry(refusal.reason().as_str_name()).or_default() += 1;
                 self.last_refusal.get_or_insert(refusal.message);
                 return false;
@@ -141,12 +156,21 @@ impl AppendStats {
         for (reason, count) in other.refusals {
             *self.refusals.entry(reason).or_default() += count;
         }
+        self.unknown += other.unknown;
+        self.longest_pause = self.longest_pause.max(other.longest_pause);
         self.last_refusal = self.last_refusal.take().or(other.last_refusal);
     }
 }
 
+enum Session {
+    Plain(AppendSession),
+    Idempotent(pyramid_client::Producer),
+}
+
 struct Producer {
     client: Client,
+    /// The producer name, if appends are idempotent.
+    name: Option<String>,
     options: Options,
     stream: StreamName,
     appends: Arc<[Records]>,
@@ -154,9 +178,8 @@ struct Producer {
 }
 
 impl Producer {
-    async fn run(self, deadline: Option<Instant>, count: u64) -> AppendStats {
-        let new_session = || AppendSession::new(self.client.clone(), self.options.clone());
-        let mut session = new_session();
+    async fn run(self, deadline: Option<Instant>, count: u64) -> anyhow::Result<AppendStats> {
+        let mut session = self.open().await?;
         let mut is_broken = false;
         let mut appended = AppendStats::default();
         let mut pending = FuturesUnordered::new();
@@ -168,14 +191,14 @@ impl Producer {
                 remaining == 0 || deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if pending.is_empty() {
                 if is_done {
-                    return appended;
+                    return Ok(appended);
                 }
                 // A session accepts no more appends after a refusal.
                 if std::mem::take(&mut is_broken) {
-                    session = new_session();
+                    session = self.open().await?;
                 }
             }
-            let Some(records) = next else { return appended };
+            let Some(records) = next else { return Ok(appended) };
             tokio::select! {
                 biased;
                 Some((response, elapsed, count)) = pending.next(), if !pending.is_empty() => {
@@ -185,7 +208,7 @@ impl Producer {
                         is_broken = true;
                     }
                 }
-                append = session.append(self.request(records)), if !is_done && !is_broken => {
+                append = self.append(&mut session, records), if !is_done && !is_broken => {
                     let start = Instant::now();
                     let count = u64::from(records.count());
                     pending.push(async move { (append.await, start.elapsed(), count) });
@@ -196,13 +219,29 @@ impl Producer {
         }
     }
 
-    fn request(&self, records: &Records) -> pb::AppendRequest {
-        pb::AppendRequest {
+    async fn open(&self) -> anyhow::Result<Session> {
+        let Self { client, name, options, stream, .. } = self;
+        let (stream, options) = (stream.clone(), options.clone());
+        let Some(name) = name else {
+            return Ok(Session::Plain(AppendSession::new(client.clone(), options)));
+        };
+        let opened =
+            pyramid_client::Producer::open(client, stream, name, ResumeState::New, options);
+        Ok(Session::Idempotent(opened.await.context("open a producer")?))
+    }
+
+    async fn append(&self, session: &mut Session, records: &Records) -> PendingAppend {
+        let session = match session {
+            Session::Idempotent(producer) => return producer.append(records).await,
+            Session::Plain(session) => session,
+        };
+        let request = pb::AppendRequest {
             stream: self.stream.to_string(),
             records: records.bytes().clone(),
             records_crc32c: Some(records.crc32c()),
             ..pb::AppendRequest::default()
-        }
+        };
+        session.append(request).await
     }
 }
 
@@ -258,13 +297,8 @@ impl TempStream {
 
     /// Deletes the subscription and the stream. An error names the one that is left over.
     pub(super) async fn remove(mut self) -> anyhow::Result<()> {
-        let name = self.stream.to_string();
         if let Some(object) = self.subscription {
-            let cluster_id = self.admin.cluster_id.clone();
-            let object = Some(object);
-            let request = pb::DeleteSubscriptionRequest { cluster_id, name: name.clone(), object };
-            let removed = self.admin.rpc.delete_subscription(request).await.map_err(status_error);
-            removed.with_context(|| format!("delete subscription {name}"))?;
+            self.admin.delete_subscription(self.stream.as_str(), object).await?;
         }
         self.admin.delete_stream(&self.stream, self.stream_id).await?;
         Ok(())

@@ -246,9 +246,11 @@ impl Cluster {
                 "the Writer keeps the records and refuses appends until a stream with this name \
                  is created again",
             ),
-            DeletionPolicy::Delete => {
-                ("Delete", "the records are deleted from the Writer and the bucket")
-            }
+            DeletionPolicy::Delete => (
+                "Delete",
+                "the records are deleted from the Writer and the bucket. A versioned bucket keeps \
+                 old versions until a lifecycle rule deletes them",
+            ),
         };
         let json =
             json!({ "removed": format!("{namespace}/{local_name}"), "deletion_policy": policy });

@@ -30,7 +30,7 @@ use pyramid_tls::{Tls, bundle, write_directory};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use super::{GRANTS_PENDING, IDENTITY};
+use super::GRANTS_PENDING;
 use crate::dev_dir;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -76,6 +76,11 @@ pub(crate) fn user(trust_domain: &str) -> anyhow::Result<SpiffeId> {
     Ok(SpiffeId::service_account(trust_domain, DEV_NAMESPACE, "user")?)
 }
 
+/// Returns the identity that all replicas of the Writer share.
+pub(crate) fn writer(trust_domain: &str) -> anyhow::Result<SpiffeId> {
+    Ok(SpiffeId::writer(trust_domain, DEV_NAMESPACE, "dev")?)
+}
+
 /// Returns the identity of the pusher and its applications.
 pub(crate) fn pusher(trust_domain: &str) -> anyhow::Result<SpiffeId> {
     Ok(SpiffeId::service_account(trust_domain, DEV_NAMESPACE, "pusher")?)
@@ -108,7 +113,7 @@ impl Certificates {
         };
         let (dns_names, ip_addresses) = names(listen);
         let writer = Request {
-            identity: SpiffeId::writer(&trust_domain, DEV_NAMESPACE, "dev")?,
+            identity: writer(&trust_domain)?,
             usage: LeafUsage::ServerAndClient,
             dns_names,
             ip_addresses,
@@ -210,7 +215,7 @@ fn trust_domain(data_dir: &Path, authority: &Path) -> anyhow::Result<String> {
         Err(_) => format!("dev-{:08x}.pyramid", SystemEntropy.u64() >> 32),
     };
     // Write the marker before the trust domain, so that a crash in between loses neither.
-    if data_dir.join(IDENTITY).exists() {
+    if dev_dir::has_log(data_dir) {
         let due = data_dir.join(GRANTS_PENDING);
         dev_dir::write(&due, b"").with_context(|| format!("write {}", due.display()))?;
     }
@@ -347,6 +352,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
+    use crate::dev_dir::IDENTITY;
 
     fn resolve(text: &str, dev: Option<&str>) -> Option<String> {
         let argument: IdentityArg = text.parse().unwrap();

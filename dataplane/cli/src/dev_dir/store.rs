@@ -2,6 +2,9 @@
 //!
 //! The choice is recorded in the `object-store` file. Starting with a different store would make
 //! existing chunks unreadable, so it is rejected before anything is served.
+//!
+//! The first line of the file names the store and its prefix. The others are the S3 flags of the
+//! last start as `flag=value`, with which `pyramid verify` and `pyramid recover` reach the store.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,7 +17,7 @@ use pyramid_storage::object_store::{Error, ProbeError, probe};
 use pyramid_writer::config::ObjectArgs;
 use tokio::time::timeout;
 
-use super::{DevDir, IDENTITY};
+use super::DevDir;
 use crate::dev_dir;
 use crate::output::print_notice;
 
@@ -24,25 +27,22 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORE_FILE: &str = "object-store";
 /// The recorded name of the default store. It is relative, so that the data directory can be moved.
 const DEFAULT_STORE: &str = "file:objects";
-
-/// Returns the recorded object store, unless it is the default one inside the data directory.
-pub(crate) fn external_store(data_dir: &Path) -> anyhow::Result<Option<String>> {
-    Ok(recorded(data_dir)?.filter(|previous| !is_default(previous)))
-}
+/// Separates the URL from the prefix in the name of a store.
+const BELOW: &str = " below ";
 
 /// Returns whether the name refers to the default store, with or without a prefix.
 fn is_default(previous: &str) -> bool {
     previous
         .strip_prefix(DEFAULT_STORE)
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with(" below "))
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(BELOW))
 }
 
-/// Reads the recorded object store, or returns `None` if there is none.
-fn recorded(data_dir: &Path) -> anyhow::Result<Option<String>> {
+/// Reads the lines of the `object-store` file. A missing file has none.
+fn recorded(data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let path = data_dir.join(STORE_FILE);
     match fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text.trim().to_owned())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Ok(text) => Ok(text.lines().map(|line| line.trim().to_owned()).collect()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
     }
 }
@@ -62,22 +62,57 @@ fn absolute_url(url: &str) -> anyhow::Result<String> {
 /// Returns the name under which the store from the flags is recorded.
 fn name(object_store: Option<&str>, prefix: &str) -> anyhow::Result<String> {
     let url = object_store.map_or_else(|| Ok(DEFAULT_STORE.to_owned()), absolute_url)?;
-    Ok(if prefix.is_empty() { url } else { format!("{url} below {prefix}") })
+    Ok(if prefix.is_empty() { url } else { format!("{url}{BELOW}{prefix}") })
 }
 
 /// Records the store from the flags in the data directory.
 pub(crate) fn record(
     data_dir: &Path,
     object_store: Option<&str>,
-    prefix: &str,
+    objects: &ObjectArgs,
 ) -> anyhow::Result<()> {
-    write(data_dir, &name(object_store, prefix)?)
+    write(data_dir, &name(object_store, &objects.object_prefix)?, objects)
 }
 
-fn write(data_dir: &Path, name: &str) -> anyhow::Result<()> {
+fn write(data_dir: &Path, name: &str, objects: &ObjectArgs) -> anyhow::Result<()> {
+    let absolute = |path: &PathBuf| std::path::absolute(path).map(|it| it.display().to_string());
+    let flags = [
+        ("--s3-endpoint", objects.s3_endpoint.clone()),
+        ("--s3-region", objects.s3_region.clone()),
+        ("--s3-ca", objects.s3_ca.as_ref().map(absolute).transpose()?),
+        ("--s3-credentials", objects.s3_credentials.as_ref().map(absolute).transpose()?),
+    ];
+    let flags = flags.into_iter().filter_map(|(flag, value)| Some(format!("{flag}={}\n", value?)));
+    let text = format!("{name}\n{}", flags.collect::<String>());
     let path = data_dir.join(STORE_FILE);
-    dev_dir::write(&path, format!("{name}\n").as_bytes())
-        .with_context(|| format!("write {}", path.display()))
+    dev_dir::write(&path, text.as_bytes()).with_context(|| format!("write {}", path.display()))
+}
+
+/// Completes the flags of a command with those that the data directory has recorded. An explicit
+/// `--object-store` is used as given, and the default store is returned as `None`.
+pub(crate) fn or_recorded(
+    data_dir: &Path,
+    object_store: Option<String>,
+    given: ObjectArgs,
+) -> anyhow::Result<(Option<String>, ObjectArgs)> {
+    if object_store.is_some() {
+        return Ok((object_store, given));
+    }
+    let lines = recorded(data_dir)?;
+    let name = lines.first().map_or(DEFAULT_STORE, String::as_str);
+    let (url, prefix) = name.rsplit_once(BELOW).unwrap_or((name, ""));
+    let value = |flag: &str| {
+        lines.iter().find_map(|line| line.strip_prefix(flag)?.strip_prefix('=')).map(str::to_owned)
+    };
+    let ObjectArgs { object_prefix, s3_endpoint, s3_region, s3_ca, s3_credentials } = given;
+    let objects = ObjectArgs {
+        object_prefix: if object_prefix.is_empty() { prefix.to_owned() } else { object_prefix },
+        s3_endpoint: s3_endpoint.or_else(|| value("--s3-endpoint")),
+        s3_region: s3_region.or_else(|| value("--s3-region")),
+        s3_ca: s3_ca.or_else(|| value("--s3-ca").map(PathBuf::from)),
+        s3_credentials: s3_credentials.or_else(|| value("--s3-credentials").map(PathBuf::from)),
+    };
+    Ok(((url != DEFAULT_STORE).then(|| url.to_owned()), objects))
 }
 
 /// The flags that select the object store.
@@ -90,7 +125,7 @@ pub(crate) struct Args {
     object_store: Option<String>,
 
     #[command(flatten)]
-    objects: ObjectArgs,
+    pub(crate) objects: ObjectArgs,
 }
 
 /// The selected object store.
@@ -126,9 +161,9 @@ impl Store {
     }
 
     fn ensure_unchanged(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let previous = match recorded(data_dir)? {
+        let previous = match recorded(data_dir)?.into_iter().next() {
             Some(previous) => previous,
-            None if !data_dir.join(IDENTITY).exists() => return Ok(()),
+            None if !dev_dir::has_log(data_dir) => return Ok(()),
             // The directory predates the `object-store` file.
             None => DEFAULT_STORE.to_owned(),
         };
@@ -155,7 +190,7 @@ impl Store {
 
     /// Records the store. Call this only after it has been validated.
     pub(crate) fn record(&self, data_dir: &Path) -> anyhow::Result<()> {
-        write(data_dir, &self.recorded)
+        write(data_dir, &self.recorded, &self.objects)
     }
 
     /// Checks that the store accepts requests. An unreachable store is only a warning, because the
@@ -184,6 +219,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dev_dir::IDENTITY;
 
     fn choose(dir: &DevDir, url: Option<&str>, prefix: &str) -> anyhow::Result<Store> {
         let objects = ObjectArgs { object_prefix: prefix.to_owned(), ..ObjectArgs::default() };
@@ -217,10 +253,8 @@ mod tests {
         store.record(&dir.path).unwrap();
         let here = std::env::current_dir().unwrap().join("chunks");
         let expected = Some(format!("file:{}", here.display()));
-        assert_eq!(
-            (Some(store.url), external_store(&dir.path).unwrap()),
-            (expected.clone(), expected)
-        );
+        let (recorded, _) = or_recorded(&dir.path, None, ObjectArgs::default()).unwrap();
+        assert_eq!((Some(store.url), recorded), (expected.clone(), expected));
         fs::write(temporary.path().join(STORE_FILE), "file:chunks\n").unwrap();
         choose(&dir, Some("file:chunks"), "").unwrap();
         choose(&dir, Some("file:other"), "").unwrap_err();
@@ -229,6 +263,31 @@ mod tests {
         choose(&dir, None, "eu").unwrap();
         let error = choose(&dir, Some("file:objects"), "eu").unwrap_err().to_string();
         assert!(error.contains("and pass --object-prefix as before"), "{error}");
+    }
+
+    #[test]
+    fn recorded_flags_complete_the_given_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = |name: &str| ObjectArgs {
+            object_prefix: name.to_owned(),
+            s3_endpoint: Some(format!("https://{name}.example")),
+            s3_region: Some(name.to_owned()),
+            s3_ca: Some(dir.path().join(name).join("ca.pem")),
+            s3_credentials: Some(dir.path().join(name)),
+        };
+        let check = |url: Option<&str>, given, expected: (Option<&str>, ObjectArgs)| {
+            let completed = or_recorded(dir.path(), url.map(str::to_owned), given).unwrap();
+            assert_eq!(format!("{completed:?}"), format!("{expected:?}"));
+        };
+        let none = ObjectArgs::default;
+        check(None, none(), (None, none()));
+        record(dir.path(), Some("s3://orders"), &all("eu")).unwrap();
+        check(None, none(), (Some("s3://orders"), all("eu")));
+        check(None, all("us"), (Some("s3://orders"), all("us")));
+        check(Some("s3://backup"), none(), (Some("s3://backup"), none()));
+        let only_prefix = ObjectArgs { object_prefix: "eu".to_owned(), ..none() };
+        record(dir.path(), None, &only_prefix).unwrap();
+        check(None, none(), (None, only_prefix));
     }
 
     #[tokio::test]

@@ -141,8 +141,7 @@ async fn print_stream(
     let mut remaining = records_max;
     let mut progress = None;
     let mut has_started = false;
-    // Every reconnect attempt reports an error, but only the first one is printed.
-    let mut notice_printed = false;
+    let mut notices = Notices { client: client.clone(), follow, printed: Vec::new() };
     let mut reader = Reader::new(client, options);
     let mut closed = pin!(output.closed());
     loop {
@@ -156,10 +155,10 @@ async fn print_stream(
         let Some(item) = item else { return Ok(()) };
         match item.map_err(|error| read_error(&name, access, error))? {
             // This item is repeated after each reconnect.
-            ReadEvent::Started { position, next_offset, .. } => {
+            ReadEvent::Started { position, next_offset, is_stale, .. } => {
                 next = Some(position.offset);
-                notice_printed = false;
-                if follow || std::mem::replace(&mut has_started, true) {
+                notices.started(position.offset, is_stale);
+                if follow || is_stale || std::mem::replace(&mut has_started, true) {
                     continue;
                 }
                 // Stop at the current end, or the read might never finish on a busy stream.
@@ -184,15 +183,8 @@ async fn print_stream(
                     return Ok(());
                 }
             }
-            ReadEvent::Interrupted(reason) if !notice_printed => {
-                notice_printed = true;
-                let action = match follow {
-                    true => "reconnecting".to_owned(),
-                    false => format!("reconnecting for up to {} seconds", GIVE_UP_AFTER.as_secs()),
-                };
-                print_notice(&format!("read interrupted, {action}: {reason}"));
-            }
-            ReadEvent::Interrupted(_) | ReadEvent::CaughtUp(_) => {}
+            ReadEvent::Interrupted(reason) => notices.interrupted(reason),
+            ReadEvent::CaughtUp(_) => {}
         }
     }
     if follow {
@@ -202,6 +194,41 @@ async fn print_stream(
         Some(next) => anyhow!("resume with --from {next}").context(InterruptedError),
         None => InterruptedError.into(),
     })
+}
+
+/// Tells the user about the connection of a read.
+struct Notices {
+    client: Client,
+    follow: bool,
+    /// The reasons that were printed since the read last started.
+    printed: Vec<String>,
+}
+
+impl Notices {
+    fn started(&mut self, offset: Offset, is_stale: bool) {
+        if self.follow && !self.printed.is_empty() {
+            print_notice(&format!("read resumed at offset {offset}"));
+        }
+        self.printed.clear();
+        if is_stale {
+            print_notice("the replica has no leader, so it may lack the newest records");
+        }
+    }
+
+    /// Prints the first reason of an outage. With several replicas, it also prints each new one,
+    /// because the missing replicas are named only after an election has failed.
+    fn interrupted(&mut self, reason: String) {
+        let is_new = self.client.replica_count() > 1 && !self.printed.contains(&reason);
+        if !self.printed.is_empty() && !is_new {
+            return;
+        }
+        let action = match self.follow {
+            true => "reconnecting".to_owned(),
+            false => format!("reconnecting for up to {} seconds", GIVE_UP_AFTER.as_secs()),
+        };
+        print_notice(&format!("read interrupted, {action}: {reason}"));
+        self.printed.push(reason);
+    }
 }
 
 fn print_batch(batch: &Batch, records_max: u64, output: &mut Output) -> anyhow::Result<u64> {

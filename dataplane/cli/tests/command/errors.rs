@@ -91,6 +91,34 @@ fn writer_only_commands_fail_on_a_cluster() {
 }
 
 #[test]
+fn stale_kubeconfig_is_named_with_the_alternatives() {
+    let dir = tempfile::tempdir().unwrap();
+    // The port was free a moment ago, so nothing is listening on it.
+    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let kubeconfig = dir.path().join("kubeconfig");
+    let content = format!(
+        "current-context: old\ncontexts: [{{name: old, context: {{cluster: gone}}}}]\n\
+         clusters: [{{name: gone, cluster: {{server: 'http://{free}'}}}}]\n"
+    );
+    std::fs::write(&kubeconfig, content).unwrap();
+    let cause = format!("error: cannot reach the API server http://{free} (context old): ");
+    let advice = "Connection refused (os error 111); choose another cluster with --context, or \
+                  pass --data-dir to use `pyramid dev`\n";
+    for arguments in [
+        &["stream", "ls"][..],
+        &["stream", "create", "orders"],
+        &["stream", "append", "orders", "tea"],
+        &["stream", "read", "orders"],
+        &["stream", "rm", "orders", "--yes"],
+    ] {
+        let mut command = command();
+        command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());
+        let error = run(command.env("XDG_CACHE_HOME", dir.path())).failed(1);
+        assert!(error.starts_with(&cause) && error.ends_with(advice), "{arguments:?}: {error}");
+    }
+}
+
+#[test]
 fn missing_stream_suggests_stream_create() {
     let dev = DevProcess::start();
     let hint = "; create the stream with `pyramid stream create orders`, or grant access with \

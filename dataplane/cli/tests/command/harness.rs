@@ -95,6 +95,20 @@ impl From<Output> for CommandOutput {
     }
 }
 
+/// Polls until `poll` returns a value. Fails after [`DEADLINE`].
+#[expect(clippy::disallowed_methods, reason = "these tests have no async runtime")]
+#[track_caller]
+pub(crate) fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = std::time::Instant::now() + DEADLINE;
+    loop {
+        if let Some(value) = poll() {
+            return value;
+        }
+        assert!(std::time::Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
 /// Runs a command to completion.
 pub(crate) fn run(command: &mut Command) -> CommandOutput {
     command.output().unwrap().into()

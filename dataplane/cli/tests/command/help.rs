@@ -69,8 +69,8 @@ struct Sandbox {
 }
 
 impl Sandbox {
-    fn new() -> Self {
-        let dev = DevProcess::start_with(&["--subscribe", "orders=1"]);
+    fn new(replicas: &str) -> Self {
+        let dev = DevProcess::start_with(&["--subscribe", "orders=1", "--replicas", replicas]);
         let root = dev.dir.path();
         for (name, content) in FILES {
             std::fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
@@ -133,6 +133,11 @@ impl Sandbox {
             assert!(outcome.failed(1).starts_with("error: no kubeconfig found: "), "{line}");
             return;
         }
+        if line.starts_with("pyramid replica bootstrap") {
+            // The arguments are valid, but the machines do not exist.
+            assert!(outcome.failed(1).starts_with("error: "), "{line}");
+            return;
+        }
         // The S3 examples are valid, but their bucket does not exist.
         let expected = if line.contains(" s3://") { 74 } else { 0 };
         assert_eq!(outcome.code, Some(expected), "{line}: {outcome:?}");
@@ -159,7 +164,9 @@ fn try_examples(help: &HelpPage, sandbox: &Sandbox) {
     let has_example = examples.iter().any(|example| example.contains(&name_words.join(" ")));
     assert!(has_example || has_commands, "the help of {name_words:?} has no example");
     // The remains of streams that other examples removed would delay the rotation for minutes.
-    let other = (help.words == ["keys", "rotate"]).then(Sandbox::new);
+    let other = (help.words == ["keys", "rotate"]).then(|| Sandbox::new("1"));
+    let other =
+        other.or_else(|| (help.words == ["replica", "transfer"]).then(|| Sandbox::new("3")));
     let sandbox = other.as_ref().unwrap_or(sandbox);
     sandbox.reset_orders(!examples.iter().any(|line| line == "pyramid stream create orders"));
     examples.iter().for_each(|example| sandbox.try_example(example));
@@ -174,7 +181,7 @@ fn every_help_example_runs() {
     thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                let sandbox = Sandbox::new();
+                let sandbox = Sandbox::new("1");
                 loop {
                     let Some(help) = helps.lock().unwrap().pop() else { return };
                     try_examples(&help, &sandbox);

@@ -9,6 +9,7 @@ mod help;
 mod permissions;
 mod pusher;
 mod recover;
+mod replicas;
 mod streams;
 mod tls;
 mod verify;

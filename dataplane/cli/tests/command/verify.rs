@@ -205,13 +205,16 @@ fn backup_is_verified_without_the_data_directory() {
 }
 
 #[test]
-fn external_store_is_reported_with_its_location() {
-    let mut dev = DevProcess::start();
+fn object_store_is_taken_from_the_data_directory() {
+    let elsewhere = tempfile::tempdir().unwrap();
+    let url = format!("file:{}", text(elsewhere.path()));
+    let flags = ["--object-store", &url, "--object-prefix", "eu"];
+    let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.signal(Signal::SIGTERM);
-    fs::write(dev.data_dir().join("object-store"), "s3://orders below eu\n").unwrap();
-    let error = verify(&dev).failed(1);
-    let expected = "stores its chunks in s3://orders below eu; pass the same --object-store";
-    assert!(error.contains(expected), "{error}");
+    assert_eq!(report(&verify(&dev), 0)["streams"][0]["records"], 1);
+    let plan = dev.run(["recover", "--dry-run", "--output", "json"]);
+    assert_eq!(report(&plan, 0)["streams"][0]["next_offset"], 1);
 }
 
 #[test]

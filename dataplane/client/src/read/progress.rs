@@ -180,7 +180,7 @@ mod tests {
 
     fn start(stream_id: u64, epoch: u32, offset: u64) -> pb::ReadStart {
         let position = Some(pb::Position { stream_id, epoch, offset });
-        pb::ReadStart { position, first_offset: 0, next_offset: 99 }
+        pb::ReadStart { position, first_offset: 0, next_offset: 99, stale: false }
     }
 
     fn batch(base: u64, count: usize) -> Batch {

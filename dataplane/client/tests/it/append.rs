@@ -73,6 +73,36 @@ async fn unsent_appends_survive_a_writer_restart() {
 }
 
 #[tokio::test]
+async fn smallest_and_largest_limits_work() {
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let smallest = Options { in_flight_max: 1, in_flight_bytes_max: 1, ..append_options() };
+    let largest = Options {
+        in_flight_max: usize::MAX,
+        in_flight_bytes_max: u32::MAX,
+        timeout: Duration::MAX,
+        call_age: Duration::MAX,
+    };
+    for (options, expected) in [(smallest, [0, 1]), (largest, [2, 3])] {
+        let session = AppendSession::new(client(&writer), options);
+        assert_eq!(offsets(&append_all(&session, &[("a", "1"), ("a", "2")]).await), expected);
+    }
+}
+
+#[tokio::test]
+#[should_panic(expected = "in_flight_bytes_max must be at least 1")]
+async fn zero_bytes_in_flight_are_refused() {
+    let options = Options { in_flight_bytes_max: 0, ..Options::default() };
+    drop(AppendSession::new(client(&FakeWriter::start().await), options));
+}
+
+#[tokio::test]
+#[should_panic(expected = "call_age must be at least 1 ms")]
+async fn zero_call_age_is_refused() {
+    let options = Options { call_age: Duration::ZERO, ..Options::default() };
+    drop(AppendSession::new(client(&FakeWriter::start().await), options));
+}
+
+#[tokio::test]
 async fn unsent_append_times_out_without_effect() {
     let writer = FakeWriter::start().await;
     let options = Options { timeout: Duration::from_millis(200), ..Options::default() };

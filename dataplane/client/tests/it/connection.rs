@@ -1,13 +1,17 @@
 //! Tests replica selection and call timeouts.
 
+use std::future::ready;
 use std::time::Duration;
 
 use futures::StreamExt;
 use pyramid_client::connection::{Client, Error, Options};
 use pyramid_client::watch::watch;
+use pyramid_client::{Reader, read};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
+use tokio::time::timeout;
 
-use crate::fake_writer::FakeWriter;
+use crate::abandoned_call::in_memory;
+use crate::fake_writer::{FakeWriter, refusal};
 use crate::{client, client_of, stream};
 
 fn get(name: &str) -> pb::GetStreamRequest {
@@ -35,6 +39,42 @@ async fn replicas_are_tried_in_turn() {
     first.stop().await;
     let client = client_of(addresses);
     assert_eq!(client.get_stream(get("a")).await.unwrap().stream_id, id);
+}
+
+#[tokio::test]
+async fn leader_from_a_redirect_is_remembered() {
+    let leader = FakeWriter::with_streams(&["a"]).await;
+    let follower = FakeWriter::start().await;
+    follower.change(|state| state.leader = Some(leader.address.to_string()));
+    let client = client(&follower);
+    client.get_stream(get("a")).await.unwrap();
+    follower.stop().await;
+    client.writer().failed(&refusal(Reason::Unavailable));
+    assert_ne!(client.writer().address(), leader.address.to_string());
+    client.get_stream(get("a")).await.unwrap();
+}
+
+#[tokio::test]
+async fn stale_redirects_cause_no_busy_loop() {
+    let (one, other) = (FakeWriter::start().await, FakeWriter::start().await);
+    one.change(|state| state.leader = Some(other.address.to_string()));
+    other.change(|state| state.leader = Some(one.address.to_string()));
+    let give_up_after = Some(Duration::from_millis(300));
+    let options = read::Options::new(stream("a"), read::Start::LastRecords(1));
+    let reader = Reader::new(client(&one), read::Options { give_up_after, ..options });
+    assert_eq!(reader.filter(|event| ready(event.is_err())).count().await, 1);
+    // A round has 3 attempts, and the first 5 rounds last at least 10 + 20 + 40 + 80 + 160 ms.
+    let reads = one.inspect(|state| state.reads) + other.inspect(|state| state.reads);
+    assert!((2..=18).contains(&reads), "{reads}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_replica_is_never_checked() {
+    let (writer, client) = in_memory(&["a"]);
+    let mut watch = Box::pin(watch(client, &[stream("a")]));
+    watch.next().await.unwrap().unwrap();
+    assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err());
+    assert_eq!(writer.inspect(|state| state.leader_checks), 0);
 }
 
 #[tokio::test]
@@ -78,12 +118,12 @@ async fn addresses_can_be_changed_at_runtime() {
         async |client: &Client| client.get_stream(get("a")).await.unwrap().next_offset;
     assert_eq!(next_offset(&client).await, 0);
     let clone = client.clone();
-    client.set_addresses([old.addresses(), new.addresses()].concat()).unwrap();
+    client.set_addresses(&[old.addresses(), new.addresses()].concat()).unwrap();
     assert_eq!(next_offset(&clone).await, 0, "the current replica is kept");
-    client.set_addresses(new.addresses()).unwrap();
+    client.set_addresses(&new.addresses()).unwrap();
     assert_eq!(next_offset(&clone).await, 1);
     for addresses in [vec![], vec!["a b".to_owned()]] {
-        assert!(matches!(client.set_addresses(addresses), Err(Error::Address { .. })));
+        assert!(matches!(client.set_addresses(&addresses), Err(Error::Address { .. })));
     }
     assert_eq!(next_offset(&clone).await, 1);
 }

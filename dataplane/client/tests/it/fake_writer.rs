@@ -124,6 +124,8 @@ pub(crate) struct FakeWriterState {
     pub(crate) lose_response_after: Option<usize>,
     /// The refusals for the next reads.
     pub(crate) refuse_reads: VecDeque<Refusal>,
+    /// The number of `CheckLeader` calls.
+    pub(crate) leader_checks: usize,
     /// The number of `Read` calls.
     pub(crate) reads: usize,
     /// The number of chunk locations served.

@@ -96,7 +96,7 @@ impl Bucket {
             cluster_id: CLUSTER,
             epoch: EPOCH,
             incarnation: [7; 16],
-            holder: ClusterHolder { place: [8; 32], running: true },
+            holder: ClusterHolder { place: [8; 32], running: true, term: None },
             challenger: None,
         };
         cluster_file::create(store.as_ref(), &names, &file).await.unwrap();

@@ -118,9 +118,11 @@ async fn wrong_host_error_lists_the_server_names() {
     let server = Greeter::start(&world.writer()).await;
     let client = world.user();
     let error = connect_error(open_at(&client, "other.example", server.address).await);
-    let ConnectError::Name { expected, presented } = &error else { panic!("{error}") };
-    assert_eq!(expected, "other.example");
-    assert!(presented.iter().any(|name| name.contains("localhost")), "{presented:?}");
+    assert_eq!(
+        error.to_string(),
+        "the server's certificate is not valid for other.example, only for localhost, 127.0.0.1; \
+         use one of these names"
+    );
     for host in ["localhost", "127.0.0.1"] {
         open_at(&client, host, server.address).await.unwrap();
     }

@@ -1,5 +1,6 @@
 //! The `Admin` service, which the operator or `pyramid dev` uses to manage one replica.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
@@ -12,14 +13,19 @@ use pyramid_protocol::pb::v1::admin_server::Admin;
 use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason, Refusal};
 use pyramid_protocol::text::truncate;
-use pyramid_protocol::{Grantee, StreamId, StreamName};
+use pyramid_protocol::{Grantee, StreamId, StreamName, millis};
 use pyramid_tls::Tls;
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
+use tonic::codegen::http::uri::Authority;
 use tonic::{Request, Response, Status};
 
-use crate::api::streams::{ID_ATTEMPTS_MAX, ensure_leader, page_len, stream_info, unexpected};
+use crate::api::limits::until_interrupted;
+use crate::api::streams::{ID_ATTEMPTS_MAX, page_len, stream_info, unexpected};
+use crate::log::appender::TransferError;
 use crate::log::data_dir::WalIdentity;
+use crate::log::handover;
+use crate::log::raft::PeerStatus;
 use crate::member::refusals::{control_refusal, invalid, recreated};
 use crate::member::{Member, MemberPhase, stats};
 use crate::objects::recover;
@@ -27,14 +33,26 @@ use crate::objects::shipper::CHUNK_BYTES_MAX;
 use crate::state::live_index::LiveIndex;
 use crate::state::{ControlOutcome, ControlRefusal, State, Stream};
 
-/// A request to make this replica the first member of a cluster.
+/// A request to make an empty replica a member of a cluster.
 pub struct BootstrapCall {
     pub cluster_id: [u8; 16],
-    /// If set, the cluster already exists and the replica recovers its data from the object store.
-    pub recovery: Option<recover::Options>,
-    /// Receives the node id once the cluster is bootstrapped or its recovery has started.
-    pub reply: oneshot::Sender<Result<u64, Refusal>>,
+    pub kind: BootstrapKind,
+    /// Receives the replica's identity once it has started, or `None` while it is recovering.
+    pub reply: oneshot::Sender<Result<Option<WalIdentity>, Refusal>>,
 }
+
+/// The ways in which an empty replica becomes a member.
+pub enum BootstrapKind {
+    /// The replica starts a new cluster with these voters, or alone if there are none.
+    Found(Vec<stored::Node>),
+    /// The replica takes this node id and waits for a leader.
+    Adopt(u64),
+    /// The cluster already exists, and the replica recovers its data from the object store.
+    Recover(recover::Options),
+}
+
+/// The id of the node that bootstraps a cluster.
+pub(crate) const FIRST_NODE_ID: u64 = 1;
 
 /// The channels through which the `Admin` service bootstraps an empty replica.
 pub struct Bootstrapper {
@@ -58,8 +76,8 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Creates the service. Until the replica is a cluster member, only `GetInfo`, `Bootstrap` and
-    /// `Recover` succeed.
+    /// Creates the service. Until the replica is a cluster member, only `GetInfo`, `Bootstrap`,
+    /// `Adopt` and `Recover` succeed.
     #[must_use]
     pub fn new(
         phase: watch::Receiver<MemberPhase>,
@@ -72,24 +90,30 @@ impl AdminService {
     async fn request_bootstrap(
         &self,
         cluster_id: &[u8],
-        recovery: Option<recover::Options>,
-    ) -> Result<u64, Refusal> {
+        kind: BootstrapKind,
+    ) -> Result<Option<WalIdentity>, Refusal> {
         let cluster_id: [u8; 16] =
             cluster_id.try_into().map_err(|_| invalid("the cluster id must be 16 bytes long"))?;
         let (reply, result) = oneshot::channel();
         let stopped = || Refusal::unknown(Reason::Unavailable, "the Writer is shutting down");
-        let call = BootstrapCall { cluster_id, recovery, reply };
+        let call = BootstrapCall { cluster_id, kind, reply };
         self.bootstrapper.requests.send(call).await.map_err(|_| stopped())?;
         result.await.map_err(|_| stopped())?
     }
 
-    fn member(&self, cluster_id: &[u8]) -> Result<Arc<Member>, Refusal> {
-        let member = self.phase.borrow().member()?;
-        if member.cluster_id == *cluster_id {
-            Ok(member)
-        } else {
-            Err(Refusal::new(Reason::Foreign, "this replica belongs to another cluster"))
+    fn member(&self) -> Result<Arc<Member>, Refusal> {
+        self.phase.borrow().member()
+    }
+
+    /// Returns the member if it leads this cluster. The handlers check their requests against
+    /// State, so it must be current.
+    async fn leader(&self, cluster_id: &[u8]) -> Result<Arc<Member>, Refusal> {
+        let member = self.member()?;
+        if member.cluster_id != *cluster_id {
+            return Err(Refusal::new(Reason::Foreign, "this replica belongs to another cluster"));
         }
+        member.ensure_leader().await?;
+        Ok(member)
     }
 }
 
@@ -109,7 +133,10 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
-        let node_id = self.request_bootstrap(&request.into_inner().cluster_id, None).await?;
+        let pb::BootstrapRequest { cluster_id, replicas } = request.into_inner();
+        let kind = BootstrapKind::Found(parse_voters(replicas)?);
+        let identity = self.request_bootstrap(&cluster_id, kind).await?;
+        let node_id = identity.map_or(0, |identity| identity.node_id);
         Ok(Response::new(pb::BootstrapResponse { node_id }))
     }
 
@@ -119,7 +146,7 @@ impl Admin for AdminService {
     ) -> Result<Response<pb::RecoverResponse>, Status> {
         let pb::RecoverRequest { cluster_id, release_streams } = request.into_inner();
         let options = recover::Options { release_streams, ..recover::Options::default() };
-        self.request_bootstrap(&cluster_id, Some(options)).await?;
+        self.request_bootstrap(&cluster_id, BootstrapKind::Recover(options)).await?;
         Ok(Response::new(pb::RecoverResponse {}))
     }
 
@@ -128,7 +155,7 @@ impl Admin for AdminService {
         request: Request<pb::PutStreamsRequest>,
     ) -> Result<Response<pb::PutStreamsResponse>, Status> {
         let pb::PutStreamsRequest { cluster_id, streams } = request.into_inner();
-        let member = self.member(&cluster_id)?;
+        let member = self.leader(&cluster_id).await?;
         let results = stream::iter(streams).map(async |stream| {
             let (result, created) = match put_stream(&member, stream).await {
                 Ok((info, created)) => (PutResult::Stream(info), created),
@@ -146,8 +173,9 @@ impl Admin for AdminService {
         request: Request<pb::GetStreamConfigRequest>,
     ) -> Result<Response<pb::GetStreamConfigResponse>, Status> {
         let pb::GetStreamConfigRequest { name } = request.into_inner();
-        let member = self.phase.borrow().member()?;
+        let member = self.member()?;
         let name = parse_name(&name)?;
+        member.ensure_leader().await?;
         let found = member.view.read(|state, live| {
             let stream = state.stream_by_name(&name)?;
             Some(pb::GetStreamConfigResponse {
@@ -165,7 +193,7 @@ impl Admin for AdminService {
         request: Request<pb::DeleteStreamRequest>,
     ) -> Result<Response<pb::DeleteStreamResponse>, Status> {
         let pb::DeleteStreamRequest { cluster_id, name, stream_id } = request.into_inner();
-        let member = self.member(&cluster_id)?;
+        let member = self.leader(&cluster_id).await?;
         let objects_left = delete_stream(&member, &name, stream_id).await?;
         Ok(Response::new(pb::DeleteStreamResponse { objects_left }))
     }
@@ -175,7 +203,7 @@ impl Admin for AdminService {
         request: Request<pb::SetClosedRequest>,
     ) -> Result<Response<pb::SetClosedResponse>, Status> {
         let pb::SetClosedRequest { cluster_id, name, stream_id, closed } = request.into_inner();
-        let member = self.member(&cluster_id)?;
+        let member = self.leader(&cluster_id).await?;
         check_name_and_id(&member, &name, stream_id)?;
         member.command(Command::SetClosed(stored::SetClosed { stream_id, closed })).await?;
         Ok(Response::new(pb::SetClosedResponse {}))
@@ -186,7 +214,7 @@ impl Admin for AdminService {
         request: Request<pb::PutSubscriptionsRequest>,
     ) -> Result<Response<pb::PutSubscriptionsResponse>, Status> {
         let pb::PutSubscriptionsRequest { cluster_id, subscriptions } = request.into_inner();
-        let member = self.member(&cluster_id)?;
+        let member = self.leader(&cluster_id).await?;
         let mut results = Vec::with_capacity(subscriptions.len());
         for subscription in subscriptions {
             let refused = put_subscription(&member, subscription).await.err();
@@ -201,7 +229,7 @@ impl Admin for AdminService {
     ) -> Result<Response<pb::DeleteSubscriptionResponse>, Status> {
         let pb::DeleteSubscriptionRequest { cluster_id, name, object: deleted } =
             request.into_inner();
-        let member = self.member(&cluster_id)?;
+        let member = self.leader(&cluster_id).await?;
         let deleted = parse_object(deleted)?;
         let declared = member.view.read(|state, _| {
             state.subscription(&name).and_then(|subscription| subscription.object.clone())
@@ -219,7 +247,8 @@ impl Admin for AdminService {
         request: Request<pb::ListConfigRequest>,
     ) -> Result<Response<pb::ListConfigResponse>, Status> {
         let pb::ListConfigRequest { after, limit } = request.into_inner();
-        let member = self.phase.borrow().member()?;
+        let member = self.member()?;
+        member.ensure_leader().await?;
         let limit = page_len(limit);
         let list = member.view.read(|state, live| list_page(state, live, &after, limit))?;
         Ok(Response::new(list))
@@ -231,43 +260,98 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::WatchStatsRequest>,
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
-        let member = self.phase.borrow().member()?;
-        let stats = stats::watch(Arc::clone(&member), request.into_inner());
-        let stop = member.shutdown.clone().cancelled_owned();
-        Ok(Response::new(Box::pin(stats.take_until(stop))))
+        let member = self.member()?;
+        let interrupted = member.interrupted(&member.ensure_leader().await?);
+        let stats = stats::watch(member, request.into_inner());
+        Ok(Response::new(Box::pin(until_interrupted(stats, interrupted))))
     }
 
     async fn adopt(
         &self,
-        _request: Request<pb::AdoptRequest>,
+        request: Request<pb::AdoptRequest>,
     ) -> Result<Response<pb::AdoptResponse>, Status> {
-        Err(single_replica_only().into())
+        let pb::AdoptRequest { cluster_id, node_id } = request.into_inner();
+        if node_id <= FIRST_NODE_ID || node_id == u64::MAX {
+            return Err(invalid(format!("node_id: {node_id} is reserved; use 2 or more")).into());
+        }
+        let identity = self.request_bootstrap(&cluster_id, BootstrapKind::Adopt(node_id)).await?;
+        let recovering = || Refusal::new(Reason::Foreign, "this replica is being recovered");
+        let disk_id = identity.ok_or_else(recovering)?.disk_id.to_vec().into();
+        Ok(Response::new(pb::AdoptResponse { disk_id }))
     }
 
     async fn add_learner(
         &self,
         _request: Request<pb::AddLearnerRequest>,
     ) -> Result<Response<pb::AddLearnerResponse>, Status> {
-        Err(single_replica_only().into())
+        Err(fixed_voters().into())
     }
 
     async fn change_membership(
         &self,
         _request: Request<pb::ChangeMembershipRequest>,
     ) -> Result<Response<pb::ChangeMembershipResponse>, Status> {
-        Err(single_replica_only().into())
+        Err(fixed_voters().into())
     }
 
     async fn transfer_leadership(
         &self,
-        _request: Request<pb::TransferLeadershipRequest>,
+        request: Request<pb::TransferLeadershipRequest>,
     ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
-        Err(single_replica_only().into())
+        let pb::TransferLeadershipRequest { cluster_id, to } = request.into_inner();
+        let member = self.leader(&cluster_id).await?;
+        let target = (to != 0).then_some(to);
+        let transferred = handover::transfer(&member.consensus, &member.appender, target).await;
+        let leader_id = transferred.map_err(|error| match error {
+            TransferError::UnknownReplica { .. } => invalid(error.to_string()),
+            TransferError::NotLeader => member.not_leader(),
+            TransferError::NoSuccessor | TransferError::NotElected { .. } => {
+                Refusal::new(Reason::Unavailable, error.to_string())
+            }
+        })?;
+        Ok(Response::new(pb::TransferLeadershipResponse { leader_id }))
     }
 }
 
-fn single_replica_only() -> Refusal {
-    Refusal::new(Reason::Unimplemented, "this version of the Writer supports only one replica")
+fn fixed_voters() -> Refusal {
+    Refusal::new(Reason::Unimplemented, "this version of the Writer cannot change its voters")
+}
+
+/// Validates the voters of a new cluster.
+fn parse_voters(replicas: Vec<pb::Replica>) -> Result<Vec<stored::Node>, Refusal> {
+    if ![0, 3, 5].contains(&replicas.len()) {
+        let count = replicas.len();
+        return Err(invalid(format!("replicas: list 3 or 5, or none for one; got {count}")));
+    }
+    let (mut ids, mut addresses) = (HashSet::new(), HashSet::new());
+    for pb::Replica { node_id, disk_id, raft_address, writer_address } in &replicas {
+        let refuse = |what: String| Err(invalid(format!("replica {node_id}: {what}")));
+        if *node_id == 0 || *node_id == u64::MAX || !ids.insert(*node_id) {
+            return refuse("the node id is reserved or listed twice".to_owned());
+        }
+        if *node_id != FIRST_NODE_ID && disk_id.len() != 16 {
+            return refuse("the disk id must be the 16 bytes that Adopt returned".to_owned());
+        }
+        for address in [raft_address, writer_address] {
+            let is_valid = address.parse().is_ok_and(|it: Authority| {
+                !it.host().is_empty() && it.port_u16().is_some_and(|port| port != 0)
+            });
+            if !is_valid || !addresses.insert(address) {
+                let address = truncate(address, QUOTED_BYTES_MAX);
+                return refuse(format!("the address {address:?} must be a unique HOST:PORT"));
+            }
+        }
+    }
+    if !ids.is_empty() && !ids.contains(&FIRST_NODE_ID) {
+        return Err(invalid("replicas: node 1, which is this replica, is missing"));
+    }
+    let node = |pb::Replica { node_id, disk_id, raft_address, writer_address }| stored::Node {
+        id: node_id,
+        disk_id,
+        raft_address,
+        writer_address,
+    };
+    Ok(replicas.into_iter().map(node).collect())
 }
 
 /// Checks that `name` still refers to `stream_id`. Streams are deleted and closed by name and id,
@@ -287,8 +371,6 @@ fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), 
 async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u64, Refusal> {
     let id = StreamId::new(stream_id)
         .ok_or_else(|| invalid("stream_id: the id of the stream to delete is required"))?;
-    // The read must be linearizable: a stale replica could report that no objects remain.
-    ensure_leader(member).await?;
     if member.view.read(|state, _| state.stream(id).is_some()) {
         check_name_and_id(member, name, stream_id)?;
         let command = Command::DeleteStream(stored::DeleteStream { stream_id });
@@ -515,7 +597,8 @@ fn replica_info(phase: &MemberPhase, tls: Option<&Tls>) -> pb::GetInfoResponse {
 fn member_info(member: &Member) -> pb::GetInfoResponse {
     let usage = member.usage();
     let log = member.wal.log_state();
-    let is_leader = member.consensus.leader_term().is_some();
+    let raft = member.consensus.status();
+    let peers = member.consensus.peers().into_iter().map(peer_info).collect();
     let keks = keks(member);
     let shipping_error = member.shipper.last_error();
     member.view.read(|state, _| {
@@ -524,8 +607,8 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
             cluster_id: member.cluster_id.to_vec().into(),
             node_id: member.node_id,
             data_state: DataState::Member.into(),
-            leader: is_leader,
-            term: applied.map_or(0, |at| at.term),
+            leader: raft.leader_term().is_some(),
+            term: raft.term,
             applied_index: applied.map_or(0, |at| at.index),
             committed_index: log.committed.map_or(0, |at| at.index),
             config_index: state.membership().map_or(0, |(at, _)| at.index),
@@ -535,13 +618,27 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
             epoch: state.epoch(),
             log_time_ms: state.time_ms(),
             open_seals: u64::try_from(state.open_seal_count()).unwrap_or(u64::MAX),
-            leader_id: if is_leader { member.node_id } else { 0 },
+            leader_id: raft.leader.unwrap_or(0),
+            peers,
+            too_far_behind: member.consensus.is_too_far_behind(),
             free_disk_bytes: member.free_disk_bytes(),
             shipping_error,
             keks,
             ..Default::default()
         }
     })
+}
+
+fn peer_info(peer: PeerStatus) -> pb::PeerInfo {
+    pb::PeerInfo {
+        node_id: peer.node_id,
+        raft_address: peer.raft_address,
+        writer_address: peer.writer_address,
+        matched_index: peer.matched_index,
+        last_contact_ms: peer.last_contact.map(millis),
+        too_far_behind: peer.is_too_far_behind,
+        error: peer.error.unwrap_or_default(),
+    }
 }
 
 fn keks(member: &Member) -> Vec<pb::KekInfo> {

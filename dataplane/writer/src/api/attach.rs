@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
 use crate::api::limits::{MessageStream, RawRequest};
+use crate::log::appender::Leadership;
 use crate::member::attachments::{AttachGuard, LeaseStatus};
 use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
@@ -64,7 +65,9 @@ pub(super) fn responses(
     caller: Caller,
     account: Account,
     requests: MessageStream<RawRequest>,
-) -> impl Stream<Item = Result<pb::AttachResponse, Status>> {
+    leadership: &Leadership,
+) -> impl Stream<Item = Result<pb::AttachResponse, Status>> + use<> {
+    let interrupted = Box::pin(member.interrupted(leadership));
     let configuration = member.view.configuration();
     let call = AttachCall {
         member,
@@ -80,15 +83,15 @@ pub(super) fn responses(
         resend_at: None,
         is_closed: false,
     };
-    stream::unfold(call, |mut call| async move {
+    stream::unfold((call, interrupted), |(mut call, mut interrupted)| async move {
         if call.is_closed {
             return None;
         }
-        let shutdown = call.member.shutdown.clone();
+        // A former leader must not renew a lease, so the interruption is checked first.
         let next = tokio::select! {
             biased;
+            refusal = &mut interrupted => Err(refusal),
             next = call.next() => next,
-            () = shutdown.cancelled() => Err(refusals::shutting_down()),
         };
         let message = match next {
             Ok(Some(assignment)) => attach_response::Message::Assignment(assignment),
@@ -99,7 +102,7 @@ pub(super) fn responses(
                 attach_response::Message::Refused(refusal)
             }
         };
-        Some((Ok(pb::AttachResponse { message: Some(message) }), call))
+        Some((Ok(pb::AttachResponse { message: Some(message) }), (call, interrupted)))
     })
 }
 
@@ -107,9 +110,12 @@ impl AttachCall {
     /// Returns the next assignment that differs from the last one or is due to be resent. Returns
     /// `None` once the pusher has disconnected.
     async fn next(&mut self) -> Result<Option<pb::Assignment>, Refusal> {
+        let mut is_current = false;
         loop {
             let mut wake_at = None;
-            if let Some(registration) = &mut self.attached {
+            if !std::mem::take(&mut is_current)
+                && let Some(registration) = &mut self.attached
+            {
                 self.config_version = *self.configuration.borrow_and_update();
                 registration.leases.mark_unchanged();
                 let (assignment, recheck_at) =
@@ -148,6 +154,8 @@ impl AttachCall {
                         Ok(Ok(Some((request, _memory)))) => {
                             self.last_heard = Instant::now();
                             self.handle(request)?;
+                            // Reports are frequent, and only affect leases.
+                            is_current = self.last_sent.as_ref().is_some_and(is_broadcast);
                         }
                         // The pusher closed the call, so its leases can be released.
                         Ok(Ok(None)) => {
@@ -309,6 +317,10 @@ fn assignment(
 /// Returns whether the stream is assigned. Assignments are sorted by stream name.
 fn has_stream(assignment: &pb::Assignment, stream: &str) -> bool {
     assignment.streams.binary_search_by(|one| one.stream.as_str().cmp(stream)).is_ok()
+}
+
+fn is_broadcast(assignment: &pb::Assignment) -> bool {
+    assignment.mode() == pb::DeliveryMode::Broadcast
 }
 
 /// Compares two assignments, ignoring the remaining lease times.

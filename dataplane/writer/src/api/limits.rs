@@ -460,6 +460,26 @@ pub(crate) fn respond<T: Message + 'static>(
     response
 }
 
+/// Yields `responses` until `interrupted` completes, and then fails the call with its refusal. At
+/// shutdown, the call ends without an error instead.
+pub(crate) fn until_interrupted<T>(
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    interrupted: impl Future<Output = Refusal> + Send + 'static,
+) -> impl Stream<Item = Result<T, Status>> + Send {
+    let responses = Box::pin(responses).take_until(Box::pin(interrupted));
+    stream::unfold(responses, |mut responses| async move {
+        let response = match responses.next().await {
+            Some(response) => response,
+            None => Err(responses.take_result().filter(is_not_leader)?.into()),
+        };
+        Some((response, responses))
+    })
+}
+
+fn is_not_leader(refusal: &Refusal) -> bool {
+    refusal.reason() == Reason::NotLeader
+}
+
 fn with_prefix(message: &impl Message) -> Vec<u8> {
     let len = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_LEN + len);

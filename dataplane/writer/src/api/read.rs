@@ -3,6 +3,10 @@
 //! A read advances a single position through the stream and chooses the source of each item from
 //! the applied state. No record is skipped or sent twice if a range moves from the log to the
 //! object store during the read.
+//!
+//! A replica without a leader serves a stale read, so that history remains readable when the
+//! majority is lost. Its records are committed, but it cannot know where the stream ends or whether
+//! it exists. In place of any such claim, it responds with `NOT_LEADER`.
 
 use std::sync::Arc;
 
@@ -20,7 +24,8 @@ use pyramid_storage::object_store;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::api::streams::{ensure_leader, existing_stream, parse_name, resolve, wait_for};
+use crate::api::streams::{existing_stream, parse_name, resolve, wait_for};
+use crate::log::appender::Leadership;
 use crate::log::live;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
@@ -88,7 +93,7 @@ impl ReadState {
                     Err(refusal) => Some((Item::Refused(refusal), Self::Finished)),
                 }
             }
-            Self::Reading(mut reader) => match reader.next().await {
+            Self::Reading(mut reader) => match reader.next_item().await {
                 Ok(Some(item @ Item::Moved(_))) => Some((item, Self::Finished)),
                 Ok(Some(item)) => Some((item, Self::Reading(reader))),
                 Ok(None) => None,
@@ -103,6 +108,8 @@ struct ReadSession {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
+    /// The period of leadership with which the read ends, or `None` for a stale read.
+    leadership: Option<Leadership>,
     /// Signals configuration changes, which may revoke the read permission.
     configuration: watch::Receiver<u64>,
     /// Signals subscription changes. Other permission changes arrive as changes of the stream.
@@ -150,12 +157,49 @@ async fn start_read(
     request: pb::ReadRequest,
 ) -> Result<(pb::ReadStart, ReadSession), Refusal> {
     let name = parse_name(&request.stream)?;
-    ensure_leader(&member).await?;
+    let refusal = match member.ensure_leader().await {
+        Ok(leadership) => {
+            return open_session(member, caller, account, request, name, Some(leadership)).await;
+        }
+        Err(refusal) => refusal,
+    };
+    let is_leaderless =
+        refusal.reason() == Reason::NotLeader && member.consensus.leader().is_none();
+    if !is_leaderless || needs_exact_end(&request) {
+        return Err(refusal);
+    }
+    let opened = open_session(Arc::clone(&member), caller, account, request, name, None).await;
+    opened.map_err(|refusal| stale_refusal(&member, refusal))
+}
+
+/// Returns whether a read starts relative to the end and may finish before it reaches the end. A
+/// stale read would pass off old records as the last ones.
+fn needs_exact_end(request: &pb::ReadRequest) -> bool {
+    let is_limited = request.max_records > 0 || request.max_bytes > 0;
+    is_limited && matches!(request.start, Some(Start::LastRecords(count)) if count != u64::MAX)
+}
+
+/// Replaces a permanent refusal of a stale read, because the leader may decide otherwise. A trim is
+/// the exception, since it is never undone.
+fn stale_refusal(member: &Member, refusal: Refusal) -> Refusal {
+    if refusal.retry || refusal.reason() == Reason::Trimmed { refusal } else { member.not_leader() }
+}
+
+async fn open_session(
+    member: Arc<Member>,
+    caller: Caller,
+    account: Account,
+    request: pb::ReadRequest,
+    name: StreamName,
+    leadership: Option<Leadership>,
+) -> Result<(pb::ReadStart, ReadSession), Refusal> {
     let configuration = member.view.configuration();
     let subscriptions = member.view.subscriptions();
     let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
     account.mark_authorized();
-    wait_for(&member, stream.id, request.min_next_offset).await?;
+    if let Some(leadership) = &leadership {
+        wait_for(&member, leadership, stream.id, request.min_next_offset).await?;
+    }
     let subscription = member.view.subscribe([stream.id].into());
     let (stream, epoch) = member.view.read(|state, _| {
         let stream = existing_stream(state, &caller, name.as_str(), stream.id)?;
@@ -163,10 +207,15 @@ async fn start_read(
         Ok::<_, Refusal>((Arc::clone(stream), state.epoch()))
     })?;
     let position = start_offset(&member, &caller, &account, &stream, epoch, &request).await?;
+    let stale = leadership.is_none();
+    if stale && (position == stream.next || request.min_next_offset > Some(stream.next.get())) {
+        return Err(member.not_leader());
+    }
     let start = pb::ReadStart {
         position: Some(Position { stream_id: stream.id, epoch, offset: position }.into()),
         first_offset: stream.first.get(),
         next_offset: stream.next.get(),
+        stale,
     };
     let limit = |limit: u64| (limit > 0).then_some(limit);
     let read_limit = ReadLimit {
@@ -189,6 +238,7 @@ async fn start_read(
         damaged_at: None,
         configuration,
         subscriptions,
+        leadership,
         caller,
         account,
         member,
@@ -251,6 +301,22 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
 }
 
 impl ReadSession {
+    /// Returns the next item, unless the role in which the replica started the read has changed.
+    async fn next_item(&mut self) -> Result<Option<Item>, Refusal> {
+        let Some(ended) = self.leadership.as_ref().map(|leadership| leadership.ended.clone())
+        else {
+            if self.member.consensus.leader().is_some() {
+                return Err(self.member.not_leader());
+            }
+            return self.next().await.map_err(|refusal| stale_refusal(&self.member, refusal));
+        };
+        tokio::select! {
+            biased;
+            () = ended.cancelled() => Err(self.member.not_leader()),
+            item = self.next() => item,
+        }
+    }
+
     async fn next(&mut self) -> Result<Option<Item>, Refusal> {
         loop {
             self.check_permission()?;
@@ -280,6 +346,14 @@ impl ReadSession {
                     if let Some(item) = self.send(ReadSource::Live, batches)? {
                         return Ok(Some(item));
                     }
+                    // The replica may have purged these records, and not have applied the entry
+                    // that locates their chunk since its restart. It cannot without a leader.
+                    if self.leadership.is_none() {
+                        return Err(self.member.not_leader());
+                    }
+                }
+                NextSource::CaughtUp { .. } if self.leadership.is_none() => {
+                    return Err(self.member.not_leader());
                 }
                 NextSource::CaughtUp { next } if !self.caught_up => {
                     self.caught_up = true;

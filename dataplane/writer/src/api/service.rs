@@ -1,7 +1,7 @@
 //! The `Writer` service, which producers, pushers and the CLI call, and its append sessions.
 //!
 //! Methods other than `Append` delegate to the sibling modules. Streaming calls observe shutdown
-//! themselves, so that each can send its own final message.
+//! and the end of leadership themselves, so that each can send its own final message.
 
 use std::collections::hash_map::{Entry, HashMap, RandomState};
 use std::collections::{HashSet, VecDeque};
@@ -9,7 +9,7 @@ use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::{self, Empty};
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, WATCH_STREAMS_MAX};
 use pyramid_protocol::pb::v1::writer_server::Writer;
@@ -19,11 +19,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::limits::{MessageStream, RawRequest, respond};
+use crate::api::limits::{MessageStream, RawRequest, respond, until_interrupted};
 use crate::api::streams::{self, deleted, existing_stream, parse_name};
 use crate::api::{attach, read};
 use crate::log::admission::Permit;
-use crate::log::appender::{Append, AppendResult, AppenderFailure, SessionStream};
+use crate::log::appender::{Append, AppendResult, AppenderFailure, Leadership, SessionStream};
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, MemberPhase, refusals};
 use crate::memory::{Account, MemoryShare, Reservation};
@@ -70,7 +70,8 @@ impl Writer for WriterService {
         let (member, caller) = self.authenticate(&request)?;
         let (account, requests) = (Account::of(&request)?, MessageStream::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Append);
-        let session = Session::new(member, caller, account, requests);
+        let leadership = member.leadership().await?;
+        let session = Session::new(member, caller, account, requests, leadership);
         let responses = stream::unfold(session, |mut session| async move {
             Some((session.next_response().await?, session))
         });
@@ -92,7 +93,7 @@ impl Writer for WriterService {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let shutdown = member.shutdown.clone().cancelled_owned();
+        let interrupted = member.interrupted(&member.ensure_leader().await?);
         // Requests with more streams are refused by `responses`.
         let streams = request.get_ref().streams.len().min(WATCH_STREAMS_MAX);
         let account = Account::of(&request)?;
@@ -100,7 +101,7 @@ impl Writer for WriterService {
         let held = held.map_err(Refusal::from)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
         let responses = super::watch::responses(member, caller, account, request.get_ref())?;
-        Ok(respond(responses.take_until(shutdown), (open, held)))
+        Ok(respond(until_interrupted(responses, interrupted), (open, held)))
     }
 
     async fn attach(
@@ -110,7 +111,8 @@ impl Writer for WriterService {
         let (member, caller) = self.authenticate(&request)?;
         let (account, requests) = (Account::of(&request)?, MessageStream::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Attach);
-        Ok(respond(attach::responses(member, caller, account, requests), open))
+        let leadership = member.ensure_leader().await?;
+        Ok(respond(attach::responses(member, caller, account, requests, &leadership), open))
     }
 
     async fn get_stream(
@@ -152,6 +154,15 @@ impl Writer for WriterService {
         let (member, caller) = self.authenticate(&request)?;
         Ok(Response::new(streams::seal(&member, &caller, request.into_inner()).await?))
     }
+
+    async fn check_leader(
+        &self,
+        request: Request<pb::CheckLeaderRequest>,
+    ) -> Result<Response<pb::CheckLeaderResponse>, Status> {
+        let (member, _) = self.authenticate(&request)?;
+        member.consensus.leader_term().ok_or_else(|| member.not_leader())?;
+        Ok(Response::new(pb::CheckLeaderResponse {}))
+    }
 }
 
 /// The maximum bytes in flight per session. A single larger append is accepted on its own.
@@ -185,6 +196,9 @@ struct Session {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
+    leadership: Leadership,
+    /// Completes when the session must close. It is not polled once `is_closing` is set.
+    interrupted: BoxFuture<'static, Refusal>,
     /// Signals configuration changes, which may revoke the append permission.
     configuration: watch::Receiver<u64>,
     /// The last value seen in `configuration`.
@@ -254,10 +268,13 @@ impl Session {
         caller: Caller,
         account: Account,
         requests: MessageStream<RawRequest>,
+        leadership: Leadership,
     ) -> Self {
         let mut configuration = member.view.configuration();
         let config_version = *configuration.borrow_and_update();
         Self {
+            interrupted: Box::pin(member.interrupted(&leadership)),
+            leadership,
             member,
             caller,
             account,
@@ -282,6 +299,13 @@ impl Session {
         loop {
             if let Some(result) = self.responses.pop_front_if(|result| result.is_some()).flatten() {
                 self.returned += 1;
+                // A deposed leader must not refuse an append permanently because of its old State.
+                if is_refused_by_state(&result)
+                    && self.member.consensus.is_replicated()
+                    && let Err(refusal) = self.member.confirm(&self.leadership).await
+                {
+                    return Some(Ok(refusals::append_response(Err(refusal))));
+                }
                 return Some(Ok(result));
             }
             let can_read = !self.is_closing
@@ -291,12 +315,11 @@ impl Session {
             if self.responses.is_empty() && !can_read {
                 return self.final_status.take().map(Err);
             }
-            let shutdown = self.member.shutdown.clone();
             tokio::select! {
                 biased;
                 result = oldest_result(&mut self.queued) => self.complete(result),
                 // The appender completes in-flight appends and refuses the rest.
-                () = shutdown.cancelled(), if can_read => self.close(refusals::shutting_down()),
+                refusal = &mut self.interrupted, if can_read => self.close(refusal),
                 request = self.requests.message(), if can_read => match request {
                     Ok(Some((request, memory))) => self.receive(request, memory),
                     Ok(None) => self.is_closing = true,
@@ -348,7 +371,7 @@ impl Session {
                 Err(self.member.view.read(|state, _| deleted(state, &self.caller, &stream)))
             }
             Ok(outcome) => refusals::appended(outcome, epoch),
-            Err(failure) => Err(refusals::failure(failure).for_append(has_producer)),
+            Err(failure) => Err(self.member.refusal(failure).for_append(has_producer)),
         };
         self.member.metrics.record_append(&result, bytes, arrived.elapsed());
         self.set_response(number, bytes, result);
@@ -496,7 +519,7 @@ impl StreamState {
     ) -> Result<Self, Refusal> {
         let stream = parse_name(name)?;
         if member.appender.log_time_ms().is_none() {
-            return Err(refusals::failure(AppenderFailure::NotLeader));
+            return Err(member.refusal(AppenderFailure::NotLeader));
         }
         let (stream_id, revision) = member.view.read(|state, _| -> Result<_, Refusal> {
             let stream = state.stream_by_name(&stream).ok_or_else(|| caller.no_stream(name))?;
@@ -567,12 +590,13 @@ impl StreamState {
     }
 }
 
-/// Reserves the bytes of an append, unless the log is full or too many bytes are in flight.
+/// Reserves the bytes of an append, unless the log or State is full or too many bytes are in flight.
 fn reserve(member: &Member, stream_id: StreamId, bytes: usize) -> Result<Permit, Refusal> {
     let usage = member.usage();
     if usage.refuses_appends() {
         return Err(refusals::wal_full(usage));
     }
+    member.memory.shares.check_append(member.view.read(|state, _| state.memory_bytes()))?;
     member.admission.admit(stream_id, bytes, usage.admitted_permille()).map_err(refusals::exhausted)
 }
 
@@ -620,6 +644,16 @@ fn check_open(
         }
         Some(_) | None => Ok(()),
     }
+}
+
+/// Returns whether the response is a refusal that the session may have derived from State, without
+/// a log entry.
+fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
+    use Reason::{Closed, Denied, NotFound, StreamRecreated, UnknownProducer};
+    let Some(pb::append_response::Answer::Refused(refusal)) = &response.answer else {
+        return false;
+    };
+    matches!(refusal.reason(), NotFound | Denied | Closed | StreamRecreated | UnknownProducer)
 }
 
 /// Waits for the result of the oldest queued append. Never completes if the queue is empty.

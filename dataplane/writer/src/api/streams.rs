@@ -10,7 +10,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 use tokio::time::timeout;
 
-use crate::log::appender::AppenderFailure;
+use crate::log::appender::Leadership;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::state::live_index::LiveIndex;
@@ -96,14 +96,10 @@ pub(super) fn deleted(state: &State, caller: &Caller, name: &str) -> Refusal {
     }
 }
 
-/// Waits for a read barrier, so that subsequent reads of the state are linearizable.
-pub(crate) async fn ensure_leader(member: &Member) -> Result<(), Refusal> {
-    member.consensus.read_barrier().await.map_err(|_| refusals::failure(AppenderFailure::NotLeader))
-}
-
 /// Waits until the stream's next offset reaches `min_next`, if given.
 pub(super) async fn wait_for(
     member: &Member,
+    leadership: &Leadership,
     stream_id: StreamId,
     min_next: Option<u64>,
 ) -> Result<(), Refusal> {
@@ -118,12 +114,14 @@ pub(super) async fn wait_for(
             subscription.changed().await;
         }
     };
-    timeout(CATCH_UP_TIMEOUT, reached).await.map_err(|_| {
-        Refusal::new(
+    match timeout(CATCH_UP_TIMEOUT, leadership.ended.run_until_cancelled(reached)).await {
+        Ok(Some(())) => Ok(()),
+        Ok(None) => Err(member.not_leader()),
+        Err(_elapsed) => Err(Refusal::new(
             Reason::Unavailable,
             format!("the stream has not reached offset {min_next} on this replica; retry"),
-        )
-    })
+        )),
+    }
 }
 
 pub(super) async fn get(
@@ -132,7 +130,7 @@ pub(super) async fn get(
     request: pb::GetStreamRequest,
 ) -> Result<pb::StreamInfo, Refusal> {
     let name = parse_name(&request.stream)?;
-    ensure_leader(member).await?;
+    let leadership = member.ensure_leader().await?;
     // Any permission on a stream allows the caller to see its offsets.
     let describe = |state: &State, live: &LiveIndex| {
         let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
@@ -143,7 +141,7 @@ pub(super) async fn get(
     if request.min_next_offset.is_none() {
         return Ok(info);
     }
-    wait_for(member, id, request.min_next_offset).await?;
+    wait_for(member, &leadership, id, request.min_next_offset).await?;
     member.view.read(describe).map(|(_, info)| info)
 }
 
@@ -152,7 +150,7 @@ pub(super) async fn list(
     caller: &Caller,
     request: &pb::ListStreamsRequest,
 ) -> Result<pb::ListStreamsResponse, Refusal> {
-    ensure_leader(member).await?;
+    member.ensure_leader().await?;
     let limit = page_len(request.limit);
     let mut after = match request.after.as_str() {
         "" => None,
@@ -190,7 +188,7 @@ pub(super) async fn init_producer(
     request: pb::InitProducerRequest,
 ) -> Result<pb::InitProducerResponse, Refusal> {
     let name = parse_name(&request.stream)?;
-    ensure_leader(member).await?;
+    member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Append, &name, None)?;
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
         return Err(refusals::invalid(format!(
@@ -230,7 +228,7 @@ pub(super) async fn trim(
     request: pb::TrimRequest,
 ) -> Result<pb::TrimResponse, Refusal> {
     let name = parse_name(&request.stream)?;
-    ensure_leader(member).await?;
+    member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
     let command = Command::Trim(stored::Trim {
         stream_id: stream.id.get(),
@@ -248,9 +246,10 @@ pub(super) async fn seal(
     request: pb::SealRequest,
 ) -> Result<pb::SealResponse, Refusal> {
     let name = parse_name(&request.stream)?;
-    ensure_leader(member).await?;
+    member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Manage, &name, request.stream_id)?;
-    let sealed = member.shipper.seal(stream.id, stream.next).await.map_err(refusals::failure)?;
+    let sealed = member.shipper.seal(stream.id, stream.next).await;
+    let sealed = sealed.map_err(|failure| member.refusal(failure))?;
     Ok(pb::SealResponse { sealed_offset: Offset::get(sealed) })
 }
 

@@ -11,6 +11,9 @@
 //!
 //! After an append fails, the appender refuses all unproposed appends of the same session and
 //! stream, so that a session never has gaps.
+//!
+//! When leadership ends, the entries in flight may still commit, or may stay undecided for as long
+//! as there is no majority. Their waiters learn at once that the outcome is unknown.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,16 +24,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
-use pyramid_protocol::pb::stored::v1::SetTime;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::{Clock, Records, StreamId};
+use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
+use pyramid_protocol::{Records, StreamId};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::log::admission::Permit;
 use crate::log::log_time::{LogTime, RESYNC_EVERY};
-use crate::log::raft::{Consensus, LeadershipWatch, ProposeError};
+use crate::log::raft::{Consensus, ProposeError, RaftStatus};
 use crate::log::wal;
 use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Stamp};
 use crate::state::view::View;
@@ -96,6 +99,38 @@ pub enum AppenderFailure {
     LogFull,
 }
 
+/// The reason why leadership was not transferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransferError {
+    /// The caller should try the leader.
+    #[error("this replica is not the leader")]
+    NotLeader,
+    /// The target is not a voter.
+    #[error("there is no replica {node_id}")]
+    UnknownReplica { node_id: u64 },
+    /// This replica still leads. The caller may retry.
+    #[error("no replica that could take over is reachable and has caught up")]
+    NoSuccessor,
+    /// This replica has given up leadership, and an election decides.
+    #[error("replica {node_id} did not win the election")]
+    NotElected { node_id: u64 },
+}
+
+/// A period in which this replica serves as the leader. A term has several of them if the leader
+/// loses contact with the majority and regains it.
+#[derive(Clone, Debug)]
+pub struct Leadership {
+    /// The Raft term.
+    pub term: u64,
+    /// The applied index at the start. It covers every entry that earlier leaders committed.
+    pub applied_index: u64,
+    /// Cancelled when the period ends.
+    pub ended: CancellationToken,
+}
+
+/// A request to transfer leadership to a node, and the channel for its result.
+type TransferRequest = (u64, oneshot::Sender<Result<(), TransferError>>);
+
 /// A failure flag that is shared by the appends of one session to one stream.
 #[derive(Clone, Debug, Default)]
 pub struct SessionStream(Arc<AtomicBool>);
@@ -124,7 +159,9 @@ pub type CommandResult = Result<(LogId, Arc<ApplyResult>), AppenderFailure>;
 #[derive(Clone)]
 pub struct AppenderHandle {
     queue: mpsc::Sender<AppenderRequest>,
+    transfers: mpsc::Sender<TransferRequest>,
     time: watch::Receiver<Option<LogTime>>,
+    leadership: watch::Receiver<Option<Leadership>>,
 }
 
 /// The appender's queue is full. The caller should retry later.
@@ -190,28 +227,49 @@ impl AppenderHandle {
         self.time.borrow().map(|time| time.running_ms(Instant::now()))
     }
 
-    /// Watches the leader's clock. It is `Some` while this replica is the leader and has applied
-    /// all entries of earlier terms.
+    /// Returns the current period of leadership, or `None` if this replica is not serving as
+    /// leader.
     #[must_use]
-    pub fn serving(&self) -> watch::Receiver<Option<LogTime>> {
-        self.time.clone()
+    pub fn leadership(&self) -> Option<Leadership> {
+        self.leadership.borrow().clone()
+    }
+
+    /// Waits until this replica serves as leader. Never completes once the appender has stopped.
+    pub async fn wait_for_leadership(&self) -> Leadership {
+        let mut leadership = self.leadership.clone();
+        let current = leadership.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        match current {
+            Some(current) => current,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Pauses proposals until `node_id` has the whole log, and then asks it to start an election.
+    pub(super) async fn transfer_leadership(&self, node_id: u64) -> Result<(), TransferError> {
+        let (reply, result) = oneshot::channel();
+        self.transfers.send((node_id, reply)).await.map_err(|_| TransferError::NotLeader)?;
+        result.await.unwrap_or(Err(TransferError::NotLeader))
     }
 }
 
 /// The appender task.
 pub struct Appender {
     queue: mpsc::Receiver<AppenderRequest>,
+    transfers: mpsc::Receiver<TransferRequest>,
+    cluster_id: [u8; 16],
     consensus: Consensus,
     view: Arc<View>,
-    clock: Arc<dyn Clock>,
     time: watch::Sender<Option<LogTime>>,
+    leadership: watch::Sender<Option<Leadership>>,
     flushed: watch::Receiver<Stamp>,
-    leadership: LeadershipWatch,
+    status: watch::Receiver<RaftStatus>,
     progress: watch::Receiver<Option<LogId>>,
     gate: ProposalGate,
     /// Set while this replica is the leader and has applied an entry of its own term.
     term: Option<LeaderTerm>,
-    in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = Completion> + Send>>>,
+    in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = EntryResult> + Send>>>,
+    /// The waiters of each entry in flight, or `None` if they were answered when leadership ended.
+    waiters: VecDeque<Option<Waiters>>,
     /// Work that was dequeued but has not been added to an entry yet.
     carried_over: Option<AppenderRequest>,
 }
@@ -225,10 +283,12 @@ struct LeaderTerm {
     /// Set when Raft has dropped an entry. Later entries are void and must complete before the next
     /// proposal.
     draining: bool,
+    /// Whether the cluster id is in the log. It must precede every other entry.
+    is_bootstrapped: bool,
 }
 
-/// The waiters of an entry, and the result of proposing it.
-type Completion = (Waiters, Result<(LogId, Arc<ApplyResult>), ProposeError>);
+/// The result of proposing an entry.
+type EntryResult = Result<(LogId, Arc<ApplyResult>), ProposeError>;
 
 enum Waiters {
     Appends(Vec<PendingAppend>),
@@ -239,28 +299,38 @@ impl Appender {
     /// Creates an appender and its handle. `space` reports the free space of the WAL.
     #[must_use]
     pub fn new(
+        cluster_id: [u8; 16],
         consensus: Consensus,
         view: Arc<View>,
-        clock: Arc<dyn Clock>,
         space: watch::Receiver<wal::AvailableSpace>,
     ) -> (Self, AppenderHandle) {
         let (sender, queue) = mpsc::channel(QUEUE_LEN_MAX);
-        let (time, serving) = watch::channel(None);
+        let (transfer_sender, transfers) = mpsc::channel(1);
+        let (time, leadership) = (watch::Sender::new(None), watch::Sender::new(None));
+        let handle = AppenderHandle {
+            queue: sender,
+            transfers: transfer_sender,
+            time: time.subscribe(),
+            leadership: leadership.subscribe(),
+        };
         let appender = Self {
             queue,
+            transfers,
+            cluster_id,
             flushed: consensus.flushed(),
-            leadership: consensus.watch_leadership(),
+            status: consensus.watch_status(),
             progress: view.progress(),
             gate: ProposalGate::new(space),
             consensus,
             view,
-            clock,
             time,
+            leadership,
             term: None,
             in_flight: FuturesOrdered::new(),
+            waiters: VecDeque::new(),
             carried_over: None,
         };
-        (appender, AppenderHandle { queue: sender, time: serving })
+        (appender, handle)
     }
 
     /// Runs until `shutdown`, then refuses queued work and waits for in-flight entries.
@@ -271,6 +341,7 @@ impl Appender {
         loop {
             self.propose_queued().await;
             let accepts = self.accepts_work();
+            let is_elected = self.term.is_none() && self.consensus.leader_term().is_some();
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
@@ -278,14 +349,12 @@ impl Appender {
                 // Wake-ups are expensive, so wait for a flush only when proposing is blocked.
                 Ok(()) = self.flushed.changed(), if !accepts => {}
                 Ok(()) = self.gate.log.changed(), if self.carried_over.is_some() => {}
-                changed = self.consensus.leadership_changed(&mut self.leadership) => {
-                    if !changed {
-                        break;
-                    }
-                    self.follow_leadership();
-                }
-                Ok(()) = self.progress.changed(), if self.term.is_none() => {
-                    self.follow_leadership();
+                Ok(()) = self.status.changed() => self.follow_leadership(),
+                Ok(()) = self.progress.changed(), if is_elected => self.follow_leadership(),
+                Some((node_id, reply)) = self.transfers.recv() => {
+                    let result = self.transfer_leadership(node_id).await;
+                    // The caller may have stopped waiting.
+                    reply.send(result).ok();
                 }
                 work = self.queue.recv(), if accepts => match work {
                     Some(work) => self.carried_over = Some(work),
@@ -304,9 +373,38 @@ impl Appender {
         while let Some(work) = self.next_work() {
             refuse(work, AppenderFailure::NotLeader);
         }
+        // Without a majority, the entries in flight never complete.
+        let mut status = self.consensus.watch_status();
+        let term = self.term.map(|term| term.term);
+        tokio::select! {
+            biased;
+            () = self.drain() => {}
+            _ = status.wait_for(|status| status.leader_term() != term || term.is_none()) => {}
+        }
+        self.end_leadership();
+    }
+
+    /// Waits until no entry is in flight.
+    async fn drain(&mut self) {
         while let Some(done) = self.in_flight.next().await {
             self.complete(done);
         }
+    }
+
+    /// Starts a transfer once the target has the whole log. Queued work waits until then, and is
+    /// refused with the target's address afterwards, so no append has an unknown outcome.
+    async fn transfer_leadership(&mut self, node_id: u64) -> Result<(), TransferError> {
+        let term = self.term.ok_or(TransferError::NotLeader)?.term;
+        let limit = self.consensus.timing().election_max;
+        let caught_up = async {
+            self.drain().await;
+            self.consensus.caught_up(node_id).await;
+        };
+        timeout(limit, caught_up).await.map_err(|_| TransferError::NoSuccessor)?;
+        tracing::info!(replica = node_id, "transferring leadership");
+        self.consensus.start_transfer(term, node_id).await;
+        self.follow_leadership();
+        Ok(())
     }
 
     /// Returns whether the appender can process more queued work now.
@@ -328,27 +426,38 @@ impl Appender {
         if serving_term == self.term.map(|term| term.term) {
             return;
         }
-        self.gate.reset();
-        self.term = serving_term.map(|term| {
-            let (log_ms, running_ms) =
-                self.view.read(|state, _| (state.time_ms(), state.running_ms()));
-            let time = LogTime::start(log_ms, running_ms, self.clock.wall_ms(), Instant::now());
-            let next_number = self.next_number(term);
-            self.time.send_replace(Some(time));
-            let draining = !self.in_flight.is_empty();
-            LeaderTerm { term, next_number, saved_ms: running_ms, draining }
-        });
-        if self.term.is_none() {
-            self.time.send_replace(None);
+        if let Some(LeaderTerm { term, .. }) = self.term {
+            tracing::info!(term, "this replica is no longer the leader");
+            self.end_leadership();
         }
-        match self.term {
-            Some(term) => tracing::info!(term = term.term, "this replica became the leader"),
-            None => tracing::info!("this replica is not the leader"),
-        }
+        let Some((term, applied)) = serving_term.zip(applied) else { return };
+        let (log_ms, running_ms) = self.view.read(|state, _| (state.time_ms(), state.running_ms()));
+        let time = LogTime::start(log_ms, running_ms, self.consensus.wall_ms(), Instant::now());
+        self.resume(term, running_ms);
+        self.time.send_replace(Some(time));
+        let (applied_index, ended) = (applied.index, CancellationToken::new());
+        self.leadership.send_replace(Some(Leadership { term, applied_index, ended }));
+        tracing::info!(term, "this replica became the leader");
     }
 
-    fn next_number(&self, term: u64) -> u64 {
-        self.view.read(|state, _| state.last_number(term)) + 1
+    /// Continues a term from the applied state, as soon as no entry is in flight.
+    fn resume(&mut self, term: u64, saved_ms: u64) {
+        let (last_number, is_bootstrapped) =
+            self.view.read(|state, _| (state.last_number(term), state.cluster_id().is_some()));
+        let (next_number, draining) = (last_number + 1, !self.in_flight.is_empty());
+        self.term = Some(LeaderTerm { term, next_number, saved_ms, draining, is_bootstrapped });
+        self.gate.reset();
+    }
+
+    fn end_leadership(&mut self) {
+        self.term = None;
+        self.time.send_replace(None);
+        for waiters in self.waiters.iter_mut().filter_map(Option::take) {
+            waiters.complete(Err(AppenderFailure::Unknown));
+        }
+        if let Some(leadership) = self.leadership.send_replace(None) {
+            leadership.ended.cancel();
+        }
     }
 
     async fn propose_queued(&mut self) {
@@ -374,26 +483,35 @@ impl Appender {
                 time_ms: time.log_ms(now),
                 running_ms: time.running_ms(now),
             };
-            let Some((payload, waiters)) = self.next_entry(stamp) else { return };
+            let entry = if term.is_bootstrapped {
+                self.next_entry(stamp)
+            } else {
+                Some(self.bootstrap(stamp))
+            };
+            let Some((payload, waiters)) = entry else { return };
             self.gate.proposed(stamp.number, payload.len());
             term.next_number += 1;
             term.saved_ms = stamp.running_ms;
+            term.is_bootstrapped = true;
             self.term = Some(term);
-            match self.consensus.propose(payload).await {
-                Ok(proposal) => {
-                    let applied = async move { (waiters, proposal.applied().await) };
-                    self.in_flight.push_back(Box::pin(applied));
-                }
-                Err(error) => self.complete((waiters, Err(error))),
-            }
+            let proposal = self.consensus.propose(payload).await;
+            self.in_flight.push_back(Box::pin(async { proposal?.applied().await }));
+            self.waiters.push_back(Some(waiters));
         }
+    }
+
+    /// Builds the entry that records the cluster id.
+    fn bootstrap(&self, stamp: Stamp) -> (Bytes, Waiters) {
+        let command = Command::Bootstrap(Bootstrap { cluster_id: self.cluster_id.to_vec().into() });
+        // The result is not needed. If the entry is dropped, it is built again.
+        (Entry::Control { stamp, command }.encode(), Waiters::Command(oneshot::channel().0))
     }
 
     /// Returns the leader's clock, after resynchronizing it with the wall clock if that is due. The
     /// handles observe the same clock.
     fn resynced(&self, now: Instant) -> Option<LogTime> {
         let before = (*self.time.borrow())?;
-        let time = before.resync(now, || self.clock.wall_ms());
+        let time = before.resync(now, || self.consensus.wall_ms());
         if time != before {
             self.time.send_replace(Some(time));
         }
@@ -479,8 +597,8 @@ impl Appender {
         batch.finish(stamp).map(|payload| (payload, Waiters::Appends(pending)))
     }
 
-    /// Delivers the result of an entry to its waiters.
-    fn complete(&mut self, (waiters, result): Completion) {
+    /// Delivers the result of the oldest entry in flight to its waiters.
+    fn complete(&mut self, result: EntryResult) {
         let result = match result {
             Ok((_, applied)) if applied.voided => Err(AppenderFailure::Dropped),
             Ok(applied) => Ok(applied),
@@ -490,8 +608,19 @@ impl Appender {
         if let Some(term) = &mut self.term {
             term.draining |= result.is_err();
         }
-        match (waiters, result) {
-            (Waiters::Appends(pending), Ok((_, applied))) => {
+        if let Some(waiters) = self.waiters.pop_front().flatten() {
+            waiters.complete(result);
+        }
+        if let Some(term) = self.term.filter(|term| term.draining && self.in_flight.is_empty()) {
+            self.resume(term.term, term.saved_ms);
+        }
+    }
+}
+
+impl Waiters {
+    fn complete(self, result: CommandResult) {
+        match (self, result) {
+            (Self::Appends(pending), Ok((_, applied))) => {
                 assert_eq!(
                     applied.outcomes.len(),
                     pending.len(),
@@ -501,16 +630,11 @@ impl Appender {
                     append.complete(Ok(*outcome));
                 }
             }
-            (Waiters::Appends(pending), Err(failure)) => {
+            (Self::Appends(pending), Err(failure)) => {
                 pending.into_iter().for_each(|append| append.complete(Err(failure)));
             }
             // The caller may have stopped waiting, which does not affect the command.
-            (Waiters::Command(reply), result) => drop(reply.send(result)),
-        }
-        if let Some(term) = self.term.filter(|term| term.draining && self.in_flight.is_empty()) {
-            let next_number = self.next_number(term.term);
-            self.term = Some(LeaderTerm { next_number, draining: false, ..term });
-            self.gate.reset();
+            (Self::Command(reply), result) => drop(reply.send(result)),
         }
     }
 }
@@ -724,7 +848,7 @@ mod tests {
             Command::Trim(stored::Trim::default()),
             Command::Seal(stored::Seal::default()),
             Command::ChunkCommitted(stored::ChunkCommitted::default()),
-            Command::Bootstrap(stored::Bootstrap::default()),
+            Command::Bootstrap(Bootstrap::default()),
         ];
         let reserve_left = commands.map(|command| {
             let least = (0..=100).find(|bytes| {

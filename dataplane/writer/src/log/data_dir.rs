@@ -3,12 +3,16 @@
 //! ```text
 //! lock       held while a process uses the directory
 //! identity   the replica that owns the directory; written once
+//! voters     the initial voters, on node 1 of several replicas; written once
 //! wal/       the write-ahead log
 //!
 //! identity:
 //! 0  8  magic "PYRAMID1"      8  4 version 3      12 4 zero
 //! 16 16 cluster id            32 8 node id        40 16 disk id
 //! 56 16 WAL id                72 4 crc32c of 0..72
+//!
+//! voters:
+//! 0  4  crc32c of the rest    4  .. stored.v1.Membership
 //! ```
 //!
 //! The version covers all files in the directory. It is incremented whenever a format changes so
@@ -26,7 +30,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
+use prost::Message as _;
 use pyramid_protocol::Entropy;
+use pyramid_protocol::pb::stored::v1::{Membership, Node};
 
 use crate::log::disk::{self, Disk, Volume};
 use crate::log::wal;
@@ -39,6 +45,7 @@ const MAGIC: &[u8; 8] = b"PYRAMID1";
 const VERSION: u32 = 3;
 const FILE: &str = "identity";
 const TEMP_FILE: &str = "identity.tmp";
+const VOTERS_FILE: &str = "voters";
 
 const IDENTITY_LEN: usize = 76;
 
@@ -80,8 +87,9 @@ pub enum Error {
     /// The identity is unreadable, or is missing although a log exists. The replica must not join
     /// its cluster, and its files are left untouched.
     #[error(
-        "the identity of the data directory is {what}; restore the volume, or run \
-         `pyramid recover` with a new data directory"
+        "the identity of the data directory is {what}; if the Writer has other replicas, keep \
+         this one stopped; otherwise restore the volume, or run `pyramid recover` with a new data \
+         directory"
     )]
     Quarantined { what: &'static str },
 
@@ -183,6 +191,33 @@ impl DataDir {
         Ok(identity)
     }
 
+    /// Stores the voters with which the log starts, or none for a single replica. It must precede
+    /// [`DataDir::bootstrap`], so that a crash cannot turn one of three replicas into a cluster of
+    /// its own.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the write fails.
+    pub(crate) fn write_initial_voters(&self, nodes: Vec<Node>) -> Result<(), Error> {
+        let disk = self.disk.as_ref();
+        let write = || -> io::Result<()> {
+            if nodes.is_empty() {
+                // An interrupted bootstrap may have left the file.
+                if !disk.list("")?.iter().any(|name| name == VOTERS_FILE) {
+                    return Ok(());
+                }
+                disk.remove(VOTERS_FILE)?;
+            } else {
+                let encoded = Membership { nodes, ..Membership::default() }.encode_to_vec();
+                let file = disk.create(VOTERS_FILE)?;
+                file.write_at(&[&crc32c::crc32c(&encoded).to_le_bytes(), &*encoded].concat(), 0)?;
+                file.sync()?;
+            }
+            disk.sync_dir("")
+        };
+        write().map_err(failed("write", VOTERS_FILE))
+    }
+
     /// Restores an empty directory from a checkpoint that ends at `covers`, and creates a log that
     /// continues after it. The directory still counts as empty, and the call may be repeated, until
     /// [`DataDir::write_identity`].
@@ -268,6 +303,36 @@ impl WalIdentity {
         fields.try_copy_to_slice(&mut identity.wal_id).map_err(|_| DAMAGED)?;
         Ok(identity)
     }
+}
+
+/// Returns the voters that [`DataDir::write_initial_voters`] stored, with the disk id of this
+/// replica filled in.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable or damaged.
+pub(crate) fn initial_voters(disk: &dyn Disk, identity: &WalIdentity) -> Result<Vec<Node>, Error> {
+    let mut nodes = match disk.open(VOTERS_FILE) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            vec![Node { id: identity.node_id, ..Node::default() }]
+        }
+        file => {
+            let read = file.and_then(|file| {
+                let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+                file.read_at(&mut bytes, 0).map(|_| bytes)
+            });
+            let bytes = read.map_err(failed("read", VOTERS_FILE))?;
+            let intact = bytes
+                .split_first_chunk()
+                .filter(|(crc, encoded)| u32::from_le_bytes(**crc) == crc32c::crc32c(encoded));
+            let decoded = intact.and_then(|(_, encoded)| Membership::decode(encoded).ok());
+            decoded.ok_or(Error::Quarantined { what: "damaged" })?.nodes
+        }
+    };
+    for own in nodes.iter_mut().filter(|node| node.id == identity.node_id) {
+        own.disk_id = identity.disk_id.to_vec().into();
+    }
+    Ok(nodes)
 }
 
 /// Checks that the initial segments of a new log fit on the volume.

@@ -14,10 +14,8 @@ use pyramid_protocol::limits::{NAME_BYTES_MAX, STREAM_NAME_BYTES_MAX};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-use crate::log::log_time::LogTime;
-use crate::log::raft::Consensus;
+use crate::log::appender::AppenderHandle;
 use crate::member::permissions::Caller;
 
 /// The maximum number of stream reports that are kept per pusher.
@@ -146,25 +144,13 @@ impl Attachments {
         }
     }
 
-    /// Tracks leadership changes until `shutdown`.
-    pub(crate) async fn follow_terms(
-        self,
-        mut serving: watch::Receiver<Option<LogTime>>,
-        consensus: Consensus,
-        shutdown: CancellationToken,
-    ) {
+    /// Starts and ends the leases with each period of leadership. Never returns.
+    pub(crate) async fn follow_leadership(self, appender: AppenderHandle) {
         loop {
-            let is_leader = serving.borrow_and_update().is_some();
-            self.set_leader_term(is_leader.then(|| consensus.term()));
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
-                changed = serving.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                }
-            }
+            let leadership = appender.wait_for_leadership().await;
+            self.set_leader_term(Some(leadership.term));
+            leadership.ended.cancelled().await;
+            self.set_leader_term(None);
         }
     }
 }
@@ -290,6 +276,10 @@ impl Drop for AttachGuard {
 
 /// How long a lease lasts after its holder's last message. A new leader grants no leases for this
 /// long, so that those of the previous leader expire first.
+///
+/// A leader that is cut off stops renewing leases when its Raft lease expires, and no other replica
+/// can be elected before that. The pause cannot be shorter, because a leader may renew a lease
+/// immediately before it transfers leadership.
 pub const LEASE: Duration = Duration::from_secs(3);
 
 /// A pusher that is eligible for leases.

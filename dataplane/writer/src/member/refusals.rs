@@ -2,10 +2,11 @@
 
 use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
-use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal, append_response};
+use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
 
 use crate::log::admission::{self, AdmissionError};
 use crate::log::appender::{AppenderFailure, QueueFull};
+use crate::log::raft::PeerStatus;
 use crate::log::wal::WalUsage;
 use crate::member::attachments::TooManyPushers;
 use crate::state::{AppendOutcome, AppendPosition, AppendRefusal, ControlRefusal};
@@ -124,6 +125,34 @@ pub(crate) fn failure(failure: AppenderFailure) -> Refusal {
             Refusal::new(Reason::WalFull, message).with_retry_after_ms(WAL_RETRY_AFTER_MS)
         }
     }
+}
+
+pub(crate) fn redirect(address: String) -> Refusal {
+    let message = format!("this replica is not the leader; retry at {address}");
+    Refusal::new(Reason::NotLeader, message).with_detail(Detail::LeaderAddress(address))
+}
+
+/// Returns the refusal of the replica `node_id`, which knows no leader.
+pub(crate) fn no_leader(node_id: u64, missing: &[PeerStatus]) -> Refusal {
+    let describe =
+        |peer: &PeerStatus| format!("replica {} ({})", peer.node_id, peer.writer_address);
+    let missing: Vec<String> = missing.iter().map(describe).collect();
+    let message = if missing.is_empty() {
+        format!("replica {node_id} is waiting for a leader to take over; retry")
+    } else {
+        format!(
+            "replica {node_id} has no leader and has not heard from {}; a majority of the replicas \
+             must be running and connected",
+            missing.join(" or ")
+        )
+    };
+    Refusal::new(Reason::NotLeader, message).with_detail(Detail::LeaderAddress(String::new()))
+}
+
+/// Adapts a `NOT_LEADER` refusal to an entry that was in flight when leadership ended.
+pub(crate) fn in_flight(not_leader: Refusal) -> Refusal {
+    let message = format!("{}; {}", AppenderFailure::Unknown, not_leader.message);
+    Refusal { effect: Effect::Unknown.into(), message, ..not_leader }
 }
 
 pub(crate) fn exhausted(exhausted: AdmissionError) -> Refusal {

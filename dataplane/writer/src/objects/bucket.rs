@@ -13,6 +13,11 @@
 //!
 //! A volume that was rolled back, for example from a backup, is detected by a snapshot that is
 //! newer than the end of its log at startup.
+//!
+//! With several replicas, each new leader claims the objects with a new incarnation. It does not
+//! challenge a predecessor that it was in contact with. To a deposed leader, its successor looks
+//! like another Writer. A leader therefore passes a read barrier before it stops the Writer,
+//! responds to a challenge or deletes an object.
 
 pub(crate) mod claim;
 
@@ -20,18 +25,20 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::Entropy;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::text::error_chain;
+use pyramid_protocol::{Canary, Entropy};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
+use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Version};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::claim::{CHALLENGE_TIMEOUT, ClaimState, ClaimStep, Conflict, RandomId, runs_elsewhere};
-use crate::log::appender::{AppenderFailure, AppenderHandle};
+use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
+use crate::log::raft::Consensus;
 use crate::log::wal::Wal;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::{ListPaginator, call_timeout};
@@ -65,18 +72,33 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The contents and version of `cluster.json`, or `None` if the file does not exist.
 pub(crate) type FileVersion = Option<(ClusterFile, Version)>;
 
-/// Tracks this Writer's ownership of the cluster's objects.
+/// The components with which a replica accesses the objects. They outlive its leadership.
+pub struct BucketParts {
+    /// The applied state.
+    pub view: Arc<View>,
+    /// The log on this replica's volume.
+    pub wal: Wal,
+    /// Reports leadership and proposes commands.
+    pub appender: AppenderHandle,
+    /// Confirms leadership.
+    pub consensus: Consensus,
+    /// The objects.
+    pub chunks: ChunkStore,
+    /// The source of random ids, object names and keys.
+    pub entropy: Arc<dyn Entropy>,
+    /// This process.
+    pub claimant: Claimant,
+    /// Receives the reason once this Writer must not modify any more objects.
+    pub stop: watch::Sender<Option<StopReason>>,
+}
+
+/// Tracks this Writer's ownership of the cluster's objects, for one period of leadership.
 pub struct Bucket {
-    view: Arc<View>,
-    wal: Wal,
-    appender: AppenderHandle,
-    chunks: ChunkStore,
-    entropy: Arc<dyn Entropy>,
-    claimant: Claimant,
+    pub(super) parts: Arc<BucketParts>,
+    pub(super) leadership: Leadership,
     claim: Mutex<Claim>,
     /// When the last successful ownership check started.
     checked: watch::Sender<Option<Instant>>,
-    stop: watch::Sender<Option<StopReason>>,
 }
 
 /// The process that claims the objects.
@@ -93,10 +115,12 @@ pub struct Claimant {
 /// The progress of the claim. An attempt may be cancelled anywhere, and the next one resumes.
 #[derive(Default)]
 struct Claim {
-    /// The incarnation that this process has generated.
+    /// The incarnation that this leader has generated.
     generated: Option<RandomId>,
     /// The pending challenge, and when it was first seen.
     challenge: Option<(RandomId, Instant)>,
+    /// The last challenge that this leader wrote, and the incarnation that it challenged.
+    written_challenge: Option<(RandomId, RandomId)>,
     /// When the first read of `cluster.json` after the last successful one started.
     unread_since: Option<Instant>,
     /// Whether the volume was compared with the snapshots.
@@ -234,20 +258,23 @@ impl Error {
     }
 }
 
+impl BucketParts {
+    /// Waits until this Writer must not modify any more objects, and returns the reason.
+    ///
+    /// # Panics
+    ///
+    /// Never panics, because the sender lives as long as `self`.
+    pub async fn stopped(&self) -> StopReason {
+        let mut stop = self.stop.subscribe();
+        let stopped = stop.wait_for(Option::is_some).await;
+        stopped.ok().and_then(|stop| stop.clone()).expect("the parts keep the sender")
+    }
+}
+
 impl Bucket {
-    /// Creates the tracker for a replica that has not claimed the objects yet.
-    #[must_use]
-    pub fn new(
-        view: Arc<View>,
-        wal: Wal,
-        appender: AppenderHandle,
-        chunks: ChunkStore,
-        entropy: Arc<dyn Entropy>,
-        claimant: Claimant,
-    ) -> Self {
-        let (claim, checked, stop) =
-            (Mutex::default(), watch::Sender::new(None), watch::Sender::new(None));
-        Self { view, wal, appender, chunks, entropy, claimant, claim, checked, stop }
+    /// Creates the tracker for a leader that has not claimed the objects yet.
+    pub(super) fn new(parts: Arc<BucketParts>, leadership: Leadership) -> Self {
+        Self { parts, leadership, claim: Mutex::default(), checked: watch::Sender::new(None) }
     }
 
     /// Ensures, before the first upload, that this Writer owns the objects and that its volume was
@@ -255,7 +282,7 @@ impl Bucket {
     /// one writes a new object and the log is not purged without a snapshot.
     ///
     /// Never returns if another Writer owns the objects or the volume was rolled back. The replica
-    /// then shuts down through [`Self::stopped`].
+    /// then shuts down through [`BucketParts::stopped`].
     ///
     /// # Errors
     ///
@@ -283,8 +310,8 @@ impl Bucket {
         loop {
             let Some((file, version)) = found else { return Err(Error::OtherStore) };
             if !is_own(&file) {
-                self.stop_if_recovered(&file).await;
-                let is_running = runs_elsewhere(file.holder, self.claimant.place);
+                self.stop_if_recovered(&file).await?;
+                let is_running = runs_elsewhere(file.holder, self.parts.claimant.place);
                 return self.stop_for_other_writer(is_running).await;
             }
             if file.challenger.is_none() {
@@ -292,12 +319,49 @@ impl Bucket {
                 return Ok(());
             }
             self.ensure_volume().await?;
+            // The challenger may be the next leader, which a response would lock out forever.
+            self.read_barrier().await?;
             tracing::warn!(
                 "rejecting another Writer's claim on the objects of this cluster; is there a copy \
                  of this volume?"
             );
             found = self.write(self.own_file(file.incarnation), Some(version)).await?;
         }
+    }
+
+    /// Checks that this Writer owns the objects and that this replica still leads it.
+    ///
+    /// Callers list or read the objects first, call this, decide from State, and change only what
+    /// they listed. No later leader can have stored a listed object, and State reflects all that
+    /// earlier ones committed. An object that is garbage then stays garbage, because names are
+    /// never reused, so its DELETE may arrive arbitrarily late.
+    pub(super) async fn check_before_deleting(&self) -> Result<(), Error> {
+        self.check().await?;
+        // The canary is a deliberate bug for `make canaries`: it skips the barrier.
+        if Canary::StaleLeaderDeletes.is_planted() { Ok(()) } else { self.read_barrier().await }
+    }
+
+    /// Confirms that no other leader was elected before this call, and that State is current. If
+    /// that fails, Raft has seen a newer term or is losing its majority, and leadership ends.
+    pub(super) async fn read_barrier(&self) -> Result<(), Error> {
+        let BucketParts { consensus, view, .. } = &*self.parts;
+        if !consensus.is_replicated() {
+            return Ok(());
+        }
+        let is_leader = consensus.read_barrier().await.is_ok();
+        // This replica may have lost leadership and won a later term.
+        let term = view.read(|state, _| state.applied()).map(|applied| applied.term);
+        if is_leader && term == Some(self.leadership.term) && !self.leadership.ended.is_cancelled()
+        {
+            Ok(())
+        } else {
+            Err(Error::Log(AppenderFailure::NotLeader))
+        }
+    }
+
+    /// Returns the term of this leader, or `None` for a single replica.
+    fn term(&self) -> Option<u64> {
+        self.parts.consensus.is_replicated().then_some(self.leadership.term)
     }
 
     /// Checks, between the upload of a chunk and its commit, that no other Writer has taken over,
@@ -316,8 +380,8 @@ impl Bucket {
     /// Ensures that the log is still writable. If it is not, the volume may be attached to another
     /// machine, whose Writer must get the objects. A full volume counts as present.
     async fn ensure_volume(&self) -> Result<(), Error> {
-        let mut flushed = self.wal.flushed();
-        let entry = self.appender.command(Command::SetTime(stored::SetTime {}));
+        let mut flushed = self.parts.wal.flushed();
+        let entry = self.parts.appender.command(Command::SetTime(stored::SetTime {}));
         let mut written = pin!(async {
             tokio::select! {
                 biased;
@@ -333,7 +397,7 @@ impl Bucket {
         if let Ok(written) = timeout(LOG_TIMEOUT, written.as_mut()).await {
             return written;
         }
-        if self.wal.usage().is_disk_full {
+        if self.parts.wal.usage().is_disk_full {
             return Ok(());
         }
         // A later response would be too late, and the next check would find a new holder.
@@ -371,7 +435,13 @@ impl Bucket {
 
     /// Records in `cluster.json` that this Writer has stopped, so the next one need not wait for a
     /// challenge to time out. Must be called after the last change to any object.
+    ///
+    /// One of several replicas records nothing. The Writer runs on without it, and a copy of the
+    /// volumes must still be challenged.
     pub(crate) async fn release(&self) {
+        if self.parts.consensus.is_replicated() {
+            return;
+        }
         let released = timeout(RELEASE_TIMEOUT, self.write_stopped()).await;
         if let Err(error) = released.unwrap_or(Err(Error::Timeout)) {
             tracing::info!(
@@ -401,24 +471,16 @@ impl Bucket {
         }
     }
 
-    /// Waits until this Writer must not modify any more objects, and returns the reason.
-    ///
-    /// # Panics
-    ///
-    /// Never panics, because the sender lives as long as the bucket.
-    pub async fn stopped(&self) -> StopReason {
-        let mut stop = self.stop.subscribe();
-        let stopped = stop.wait_for(Option::is_some).await;
-        stopped.ok().and_then(|stop| stop.clone()).expect("the bucket keeps the sender")
-    }
-
-    async fn stop<T>(&self, why: StopReason) -> T {
-        self.stop.send_replace(Some(why));
+    /// Stops the Writer and never returns, unless this replica no longer leads. In that case it may
+    /// have found the work of its successor.
+    async fn stop<T>(&self, why: StopReason) -> Result<T, Error> {
+        self.read_barrier().await?;
+        self.parts.stop.send_replace(Some(why));
         std::future::pending().await
     }
 
-    async fn stop_for_other_writer<T>(&self, is_running: bool) -> T {
-        let key = self.chunks.names.cluster_file();
+    async fn stop_for_other_writer<T>(&self, is_running: bool) -> Result<T, Error> {
+        let key = self.parts.chunks.names.cluster_file();
         let why = if is_running {
             StopReason::OtherWriter { key }
         } else {
@@ -430,17 +492,17 @@ impl Bucket {
     /// Stops the Writer if the epoch has risen, which only a recovery does. Readers have learned
     /// where this history ended, so nothing that this log wrote after that point may reappear under
     /// the same epoch.
-    async fn stop_if_recovered(&self, file: &ClusterFile) {
+    async fn stop_if_recovered(&self, file: &ClusterFile) -> Result<(), Error> {
         let epoch = file.epoch;
-        if epoch > self.view.read(|state, _| state.epoch()) {
-            let key = self.chunks.names.cluster_file();
-            self.stop::<()>(StopReason::Recovered { key, epoch }).await;
+        if epoch > self.parts.view.read(|state, _| state.epoch()) {
+            let key = self.parts.chunks.names.cluster_file();
+            return self.stop(StopReason::Recovered { key, epoch }).await;
         }
+        Ok(())
     }
 
-    /// Runs claim steps until `cluster.json` holds an incarnation that this process generated.
+    /// Runs claim steps until `cluster.json` holds an incarnation that this leader generated.
     async fn advance(&self, claim: &mut Claim) -> Result<(), Error> {
-        let Claimant { place, take_over, .. } = self.claimant;
         let started = Instant::now();
         let unread_since = *claim.unread_since.get_or_insert(started);
         let mut found = self.read().await?;
@@ -452,35 +514,14 @@ impl Bucket {
             claim.challenge = None;
         }
         loop {
-            if let Some((file, _)) = &found {
-                self.stop_if_recovered(file).await;
-            }
-            let (own, has_objects) =
-                self.view.read(|state, _| (state.incarnation(), state.has_objects()));
-            let generated = claim.generated;
-            let challenge =
-                claim.challenge.map(|(id, since)| (id, started.saturating_duration_since(since)));
-            let claim_state =
-                ClaimState { place, take_over, own, has_objects, generated, challenge };
-            let step = match claim_state.next_step(found.as_ref().map(|(file, _)| file)) {
-                Ok(step) => step,
-                Err(Conflict::NoFile) => return Err(Error::OtherStore),
-                Err(Conflict::InUse) => return self.stop_for_other_writer(true).await,
-                Err(Conflict::Superseded) => return self.stop_for_other_writer(false).await,
-                Err(Conflict::HolderResponded) => {
-                    // This incarnation is never written to cluster.json, so from now on the log
-                    // does not match the file.
-                    let refused = Incarnation { current: self.generate(), before: None };
-                    self.log(refused, true).await?;
-                    return self.stop_for_other_writer(true).await;
-                }
-            };
-            if own.is_none() {
+            let file = found.as_ref().map(|(file, _)| file);
+            let step = self.next_step(claim, file, started).await?;
+            if self.own_incarnation().is_none() {
                 self.check_volume().await?;
             }
             // Another Writer may have stored snapshots, so wait for the challenge first. With
             // --take-over its snapshots are deleted, so it must have lost ownership first.
-            let is_ready = if take_over {
+            let is_ready = if self.parts.claimant.take_over {
                 step == ClaimStep::Done
             } else {
                 !matches!(step, ClaimStep::Challenge | ClaimStep::Wait(_))
@@ -490,7 +531,7 @@ impl Bucket {
                 claim.is_compared = true;
             }
             match step {
-                ClaimStep::Challenge => found = self.challenge(found).await?,
+                ClaimStep::Challenge => found = self.challenge(claim, found).await?,
                 ClaimStep::Wait(open) => {
                     claim.challenge.get_or_insert_with(|| (open, Instant::now()));
                     return Err(Error::Challenged);
@@ -501,8 +542,13 @@ impl Bucket {
                     self.log(Incarnation { current, before }, take_over).await?;
                 }
                 ClaimStep::Write(incarnation) => {
-                    let version = found.map(|(_, version)| version);
-                    found = self.write(self.own_file(incarnation), version).await?;
+                    let mut own = self.own_file(incarnation);
+                    if claim.generated != Some(incarnation) {
+                        // A copy may know this incarnation and be in contact with a leader of the
+                        // same term, so the term must not exceed the one that generated it.
+                        own.holder.term = file.and_then(|file| file.holder.term);
+                    }
+                    found = self.write(own, found.map(|(_, version)| version)).await?;
                 }
                 ClaimStep::Confirm(incarnation) => self.log(incarnation, false).await?,
                 ClaimStep::Done => {
@@ -513,8 +559,56 @@ impl Bucket {
         }
     }
 
+    /// Decides the next step from a `file` that was read at `read_at`. Stops the Writer if the
+    /// objects belong to another one.
+    async fn next_step(
+        &self,
+        claim: &mut Claim,
+        file: Option<&ClusterFile>,
+        read_at: Instant,
+    ) -> Result<ClaimStep, Error> {
+        self.read_barrier().await?;
+        if let Some(file) = file {
+            self.stop_if_recovered(file).await?;
+            // A late write of an earlier leader may remove a challenge too. Only the challenged
+            // holder's response to this leader's own challenge proves that another Writer runs.
+            let is_inconclusive = |(id, _): &mut (RandomId, Instant)| {
+                file.challenger != Some(*id)
+                    && claim.written_challenge != Some((*id, file.incarnation))
+            };
+            if self.parts.consensus.is_replicated() {
+                claim.challenge.take_if(is_inconclusive);
+            }
+        }
+        let BucketParts { view, consensus, claimant, .. } = &*self.parts;
+        let (own, has_objects) = view.read(|state, _| (state.incarnation(), state.has_objects()));
+        let first_live_term = consensus.status().live_terms.map(|(first, _)| first);
+        let waited = |(id, since)| (id, read_at.saturating_duration_since(since));
+        let claim_state = ClaimState {
+            place: claimant.place,
+            take_over: claimant.take_over,
+            own,
+            has_objects,
+            generated: claim.generated,
+            live_terms: first_live_term.zip(self.term()),
+            challenge: claim.challenge.map(waited),
+        };
+        match claim_state.next_step(file) {
+            Ok(step) => Ok(step),
+            Err(Conflict::NoFile) => Err(Error::OtherStore),
+            Err(Conflict::InUse) => self.stop_for_other_writer(true).await,
+            Err(Conflict::Superseded) => self.stop_for_other_writer(false).await,
+            Err(Conflict::HolderResponded) => {
+                // This incarnation is never written to cluster.json, so from now on the log does
+                // not match the file.
+                self.log(Incarnation { current: self.generate(), before: None }, true).await?;
+                self.stop_for_other_writer(true).await
+            }
+        }
+    }
+
     /// Writes a challenge to find out whether the holder is still running.
-    async fn challenge(&self, found: FileVersion) -> Result<FileVersion, Error> {
+    async fn challenge(&self, claim: &mut Claim, found: FileVersion) -> Result<FileVersion, Error> {
         // A file that is missing has no holder.
         let Some((file, version)) = found else { return self.read().await };
         tracing::warn!(
@@ -522,13 +616,17 @@ impl Bucket {
              running; waiting up to {} s",
             CHALLENGE_TIMEOUT.as_secs()
         );
-        self.write(ClusterFile { challenger: Some(self.generate()), ..file }, Some(version)).await
+        let id = self.generate();
+        claim.written_challenge = Some((id, file.incarnation));
+        self.write(ClusterFile { challenger: Some(id), ..file }, Some(version)).await
     }
 
-    /// Compares the volume with the snapshots. Runs once per process.
+    /// Compares the volume with the snapshots. Runs once per claim.
     async fn compare(&self) -> Result<(), Error> {
         let newer = self.newer_snapshots().await?;
-        if let Some(newest) = newer.last().filter(|_| !self.claimant.take_over) {
+        // The snapshots of a later leader are newer too.
+        self.read_barrier().await?;
+        if let Some(newest) = newer.last().filter(|_| !self.parts.claimant.take_over) {
             let (key, log_end) = (newest.clone(), self.describe_log_end());
             return self.stop(StopReason::RolledBack { key, log_end }).await;
         }
@@ -539,8 +637,11 @@ impl Bucket {
                 "deleting a snapshot that is newer than the log on this volume because of \
                  --take-over"
             );
-            let deletion = self.chunks.store.delete(key);
+            let deletion = self.parts.chunks.store.delete(key);
             within(call_timeout(0), deletion).await?.map_err(Error::Compare)?;
+        }
+        if self.parts.consensus.is_replicated() {
+            return Ok(());
         }
         // After the first upload, snapshots may be newer than the log was at this startup.
         let (done, flushed) = oneshot::channel();
@@ -549,16 +650,18 @@ impl Bucket {
             done.send(result.is_ok()).ok();
         });
         let stopped = || Error::Log(AppenderFailure::Unknown);
-        self.wal.mark_verified(on_flushed).map_err(|_| stopped())?;
+        self.parts.wal.mark_verified(on_flushed).map_err(|_| stopped())?;
         if flushed.await.unwrap_or(false) { Ok(()) } else { Err(stopped()) }
     }
 
     /// Returns the snapshots that the log on this volume cannot have produced, oldest first.
     async fn newer_snapshots(&self) -> Result<Vec<ObjectKey>, Error> {
-        let ChunkStore { store, names, .. } = &self.chunks;
-        let log_end = (self.view.read(|state, _| state.epoch()), self.claimant.opened_at);
+        let ChunkStore { store, names, .. } = &self.parts.chunks;
+        let log_end = (self.parts.view.read(|state, _| state.epoch()), self.log_end());
         let is_newer = |key: &ObjectKey| {
-            names.parse_snapshot(key).is_some_and(|name| (name.epoch, Some(name.index)) > log_end)
+            names.parse_snapshot(key).is_some_and(|name| {
+                (name.epoch, Some(name.index)) > log_end || self.has_diverged_from(&name)
+            })
         };
         let (prefix, mut newer) = (names.snapshots_prefix(), Vec::new());
         let mut pages = ListPaginator::new(&**store, &prefix);
@@ -570,32 +673,56 @@ impl Bucket {
         Ok(newer)
     }
 
+    /// Returns the index that no snapshot exceeded when this leader started. A single replica uses
+    /// the end of its log at startup. The log of a follower has grown since, and so have snapshots.
+    fn log_end(&self) -> Option<u64> {
+        if self.parts.consensus.is_replicated() {
+            Some(self.leadership.applied_index)
+        } else {
+            self.parts.claimant.opened_at
+        }
+    }
+
+    /// Returns whether a replicated log has another entry than the last one of a snapshot. Replicas
+    /// that were rolled back may have grown past it under a leader that could not reach the store.
+    fn has_diverged_from(&self, snapshot: &SnapshotName) -> bool {
+        let (BucketParts { wal, consensus, .. }, index) = (&*self.parts, snapshot.index);
+        let is_in_log = wal.log_state().first_index.is_some_and(|first| first <= index);
+        consensus.is_replicated()
+            && is_in_log
+            && wal.last_of_terms(index..=index).iter().any(|entry| entry.term != snapshot.term)
+    }
+
     /// Describes where the log on this volume ended at startup.
     fn describe_log_end(&self) -> String {
-        let epoch = self.view.read(|state, _| state.epoch());
-        self.claimant.opened_at.map_or_else(
+        let epoch = self.parts.view.read(|state, _| state.epoch());
+        self.log_end().map_or_else(
             || "the log was empty".to_owned(),
             |index| format!("the log ended at entry {index} of epoch {epoch}"),
         )
     }
 
     fn own_incarnation(&self) -> Option<RandomId> {
-        self.view.read(|state, _| state.incarnation()).map(|own| own.current)
+        self.parts.view.read(|state, _| state.incarnation()).map(|own| own.current)
     }
 
     fn generate(&self) -> RandomId {
         let mut id = [0; INCARNATION_LEN];
-        self.entropy.fill(&mut id);
+        self.parts.entropy.fill(&mut id);
         id
     }
 
     /// Returns the contents of `cluster.json` that name this process as the owner.
     fn own_file(&self, incarnation: RandomId) -> ClusterFile {
         ClusterFile {
-            cluster_id: self.chunks.names.cluster_id(),
-            epoch: self.view.read(|state, _| state.epoch()),
+            cluster_id: self.parts.chunks.names.cluster_id(),
+            epoch: self.parts.view.read(|state, _| state.epoch()),
             incarnation,
-            holder: ClusterHolder { place: self.claimant.place, running: true },
+            holder: ClusterHolder {
+                place: self.parts.claimant.place,
+                running: true,
+                term: self.term(),
+            },
             challenger: None,
         }
     }
@@ -608,12 +735,12 @@ impl Bucket {
     }
 
     async fn read_once(&self) -> Result<FileVersion, Error> {
-        within(FILE_TIMEOUT, read_file(&self.chunks)).await?.map_err(Error::ClusterFile)
+        within(FILE_TIMEOUT, read_file(&self.parts.chunks)).await?.map_err(Error::ClusterFile)
     }
 
     /// Prevents a log without objects from taking over the objects of a missing volume.
     async fn check_volume(&self) -> Result<(), Error> {
-        let ChunkStore { store, names, .. } = &self.chunks;
+        let ChunkStore { store, names, .. } = &self.parts.chunks;
         let prefix = names.root_prefix();
         let listing = store.list(&prefix, None);
         let page = within(call_timeout(0), listing).await?.map_err(Error::Compare)?;
@@ -621,7 +748,7 @@ impl Bucket {
             let chunk_stream = names.parse_chunk(key).map(|chunk| chunk.stream_id);
             // An upload attempt that crashed before its commit leaves such an object.
             let stream_id = chunk_stream.or_else(|| names.parse_key_object(key));
-            stream_id.is_some_and(|id| self.view.read(|state, _| state.is_id_used(id)))
+            stream_id.is_some_and(|id| self.parts.view.read(|state, _| state.is_id_used(id)))
         };
         let mut keys = page.objects.into_iter().map(|object| object.key);
         match keys.find(|key| *key != names.cluster_file() && !is_known(key)) {
@@ -635,14 +762,14 @@ impl Bucket {
         let (incarnation, before) = incarnation.to_bytes();
         let set = stored::SetIncarnation { incarnation, before, force };
         let command = Command::SetIncarnation(set);
-        let (_, applied) = self.appender.command(command).await.map_err(Error::Log)?;
+        let (_, applied) = self.parts.appender.command(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
     }
 
     /// Replaces the version that was read, and returns the resulting file. If two Writers race, one
     /// succeeds and the other reads the winner's file.
     async fn write(&self, file: ClusterFile, read: Option<Version>) -> Result<FileVersion, Error> {
-        let writing = write_file(&self.chunks, &file, read.as_ref());
+        let writing = write_file(&self.parts.chunks, &file, read.as_ref());
         match within(FILE_TIMEOUT, writing).await?.map_err(Error::ClusterFile)? {
             Some(version) => Ok(Some((file, version))),
             // The conflict may be with this Writer's own put, whose response was lost.

@@ -5,8 +5,12 @@
 //! it. Finally the log is purged up to the snapshot, but never beyond what the older of the two
 //! retained checkpoints needs.
 //!
+//! A follower only writes checkpoints and purges, once it has applied the leader's snapshot entry.
+//! Every replica retains the log that another one still needs, until its own log is half full.
+//!
 //! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
 
+use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +18,9 @@ use std::time::Duration;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Backoff, Canary, Offset, StreamId};
+use pyramid_protocol::{Backoff, Canary, Offset, StreamId, Threads};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::log::appender::AppenderHandle;
@@ -25,11 +29,11 @@ use crate::log::disk::{Disk, is_full};
 use crate::log::raft::Consensus;
 use crate::log::wal::{LogId, Wal};
 use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, open};
-use crate::objects::shipper::ShipperHandle;
-use crate::objects::snapshot::{Error, Publisher, SnapshotRetention};
+use crate::objects::handle::{LeaderPeriod, ShipperHandle};
+use crate::objects::snapshot::{self, Error};
 use crate::state::State;
 use crate::state::live_index::LiveIndex;
-use crate::state::view::View;
+use crate::state::view::{StateImage, View};
 
 /// How often the checkpointer checks for work.
 const TICK: Duration = Duration::from_millis(250);
@@ -50,6 +54,12 @@ const BUDGET_DIVISOR: u64 = 8;
 /// this.
 const LATE_DIVISOR: u64 = 4;
 
+/// How long a checkpoint waits for the local log, which may be stalled while others commit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a follower that is short of space waits for an entry that allows another checkpoint.
+const NEXT_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The components that the checkpointer uses.
 pub struct CheckpointerParts {
     /// The disk that holds the checkpoints.
@@ -66,28 +76,35 @@ pub struct CheckpointerParts {
     pub appender: AppenderHandle,
     /// Seals the records that hold up a snapshot.
     pub shipper: ShipperHandle,
-    /// Publishes snapshots.
-    pub publisher: Arc<Publisher>,
+    /// The threads on which checkpoints are written and read.
+    pub threads: Threads,
 }
 
 /// The background task that keeps the log short.
 pub struct Checkpointer {
     parts: CheckpointerParts,
     limits: CheckpointLimits,
-    retention: SnapshotRetention,
     /// The checkpoints on disk, oldest first.
     kept: Vec<CheckpointInfo>,
     last: LastCheckpoint,
+    write_retry: RetryTimer,
+    /// This is `None` unless the replica leads.
+    publisher: Option<Publisher>,
+}
+
+/// Publishes snapshots during one period of leadership. Dropping it cancels an upload in flight.
+struct Publisher {
+    period: Arc<LeaderPeriod>,
     /// The WAL byte position at which the candidate was taken.
     candidate_lsn: u64,
-    /// The running publication, which yields the index of the oldest remaining snapshot.
-    publishing: JoinSet<Result<u64, Error>>,
+    /// The running publication. It yields the index of the oldest remaining snapshot, or `None` if
+    /// the period ends first.
+    task: JoinSet<Option<Result<u64, Error>>>,
     /// When the snapshots in the object store were last listed.
     listed: Instant,
     /// The object store has lost the newest snapshot, and another one must replace it.
     is_newest_lost: bool,
-    write_retry: RetryTimer,
-    publish_retry: RetryTimer,
+    retry: RetryTimer,
 }
 
 /// The most recent checkpoint.
@@ -108,20 +125,8 @@ impl Checkpointer {
     ) -> Self {
         // The log that was replayed at startup counts towards the next checkpoint.
         let lsn = kept.last().map_or(0, |newest| newest.flushed_lsn);
-        let candidate_lsn = parts.wal.flushed_lsn();
-        Self {
-            retention: parts.shipper.snapshots().clone(),
-            parts,
-            limits,
-            kept,
-            last: LastCheckpoint { at: Instant::now(), lsn, len_bytes: 0 },
-            candidate_lsn,
-            publishing: JoinSet::new(),
-            listed: Instant::now(),
-            is_newest_lost: false,
-            write_retry: RetryTimer::READY,
-            publish_retry: RetryTimer::READY,
-        }
+        let last = LastCheckpoint { at: Instant::now(), lsn, len_bytes: 0 };
+        Self { parts, limits, kept, last, write_retry: RetryTimer::READY, publisher: None }
     }
 
     /// Runs until `shutdown`, which cancels a snapshot upload in flight.
@@ -132,17 +137,18 @@ impl Checkpointer {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => {
-                    self.publishing.shutdown().await;
+                    if let Some(publisher) = &mut self.publisher {
+                        publisher.task.shutdown().await;
+                    }
                     return self;
                 }
-                Some(published) = self.publishing.join_next() => match published {
-                    Ok(published) => self.published(published),
-                    // The panic hook terminates the process, so only tests get here.
-                    Err(error) => tracing::error!(%error, "publishing a snapshot panicked"),
-                },
+                () = Publisher::join(self.publisher.as_mut(), &self.parts.view) => {}
                 _ = tick.tick() => {
+                    self.follow_leadership();
                     self.checkpoint_if_due().await;
-                    self.publish_if_due().await;
+                    if let Some(publisher) = &mut self.publisher {
+                        publisher.publish_if_due(&self.parts, self.limits).await;
+                    }
                     self.purge().await;
                 }
             }
@@ -164,29 +170,40 @@ impl Checkpointer {
         self.kept.last().map(|kept| kept.index)
     }
 
-    fn is_leader(&self) -> bool {
-        self.parts.appender.log_time_ms().is_some()
+    /// Replaces the publisher when a period of leadership ends or starts.
+    fn follow_leadership(&mut self) {
+        if self.publisher.as_ref().is_none_or(|it| it.period.ended().is_cancelled()) {
+            self.publisher = self.parts.shipper.period().map(Publisher::new);
+        }
+    }
+
+    fn candidate(&self) -> Option<u64> {
+        self.publisher.as_ref()?.period.snapshots.candidate()
+    }
+
+    fn set_candidate(&self, candidate: Option<u64>) {
+        if let Some(publisher) = &self.publisher {
+            publisher.period.snapshots.set_candidate(candidate);
+        }
     }
 
     async fn checkpoint_if_due(&mut self) {
         let now = Instant::now();
-        let CheckpointerParts { view, wal, .. } = &self.parts;
+        let CheckpointerParts { view, wal, shipper, .. } = &self.parts;
         let changed = view.changed_index();
         let published = view.snapshot().map(|snapshot| snapshot.index);
-        let is_unpublished = changed > published && self.retention.candidate().is_none();
-        let usage = self.parts.shipper.usage(wal);
-        let is_purge_stuck = usage.is_under_pressure() && published > self.purgeable();
-        // A full log does not grow, so nothing else would trigger another checkpoint.
-        let is_full = usage.refuses_appends() && is_unpublished && self.is_leader();
-        // Another snapshot does not help until the old ones have been removed.
-        let is_known = published.is_none() || self.retention.is_known();
-        let wants_snapshot = self.retention.candidate().is_none()
-            && ((is_known && self.deletions_wait()) || (self.is_newest_lost && self.is_leader()));
+        // Only a leader takes a candidate, and only one at a time.
+        let idle = self.publisher.as_ref().filter(|_| self.candidate().is_none());
+        let is_unpublished = changed > published && idle.is_some();
+        let wants_snapshot = idle.is_some_and(|publisher| publisher.wants_snapshot(&self.parts));
+        let is_purge_stuck =
+            shipper.own_usage().is_under_pressure() && published > self.purgeable();
+        let is_full = is_unpublished && self.parts.needs_space();
         let since = LogActivity {
             log_bytes: wal.flushed_lsn().saturating_sub(self.last.lsn),
             len_bytes: self.last.len_bytes,
             age: now.duration_since(self.last.at),
-            is_unsaved: changed > self.newest_index() || (is_unpublished && self.is_leader()),
+            is_unsaved: changed > self.newest_index() || is_unpublished,
             is_blocking: is_purge_stuck || is_full || wants_snapshot,
         };
         if !self.limits.is_due(&since) || !self.write_retry.is_ready(now) {
@@ -195,15 +212,14 @@ impl Checkpointer {
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         if applied == self.newest_index() {
             // A new checkpoint needs a new entry, and clients may be unable to append one.
-            if since.is_blocking && self.is_leader() {
+            if since.is_blocking && self.publisher.is_some() {
                 let time = Command::SetTime(stored::SetTime::default());
                 // On failure the next tick retries.
                 drop(self.parts.appender.command(time).await);
             }
             return;
         }
-        let is_candidate = self.is_leader() && (is_unpublished || wants_snapshot);
-        match self.write(is_candidate).await {
+        match self.write(is_unpublished || wants_snapshot).await {
             Ok(()) => self.write_retry = RetryTimer::READY,
             Err(error) => {
                 self.write_retry.record_failure(now);
@@ -212,49 +228,23 @@ impl Checkpointer {
         }
     }
 
-    /// Returns whether deletions are waiting only for newer snapshots.
-    fn deletions_wait(&self) -> bool {
-        let Some(running_ms) = self.parts.appender.running_ms() else { return false };
-        self.parts.shipper.waits_for_snapshots(running_ms)
-    }
-
     async fn write(&mut self, is_candidate: bool) -> io::Result<()> {
-        let CheckpointerParts { disk, cluster_id, view, wal, .. } = &self.parts;
-        let image = view.image();
+        let image = self.parts.view.image();
         let Some(covers) = image.state.applied() else { return Ok(()) };
         if is_candidate {
             // From now on, the objects that this checkpoint refers to are retained.
-            self.retention.set_candidate(Some(covers.index));
+            self.set_candidate(Some(covers.index));
         }
-        flushed_upto(wal, covers.index).await?;
-        let checkpoint = Checkpoint { base: wal.base(covers), image };
-        let (kept, lsn) = (checkpoint.info(), checkpoint.base.flushed_lsn);
-        let (disk, cluster_id) = (Arc::clone(disk), *cluster_id);
-        let threads = self.parts.publisher.chunks.threads;
-        let checkpoint = Arc::new(checkpoint);
-        let written = loop {
-            let (disk, checkpoint) = (Arc::clone(&disk), Arc::clone(&checkpoint));
-            let writing = threads.spawn_blocking(move || checkpoint.write(&*disk, &cluster_id));
-            let written = writing.await.expect("writing a checkpoint does not panic");
-            // The log cannot shrink without a checkpoint, so release a spare WAL file and retry.
-            if !written.as_ref().is_err_and(is_full) || !wal.release_space().await {
-                break written;
-            }
-        };
-        let len_bytes = match written {
-            Ok(len_bytes) => len_bytes,
-            Err(error) => {
-                if is_candidate {
-                    self.retention.set_candidate(None);
-                }
-                return Err(error);
-            }
-        };
+        let written = self.parts.write_checkpoint(image, covers).await;
+        if is_candidate && written.is_err() {
+            self.set_candidate(None);
+        }
+        let (kept, len_bytes) = written?;
         tracing::debug!(index = kept.index, len_bytes, is_candidate, "wrote a checkpoint");
-        if is_candidate {
-            self.candidate_lsn = lsn;
+        if let Some(publisher) = self.publisher.as_mut().filter(|_| is_candidate) {
+            publisher.candidate_lsn = kept.flushed_lsn;
         }
-        self.last = LastCheckpoint { at: Instant::now(), lsn, len_bytes };
+        self.last = LastCheckpoint { at: Instant::now(), lsn: kept.flushed_lsn, len_bytes };
         self.kept.push(kept);
         self.remove_old().await
     }
@@ -263,89 +253,173 @@ impl Checkpointer {
     async fn remove_old(&mut self) -> io::Result<()> {
         let old = self.kept.len().saturating_sub(RETAINED);
         self.kept.drain(..old);
-        let retained = self.kept.iter().map(|kept| kept.index).chain(self.retention.candidate());
+        let retained = self.kept.iter().map(|kept| kept.index).chain(self.candidate());
         let (disk, retained) = (Arc::clone(&self.parts.disk), retained.collect::<Vec<_>>());
-        let threads = self.parts.publisher.chunks.threads;
+        let threads = self.parts.threads;
         let removing = threads.spawn_blocking(move || retain_checkpoints(&*disk, &retained));
         removing.await.expect("removing checkpoints does not panic")
     }
 
-    async fn publish_if_due(&mut self) {
-        if !self.is_leader() {
-            self.retention.set_oldest(None);
-            self.is_newest_lost = false;
+    /// Returns the last log index that none of the retained checkpoints needs.
+    fn purgeable(&self) -> Option<u64> {
+        let each = self.kept.iter().map(purgeable);
+        if self.kept.len() < RETAINED { None } else { each.min().flatten() }
+    }
+
+    async fn purge(&self) {
+        let CheckpointerParts { view, wal, consensus, shipper, .. } = &self.parts;
+        let usage = shipper.own_usage();
+        let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
+        // A second checkpoint needs another entry. A follower cannot write one, and may have no
+        // space to receive one, so it relies on the newest checkpoint alone.
+        let is_stuck = consensus.is_replicated()
+            && self.publisher.is_none()
+            && usage.is_under_pressure()
+            && applied == self.newest_index()
+            && self.last.at.elapsed() >= NEXT_ENTRY_TIMEOUT;
+        let mut upto =
+            if is_stuck { self.kept.last().and_then(purgeable) } else { self.purgeable() };
+        // Appends are throttled only well above half of the budget, so never for an absent replica.
+        if let Some(needed_from) = consensus.needed_from().filter(|_| !wal.usage().is_half_full()) {
+            upto = upto.min(needed_from.checked_sub(1));
+        }
+        let purged = wal.log_state().purged.map(|purged| purged.upto.index);
+        if let Some(upto) = upto.filter(|upto| Some(*upto) > purged) {
+            consensus.purge(upto).await;
+        }
+    }
+}
+
+impl CheckpointerParts {
+    /// Returns whether to publish a snapshot without waiting for the log to grow, which a full log
+    /// does not. Several replicas start earlier: a follower's log may grow faster than the
+    /// leader's, and each new leader starts without a candidate.
+    fn needs_space(&self) -> bool {
+        let usage = self.shipper.usage(&self.wal);
+        usage.refuses_appends() || (self.consensus.is_replicated() && usage.is_under_pressure())
+    }
+
+    /// Writes a checkpoint of the entries up to `covers`. Returns its metadata and its length.
+    async fn write_checkpoint(
+        &self,
+        image: StateImage,
+        covers: LogId,
+    ) -> io::Result<(CheckpointInfo, u64)> {
+        let Self { disk, cluster_id, wal, threads, .. } = self;
+        timeout(FLUSH_TIMEOUT, flushed_upto(wal, covers.index)).await??;
+        let checkpoint = Arc::new(Checkpoint { base: wal.base(covers), image });
+        let (info, cluster_id) = (checkpoint.info(), *cluster_id);
+        loop {
+            let (disk, checkpoint) = (Arc::clone(disk), Arc::clone(&checkpoint));
+            let writing = threads.spawn_blocking(move || checkpoint.write(&*disk, &cluster_id));
+            let written = writing.await.expect("writing a checkpoint does not panic");
+            // The log cannot shrink without a checkpoint, so release a spare WAL file and retry.
+            if !written.as_ref().is_err_and(is_full) || !wal.release_space().await {
+                return written.map(|len_bytes| (info, len_bytes));
+            }
+        }
+    }
+}
+
+impl Publisher {
+    fn new(period: Arc<LeaderPeriod>) -> Self {
+        Self {
+            period,
+            candidate_lsn: 0,
+            task: JoinSet::new(),
+            listed: Instant::now(),
+            is_newest_lost: false,
+            retry: RetryTimer::READY,
+        }
+    }
+
+    /// Returns whether a snapshot is needed even without a change.
+    fn wants_snapshot(&self, parts: &CheckpointerParts) -> bool {
+        let snapshots = &self.period.snapshots;
+        // Another snapshot does not help until the old ones have been removed.
+        let is_known = parts.view.snapshot().is_none() || snapshots.is_known();
+        (is_known && parts.shipper.waits_for_snapshots(snapshots)) || self.is_newest_lost
+    }
+
+    async fn publish_if_due(&mut self, parts: &CheckpointerParts, limits: CheckpointLimits) {
+        if !self.task.is_empty() || !self.retry.is_ready(Instant::now()) {
             return;
         }
-        if !self.publishing.is_empty() || !self.publish_retry.is_ready(Instant::now()) {
-            return;
-        }
-        let CheckpointerParts { view, wal, .. } = &self.parts;
-        let Some(candidate) = self.retention.candidate() else {
-            // List the snapshots after startup, and periodically to detect lost ones.
-            let is_due = !self.retention.is_known()
-                || self.listed.elapsed() >= self.parts.shipper.sweep_interval();
-            if let Some(newest) = view.snapshot().filter(|_| is_due) {
-                let (publisher, applied) = (Arc::clone(&self.parts.publisher), last_applied(view));
-                self.publishing.spawn(async move { publisher.remove_old(&newest, applied).await });
+        let CheckpointerParts { view, wal, shipper, .. } = parts;
+        let snapshots = &self.period.snapshots;
+        let Some(candidate) = snapshots.candidate() else {
+            // List the snapshots after an election, and periodically to detect lost ones.
+            let is_due = !snapshots.is_known() || self.listed.elapsed() >= shipper.sweep_interval();
+            if is_due && view.snapshot().is_some() {
+                let period = Arc::clone(&self.period);
+                self.spawn(async move { snapshot::remove_old(&period.bucket).await });
             }
             return;
         };
         if let Some(complete_at) = view.read(|state, live| complete_at(state, live, candidate)) {
-            self.publish(candidate, complete_at);
+            self.publish(parts, candidate, complete_at);
             return;
         }
-        let log_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
-        // A full log does not grow, so sealing would otherwise wait for the chunk age.
-        let is_full = self.parts.shipper.usage(wal).refuses_appends();
-        if self.limits.is_late(log_bytes) || is_full || self.deletions_wait() {
-            self.seal_upto(candidate).await;
+        let is_late = limits.is_late(wal.flushed_lsn().saturating_sub(self.candidate_lsn));
+        if is_late || parts.needs_space() || shipper.waits_for_snapshots(snapshots) {
+            // Seal the records that keep the candidate from being published.
+            let blocking: Vec<(StreamId, Offset)> =
+                view.read(|_, live| live.unsealed_upto(candidate).collect());
+            shipper.seal_all(blocking).await;
         }
     }
 
-    /// Seals the records that keep the candidate from being published.
-    async fn seal_upto(&self, candidate: u64) {
-        let CheckpointerParts { view, shipper, .. } = &self.parts;
-        let blocking: Vec<(StreamId, Offset)> =
-            view.read(|_, live| live.unsealed_upto(candidate).collect());
-        shipper.seal_all(blocking).await;
-    }
-
-    fn publish(&mut self, candidate: u64, complete_at: u64) {
-        let CheckpointerParts { disk, cluster_id, publisher, view, shipper, wal, .. } = &self.parts;
-        let priority = shipper.usage(wal).background_priority();
-        let (disk, cluster_id) = (Arc::clone(disk), *cluster_id);
-        let (publisher, view) = (Arc::clone(publisher), Arc::clone(view));
-        self.publishing.spawn(async move {
-            let threads = publisher.chunks.threads;
+    fn publish(&mut self, parts: &CheckpointerParts, candidate: u64, complete_at: u64) {
+        let priority = parts.shipper.usage(&parts.wal).background_priority();
+        let (disk, cluster_id, threads) =
+            (Arc::clone(&parts.disk), parts.cluster_id, parts.threads);
+        let period = Arc::clone(&self.period);
+        self.spawn(async move {
             let reading = threads.spawn_blocking(move || open(&*disk, &cluster_id, candidate));
             let read = reading.await.expect("reading a checkpoint does not panic");
             let checkpoint = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
-            publisher.publish(checkpoint.image.state, complete_at, priority).await?;
-            match view.snapshot() {
-                Some(newest) => publisher.remove_old(&newest, last_applied(&view)).await,
-                None => Ok(candidate),
-            }
+            snapshot::publish(&period.bucket, checkpoint.image.state, complete_at, priority)
+                .await?;
+            snapshot::remove_old(&period.bucket).await
         });
     }
 
-    fn published(&mut self, published: Result<u64, Error>) {
+    /// Runs `work` until the period ends, even if the checkpointer is busy at that time.
+    fn spawn(&mut self, work: impl Future<Output = Result<u64, Error>> + Send + 'static) {
+        self.task.spawn(self.period.ended().clone().run_until_cancelled_owned(work));
+    }
+
+    /// Waits for the running publication and handles its result. Never completes without one.
+    async fn join(publisher: Option<&mut Self>, view: &View) {
+        let Some(publisher) = publisher else { return pending().await };
+        match publisher.task.join_next().await {
+            Some(Ok(Some(published))) => publisher.published(published, view),
+            Some(Ok(None)) => {}
+            // The panic hook terminates the process, so only tests get here.
+            Some(Err(error)) => tracing::error!(%error, "publishing a snapshot panicked"),
+            None => pending().await,
+        }
+    }
+
+    fn published(&mut self, published: Result<u64, Error>, view: &View) {
+        let snapshots = &self.period.snapshots;
         let is_given_up = published.as_ref().is_err_and(Error::is_final);
-        let newest = self.parts.view.snapshot().map(|newest| newest.index);
-        let is_published = newest >= self.retention.candidate();
+        let newest = view.snapshot().map(|newest| newest.index);
+        let is_published = newest >= snapshots.candidate();
         self.listed = Instant::now();
         self.is_newest_lost = matches!(published, Err(Error::Missing { .. }));
         match published {
             Ok(oldest) => {
-                self.publish_retry = RetryTimer::READY;
-                self.retention.set_oldest(Some(oldest));
+                self.retry = RetryTimer::READY;
+                snapshots.set_oldest(Some(oldest));
                 // If no candidate was published, the task only listed the snapshots.
-                if let Some(index) = self.retention.candidate().filter(|_| is_published) {
+                if let Some(index) = snapshots.candidate().filter(|_| is_published) {
                     tracing::info!(index, "published a snapshot");
                 }
             }
             Err(error) => {
-                self.publish_retry.record_failure(Instant::now());
-                self.retention.set_oldest(None);
+                self.retry.record_failure(Instant::now());
+                snapshots.set_oldest(None);
                 let error = error_chain(&error);
                 if self.is_newest_lost {
                     tracing::warn!(
@@ -364,27 +438,14 @@ impl Checkpointer {
             }
         }
         if is_given_up || is_published {
-            self.retention.set_candidate(None);
-        }
-    }
-
-    /// Returns the last log index that none of the retained checkpoints needs.
-    fn purgeable(&self) -> Option<u64> {
-        let of = |kept: &CheckpointInfo| kept.purgeable.map(|purgeable| purgeable.min(kept.index));
-        if self.kept.len() < RETAINED { None } else { self.kept.iter().map(of).min().flatten() }
-    }
-
-    async fn purge(&self) {
-        let purged = self.parts.wal.log_state().purged.map(|purged| purged.upto.index);
-        if let Some(upto) = self.purgeable().filter(|upto| Some(*upto) > purged) {
-            self.parts.consensus.purge(upto).await;
+            snapshots.set_candidate(None);
         }
     }
 }
 
-/// Returns the epoch and the index of the last applied entry.
-fn last_applied(view: &View) -> (u32, u64) {
-    view.read(|state, _| (state.epoch(), state.applied().map_or(0, |applied| applied.index)))
+/// Returns the last log index that a start from this checkpoint does not need.
+fn purgeable(checkpoint: &CheckpointInfo) -> Option<u64> {
+    checkpoint.purgeable.map(|purgeable| purgeable.min(checkpoint.index))
 }
 
 /// Returns the last applied index if all records up to the candidate are in committed chunks.

@@ -1,5 +1,7 @@
 //! [`ShipperHandle`] holds the state that the shipper's tasks share, and seals streams on request.
+//! What a leader has learned about the objects is in a [`LeaderPeriod`], and ends with it.
 
+use std::cmp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,9 +13,11 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId, millis};
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
-use crate::log::appender::{AppenderFailure, AppenderHandle};
+use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::wal::{self, Wal};
+use crate::objects::bucket::{Bucket, BucketParts};
 use crate::objects::plan::{self, ShipperSettings};
 use crate::objects::snapshot::SnapshotRetention;
 use crate::state::view::View;
@@ -36,76 +40,111 @@ const SWEEPS_PER_AGE: u32 = 24;
 /// The shortest time between two sweeps.
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+/// The state of one period of leadership. Another leader may change the objects before the next
+/// period, so nothing carries over.
+pub(crate) struct LeaderPeriod {
+    pub(crate) bucket: Bucket,
+    pub(super) snapshots: SnapshotRetention,
+    pub(super) errors: Mutex<ShipErrors>,
+    pub(super) remaining: RemainingObjects,
+}
+
+impl LeaderPeriod {
+    /// Returns the token that is cancelled when the period ends.
+    pub(super) fn ended(&self) -> &CancellationToken {
+        &self.bucket.leadership.ended
+    }
+}
+
 /// A shared handle that seals streams and reports the status of the shipper.
 #[derive(Clone)]
 pub struct ShipperHandle {
+    pub(crate) parts: Arc<BucketParts>,
     pub(super) view: Arc<View>,
     pub(super) appender: AppenderHandle,
-    node_id: u64,
     pub(super) defaults: ShipperSettings,
     pub(super) sealed: Arc<Notify>,
-    pub(super) errors: Arc<Mutex<ShipErrors>>,
-    pub(super) remaining: RemainingObjects,
-    pub(super) snapshots: SnapshotRetention,
+    /// The latest period of leadership, which may have ended.
+    latest: Arc<Mutex<Option<Arc<LeaderPeriod>>>>,
 }
 
 impl ShipperHandle {
     /// Creates the handle of one replica.
     #[must_use]
-    pub fn new(
-        view: Arc<View>,
-        appender: AppenderHandle,
-        node_id: u64,
-        defaults: ShipperSettings,
-    ) -> Self {
+    pub fn new(parts: BucketParts, defaults: ShipperSettings) -> Self {
         Self {
-            view,
-            appender,
-            node_id,
+            view: Arc::clone(&parts.view),
+            appender: parts.appender.clone(),
+            parts: Arc::new(parts),
             defaults,
             sealed: Arc::default(),
-            errors: Arc::default(),
-            remaining: RemainingObjects::default(),
-            snapshots: SnapshotRetention::default(),
+            latest: Arc::default(),
         }
     }
 
-    /// Returns the snapshot indexes that hold back the deletion of objects.
-    #[must_use]
-    pub fn snapshots(&self) -> &SnapshotRetention {
-        &self.snapshots
+    /// Returns the current period of leadership, or `None` if this replica does not lead.
+    pub(super) fn period(&self) -> Option<Arc<LeaderPeriod>> {
+        let mut latest = self.latest.lock();
+        if latest.as_ref().is_none_or(|period| period.ended().is_cancelled()) {
+            *latest = Some(Arc::new(self.new_period(self.appender.leadership()?)));
+        }
+        latest.clone()
+    }
+
+    fn new_period(&self, leadership: Leadership) -> LeaderPeriod {
+        LeaderPeriod {
+            bucket: Bucket::new(Arc::clone(&self.parts), leadership),
+            snapshots: SnapshotRetention::default(),
+            errors: Mutex::default(),
+            remaining: RemainingObjects::default(),
+        }
+    }
+
+    /// Waits until this replica leads.
+    pub(crate) async fn wait_for_period(&self) -> Arc<LeaderPeriod> {
+        loop {
+            self.appender.wait_for_leadership().await;
+            if let Some(period) = self.period() {
+                return period;
+            }
+        }
+    }
+
+    /// Releases the claim of the latest period. See [`Bucket::release`].
+    pub(crate) async fn release(&self) {
+        let latest = self.latest.lock().clone();
+        if let Some(period) = latest {
+            period.bucket.release().await;
+        }
     }
 
     /// Returns whether only newer snapshots are missing before objects can be deleted or an older
     /// KEK can be retired.
     #[must_use]
-    pub(crate) fn waits_for_snapshots(&self, running_ms: u64) -> bool {
+    pub(super) fn waits_for_snapshots(&self, snapshots: &SnapshotRetention) -> bool {
+        let Some(running_ms) = self.appender.running_ms() else { return false };
         let wait = self.defaults.delete_wait;
         self.view.read(|state, _| {
             let mut marked = state.streams().filter_map(|stream| stream.marked.first());
             state.all_deleting().any(|(_, item)| {
-                is_due(item, running_ms, wait) && !is_unreferenced(item, &self.snapshots)
+                is_due(item, running_ms, wait) && !is_unreferenced(item, snapshots)
             }) || marked.any(|item| {
                 has_elapsed(item.marked_ms, running_ms, wait)
-                    && !self.snapshots.all_at_or_after(item.index)
-            }) || (is_rewrapped(state) && !self.snapshots_use_active_kek(state))
+                    && !snapshots.all_at_or_after(item.index)
+            }) || (is_rewrapped(state) && !snapshots_use_active_kek(state, snapshots))
         })
     }
 
-    /// Returns whether all snapshots, and the keys in them, are encrypted with the active KEK.
-    fn snapshots_use_active_kek(&self, state: &State) -> bool {
-        state.snapshot().is_none() || self.snapshots.all_at_or_after(state.keys_changed_index())
-    }
-
-    /// Returns whether nothing in the object store needs this KEK.
+    /// Returns whether nothing in the object store needs this KEK. Only the leader can tell.
     #[must_use]
     pub fn is_unused(&self, kek_id: &str) -> bool {
+        let Some(period) = self.period() else { return false };
         self.view.read(|state, _| {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
             let changed = state.keys_changed_index();
             let mut deleting = state.all_deleting();
             let opens_deleted = deleting.any(|(_, item)| item.had_uploads && item.index <= changed);
-            let is_done = is_rewrapped(state) && self.snapshots_use_active_kek(state);
+            let is_done = is_rewrapped(state) && snapshots_use_active_kek(state, &period.snapshots);
             is_other && is_done && !opens_deleted
         })
     }
@@ -114,7 +153,8 @@ impl ShipperHandle {
     #[must_use]
     pub fn objects_left(&self, stream_id: StreamId) -> u64 {
         let deleting = self.view.read(|state, _| state.deleting(stream_id).copied());
-        deleting.map_or(0, |deleting| self.remaining.get(stream_id, &deleting))
+        let remaining = self.period().map(|period| period.remaining.clone()).unwrap_or_default();
+        deleting.map_or(0, |deleting| remaining.get(stream_id, &deleting))
     }
 
     /// Returns the interval between the sweeps that find orphaned and missing objects.
@@ -130,22 +170,34 @@ impl ShipperHandle {
     }
 
     /// Returns how much of the WAL budget is used or reserved, or the memory usage of the live
-    /// index if that is relatively higher.
+    /// index if that is relatively higher. A leader returns the usage of a follower instead, if it
+    /// needs that follower for a majority and the follower is fuller.
     #[must_use]
     pub fn usage(&self, wal: &Wal) -> wal::WalUsage {
+        let own = self.with_live_records(wal.usage());
+        let Some(follower) = self.parts.consensus.majority_usage() else { return own };
+        cmp::max_by_key(self.with_live_records(follower), own, wal::WalUsage::fullness)
+    }
+
+    /// Returns [`Self::usage`] without regard to followers.
+    pub(super) fn own_usage(&self) -> wal::WalUsage {
+        self.with_live_records(self.parts.wal.usage())
+    }
+
+    /// Adds what the live records need on every replica: memory, and log space to ship them.
+    fn with_live_records(&self, mut usage: wal::WalUsage) -> wal::WalUsage {
         let (memory_bytes, streams) =
             self.view.read(|_, live| (live.memory_bytes(), live.stream_count()));
         let to_ship = SHIPPING_LOG_BYTES * u64::try_from(streams).unwrap_or(u64::MAX >> 16);
-        let mut usage = wal.usage();
         usage.used_bytes = usage.used_bytes.saturating_add(to_ship);
         usage.with_memory(memory_bytes, self.defaults.live_index_bytes_max)
     }
 
     /// Returns the error of the last chunk upload or of the last object store check. The string is
-    /// empty if both succeeded.
+    /// empty if both succeeded, and on a follower.
     #[must_use]
     pub fn last_error(&self) -> String {
-        self.errors.lock().message()
+        self.period().map(|period| period.errors.lock().message()).unwrap_or_default()
     }
 
     /// Seals each stream up to the given offset, within the limit on open seals. Returns whether at
@@ -189,7 +241,7 @@ impl ShipperHandle {
                 stream_id: stream_id.get(),
                 base_offset: range.base.get(),
                 next_offset: range.next.get(),
-                uploader: self.node_id,
+                uploader: self.parts.consensus.node_id(),
             });
             let (_, applied) = self.appender.command(command).await?;
             match &applied.control {
@@ -224,6 +276,11 @@ pub(super) fn is_due(deleting: &DeletingStream, running_ms: u64, wait: Duration)
 /// shorten the wait.
 pub(super) fn has_elapsed(started_ms: u64, running_ms: u64, wait: Duration) -> bool {
     running_ms.saturating_sub(started_ms) >= millis(wait)
+}
+
+/// Returns whether all snapshots, and the keys in them, are encrypted with the active KEK.
+fn snapshots_use_active_kek(state: &State, snapshots: &SnapshotRetention) -> bool {
+    state.snapshot().is_none() || snapshots.all_at_or_after(state.keys_changed_index())
 }
 
 /// Returns whether all stream keys and key objects use the active KEK.

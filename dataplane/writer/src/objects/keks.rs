@@ -2,7 +2,12 @@
 //!
 //! The key file is reloaded periodically. The last key in the file wraps new stream keys, and the
 //! cleaner rewraps the keys that older KEKs have wrapped.
+//!
+//! Each replica has its own key file. The leader switches to a new KEK only once a majority has it,
+//! so that the loss of one machine cannot make chunks unreadable. A replica that lacks a KEK still
+//! replicates and votes, and reports the missing key.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,29 +17,52 @@ use parking_lot::RwLock;
 use pyramid_protocol::Threads;
 use pyramid_protocol::text::error_chain;
 use pyramid_storage::Keks;
-use pyramid_storage::keys::LoadError;
-use tokio::time::timeout;
+use pyramid_storage::keys::{LoadError, UnwrapError};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::log::raft::{Consensus, PeerStatus};
 use crate::objects::retry::LogLimiter;
+use crate::state::State;
 use crate::state::view::View;
 
 /// How often the key file is reloaded.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How often one of several replicas announces its KEKs and chooses the one that wraps.
+const AGREE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The KEKs currently in use. Clones share the same keys.
 #[derive(Clone, Debug)]
 pub struct SharedKeks {
-    keks: Arc<RwLock<Arc<Keks>>>,
+    keks: Arc<RwLock<KeyRing>>,
     file: Option<PathBuf>,
     is_refused: Arc<AtomicBool>,
+    is_incomplete: Arc<AtomicBool>,
+}
+
+/// The keys of the file, and the same keys in the order in which they are used.
+#[derive(Debug)]
+struct KeyRing {
+    loaded: Arc<Keks>,
+    /// The KEK that the replicas have agreed to wrap with, or `None` for a single replica.
+    agreed: Option<String>,
+    current: Arc<Keks>,
+}
+
+impl KeyRing {
+    fn new(loaded: Arc<Keks>, agreed: Option<String>) -> Self {
+        let reordered = agreed.as_ref().map(|id| Arc::new(loaded.with_newest(id)));
+        Self { current: reordered.unwrap_or_else(|| Arc::clone(&loaded)), loaded, agreed }
+    }
 }
 
 impl SharedKeks {
     /// Creates a fixed set of keys that is never reloaded.
     #[must_use]
     pub fn new(keks: Keks) -> Self {
-        Self { keks: Arc::new(RwLock::new(Arc::new(keks))), file: None, is_refused: Arc::default() }
+        let keks = Arc::new(RwLock::new(KeyRing::new(Arc::new(keks), None)));
+        Self { keks, file: None, is_refused: Arc::default(), is_incomplete: Arc::default() }
     }
 
     /// Loads the keys from a key file or a directory of keys. This call blocks.
@@ -50,13 +78,62 @@ impl SharedKeks {
     /// once, because a reload can replace them.
     #[must_use]
     pub fn current(&self) -> Arc<Keks> {
-        Arc::clone(&self.keks.read())
+        Arc::clone(&self.keks.read().current)
     }
 
-    /// Returns whether the last reload was refused. The keys in use then exist only in memory.
+    /// Announces this replica's KEKs to the others, and holds back the newest one until they have
+    /// it too. Never returns.
+    pub(crate) async fn agree_with_peers(self, view: Arc<View>, consensus: Consensus) {
+        loop {
+            let loaded = Arc::clone(&self.keks.read().loaded);
+            consensus.set_kek_ids(loaded.ids());
+            let in_use = view.read(|state, _| state.kek_id().to_owned());
+            let is_shared = is_shared(loaded.newest_id(), &consensus.peers());
+            let agreed = match loaded.ids().next() {
+                _ if is_shared => loaded.newest_id(),
+                Some(oldest) if in_use.is_empty() => oldest,
+                Some(_) | None => &in_use,
+            };
+            self.set_agreed(agreed);
+            sleep(AGREE_INTERVAL).await;
+        }
+    }
+
+    fn set_agreed(&self, id: &str) {
+        let mut ring = self.keks.write();
+        if ring.agreed.as_deref() != Some(id) {
+            *ring = KeyRing::new(Arc::clone(&ring.loaded), Some(id.to_owned()));
+        }
+    }
+
+    /// Returns whether the last reload was refused, so that the keys in use exist only in memory,
+    /// or whether this replica lacks a KEK that another one has used.
     #[must_use]
     pub fn is_refused(&self) -> bool {
-        self.is_refused.load(Ordering::Relaxed)
+        self.is_refused.load(Ordering::Relaxed) || self.is_incomplete.load(Ordering::Relaxed)
+    }
+
+    /// Reports for as long as the keys in use cannot unwrap the stream keys that other replicas
+    /// have wrapped. Never returns.
+    pub(crate) async fn watch_stream_keys(self, view: Arc<View>) {
+        let (mut log_limiter, mut has_failed) = (LogLimiter::new(), false);
+        loop {
+            sleep(RELOAD_INTERVAL).await;
+            let state = view.read(|state, _| state.clone());
+            let error = check_each_kek(&self.current(), &state).err();
+            // The leader may have reloaded the same file a moment earlier than this replica.
+            let is_repeated = std::mem::replace(&mut has_failed, error.is_some());
+            let error = error.filter(|_| is_repeated);
+            self.is_incomplete.store(error.is_some(), Ordering::Relaxed);
+            if let Some(error) = error.filter(|error| log_limiter.admit(error.clone())) {
+                tracing::error!(
+                    %error,
+                    "this replica lacks a key that another replica has used; as the leader it \
+                     cannot ship or read the chunks of those streams; give all replicas the same \
+                     key file"
+                );
+            }
+        }
     }
 
     /// Reloads the key file periodically until `shutdown`. A file is ignored if it cannot be read,
@@ -93,7 +170,7 @@ impl SharedKeks {
     /// Switches to the loaded keys if they are usable. Otherwise returns the reason.
     fn try_switch(&self, loaded: Result<Keks, LoadError>, view: &View) -> Option<String> {
         let keks = match loaded {
-            Ok(keks) if keks == *self.current() => return None,
+            Ok(keks) if keks == *self.keks.read().loaded => return None,
             Ok(keks) => keks,
             Err(error) => return Some(error_chain(&error)),
         };
@@ -109,7 +186,24 @@ impl SharedKeks {
             return Some(error_chain(&error));
         }
         tracing::info!(?keks, "reloaded the key file");
-        *self.keks.write() = Arc::new(keks);
+        let mut ring = self.keks.write();
+        *ring = KeyRing::new(Arc::new(keks), ring.agreed.take());
         None
     }
+}
+
+/// Returns whether a majority is in contact, and all replicas that are have the KEK. A replica that
+/// is gone for good must not block a rotation.
+fn is_shared(id: &str, peers: &[PeerStatus]) -> bool {
+    let reachable: Vec<_> = peers.iter().filter(|peer| peer.is_reachable).collect();
+    !reachable.is_empty()
+        && 2 * reachable.len() >= peers.len()
+        && reachable.iter().all(|peer| peer.kek_ids.iter().any(|other| other == id))
+}
+
+/// Unwraps one stream key for each KEK that State refers to.
+fn check_each_kek(keks: &Keks, state: &State) -> Result<(), UnwrapError> {
+    let mut ids = HashSet::new();
+    let wrapped = state.streams().map(|stream| &stream.wrapped_key);
+    wrapped.filter(|key| ids.insert(&key.kek_id)).try_for_each(|key| keks.unwrap(key).map(drop))
 }

@@ -2,11 +2,11 @@
 //!
 //! The Writer itself needs no key objects, because State holds all stream keys. A recovery from the
 //! bucket does: without a readable key object, the stream's chunks are lost. So each key object is
-//! read back after it is written, and older ones are deleted only after [`ensure`] has found the
+//! read back after it is written, and older ones are deleted only after [`verify`] has found the
 //! current one intact.
 
 use bytes::Bytes;
-use pyramid_protocol::Entropy;
+use pyramid_protocol::{Entropy, StreamId};
 use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject};
 use pyramid_storage::object_store::{self, Condition, Object};
 use pyramid_storage::{DamagedError, Keks, ObjectKey, StreamKey};
@@ -29,35 +29,43 @@ pub(super) async fn store(
     Ok(r)
 }
 
-/// Ensures that the key object `r` of a stream exists and is readable. Returns whether it had to be
-/// restored.
-pub(super) async fn ensure(
+/// Checks that the key object `r` of a stream exists and is readable. If not, returns the condition
+/// under which to [`restore`] it.
+pub(super) async fn verify(
     chunks: &ChunkStore,
-    entropy: &dyn Entropy,
-    stream: &Stream,
+    stream_id: StreamId,
     r: u64,
-) -> Result<bool, Error> {
-    let name = chunks.names.key_object(stream.id, r);
+) -> Result<Option<Condition>, Error> {
+    let name = chunks.names.key_object(stream_id, r);
     let (keks, cluster_id) = (chunks.keks.current(), chunks.names.cluster_id());
-    let condition = match read(chunks, &name).await {
+    match read(chunks, &name).await {
         Ok(found) => {
-            let opened = KeyObject::open(name.as_str(), &found.bytes, cluster_id, stream.id, &keks);
-            if opened.is_ok() {
-                return Ok(false);
+            if KeyObject::open(name.as_str(), &found.bytes, cluster_id, stream_id, &keks).is_ok() {
+                return Ok(None);
             }
             // If a bit was flipped in transit, the stored object is intact.
             let again = read(chunks, &name).await.map_err(Error::Store)?;
             if again.bytes != found.bytes {
                 return Err(damaged(&name));
             }
-            again.version.map_or(Condition::None, Condition::Unchanged)
+            Ok(Some(again.version.map_or(Condition::None, Condition::Unchanged)))
         }
-        Err(object_store::Error::NotFound { .. }) => Condition::Absent,
-        Err(error) => return Err(Error::Store(error)),
-    };
+        Err(object_store::Error::NotFound { .. }) => Ok(Some(Condition::Absent)),
+        Err(error) => Err(Error::Store(error)),
+    }
+}
+
+/// Stores the key object `r` of a stream again.
+pub(super) async fn restore(
+    chunks: &ChunkStore,
+    entropy: &dyn Entropy,
+    stream: &Stream,
+    r: u64,
+    condition: Condition,
+) -> Result<(), Error> {
+    let (name, keks) = (chunks.names.key_object(stream.id, r), chunks.keks.current());
     let key = keks.unwrap(&stream.wrapped_key).map_err(Error::Key)?;
-    put(chunks, &name, seal(chunks, entropy, stream, key, &keks), condition).await?;
-    Ok(true)
+    put(chunks, &name, seal(chunks, entropy, stream, key, &keks), condition).await
 }
 
 fn seal(

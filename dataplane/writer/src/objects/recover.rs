@@ -299,6 +299,7 @@ impl Recovery {
                 own: None,
                 has_objects: false,
                 generated: None,
+                live_terms: None,
                 challenge: challenge
                     .map(|(id, since)| (id, started.saturating_duration_since(since))),
             };
@@ -324,7 +325,7 @@ impl Recovery {
                     let epoch =
                         file.map_or(0, |file| file.epoch).max(self.epoch_max).saturating_add(1);
                     // Mark the holder as stopped, so the new Writer need not challenge it.
-                    let holder = ClusterHolder { place, running: false };
+                    let holder = ClusterHolder { place, running: false, term: None };
                     let cluster_id = self.chunks.names.cluster_id();
                     let challenger = None;
                     let own = ClusterFile { cluster_id, epoch, incarnation, holder, challenger };

@@ -9,22 +9,24 @@
 //! therefore never loses a record; it only delays purging the log. Chunks are built ahead of their
 //! upload on the cores that appends leave idle, and with the same priority as appends once the log
 //! fills up.
+//!
+//! All of this work is cancelled when leadership ends, and the next leader uploads the open seals
+//! again. Each upload has its own object name, and State accepts one chunk per intent, so an upload
+//! of a former leader that still arrives leaves only an orphaned object.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pyramid_protocol::{Entropy, Offset, StreamId};
+use pyramid_protocol::{Offset, StreamId};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::log::wal::{self, Wal};
+use crate::log::wal;
 use crate::metrics::Metrics;
-use crate::objects::bucket::Bucket;
-use crate::objects::chunks::ChunkStore;
 pub use crate::objects::handle::ShipperHandle;
-use crate::objects::handle::{is_due, is_unreferenced};
+use crate::objects::handle::{LeaderPeriod, is_due, is_unreferenced};
 pub(crate) use crate::objects::plan::CHUNK_BYTES_MAX;
 use crate::objects::plan::{self, TICK};
 pub use crate::objects::plan::{CHUNK_MEMORY, ShipperSettings};
@@ -35,73 +37,117 @@ use crate::objects::upload::{ChunkMemory, UploadSlots, Uploader};
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
 
-/// The background task that seals, uploads and deletes.
-pub struct Shipper {
+/// Seals, uploads and deletes whenever this replica leads, until `shutdown`. Uploads in flight are
+/// cancelled when leadership ends; their seals stay open and are uploaded later.
+pub async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, shutdown: CancellationToken) {
+    // The budget outlives a period, because a build that has started cannot be cancelled.
+    let ShipperSettings { chunk_memory_bytes_max, chunk_bytes_max, .. } = handle.defaults;
+    let memory = ChunkMemory::new(chunk_memory_bytes_max, chunk_bytes_max);
+    let shipping = async {
+        loop {
+            let period = handle.wait_for_period().await;
+            let shipper = Shipper::new(&handle, &period, memory.clone(), &metrics);
+            tokio::select! {
+                biased;
+                () = period.ended().cancelled() => {}
+                () = shipper.run() => return,
+            }
+            metrics.chunks_lost.set(0);
+        }
+    };
+    tokio::select! {
+        biased;
+        () = shutdown.cancelled() => {}
+        () = log_usage_changes(&handle) => {}
+        () = shipping => {}
+    }
+}
+
+/// Logs when the WAL comes under pressure, becomes full, or recovers. Never returns.
+async fn log_usage_changes(handle: &ShipperHandle) {
+    let mut tick = interval(TICK);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut logged = (false, false);
+    loop {
+        tick.tick().await;
+        let usage = handle.own_usage();
+        let status = (usage.is_under_pressure(), usage.refuses_appends());
+        if status == std::mem::replace(&mut logged, status) {
+            continue;
+        }
+        let wal::WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
+        match status {
+            (_, true) => tracing::error!(
+                used_bytes,
+                max_bytes,
+                is_disk_full,
+                "the write-ahead log is full; refusing appends"
+            ),
+            (true, false) => tracing::warn!(
+                used_bytes,
+                max_bytes,
+                "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
+            ),
+            (false, false) => {
+                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again");
+            }
+        }
+    }
+}
+
+/// The work of one period of leadership. Dropping it aborts all of its tasks.
+struct Shipper {
     handle: ShipperHandle,
-    wal: Wal,
+    period: Arc<LeaderPeriod>,
     uploader: Arc<Uploader>,
     uploads: JoinSet<StreamId>,
     uploading: HashSet<StreamId>,
     deleter: Arc<Deleter>,
     deletions: JoinSet<StreamId>,
     deleting: HashSet<StreamId>,
-    /// Whether the last logged WAL status was (under pressure, refusing appends).
-    logged_usage: (bool, bool),
 }
 
 impl Shipper {
-    /// Creates a shipper. It does nothing until [`Self::run`] is called.
-    #[must_use]
-    pub fn new(
-        handle: ShipperHandle,
-        wal: Wal,
-        chunks: ChunkStore,
-        bucket: Arc<Bucket>,
-        entropy: Arc<dyn Entropy>,
-        metrics: Arc<Metrics>,
+    fn new(
+        handle: &ShipperHandle,
+        period: &Arc<LeaderPeriod>,
+        memory: ChunkMemory,
+        metrics: &Arc<Metrics>,
     ) -> Self {
-        let deleter = Deleter::new(&handle, chunks.clone(), &bucket, &entropy, &metrics);
         let uploader = Uploader {
-            wal: wal.clone(),
-            chunks,
-            entropy,
-            metrics,
-            memory: ChunkMemory::new(
-                handle.defaults.chunk_memory_bytes_max,
-                handle.defaults.chunk_bytes_max,
-            ),
+            wal: handle.parts.wal.clone(),
+            chunks: handle.parts.chunks.clone(),
+            entropy: Arc::clone(&handle.parts.entropy),
+            metrics: Arc::clone(metrics),
+            memory,
             slots: UploadSlots::new(UPLOADS_MAX),
             log_limiter: Mutex::new(LogLimiter::new()),
-            bucket,
+            period: Arc::clone(period),
             handle: handle.clone(),
         };
         Self {
-            handle,
-            wal,
+            handle: handle.clone(),
+            period: Arc::clone(period),
             uploader: Arc::new(uploader),
             uploads: JoinSet::new(),
             uploading: HashSet::new(),
-            deleter: Arc::new(deleter),
+            deleter: Arc::new(Deleter::new(handle, period, metrics)),
             deletions: JoinSet::new(),
             deleting: HashSet::new(),
-            logged_usage: (false, false),
         }
     }
 
-    /// Seals and uploads until `shutdown`. Uploads in flight are then cancelled; their seals stay
-    /// open and are uploaded later.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    /// Runs until it is dropped, or until one of its tasks panics.
+    async fn run(mut self) {
         // Dropping the set aborts these tasks.
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&self.uploader).watch_store());
-        let (handle, deleter) = (self.handle.clone(), Arc::clone(&self.deleter));
-        background.spawn(ObjectCleaner::new(handle, self.wal.clone(), deleter).run());
+        background.spawn(ObjectCleaner::new(self.handle.clone(), Arc::clone(&self.deleter)).run());
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
-                () = shutdown.cancelled() => return,
                 Some(uploaded) = self.uploads.join_next() => match uploaded {
                     Ok(stream_id) => {
                         self.uploading.remove(&stream_id);
@@ -123,7 +169,6 @@ impl Shipper {
                 },
                 () = self.handle.sealed.notified() => {}
                 _ = tick.tick() => {
-                    self.log_usage_change();
                     if let Some(now_ms) = self.handle.appender.log_time_ms()
                         && self.seal_due(now_ms).await
                     {
@@ -139,36 +184,10 @@ impl Shipper {
         }
     }
 
-    /// Logs when the WAL comes under pressure, becomes full, or recovers.
-    fn log_usage_change(&mut self) {
-        let usage = self.handle.usage(&self.wal);
-        let status = (usage.is_under_pressure(), usage.refuses_appends());
-        if status == std::mem::replace(&mut self.logged_usage, status) {
-            return;
-        }
-        let wal::WalUsage { used_bytes, max_bytes, is_disk_full } = usage;
-        match status {
-            (_, true) => tracing::error!(
-                used_bytes,
-                max_bytes,
-                is_disk_full,
-                "the write-ahead log is full; refusing appends"
-            ),
-            (true, false) => tracing::warn!(
-                used_bytes,
-                max_bytes,
-                "the write-ahead log is filling up; throttling appends and sealing chunks earlier"
-            ),
-            (false, false) => {
-                tracing::info!(used_bytes, max_bytes, "the write-ahead log has free space again");
-            }
-        }
-    }
-
     /// Seals the streams that are due. Returns whether anything was sealed, so that more may be
     /// due.
     async fn seal_due(&self, now_ms: u64) -> bool {
-        let pressure = self.handle.usage(&self.wal).is_under_pressure();
+        let pressure = self.handle.usage(&self.handle.parts.wal).is_under_pressure();
         let due: BTreeMap<StreamId, Offset> = self.handle.view.read(|state, live| {
             live.all_unsealed()
                 .filter_map(|(id, unsealed)| {
@@ -205,7 +224,7 @@ impl Shipper {
         let wait = self.handle.defaults.delete_wait;
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
             let due = state.all_deleting().filter(|(_, item)| {
-                is_due(item, running_ms, wait) && is_unreferenced(item, &self.handle.snapshots)
+                is_due(item, running_ms, wait) && is_unreferenced(item, &self.period.snapshots)
             });
             due.map(|(id, _)| id).collect()
         });

@@ -22,8 +22,8 @@ use pyramid_storage::{ObjectKey, ObjectStore, key_object};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
-use crate::log::appender::{AppenderFailure, AppenderHandle};
-use crate::objects::bucket::{self, Bucket};
+use crate::log::appender::AppenderFailure;
+use crate::objects::bucket::{self, Bucket, BucketParts};
 use crate::objects::checkpoint;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::retry::{ListPaginator, call_timeout};
@@ -42,7 +42,8 @@ pub enum Error {
     /// The checkpoint is damaged. The next checkpoint replaces it.
     #[error("the checkpoint is damaged")]
     Damaged,
-    /// The State exceeds 4 GiB, so the log cannot be purged. Report this to the developers.
+    /// The State exceeds 4 GiB, which its share of the memory limit normally prevents. The log
+    /// cannot be purged until a later checkpoint is smaller.
     #[error("a state image of {bytes} bytes is too large for a snapshot")]
     TooLarge {
         /// The length of the image.
@@ -97,76 +98,58 @@ impl Error {
     }
 }
 
-/// Publishes snapshots while this replica is the leader.
-pub struct Publisher {
-    /// The object store that receives the snapshots.
-    pub chunks: ChunkStore,
-    /// Verifies that this Writer owns the objects.
-    pub bucket: Arc<Bucket>,
-    /// Commits published snapshots to the log.
-    pub appender: AppenderHandle,
-    /// The source of random object names and keys.
-    pub entropy: Arc<dyn Entropy>,
+/// Publishes `state` as a snapshot. All of its records must be in committed chunks as of the log
+/// index `complete_at`.
+///
+/// # Errors
+///
+/// Fails if the snapshot cannot be stored or committed. At most an unreferenced object remains.
+pub(super) async fn publish(
+    bucket: &Bucket,
+    state: State,
+    complete_at: u64,
+    priority: Priority,
+) -> Result<(), Error> {
+    let BucketParts { chunks, entropy, appender, .. } = &*bucket.parts;
+    bucket.check().await.map_err(Error::Bucket)?;
+    let stored = store(chunks, entropy, state, complete_at, priority).await?;
+    // An empty log has nothing to publish.
+    let Some(snapshot) = stored else { return Ok(()) };
+    let command =
+        Command::SnapshotPublished(stored::SnapshotPublished { snapshot: Some(snapshot) });
+    let (_, applied) = appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
+    applied.command_result().map_err(Error::Refused)
 }
 
-impl Publisher {
-    /// Publishes `state` as a snapshot. All of its records must be in committed chunks as of the
-    /// log index `complete_at`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the snapshot cannot be stored or committed. At most an unreferenced object remains.
-    pub async fn publish(
-        &self,
-        state: State,
-        complete_at: u64,
-        priority: Priority,
-    ) -> Result<(), Error> {
-        self.bucket.check().await.map_err(Error::Bucket)?;
-        let stored = store(&self.chunks, &self.entropy, state, complete_at, priority).await?;
-        // An empty log has nothing to publish.
-        let Some(snapshot) = stored else { return Ok(()) };
-        let published = stored::SnapshotPublished { snapshot: Some(snapshot) };
-        let (_, applied) = self
-            .appender
-            .command_retrying_when_full(Command::SnapshotPublished(published))
-            .await
-            .map_err(Error::Log)?;
-        applied.command_result().map_err(Error::Refused)
+/// Deletes all but the newest few snapshots, and the leftovers of abandoned attempts. Returns the
+/// index of the oldest remaining snapshot, or 0 if none is published.
+///
+/// Also deletes snapshots that are newer than the last applied entry. The previous owner may have
+/// stored such a snapshot late, and it would block the next start because the volume would appear
+/// to be rolled back. A snapshot that a former leader stores late is an abandoned attempt.
+///
+/// # Errors
+///
+/// Fails if an object store request fails or the newest snapshot is missing. Safe to retry.
+pub(super) async fn remove_old(bucket: &Bucket) -> Result<u64, Error> {
+    let BucketParts { chunks, view, .. } = &*bucket.parts;
+    let names = list(chunks).await?;
+    // Check after listing: a later leader, or a Writer that took over, may have stored snapshots.
+    bucket.check_before_deleting().await.map_err(Error::Bucket)?;
+    let Some(newest) = view.snapshot() else { return Ok(0) };
+    let applied = view.read(|state, _| (state.epoch(), state.applied().map_or(0, |at| at.index)));
+    let stored::SnapshotDescriptor { epoch, index, term, r, .. } = *newest;
+    let key = chunks.names.snapshot(epoch, index, term, r);
+    if !names.iter().any(|(stored_name, _)| *stored_name == key) {
+        return Err(Error::Missing { key });
     }
-
-    /// Deletes all but the newest few snapshots, and the leftovers of abandoned attempts. Returns
-    /// the index of the oldest remaining snapshot.
-    ///
-    /// Also deletes snapshots that are newer than `applied`, the epoch and index of this replica's
-    /// last applied entry. The previous owner may have stored such a snapshot late, and it would
-    /// block the next start because the volume would appear to be rolled back.
-    ///
-    /// # Errors
-    ///
-    /// Fails if an object store request fails or the newest snapshot is missing. Safe to retry.
-    pub async fn remove_old(
-        &self,
-        newest: &stored::SnapshotDescriptor,
-        applied: (u32, u64),
-    ) -> Result<u64, Error> {
-        let store = &*self.chunks.store;
-        let names = list(&self.chunks).await?;
-        // Check after listing: a Writer that took over earlier may have stored the newest snapshot.
-        self.bucket.check().await.map_err(Error::Bucket)?;
-        let stored::SnapshotDescriptor { epoch, index, term, r, .. } = *newest;
-        let key = self.chunks.names.snapshot(epoch, index, term, r);
-        if !names.iter().any(|(stored_name, _)| *stored_name == key) {
-            return Err(Error::Missing { key });
+    let oldest = oldest_kept(names.iter().map(|(_, name)| name), &newest);
+    for (key, name) in &names {
+        if is_obsolete(name, &newest, oldest, applied) {
+            within_timeout(0, chunks.store.delete(key)).await?.map_err(Error::Store)?;
         }
-        let oldest = oldest_kept(names.iter().map(|(_, name)| name), newest);
-        for (key, name) in &names {
-            if is_obsolete(name, newest, oldest, applied) {
-                within_timeout(0, store.delete(key)).await?.map_err(Error::Store)?;
-            }
-        }
-        Ok(oldest.1)
     }
+    Ok(oldest.1)
 }
 
 /// Stores the image of a State under a new name, and returns its descriptor for the log. Returns
@@ -292,12 +275,12 @@ async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T,
     timeout(call_timeout(len), call).await.map_err(|_| Error::Timeout)
 }
 
-/// The snapshot indexes that hold back the deletion of objects. Clones share the same state.
+/// The snapshot indexes that hold back the deletion of objects, as one leader knows them.
 ///
 /// A snapshot refers to the objects that existed when it was taken. A recovery from it needs them,
 /// so they are kept until every snapshot is newer than their deletion.
-#[derive(Clone, Debug, Default)]
-pub struct SnapshotRetention(Arc<Mutex<Indexes>>);
+#[derive(Debug, Default)]
+pub struct SnapshotRetention(Mutex<Indexes>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Indexes {

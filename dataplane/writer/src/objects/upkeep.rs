@@ -26,7 +26,6 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use self::delete::Deleter;
 use crate::log::appender::AppenderFailure;
-use crate::log::wal::Wal;
 use crate::objects::error::Error;
 use crate::objects::handle::{ShipperHandle, has_elapsed};
 use crate::objects::retry::{ListPaginator, LogLimiter};
@@ -57,7 +56,6 @@ const REWRAPS_PER_ROUND_MAX: usize = 1_000;
 /// The background task that applies retention, rewraps keys and sweeps the object store.
 pub(super) struct ObjectCleaner {
     handle: ShipperHandle,
-    wal: Wal,
     deleter: Arc<Deleter>,
     /// Unreferenced objects, and when each was first seen.
     suspects: BTreeMap<ObjectKey, Instant>,
@@ -68,11 +66,10 @@ pub(super) struct ObjectCleaner {
 }
 
 impl ObjectCleaner {
-    pub(super) fn new(handle: ShipperHandle, wal: Wal, deleter: Arc<Deleter>) -> Self {
+    pub(super) fn new(handle: ShipperHandle, deleter: Arc<Deleter>) -> Self {
         let next_sweep = Instant::now() + FIRST_SWEEP_AFTER.min(handle.sweep_interval());
         Self {
             handle,
-            wal,
             deleter,
             suspects: BTreeMap::new(),
             next_sweep,
@@ -85,12 +82,7 @@ impl ObjectCleaner {
         let (mut wait, mut log_limiter) = (ROUND_INTERVAL, LogLimiter::new());
         loop {
             sleep(wait).await;
-            let Some(running_ms) = self.handle.appender.running_ms() else {
-                // The new leader rescans.
-                self.suspects.clear();
-                self.deleter.metrics.chunks_lost.set(0);
-                continue;
-            };
+            let Some(running_ms) = self.handle.appender.running_ms() else { continue };
             if let Err(error) = self.round(running_ms).await {
                 self.failures.push((None, error));
             }
@@ -144,7 +136,7 @@ impl ObjectCleaner {
         self.trim(running_ms).await?;
         self.delete_marked(running_ms).await?;
         // Rewrapping uses log space and frees none.
-        if !self.handle.usage(&self.wal).refuses_appends() {
+        if !self.handle.usage(&self.handle.parts.wal).refuses_appends() {
             self.rewrap_keys().await?;
         }
         let now = Instant::now();
@@ -213,7 +205,7 @@ impl ObjectCleaner {
 
     /// Returns the base offset of the last marked chunk that may be deleted now.
     fn due(&self, stream: &Stream, running_ms: u64) -> Option<u64> {
-        let (wait, snapshots) = (self.handle.defaults.delete_wait, &self.handle.snapshots);
+        let (wait, snapshots) = (self.handle.defaults.delete_wait, &self.deleter.period.snapshots);
         let due = stream.marked.iter().take(DELETES_PER_ROUND_MAX).take_while(|item| {
             has_elapsed(item.marked_ms, running_ms, wait) && snapshots.all_at_or_after(item.index)
         });
@@ -361,7 +353,8 @@ impl ObjectCleaner {
         let Some(stream) = found else { return Ok(()) };
         let chunks = &self.deleter.chunks;
         if stream.replaced_key_r.is_some() {
-            // Only this task stores key objects for the stream now, so all others are stale.
+            // On this leader only this task stores key objects for the stream now, so all others
+            // are stale. The deleter ensures that the listing has none of a later leader.
             let newest = stream.key_object_r.map(|r| chunks.names.key_object(stream_id, r));
             let mut older =
                 self.deleter.list_all(&chunks.names.key_objects_prefix(stream_id)).await?;

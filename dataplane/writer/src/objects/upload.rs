@@ -33,10 +33,10 @@ pub(super) use self::limits::{ChunkMemory, UploadSlots};
 use crate::log::live;
 use crate::log::wal::Wal;
 use crate::metrics::{Metrics, UploadFailure};
-use crate::objects::bucket::{self, Bucket, CHECK_INTERVAL};
+use crate::objects::bucket::{self, CHECK_INTERVAL};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
-use crate::objects::handle::ShipperHandle;
+use crate::objects::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::key_objects;
 use crate::objects::plan::{self, NextBuild, TICK};
 use crate::objects::retry::{LogLimiter, retry_delay};
@@ -62,7 +62,7 @@ pub(super) struct Uploader {
     pub(super) memory: ChunkMemory,
     pub(super) slots: UploadSlots,
     pub(super) log_limiter: Mutex<LogLimiter<UploadFailure>>,
-    pub(super) bucket: Arc<Bucket>,
+    pub(super) period: Arc<LeaderPeriod>,
     pub(super) handle: ShipperHandle,
 }
 
@@ -92,6 +92,21 @@ fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
     }
 }
 
+/// Builds a chunk and verifies that its content has the digest `digest_after`, so that a memory
+/// error or a codec bug does not reach the object store.
+fn seal_and_verify(
+    identity: &Identity<'_>,
+    batches: Vec<Batch>,
+    digest_after: [u8; DIGEST_LEN],
+    entropy: &dyn Entropy,
+) -> Result<SealedChunk, Error> {
+    let sealed = chunk::seal(identity, &batches, digest_after, entropy).map_err(Error::Seal)?;
+    // Verification needs only the digest.
+    drop(batches);
+    sealed.verify(identity).map_err(Error::Damaged)?;
+    Ok(sealed)
+}
+
 impl Uploader {
     /// Reads `cluster.json` every few seconds. This responds to challenges in time, and reports
     /// wrong settings or an unavailable or wrong store before a chunk is delayed. Appends do not
@@ -99,7 +114,7 @@ impl Uploader {
     pub(super) async fn watch_store(self: Arc<Self>) {
         loop {
             let store_error = self.check_store().await;
-            let has_changed = self.handle.errors.lock().set_store_error(store_error.clone());
+            let has_changed = self.period.errors.lock().set_store_error(store_error.clone());
             match store_error {
                 Some(error) if has_changed => tracing::error!(
                     error,
@@ -115,22 +130,22 @@ impl Uploader {
 
     /// Returns why the object store is unusable, if it is. A pending challenge is not an error.
     async fn check_store(&self) -> Option<String> {
-        if self.bucket.check().await.is_ok() {
+        if self.period.bucket.check().await.is_ok() {
             return None;
         }
         sleep(CONFIRM_AFTER).await;
-        match self.bucket.check().await {
+        match self.period.bucket.check().await {
             Ok(()) | Err(bucket::Error::Challenged) => None,
             Err(error) => Some(error_chain(&error)),
         }
     }
 
-    /// Ships all open seals of a stream. Returns early if this replica loses leadership.
+    /// Ships all open seals of a stream.
     pub(super) async fn ship(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF;
-        while self.handle.appender.log_time_ms().is_some() && self.has_open_seals(stream_id) {
+        while self.has_open_seals(stream_id) {
             let Err(error) = self.ship_open(stream_id, &mut backoff).await else { continue };
-            self.handle.errors.lock().set_upload_error(Some(error_chain(&error)));
+            self.period.errors.lock().set_upload_error(Some(error_chain(&error)));
             self.metrics.upload_failures.inc(error.label());
             let wait = retry_delay(&mut backoff, &*self.entropy, error.retry_after());
             if self.log_limiter.lock().admit(error.label()) {
@@ -172,7 +187,7 @@ impl Uploader {
     ) -> Result<(), Error> {
         // The end offset and digest of the newest chunk.
         let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
-        while self.handle.appender.log_time_ms().is_some() {
+        loop {
             let found = self.handle.view.read(|state, _| {
                 let stream = state.stream(stream_id)?;
                 let next = plan::next_build(stream, newest.map(|(end, _)| end));
@@ -212,7 +227,6 @@ impl Uploader {
             let digest_after = digest_after.await.expect("the digest is sent before the chunk");
             newest = Some((Offset::new(seal.next_offset), digest_after));
         }
-        Ok(())
     }
 
     /// Uploads and commits the chunks of a stream sequentially.
@@ -238,7 +252,7 @@ impl Uploader {
             // Nothing is uploaded for a deleted stream, so that case proves nothing about the
             // store.
             if uploaded? == UploadResult::Shipped {
-                self.handle.errors.lock().set_upload_error(None);
+                self.period.errors.lock().set_upload_error(None);
                 backoff.reset();
             }
             progress.notify_one();
@@ -283,7 +297,7 @@ impl Uploader {
 
     /// Ensures that this Writer owns the bucket and that the stream's key object is stored.
     async fn prepare(&self, stream: &Stream) -> Result<(), Error> {
-        self.bucket.claim().await.map_err(Error::Bucket)?;
+        self.period.bucket.claim().await.map_err(Error::Bucket)?;
         if stream.key_object_r.is_none() {
             let key = self.chunks.stream_key(stream).map_err(Error::Key)?;
             self.store_key(stream, &key).await?;
@@ -357,11 +371,7 @@ impl Uploader {
             let digest_after = identity.digest_after(&batches);
             // The receiver is gone after a failure.
             let _gone = sender.send(digest_after);
-            let sealed = chunk::seal(&identity, &batches, digest_after, &*entropy);
-            let sealed = sealed.map_err(Error::Seal)?;
-            // Verification needs only the digest.
-            drop(batches);
-            sealed.verify(&identity).map_err(Error::Damaged)?;
+            let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy)?;
             memory.shrink_to(sealed.chunk_ref().total_len);
             Ok((sealed, memory))
         });
@@ -375,7 +385,7 @@ impl Uploader {
             .await
             .map_err(Error::Store)?;
         let read_back = store.get(sealed.key(), 0..sealed.head_len());
-        let (head, checked) = join(read_back, self.bucket.check_before_commit()).await;
+        let (head, checked) = join(read_back, self.period.bucket.check_before_commit()).await;
         let head = head.map_err(Error::Store)?;
         checked.map_err(Error::Bucket)?;
         sealed.verify_read_back(&head.bytes, head.total_len).map_err(Error::Damaged)
@@ -418,5 +428,38 @@ impl Uploader {
         let (_, applied) =
             self.handle.appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::v1::Record;
+    use pyramid_protocol::{Records, SeededEntropy};
+    use pyramid_storage::{ClusterId, ObjectNames};
+
+    use super::*;
+
+    fn batches(value: &'static str) -> Vec<Batch> {
+        let records = Records::encode(&[Record { value: value.into(), headers: Vec::new() }]);
+        vec![Batch::new(Offset::START, 1, &records.unwrap())]
+    }
+
+    #[test]
+    fn chunk_that_changed_while_it_was_built_is_refused() {
+        let entropy = SeededEntropy::new(1);
+        let identity = Identity {
+            names: &ObjectNames::new("", ClusterId::new([1; ClusterId::LEN])).unwrap(),
+            epoch: 0,
+            stream_id: StreamId::new(1).unwrap(),
+            intent: 1,
+            generation: 0,
+            stream_key: &StreamKey::random(&entropy),
+            digest_before: chunk::DIGEST_START,
+        };
+        let digest = identity.digest_after(&batches("right"));
+        let build = |value| seal_and_verify(&identity, batches(value), digest, &entropy).map(drop);
+        build("right").unwrap();
+        let changed = build("wrong");
+        assert!(matches!(changed, Err(Error::Damaged(_))), "{changed:?}");
     }
 }

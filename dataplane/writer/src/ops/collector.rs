@@ -10,26 +10,17 @@ use pyramid_protocol::{Offset, StreamName};
 use pyramid_telemetry::metrics::{Collector, Scrape, Unit};
 use tokio::sync::watch;
 
-use crate::log::raft::Consensus;
+use crate::log::raft::{Consensus, PeerStatus, Role};
 use crate::member::attachments::Pusher;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryShare;
 use crate::ops::health::HealthSampler;
+use crate::state::State;
 use crate::state::live_index::LiveIndex;
-use crate::state::{State, Stream};
 
 /// The maximum number of series per metric. Beyond it, per-stream offsets are omitted and only the
 /// largest lags are reported.
 const SERIES_MAX: usize = 1_000;
-
-/// The estimated memory of a stream with its names and permissions, without chunks and producers.
-const STREAM_BYTES: usize = 3_000;
-
-/// The estimated memory of a committed chunk in the state.
-const CHUNK_BYTES: usize = 300;
-
-/// The estimated memory of a producer, including its deduplication history.
-const PRODUCER_BYTES: usize = 1_500;
 
 /// Collects the gauges of a replica.
 pub(crate) struct ReplicaCollector {
@@ -107,6 +98,7 @@ impl Collector for ReplicaCollector {
                 "Highest log index that this replica knows to be committed";
             "applied_index" = self.vitals.applied(), "Highest log index applied on this replica";
         }
+        write_replication(scrape, member)?;
         write_storage(scrape, member)?;
         write_memory(scrape, member)?;
         let pushers = member.map(|member| member.attachments.pushers()).unwrap_or_default();
@@ -114,6 +106,63 @@ impl Collector for ReplicaCollector {
             .map(|member| member.view.read(|state, live| StateSample::read(state, live, &pushers)));
         contents.unwrap_or_default().write(scrape, member, count(pushers.len()))
     }
+}
+
+fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
+    let consensus = member.map(|member| &member.consensus);
+    let status = consensus.map(Consensus::status).unwrap_or_default();
+    let roles =
+        [("leader", Role::Leader), ("follower", Role::Follower), ("leaderless", Role::Leaderless)];
+    scrape.gauges(
+        "role",
+        None,
+        "1 for the current role of this replica: leader, follower or leaderless",
+        roles.map(|(name, role)| ([("role", name)], u64::from(role == status.role))),
+    )?;
+    let help = "Number of times that this replica has seen a new leader after the first one";
+    scrape.counter("leader_changes", None, help, status.leader_changes)?;
+    let peers = consensus.map(Consensus::peers).unwrap_or_default();
+    // A follower hears only from the leader, so it cannot judge its peers.
+    let is_judging = consensus.is_some() && status.role != Role::Follower;
+    let reachable = peers.iter().filter(|peer| peer.is_reachable).count();
+    gauges! { scrape;
+        "replicas" = consensus.map(|_| count(peers.len() + 1)), "Number of voters of the Writer";
+        "replicas_reachable" = is_judging.then(|| count(reachable + 1)),
+            "Number of voters in contact with this replica, including itself; absent on followers";
+        "too_far_behind" = consensus.map(|consensus| u64::from(consensus.is_too_far_behind())),
+            "1 if this replica cannot catch up because the leader has purged the log that it needs";
+    }
+    let last_index = member.and_then(|member| member.wal.log_state().last).map(|last| last.index);
+    let followers = if status.role == Role::Leader { &*peers } else { &[] };
+    write_followers(scrape, followers, last_index.unwrap_or(0))
+}
+
+/// Writes the leader's view of each follower.
+fn write_followers(scrape: &mut Scrape<'_>, peers: &[PeerStatus], last_index: u64) -> fmt::Result {
+    let ids: Vec<String> = peers.iter().map(|peer| peer.node_id.to_string()).collect();
+    let labeled = || ids.iter().map(|id| [("peer", id.as_str())]).zip(peers);
+    let matched = |peer: &PeerStatus| peer.matched_index.unwrap_or(0);
+    scrape.gauges(
+        "peer_matched_index",
+        None,
+        "Highest log index that each follower has flushed, by peer; 0 until it has responded; \
+         reported by the leader only",
+        labeled().map(|(labels, peer)| (labels, matched(peer))),
+    )?;
+    scrape.gauges(
+        "peer_lag_entries",
+        None,
+        "Number of log entries that each follower has not flushed, by peer; reported by the \
+         leader only",
+        labeled().map(|(labels, peer)| (labels, last_index.saturating_sub(matched(peer)))),
+    )?;
+    scrape.gauges(
+        "peer_contact_age",
+        Some(Unit::Seconds),
+        "Age of the last message from each follower, by peer; absent if there was none; reported \
+         by the leader only",
+        labeled().filter_map(|(labels, peer)| Some((labels, peer.last_contact?.as_secs_f64()))),
+    )
 }
 
 fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
@@ -173,12 +222,6 @@ fn keys_in_use(member: &Member) -> u64 {
     count(keks.ids().filter(|id| !member.shipper.is_unused(id)).count())
 }
 
-/// Estimates the memory that a stream takes in the state.
-fn memory_bytes(stream: &Stream) -> usize {
-    let chunks = stream.chunks.len() + stream.marked.len();
-    STREAM_BYTES + chunks * CHUNK_BYTES + stream.producers.len() * PRODUCER_BYTES
-}
-
 impl StateSample {
     fn read(state: &State, live: &LiveIndex, pushers: &[Pusher]) -> Self {
         let oldest_seals = state.streams().filter_map(|stream| stream.open_seals.first());
@@ -193,7 +236,7 @@ impl StateSample {
             live_bytes: live.len_bytes(),
             live_since_ms: state.streams().filter_map(|one| live.live_since_ms(one.id)).min(),
             live_index_bytes: count(live.memory_bytes()),
-            memory_bytes: count(state.streams().map(|stream| memory_bytes(stream)).sum()),
+            memory_bytes: count(state.memory_bytes()),
             open_seals: count(state.open_seal_count()),
             streams_deleting: count(state.all_deleting().count()),
             oldest_sealed_ms: oldest_seals.map(|seal| seal.sealed_running_ms).min(),
@@ -224,9 +267,11 @@ impl StateSample {
             "live_index_max" in Bytes = member.map(|member| member.shipper.live_index_bytes_max()),
                 "Limit on live index memory; appends are refused shortly before it is reached";
             "state_memory" in Bytes = Some(self.memory_bytes),
-                "Estimated memory used by the metadata of streams, chunks and producers";
+                "Estimated memory used by the metadata of streams, chunks, producers and \
+                 subscriptions";
             "state_memory_max" in Bytes = member.map(|member| member.memory.shares.state),
-                "Share of the memory limit intended for metadata; not enforced";
+                "Limit on metadata memory; new objects are refused above 90%, and appends above \
+                 100%";
             "open_seals" = Some(self.open_seals),
                 "Number of sealed ranges that are waiting to be shipped";
             "streams_deleting" = Some(self.streams_deleting),

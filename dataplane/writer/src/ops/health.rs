@@ -54,6 +54,8 @@ struct HealthSample {
     leader_lost: Option<Duration>,
     /// The number of entries that are committed but not applied.
     apply_lag: u64,
+    /// Whether the replica needs entries that the leader has purged.
+    is_too_far_behind: bool,
 }
 
 fn started(sample: &HealthSample) -> ProbeResult {
@@ -83,6 +85,9 @@ fn ready(sample: &HealthSample) -> ProbeResult {
         }
         LifecycleStage::Recovered => Err("waiting for a leader".to_owned()),
         LifecycleStage::Stopping => Err("shutting down".to_owned()),
+        LifecycleStage::Serving if sample.is_too_far_behind => {
+            Err("too far behind; the leader has purged the log that this replica needs".to_owned())
+        }
         LifecycleStage::Serving => match sample.leader_lost {
             Some(lost) if lost <= LEADER_LOSS_MAX && sample.apply_lag <= APPLY_LAG_MAX => Ok(()),
             Some(lost) if lost <= LEADER_LOSS_MAX => {
@@ -218,6 +223,7 @@ impl HealthSampler {
             disk_stall: opened.map(|opened| opened.disk.stalled_for()),
             leader_lost: self.leader.lost_for(knows_leader),
             apply_lag: committed.unwrap_or(0).saturating_sub(applied.unwrap_or(0)),
+            is_too_far_behind: consensus.is_some_and(Consensus::is_too_far_behind),
         }
     }
 }
@@ -253,6 +259,7 @@ mod tests {
         disk_stall: Some(Duration::ZERO),
         leader_lost: Some(Duration::ZERO),
         apply_lag: 0,
+        is_too_far_behind: false,
     };
 
     /// A replica with only problems that a restart cannot fix.
@@ -340,6 +347,14 @@ mod tests {
         let expected = Err("no leader for 11 s".to_owned());
         assert_eq!(lost(Some(LEADER_LOSS_MAX + SECOND)), expected);
         assert_eq!(lost(None), Err("no leader is known".to_owned()));
+    }
+
+    #[test]
+    fn replica_that_is_too_far_behind_is_alive_but_not_ready() {
+        assert_eq!(
+            probes(HealthSample { is_too_far_behind: true, ..HEALTHY }),
+            [true, true, false]
+        );
     }
 
     #[test]

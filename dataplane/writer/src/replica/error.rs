@@ -31,6 +31,9 @@ pub enum Error {
          restart"
     )]
     Log(#[source] wal::FatalError),
+    /// An old part of the log, which startup does not scan, turned out to be damaged.
+    #[error("read the write-ahead log")]
+    DamagedLog(#[source] wal::OpenError),
     /// The objects belong to another Writer, or are newer than the volume.
     #[error("use the object store")]
     Bucket(#[source] bucket::StopReason),
@@ -64,7 +67,7 @@ impl Error {
                 checkpoint::Error::Io { .. } => 74,
                 checkpoint::Error::Unsupported { .. } => 78,
             },
-            Self::OpenLog(error) => match error {
+            Self::OpenLog(error) | Self::DamagedLog(error) => match error {
                 wal::OpenError::Io { .. } => 74,
                 wal::OpenError::Quarantined { .. } => 75,
                 wal::OpenError::OtherReplica { .. } => 76,

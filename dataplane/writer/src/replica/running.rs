@@ -4,34 +4,36 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::stored::v1::command::Command;
+use futures::FutureExt as _;
+use parking_lot::Mutex;
 use pyramid_protocol::{Clock, Entropy, Threads};
 use pyramid_storage::{ClusterId, ObjectNames, ObjectStore};
 use sha2::{Digest as _, Sha256};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::admin::FIRST_NODE_ID;
 use crate::config::Config;
 use crate::log::admission::Admission;
-use crate::log::appender::{Appender, AppenderHandle};
-use crate::log::data_dir::WalIdentity;
+use crate::log::appender::Appender;
+use crate::log::data_dir::{self, WalIdentity};
 use crate::log::disk::Disk;
-use crate::log::raft::{self, Consensus, RaftThread};
+use crate::log::handover;
+use crate::log::raft::{self, Consensus, RaftParts, RaftPort, RaftThread};
 use crate::log::wal::{self, Wal};
 use crate::member::attachments::Attachments;
 use crate::member::{Member, free_bytes};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
-use crate::objects::bucket::{Bucket, Claimant};
+use crate::objects::bucket::{BucketParts, Claimant};
 use crate::objects::checkpoint::{self, CheckpointInfo};
 use crate::objects::checkpointer::{self, Checkpointer};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::keks::SharedKeks;
 use crate::objects::shared_volume::SharedVolume;
-use crate::objects::shipper::{Shipper, ShipperHandle};
-use crate::objects::snapshot::Publisher;
+use crate::objects::shipper::{self, ShipperHandle};
 use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::state::view::View;
@@ -63,6 +65,8 @@ pub(super) struct MemberParts {
     pub(super) metrics: Arc<Metrics>,
     pub(super) vitals: Arc<HealthSampler>,
     pub(super) memory: Memory,
+    /// The Raft port, until the member starts and takes it.
+    pub(super) raft_port: Mutex<Option<RaftPort>>,
 }
 
 /// The data that is loaded from a directory at startup.
@@ -118,22 +122,31 @@ async fn load(
     Ok(LoadedData { checkpoints, wal, opened, wal_task })
 }
 
-/// Starts Raft on its thread, and writes the initial membership if the log is new.
+/// Starts Raft on a new thread. Only node 1 writes the initial voters, and only into an empty log.
 async fn start_raft(
-    thread: &RaftThread,
     parts: &MemberParts,
-    wal: Wal,
+    wal: &Wal,
     view: &Arc<View>,
     identity: WalIdentity,
-) -> Result<Consensus, Error> {
-    let (view, timing) = (Arc::clone(view), parts.config.timing);
-    let entropy = Arc::clone(&parts.entropy);
-    let starting = async move {
-        let consensus = raft::start(identity.node_id, wal, view, timing, &*entropy).await?;
-        consensus.bootstrap(String::new(), identity.disk_id.to_vec().into()).await?;
-        Ok::<_, raft::StartError>(consensus)
+) -> Result<(RaftThread, Consensus), Error> {
+    let is_founding = identity.node_id == FIRST_NODE_ID && wal.log_state().last.is_none();
+    let initial_voters = is_founding.then(|| data_dir::initial_voters(&*parts.disk, &identity));
+    let port = parts.raft_port.lock().take();
+    let has_port = port.is_some();
+    let thread =
+        RaftThread::start(parts.threads, has_port).map_err(settings("start a thread for raft"))?;
+    let raft_parts = RaftParts {
+        identity,
+        initial_voters: initial_voters.transpose().map_err(Error::DataDir)?,
+        port,
+        wal: wal.clone(),
+        view: Arc::clone(view),
+        clock: Arc::clone(&parts.clock),
+        timing: parts.config.timing,
+        seed: parts.entropy.u64(),
     };
-    thread.run(starting).await.map_err(|error| Error::Raft(error.to_string()))
+    let started = raft::start(&thread, raft_parts).await;
+    Ok((thread, started.map_err(|error| Error::Raft(error.to_string()))?))
 }
 
 /// Builds the accessor for this cluster's objects.
@@ -167,7 +180,6 @@ fn claimant(parts: &MemberParts, identity: WalIdentity, opened_at: Option<u64>) 
 /// A cluster member with its background tasks.
 pub(super) struct RunningMember {
     pub(super) member: Arc<Member>,
-    bucket: Arc<Bucket>,
     consensus: Consensus,
     wal: Wal,
     /// The task that runs the WAL driver, if it has no thread.
@@ -186,7 +198,7 @@ impl RunningMember {
         identity: WalIdentity,
         shutdown: &CancellationToken,
     ) -> Result<Self, Error> {
-        let MemberParts { config, wal, disk, clock, entropy, threads, metrics, vitals, .. } = parts;
+        let MemberParts { config, wal, disk, entropy, threads, metrics, vitals, .. } = parts;
         drop(threads.spawn_blocking(raft::prepare));
         let LoadedData { checkpoints, wal, opened, wal_task } =
             load(Arc::clone(disk), *wal, identity, *threads).await?;
@@ -194,25 +206,24 @@ impl RunningMember {
         let image = checkpoints.newest.map(|newest| newest.image).unwrap_or_default();
         let view = Arc::new(View::new(image));
         vitals.opened(&wal, opened.committed.map(|committed| committed.index), view.progress());
-        let raft_thread =
-            RaftThread::start(*threads).map_err(settings("start a thread for raft"))?;
-        let consensus = start_raft(&raft_thread, parts, wal.clone(), &view, identity).await?;
+        let has_raft_port = parts.raft_port.lock().is_some();
+        let (raft_thread, consensus) = start_raft(parts, &wal, &view, identity).await?;
         // The heartbeat task stops with the thread.
         drop(raft_thread.spawn(vitals.raft_started(consensus.clone()).keep_beating()));
         let (appender, handle) =
-            Appender::new(consensus.clone(), Arc::clone(&view), Arc::clone(clock), wal.space());
+            Appender::new(identity.cluster_id, consensus.clone(), Arc::clone(&view), wal.space());
         let appender = raft_thread.spawn(appender.run(shutdown.clone()));
 
-        let bucket = Bucket::new(
-            Arc::clone(&view),
-            wal.clone(),
-            handle.clone(),
-            chunks.clone(),
-            Arc::clone(entropy),
-            claimant(parts, identity, opened.opened_at),
-        );
-        let shipper =
-            ShipperHandle::new(Arc::clone(&view), handle.clone(), identity.node_id, config.chunks);
+        let bucket_parts = BucketParts {
+            view: Arc::clone(&view),
+            wal: wal.clone(),
+            appender: handle.clone(),
+            consensus: consensus.clone(),
+            chunks: chunks.clone(),
+            entropy: Arc::clone(entropy),
+            claimant: claimant(parts, identity, opened.opened_at),
+            stop: watch::Sender::new(None),
+        };
         let member = Arc::new(Member {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
@@ -223,7 +234,7 @@ impl RunningMember {
             free_disk: free_bytes(&**disk).into(),
             wal: wal.clone(),
             chunks,
-            shipper,
+            shipper: ShipperHandle::new(bucket_parts, config.chunks),
             admission: Admission::new(config.admission),
             memory: parts.memory.clone(),
             attachments: Attachments::default(),
@@ -233,7 +244,6 @@ impl RunningMember {
         });
         let mut running = Self {
             member,
-            bucket: Arc::new(bucket),
             consensus,
             wal,
             wal_task,
@@ -243,7 +253,7 @@ impl RunningMember {
             tasks: JoinSet::new(),
         };
         let bucket_wait = if opened.last.is_some() { BUCKET_WAIT } else { NEW_LOG_BUCKET_WAIT };
-        let served = running.serve(identity.cluster_id, bucket_wait, shutdown).await;
+        let served = running.serve(has_raft_port, bucket_wait, shutdown).await;
         if let Err(error) = served.and_then(|()| running.check_keys(config)) {
             shutdown.cancel();
             // The startup error takes precedence over any error from stopping.
@@ -263,12 +273,21 @@ impl RunningMember {
     ) {
         let MemberParts { config, wal, keks, threads, .. } = parts;
         let member = Arc::clone(&self.member);
-        let (keks, view) = (keks.clone(), Arc::clone(&member.view));
-        self.tasks.spawn(keks.reload_periodically(view, *threads, shutdown.clone()));
+        let view = Arc::clone(&member.view);
+        self.tasks.spawn(keks.clone().reload_periodically(view, *threads, shutdown.clone()));
         self.tasks.spawn(Arc::clone(&member).sample_free_disk(*threads));
-        let (serving, leads) = (member.appender.serving(), self.consensus.clone());
-        let attachments = member.attachments.clone();
-        self.tasks.spawn(attachments.follow_terms(serving, leads, shutdown.clone()));
+        if self.consensus.is_replicated() {
+            let (consensus, appender) = (self.consensus.clone(), member.appender.clone());
+            let watching = handover::watch_disk(consensus, appender, self.wal.clone());
+            self.tasks.spawn(shutdown.clone().run_until_cancelled_owned(watching).map(drop));
+            let (view, consensus) = (Arc::clone(&member.view), self.consensus.clone());
+            let agreeing = keks.clone().agree_with_peers(view, consensus);
+            self.tasks.spawn(shutdown.clone().run_until_cancelled_owned(agreeing).map(drop));
+            let watching = keks.clone().watch_stream_keys(Arc::clone(&member.view));
+            self.tasks.spawn(shutdown.clone().run_until_cancelled_owned(watching).map(drop));
+        }
+        let leases = member.attachments.clone().follow_leadership(member.appender.clone());
+        self.tasks.spawn(shutdown.clone().run_until_cancelled_owned(leases).map(drop));
         let limits = checkpointer::CheckpointLimits {
             log_bytes_min: config.checkpoint_bytes,
             age: config.chunks.chunk_age,
@@ -276,26 +295,12 @@ impl RunningMember {
         };
         let checkpointer = Checkpointer::new(self.checkpointer_parts(), limits, kept);
         self.checkpointer.spawn(checkpointer.run(shutdown.clone()));
-        let shipper = Shipper::new(
-            member.shipper.clone(),
-            self.wal.clone(),
-            member.chunks.clone(),
-            Arc::clone(&self.bucket),
-            Arc::clone(&member.entropy),
-            Arc::clone(&member.metrics),
-        );
-        self.tasks.spawn(shipper.run(shutdown.clone()));
+        let (handle, metrics) = (member.shipper.clone(), Arc::clone(&member.metrics));
+        self.tasks.spawn(shipper::run(handle, metrics, shutdown.clone()));
     }
 
     fn checkpointer_parts(&self) -> checkpointer::CheckpointerParts {
-        let Member { cluster_id, view, appender, disk, chunks, shipper, entropy, .. } =
-            &*self.member;
-        let publisher = Publisher {
-            chunks: chunks.clone(),
-            bucket: Arc::clone(&self.bucket),
-            appender: appender.clone(),
-            entropy: Arc::clone(entropy),
-        };
+        let Member { cluster_id, view, appender, disk, chunks, shipper, .. } = &*self.member;
         checkpointer::CheckpointerParts {
             disk: Arc::clone(disk),
             cluster_id: *cluster_id,
@@ -304,38 +309,35 @@ impl RunningMember {
             consensus: self.consensus.clone(),
             appender: appender.clone(),
             shipper: shipper.clone(),
-            publisher: Arc::new(publisher),
+            threads: chunks.threads,
         }
     }
 
-    /// Waits until this replica is the leader, the cluster is bootstrapped in its log, and the
-    /// bucket is claimed or has not responded within `bucket_wait`.
+    /// Waits until a single replica is the leader, the cluster is bootstrapped in its log, and the
+    /// bucket is claimed or has not responded within `bucket_wait`. One of several replicas serves
+    /// at once, as a follower.
     async fn serve(
         &mut self,
-        cluster_id: [u8; 16],
+        has_raft_port: bool,
         bucket_wait: Duration,
         shutdown: &CancellationToken,
     ) -> Result<(), Error> {
-        let (member, bucket) = (Arc::clone(&self.member), Arc::clone(&self.bucket));
+        if self.consensus.is_replicated() {
+            let missing = "this Writer has several replicas, so the flag is required";
+            return if has_raft_port { Ok(()) } else { Err(settings("--raft-listen")(missing)) };
+        }
+        let member = Arc::clone(&self.member);
         let bootstrapped = async {
-            loop {
-                serving(&member.appender).await;
-                let stored = member.view.read(|state, _| state.cluster_id());
-                if stored == Some(cluster_id) {
-                    bucket.claim_within(bucket_wait).await;
-                    return Ok(());
-                }
-                let cluster_id = cluster_id.to_vec().into();
-                let command = Command::Bootstrap(stored::Bootstrap { cluster_id });
-                match member.command(command).await {
-                    Ok(_) => {}
-                    Err(refusal) if refusal.retry => {}
-                    Err(refusal) => return Err(Error::Raft(refusal.message)),
-                }
+            let period = member.shipper.wait_for_period().await;
+            let mut progress = member.view.progress();
+            while member.view.read(|state, _| state.cluster_id().is_none()) {
+                // The view keeps the sender alive.
+                progress.changed().await.ok();
             }
+            period.bucket.claim_within(bucket_wait).await;
         };
         tokio::select! {
-            bootstrapped = bootstrapped => bootstrapped,
+            () = bootstrapped => Ok(()),
             error = failed(Some(self)) => Err(error),
             () = shutdown.cancelled() => Ok(()),
         }
@@ -344,11 +346,29 @@ impl RunningMember {
     /// Checks that the KEK file can unwrap all stream keys. Otherwise, another cluster's file would
     /// go unnoticed until shipping or reading fails, and would wrap the keys of new streams until
     /// then.
+    ///
+    /// One of several replicas starts anyway: its State may predate a rotation whose old KEK is
+    /// gone. See [`SharedKeks::watch_stream_keys`].
     fn check_keys(&self, config: &Config) -> Result<(), Error> {
+        if self.consensus.is_replicated() {
+            return Ok(());
+        }
         let chunks = &self.member.chunks;
         let state = self.member.view.image().state;
         let opened = state.streams().try_for_each(|stream| chunks.stream_key(stream).map(|_| ()));
         opened.map_err(settings(format!("--kek-file {}", config.kek_file.display())))
+    }
+
+    /// Waits for the entries in flight, but not for followers that have no space for them.
+    async fn join_appender(&mut self) -> Result<(), JoinError> {
+        if !self.consensus.is_replicated() {
+            return or_stop_log(&self.wal, &mut self.appender).await;
+        }
+        if let Ok(joined) = timeout(LOG_TIMEOUT, &mut self.appender).await {
+            return joined;
+        }
+        self.appender.abort();
+        (&mut self.appender).await
     }
 
     /// Stops all tasks in order and closes the log.
@@ -357,12 +377,12 @@ impl RunningMember {
     ///
     /// Fails if the log's last block could not be written. None of its entries was acknowledged.
     pub(super) async fn stop(mut self) -> Result<(), Error> {
-        if let Err(error) = or_stop_log(&self.wal, &mut self.appender).await {
+        if let Err(error) = self.join_appender().await {
             tracing::warn!(%error, "the appender did not stop cleanly");
         }
         while self.tasks.join_next().await.is_some() {}
         let checkpointer = self.checkpointer.join_next().await;
-        self.bucket.release().await;
+        self.member.shipper.release().await;
         let consensus = self.consensus.clone();
         let raft_stops = self.raft_thread.run(async move { consensus.shutdown().await });
         or_stop_log(&self.wal, raft_stops).await;
@@ -394,21 +414,19 @@ async fn or_stop_log<T>(wal: &Wal, work: impl Future<Output = T>) -> T {
     work.await
 }
 
-async fn serving(appender: &AppenderHandle) {
-    let mut time = appender.serving();
-    // The sender is dropped only when the appender has stopped, and the caller handles that case.
-    if time.wait_for(Option::is_some).await.is_err() {
-        std::future::pending::<()>().await;
-    }
-}
-
 /// Waits until the log, the bucket claim or Raft fails. Never completes without a member.
 pub(super) async fn failed(running: Option<&mut RunningMember>) -> Error {
     let Some(running) = running else { return std::future::pending().await };
     tokio::select! {
         biased;
         fatal = running.wal.fatal() => Error::Log(fatal),
-        stop = running.bucket.stopped() => Error::Bucket(stop),
-        stopped = running.consensus.stopped() => Error::Raft(stopped),
+        stop = running.member.shipper.parts.stopped() => Error::Bucket(stop),
+        stopped = running.consensus.stopped() => match running.consensus.damaged_lsn() {
+            Some(at_lsn) => {
+                let what = "a block that another replica needs fails its checksum".to_owned();
+                Error::DamagedLog(wal::OpenError::Quarantined { at_lsn, what })
+            }
+            None => Error::Raft(stopped),
+        },
     }
 }

@@ -156,12 +156,13 @@ impl State {
             false => stream.revision,
         };
         if stream.object != *object || stream.settings != settings || *stream.rights != rights {
-            let stream = self.existing_mut(id)?;
-            stream.object = object.clone();
-            stream.settings = settings;
-            stream.rights = Arc::new(rights);
-            stream.closed &= !opens;
-            stream.revision = revision;
+            self.resize(id, |stream| {
+                stream.object = object.clone();
+                stream.settings = settings;
+                stream.rights = Arc::new(rights);
+                stream.closed &= !opens;
+                stream.revision = revision;
+            })?;
             *change = Some(StateChange::StreamChanged { stream_id: id });
         }
         Ok(ControlOutcome::StreamPut)
@@ -268,10 +269,11 @@ impl State {
         let (id, next) = (stream.id, Offset::new(chunk.next_offset));
         let chunk = stored::ChunkRef { sealed_running_ms: seal.sealed_running_ms, ..chunk.clone() };
         let running_ms = self.running_ms;
-        let stream = self.existing_mut(id)?;
-        stream.commit(chunk, digest_after);
-        // The chunk may have been trimmed while it was being uploaded.
-        stream.mark_trimmed(at.index, running_ms);
+        self.resize(id, |stream| {
+            stream.commit(chunk, digest_after);
+            // The chunk may have been trimmed while it was being uploaded.
+            stream.mark_trimmed(at.index, running_ms);
+        })?;
         *change = Some(StateChange::Shipped { stream_id: id, next });
         Ok(ControlOutcome::Committed)
     }
@@ -339,8 +341,8 @@ impl State {
             resumes: command.resume_sequence.is_some(),
             new_id: command.new_id,
         };
-        let producers = &mut self.existing_mut(id)?.producers;
-        Arc::make_mut(producers).init(&request, running_ms).map(ControlOutcome::ProducerReady)
+        self.resize(id, |stream| Arc::make_mut(&mut stream.producers).init(&request, running_ms))?
+            .map(ControlOutcome::ProducerReady)
     }
 
     fn put_subscription(
@@ -398,6 +400,10 @@ impl State {
 
     pub(super) fn existing_mut(&mut self, id: StreamId) -> Result<&mut Stream> {
         self.streams.stream_mut(id).ok_or(ControlRefusal::NotFound)
+    }
+
+    fn resize<T>(&mut self, id: StreamId, change: impl FnOnce(&mut Stream) -> T) -> Result<T> {
+        self.streams.resize(id, change).ok_or(ControlRefusal::NotFound)
     }
 }
 
@@ -507,9 +513,10 @@ impl State {
         if first <= stream.first {
             return Ok(ControlOutcome::Trimmed { first: stream.first });
         }
-        let stream = self.existing_mut(id)?;
-        stream.first = first;
-        stream.mark_trimmed(at.index, running_ms);
+        self.resize(id, |stream| {
+            stream.first = first;
+            stream.mark_trimmed(at.index, running_ms);
+        })?;
         *change = Some(StateChange::Trimmed { stream_id: id });
         Ok(ControlOutcome::Trimmed { first })
     }
@@ -524,7 +531,7 @@ impl State {
         let id = stream.id;
         let deleted = stream.marked.partition_point(|item| item.base_offset <= command.base_offset);
         if deleted > 0 {
-            Arc::make_mut(&mut self.existing_mut(id)?.marked).drain(..deleted);
+            self.resize(id, |stream| drop(Arc::make_mut(&mut stream.marked).drain(..deleted)))?;
             *change = Some(StateChange::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)

@@ -701,7 +701,12 @@ mod tests {
         let disk_id = Bytes::from_iter(0..16);
         Entry::Membership(stored::Membership {
             configurations: vec![stored::Voters { node_ids: vec![1] }],
-            nodes: vec![stored::Node { id: 1, host: "host".into(), disk_id }],
+            nodes: vec![stored::Node {
+                id: 1,
+                raft_address: "host".into(),
+                disk_id,
+                ..Default::default()
+            }],
         })
     }
 

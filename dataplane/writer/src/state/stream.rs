@@ -12,6 +12,7 @@ use pyramid_protocol::pb::v1::{StreamRights, StreamSettings};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use super::producers::Producers;
+use super::size::{DELETED_STREAM_BYTES, stream_bytes};
 
 /// The length of a stream's running digest in bytes.
 pub const DIGEST_LEN: usize = 32;
@@ -223,7 +224,11 @@ pub struct DeletingStream {
 
 /// All streams by id and by name, and the ids of deleted streams, in copy-on-write shards.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Shards(Vec<Arc<Shard>>);
+pub(super) struct Shards {
+    shards: Vec<Arc<Shard>>,
+    /// The estimated memory of all streams and deleted ids.
+    memory_bytes: usize,
+}
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Shard {
@@ -239,7 +244,7 @@ struct Shard {
 
 impl Default for Shards {
     fn default() -> Self {
-        Self((0..SHARDS).map(|_| Arc::new(Shard::default())).collect())
+        Self { shards: (0..SHARDS).map(|_| Arc::new(Shard::default())).collect(), memory_bytes: 0 }
     }
 }
 
@@ -249,12 +254,31 @@ impl Shards {
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
+    /// Changes to its permissions, chunks or number of producers must use [`Shards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }
 
+    /// Modifies a stream and updates the memory estimate.
+    pub(super) fn resize<T>(
+        &mut self,
+        id: StreamId,
+        change: impl FnOnce(&mut Stream) -> T,
+    ) -> Option<T> {
+        let stream = self.stream_mut(id)?;
+        let before = stream_bytes(stream);
+        let result = change(stream);
+        let after = stream_bytes(stream);
+        self.memory_bytes = self.memory_bytes - before + after;
+        Some(result)
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
     pub(super) fn id(&self, name: &StreamName) -> Option<StreamId> {
-        self.0.get(name_shard(name)).and_then(|shard| shard.names.get(name)).copied()
+        self.shards.get(name_shard(name)).and_then(|shard| shard.names.get(name)).copied()
     }
 
     pub(super) fn is_deleted(&self, id: StreamId) -> bool {
@@ -264,6 +288,7 @@ impl Shards {
     /// Adds a stream whose id and name are free.
     pub(super) fn insert(&mut self, stream: Stream) {
         let (id, name) = (stream.id, stream.name.clone());
+        self.memory_bytes += stream_bytes(&stream);
         self.names_mut(&name).insert(name, id);
         self.shard_mut(id).streams.insert(id, Arc::new(stream));
     }
@@ -278,6 +303,7 @@ impl Shards {
         // Look it up first, so that an unknown id does not copy the shard.
         self.stream(id)?;
         let stream = self.shard_mut(id).streams.remove(&id)?;
+        self.memory_bytes -= stream_bytes(&stream);
         self.names_mut(&stream.name).remove(&stream.name);
         self.remember_deleted(id);
         let chunks = stream.chunks.len() + stream.marked.len();
@@ -307,23 +333,24 @@ impl Shards {
     }
 
     pub(super) fn all_deleting(&self) -> impl Iterator<Item = (StreamId, &DeletingStream)> {
-        self.0.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
+        self.shards.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
     }
 
     pub(super) fn remember_deleted(&mut self, id: StreamId) {
+        self.memory_bytes += DELETED_STREAM_BYTES;
         self.shard_mut(id).deleted.insert(id);
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
-        self.0.iter().flat_map(|shard| shard.streams.values())
+        self.shards.iter().flat_map(|shard| shard.streams.values())
     }
 
     pub(super) fn deleted(&self) -> impl Iterator<Item = StreamId> {
-        self.0.iter().flat_map(|shard| shard.deleted.iter().copied())
+        self.shards.iter().flat_map(|shard| shard.deleted.iter().copied())
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.iter().map(|shard| shard.streams.len()).sum()
+        self.shards.iter().map(|shard| shard.streams.len()).sum()
     }
 
     /// Returns the streams whose names start with `prefix` and sort after `after`, in name order.
@@ -341,7 +368,7 @@ impl Shards {
             (None, None) => Bound::Unbounded,
         };
         let mut parts: Vec<_> = self
-            .0
+            .shards
             .iter()
             .map(|shard| shard.names.range::<StreamName, _>((from, Bound::Unbounded)))
             .collect();
@@ -363,16 +390,16 @@ impl Shards {
     }
 
     fn shard(&self, id: StreamId) -> &Shard {
-        self.0.get(id_shard(id)).expect("there is a shard for every number below SHARDS")
+        self.shards.get(id_shard(id)).expect("there is a shard for every number below SHARDS")
     }
 
     fn shard_mut(&mut self, id: StreamId) -> &mut Shard {
-        let shard = self.0.get_mut(id_shard(id));
+        let shard = self.shards.get_mut(id_shard(id));
         Arc::make_mut(shard.expect("there is a shard for every number below SHARDS"))
     }
 
     fn names_mut(&mut self, name: &StreamName) -> &mut BTreeMap<StreamName, StreamId> {
-        let shard = self.0.get_mut(name_shard(name));
+        let shard = self.shards.get_mut(name_shard(name));
         &mut Arc::make_mut(shard.expect("there is a shard for every number below SHARDS")).names
     }
 }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::{Grantee, SpiffeId, StreamName};
 
+use super::size::subscription_bytes;
+
 /// All subscriptions. The lists in each one are sorted, which allows binary search.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Subscriptions {
@@ -14,9 +16,15 @@ pub(super) struct Subscriptions {
     /// An index over `by_name`, keyed by grantee and then by name. It lets a permission check skip
     /// the subscriptions of other identities.
     by_identity: BTreeMap<String, BTreeMap<String, Arc<Subscription>>>,
+    /// The estimated memory of both maps.
+    memory_bytes: usize,
 }
 
 impl Subscriptions {
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
     pub(super) fn get(&self, name: &str) -> Option<&Arc<Subscription>> {
         self.by_name.get(name)
     }
@@ -30,6 +38,7 @@ impl Subscriptions {
     /// Adds a subscription, or replaces the one with the same name.
     pub(super) fn insert(&mut self, subscription: Subscription) {
         self.remove(&subscription.name);
+        self.memory_bytes += subscription_bytes(&subscription);
         let subscription = Arc::new(subscription);
         for identity in &subscription.service_accounts {
             let granted = self.by_identity.entry(identity.clone()).or_default();
@@ -40,6 +49,7 @@ impl Subscriptions {
 
     pub(super) fn remove(&mut self, name: &str) {
         let Some(subscription) = self.by_name.remove(name) else { return };
+        self.memory_bytes -= subscription_bytes(&subscription);
         for identity in &subscription.service_accounts {
             let Some(granted) = self.by_identity.get_mut(identity) else { continue };
             granted.remove(name);

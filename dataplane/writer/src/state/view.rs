@@ -347,10 +347,13 @@ fn remove(subscribers: &mut Subscribers, stream: StreamId, subscriber: &Arc<Subs
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use pyramid_protocol::pb::stored::v1 as stored;
+    use pyramid_protocol::pb::v1::StreamSettings;
 
     use super::*;
     use crate::state::tests::fixture::{
-        ORDERS, TestLog, bootstrap, create, delete, id, set_closed, trim,
+        ORDERS, TestLog, bootstrap, commit, create, delete, id, key_stored, object, op, seal,
+        set_closed, trim,
     };
 
     fn view_of(log: &TestLog) -> Arc<View> {
@@ -376,6 +379,40 @@ mod tests {
         apply(&mut log, &view, set_closed(ORDERS, true));
         assert!(configuration.has_changed().unwrap());
         assert_eq!(growth.changed().now_or_never(), Some([id(ORDERS)].into()));
+    }
+
+    #[test]
+    fn retention_wakes_neither_pushers_nor_readers() {
+        let mut log = TestLog::with_orders(0);
+        log.command(key_stored(ORDERS, 3));
+        for number in 0..2 {
+            log.appended(op(ORDERS, 1));
+            let (intent, base) = (log.next_id().index, u64::from(number));
+            log.command(seal(ORDERS, base, base + 1));
+            let chunk = commit(intent, base, base + 1, (number, number + 1));
+            log.command(Command::ChunkCommitted(chunk));
+        }
+        let view = view_of(&log);
+        let (mut pusher, mut reader) = (view.configuration(), view.subscriptions());
+        let growth = view.subscribe([id(ORDERS)].into());
+        let settings = Some(StreamSettings { retention_bytes: 1, ..Default::default() });
+        let (object, stream_id) = (object(1), ORDERS);
+        let put = stored::PutStream { object, stream_id, settings, ..Default::default() };
+        // Each row has the committed and marked chunks afterwards, and the number of wake-ups.
+        for (command, expected) in [
+            (Command::PutStream(put), (2, 0, 2)),
+            (Command::Retain(stored::Retain { stream_id }), (1, 1, 0)),
+            (
+                Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset: 0 }),
+                (1, 0, 0),
+            ),
+        ] {
+            apply(&mut log, &view, command);
+            let wakeups = usize::from(pusher.borrow_and_update().has_changed())
+                + usize::from(reader.borrow_and_update().has_changed())
+                + usize::from(growth.changed().now_or_never().is_some());
+            assert_eq!((log.orders().chunks.len(), log.orders().marked.len(), wakeups), expected);
+        }
     }
 
     #[test]

@@ -215,6 +215,87 @@ async fn full_log_accepts_only_commands_that_free_space() {
     writer.stop().await;
 }
 
+// The metadata fills its share of the memory limit.
+
+fn with_state_share(machine: &Machine, bytes: u64) -> Config {
+    let mut config = machine.dir.config(&[]);
+    config.memory.state = bytes;
+    config
+}
+
+#[track_caller]
+fn assert_state_full(refusal: &Refusal, refused: &str) {
+    assert_throttled(refusal);
+    for part in [&format!("so {refused}"), "set retention", "--memory-bytes-max"] {
+        assert!(refusal.message.contains(part), "{refusal:?} lacks {part:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_state_refuses_only_commands_that_grow_it() {
+    let machine = Machine::new();
+    // Two streams, a producer and a subscription leave 451 bytes of the 9,000 for commands.
+    let (mut writer, _) = machine.bootstrap_with_tenants(with_state_share(&machine, 10_000)).await;
+    writer.put_stream("a").await;
+    writer.put_stream("b").await;
+    writer.init_producer("a", "p", None).await.unwrap();
+    writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
+    wait_for_metric(&writer, "state_memory_bytes", 8_549.0).await;
+    let readers = |len: usize| {
+        let reader = format!("{:x<len$}", "spiffe://td/");
+        vec![pb::PutStream { rights: Some(rights(&[], &[&reader], &[])), ..declaration("a") }]
+    };
+    let refusals = [
+        writer.try_put(vec![declaration("c")]).await.remove(0).unwrap_err(),
+        writer.try_put(readers(404)).await.remove(0).unwrap_err(),
+        writer.init_producer("a", "q", None).await.unwrap_err(),
+        writer.put_subscription(subscription("t", 1, &["a"])).await.unwrap_err(),
+    ];
+    for refusal in &refusals {
+        assert_state_full(refusal, "new streams");
+    }
+    writer.try_put(readers(403)).await.remove(0).unwrap();
+    wait_for_metric(&writer, "state_memory_bytes", 9_000.0).await;
+
+    writer.ship("a", "appends and chunks use the rest").await;
+    assert_eq!(writer.init_producer("a", "p", None).await.unwrap().epoch, 2);
+    writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
+    writer.delete_stream("a").await;
+    writer.put_stream("c").await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunks_that_fill_the_state_stop_appends_until_trimmed() {
+    let machine = Machine::new();
+    // The share holds the stream and exactly four chunks.
+    let config = || with_state_share(&machine, 4_200);
+    let (mut writer, _) = machine.bootstrap_with_tenants(config()).await;
+    writer.put_stream_with("a", pb::StreamSettings { chunk_bytes: 1, ..Default::default() }).await;
+    for _ in 0..4 {
+        writer.ship("a", "x").await;
+    }
+    // Records that were accepted are shipped even if their chunks exceed the share.
+    machine.store.fail_at_random(STORE_DOWN, 1);
+    writer.append("a", &["y"]).await;
+    writer.append("a", &["z"]).await;
+    machine.store.clear_faults();
+    assert_eq!(writer.seal("a").await.chunk_count, 6);
+    let try_append =
+        async |writer: &mut Writer| writer.session().await.append(append("a", &["x"])).await;
+    assert_state_full(&try_append(&mut writer).await.unwrap_err(), "appends");
+    writer.stop().await;
+
+    // A Writer starts with a State that exceeds its share, so that it can be trimmed.
+    let (mut writer, _) = machine.try_start(config()).await.unwrap();
+    assert_state_full(&try_append(&mut writer).await.unwrap_err(), "appends");
+    assert_eq!(writer.values("a", 0).await.len(), 6);
+    let settings = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
+    writer.put_stream_with("a", settings).await;
+    wait_until("accepting appends again", async || try_append(&mut writer).await.is_ok()).await;
+    writer.stop().await;
+}
+
 // The disk has no space for another WAL segment.
 
 /// The admission overhead of an append, in addition to its record bytes.
@@ -357,6 +438,7 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
     let mut writer = start(&dir, &control).await;
     writer.bootstrap(CLUSTER).await.unwrap();
     writer.put_stream("a").await;
+    writer.put_stream("b").await;
     // The only segment has 16 MiB, of which 1 MiB is reserved for commands.
     let large = append("a", &[&"x".repeat(1_000_000)]);
     let mut session = writer.session().await;
@@ -384,6 +466,8 @@ async fn log_without_space_for_a_segment_refuses_only_appends() {
         assert_eq!(writer.seal("a").await.next_offset, written);
         written += append_until_refused(&mut writer, 1).await;
     }
+    assert_eq!(writer.trim("a", written).await, Ok(written));
+    writer.delete_stream("b").await;
     control.set(DiskSpace::Enough);
     let is_accepted = async || writer.session().await.append(append("a", &["x"])).await.is_ok();
     wait_until("accepting appends again", is_accepted).await;

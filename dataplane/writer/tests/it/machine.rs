@@ -12,6 +12,7 @@ use pyramid_protocol::{Clock, SystemEntropy, Threads};
 use pyramid_storage::MemoryStore;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_writer::log::raft::RaftPort;
 use pyramid_writer::objects::keks::SharedKeks;
 use pyramid_writer::replica::{self, Environment};
 use tokio::sync::oneshot;
@@ -114,6 +115,15 @@ impl Machine {
 
     /// Spawns a replica without waiting until it serves. See [`Writer::spawn`].
     pub(crate) fn spawn(&self, config: Config) -> (Writer, oneshot::Receiver<()>, Tenants) {
+        self.spawn_with_port(config, None)
+    }
+
+    /// Spawns a replica like [`Machine::spawn`], with a network to other replicas.
+    pub(crate) fn spawn_with_port(
+        &self,
+        config: Config,
+        raft: Option<RaftPort>,
+    ) -> (Writer, oneshot::Receiver<()>, Tenants) {
         let (tenants, writers, admins) = Tenants::new();
         let (ops, connect) = pipes();
         let environment = Environment {
@@ -126,7 +136,9 @@ impl Machine {
             writer: Box::new(Listener::new(Box::new(NoListener), writers)),
             admin: Box::new(Listener::new(Box::new(NoListener), admins)),
             ops: Some(Box::new(ops)),
+            raft,
             tls: None,
+            phase: tokio::sync::watch::Sender::default(),
         };
         let address = "in memory".to_owned();
         let ops = OpsPort::new(connect, address.clone());

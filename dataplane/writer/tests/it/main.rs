@@ -20,6 +20,7 @@ mod ops;
 mod process;
 mod read;
 mod recover;
+mod replicas;
 mod retention;
 mod shipping;
 mod store;

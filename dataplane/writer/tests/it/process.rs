@@ -163,8 +163,9 @@ async fn damaged_acknowledged_data_prevents_startup() {
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     assert_eq!(code, Some(75));
     let prefix = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
-    let end = "the files were left untouched; restore the volume, or run `pyramid recover` with a \
-               new data directory\n";
+    let end = "the files were left untouched; if the Writer has other replicas, keep this one \
+               stopped; otherwise restore the volume, or run `pyramid recover` with a new data \
+               directory\n";
     assert!(printed.starts_with(prefix) && printed.ends_with(end), "{printed}");
     assert_eq!(printed.lines().count(), 1, "{printed}");
     let mut after = vec![0; 1 << 20];
@@ -432,7 +433,7 @@ impl Pod {
     /// Bootstraps the cluster, with a stream and a subscription that a whole namespace may use.
     async fn found(&mut self) {
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
-        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone() };
+        let request = pb::BootstrapRequest { cluster_id: cluster_id.clone(), replicas: Vec::new() };
         self.admin.bootstrap(request).await.unwrap();
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
         let rights =

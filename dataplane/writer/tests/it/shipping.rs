@@ -356,6 +356,28 @@ async fn with_a_chunk(writer: &mut Writer) -> StreamId {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nothing_is_shipped_until_its_objects_are_read_back() {
+    for suffix in [".pyk", ".pyc"] {
+        let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+        let store = &*machine.store;
+        store.lose_puts(suffix);
+        writer.append("a", &["x"]).await;
+        writer.seal_only("a").await;
+        wait_until("a second attempt", async || {
+            assert_eq!(writer.info("a").await.shipped_offset, 0, "a lost {suffix} went unnoticed");
+            store.faults_injected() >= 2
+        })
+        .await;
+        let error = writer.get_info().await.shipping_error;
+        assert!(error.contains(suffix), "{error}");
+        store.clear_faults();
+        writer.shipped("a").await;
+        assert_eq!((key_objects(store).len(), chunk_bases(store)), (1, vec![0]));
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_key_object_is_restored() {
     let machine = Machine::new();
     // The store is swept 24 times per orphan age, so every 10 s.

@@ -87,9 +87,18 @@ const WRITER: &str = "writers.pyramid.dev/lost";
 const CLAIM: &str = "data-lost-writer-0";
 const POD: &str = "lost-writer-0";
 
-/// A Writer with a copy of its volume.
-const COPY: &str = "writers.pyramid.dev/copied";
-const COPY_CLAIM: &str = "data-copied-writer-0";
+/// The Writer that starts on a copy while the original volume is in use.
+const ON_COPY: &str = "copied";
+/// The Writer that starts on the original volume while a copy is in use.
+const ON_ORIGINAL: &str = "original";
+
+fn writer_object(name: &str) -> String {
+    format!("writers.pyramid.dev/{name}")
+}
+
+fn claim_name(writer: &str) -> String {
+    format!("data-{writer}-writer-0")
+}
 
 /// A Writer whose volume is removed and later restored.
 #[derive(Clone, Copy)]
@@ -140,15 +149,19 @@ impl<'a> LostWriter<'a> {
         let path = format!("/api/v1/namespaces/{namespace}/pods/{POD}:7403/proxy/readyz");
         cluster.kubectl(&["get", "--raw", &path]).await.is_ok()
     }
-    /// Copies the volume of this idle Writer to a free one and starts a second Writer on it, with
-    /// the same bucket prefix and key.
-    async fn start_copy(self) -> anyhow::Result<()> {
-        let cluster_id = self.get("jsonpath={.status.clusterID}").await?;
+
+    /// Returns the name of the volume that the claim is bound to.
+    async fn volume(self) -> anyhow::Result<String> {
         let claim = self.claim().await?;
-        let volume = claim["spec"]["volumeName"].as_str().context("the claim is not bound")?;
+        Ok(claim["spec"]["volumeName"].as_str().context("the claim is not bound")?.to_owned())
+    }
+
+    /// Copies an idle volume to a free one, which is reserved for the next claim named `claim`.
+    /// Returns the name of the copy.
+    async fn copy_volume(self, volume: &str, claim: &str) -> anyhow::Result<String> {
         let (cluster, namespace) = (self.system.cluster, self.system.namespace);
-        let claim_ref = json!({"claimRef": {"namespace": namespace, "name": COPY_CLAIM}});
-        let free = reserve_volume(cluster, claim_ref).await?;
+        let spec = json!({"claimRef": claim_ref(namespace, claim)});
+        let free = reserve_volume(cluster, spec).await?;
         let volume = cluster.kubectl_json(&["get", "persistentvolume", volume]).await?;
         let path = |volume: &Value| volume["spec"]["local"]["path"].as_str().map(str::to_owned);
         let from = format!("{}/.", path(&volume).context("the volume has no local path")?);
@@ -157,48 +170,74 @@ impl<'a> LostWriter<'a> {
         let is_copied =
             async || Ok(Command::new("cp").args(["-a", &from, &to]).status().await?.success());
         cluster.wait_for("the volume is copied", DEADLINE, is_copied).await?;
-        let name = free["metadata"]["name"].as_str().context("the volume has no name")?;
+        Ok(free["metadata"]["name"].as_str().context("the volume has no name")?.to_owned())
+    }
+
+    /// Reserves a released volume for the next claim named `claim`.
+    async fn reserve_released(self, volume: &str, claim: &str) -> anyhow::Result<()> {
+        let value = claim_ref(self.system.namespace, claim);
+        let patch = json!([{"op": "replace", "path": "/spec/claimRef", "value": value}]);
+        let patch = ["patch", "pv", volume, "--type=json", "--patch", &patch.to_string()];
+        self.system.cluster.kubectl(&patch).await.map(drop)
+    }
+
+    /// Starts a second Writer with the same bucket prefix and key, on a volume that is reserved for
+    /// its claim.
+    async fn start_second(self, name: &str, volume: &str) -> anyhow::Result<()> {
+        let (cluster_id, claim) =
+            (self.get("jsonpath={.status.clusterID}").await?, claim_name(name));
         self.system
             .apply(&format!(
                 "apiVersion: v1\n\
                  kind: PersistentVolumeClaim\n\
-                 metadata:\n  name: {COPY_CLAIM}\n  \
+                 metadata:\n  name: {claim}\n  \
                  annotations: {{pyramid.dev/cluster-id: \"{cluster_id}\"}}\n\
                  spec:\n  accessModes: [ReadWriteOnce]\n  storageClassName: local\n  \
-                 volumeName: \"{name}\"\n  resources: {{requests: {{storage: 1Gi}}}}\n"
+                 volumeName: \"{volume}\"\n  resources: {{requests: {{storage: 1Gi}}}}\n"
             ))
             .await?;
-        let writer = own_writer("copied").replace("prefix: copied", "prefix: lost");
+        let writer = own_writer(name).replace(&format!("prefix: {name}"), "prefix: lost");
         let key = "  encryption: {keySecretRef: {name: lost-writer-kek}}\n";
         self.system.apply(&format!("{writer}{key}")).await
     }
 
-    /// Waits until the second Writer reports that it must not use the objects.
-    async fn wait_copy_refused(self) -> anyhow::Result<()> {
+    /// Waits until a second Writer reports that it must not use the objects.
+    async fn wait_refused(self, name: &str) -> anyhow::Result<()> {
+        let writer = writer_object(name);
         let is_reported = async || {
-            let messages = ["get", COPY, "-o", "jsonpath={.status.conditions[*].message}"];
-            let messages = self.system.kubectl(&messages).await?;
+            let messages = self.system.get(&[&writer], "{.status.conditions[*].message}").await?;
             ensure!(messages.contains("another Writer uses these objects"), "{messages}");
             Ok(true)
         };
-        self.system.cluster.wait_for("the copy is refused", DEADLINE, is_reported).await
+        self.system.cluster.wait_for(&format!("{writer} is refused"), DEADLINE, is_reported).await
     }
 
-    async fn delete_copy(self) -> anyhow::Result<()> {
-        let claim = format!("pvc/{COPY_CLAIM}");
-        self.system.kubectl(&["delete", COPY, &claim, "--wait=false"]).await.map(drop)
+    async fn delete_second(self, name: &str) -> anyhow::Result<()> {
+        let (writer, claim) = (writer_object(name), format!("pvc/{}", claim_name(name)));
+        self.system.kubectl(&["delete", &writer, &claim, "--wait=false"]).await.map(drop)
     }
 }
 
+/// Returns the `claimRef` that reserves a volume for the next claim of this name.
+fn claim_ref(namespace: &str, name: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": name, "namespace": namespace,
+    })
+}
+
 /// An empty volume that replaces the WAL is reported and never bootstrapped under the same
-/// identity. The Writer resumes once the original volume is back. Throughout, a Writer on a copy of
-/// the volume is kept away from the objects.
+/// identity. The Writer resumes once its volume is restored from a copy.
+///
+/// Of a volume and its copy, the one that runs first keeps the objects. At the start that is the
+/// original, and after the restore it is the copy.
 pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> anyhow::Result<()> {
     let system = &Shop::system(cluster);
     let writer = LostWriter { system };
     system.apply(&own_writer("lost")).await?;
     writer.wait_condition(&["Ready=True/Ready"]).await?;
-    writer.start_copy().await?;
+    let original = writer.volume().await?;
+    let copy = writer.copy_volume(&original, &claim_name(ON_COPY)).await?;
+    writer.start_second(ON_COPY, &copy).await?;
     let shop = Shop::new(cluster, "volume-lost").await?;
     let bound = "spec: {writerRef: {name: lost, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?)).await?;
@@ -207,11 +246,11 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
     ensure!(writer.is_ready().await, "the replica is not ready");
     let known = "jsonpath={.status.clusterID} {.status.members}";
-    let (before, claim) = (writer.get(known).await?, writer.claim().await?);
+    let before = writer.get(known).await?;
     ensure!(before.len() > 40, "{before:?}");
 
     // This must come first: afterwards, no running Writer would contest the copy's claim.
-    writer.wait_copy_refused().await?;
+    writer.wait_refused(ON_COPY).await?;
     writer.replace_claim().await?;
     let lost =
         ["Ready=False/VolumeLost", "StorageReady=False/VolumeLost", "Stalled=True/VolumeLost"];
@@ -227,26 +266,26 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     ensure!(mark.is_null(), "the empty volume is marked with {mark}");
     ensure!(writer.get(known).await? == before, "the identity has changed from {before}");
 
-    // Reserve the original volume for the next claim of that name.
-    let volume = claim["spec"]["volumeName"].as_str().context("the claim is not bound")?;
-    let namespace = system.namespace;
-    let claim_ref = json!([{"op": "replace", "path": "/spec/claimRef", "value": {
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": CLAIM, "namespace": namespace,
-    }}]);
-    cluster
-        .kubectl(&["patch", "pv", volume, "--type=json", "--patch", &claim_ref.to_string()])
-        .await?;
+    // No Writer runs on the original volume, so its copy gets the objects.
+    let restored = writer.copy_volume(&original, CLAIM).await?;
     writer.replace_claim().await?;
-    let bound = writer.claim().await?["spec"]["volumeName"].clone();
-    ensure!(bound == volume, "the claim has {bound} and not {volume}");
+    let bound = writer.volume().await?;
+    ensure!(bound == restored, "the claim has {bound} and not {restored}");
     writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
-    writer.delete_copy().await?;
+    writer.delete_second(ON_COPY).await?;
     let cluster_id = before.split(' ').next().unwrap_or_default();
     ensure!(
         writer.get(known).await?.starts_with(cluster_id),
         "the cluster id differs from that of {before}"
     );
     shop.wait_more_orders(20).await?;
+
+    // The original volume starts second and is refused, while the copy keeps all orders.
+    writer.reserve_released(&original, &claim_name(ON_ORIGINAL)).await?;
+    writer.start_second(ON_ORIGINAL, &original).await?;
     shop.finish_in(writer.metrics(), 0).await?;
+    writer.wait_refused(ON_ORIGINAL).await?;
+    writer.wait_condition(&["Ready=True/Ready"]).await?;
+    writer.delete_second(ON_ORIGINAL).await?;
     shop.delete_with_writer("lost").await
 }

@@ -8,17 +8,18 @@ use pyramid_e2e::history::{Invocation, OperationResult, Recorder, record_body};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Answer;
+use pyramid_protocol::pb::v1::put_stream_result::Result as PutOutcome;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
     AppendRequest, BootstrapRequest, DeliveryMode, GetInfoRequest, GetInfoResponse,
-    GetStreamRequest, ObjectRef, PutStream, PutStreamsRequest, PutSubscription,
+    GetStreamRequest, ObjectRef, PutStream, PutStreamResult, PutStreamsRequest, PutSubscription,
     PutSubscriptionsRequest, Record, SealRequest, StartFrom, StreamInfo, StreamRights,
-    StreamSettings,
+    StreamSettings, TransferLeadershipRequest,
 };
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use super::machine::{ADMIN, WRITER};
+use super::machine::{ADMIN, Addresses, WRITER};
 use super::network::{Host, Network};
 use super::pusher::SUBSCRIPTION;
 
@@ -55,7 +56,8 @@ async fn try_bootstrap(
     let object = |name: &str| {
         Some(ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() })
     };
-    let bootstrap = BootstrapRequest { cluster_id: cluster_id.clone().into() };
+    let bootstrap =
+        BootstrapRequest { cluster_id: cluster_id.clone().into(), replicas: Vec::new() };
     if admin.bootstrap(bootstrap).await.is_err() {
         return Ok(false);
     }
@@ -71,7 +73,9 @@ async fn try_bootstrap(
     let mut streams = Vec::from(STREAMS.map(|name| put(name, None)));
     streams.push(put(VISITS, Some(visits)));
     let streams = PutStreamsRequest { cluster_id: cluster_id.clone().into(), streams };
-    if admin.put_streams(streams).await.is_err() {
+    let Ok(response) = admin.put_streams(streams).await else { return Ok(false) };
+    let is_put = |put: &PutStreamResult| matches!(put.result, Some(PutOutcome::Stream(_)));
+    if !response.into_inner().results.iter().all(is_put) {
         return Ok(false);
     }
     let subscription = PutSubscription {
@@ -96,8 +100,20 @@ async fn try_bootstrap(
 }
 
 pub(super) fn admin(network: &Network) -> anyhow::Result<AdminClient<Channel>> {
+    admin_at(network, ADMIN)
+}
+
+pub(super) fn admin_at(network: &Network, address: &str) -> anyhow::Result<AdminClient<Channel>> {
     let connect = network.from(Host::Clients);
-    Ok(AdminClient::new(pyramid_protocol::net::channel(connect, ADMIN)?))
+    Ok(AdminClient::new(pyramid_protocol::net::channel(connect, address)?))
+}
+
+/// Asks a replica to transfer its leadership to another one. Both are given by their index.
+pub(super) async fn transfer(network: &Network, from: usize, to: usize) -> anyhow::Result<()> {
+    let (cluster_id, to) = (CLUSTER.to_vec().into(), u64::try_from(to)? + 1);
+    let mut admin = admin_at(network, &Addresses::of(from).admin)?;
+    admin.transfer_leadership(TransferLeadershipRequest { cluster_id, to }).await?;
+    Ok(())
 }
 
 /// Returns the Writer's status.

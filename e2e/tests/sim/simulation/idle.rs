@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::admin::{self, LEDGER, ORDERS, POLL_INTERVAL, STREAMS};
 use super::application::Application;
-use super::machine::Machine;
+use super::machine::{Machine, WRITER};
 use super::network::Network;
 use super::objects;
 use super::plan::{SimPlan, WriterSizes};
@@ -71,7 +71,8 @@ pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
     let mut machine = Machine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
     let recorder = Arc::new(Recorder::start());
     let mut application = Application::new(&recorder, &network, rng.random());
-    let mut pusher = Pusher::new(0, &network, &machine.store, rng.random());
+    let mut pusher =
+        Pusher::new(0, vec![WRITER.to_owned()], &network, &machine.store, rng.random());
     machine.start();
     admin::bootstrap(&network, DeliveryMode::Exclusive).await?;
     application.start();

@@ -1,5 +1,6 @@
-//! The Writer's simulated machine: its disk, clock and key file, and the real replica.
+//! The simulated machine of one replica: its disk, clock and key file, and the real program.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -7,14 +8,17 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context, ensure};
+use bytes::Bytes;
 use clap::Parser;
-use pyramid_protocol::{Clock, SeededEntropy, Threads};
-use pyramid_storage::{Keks, MemoryStore};
+use pyramid_protocol::{Clock, SeededEntropy, Threads, millis};
+use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
+use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::sim::{Operation, SimDisk};
-use pyramid_writer::log::raft::Timing;
+use pyramid_writer::log::raft::{RaftPort, Role, Timing};
 use pyramid_writer::log::wal;
+use pyramid_writer::member::{Member, MemberPhase};
 use pyramid_writer::objects::keks::SharedKeks;
 use pyramid_writer::objects::recover::{self, Recovery};
 use pyramid_writer::replica::{self, Environment};
@@ -23,19 +27,48 @@ use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::network::{Host, Network};
 use super::objects;
+use super::observer::Observer;
 use super::plan::WriterSizes;
 
-/// The addresses of the Writer's stream API and Admin service.
+/// The addresses of the Writer's stream API and Admin service, for the calls of `admin`.
+/// They lead to the leader, like a load balancer with a health check.
 pub(super) const WRITER: &str = "writer:7400";
 pub(super) const ADMIN: &str = "writer:7402";
 
+/// The interval of that health check.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The addresses of one replica.
+#[derive(Clone)]
+pub(super) struct Addresses {
+    pub(super) writer: String,
+    pub(super) raft: String,
+    pub(super) admin: String,
+}
+
+impl Addresses {
+    pub(super) fn of(index: usize) -> Self {
+        let [writer, raft, admin] = [7400, 7401, 7402].map(|port| format!("writer-{index}:{port}"));
+        Self { writer, raft, admin }
+    }
+
+    /// Leads new connections for [`WRITER`] and [`ADMIN`] to this replica.
+    fn attract_clients(&self, network: &Network) {
+        network.route(WRITER, &self.writer);
+        network.route(ADMIN, &self.admin);
+    }
+}
+
 /// The wall clock at the start of a run, in Unix milliseconds.
 const START_MS: u64 = 1_800_000_000_000;
+
+/// The shortest election timeout of several replicas. The longest one is twice as long.
+pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of crash, which determines what survives on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,8 +81,10 @@ pub(super) enum Crash {
     LostCache,
 }
 
-/// A Writer's environment and its current process.
+/// A replica's environment and its current process.
 pub(super) struct Machine {
+    /// The node id minus one.
+    index: usize,
     pub(super) disk: SimDisk,
     pub(super) store: Arc<MemoryStore>,
     pub(super) key_file: KeyFile,
@@ -61,6 +96,13 @@ pub(super) struct Machine {
     rng: StdRng,
     running: JoinSet<Result<(), replica::Error>>,
     shutdown: CancellationToken,
+    phase: watch::Receiver<MemberPhase>,
+    /// Whether the process is paused or dead, so that it cannot reach the object store.
+    is_frozen: watch::Sender<bool>,
+    /// Checks the invariants between replicas. A single replica has none.
+    observer: Option<Observer>,
+    /// The tasks that watch the current process.
+    watchers: JoinSet<()>,
     /// The start and end time of each process.
     runs: Vec<(Instant, Option<Instant>)>,
     /// The disk operations of all earlier processes.
@@ -68,42 +110,57 @@ pub(super) struct Machine {
 }
 
 impl Machine {
+    /// Creates the machine of the first or only replica.
     pub(super) fn new(sizes: &WriterSizes, network: &Network, seed: u64) -> anyhow::Result<Self> {
-        let (config, disk) = (config(sizes)?, SimDisk::new());
-        Ok(Self {
+        Ok(Self::with(0, config(sizes)?, KeyFile::new(seed)?, network, seed))
+    }
+
+    fn with(index: usize, config: Config, key_file: KeyFile, network: &Network, seed: u64) -> Self {
+        if index == 0 {
+            Addresses::of(index).attract_clients(network);
+        }
+        let disk = SimDisk::new();
+        Self {
+            index,
             wal: replica::wal_config(&config, &disk),
             disk,
             store: Arc::new(MemoryStore::new()),
-            key_file: KeyFile::new(seed)?,
-            clock: Arc::new(WallClock { started: Instant::now(), ahead_ms: AtomicI64::new(0) }),
+            key_file,
+            clock: Arc::new(WallClock::new()),
             config,
             network: network.clone(),
             rng: StdRng::seed_from_u64(seed),
             running: JoinSet::new(),
             shutdown: CancellationToken::new(),
+            phase: watch::Sender::default().subscribe(),
+            is_frozen: watch::Sender::default(),
+            observer: None,
+            watchers: JoinSet::new(),
             runs: Vec::new(),
             operations: Vec::new(),
-        })
+        }
     }
 
     /// Creates a second machine with this disk that shares the object store, keys and wall clock.
     /// It has a separate network, so no client calls its Writer.
     pub(super) fn second(&mut self, disk: SimDisk) -> anyhow::Result<Self> {
         let seed = self.rng.random();
-        Ok(Self {
-            disk,
-            store: Arc::clone(&self.store),
-            key_file: self.key_file.copy()?,
-            clock: Arc::clone(&self.clock),
-            wal: self.wal,
-            config: self.config.clone(),
-            network: Network::new(seed, Duration::ZERO),
-            rng: StdRng::seed_from_u64(seed),
-            running: JoinSet::new(),
-            shutdown: CancellationToken::new(),
-            runs: Vec::new(),
-            operations: Vec::new(),
-        })
+        let network = Network::new(seed, Duration::ZERO);
+        let second = Self::with(0, self.config.clone(), self.key_file.copy()?, &network, seed);
+        Ok(Self { disk, store: Arc::clone(&self.store), clock: Arc::clone(&self.clock), ..second })
+    }
+
+    /// Creates the machine of another replica, with the same object store and keys.
+    pub(super) fn peer(&mut self, index: usize) -> anyhow::Result<Self> {
+        let (config, key_file) = (self.config.clone(), self.key_file.copy()?);
+        let peer = Self::with(index, config, key_file, &self.network, self.rng.random());
+        Ok(Self { store: Arc::clone(&self.store), ..peer })
+    }
+
+    /// Makes this one of several replicas, with a Raft port and the timers of production.
+    pub(super) fn replicate(&mut self, observer: &Observer) {
+        self.config.timing = Timing::new(ELECTION_TIMEOUT);
+        self.observer = Some(observer.clone());
     }
 
     /// Discards the disk and rebuilds it from the object store and the key file. The Writer must be
@@ -156,20 +213,60 @@ impl Machine {
     pub(super) fn start(&mut self) {
         self.runs.push((Instant::now(), None));
         self.shutdown = CancellationToken::new();
+        self.is_frozen = watch::Sender::default();
+        let phase = watch::Sender::default();
+        self.phase = phase.subscribe();
+        let (host, addresses) = (self.host(), Addresses::of(self.index));
+        let raft = self.observer.is_some().then(|| RaftPort {
+            accept: self.network.listen(host, &addresses.raft),
+            connect: self.network.from(host),
+            identity: None,
+        });
+        let (store, is_frozen) = (Arc::clone(&self.store), self.is_frozen.subscribe());
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
-            store: Arc::clone(&self.store) as _,
+            store: Arc::new(StoreClient { store, is_frozen }),
             keks: SharedKeks::load(&self.key_file.path()).expect("the key file is valid"),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             threads: Threads::One,
-            writer: self.network.listen(Host::Writer, WRITER),
-            admin: self.network.listen(Host::Writer, ADMIN),
+            writer: self.network.listen(host, &addresses.writer),
+            admin: self.network.listen(host, &addresses.admin),
             ops: None,
+            raft,
             tls: None,
+            phase,
         };
+        if let Some(observer) = self.observer.clone() {
+            let (index, phase, network) = (self.index, self.phase.clone(), self.network.clone());
+            self.watchers.spawn(observer.follow(index, phase.clone()));
+            self.watchers.spawn(balance_clients(network, index, phase));
+        }
         let running = replica::run(self.config.clone(), environment, || (), self.shutdown.clone());
         self.running.spawn(Box::pin(running));
+    }
+
+    fn host(&self) -> Host {
+        Host::Writer(self.index)
+    }
+
+    /// Returns whether the process has been started and has not been killed.
+    pub(super) fn is_started(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    /// Returns the replica, unless it is down, starting or stopping.
+    pub(super) fn member(&self) -> Option<Arc<Member>> {
+        serving(&self.phase).filter(|_| !self.shutdown.is_cancelled())
+    }
+
+    /// Freezes or resumes the network, the log and the object store calls of the process. Unlike
+    /// with SIGSTOP, its timers keep running, because all processes share one runtime.
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        let is_paused = is_paused && self.is_started();
+        self.network.set_paused(self.host(), is_paused);
+        self.disk.set_stalled(is_paused);
+        self.is_frozen.send_replace(is_paused || !self.is_started());
     }
 
     /// Waits until the Writer exits, either with an error or because it was stopped.
@@ -186,11 +283,13 @@ impl Machine {
     /// Kills the Writer and leaves its disk in the state that this kind of crash produces.
     pub(super) fn crash(&mut self, crash: Crash) {
         self.running.abort_all();
-        self.running = JoinSet::new();
+        (self.running, self.watchers) = (JoinSet::new(), JoinSet::new());
+        self.phase = watch::Sender::default().subscribe();
+        self.set_paused(false);
         if let Some((_, ended)) = self.runs.last_mut() {
             ended.get_or_insert_with(Instant::now);
         }
-        self.network.cut_off(Host::Writer);
+        self.network.cut_off(self.host());
         self.operations.extend(self.disk.trace());
         let left = match crash {
             Crash::Kill => self.disk.after_kill(),
@@ -250,6 +349,90 @@ impl Machine {
     }
 }
 
+/// Returns the member of a process that is serving.
+pub(super) fn serving(phase: &watch::Receiver<MemberPhase>) -> Option<Arc<Member>> {
+    match &*phase.borrow() {
+        MemberPhase::Serving(member) => Some(Arc::clone(member)),
+        MemberPhase::Empty | MemberPhase::Starting(_) => None,
+    }
+}
+
+/// Leads clients to a replica while it claims to lead, and away once it knows another leader.
+async fn balance_clients(network: Network, index: usize, phase: watch::Receiver<MemberPhase>) {
+    let (host, addresses) = (Host::Writer(index), Addresses::of(index));
+    loop {
+        sleep(HEALTH_CHECK_INTERVAL).await;
+        match serving(&phase).map(|member| member.consensus.status().role) {
+            Some(Role::Leader) => addresses.attract_clients(&network),
+            Some(Role::Follower) => {
+                network.disconnect(WRITER, host);
+                network.disconnect(ADMIN, host);
+            }
+            Some(Role::Leaderless) | None => {}
+        }
+    }
+}
+
+/// One process's access to the object store.
+#[derive(Debug)]
+struct StoreClient {
+    store: Arc<MemoryStore>,
+    is_frozen: watch::Receiver<bool>,
+}
+
+impl StoreClient {
+    /// Holds back the request and the response while the process is frozen.
+    async fn call<T>(&self, call: impl Future<Output = T>) -> T {
+        self.wait_running().await;
+        let response = call.await;
+        self.wait_running().await;
+        response
+    }
+
+    async fn wait_running(&self) {
+        let mut is_frozen = self.is_frozen.clone();
+        while *is_frozen.borrow_and_update() {
+            if is_frozen.changed().await.is_err() {
+                // The process is dead, and the machine has started another one.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl ObjectStore for StoreClient {
+    async fn put(
+        &self,
+        key: &ObjectKey,
+        bytes: Bytes,
+        condition: Condition,
+    ) -> Result<Version, Error> {
+        self.call(self.store.put(key, bytes, condition)).await
+    }
+
+    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
+        self.call(self.store.get(key, range)).await
+    }
+
+    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
+        self.call(self.store.list(prefix, after)).await
+    }
+
+    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
+        self.call(self.store.delete(key)).await
+    }
+
+    async fn locate(
+        &self,
+        key: &ObjectKey,
+        range: Range<u64>,
+        life: Duration,
+    ) -> Result<String, Error> {
+        self.call(self.store.locate(key, range, life)).await
+    }
+}
+
 fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
     let line = "pyramid-writer --data-dir data --object-store file:objects --kek-file kek \
                 --memory-bytes-max 201326592";
@@ -272,19 +455,34 @@ fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
 pub(super) struct WallClock {
     started: Instant,
     ahead_ms: AtomicI64,
+    /// The highest value that `ahead_ms` has had.
+    ahead_ms_max: AtomicI64,
 }
 
 impl WallClock {
+    fn new() -> Self {
+        let (ahead_ms, ahead_ms_max) = Default::default();
+        Self { started: Instant::now(), ahead_ms, ahead_ms_max }
+    }
+
     pub(super) fn jump(&self, by_ms: i64) {
-        self.ahead_ms.fetch_add(by_ms, Ordering::Relaxed);
+        let ahead_ms = self.ahead_ms.fetch_add(by_ms, Ordering::Relaxed) + by_ms;
+        self.ahead_ms_max.fetch_max(ahead_ms, Ordering::Relaxed);
+    }
+
+    /// Returns what the clock would show if it had stayed at its furthest lead.
+    pub(super) fn latest_ms(&self) -> u64 {
+        self.true_ms().saturating_add_signed(self.ahead_ms_max.load(Ordering::Relaxed))
+    }
+
+    fn true_ms(&self) -> u64 {
+        START_MS.saturating_add(millis(self.started.elapsed()))
     }
 }
 
 impl Clock for WallClock {
     fn wall_ms(&self) -> u64 {
-        let elapsed = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let now = START_MS.saturating_add(elapsed);
-        now.saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
+        self.true_ms().saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
     }
 }
 

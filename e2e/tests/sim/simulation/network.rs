@@ -1,7 +1,10 @@
-//! An in-memory network with latency and broken connections. The connections of a process are
-//! closed when it dies.
+//! An in-memory network with latency, partitions and broken connections. The connections of a
+//! process are closed when it dies.
+//!
+//! As with TCP, lost packets appear as a delay: the bytes arrive when the link works again, unless
+//! the connection has been closed by then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use pyramid_protocol::net::{Accept, AcceptedConnection, BoxIo, Connect, Peer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
-use tokio::sync::{self, mpsc};
+use tokio::sync::{self, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
@@ -23,9 +26,10 @@ const PIPE_BYTES: usize = 64 << 10;
 const BACKLOG: usize = 64;
 
 /// The owner of one end of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Host {
-    Writer,
+    /// The Writer's replica with this index, which is its node id minus one.
+    Writer(usize),
     /// The pusher of this pod.
     Pusher(usize),
     Application,
@@ -39,6 +43,11 @@ pub(super) struct Network(Arc<Mutex<NetworkState>>);
 
 struct NetworkState {
     listeners: BTreeMap<String, (Host, mpsc::Sender<DuplexStream>)>,
+    /// The addresses that lead to the listener of another address.
+    routes: BTreeMap<String, String>,
+    links: watch::Sender<Links>,
+    /// How often the process of each host has died.
+    deaths: BTreeMap<Host, u64>,
     open: Vec<Connection>,
     /// The tasks that relay bytes between the two ends of each connection.
     relays: JoinSet<()>,
@@ -54,14 +63,45 @@ struct NetworkState {
 }
 
 struct Connection {
+    /// The caller and the listener.
     ends: [Host; 2],
+    /// The address that the caller dialled.
+    address: String,
     relay: AbortHandle,
+}
+
+/// The links that deliver nothing.
+#[derive(Default)]
+struct Links {
+    /// Pairs of sender and receiver.
+    blocked: BTreeSet<[Host; 2]>,
+    /// The hosts that neither send nor receive.
+    paused: BTreeSet<Host>,
+}
+
+impl Links {
+    fn is_open(&self, link: [Host; 2]) -> bool {
+        !self.blocked.contains(&link) && !link.iter().any(|host| self.paused.contains(host))
+    }
+}
+
+impl NetworkState {
+    fn close(&mut self, is_closed: impl Fn(&Connection) -> bool) {
+        self.open.extract_if(.., |open| is_closed(open)).for_each(|closed| closed.relay.abort());
+    }
+
+    fn deaths(&self, host: Host) -> u64 {
+        self.deaths.get(&host).copied().unwrap_or(0)
+    }
 }
 
 impl Network {
     pub(super) fn new(seed: u64, latency_max: Duration) -> Self {
         Self(Arc::new(Mutex::new(NetworkState {
             listeners: BTreeMap::new(),
+            routes: BTreeMap::new(),
+            links: watch::Sender::default(),
+            deaths: BTreeMap::new(),
             open: Vec::new(),
             relays: JoinSet::new(),
             opened: 0,
@@ -73,9 +113,9 @@ impl Network {
         })))
     }
 
-    /// Returns a connector for `host`.
+    /// Returns a connector for the current process of `host`.
     pub(super) fn from(&self, host: Host) -> Arc<dyn Connect> {
-        Arc::new(Caller { host, network: self.clone() })
+        Arc::new(Caller { host, deaths: self.0.lock().deaths(host), network: self.clone() })
     }
 
     /// Listens on `address`, replacing any previous listener.
@@ -86,16 +126,44 @@ impl Network {
     }
 
     /// Closes all listeners and connections of a host, as its death would. Bytes in flight are
-    /// lost.
+    /// lost, and tasks that the process leaves behind cannot connect again.
     pub(super) fn cut_off(&self, host: Host) {
         let mut inner = self.0.lock();
         inner.listeners.retain(|_, (at, _)| *at != host);
-        inner.open.retain(|connection| {
-            let is_cut = connection.ends.contains(&host);
-            if is_cut {
-                connection.relay.abort();
-            }
-            !is_cut
+        *inner.deaths.entry(host).or_default() += 1;
+        inner.close(|connection| connection.ends.contains(&host));
+    }
+
+    /// Leads new connections for `address` to the listener of `target`.
+    pub(super) fn route(&self, address: &str, target: &str) {
+        self.0.lock().routes.insert(address.to_owned(), target.to_owned());
+    }
+
+    /// Closes the connections that have reached `host` through `address`.
+    pub(super) fn disconnect(&self, address: &str, host: Host) {
+        self.0.lock().close(|open| open.ends[1] == host && open.address == address);
+    }
+
+    /// Loses the packets in one direction, until [`Network::heal`].
+    pub(super) fn block(&self, from: Host, to: Host) {
+        self.0.lock().links.send_if_modified(|links| links.blocked.insert([from, to]));
+    }
+
+    /// Loses the packets in both directions, until [`Network::heal`].
+    pub(super) fn separate(&self, one: Host, other: Host) {
+        self.block(one, other);
+        self.block(other, one);
+    }
+
+    /// Ends all packet loss.
+    pub(super) fn heal(&self) {
+        self.0.lock().links.send_modify(|links| links.blocked.clear());
+    }
+
+    /// Stops or resumes all traffic of a host.
+    pub(super) fn set_paused(&self, host: Host, is_paused: bool) {
+        self.0.lock().links.send_if_modified(|Links { paused, .. }| {
+            if is_paused { paused.insert(host) } else { paused.remove(&host) }
         });
     }
 
@@ -131,9 +199,18 @@ impl Network {
         (now + latency).max(inner.held_until)
     }
 
+    /// Waits until packets get from the first host to the second.
+    async fn wait_open(&self, link: [Host; 2]) {
+        let mut links = self.0.lock().links.subscribe();
+        while !links.borrow_and_update().is_open(link) {
+            links.changed().await.expect("the network keeps the sender alive");
+        }
+    }
+
     async fn relay(
         &self,
         direction: (u64, bool),
+        link: [Host; 2],
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
     ) {
@@ -143,6 +220,7 @@ impl Network {
             if arrival > Instant::now() {
                 sleep_until(arrival).await;
             }
+            self.wait_open(link).await;
             let sent = buffer.get(..len).unwrap_or_default();
             if sent.is_empty() || to.write_all(sent).await.is_err() {
                 break;
@@ -155,6 +233,8 @@ impl Network {
 
 struct Caller {
     host: Host,
+    /// The number of the host's processes that died before the caller's.
+    deaths: u64,
     network: Network,
 }
 
@@ -164,8 +244,15 @@ impl Connect for Caller {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         let (at, listener) = {
             let inner = self.network.0.lock();
-            inner.listeners.get(address).cloned().ok_or_else(refused)?
+            let target = inner.routes.get(address).map_or(address, String::as_str);
+            inner.listeners.get(target).cloned().ok_or_else(refused)?
         };
+        let (outward, back) = ([self.host, at], [at, self.host]);
+        self.network.wait_open(outward).await;
+        self.network.wait_open(back).await;
+        if self.network.0.lock().deaths(self.host) != self.deaths {
+            return Err(refused());
+        }
         let (here, near) = duplex(PIPE_BYTES);
         let (far, there) = duplex(PIPE_BYTES);
         {
@@ -177,11 +264,11 @@ impl Connect for Caller {
             let relay = inner.relays.spawn(async move {
                 let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
                 tokio::join!(
-                    network.relay((number, true), near_read, far_write),
-                    network.relay((number, false), far_read, near_write)
+                    network.relay((number, true), outward, near_read, far_write),
+                    network.relay((number, false), back, far_read, near_write)
                 );
             });
-            inner.open.push(Connection { ends: [self.host, at], relay });
+            inner.open.push(Connection { ends: outward, address: address.to_owned(), relay });
         }
         listener.send(there).await.map_err(|_| refused())?;
         Ok(Box::new(here))

@@ -39,11 +39,45 @@ pub(crate) enum Fault {
     LostDatabase,
     /// The key-encryption key is rotated, which is not a failure.
     NewKek,
+    /// All replicas lose power at once.
+    KillAll,
+    /// A replica's network, log and object store calls freeze for a while.
+    Pause,
+    /// A replica's log writes nothing for a while.
+    StalledDisk,
+    /// Some replicas lose contact with the others, and maybe with the clients.
+    Partition,
+    /// The packets from or to one replica are lost, on some of its links.
+    OneWayLoss,
+    /// The Raft address of one replica leads to another.
+    WrongAddress,
+    /// The leader is asked to transfer its leadership, which is not a failure.
+    Transfer,
 }
 
 impl Fault {
-    /// Every fault.
-    pub(crate) const ALL: [Self; 13] = [
+    /// The faults of a Writer with several replicas. Each fault of a machine hits one of them.
+    pub(crate) const REPLICATED: [Self; 16] = [
+        Self::StopWriter,
+        Self::KillWriter,
+        Self::PowerCut,
+        Self::FailingDisk,
+        Self::FullDisk,
+        Self::ClockJump,
+        Self::Store,
+        Self::CutConnection,
+        Self::KillPusher,
+        Self::KillAll,
+        Self::Pause,
+        Self::StalledDisk,
+        Self::Partition,
+        Self::OneWayLoss,
+        Self::WrongAddress,
+        Self::Transfer,
+    ];
+
+    /// The faults of a Writer with a single replica.
+    pub(crate) const SINGLE: [Self; 13] = [
         Self::StopWriter,
         Self::KillWriter,
         Self::PowerCut,
@@ -78,11 +112,14 @@ pub(crate) enum Scenario {
     /// The Writer's volume is lost and recovered from the object store. Seeds never draw this
     /// scenario, which has its own test.
     LostVolume,
+    /// Nothing happens besides the faults. With several replicas, this replaces the scenarios that
+    /// do not involve them.
+    FaultsOnly,
 }
 
 impl Scenario {
-    /// Every scenario that a seed may draw.
-    pub(crate) const ALL: [Self; 5] = [
+    /// The scenarios that a seed may draw for a single replica.
+    pub(crate) const SINGLE: [Self; 5] = [
         Self::MaxAge,
         Self::CopiedVolume,
         Self::LostKeyObjects,
@@ -117,6 +154,8 @@ pub(super) struct WriterSizes {
 /// The parameters of a run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub(super) struct SimPlan {
+    /// The number of the Writer's replicas.
+    pub(super) replicas: usize,
     pub(super) faults: Vec<Fault>,
     /// The number of steps, each of which injects one fault.
     pub(super) steps: u32,
@@ -134,10 +173,31 @@ pub(super) struct SimPlan {
 }
 
 impl SimPlan {
+    /// Draws a plan for a Writer with this many replicas.
+    pub(super) fn draw_for(replicas: usize, rng: &mut StdRng) -> Self {
+        let single = Self::draw(rng);
+        if replicas == 1 {
+            return single;
+        }
+        let is_relevant = matches!(single.scenario, Scenario::MaxAge | Scenario::LostKeyObjects);
+        Self {
+            replicas,
+            faults: Fault::REPLICATED.into_iter().filter(|_| rng.random()).collect(),
+            // Every replica writes every entry, so a run can afford fewer of them.
+            records_per_step: single.records_per_step / 3,
+            // The log is kept long enough for any follower to catch up.
+            sizes: WriterSizes { wal_bytes: 256 * single.sizes.segment_bytes, ..single.sizes },
+            scenario: if is_relevant { single.scenario } else { Scenario::FaultsOnly },
+            ..single
+        }
+    }
+
+    /// Draws a plan for a single replica.
     pub(super) fn draw(rng: &mut StdRng) -> Self {
-        let faults = Fault::ALL.into_iter().filter(|_| rng.random()).collect();
+        let faults = Fault::SINGLE.into_iter().filter(|_| rng.random()).collect();
         let segment_bytes = 4096 * rng.random_range(16..64);
         Self {
+            replicas: 1,
             faults,
             steps: rng.random_range(4..13),
             pause_max: Duration::from_millis(rng.random_range(50..1_500)),

@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::application::address;
-use super::machine::WRITER;
 use super::network::{Host, Network};
 
 /// The maximum number of pods.
@@ -34,6 +33,8 @@ pub(super) const SUBSCRIPTION: &str = "till";
 /// A pusher's environment and its current process.
 pub(super) struct Pusher {
     pod: usize,
+    /// The addresses of the Writer's replicas.
+    writers: Vec<String>,
     network: Network,
     fetcher: Fetcher,
     rng: StdRng,
@@ -42,9 +43,16 @@ pub(super) struct Pusher {
 }
 
 impl Pusher {
-    pub(super) fn new(pod: usize, network: &Network, store: &Arc<MemoryStore>, seed: u64) -> Self {
+    pub(super) fn new(
+        pod: usize,
+        writers: Vec<String>,
+        network: &Network,
+        store: &Arc<MemoryStore>,
+        seed: u64,
+    ) -> Self {
         Self {
             pod,
+            writers,
             network: network.clone(),
             fetcher: fetcher(store),
             rng: StdRng::seed_from_u64(seed),
@@ -58,7 +66,7 @@ impl Pusher {
         self.kill();
         let (host, application) = (Host::Pusher(self.pod), address(self.pod));
         let config = Config {
-            writers: vec![WRITER.to_owned()],
+            writers: self.writers.clone(),
             subscriptions: vec![Subscription { name: SUBSCRIPTION.to_owned(), application }],
             pod: format!("pod-{}", self.pod),
             local: None,

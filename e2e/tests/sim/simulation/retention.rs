@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::admin::{self, POLL_INTERVAL, VISITS, VISITS_MAX_AGE};
-use super::machine::Machine;
 use super::network::Network;
+use super::replicas::Replicas;
 
 /// The timeout of an append, whose record may still have been written.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,14 +48,14 @@ impl RetentionTracker {
     }
 
     /// Checks that no record younger than the stream's maximum age has been trimmed.
-    pub(super) fn check_age(&self, state: &State, machine: &Machine) -> anyhow::Result<()> {
+    pub(super) fn check_age(&self, state: &State, writer: &Replicas) -> anyhow::Result<()> {
         let stream = state.streams().find(|stream| stream.name.as_str() == VISITS);
         let first_offset = stream.map_or(0, |stream| stream.first.get());
         let records = self.0.lock();
         // All records before this one are older.
         let newest_gone = records.iter().rev().find(|(_, offset)| *offset < first_offset);
         let Some((sent, offset)) = newest_gone else { return Ok(()) };
-        let age = machine.ran_since(*sent);
+        let age = writer.ran_since(*sent);
         ensure!(
             age + ROUNDING >= VISITS_MAX_AGE,
             "record {offset} of {VISITS} was trimmed after the Writer ran for {age:?}, but the \

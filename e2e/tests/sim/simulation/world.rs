@@ -1,6 +1,8 @@
 //! One simulated run: it starts all components, injects faults, plays a [`Scenario`], heals the
 //! faults, and checks safety and liveness.
 
+mod replication;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +26,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::admin::{self, LEDGER, ORDERS, STREAMS};
 use super::application::{Application, Defect};
-use super::machine::{Crash, Machine, WRITER};
+use super::machine::{Crash, Machine};
 use super::network::{Host, Network};
 use super::plan::{Fault, Scenario, SimPlan};
 use super::pusher::{self, Pusher, fetcher, local};
+use super::replicas::Replicas;
 use super::retention::RetentionTracker;
 use super::{Trace, objects};
 
@@ -85,20 +88,28 @@ const SHIPPED_WITHIN: Duration = Duration::from_secs(400);
 /// An action that is scheduled for a random time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ScheduledAction {
-    /// Forces a crash that was waiting for a disk operation.
-    Crash(Crash),
-    StartWriter,
+    /// Forces a crash of this replica that was waiting for a disk operation.
+    Crash(usize, Crash),
+    /// Starts this replica.
+    StartWriter(usize),
     /// Starts the pusher of this pod.
     StartPusher(usize),
     StartApplication,
-    FreeDisk,
+    /// Removes the limit from this replica's disk.
+    FreeDisk(usize),
     HealStore,
+    /// Ends the pause of this replica, or the stall of its disk.
+    Resume(usize),
+    /// Ends all partitions and one-way losses.
+    HealNetwork,
+    /// Leads this replica's Raft address to it again.
+    RestoreAddress(usize),
 }
 
 pub(super) struct SimEnv {
     plan: SimPlan,
     network: Network,
-    machine: Machine,
+    writer: Replicas,
     /// The pusher of each pod.
     pushers: Vec<Pusher>,
     application: Application,
@@ -110,6 +121,8 @@ pub(super) struct SimEnv {
     appenders: JoinSet<anyhow::Result<()>>,
     /// The readers, which run until the world is dropped.
     readers: JoinSet<anyhow::Result<()>>,
+    /// The requests for leadership transfers, which may fail.
+    transfers: JoinSet<anyhow::Result<()>>,
     rng: StdRng,
     due: Vec<(Instant, ScheduledAction)>,
     /// The kind of crash to apply when the Writer exits because of a disk failure.
@@ -122,9 +135,13 @@ pub(super) struct SimEnv {
 }
 
 impl SimEnv {
-    pub(super) fn new(seed: u64, scenario: Option<Scenario>) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        seed: u64,
+        replicas: usize,
+        scenario: Option<Scenario>,
+    ) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut plan = SimPlan::draw(&mut rng);
+        let mut plan = SimPlan::draw_for(replicas, &mut rng);
         plan.scenario = scenario.unwrap_or(plan.scenario);
         tracing::info!(?plan, "run starts");
         let network = Network::new(rng.random(), plan.latency_max);
@@ -133,7 +150,13 @@ impl SimEnv {
         if matches!(plan.scenario, Scenario::CopiedVolume | Scenario::LostKeyObjects) {
             machine = machine.with_small_orphan_age();
         }
-        let pusher = |pod| Pusher::new(pod, &network, &machine.store, rng.random());
+        if replicas > 1 {
+            // Leaders change while objects are being deleted.
+            machine = machine.with_short_waits().with_small_orphan_age();
+        }
+        let writer = Replicas::new(machine, replicas, &network)?;
+        let pusher =
+            |pod| Pusher::new(pod, writer.addresses(), &network, &writer.store, rng.random());
         let pushers = (0..plan.pods).map(pusher).collect();
         let application = Application::new(&recorder, &network, rng.random());
         let load = LoadGenerator::new(
@@ -143,7 +166,7 @@ impl SimEnv {
         Ok(Self {
             plan,
             network,
-            machine,
+            writer,
             pushers,
             application,
             visits: RetentionTracker::default(),
@@ -151,6 +174,7 @@ impl SimEnv {
             load,
             appenders: JoinSet::new(),
             readers: JoinSet::new(),
+            transfers: JoinSet::new(),
             rng,
             due: Vec::new(),
             crash: Crash::Kill,
@@ -163,13 +187,15 @@ impl SimEnv {
     /// Executes the whole run. An error describes the violated guarantee.
     pub(super) async fn run(&mut self) -> anyhow::Result<Report> {
         self.start_scenario();
-        self.machine.start();
-        self.maybe_crash_at_start();
+        (0..self.plan.replicas).for_each(|index| self.start_writer(index));
         self.bootstrap().await?;
         self.application.start();
         self.pushers.iter_mut().try_for_each(Pusher::start)?;
         self.start_appenders();
         self.start_readers();
+        if self.plan.replicas > 1 {
+            self.start_steady_producer()?;
+        }
         for _ in 0..self.plan.steps {
             self.load.allowance.add_permits(self.plan.records_per_step);
             let pause = self.up_to(self.plan.pause_max);
@@ -188,16 +214,16 @@ impl SimEnv {
 
     /// Bootstraps the cluster and declares the streams and the subscription, if they do not exist.
     async fn bootstrap(&mut self) -> anyhow::Result<()> {
-        let (network, is_exclusive) = (self.network.clone(), self.plan.is_exclusive);
+        let is_exclusive = self.plan.is_exclusive;
         let mode = if is_exclusive { DeliveryMode::Exclusive } else { DeliveryMode::Broadcast };
-        let bootstrapping = admin::bootstrap(&network, mode);
+        let bootstrapping = self.writer.bootstrap(mode);
         self.run_until(BOOTSTRAPPED_WITHIN, "the cluster is bootstrapped", bootstrapping).await
     }
 
     fn start_appenders(&mut self) {
-        let writer = self.endpoint(Service::Writer, WRITER);
+        let writer = self.endpoint(Service::Writer, self.writer.addresses());
         let [first, last] =
-            [0, self.plan.pods - 1].map(|pod| self.endpoint(Service::Local, &local(pod)));
+            [0, self.plan.pods - 1].map(|pod| self.endpoint(Service::Local, vec![local(pod)]));
         let appenders = [
             ("producer", ORDERS, &writer, AppenderKind::Producer { sessions_per_epoch: 4 }),
             (
@@ -226,15 +252,15 @@ impl SimEnv {
         }
     }
 
-    fn endpoint(&self, service: Service, address: &str) -> Endpoint {
-        Endpoint { service, connect: self.network.from(Host::Clients), address: address.to_owned() }
+    fn endpoint(&self, service: Service, addresses: Vec<String>) -> Endpoint {
+        Endpoint { service, connect: self.network.from(Host::Clients), addresses }
     }
 
     fn source(&mut self, stream: &str) -> SourceStream {
         let reader_config = ReaderConfig {
-            writer: self.endpoint(Service::Writer, WRITER),
-            local: self.endpoint(Service::Local, &local(0)),
-            fetcher: fetcher(&self.machine.store),
+            writer: self.endpoint(Service::Writer, self.writer.addresses()),
+            local: self.endpoint(Service::Local, vec![local(0)]),
+            fetcher: fetcher(&self.writer.store),
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             store_is_faulty: self.plan.faults.contains(&Fault::Store),
         };
@@ -252,7 +278,7 @@ impl SimEnv {
             let next = self.due.iter().map(|(at, _)| *at).min().filter(|at| *at <= end);
             let ended = tokio::select! {
                 biased;
-                ended = self.machine.wait_for_exit() => Some(ended?),
+                ended = self.writer.wait_for_exit() => Some(ended?),
                 ended = pusher::wait_for_exit(&mut self.pushers) => {
                     ended?;
                     continue;
@@ -268,8 +294,8 @@ impl SimEnv {
                 }
                 () = sleep_until(next.unwrap_or(end)) => None,
             };
-            if let Some(ended) = ended {
-                self.writer_ended(ended)?;
+            if let Some((index, ended)) = ended {
+                self.writer_ended(index, ended)?;
             } else if let Some(at) = next {
                 self.run_due(at)?;
             } else {
@@ -286,17 +312,17 @@ impl SimEnv {
     fn next(&mut self, next: ScheduledAction) -> anyhow::Result<()> {
         tracing::info!(?next, "running scheduled action");
         match next {
-            ScheduledAction::Crash(crash) => self.crash_writer(crash),
-            ScheduledAction::StartWriter => {
-                self.machine.start();
-                self.maybe_crash_at_start();
-            }
+            ScheduledAction::Crash(index, crash) => self.crash_writer(index, crash),
+            ScheduledAction::StartWriter(index) => self.start_writer(index),
             ScheduledAction::StartPusher(pod) => {
                 self.pushers.get_mut(pod).map_or(Ok(()), Pusher::start)?;
             }
             ScheduledAction::StartApplication => self.application.start(),
-            ScheduledAction::FreeDisk => self.machine.disk.set_capacity(None),
-            ScheduledAction::HealStore => self.machine.store.clear_faults(),
+            ScheduledAction::FreeDisk(index) => self.writer[index].disk.set_capacity(None),
+            ScheduledAction::HealStore => self.writer.store.clear_faults(),
+            ScheduledAction::Resume(index) => self.writer[index].set_paused(false),
+            ScheduledAction::HealNetwork => self.network.heal(),
+            ScheduledAction::RestoreAddress(index) => self.writer.route_raft(index, index),
         }
         Ok(())
     }
@@ -310,41 +336,49 @@ impl SimEnv {
         self.due.push((at, next));
     }
 
-    /// Handles the exit of the Writer, which may stop on its own only when its disk fails.
-    fn writer_ended(&mut self, ended: Result<(), replica::Error>) -> anyhow::Result<()> {
+    /// Handles the exit of a replica, which may stop on its own only when its disk fails.
+    fn writer_ended(
+        &mut self,
+        index: usize,
+        ended: Result<(), replica::Error>,
+    ) -> anyhow::Result<()> {
         let Err(error) = ended else {
-            self.crash_writer(Crash::Kill);
+            self.crash_writer(index, Crash::Kill);
             return Ok(());
         };
-        let disk = &self.machine.disk;
+        let disk = &self.writer[index].disk;
         let is_due_to_disk = disk.crashed() || disk.failures_hit() > 0;
         // The disk never corrupts data, so a damaged log means a bug in writing or reading it.
         if !is_due_to_disk || !matches!(error.exit_code(), 70 | 74) {
             return Err(anyhow::Error::new(error).context("the Writer stopped unexpectedly"));
         }
         tracing::info!(%error, "the Writer exited after a disk failure");
-        self.crash_writer(self.crash);
+        self.crash_writer(index, self.crash);
         Ok(())
     }
 
-    fn crash_writer(&mut self, crash: Crash) {
-        self.machine.crash(crash);
+    fn crash_writer(&mut self, index: usize, crash: Crash) {
+        self.writer[index].crash(crash);
+        let start = ScheduledAction::StartWriter(index);
         self.due.retain(|(_, next)| {
-            !matches!(next, ScheduledAction::Crash(_) | ScheduledAction::StartWriter)
+            *next != start && !matches!(next, ScheduledAction::Crash(due, _) if *due == index)
         });
-        self.schedule(DOWN_MAX, ScheduledAction::StartWriter);
+        self.schedule(DOWN_MAX, start);
     }
 
     /// Heals all faults.
     async fn heal(&mut self) -> anyhow::Result<()> {
         let due = std::mem::take(&mut self.due);
         for (_, next) in due {
-            if !matches!(next, ScheduledAction::Crash(_)) {
+            if !matches!(next, ScheduledAction::Crash(..)) {
                 self.next(next)?;
             }
         }
-        self.machine.disk.clear_faults();
+        self.writer.iter().for_each(|machine| machine.disk.clear_faults());
         self.network.hold(Duration::ZERO);
+        if self.plan.replicas > 1 {
+            return self.heal_replicas().await;
+        }
         // Let components that were just hit exit and restart, and let held traffic arrive.
         self.advance(2 * DOWN_MAX + HELD_MAX).await
     }
@@ -352,17 +386,17 @@ impl SimEnv {
     /// Checks that every referenced object exists, that no chunk changes or is deleted before the
     /// waits for trimmed and orphaned chunks, and that no record is trimmed too early.
     fn check_objects(&mut self) -> anyhow::Result<()> {
-        let now = self.machine.store.objects().into_iter();
+        let now = self.writer.store.objects().into_iter();
         let now = now.filter(|(key, _)| key.as_str().ends_with(".pyc")).collect();
         let before = std::mem::replace(&mut self.chunks, now);
-        let may_delete = self.machine.may_delete_chunks();
+        let may_delete = self.writer.iter().any(Machine::may_delete_chunks);
         for (key, bytes) in before {
             let is_kept = self.chunks.get(&key).map_or(may_delete, |now| *now == bytes);
             ensure!(is_kept, "{key} was changed or deleted");
         }
-        let Some(state) = objects::recovered_state(&self.machine)? else { return Ok(()) };
-        self.visits.check_age(&state, &self.machine)?;
-        let mut missing = objects::missing(&state, &self.machine.store)?;
+        let Some(state) = self.writer.committed_state()? else { return Ok(()) };
+        self.visits.check_age(&state, &self.writer)?;
+        let mut missing = objects::missing(&state, &self.writer.store)?;
         if self.plan.scenario == Scenario::LostKeyObjects {
             missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT));
         }
@@ -374,7 +408,8 @@ impl SimEnv {
     /// delayed messages a second pod may assume that it holds the lease, and a push to a slow
     /// application may outlast its lease. In those cases the application's position check decides.
     fn check_leases(&self) -> anyhow::Result<()> {
-        let is_late = self.plan.faults.contains(&Fault::HeldNetwork)
+        let delays = [Fault::HeldNetwork, Fault::Pause, Fault::Partition];
+        let is_late = delays.iter().any(|fault| self.plan.faults.contains(fault))
             || self.plan.scenario == Scenario::SlowApplication;
         let is_strict = self.plan.is_exclusive && !is_late;
         let contended = self.application.pushes().contended().filter(|_| is_strict);
@@ -405,14 +440,18 @@ impl SimEnv {
     pub(super) fn trace(&self) -> Trace {
         Trace {
             history: self.recorder.lines(),
-            disk: self.machine.operations(),
-            objects: self.machine.store.objects(),
+            disk: self.writer.iter().flat_map(Machine::operations).collect(),
+            objects: self.writer.store.objects(),
         }
     }
 
     /// Returns how often another pod took over an Exclusive stream.
     pub(super) fn takeovers(&self) -> u64 {
         if self.plan.is_exclusive { self.application.pushes().takeovers() } else { 0 }
+    }
+
+    pub(super) fn leader_changes(&self) -> usize {
+        self.writer.leader_changes()
     }
 
     pub(super) fn scenario(&self) -> Scenario {
@@ -439,45 +478,36 @@ impl SimEnv {
 
     /// Injects a fault. Returns `false` if its target is already down.
     fn inject(&mut self, fault: Fault) -> anyhow::Result<bool> {
-        let is_writer_down = self.is_due(ScheduledAction::StartWriter);
+        let index = self.pick_replica();
+        let is_writer_down = self.is_due(ScheduledAction::StartWriter(index));
         match fault {
-            Fault::StopWriter | Fault::KillWriter | Fault::PowerCut | Fault::FailingDisk
+            Fault::StopWriter
+            | Fault::KillWriter
+            | Fault::PowerCut
+            | Fault::FailingDisk
+            | Fault::Pause
+            | Fault::StalledDisk
                 if is_writer_down =>
             {
                 return Ok(false);
             }
-            Fault::StopWriter => self.machine.stop(),
-            Fault::KillWriter => self.crash_soon(Crash::Kill),
-            Fault::PowerCut => self.crash_soon(Crash::PowerCut),
+            Fault::StopWriter => self.writer[index].stop(),
+            Fault::KillWriter => self.crash_soon(index, Crash::Kill),
+            Fault::PowerCut => self.crash_soon(index, Crash::PowerCut),
             Fault::FailingDisk => {
                 self.crash = if self.rng.random() { Crash::Kill } else { Crash::PowerCut };
-                self.machine.fail_soon();
+                self.writer[index].fail_soon();
             }
-            Fault::FullDisk => {
-                // The query fails if the disk has just crashed.
-                let Ok(volume) = self.machine.disk.volume() else { return Ok(false) };
-                let used = volume.total_bytes - volume.free_bytes;
-                let left = self.rng.random_range(0..2 * self.plan.sizes.segment_bytes);
-                self.machine.disk.set_capacity(Some(used + left));
-                self.schedule(Duration::from_secs(5), ScheduledAction::FreeDisk);
-            }
-            Fault::ClockJump => self.jump_clock(),
-            Fault::Store => {
-                let mut rate = || self.rng.random_range(0..150);
-                let rates = FaultRates {
-                    fail_before: rate(),
-                    timeout_after: rate(),
-                    not_found: rate(),
-                    cut_body: rate(),
-                    wrong_bit: rate(),
-                    delay: rate(),
-                };
-                self.machine.store.fail_at_random(rates, self.rng.random());
-                if self.rng.random_range(0..4) == 0 {
-                    self.machine.store.fail_next(StoreOperation::Put, StoreFault::Hang);
-                }
-                self.schedule(Duration::from_secs(5), ScheduledAction::HealStore);
-            }
+            Fault::FullDisk => return Ok(self.fill_disk(index)),
+            Fault::ClockJump => self.jump_clock(index),
+            Fault::Store => self.disturb_store(),
+            Fault::KillAll => self.kill_all(),
+            Fault::Pause => self.pause(index),
+            Fault::StalledDisk => self.stall_disk(index),
+            Fault::Partition => self.partition(index),
+            Fault::OneWayLoss => self.lose_one_way(index),
+            Fault::WrongAddress => self.misroute(index),
+            Fault::Transfer => return Ok(self.transfer()),
             Fault::CutConnection => return Ok(self.network.cut_one()),
             Fault::HeldNetwork => {
                 let time = self.up_to(HELD_MAX);
@@ -501,39 +531,70 @@ impl SimEnv {
                 self.kill_application()?;
                 self.application.lose_database();
             }
-            Fault::NewKek => self.machine.key_file.rotate(self.rng.random())?,
+            Fault::NewKek => self.writer[index].key_file.rotate(self.rng.random())?,
         }
         Ok(true)
     }
 
-    /// Sets the Writer's wall clock forward or back, by minutes or by hours.
-    fn jump_clock(&mut self) {
-        let unit_ms = if self.rng.random() { 60_000 } else { 3_600_000 };
-        self.machine.clock.jump(self.rng.random_range(-25 * unit_ms..=25 * unit_ms));
+    /// Leaves little or no space on a replica's disk. Returns `false` if it has just crashed.
+    fn fill_disk(&mut self, index: usize) -> bool {
+        let disk = &self.writer[index].disk;
+        let Ok(volume) = disk.volume() else { return false };
+        let used = volume.total_bytes - volume.free_bytes;
+        let left = self.rng.random_range(0..2 * self.plan.sizes.segment_bytes);
+        disk.set_capacity(Some(used + left));
+        self.schedule(Duration::from_secs(5), ScheduledAction::FreeDisk(index));
+        true
     }
 
-    /// May crash a Writer that has just started, before it has read its whole disk.
-    fn maybe_crash_at_start(&mut self) {
+    fn disturb_store(&mut self) {
+        let mut rate = || self.rng.random_range(0..150);
+        let rates = FaultRates {
+            fail_before: rate(),
+            timeout_after: rate(),
+            not_found: rate(),
+            cut_body: rate(),
+            wrong_bit: rate(),
+            delay: rate(),
+        };
+        self.writer.store.fail_at_random(rates, self.rng.random());
+        if self.rng.random_range(0..4) == 0 {
+            self.writer.store.fail_next(StoreOperation::Put, StoreFault::Hang);
+        }
+        self.schedule(Duration::from_secs(5), ScheduledAction::HealStore);
+    }
+
+    /// Sets a replica's wall clock forward or back, by minutes or by hours.
+    fn jump_clock(&mut self, index: usize) {
+        let unit_ms = if self.rng.random() { 60_000 } else { 3_600_000 };
+        self.writer[index].clock.jump(self.rng.random_range(-25 * unit_ms..=25 * unit_ms));
+    }
+
+    /// Starts a replica, and may crash it before it has read its whole disk.
+    fn start_writer(&mut self, index: usize) {
+        self.writer[index].start();
         let crashes = [(Fault::KillWriter, Crash::Kill), (Fault::PowerCut, Crash::PowerCut)];
         for (fault, crash) in crashes {
             if self.plan.faults.contains(&fault) && self.rng.random_range(0..4) == 0 {
-                self.crash = crash;
-                self.machine.crash_soon();
-                self.schedule(Duration::from_millis(200), ScheduledAction::Crash(crash));
+                self.crash_at_next_operations(index, crash);
                 return;
             }
         }
     }
 
-    /// Crashes the Writer either immediately or at one of the next disk operations.
-    fn crash_soon(&mut self, crash: Crash) {
+    /// Crashes a replica either immediately or at one of the next disk operations.
+    fn crash_soon(&mut self, index: usize, crash: Crash) {
         if self.rng.random() {
-            self.crash_writer(crash);
+            self.crash_writer(index, crash);
         } else {
-            self.crash = crash;
-            self.machine.crash_soon();
-            self.schedule(Duration::from_millis(200), ScheduledAction::Crash(crash));
+            self.crash_at_next_operations(index, crash);
         }
+    }
+
+    fn crash_at_next_operations(&mut self, index: usize, crash: Crash) {
+        self.crash = crash;
+        self.writer[index].crash_soon();
+        self.schedule(Duration::from_millis(200), ScheduledAction::Crash(index, crash));
     }
 
     /// Either kills a pusher or stops it gracefully.
@@ -567,7 +628,7 @@ impl SimEnv {
                 let (visits, network) = (self.visits.clone(), self.network.clone());
                 self.appenders.spawn(visits.append(network, self.load.stop.clone()));
             }
-            Scenario::CopiedVolume | Scenario::LostVolume => {}
+            Scenario::CopiedVolume | Scenario::LostVolume | Scenario::FaultsOnly => {}
         }
     }
 
@@ -576,16 +637,19 @@ impl SimEnv {
         match self.plan.scenario {
             Scenario::MaxAge => {
                 // The next start sees a different wall clock.
-                if self.rng.random_range(0..3) == 0 && !self.is_due(ScheduledAction::StartWriter) {
-                    self.jump_clock();
-                    self.machine.stop();
+                let index = self.pick_replica();
+                let is_down = self.is_due(ScheduledAction::StartWriter(index));
+                if self.rng.random_range(0..3) == 0 && !is_down {
+                    self.jump_clock(index);
+                    self.writer[index].stop();
                 }
             }
             Scenario::LostKeyObjects => self.lose_key_objects(),
             Scenario::CopiedVolume
             | Scenario::SlowApplication
             | Scenario::PoisonRecord
-            | Scenario::LostVolume => {}
+            | Scenario::LostVolume
+            | Scenario::FaultsOnly => {}
         }
     }
 
@@ -597,6 +661,7 @@ impl SimEnv {
                 let expired = visits.expire(&network);
                 self.run_until(SHIPPED_WITHIN, "expired records are trimmed", expired).await
             }
+            Scenario::FaultsOnly => Ok(()),
             Scenario::CopiedVolume => self.copy_volume().await,
             Scenario::LostVolume => self.lose_volume().await,
             Scenario::LostKeyObjects => self.restore_key_objects().await,
@@ -612,7 +677,7 @@ impl SimEnv {
 
     /// Loses some of the key objects that are stored, and maybe those that are stored next.
     fn lose_key_objects(&mut self) {
-        let store = Arc::clone(&self.machine.store);
+        let store = Arc::clone(&self.writer.store);
         for (key, _) in store.objects() {
             if key.as_str().ends_with(KEY_OBJECT) && self.rng.random() {
                 store.lose(&key);
@@ -628,9 +693,8 @@ impl SimEnv {
     async fn restore_key_objects(&mut self) -> anyhow::Result<()> {
         let end = Instant::now() + SHIPPED_WITHIN;
         loop {
-            let state =
-                objects::recovered_state(&self.machine)?.context("the Writer has no log")?;
-            let missing = objects::missing(&state, &self.machine.store)?;
+            let state = self.writer.committed_state()?.context("the Writer has no log")?;
+            let missing = objects::missing(&state, &self.writer.store)?;
             if missing.is_empty() {
                 return Ok(());
             }
@@ -643,13 +707,13 @@ impl SimEnv {
     /// while the first Writer is down. The first Writer must keep the objects.
     async fn copy_volume(&mut self) -> anyhow::Result<()> {
         self.end_of(ORDERS).await?;
-        let disk = self.machine.disk.copy(1);
-        let mut copy = self.machine.second(disk)?;
+        let disk = self.writer[0].disk.copy(1);
+        let mut copy = self.writer[0].second(disk)?;
         copy.start();
         // The outage starts either before or after the first Writer has responded.
         let time = self.up_to(RESPONDS_WITHIN);
         self.advance(time).await?;
-        let store = Arc::clone(&self.machine.store);
+        let store = Arc::clone(&self.writer.store);
         store.fail_at_random(
             FaultRates { fail_before: 1_000, ..FaultRates::default() },
             self.rng.random(),
@@ -659,14 +723,14 @@ impl SimEnv {
         self.expect_refusal(&mut copy).await?;
 
         if self.rng.random() {
-            self.machine.stop();
-            self.machine.wait_for_exit().await?.context("stop the Writer")?;
+            self.writer[0].stop();
+            self.writer[0].wait_for_exit().await?.context("stop the Writer")?;
         }
-        self.machine.crash(Crash::Kill);
+        self.writer[0].crash(Crash::Kill);
         copy.crash(Crash::Kill);
         copy.start();
         self.expect_refusal(&mut copy).await?;
-        self.machine.start();
+        self.writer[0].start();
         self.end_of(ORDERS).await?;
         self.check_objects()
     }
@@ -705,19 +769,19 @@ impl SimEnv {
         self.load.allowance.add_permits(self.plan.records_per_step);
         let time = self.up_to(LOST_WITHIN);
         self.advance(time).await?;
-        let known = objects::recovered_state(&self.machine)?.context("the Writer has no log")?;
-        self.machine.crash(Crash::Kill);
+        let known = self.writer.committed_state()?.context("the Writer has no log")?;
+        self.writer[0].crash(Crash::Kill);
         // The clients remember records that may be lost, so they are replaced.
         (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
         if self.plan.faults.contains(&Fault::Store) {
             let rates =
                 FaultRates { fail_before: 150, timeout_after: 150, ..FaultRates::default() };
-            self.machine.store.fail_at_random(rates, self.rng.random());
+            self.writer.store.fail_at_random(rates, self.rng.random());
         }
-        let recovering = self.machine.recover()?;
+        let recovering = self.writer[0].recover()?;
         let report =
             self.run_until(RECOVERED_WITHIN, "the Writer is recovered", recovering).await?;
-        self.machine.store.clear_faults();
+        self.writer.store.clear_faults();
         ensure!(report.is_complete(), "the object store is incomplete: {report:?}");
         let mut loss = Loss::default();
         for stream in &report.streams {
@@ -729,7 +793,7 @@ impl SimEnv {
             );
             loss.cuts.insert(stream.name.clone(), stream.next_offset.get());
         }
-        self.machine.start();
+        self.writer[0].start();
         // Permissions and subscriptions are only in snapshots, and there may be none yet.
         self.bootstrap().await?;
         self.roll_back_application(&loss).await?;
@@ -773,8 +837,11 @@ impl SimEnv {
         }
         self.read_all(&[ReadPath::Writer]).await?;
         // Acknowledged records must survive the loss of the page cache.
-        self.machine.crash(Crash::LostCache);
-        self.machine.start();
+        let leader = self.writer.leader();
+        self.writer.restart(Crash::LostCache);
+        if let Some(leader) = leader.filter(|_| self.plan.replicas > 1) {
+            self.restore_leader(leader).await?;
+        }
         self.read_all(&[ReadPath::Writer]).await?;
         for stream in STREAMS {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
@@ -783,7 +850,8 @@ impl SimEnv {
         }
         self.forget_old_keks().await?;
         self.read_all(&[ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher]).await?;
-        objects::verify(&self.machine).await?;
+        objects::verify(&self.writer[0]).await?;
+        self.converge().await?;
         self.check_objects()?;
         // The minimum activity is checked across all runs instead.
         let minimum =
@@ -814,16 +882,16 @@ impl SimEnv {
 
     /// Removes the older KEKs once the Writer reports them as unused, and restarts it without them.
     async fn forget_old_keks(&mut self) -> anyhow::Result<()> {
-        let keks = self.machine.key_file.keks()?;
+        let keks = self.writer[0].key_file.keks()?;
         if keks.ids().count() == 1 {
             return Ok(());
         }
         let network = self.network.clone();
         let rotated = admin::wait_rotated(&network, keks.newest_id());
         self.run_until(SHIPPED_WITHIN, "the older keys are unused", rotated).await?;
-        self.machine.key_file.forget_old()?;
-        self.machine.crash(Crash::Kill);
-        self.machine.start();
+        self.writer[0].key_file.forget_old()?;
+        self.writer[0].crash(Crash::Kill);
+        self.writer[0].start();
         Ok(())
     }
 

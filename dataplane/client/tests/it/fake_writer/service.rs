@@ -218,6 +218,16 @@ impl Writer for Service {
     ) -> Result<Response<pb::SealResponse>, Status> {
         Err(refusal(Reason::Unimplemented).into())
     }
+
+    async fn check_leader(
+        &self,
+        _request: Request<pb::CheckLeaderRequest>,
+    ) -> Result<Response<pb::CheckLeaderResponse>, Status> {
+        let mut state = self.0.lock();
+        state.leader_checks += 1;
+        ensure_leader(&state)?;
+        Ok(Response::new(pb::CheckLeaderResponse {}))
+    }
 }
 
 struct Session {
@@ -377,6 +387,7 @@ impl ReadCall {
                 position: Some(position),
                 first_offset: stream.first,
                 next_offset: stream.next(),
+                stale: false,
             })));
         };
         if stream.id != id {

@@ -2,10 +2,12 @@
 //! types are never written to disk.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::vote::RaftLeaderId;
 use openraft_rt_tokio::TokioRuntime;
@@ -13,6 +15,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 
 use crate::log::wal;
 use crate::state::ApplyResult;
+use crate::state::entry::{self, Entry};
 
 openraft::declare_raft_types!(
     /// The type configuration for both production and simulation, with seeded randomness.
@@ -31,6 +34,9 @@ pub(crate) type EntryOf = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, Node>;
 
+/// The descriptor of a published snapshot.
+pub(crate) type SnapshotRef = Arc<stored::SnapshotDescriptor>;
+
 /// An encoded BATCH or CONTROL entry, exactly as it is stored in the log.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Payload(pub(crate) Bytes);
@@ -47,10 +53,11 @@ impl fmt::Display for Payload {
     }
 }
 
-/// The address of a replica and the id of the disk that it must have.
+/// The addresses of a replica and the id of the disk that it must have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Node {
-    pub(crate) host: String,
+    pub(crate) raft_address: String,
+    pub(crate) writer_address: String,
     pub(crate) disk_id: Bytes,
 }
 
@@ -81,12 +88,14 @@ pub(crate) fn membership(stored: stored::Membership) -> Result<Membership, Strin
         .into_iter()
         .map(|voters| voters.node_ids.into_iter().collect())
         .collect();
-    let nodes: BTreeMap<u64, Node> = stored
-        .nodes
-        .into_iter()
-        .map(|node| (node.id, Node { host: node.host, disk_id: node.disk_id }))
-        .collect();
-    Membership::new(configurations, nodes).map_err(|error| error.to_string())
+    Membership::new(configurations, nodes(stored.nodes)).map_err(|error| error.to_string())
+}
+
+pub(crate) fn nodes(stored: Vec<stored::Node>) -> BTreeMap<u64, Node> {
+    let node = |stored::Node { id, raft_address, writer_address, disk_id }| {
+        (id, Node { raft_address, writer_address, disk_id })
+    };
+    stored.into_iter().map(node).collect()
 }
 
 pub(crate) fn stored_membership(membership: &Membership) -> stored::Membership {
@@ -100,9 +109,44 @@ pub(crate) fn stored_membership(membership: &Membership) -> stored::Membership {
             .nodes()
             .map(|(id, node)| stored::Node {
                 id: *id,
-                host: node.host.clone(),
+                raft_address: node.raft_address.clone(),
+                writer_address: node.writer_address.clone(),
                 disk_id: node.disk_id.clone(),
             })
             .collect(),
     }
+}
+
+pub(crate) fn from_wal(stored: wal::LogEntry) -> io::Result<EntryOf> {
+    let payload = match entry::EntryKind::of(&stored.payload).map_err(io::Error::other)? {
+        entry::EntryKind::Batch | entry::EntryKind::Control => {
+            EntryPayload::Normal(Payload(stored.payload))
+        }
+        entry::EntryKind::Blank => EntryPayload::Blank,
+        entry::EntryKind::Membership => {
+            match Entry::decode(&stored.payload).map_err(io::Error::other)? {
+                Entry::Membership(stored) => {
+                    EntryPayload::Membership(membership(stored).map_err(io::Error::other)?)
+                }
+                Entry::Batch { .. } | Entry::Control { .. } | Entry::Blank => {
+                    return Err(io::Error::other(
+                        "a MEMBERSHIP log entry does not contain a membership",
+                    ));
+                }
+            }
+        }
+    };
+    Ok(EntryOf::new(log_id(stored.id), payload))
+}
+
+pub(crate) fn to_wal(entry: EntryOf) -> wal::LogEntry {
+    let id = wal_log_id(&entry.log_id);
+    let payload = match entry.payload {
+        EntryPayload::Normal(Payload(bytes)) => bytes,
+        EntryPayload::Blank => Entry::Blank.encode(),
+        EntryPayload::Membership(membership) => {
+            Entry::Membership(stored_membership(&membership)).encode()
+        }
+    };
+    wal::LogEntry { id, payload }
 }

@@ -276,8 +276,10 @@ impl Driver {
     }
 
     fn publish(&mut self, flushed: Option<FlushResult>) {
-        self.shared.is_disk_full.store(self.core.is_disk_full(), Ordering::Relaxed);
-        self.shared.throttle.set_urgent(self.core.waits_for_files());
+        let is_disk_full = self.core.is_disk_full();
+        self.shared.is_disk_full.store(is_disk_full, Ordering::Relaxed);
+        // After the disk was full, appends are refused until a new spare is complete.
+        self.shared.throttle.set_urgent(is_disk_full || self.core.waits_for_files());
         self.shared.space.send_if_modified(|space| {
             let before = mem::replace(space, self.core.space());
             space.bytes > before.bytes

@@ -254,11 +254,13 @@ impl WalUsage {
     /// They normally yield to appends, until a filling log shows that they are falling behind.
     #[must_use]
     pub fn background_priority(&self) -> Priority {
-        if self.is_disk_full || self.is_above(CATCH_UP_PERCENT) {
-            Priority::Normal
-        } else {
-            Priority::Low
-        }
+        if self.is_half_full() { Priority::Normal } else { Priority::Low }
+    }
+
+    /// Returns whether the log has used more than half of its budget, or the disk is full.
+    #[must_use]
+    pub fn is_half_full(&self) -> bool {
+        self.is_disk_full || self.is_above(CATCH_UP_PERCENT)
     }
 
     /// Returns the fraction of the admission budget to use, in thousandths. It falls linearly to
@@ -270,6 +272,12 @@ impl WalUsage {
             (u128::from(PRESSURE_PERCENT) * 10, u128::from(REFUSE_PERCENT) * 10);
         let left = refuse.saturating_sub(used).min(refuse - pressure);
         u32::try_from(left * 1000 / (refuse - pressure)).unwrap_or(0)
+    }
+
+    /// Returns a key that orders usages from the emptiest to the fullest.
+    #[must_use]
+    pub fn fullness(&self) -> impl Ord + use<> {
+        (self.is_disk_full, u128::from(self.used_bytes) * 1000 / u128::from(self.max_bytes.max(1)))
     }
 
     fn is_above(&self, percent: u64) -> bool {

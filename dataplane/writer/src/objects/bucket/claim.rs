@@ -1,7 +1,7 @@
-//! The state machine with which a starting Writer claims the objects. Its inputs are
-//! `cluster.json`, the log, and the earlier steps of this process.
+//! The state machine with which a new leader claims the objects. Its inputs are `cluster.json`,
+//! the log, and the earlier steps of this leader.
 //!
-//! Each step depends only on the latest read, so an earlier process may have crashed at any point.
+//! Each step depends only on the latest read, so an earlier leader may have crashed at any point.
 
 use std::time::Duration;
 
@@ -29,6 +29,9 @@ pub(crate) struct ClaimState {
     pub(crate) has_objects: bool,
     /// The incarnation that this process has generated.
     pub(crate) generated: Option<RandomId>,
+    /// The first term whose leader this process was in contact with, and the term that it leads
+    /// now. This is `None` for a single replica.
+    pub(crate) live_terms: Option<(u64, u64)>,
     /// The challenge that this process has written or found, and how long it had been pending when
     /// `cluster.json` was read.
     pub(crate) challenge: Option<(RandomId, Duration)>,
@@ -76,8 +79,15 @@ pub(crate) fn runs_elsewhere(holder: ClusterHolder, place: [u8; 32]) -> bool {
 }
 
 impl ClaimState {
+    /// Returns whether a holder whose incarnation is in the log is an earlier leader that was
+    /// deposed while this process ran. Copied volumes start in a later term than the holder's.
+    fn is_predecessor(&self, holder: ClusterHolder) -> bool {
+        let terms = self.live_terms.zip(holder.term);
+        terms.is_some_and(|((first, own), term)| (first..own).contains(&term))
+    }
+
     pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, Conflict> {
-        let Self { place, take_over, own, has_objects, generated, challenge } = *self;
+        let Self { place, take_over, own, has_objects, generated, challenge, .. } = *self;
         let is_generated = own.is_some_and(|own| generated == Some(own.current));
         let Some(file) = file else {
             if has_objects && !take_over {
@@ -100,7 +110,7 @@ impl ClaimState {
             let is_running = runs_elsewhere(holder, place);
             return Err(if is_running { Conflict::InUse } else { Conflict::Superseded });
         }
-        if holder.place != place && !take_over {
+        if holder.place != place && !take_over && !self.is_predecessor(holder) {
             match (challenge, file.challenger) {
                 // A clean shutdown leaves the challenge in place, so this is a response.
                 (Some((open, _)), found) if found != Some(open) => {
@@ -146,8 +156,8 @@ mod tests {
 
     /// Returns the situation of a process that has just started.
     fn started(own: Option<Incarnation>, has_objects: bool) -> ClaimState {
-        let (generated, challenge) = (None, None);
-        ClaimState { place: HERE, take_over: false, own, has_objects, generated, challenge }
+        let (place, generated, live_terms, challenge) = (HERE, None, None, None);
+        ClaimState { place, take_over: false, own, has_objects, generated, live_terms, challenge }
     }
 
     /// Returns a file whose holder crashed on this machine.
@@ -156,14 +166,14 @@ mod tests {
             cluster_id: ClusterId::new([7; 16]),
             epoch: 0,
             incarnation: id(incarnation),
-            holder: ClusterHolder { place: HERE, running: true },
+            holder: ClusterHolder { place: HERE, running: true, term: None },
             challenger: None,
         }
     }
 
     /// Returns a file whose holder may be running elsewhere.
     fn held_elsewhere(incarnation: u8) -> ClusterFile {
-        let holder = ClusterHolder { place: ELSEWHERE, running: true };
+        let holder = ClusterHolder { place: ELSEWHERE, running: true, term: None };
         ClusterFile { holder, ..file(incarnation) }
     }
 
@@ -238,7 +248,7 @@ mod tests {
         // The holder has removed the challenge. Since then a third Writer may have written its own,
         // or the holder may have stopped.
         let other = ClusterFile { challenger: Some(id(9)), ..holder.clone() };
-        let stopped = ClusterHolder { place: ELSEWHERE, running: false };
+        let stopped = ClusterHolder { place: ELSEWHERE, running: false, term: None };
         let stopped = ClusterFile { holder: stopped, ..holder.clone() };
         for responded in [holder, other, stopped] {
             let late = challenged(copy, CHALLENGE_TIMEOUT);
@@ -255,7 +265,7 @@ mod tests {
 
     #[test]
     fn stopped_or_local_holder_is_not_challenged() {
-        let stopped = ClusterHolder { place: ELSEWHERE, running: false };
+        let stopped = ClusterHolder { place: ELSEWHERE, running: false, term: None };
         let open = ClusterFile { challenger: Some(id(8)), ..file(1) };
         for file in [ClusterFile { holder: stopped, ..file(1) }, file(1), open] {
             assert_eq!(
@@ -263,6 +273,20 @@ mod tests {
                 generate(Some(1))
             );
         }
+    }
+
+    #[test]
+    fn only_a_leader_that_was_in_contact_is_not_challenged() {
+        let leader =
+            ClaimState { live_terms: Some((4, 7)), ..started(own_incarnation(1, None), true) };
+        let step = |incarnation, term| {
+            let holder = ClusterHolder { place: ELSEWHERE, running: true, term };
+            leader.next_step(Some(&ClusterFile { holder, ..file(incarnation) }))
+        };
+        assert_eq!([4, 6].map(|term| step(1, Some(term))), [generate(Some(1)); 2]);
+        let unknown = [None, Some(3), Some(7), Some(8)];
+        assert_eq!(unknown.map(|term| step(1, term)), [Ok(ClaimStep::Challenge); 4]);
+        assert_eq!(step(2, Some(5)), Err(Conflict::InUse), "a copy counts its own terms");
     }
 
     #[test]

@@ -248,7 +248,7 @@ impl<'a> Planner<'a> {
         (image.applied_term, image.applied_index) = (term, index);
         (image.membership_term, image.membership_index) = (term, index);
         let node =
-            stored::Node { id: node_id, host: String::new(), disk_id: disk_id.to_vec().into() };
+            stored::Node { id: node_id, disk_id: disk_id.to_vec().into(), ..Default::default() };
         let configurations = vec![stored::Voters { node_ids: vec![node_id] }];
         let membership = stored::Membership { configurations, nodes: vec![node] };
         let before = image.membership.replace(membership).unwrap_or_default();

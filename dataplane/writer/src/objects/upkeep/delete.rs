@@ -10,6 +10,9 @@
 //!
 //! Deletion also waits until no snapshot predates it, because a recovery from such a snapshot would
 //! need the objects.
+//!
+//! Every DELETE of a chunk or key object goes through [`Deleter::deletable`], which keeps a deposed
+//! leader from deleting what its successor has stored.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,18 +24,18 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Backoff, Entropy, StreamId};
-use pyramid_storage::{Keks, ObjectKey, StreamKey, object_store};
+use pyramid_storage::object_names::ChunkName;
+use pyramid_storage::{Keks, ObjectKey, ObjectNames, StreamKey, object_store};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::metrics::Metrics;
-use crate::objects::bucket::Bucket;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
-use crate::objects::handle::ShipperHandle;
+use crate::objects::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::key_objects;
 use crate::objects::retry::{ListPaginator, LogLimiter, retry_delay};
-use crate::state::{DeletingStream, Stream};
+use crate::state::{DeletingStream, State, Stream};
 
 /// The backoff between attempts to delete a stream's objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
@@ -49,10 +52,11 @@ const DELETE_RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::fr
 /// are left to a later attempt.
 const PASSES_MAX: usize = 3;
 
-/// Deletes and restores objects, after verifying that this Writer owns the bucket.
+/// Deletes and restores objects, after verifying that this Writer owns the bucket and that
+/// this replica leads it.
 pub(crate) struct Deleter {
     pub(super) chunks: ChunkStore,
-    bucket: Arc<Bucket>,
+    pub(super) period: Arc<LeaderPeriod>,
     entropy: Arc<dyn Entropy>,
     pub(super) metrics: Arc<Metrics>,
     handle: ShipperHandle,
@@ -63,15 +67,13 @@ pub(crate) struct Deleter {
 impl Deleter {
     pub(crate) fn new(
         handle: &ShipperHandle,
-        chunks: ChunkStore,
-        bucket: &Arc<Bucket>,
-        entropy: &Arc<dyn Entropy>,
+        period: &Arc<LeaderPeriod>,
         metrics: &Arc<Metrics>,
     ) -> Self {
         Self {
-            chunks,
-            bucket: Arc::clone(bucket),
-            entropy: Arc::clone(entropy),
+            chunks: handle.parts.chunks.clone(),
+            period: Arc::clone(period),
+            entropy: Arc::clone(&handle.parts.entropy),
             metrics: Arc::clone(metrics),
             handle: handle.clone(),
             slots: Semaphore::new(CONCURRENT_STREAMS),
@@ -79,11 +81,10 @@ impl Deleter {
         }
     }
 
-    /// Deletes all objects of a deleted stream. Returns early if this replica loses leadership.
+    /// Deletes all objects of a deleted stream.
     pub(crate) async fn delete(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF;
-        while self.is_leader() {
-            let Err(error) = self.attempt(stream_id).await else { return };
+        while let Err(error) = self.attempt(stream_id).await {
             let wait = retry_delay(&mut backoff, &*self.entropy, error.retry_after());
             if self.log_limiter.lock().admit(()) {
                 tracing::warn!(
@@ -94,11 +95,6 @@ impl Deleter {
             }
             sleep(wait).await;
         }
-        self.handle.remaining.forget(stream_id);
-    }
-
-    fn is_leader(&self) -> bool {
-        self.handle.appender.log_time_ms().is_some()
     }
 
     async fn attempt(&self, stream_id: StreamId) -> Result<(), Error> {
@@ -127,14 +123,11 @@ impl Deleter {
             }
             passes += 1;
         }
-        if !self.is_leader() {
-            return Ok(());
-        }
         self.commit(Command::StreamObjectsDeleted(stored::StreamObjectsDeleted {
             stream_id: stream_id.get(),
         }))
         .await?;
-        self.handle.remaining.forget(stream_id);
+        self.period.remaining.forget(stream_id);
         tracing::info!(stream = %stream_id, "deleted all objects of a deleted stream");
         Ok(())
     }
@@ -157,9 +150,14 @@ impl Deleter {
     pub(super) async fn ensure_key_object(&self, stream: &Stream) -> Result<bool, Error> {
         let Some(r) = stream.key_object_r else { return Ok(false) };
         self.check_bucket().await?;
-        let ensured = key_objects::ensure(&self.chunks, &*self.entropy, stream, r);
-        let is_restored = within_timeout(0, ensured).await??;
-        if is_restored {
+        let verified = within_timeout(0, key_objects::verify(&self.chunks, stream.id, r)).await??;
+        let Some(condition) = verified else { return Ok(false) };
+        // A later leader may have deleted the object on purpose.
+        self.period.bucket.read_barrier().await.map_err(Error::Bucket)?;
+        let current = self.handle.view.read(|state, _| state.stream(stream.id)?.key_object_r);
+        if current == Some(r) {
+            let restored = key_objects::restore(&self.chunks, &*self.entropy, stream, r, condition);
+            within_timeout(0, restored).await??;
             self.metrics.key_objects_restored.inc();
             tracing::warn!(
                 stream = %stream.id,
@@ -167,7 +165,7 @@ impl Deleter {
                  check what else deletes or modifies objects there"
             );
         }
-        Ok(is_restored)
+        Ok(true)
     }
 
     pub(super) async fn commit(&self, command: Command) -> Result<(), Error> {
@@ -195,20 +193,30 @@ impl Deleter {
     /// Deletes objects of this cluster, which need not exist. If the store refuses to delete one,
     /// the others are still deleted and the error is returned at the end.
     pub(super) async fn delete_objects(&self, keys: Vec<ObjectKey>) -> Result<(), Error> {
-        if !keys.is_empty() {
-            self.check_bucket().await?;
-        }
-        let calls = keys.into_iter().map(|key| self.delete_object(key));
+        let calls = self.deletable(keys).await?.into_iter().map(|key| self.delete_object(key));
         let mut deletions = Deletions::default();
         deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;
         deletions.refused.map_or(Ok(()), Err)
+    }
+
+    /// Confirms ownership and leadership after a listing, and returns the listed objects that State
+    /// does not need as of then.
+    async fn deletable(&self, mut listed: Vec<ObjectKey>) -> Result<Vec<ObjectKey>, Error> {
+        if !listed.is_empty() {
+            let checked = self.period.bucket.check_before_deleting();
+            within_timeout(0, checked).await?.map_err(Error::Bucket)?;
+            // Work on a copy, because the listing may be long and `View::read` blocks apply.
+            let state = self.handle.view.read(|state, _| state.clone());
+            listed.retain(|key| !is_needed(&state, &self.chunks.names, key));
+        }
+        Ok(listed)
     }
 
     async fn delete_object(&self, key: ObjectKey) -> Result<(), Error> {
         let mut waits = DELETE_RETRY_DELAYS.into_iter();
         loop {
             // Another Writer may take over during a long series of deletions.
-            within_timeout(0, self.bucket.check_again()).await?.map_err(Error::Bucket)?;
+            within_timeout(0, self.period.bucket.check_again()).await?.map_err(Error::Bucket)?;
             let deleted = within_timeout(0, self.chunks.store.delete(&key)).await?;
             let is_repeated =
                 matches!(deleted, Err(object_store::Error::Unavailable { wait: None, .. }));
@@ -222,7 +230,7 @@ impl Deleter {
     /// Verifies ownership of the bucket. This prevents deleting another Writer's objects, and
     /// mistaking the wrong store for one that has lost the chunks.
     pub(super) async fn check_bucket(&self) -> Result<(), Error> {
-        within_timeout(0, self.bucket.check()).await?.map_err(Error::Bucket)
+        within_timeout(0, self.period.bucket.check()).await?.map_err(Error::Bucket)
     }
 
     /// Deletes all objects under a prefix. Stops at a page from which nothing can be deleted.
@@ -235,22 +243,34 @@ impl Deleter {
     ) -> Result<(), Error> {
         let mut pages = ListPaginator::new(&*self.chunks.store, prefix);
         while let Some(keys) = Self::next_keys(&mut pages).await? {
-            if !keys.is_empty() {
-                self.check_bucket().await?;
-            }
+            let keys = self.deletable(keys).await?;
             let done_before = deletions.done;
             let calls = keys.into_iter().map(|key| async move {
                 self.delete_object(key).await?;
-                self.handle.remaining.decrement(stream_id, deleting);
+                self.period.remaining.decrement(stream_id, deleting);
                 Ok(())
             });
             deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;
-            if deletions.done == done_before || !self.is_leader() {
+            if deletions.done == done_before {
                 break;
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether an object is a committed chunk or the current key object of a stream, or may
+/// still be committed as one.
+fn is_needed(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
+    if let Some(ChunkName { stream_id, base_offset, intent, r }) = names.parse_chunk(key) {
+        return state.stream(stream_id).is_some_and(|stream| {
+            stream.open_seal(intent).is_some() || stream.has_chunk(base_offset, intent, r)
+        });
+    }
+    let stream = names.parse_key_object(key).and_then(|id| state.stream(id));
+    stream.is_some_and(|stream| {
+        stream.key_object_r.is_none_or(|r| names.key_object(stream.id, r) == *key)
+    })
 }
 
 /// The result of a series of deletions.

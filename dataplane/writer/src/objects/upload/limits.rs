@@ -19,6 +19,7 @@ const BATCH_BYTES: u64 = 128;
 /// memory for their first chunk in FIFO order. Further chunks of a stream are built ahead only if
 /// the largest chunk of another stream still fits, so a hanging upload does not block other
 /// streams.
+#[derive(Clone)]
 pub(crate) struct ChunkMemory {
     free: Arc<Semaphore>,
     bytes_max: usize,

@@ -1,0 +1,243 @@
+//! The replicas of a data directory that was created with `--replicas`.
+//!
+//! Replica N listens on 127.0.0.N and keeps its files in `replica-N`. All replicas use the same
+//! ports. The Raft membership stores the Writer and Raft addresses, so `replicas.json` records
+//! their ports before the cluster is bootstrapped.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use pyramid_protocol::{Entropy, SystemEntropy};
+use serde::{Deserialize, Serialize};
+
+use super::IDENTITY;
+use crate::dev_dir;
+
+const FILE: &str = "replicas.json";
+const PID_FILE: &str = "pid";
+
+/// The largest number of replicas.
+const REPLICAS_MAX: u8 = 5;
+
+/// Free ports are picked below the ephemeral range, so that the OS does not give the port of a dead
+/// replica to another socket.
+const FREE_PORTS: Range<u16> = 10_000..32_000;
+const PICK_ATTEMPTS_MAX: usize = 100;
+
+/// One replica, as listed in `dev.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplicaInfo {
+    /// The node id, starting at 1.
+    pub(crate) id: u8,
+    pub(crate) writer: SocketAddr,
+    pub(crate) admin: SocketAddr,
+    pub(crate) raft: SocketAddr,
+    /// The address of its health checks and metrics.
+    pub(crate) ops: SocketAddr,
+    pub(crate) data_dir: PathBuf,
+}
+
+impl ReplicaInfo {
+    /// Returns the id of the replica's process, or `None` if it is not running.
+    pub(crate) fn pid(&self) -> Option<u32> {
+        dev_dir::is_locked(&self.data_dir).ok().filter(|is_locked| *is_locked)?;
+        fs::read_to_string(self.data_dir.join(PID_FILE)).ok()?.trim().parse().ok()
+    }
+
+    /// Records the id of this process. Errors are ignored, because a replica must start even if the
+    /// disk is full.
+    pub(crate) fn write_pid(&self) {
+        drop(fs::write(self.data_dir.join(PID_FILE), format!("{}\n", std::process::id())));
+    }
+}
+
+/// The listen addresses from the flags. Port 0 stands for a free port.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ListenAddresses {
+    pub(crate) writer: SocketAddr,
+    pub(crate) admin: SocketAddr,
+    pub(crate) ops: SocketAddr,
+}
+
+/// The contents of `replicas.json`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Membership {
+    replicas: u8,
+    writer_port: u16,
+    raft_port: u16,
+}
+
+/// Returns whether any `replica-N` directory has a log.
+pub(crate) fn any_has_log(data_dir: &Path) -> bool {
+    (1..=REPLICAS_MAX).any(|id| directory(data_dir, id).join(IDENTITY).exists())
+}
+
+/// Returns the replicas to run as child processes, or none for a single replica. Fails if the flags
+/// differ from what the directory was created with.
+pub(crate) fn choose(
+    data_dir: &Path,
+    requested: Option<u8>,
+    listen: ListenAddresses,
+) -> anyhow::Result<Vec<ReplicaInfo>> {
+    // `pyramid recover` restores a single replica, even where there used to be several.
+    let is_single = data_dir.join(IDENTITY).exists();
+    let recorded = if is_single { None } else { recorded(data_dir)? };
+    let existing = if is_single { Some(1) } else { recorded.map(|it| it.replicas) };
+    let count = requested.or(existing).unwrap_or(1);
+    if let Some(existing) = existing.filter(|existing| *existing != count) {
+        bail!(
+            "--replicas {count}: data directory {} was created with --replicas {existing}, which \
+             cannot be changed; omit the flag, or choose another --data-dir",
+            data_dir.display()
+        );
+    }
+    if count == 1 {
+        return Ok(Vec::new());
+    }
+    let ListenAddresses { writer, admin, ops } = listen;
+    for (flag, address) in [("--listen", writer), ("--admin-listen", admin), ("--ops-listen", ops)]
+    {
+        ensure!(
+            address.ip() == Ipv4Addr::LOCALHOST,
+            "{flag} {address}: the replicas listen on 127.0.0.1 to 127.0.0.{count}, so only the \
+             port can be changed; to use several machines, see `pyramid replica bootstrap --help`"
+        );
+    }
+    if let Some(Membership { writer_port, .. }) = recorded {
+        ensure!(
+            [0, writer_port].contains(&writer.port()),
+            "--listen {writer}: the replicas in {} keep the port of their first start; pass \
+             --listen 127.0.0.1:{writer_port}",
+            data_dir.display()
+        );
+    }
+    let (writer, raft) = recorded.map_or((writer.port(), 0), |it| (it.writer_port, it.raft_port));
+    let [writer, admin, raft, ops] = pick_ports([writer, admin.port(), raft, ops.port()], count)?;
+    let replica = |id| ReplicaInfo {
+        id,
+        writer: address(id, writer),
+        admin: address(id, admin),
+        raft: address(id, raft),
+        ops: address(id, ops),
+        data_dir: directory(data_dir, id),
+    };
+    Ok((1..=count).map(replica).collect())
+}
+
+/// Records the number of replicas and their ports. Call this once they are listening.
+pub(crate) fn record(data_dir: &Path, replicas: &[ReplicaInfo]) -> anyhow::Result<()> {
+    let Some(ReplicaInfo { id, writer, raft, .. }) = replicas.last() else { return Ok(()) };
+    let record = Membership { replicas: *id, writer_port: writer.port(), raft_port: raft.port() };
+    let path = data_dir.join(FILE);
+    let json = format!("{}\n", serde_json::to_string(&record)?);
+    dev_dir::write(&path, json.as_bytes()).with_context(|| format!("write {}", path.display()))
+}
+
+fn recorded(data_dir: &Path) -> anyhow::Result<Option<Membership>> {
+    let path = data_dir.join(FILE);
+    let at = || format!("read {}", path.display());
+    match fs::read(&path) {
+        Ok(json) => Ok(Some(serde_json::from_slice(&json).with_context(at)?)),
+        // Starting without the file would hide the existing log behind a new one.
+        Err(error) if error.kind() == ErrorKind::NotFound && !any_has_log(data_dir) => Ok(None),
+        Err(error) => Err(error).with_context(at),
+    }
+}
+
+fn directory(data_dir: &Path, id: u8) -> PathBuf {
+    data_dir.join(format!("replica-{id}"))
+}
+
+fn address(id: u8, port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, id], port))
+}
+
+/// Replaces each 0 with a distinct port that is free on the addresses of all replicas.
+fn pick_ports(mut ports: [u16; 4], count: u8) -> anyhow::Result<[u16; 4]> {
+    for _ in 0..PICK_ATTEMPTS_MAX {
+        let span = u64::from(FREE_PORTS.end - FREE_PORTS.start);
+        let candidate = FREE_PORTS.start + u16::try_from(SystemEntropy.u64() % span)?;
+        let is_taken = ports.contains(&candidate);
+        let Some(port) = ports.iter_mut().find(|port| **port == 0) else { return Ok(ports) };
+        if !is_taken && is_free(candidate, count)? {
+            *port = candidate;
+        }
+    }
+    bail!("no free port was found between {} and {}", FREE_PORTS.start, FREE_PORTS.end)
+}
+
+fn is_free(port: u16, count: u8) -> anyhow::Result<bool> {
+    for id in 1..=count {
+        match TcpListener::bind(address(id, port)) {
+            Ok(_listener) => {}
+            Err(error) if error.kind() == ErrorKind::AddrInUse => return Ok(false),
+            Err(error) => {
+                bail!("listen on 127.0.0.{id}: {error}; add this address to the loopback interface")
+            }
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listen(writer: &str) -> ListenAddresses {
+        let free = address(1, 0);
+        ListenAddresses { writer: writer.parse().unwrap(), admin: free, ops: free }
+    }
+
+    fn error(data_dir: &Path, requested: Option<u8>, writer: &str) -> String {
+        format!("{:#}", choose(data_dir, requested, listen(writer)).unwrap_err())
+    }
+
+    #[test]
+    fn count_and_membership_ports_are_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, free) = (dir.path(), listen("127.0.0.1:0"));
+        assert_eq!(choose(dir, None, free).unwrap(), []);
+        let first = choose(dir, Some(3), free).unwrap();
+        record(dir, &first).unwrap();
+        let members = |replicas: &[ReplicaInfo]| -> Vec<_> {
+            replicas.iter().map(|it| (it.id, it.writer, it.raft)).collect()
+        };
+        for writer in ["127.0.0.1:0", &first[0].writer.to_string()] {
+            assert_eq!(members(&choose(dir, None, listen(writer)).unwrap()), members(&first));
+        }
+        let other_port = error(dir, None, "127.0.0.1:7400");
+        assert!(
+            other_port.ends_with(&format!("pass --listen {}", first[0].writer)),
+            "{other_port}"
+        );
+        for count in [1, 5] {
+            assert!(error(dir, Some(count), "127.0.0.1:0").contains("created with --replicas 3"));
+        }
+    }
+
+    #[test]
+    fn single_replica_directory_stays_single() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(IDENTITY), "").unwrap();
+        assert!(error(dir.path(), Some(3), "127.0.0.1:0").contains("created with --replicas 1"));
+    }
+
+    #[test]
+    fn replica_logs_without_the_record_prevent_startup() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(directory(dir.path(), 2)).unwrap();
+        assert_eq!(choose(dir.path(), None, listen("127.0.0.1:0")).unwrap(), []);
+        fs::write(directory(dir.path(), 2).join(IDENTITY), "").unwrap();
+        assert!(error(dir.path(), None, "127.0.0.1:0").contains(FILE));
+    }
+
+    #[test]
+    fn replicas_listen_only_on_loopback() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(error(dir.path(), Some(3), "0.0.0.0:0").contains("only the port can be changed"));
+    }
+}

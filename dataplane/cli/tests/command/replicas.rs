@@ -1,0 +1,106 @@
+//! Tests of `pyramid dev --replicas 3` and `pyramid replica`.
+
+use std::io::Write;
+use std::process::Stdio;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+
+use crate::harness::{ChildGuard, DevProcess, OutputLines, run, wait_until};
+
+fn start() -> DevProcess {
+    DevProcess::start_with(&["--replicas", "3", "--segment-bytes", "16777216"])
+}
+
+/// Waits until `count` replicas have the whole log, and returns them with the leader first.
+fn caught_up(dev: &DevProcess, count: usize) -> Vec<Value> {
+    wait_until("the replicas to catch up", || {
+        let listed = dev.run(["replica", "list", "--output", "json"]);
+        let mut replicas = Some(listed).filter(|listed| listed.code == Some(0))?.json();
+        replicas.retain(|it| it["lag"] == 0 && it["pid"].is_u64() && it["role"] != "unknown");
+        replicas.sort_by_key(|replica| replica["role"] != "leader");
+        (replicas.len() == count).then_some(replicas)
+    })
+}
+
+fn pid(replica: &Value) -> Pid {
+    Pid::from_raw(replica["pid"].as_i64().unwrap().try_into().unwrap())
+}
+
+/// An orphan may remain a zombie, because not every init process reaps it.
+fn has_exited(replica: &Value) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid(replica)));
+    !stat.is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+#[test]
+fn commands_continue_after_the_leader_is_killed() {
+    let dev = start().with_orders(&[]);
+    let spawn = |arguments: &[&str]| {
+        let mut command = dev.command(arguments);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap()
+    };
+    let mut tail = spawn(&["tail", "orders", "-f"]);
+    let lines = OutputLines::new(tail.0.stdout.take().unwrap());
+    let mut append = spawn(&["stream", "append", "orders", "--producer", "shop"]);
+    let mut input = append.0.stdin.take().unwrap();
+    writeln!(input, "tea").unwrap();
+    assert_eq!(lines.next(), "tea");
+
+    let leader = caught_up(&dev, 3).remove(0);
+    kill(pid(&leader), Signal::SIGKILL).unwrap();
+    writeln!(input, "coffee").unwrap();
+    assert_eq!(dev.run(["stream", "create", "refunds"]).ok(), "created stream refunds\n");
+    assert_eq!(lines.next(), "coffee");
+    drop(input);
+    assert!(append.0.wait().unwrap().success());
+    assert_eq!(dev.run(["stream", "read", "orders"]).stdout, "tea\ncoffee\n");
+
+    // The killed replica is restarted, catches up, and can lead again.
+    caught_up(&dev, 3);
+    dev.run(["replica", "transfer", "--to", &leader["id"].to_string()]).ok();
+    let restarted = caught_up(&dev, 3).remove(0);
+    assert_eq!((&restarted["id"], &restarted["address"]), (&leader["id"], &leader["address"]));
+    assert_ne!(pid(&restarted), pid(&leader));
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    for command in [["sub", "status"], ["keys", "status"], ["verify", "--output=json"]] {
+        dev.run(command).ok();
+    }
+}
+
+#[test]
+fn replicas_stop_with_their_parent_and_restart() {
+    let mut dev = start().with_orders(&["tea"]).with_flags(&["--segment-bytes", "16777216"]);
+    let writer = dev.ready["writer"].clone();
+    for (signal, code) in [(Signal::SIGKILL, None), (Signal::SIGTERM, Some(0))] {
+        let replicas = caught_up(&dev, 3);
+        assert_eq!(dev.signal(signal), code);
+        if code.is_some() {
+            assert!(replicas.iter().all(has_exited), "{replicas:?}");
+        }
+        wait_until("the replicas to exit", || replicas.iter().all(has_exited).then_some(()));
+        let error = run(dev.dev().args(["--replicas", "1"])).failed(1);
+        assert!(error.contains("was created with --replicas 3"), "{error}");
+        dev.restart();
+        assert_eq!(dev.ready["writer"], writer);
+        assert_eq!(dev.run(["stream", "read", "orders"]).stdout, "tea\n");
+    }
+}
+
+#[test]
+fn damaged_replicas_are_not_restarted() {
+    let mut dev = start().with_orders(&["tea"]);
+    let data_dir = dev.data_dir();
+    let damage = |id: u8| std::fs::write(data_dir.join(format!("replica-{id}/identity")), "?");
+    caught_up(&dev, 3);
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+    damage(1).unwrap();
+    dev.restart();
+    assert_eq!(dev.run(["stream", "read", "orders"]).stdout, "tea\n");
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+    damage(2).unwrap();
+    let error = run(&mut dev.dev()).failed(1);
+    assert!(error.ends_with("2 of 3 replicas have failed, so there is no majority\n"), "{error}");
+    assert!(!error.contains("restarting"), "{error}");
+}

@@ -1,0 +1,244 @@
+//! The replicas that a client knows, the one that it calls, and the detection of one that hangs.
+//!
+//! A replica that is paused or unreachable ends no calls, and the keep-alive takes 10 s to notice.
+//! While calls are open, a monitor therefore checks their replica. If it is silent, the monitor asks
+//! the other replicas. Silence alone never ends a call, because the leader may only be slow, and
+//! the outcome of its appends would become unknown.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use pyramid_protocol::net::{self, Connect};
+use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
+
+/// The maximum number of replicas that are remembered from redirects.
+const LEARNED_MAX: usize = 8;
+/// The interval between the checks of a replica that has open calls.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that a replica has to respond to a check before the other replicas are asked.
+const SILENT_AFTER: Duration = Duration::from_secs(1);
+/// The interval at which the other replicas are asked.
+const ASK_INTERVAL: Duration = Duration::from_millis(100);
+/// A silent replica is left for one without a leader once no replica has named it as the leader for
+/// this long. The replica without a leader serves history and reports what is missing.
+const LEADERLESS_AFTER: Duration = Duration::from_secs(2);
+
+/// One replica of a Writer.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    pub(crate) address: String,
+    pub(crate) calls: WriterClient<Channel>,
+    /// Tells the open calls to give up. Each of them has a receiver.
+    abandoned: watch::Sender<()>,
+}
+
+impl Replica {
+    /// Returns `None` if the address is invalid.
+    fn new(connect: &Arc<dyn Connect>, address: &str) -> Option<Arc<Self>> {
+        let calls = WriterClient::new(net::channel(Arc::clone(connect), address).ok()?)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let abandoned = watch::Sender::new(());
+        Some(Arc::new(Self { address: address.to_owned(), calls, abandoned }))
+    }
+
+    /// Asks the replica who leads. Returns an empty address if it knows no leader, and `None` if
+    /// the call fails for another reason.
+    async fn ask_for_leader(&self) -> Option<String> {
+        match self.calls.clone().check_leader(pb::CheckLeaderRequest {}).await {
+            Ok(_) => Some(self.address.clone()),
+            Err(status) => leader_address(&Refusal::from_status(&status)).map(str::to_owned),
+        }
+    }
+}
+
+/// Returns the address in a `NOT_LEADER` refusal, which is empty if the replica knows no leader.
+pub(crate) fn leader_address(refusal: &Refusal) -> Option<&str> {
+    match (&refusal.detail, refusal.reason()) {
+        (Some(Detail::LeaderAddress(address)), Reason::NotLeader) => Some(address),
+        _ => None,
+    }
+}
+
+/// The known replicas of a Writer.
+pub(crate) struct ReplicaSet {
+    connect: Arc<dyn Connect>,
+    routing: Mutex<Routing>,
+    /// Wakes the monitor when it may have a replica to check.
+    wake: Notify,
+}
+
+struct Routing {
+    /// The configured replicas, followed by those from redirects.
+    known: Vec<Arc<Replica>>,
+    configured_len: usize,
+    /// The replica that new calls are sent to.
+    current: Arc<Replica>,
+    /// A counter that increases whenever `current` is set.
+    generation: u64,
+}
+
+impl Routing {
+    fn select(&mut self, replica: Arc<Replica>) {
+        self.current = replica;
+        self.generation += 1;
+    }
+
+    fn find(&self, address: &str) -> Option<Arc<Replica>> {
+        self.known.iter().find(|known| known.address == address).cloned()
+    }
+
+    /// Returns the replica at `address`, and remembers it if it is new.
+    fn learn(&mut self, connect: &Arc<dyn Connect>, address: &str) -> Option<Arc<Replica>> {
+        self.find(address).or_else(|| {
+            let replica = Replica::new(connect, address)?;
+            if self.known.len() == self.configured_len + LEARNED_MAX {
+                self.known.remove(self.configured_len);
+            }
+            self.known.push(Arc::clone(&replica));
+            Some(replica)
+        })
+    }
+
+    /// Returns the replica that follows the current one.
+    fn next(&self) -> Arc<Replica> {
+        let from_current = self.known.iter().skip_while(|known| !Arc::ptr_eq(known, &self.current));
+        Arc::clone(from_current.skip(1).chain(&self.known).next().unwrap_or(&self.current))
+    }
+}
+
+impl ReplicaSet {
+    /// Fails with the first invalid address, or with an empty one if there are none.
+    pub(crate) fn new(connect: Arc<dyn Connect>, addresses: &[String]) -> Result<Self, String> {
+        let known = replicas(addresses, |address| Replica::new(&connect, address))?;
+        let current = known.first().cloned().ok_or_else(String::new)?;
+        let routing = Routing { configured_len: known.len(), known, current, generation: 0 };
+        Ok(Self { connect, routing: Mutex::new(routing), wake: Notify::new() })
+    }
+
+    /// Replaces the known replicas and keeps their connections. Fails like [`ReplicaSet::new`].
+    pub(crate) fn set_addresses(&self, addresses: &[String]) -> Result<(), String> {
+        let mut routing = self.routing.lock();
+        let known = replicas(addresses, |address| {
+            routing.find(address).or_else(|| Replica::new(&self.connect, address))
+        })?;
+        let first = known.first().cloned().ok_or_else(String::new)?;
+        if !addresses.contains(&routing.current.address) {
+            routing.select(first);
+        }
+        routing.configured_len = known.len();
+        routing.known = known;
+        self.wake.notify_one();
+        Ok(())
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.routing.lock().known.len()
+    }
+
+    /// Returns the replica to call, and the generation with which to report its failure.
+    pub(crate) fn current(&self) -> (Arc<Replica>, u64) {
+        let routing = self.routing.lock();
+        (Arc::clone(&routing.current), routing.generation)
+    }
+
+    /// Switches to the leader that `refusal` names, or else to the next replica. Does nothing if
+    /// the client has already switched since `generation`.
+    pub(crate) fn switch(&self, generation: u64, refusal: &Refusal) {
+        let mut routing = self.routing.lock();
+        if routing.generation != generation {
+            return;
+        }
+        let address = leader_address(refusal).filter(|address| !address.is_empty());
+        let leader = address.and_then(|address| routing.learn(&self.connect, address));
+        let replica = leader.unwrap_or_else(|| routing.next());
+        routing.select(replica);
+    }
+
+    /// Registers an open call. The receiver changes when the call should give up on the replica.
+    pub(crate) fn register_call(&self, replica: &Replica) -> watch::Receiver<()> {
+        let abandoned = replica.abandoned.subscribe();
+        self.wake.notify_one();
+        abandoned
+    }
+
+    /// Checks the replicas that have open calls. It is idle while only one replica is known, and
+    /// never returns.
+    pub(crate) async fn monitor(self: Arc<Self>) {
+        loop {
+            let known = self.routing.lock().known.clone();
+            let in_use: Vec<_> = known.iter().filter(|it| !it.abandoned.is_closed()).collect();
+            if known.len() == 1 || in_use.is_empty() {
+                self.wake.notified().await;
+                continue;
+            }
+            join_all(in_use.into_iter().map(|replica| self.check(replica, &known))).await;
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the replica responds, or until its calls can continue elsewhere.
+    async fn check(&self, replica: &Arc<Replica>, known: &[Arc<Replica>]) {
+        let address = tokio::select! {
+            biased;
+            // A replica that responds at all ends its calls by itself if it does not lead.
+            _ = replica.ask_for_leader() => return,
+            address = find_successor(replica, known) => address,
+        };
+        let mut routing = self.routing.lock();
+        if Arc::ptr_eq(&routing.current, replica)
+            && let Some(successor) = routing.learn(&self.connect, &address)
+        {
+            routing.select(successor);
+        }
+        replica.abandoned.send_replace(());
+    }
+}
+
+fn replicas(
+    addresses: &[String],
+    replica: impl Fn(&str) -> Option<Arc<Replica>>,
+) -> Result<Vec<Arc<Replica>>, String> {
+    let mut replicas: Vec<Arc<Replica>> = Vec::new();
+    for address in addresses {
+        if replicas.iter().all(|known| known.address != *address) {
+            replicas.push(replica(address).ok_or_else(|| address.clone())?);
+        }
+    }
+    Ok(replicas)
+}
+
+/// Asks the other replicas until one gives a reason to leave `silent`, and returns the address to
+/// continue at. They are asked independently, because any of them may hang too.
+async fn find_successor(silent: &Replica, known: &[Arc<Replica>]) -> String {
+    sleep(SILENT_AFTER).await;
+    let mut asking = stream::FuturesUnordered::new();
+    for other in known.iter().filter(|other| other.address != silent.address) {
+        asking.push(ask_after(Duration::ZERO, other));
+    }
+    let mut confirmed_at = Instant::now();
+    while let Some((other, leader)) = asking.next().await {
+        match leader {
+            Some(leader) if leader == silent.address => confirmed_at = Instant::now(),
+            Some(leader) if !leader.is_empty() => return leader,
+            Some(_) if confirmed_at.elapsed() >= LEADERLESS_AFTER => return other.address.clone(),
+            Some(_) | None => {}
+        }
+        asking.push(ask_after(ASK_INTERVAL, other));
+    }
+    std::future::pending().await
+}
+
+async fn ask_after(delay: Duration, replica: &Replica) -> (&Replica, Option<String>) {
+    sleep(delay).await;
+    (replica, replica.ask_for_leader().await)
+}

@@ -1,0 +1,95 @@
+//! [`Retry`]: when and where a failed call is repeated.
+
+use std::time::Duration;
+
+use pyramid_protocol::Backoff;
+use pyramid_protocol::pb::v1::{Reason, Refusal};
+use tokio::time::Instant;
+
+use crate::connection::Writer;
+use crate::replicas::leader_address;
+
+/// The default backoff for reconnecting to a Writer.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+
+/// How long a replica's report that it has no leader explains other failures. It covers a round in
+/// which the other replicas time out.
+const NO_LEADER_VALID_FOR: Duration = Duration::from_secs(30);
+
+/// The retry state of one call.
+///
+/// The search for the leader runs in rounds of one attempt per known replica, and backs off only
+/// between rounds. A dead replica therefore delays nothing, and replicas that redirect to each other
+/// cause no busy loop. The duration of a round counts towards its backoff, because a replica holds
+/// calls during an election.
+#[derive(Clone, Debug)]
+pub struct Retry {
+    backoff: Backoff,
+    /// The start of the current round and the number of its failed attempts.
+    round: Option<(Instant, usize)>,
+    /// The last report from a replica without a leader, and its time.
+    no_leader: Option<(String, Instant)>,
+}
+
+impl Default for Retry {
+    fn default() -> Self {
+        Self::new(BACKOFF)
+    }
+}
+
+impl Retry {
+    /// Creates the state of a call that has not failed yet.
+    #[must_use]
+    pub fn new(backoff: Backoff) -> Self {
+        Self { backoff, round: None, no_leader: None }
+    }
+
+    /// Starts over after a success.
+    pub fn reset(&mut self) {
+        self.backoff.reset();
+        (self.round, self.no_leader) = (None, None);
+    }
+
+    /// Returns whether the call has backed off since its last success.
+    #[must_use]
+    pub fn has_backed_off(&self) -> bool {
+        self.backoff.failures() > 0
+    }
+
+    /// Records a failed attempt and reports it with [`Writer::failed`]. Returns the delay before the
+    /// next attempt, or `None` if the search for the leader continues at once.
+    #[must_use]
+    pub fn failed(&mut self, writer: &Writer, refusal: &Refusal) -> Option<Duration> {
+        writer.failed(refusal);
+        let leader = leader_address(refusal);
+        if leader == Some("") {
+            self.no_leader = Some((refusal.message.clone(), Instant::now()));
+        } else if refusal.reason() != Reason::Unavailable {
+            self.no_leader = None;
+        }
+        let advised = Duration::from_millis(refusal.retry_after_ms.into());
+        let (started, attempts) = self.round.take().unwrap_or((writer.created_at(), 0));
+        let replicas = writer.client().replica_count();
+        let is_search = replicas > 1 && Writer::is_left_after(refusal) && advised.is_zero();
+        // A redirect is followed even at the end of a round.
+        let attempts_max = replicas + usize::from(leader.is_some_and(|it| !it.is_empty()));
+        if is_search && attempts + 1 < attempts_max {
+            self.round = Some((started, attempts + 1));
+            return None;
+        }
+        let delay = self.backoff.next_jittered(writer.client().entropy());
+        Some(if is_search { delay.saturating_sub(started.elapsed()) } else { delay.max(advised) })
+    }
+
+    /// Returns the refusal to show to the user. Without a majority, most attempts fail to connect,
+    /// but the useful message is that of the replica that names the missing ones.
+    #[must_use]
+    pub fn explain(&self, refusal: Refusal) -> Refusal {
+        match &self.no_leader {
+            Some((message, at)) if at.elapsed() < NO_LEADER_VALID_FOR => {
+                Refusal { message: message.clone(), ..refusal }
+            }
+            Some(_) | None => refusal,
+        }
+    }
+}

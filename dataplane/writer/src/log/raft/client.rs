@@ -1,0 +1,399 @@
+//! The client side of the Raft transport, which implements openraft's network traits.
+//!
+//! There are two connections to each peer: one for log entries, and one for everything else.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt, TryFutureExt};
+use openraft::OptionalSend;
+use openraft::alias::SnapshotOf;
+use openraft::base::BoxFuture;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    RaftNetworkFactory,
+};
+use openraft::raft::{
+    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use parking_lot::Mutex;
+use prost::Message as _;
+use pyramid_protocol::net::{self, Connect};
+use pyramid_protocol::pb::v1::raft_client::RaftClient;
+use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
+use pyramid_protocol::text::error_chain;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::log::raft::peers::Peers;
+use crate::log::raft::types::{Node, SnapshotRef, TypeConfig, VoteOf};
+use crate::log::raft::wire;
+
+/// The maximum bytes of entries that a follower has not acknowledged yet. It bounds the memory that
+/// a slow follower takes, on both sides.
+const WINDOW_BYTES: usize = 8 << 20;
+
+/// The maximum number of requests that a follower has not responded to yet.
+const WINDOW_REQUESTS: usize = 64;
+
+/// A call fails when the peer has not responded for this long. openraft does not purge entries that
+/// are in flight, so a follower with a hung disk would otherwise fill the leader's log.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The minimum age at which connections to a replica that refuses this one are replaced.
+const RECONNECT_AFTER: Duration = Duration::from_secs(1);
+
+type CallError = RPCError<TypeConfig>;
+type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>;
+
+/// Creates clients, which share one pool of connections.
+pub(super) struct ClientFactory {
+    peers: Arc<Peers>,
+    pool: Arc<ConnectionPool>,
+}
+
+impl ClientFactory {
+    pub(super) fn new(peers: Arc<Peers>, connect: Option<Arc<dyn Connect>>) -> Self {
+        Self { peers, pool: Arc::new(ConnectionPool { connect, by_address: Mutex::default() }) }
+    }
+}
+
+/// Keeps the connections to the peers open across terms.
+struct ConnectionPool {
+    /// This is `None` for a single replica without a Raft port.
+    connect: Option<Arc<dyn Connect>>,
+    by_address: Mutex<HashMap<String, Connections>>,
+}
+
+/// The two connections to a peer, which open on first use.
+#[derive(Clone)]
+struct Connections {
+    entries: RaftClient<Channel>,
+    control: RaftClient<Channel>,
+    created: Instant,
+}
+
+impl ConnectionPool {
+    fn get(&self, address: &str) -> Result<Connections, Status> {
+        let mut by_address = self.by_address.lock();
+        if let Some(connections) = by_address.get(address) {
+            return Ok(connections.clone());
+        }
+        let connect = self.connect.as_ref();
+        let connect = connect.ok_or_else(|| Status::unavailable("--raft-listen is not set"))?;
+        let open = || match net::channel(Arc::clone(connect), address) {
+            Ok(channel) => Ok(RaftClient::new(channel)),
+            Err(error) => Err(Status::invalid_argument(error_chain(&error))),
+        };
+        let connections =
+            Connections { entries: open()?, control: open()?, created: Instant::now() };
+        by_address.insert(address.to_owned(), connections.clone());
+        Ok(connections)
+    }
+
+    /// Makes the next call resolve the address again. A stale DNS record can lead to the wrong
+    /// replica, and a connection to that replica would outlive the record.
+    fn reconnect(&self, address: &str) {
+        let mut by_address = self.by_address.lock();
+        if by_address.get(address).is_some_and(|it| it.created.elapsed() >= RECONNECT_AFTER) {
+            by_address.remove(address);
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for ClientFactory {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: u64, node: &Node) -> PeerClient {
+        PeerClient {
+            peers: Arc::clone(&self.peers),
+            target: ReplicaId { node_id: target, disk_id: node.disk_id.clone() },
+            address: node.raft_address.clone(),
+            pool: Arc::clone(&self.pool),
+            is_heartbeat: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> PeerClient {
+        PeerClient { is_heartbeat: true, ..self.new_client(target, node).await }
+    }
+}
+
+/// Calls one peer.
+pub(super) struct PeerClient {
+    peers: Arc<Peers>,
+    target: ReplicaId,
+    address: String,
+    pool: Arc<ConnectionPool>,
+    is_heartbeat: bool,
+}
+
+impl PeerClient {
+    fn header(&self) -> RaftHeader {
+        self.peers.header(&self.target)
+    }
+
+    fn control(&self) -> Result<RaftClient<Channel>, Status> {
+        self.pool.get(&self.address).map(|connections| connections.control)
+    }
+
+    /// Checks that a response comes from the replica that was called.
+    fn check(&self, header: Option<RaftHeader>) -> Result<(), Status> {
+        self.peers.receive(header, |sender| *sender == self.target).map(drop)
+    }
+
+    /// Logs when calls to the peer start or stop failing. Every error makes openraft back off.
+    fn report<T>(&self, result: Result<T, Status>) -> Result<T, CallError> {
+        if result.as_ref().is_err_and(|status| status.code() == Code::PermissionDenied) {
+            self.pool.reconnect(&self.address);
+        }
+        let error = result.as_ref().err().map(describe);
+        // Heartbeats continue while a follower refuses entries, so they would make the log flap.
+        if !self.is_heartbeat && self.peers.set_error(self.target.node_id, error.clone()) {
+            let (replica, address) = (self.target.node_id, &self.address);
+            match &error {
+                Some(error) => {
+                    tracing::warn!(replica, address, error, "calling a replica failed; retrying");
+                }
+                None => tracing::info!(replica, address, "the replica responds again"),
+            }
+        }
+        result
+            .map_err(|_| RPCError::Unreachable(Unreachable::from_string(error.unwrap_or_default())))
+    }
+
+    async fn request_vote(
+        &self,
+        request: &VoteRequest<TypeConfig>,
+        is_pre_vote: bool,
+    ) -> Result<VoteResponse<TypeConfig>, Status> {
+        let (mut rpc, request) =
+            (self.control()?, wire::encode_vote_request(self.header(), request));
+        let response =
+            if is_pre_vote { rpc.pre_vote(request).await } else { rpc.vote(request).await };
+        let mut response = response?.into_inner();
+        self.check(response.header.take())?;
+        wire::decode_vote_response(&response)
+    }
+}
+
+/// Returns the message of a peer's refusal, or the innermost cause of a transport error.
+fn describe(status: &Status) -> String {
+    let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
+fn stalled() -> Status {
+    Status::deadline_exceeded(format!("no response within {STALL_TIMEOUT:?}"))
+}
+
+impl NetBackoff<TypeConfig> for PeerClient {
+    fn backoff(&self) -> Option<Backoff> {
+        // Use the backoff of the configuration.
+        None
+    }
+}
+
+impl NetVote<TypeConfig> for PeerClient {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, CallError> {
+        self.report(self.request_vote(&request, false).await)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, CallError> {
+        self.report(self.request_vote(&request, true).await)
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for PeerClient {
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, CallError> {
+        let request = pb::TransferLeaderRequest {
+            header: Some(self.header()),
+            vote: Some(wire::encode_vote(request.from_leader())),
+            to: *request.to_node_id(),
+            last_log: request.last_log_id().map(wire::encode_log_id),
+        };
+        let call = async {
+            let response = self.control()?.transfer_leader(request).await?;
+            self.check(response.into_inner().header)
+        };
+        self.report(call.await).map(Ok)
+    }
+}
+
+impl NetSnapshot<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotRef;
+
+    async fn full_snapshot(
+        &mut self,
+        vote: VoteOf,
+        snapshot: SnapshotOf<TypeConfig, SnapshotRef>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let replica = self.target.node_id;
+        if self.peers.set_too_far_behind(replica) {
+            tracing::error!(
+                replica,
+                address = self.address,
+                "a replica needs log entries that were purged, and cannot catch up; the Writer \
+                 continues without it and tolerates one failure less"
+            );
+        }
+        let request = pb::InstallSnapshotRequest {
+            header: Some(self.header()),
+            vote: Some(wire::encode_vote(&vote)),
+            descriptor: snapshot.snapshot.encode_to_vec().into(),
+        };
+        let call = async {
+            let response = self.control()?.install_snapshot(request).await?.into_inner();
+            self.check(response.header)?;
+            wire::decode_vote(response.vote).map(SnapshotResponse::new)
+        };
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            response = timeout(STALL_TIMEOUT, call) => {
+                let response = response.unwrap_or_else(|_| Err(stalled()));
+                response.map_err(|status| Unreachable::from_string(describe(&status)).into())
+            }
+        }
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for PeerClient {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        mut input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<AppendResults<'s>, CallError>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let client: &'s Self = self;
+        Box::pin(async move {
+            // openraft backs off inside `input`. Calling the peer first would bypass the backoff.
+            let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
+            let mut pipeline = Pipeline::open(client, input.boxed());
+            pipeline.send(first);
+            let results = stream::unfold(pipeline, move |mut pipeline| async move {
+                let result = pipeline.next_result().await.transpose()?;
+                Some((client.report(result), pipeline))
+            });
+            Ok(results.boxed())
+        })
+    }
+}
+
+/// One `AppendEntries` call, which sends requests without waiting for the earlier responses.
+struct Pipeline<'s> {
+    client: &'s PeerClient,
+    input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
+    /// The body of the call, which is closed when `input` ends.
+    requests: Option<mpsc::Sender<pb::AppendEntriesRequest>>,
+    responses: BoxStream<'static, Result<pb::AppendEntriesResponse, Status>>,
+    /// The size of each request that has no response yet, oldest first.
+    in_flight: VecDeque<usize>,
+    /// When the wait for the next response started.
+    waiting_since: Instant,
+}
+
+impl<'s> Pipeline<'s> {
+    fn open(
+        client: &'s PeerClient,
+        input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
+    ) -> Self {
+        let (requests, body) = mpsc::channel(WINDOW_REQUESTS);
+        let (connections, is_heartbeat) = (client.pool.get(&client.address), client.is_heartbeat);
+        let call = async move {
+            let Connections { entries, control, .. } = connections?;
+            let mut rpc = if is_heartbeat { control } else { entries };
+            Ok(rpc.append_entries(ReceiverStream::new(body)).await?.into_inner())
+        };
+        Self {
+            client,
+            input,
+            requests: Some(requests),
+            responses: call.try_flatten_stream().boxed(),
+            in_flight: VecDeque::new(),
+            waiting_since: Instant::now(),
+        }
+    }
+
+    fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
+        let needed_from = self.client.peers.needed_from();
+        let request = wire::encode_append(self.client.header(), request, needed_from);
+        if self.in_flight.is_empty() {
+            self.waiting_since = Instant::now();
+        }
+        self.in_flight.push_back(request.encoded_len());
+        // The window keeps the queue from filling. If the call has ended, its responses carry the
+        // reason.
+        drop(self.requests.as_ref().map(|requests| requests.try_send(request)));
+    }
+
+    /// Reports a follower that has lost entries, and fails the call of one that is too slow.
+    fn check_progress(&self, result: &StreamAppendResult<TypeConfig>) -> Result<(), Status> {
+        let PeerClient { peers, target, is_heartbeat, .. } = self.client;
+        match result {
+            // A heartbeat names the last entry that the follower has acknowledged.
+            Err(StreamAppendError::Conflict(lost)) if *is_heartbeat => tracing::error!(
+                replica = target.node_id,
+                index = lost.index(),
+                "a replica has lost entries that it had acknowledged; sending them again; its disk \
+                 ignores syncs or was restored from a backup, which can lose records"
+            ),
+            Ok(Some(matched)) if !is_heartbeat && peers.blocks_purge(matched.index()) => {
+                return Err(Status::aborted("the replica is too slow, and the log is filling up"));
+            }
+            Ok(_) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Sends requests until the next response arrives. Returns `None` at the end of the call.
+    async fn next_result(&mut self) -> Result<Option<StreamAppendResult<TypeConfig>>, Status> {
+        loop {
+            let is_open = self.requests.is_some();
+            let has_window = self.in_flight.len() < WINDOW_REQUESTS
+                && self.in_flight.iter().sum::<usize>() < WINDOW_BYTES;
+            let is_waiting = !is_open || !self.in_flight.is_empty();
+            tokio::select! {
+                biased;
+                response = self.responses.next() => {
+                    let Some(response) = response.transpose()? else { return Ok(None) };
+                    self.client.check(response.header)?;
+                    self.in_flight.pop_front();
+                    self.waiting_since = Instant::now();
+                    let result = wire::decode_append_result(response.result)?;
+                    return self.check_progress(&result).map(|()| Some(result));
+                }
+                request = self.input.next(), if is_open && has_window => match request {
+                    Some(request) => self.send(request),
+                    None => (self.requests, self.waiting_since) = (None, Instant::now()),
+                },
+                () = sleep_until(self.waiting_since + STALL_TIMEOUT), if is_waiting => {
+                    return Err(stalled());
+                }
+            }
+        }
+    }
+}

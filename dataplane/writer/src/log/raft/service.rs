@@ -1,0 +1,312 @@
+//! The server side of the Raft transport, which passes the requests of peers to openraft.
+//!
+//! It refuses requests that are not from a member or not for this replica. It also holds back
+//! entries until the log has space for them, because openraft treats a failed write as fatal.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
+use openraft::rt::deterministic_rng::DeterministicRng;
+use openraft_rt_tokio::TokioRuntime;
+use parking_lot::Mutex;
+use pyramid_protocol::SpiffeId;
+use pyramid_protocol::net::{self, Accept, Peer};
+use pyramid_protocol::pb::v1::raft_server::{Raft, RaftServer};
+use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::service::interceptor::InterceptedService;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::log::raft::peers::{NO_SPACE, Peers};
+use crate::log::raft::storage::RaftNode;
+use crate::log::raft::types::TypeConfig;
+use crate::log::raft::wire;
+use crate::log::wal::{AvailableSpace, LogId, Wal};
+
+/// The HTTP/2 window of a call and of a connection. It is no smaller than the leader's own window.
+const HTTP2_WINDOW_BYTES: u32 = 16 << 20;
+
+/// How long entries wait for space in the log before they are refused.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The space that a request may take besides its entries, as block header and padding.
+const REQUEST_OVERHEAD_BYTES: u64 = 4 << 10;
+
+/// The space that an entry may take besides its payload, as frame header and commit mark.
+const ENTRY_OVERHEAD_BYTES: u64 = 96;
+
+/// Serves the Raft port until `stop`. With TLS, callers must have `identity`, which all replicas of
+/// a Writer share.
+pub(super) async fn serve(
+    service: RaftService,
+    accept: Box<dyn Accept>,
+    identity: Option<SpiffeId>,
+    stop: CancellationToken,
+) -> Result<(), tonic::transport::Error> {
+    let authorize = move |request: Request<()>| match request.extensions().get::<Peer>() {
+        Some(peer) if peer.identity == identity => Ok(request),
+        Some(_) | None => {
+            Err(Status::permission_denied("only replicas of this Writer may use the Raft port"))
+        }
+    };
+    let service = RaftServer::new(service).max_decoding_message_size(wire::MESSAGE_BYTES_MAX);
+    net::server()
+        .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+        .add_service(InterceptedService::new(service, authorize))
+        .serve_with_incoming_shutdown(net::incoming(accept), stop.cancelled_owned())
+        .await
+}
+
+/// The implementation of the `Raft` service.
+#[derive(Clone)]
+pub(super) struct RaftService {
+    pub(super) raft: RaftNode,
+    pub(super) peers: Arc<Peers>,
+    pub(super) wal: Wal,
+}
+
+impl RaftService {
+    /// Checks the header of a request and returns its sender.
+    fn receive(&self, header: Option<RaftHeader>) -> Result<ReplicaId, Status> {
+        let stored = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
+        let members = stored.membership();
+        self.peers.receive(header, |sender| match members.get_node(&sender.node_id) {
+            Some(node) => node.disk_id == sender.disk_id,
+            // An adopted replica learns the members from the first entry that it receives.
+            None => members.nodes().next().is_none(),
+        })
+    }
+
+    async fn handle_vote(
+        &self,
+        mut request: pb::VoteRequest,
+        is_pre_vote: bool,
+    ) -> Result<Response<pb::VoteResponse>, Status> {
+        let sender = self.receive(request.header.take())?;
+        let request = wire::decode_vote_request(&request)?;
+        let response = if is_pre_vote {
+            self.raft.pre_vote(request).await
+        } else {
+            self.raft.vote(request).await
+        };
+        let response = response.map_err(stopped)?;
+        Ok(Response::new(wire::encode_vote_response(self.peers.header(&sender), &response)))
+    }
+}
+
+fn stopped<E>(_: E) -> Status {
+    Status::unavailable("the replica is shutting down")
+}
+
+#[tonic::async_trait]
+impl Raft for RaftService {
+    type AppendEntriesStream = BoxStream<'static, Result<pb::AppendEntriesResponse, Status>>;
+
+    async fn append_entries(
+        &self,
+        request: Request<Streaming<pb::AppendEntriesRequest>>,
+    ) -> Result<Response<Self::AppendEntriesStream>, Status> {
+        let call = Arc::new(AppendCall {
+            service: self.clone(),
+            unflushed: watch::Sender::default(),
+            sender: Mutex::default(),
+            refusal: Mutex::default(),
+        });
+        let reader = AppendReader {
+            call: Arc::clone(&call),
+            body: request.into_inner(),
+            has_entries: false,
+        };
+        let requests = stream::unfold(Some(reader), |reader| async { reader?.next().await });
+        // openraft spawns a task, which needs a seed although it draws no random numbers.
+        let spawn = async { self.raft.stream_append(requests) };
+        let results = DeterministicRng::<TokioRuntime>::scope(0, spawn).await;
+        let ended = Arc::clone(&call);
+        let refusal =
+            stream::once(async move { stream::iter(ended.refusal.lock().take().map(Err)) });
+        let responses = results.map(move |result| {
+            call.unflushed.send_if_modified(|sizes| sizes.pop_front().is_some());
+            Ok(pb::AppendEntriesResponse {
+                header: Some(call.service.peers.header(&call.sender.lock())),
+                result: wire::encode_append_result(&result.map_err(stopped)?),
+            })
+        });
+        Ok(Response::new(responses.chain(refusal.flatten()).boxed()))
+    }
+
+    async fn vote(
+        &self,
+        request: Request<pb::VoteRequest>,
+    ) -> Result<Response<pb::VoteResponse>, Status> {
+        self.handle_vote(request.into_inner(), false).await
+    }
+
+    async fn pre_vote(
+        &self,
+        request: Request<pb::VoteRequest>,
+    ) -> Result<Response<pb::VoteResponse>, Status> {
+        self.handle_vote(request.into_inner(), true).await
+    }
+
+    async fn install_snapshot(
+        &self,
+        request: Request<pb::InstallSnapshotRequest>,
+    ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
+        let pb::InstallSnapshotRequest { header, vote, .. } = request.into_inner();
+        self.receive(header)?;
+        let log = self.wal.log_state();
+        let is_current = vote.map(|vote| vote.term) >= log.vote.map(|vote| vote.term);
+        if is_current && self.peers.set_too_far_behind(self.peers.own.node_id) {
+            tracing::error!(
+                last_index = log.last.map(|last| last.index),
+                "this replica is too far behind to catch up, because the leader has purged the log \
+                 that it needs; it still votes, so leave it running; to survive longer outages, \
+                 raise --wal-bytes-max on all replicas; see \"A replica is too far behind\" in \
+                 docs/replication.md"
+            );
+        }
+        Err(Status::failed_precondition("this version cannot install a snapshot"))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<pb::TransferLeaderRequest>,
+    ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
+        let pb::TransferLeaderRequest { header, vote, to, last_log } = request.into_inner();
+        let sender = self.receive(header)?;
+        let last_log = last_log.map(wire::decode_log_id);
+        let request = TransferLeaderRequest::new(wire::decode_vote(vote)?, to, last_log);
+        let accepted = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
+        accepted.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        Ok(Response::new(pb::TransferLeaderResponse { header: Some(self.peers.header(&sender)) }))
+    }
+}
+
+/// The state that the requests and the responses of one `AppendEntries` call share.
+struct AppendCall {
+    service: RaftService,
+    /// The log space of each request that has no response yet, oldest first.
+    unflushed: watch::Sender<VecDeque<u64>>,
+    sender: Mutex<ReplicaId>,
+    /// The reason why the requests ended early. It is sent after the last response.
+    refusal: Mutex<Option<Status>>,
+}
+
+/// Reads the requests of one `AppendEntries` call.
+struct AppendReader {
+    call: Arc<AppendCall>,
+    body: Streaming<pb::AppendEntriesRequest>,
+    /// Whether an earlier request of this call had entries.
+    has_entries: bool,
+}
+
+impl AppendReader {
+    /// Returns the next request, and the reader unless the call must end after that request.
+    async fn next(mut self) -> Option<(AppendEntriesRequest<TypeConfig>, Option<Self>)> {
+        let request = self.body.next().await?;
+        let admitted = match request {
+            Ok(request) => self.admit(request).await,
+            Err(status) => Err(status),
+        };
+        match admitted {
+            Ok((request, is_whole)) => Some((request, is_whole.then_some(self))),
+            Err(status) => {
+                *self.call.refusal.lock() = Some(status);
+                None
+            }
+        }
+    }
+
+    /// Checks a request and drops the entries that do not fit in the log. Returns it, and whether
+    /// it still has all of its entries.
+    async fn admit(
+        &mut self,
+        mut request: pb::AppendEntriesRequest,
+    ) -> Result<(AppendEntriesRequest<TypeConfig>, bool), Status> {
+        let sender = self.call.service.receive(request.header.take())?;
+        self.call.service.peers.set_leader_term(sender.node_id, request.vote.map(|vote| vote.term));
+        *self.call.sender.lock() = sender;
+        self.call.service.peers.set_needed_from(request.needed_from);
+        let sent = request.entries.len();
+        if sent > 0 {
+            let fitting = timeout(SPACE_TIMEOUT, self.wait_for_space(&request.entries)).await;
+            let no_space = || Status::resource_exhausted(NO_SPACE);
+            request.entries.truncate(fitting.ok().flatten().ok_or_else(no_space)?);
+        }
+        let is_whole = request.entries.len() == sent;
+        let log_bytes = log_bytes(&request.entries).last().unwrap_or(0);
+        let request = wire::decode_append(request)?;
+        self.call.unflushed.send_modify(|sizes| sizes.push_back(log_bytes));
+        Ok((request, is_whole))
+    }
+
+    /// Waits until all entries fit, or until some do and no flush is pending. Returns their number.
+    async fn wait_for_space(&mut self, entries: &[pb::RaftEntry]) -> Option<usize> {
+        let wal = &self.call.service.wal;
+        let (mut space, mut flushed) = (wal.space(), wal.flushed());
+        let mut unflushed = self.call.unflushed.subscribe();
+        // The free space does not account for the unflushed entries of an earlier call.
+        while !self.has_entries && !is_flushed(wal, &mut flushed) {
+            flushed.changed().await.ok()?;
+        }
+        self.has_entries = true;
+        loop {
+            let unflushed_bytes: u64 = unflushed.borrow_and_update().iter().sum();
+            let fitting = fitting(entries, &space.borrow_and_update(), unflushed_bytes);
+            if fitting == entries.len() || (fitting > 0 && unflushed_bytes == 0) {
+                return Some(fitting);
+            }
+            tokio::select! {
+                biased;
+                changed = space.changed() => changed.ok()?,
+                changed = unflushed.changed() => changed.ok()?,
+            }
+        }
+    }
+}
+
+/// Returns whether the log has no unflushed entries.
+fn is_flushed(wal: &Wal, flushed: &mut watch::Receiver<Option<LogId>>) -> bool {
+    let flushed = *flushed.borrow_and_update();
+    flushed == wal.log_state().last
+}
+
+/// Returns the log space that each prefix of `entries` may take.
+fn log_bytes(entries: &[pb::RaftEntry]) -> impl Iterator<Item = u64> {
+    entries.iter().scan(REQUEST_OVERHEAD_BYTES, |bytes, entry| {
+        *bytes += entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
+        Some(*bytes)
+    })
+}
+
+/// Returns how many of `entries` fit. Appends may use most of the reserve, unlike on the leader,
+/// because the entries that free space come after them. The rest is for votes and restarts.
+fn fitting(entries: &[pb::RaftEntry], space: &AvailableSpace, unflushed_bytes: u64) -> usize {
+    let free_bytes = space.bytes.saturating_sub(unflushed_bytes + space.reserve_bytes / 8);
+    log_bytes(entries).take_while(|bytes| *bytes <= free_bytes).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_fit_up_to_the_last_part_of_the_reserve() {
+        let entry = pb::RaftEntry { id: None, payload: vec![0; 904].into() };
+        let entries = [entry.clone(), entry];
+        let fit = |bytes, unflushed_bytes| {
+            let space = AvailableSpace { bytes, reserve_bytes: 800, ..AvailableSpace::default() };
+            fitting(&entries, &space, unflushed_bytes)
+        };
+        assert_eq!([5_195, 5_196, 6_195, 6_196].map(|bytes| fit(bytes, 0)), [0, 1, 1, 2]);
+        assert_eq!([1, 1_001, 9_999].map(|unflushed| fit(6_196, unflushed)), [1, 0, 0]);
+    }
+}

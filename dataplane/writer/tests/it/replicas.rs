@@ -1,0 +1,314 @@
+//! A Writer with three replicas on simulated machines, and the tests of its replication.
+//!
+//! Use [`Cluster`] with `#[tokio::test(start_paused = true)]`. Replicas are numbered from 0, so
+//! replica `n` has node id `n + 1`.
+
+mod clients;
+mod objects;
+mod raft;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::{Index, IndexMut};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use pyramid_protocol::net::{BoxIo, Connect};
+use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::replicas::{self, NewReplica};
+use pyramid_writer::config::Config;
+use pyramid_writer::log::raft::{RaftPort, Timing};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::harness::{CLUSTER, Writer, eventually, pipes, wait_until};
+use crate::machine::Machine;
+
+/// The numbers of the replicas.
+pub(crate) const ALL: [usize; 3] = [0, 1, 2];
+
+/// The number that stands for the clients in [`Network::cut`].
+pub(crate) const CLIENT: usize = usize::MAX;
+
+/// The buffer size of each direction of a connection.
+const PIPE_BYTES: usize = 1 << 16;
+
+/// The time that a slow link takes for a full buffer.
+const SLOW_LINK_DELAY: Duration = Duration::from_millis(250);
+
+pub(crate) fn node_id(replica: usize) -> u64 {
+    replica as u64 + 1
+}
+
+pub(crate) fn raft_address(replica: usize) -> String {
+    format!("replica-{replica}:7401")
+}
+
+pub(crate) fn writer_address(replica: usize) -> String {
+    format!("replica-{replica}:7400")
+}
+
+/// Returns the two replicas other than `replica`.
+pub(crate) fn others(replica: usize) -> [usize; 2] {
+    [(replica + 1) % 3, (replica + 2) % 3]
+}
+
+/// Three machines that share a network, an object store and a key file. Indexing returns a running
+/// replica, whose `calls` and `admin` clients bypass the network.
+pub(crate) struct Cluster {
+    pub(crate) machines: [Machine; 3],
+    /// The settings for the next start of each replica.
+    pub(crate) configs: [Config; 3],
+    pub(crate) network: Arc<Network>,
+    /// The running replicas, each with a token that closes its connections.
+    running: [Option<(Writer, CancellationToken)>; 3],
+}
+
+impl Cluster {
+    /// Creates the machines without starting a replica. The timers are those of production.
+    pub(crate) fn new(flags: &[&str]) -> Self {
+        let first = Machine::new();
+        let [second, third] = [(); 2].map(|()| {
+            let other = Machine::with_store(&first.store);
+            std::fs::copy(first.dir.path().join("kek"), other.dir.path().join("kek")).unwrap();
+            other
+        });
+        let machines = [first, second, third];
+        let timing = Timing::new(Duration::from_millis(500));
+        let configs = machines.each_ref().map(|it| Config { timing, ..it.dir.config(flags) });
+        Self { machines, configs, network: Arc::default(), running: Default::default() }
+    }
+
+    /// Starts and bootstraps three replicas, and creates the empty stream `a`.
+    pub(crate) async fn with_stream_a(flags: &[&str]) -> Self {
+        let mut cluster = Self::new(flags);
+        cluster.start_with_stream_a().await;
+        cluster
+    }
+
+    /// Does the same as [`Cluster::with_stream_a`], for a test that changes `configs` first.
+    pub(crate) async fn start_with_stream_a(&mut self) {
+        for replica in ALL {
+            self.start(replica).await;
+        }
+        self.bootstrap().await.unwrap();
+        let leader = self.leader().await;
+        self[leader].put_stream("a").await;
+    }
+
+    pub(crate) async fn bootstrap(&self) -> Result<(), tonic::Status> {
+        let mut new = ALL.map(|replica| NewReplica {
+            admin: self[replica].admin.clone(),
+            raft_address: raft_address(replica),
+            writer_address: writer_address(replica),
+        });
+        replicas::bootstrap(CLUSTER, &mut new).await
+    }
+
+    /// Starts a replica on its disk, and waits until it serves or is waiting for bootstrap.
+    pub(crate) async fn start(&mut self, replica: usize) {
+        let dead = CancellationToken::new();
+        let (accept, raft) = pipes();
+        let network = Arc::clone(&self.network);
+        let connect = Arc::new(Host { network, number: replica, dead: dead.clone() });
+        let port = RaftPort { accept: Box::new(accept), connect, identity: None };
+        let config = self.configs[replica].clone();
+        let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
+        let writers = tenants.writer_connector();
+        for (address, connect) in
+            [(raft_address(replica), raft), (writer_address(replica), writers)]
+        {
+            let listener = Listener { replica, connect, dead: dead.clone() };
+            self.network.listeners.lock().insert(address, listener);
+        }
+        let writer = writer.started(served).await.expect("the replica starts");
+        self.running[replica] = Some((writer, dead));
+    }
+
+    /// Kills a replica, like `kill -9`.
+    pub(crate) async fn kill(&mut self, replica: usize) {
+        let (writer, dead) = self.running[replica].take().expect("the replica is running");
+        dead.cancel();
+        self.machines[replica].kill(writer).await;
+    }
+
+    /// Cuts the power of a replica, which may have exited already. Unsynced writes are lost.
+    pub(crate) async fn power_off(&mut self, replica: usize) {
+        let (writer, dead) = self.running[replica].take().expect("the replica was started");
+        dead.cancel();
+        writer.running.abort();
+        drop(writer.running.await);
+        let machine = &mut self.machines[replica];
+        machine.disk = machine.disk.after_power_cut(|_| false);
+    }
+
+    /// Shuts a replica down, like SIGTERM.
+    pub(crate) async fn stop(&mut self, replica: usize) {
+        let (writer, dead) = self.running[replica].take().expect("the replica is running");
+        writer.stop().await;
+        dead.cancel();
+    }
+
+    /// Waits until any running replica serves as the leader, and returns it.
+    pub(crate) async fn leader(&self) -> usize {
+        let running: Vec<usize> =
+            ALL.into_iter().filter(|it| self.running[*it].is_some()).collect();
+        self.leader_among(&running).await
+    }
+
+    /// Waits until one of `replicas` serves as the leader, and returns it.
+    pub(crate) async fn leader_among(&self, replicas: &[usize]) -> usize {
+        let find = async || {
+            for &replica in replicas {
+                let info = self[replica].get_info().await;
+                // The log time is set by the first entry of the first leader.
+                if info.leader && info.log_time_ms > 0 && info.applied_index >= info.committed_index
+                {
+                    return Some(replica);
+                }
+            }
+            None
+        };
+        eventually("an election", find).await
+    }
+
+    /// Waits until `replica` has applied everything that the leader has applied by now.
+    pub(crate) async fn caught_up(&self, replica: usize) {
+        let applied = self[self.leader().await].get_info().await.applied_index;
+        let has_applied = async || self[replica].get_info().await.applied_index >= applied;
+        wait_until("catching up", has_applied).await;
+    }
+
+    /// Transfers leadership and returns the node id of the new leader.
+    pub(crate) async fn transfer(&mut self, from: usize, to: u64) -> Result<u64, tonic::Status> {
+        let request = pb::TransferLeadershipRequest { cluster_id: CLUSTER.to_vec().into(), to };
+        Ok(self[from].admin.transfer_leadership(request).await?.into_inner().leader_id)
+    }
+
+    /// Returns a connector for clients, which resolves [`writer_address`] and [`raft_address`].
+    pub(crate) fn client_connector(&self) -> Arc<dyn Connect> {
+        let (network, dead) = (Arc::clone(&self.network), CancellationToken::new());
+        Arc::new(Host { network, number: CLIENT, dead })
+    }
+}
+
+impl Index<usize> for Cluster {
+    type Output = Writer;
+
+    fn index(&self, replica: usize) -> &Writer {
+        &self.running[replica].as_ref().expect("the replica is running").0
+    }
+}
+
+impl IndexMut<usize> for Cluster {
+    fn index_mut(&mut self, replica: usize) -> &mut Writer {
+        &mut self.running[replica].as_mut().expect("the replica is running").0
+    }
+}
+
+/// A set of links, each as sender and receiver.
+type Links = BTreeSet<(usize, usize)>;
+
+/// An in-memory network. A cut link holds back its bytes until it is healed, as TCP does.
+#[derive(Default)]
+pub(crate) struct Network {
+    listeners: Mutex<BTreeMap<String, Listener>>,
+    cuts: watch::Sender<Links>,
+    /// The links that carry only one buffer per [`SLOW_LINK_DELAY`].
+    slow: Arc<Mutex<Links>>,
+    relays: Mutex<JoinSet<()>>,
+}
+
+#[derive(Clone)]
+struct Listener {
+    replica: usize,
+    connect: Arc<dyn Connect>,
+    dead: CancellationToken,
+}
+
+impl Network {
+    /// Cuts both directions between two hosts.
+    pub(crate) fn cut(&self, one: usize, other: usize) {
+        self.cuts.send_modify(|cuts| cuts.extend([(one, other), (other, one)]));
+    }
+
+    /// Cuts a replica off from the other replicas, but not from clients or the object store.
+    pub(crate) fn isolate(&self, replica: usize) {
+        others(replica).into_iter().for_each(|other| self.cut(replica, other));
+    }
+
+    /// Limits the bandwidth from one host to another. Small messages are not delayed.
+    pub(crate) fn slow_down(&self, from: usize, to: usize) {
+        self.slow.lock().insert((from, to));
+    }
+
+    pub(crate) fn heal(&self) {
+        self.cuts.send_modify(BTreeSet::clear);
+    }
+
+    /// Makes the address `from` lead to the process that listens on `to`.
+    pub(crate) fn misroute(&self, from: &str, to: &str) {
+        let mut listeners = self.listeners.lock();
+        let listener = listeners[to].clone();
+        listeners.insert(from.to_owned(), listener);
+    }
+}
+
+/// One process on the network.
+struct Host {
+    network: Arc<Network>,
+    number: usize,
+    dead: CancellationToken,
+}
+
+#[tonic::async_trait]
+impl Connect for Host {
+    async fn connect(&self, address: &str) -> io::Result<BoxIo> {
+        let listener = self.network.listeners.lock().get(address).cloned();
+        let listener = listener.filter(|it| !it.dead.is_cancelled() && !self.dead.is_cancelled());
+        let Listener { replica, connect, dead } =
+            listener.ok_or(io::ErrorKind::ConnectionRefused)?;
+        let (server_reader, server_writer) = split(connect.connect(address).await?);
+        let (client, relay) = duplex(PIPE_BYTES);
+        let (client_reader, client_writer) = split(relay);
+        let state = || (self.network.cuts.subscribe(), Arc::clone(&self.network.slow));
+        let up = forward(client_reader, server_writer, state(), (self.number, replica));
+        let down = forward(server_reader, client_writer, state(), (replica, self.number));
+        let own_death = self.dead.clone();
+        self.network.relays.lock().spawn(async move {
+            tokio::select! {
+                biased;
+                () = dead.cancelled() => {}
+                () = own_death.cancelled() => {}
+                _ = up => {}
+                _ = down => {}
+            }
+        });
+        Ok(Box::new(client))
+    }
+}
+
+/// Copies one direction of a connection while its link is not cut.
+async fn forward(
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
+    (mut cuts, slow): (watch::Receiver<Links>, Arc<Mutex<Links>>),
+    link: (usize, usize),
+) -> io::Result<()> {
+    let mut buffer = vec![0; PIPE_BYTES];
+    loop {
+        let len = reader.read(&mut buffer).await?;
+        cuts.wait_for(|cuts| !cuts.contains(&link)).await.map(drop).map_err(io::Error::other)?;
+        if len == 0 {
+            return Ok(());
+        }
+        if len > 1 << 10 && slow.lock().contains(&link) {
+            sleep(SLOW_LINK_DELAY * len as u32 / PIPE_BYTES as u32).await;
+        }
+        writer.write_all(&buffer[..len]).await?;
+    }
+}

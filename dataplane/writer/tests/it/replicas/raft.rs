@@ -1,0 +1,275 @@
+//! Bootstrap, elections, transfers, identities and clocks.
+
+use std::time::Duration;
+
+use pyramid_protocol::net::channel;
+use pyramid_protocol::pb::v1::raft_client::RaftClient;
+use pyramid_protocol::pb::v1::{self as pb, DataState, Effect, Reason};
+use pyramid_writer::log::disk::sim::SimDisk;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use super::{ALL, Cluster, node_id, others, raft_address, writer_address};
+use crate::harness::{CLUSTER, append, refusal, wait_until};
+use crate::machine::Machine;
+
+/// Long enough for several elections.
+const ELECTIONS: Duration = Duration::from_secs(10);
+
+fn texts(values: Vec<(u64, String)>) -> Vec<String> {
+    values.into_iter().map(|(_, text)| text).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn acknowledged_records_survive_each_leader() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let mut expected = Vec::new();
+    for round in 0..4 {
+        let leader = cluster.leader().await;
+        expected.push(format!("round {round}"));
+        cluster[leader].append("a", &[&expected[round]]).await;
+        cluster.kill(leader).await;
+        let next = cluster.leader().await;
+        assert_eq!(texts(cluster[next].values("a", 0).await), expected);
+        cluster.start(leader).await;
+        cluster.caught_up(leader).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn isolated_leader_acknowledges_nothing_and_rejoins() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let old = cluster.leader().await;
+    let mut session = cluster[old].session().await;
+    session.append(append("a", &["before"])).await.unwrap();
+    cluster.network.isolate(old);
+    let refused = session.append(append("a", &["cut off"])).await.unwrap_err();
+    assert_eq!(refused.effect(), Effect::Unknown);
+    let new = cluster.leader_among(&others(old)).await;
+    cluster[new].append("a", &["after"]).await;
+
+    cluster.network.heal();
+    wait_until("the old leader following", async || {
+        cluster[old].get_info().await.leader_id == node_id(new)
+    })
+    .await;
+    assert_eq!(cluster.transfer(new, node_id(old)).await.unwrap(), node_id(old));
+    assert_eq!(texts(cluster[old].values("a", 0).await), ["before", "after"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_resumes_its_term_when_the_majority_returns() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let leader = cluster.leader().await;
+    let term = cluster[leader].get_info().await.term;
+    let mut session = cluster[leader].session().await;
+    for replica in ALL {
+        cluster.network.isolate(replica);
+    }
+    session.append(append("a", &["undecided"])).await.unwrap_err();
+    cluster.network.heal();
+    assert_eq!(cluster.leader().await, leader);
+    cluster[leader].append("a", &["next"]).await;
+    assert_eq!(cluster[leader].get_info().await.term, term);
+    assert_eq!(texts(cluster[leader].values("a", 0).await), ["undecided", "next"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_hands_over_without_an_election_timeout() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let old = cluster.leader().await;
+    cluster[old].append("a", &["one"]).await;
+    let started = Instant::now();
+    let shutdown = cluster[old].shutdown.clone();
+    shutdown.cancel();
+    let new = cluster.leader_among(&others(old)).await;
+    cluster[new].append("a", &["two"]).await;
+    assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
+    cluster.stop(old).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_needs_a_reachable_voter() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let leader = cluster.leader().await;
+    let [away, present] = others(leader);
+    cluster.kill(away).await;
+    cluster[leader].append("a", &["one"]).await;
+    let mut reason = async |to| refusal(cluster.transfer(leader, to).await.unwrap_err()).reason();
+    assert_eq!(reason(9).await, Reason::Invalid);
+    // The replica is behind at first, and unreachable as well at the second attempt.
+    assert_eq!(
+        [reason(node_id(away)).await, reason(node_id(away)).await],
+        [Reason::Unavailable; 2]
+    );
+    cluster[leader].append("a", &["two"]).await;
+    assert_eq!(cluster.transfer(leader, 0).await.unwrap(), node_id(present));
+}
+
+#[tokio::test(start_paused = true)]
+async fn adopted_replica_never_founds_a_cluster() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.start(1).await;
+    let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 2 };
+    let adopted = cluster[1].admin.adopt(request.clone()).await.unwrap().into_inner();
+    cluster.kill(1).await;
+    cluster.start(1).await;
+    cluster[1].bootstrap(CLUSTER).await.unwrap();
+    sleep(ELECTIONS).await;
+    let info = cluster[1].get_info().await;
+    assert_eq!((info.node_id, info.term, info.leader_id, info.applied_index), (2, 0, 0, 0));
+    assert_eq!(cluster[1].admin.adopt(request.clone()).await.unwrap().into_inner(), adopted);
+    let other = cluster[1].admin.adopt(pb::AdoptRequest { node_id: 3, ..request }).await;
+    assert_eq!(refusal(other.unwrap_err()).reason(), Reason::Foreign);
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_during_bootstrap_never_leaves_a_single_voter() {
+    for crash_at in 0.. {
+        let mut cluster = Cluster::new(&[]);
+        for replica in ALL {
+            cluster.start(replica).await;
+        }
+        let disk = cluster.machines[0].disk.clone();
+        disk.crash_at(disk.operations() + crash_at);
+        let is_bootstrapped = cluster.bootstrap().await.is_ok();
+        cluster.power_off(0).await;
+        cluster.start(0).await;
+        cluster.bootstrap().await.unwrap();
+        let leader = cluster.leader().await;
+        assert_eq!(cluster[leader].get_info().await.peers.len(), 2, "crash at {crash_at}");
+        if is_bootstrapped {
+            return;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_disk_does_not_return_under_its_old_id() {
+    for lost in [0, 2] {
+        let mut cluster = Cluster::with_stream_a(&[]).await;
+        cluster.kill(lost).await;
+        cluster.machines[lost].disk = SimDisk::new();
+        cluster.start(lost).await;
+        let repeated = cluster.bootstrap().await.map_err(|status| refusal(status).reason());
+        assert_eq!(repeated, if lost == 0 { Err(Reason::Foreign) } else { Ok(()) });
+        assert_eq!(cluster[lost].get_info().await.data_state(), DataState::Empty);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_disk_is_not_counted_as_a_voter() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    cluster.transfer(cluster.leader().await, 1).await.unwrap();
+    cluster.kill(2).await;
+    cluster.machines[2].disk = SimDisk::new();
+    cluster.start(2).await;
+    let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 3 };
+    cluster[2].admin.adopt(request).await.unwrap();
+    cluster[0].append("a", &["one"]).await;
+    sleep(ELECTIONS).await;
+    let error = cluster[0].get_info().await.peers.remove(1).error;
+    assert_eq!(error, "replica 3 has another volume than the one it joined with");
+    let mut session = cluster[0].session().await;
+    cluster.kill(1).await;
+    session.append(append("a", &["two"])).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_replica_behind_two_addresses_counts_once() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    cluster.transfer(cluster.leader().await, 1).await.unwrap();
+    cluster.kill(2).await;
+    cluster.network.misroute(&raft_address(2), &raft_address(1));
+    cluster[0].append("a", &["one"]).await;
+    sleep(ELECTIONS).await;
+    let info = cluster[0].get_info().await;
+    assert_eq!(info.peers[1].error, "the address belongs to replica 2, not to replica 3");
+    assert!(info.peers[1].matched_index < Some(info.applied_index));
+}
+
+#[tokio::test(start_paused = true)]
+async fn votes_from_strangers_are_refused() {
+    let cluster = Cluster::with_stream_a(&[]).await;
+    let term = cluster[1].get_info().await.term;
+    let adopt = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 2 };
+    let disk_id = cluster[1].admin.clone().adopt(adopt).await.unwrap().into_inner().disk_id;
+    let receiver = Some(pb::ReplicaId { node_id: 2, disk_id });
+    let mut raft = RaftClient::new(channel(cluster.client_connector(), &raft_address(1)).unwrap());
+    for (cluster_id, node_id) in [([8; 16], 1), (CLUSTER, 1), (CLUSTER, 4)] {
+        let sender = Some(pb::ReplicaId { node_id, disk_id: vec![9; 16].into() });
+        let (cluster_id, receiver) = (cluster_id.to_vec().into(), receiver.clone());
+        let request = pb::VoteRequest {
+            header: Some(pb::RaftHeader { cluster_id, sender, receiver, ..Default::default() }),
+            vote: Some(pb::RaftVote { term: 99, node_id, committed: false }),
+            last_log: Some(pb::LogId { term: 98, index: 999 }),
+            leadership_transfer: true,
+        };
+        assert_eq!(raft.vote(request).await.unwrap_err().code(), Code::PermissionDenied);
+    }
+    assert_eq!(cluster[1].get_info().await.term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_voters_are_refused() {
+    let mut writer = Machine::new().start(&[]).await;
+    let valid = ALL.map(|replica| pb::Replica {
+        node_id: node_id(replica),
+        disk_id: vec![1; 16].into(),
+        raft_address: raft_address(replica),
+        writer_address: writer_address(replica),
+    });
+    let cases: [(fn(&mut Vec<pb::Replica>), &str); 7] = [
+        (|all| all.truncate(2), "replicas: list 3 or 5, or none for one; got 2"),
+        (|all| all[2].node_id = 2, "replica 2: the node id is reserved or listed twice"),
+        (|all| all[0].node_id = 4, "replicas: node 1, which is this replica, is missing"),
+        (|all| all[1].disk_id.clear(), "replica 2: the disk id must be the 16 bytes"),
+        (|all| all[1].raft_address = "host".into(), "replica 2: the address \"host\" must be"),
+        (|all| all[1].raft_address = raft_address(0), "replica 2: the address \"replica-0:7401\""),
+        (|_| (), "this replica has no Raft port; restart it with --raft-listen"),
+    ];
+    for (change, expected) in cases {
+        let mut replicas = valid.to_vec();
+        change(&mut replicas);
+        let request = pb::BootstrapRequest { cluster_id: CLUSTER.to_vec().into(), replicas };
+        let refused = refusal(writer.admin.bootstrap(request).await.unwrap_err());
+        assert!(refused.message.starts_with(expected), "{}", refused.message);
+    }
+    assert_eq!(writer.get_info().await.data_state(), DataState::Empty);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_with_peers_needs_its_raft_port() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    cluster.stop(1).await;
+    let error = cluster.machines[1].try_start(cluster.configs[1].clone()).await.err().unwrap();
+    assert_eq!((error.exit_code(), error.to_string()), (78, "--raft-listen".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_time_ignores_a_leader_whose_clock_is_fast() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let leader = cluster.leader().await;
+    let [fast, _] = others(leader);
+    let right_ms = cluster[leader].append("a", &["one"]).await.append_time_ms;
+    cluster.machines[fast].set_clock_ahead(Duration::from_secs(23 * 3_600));
+    cluster.transfer(leader, node_id(fast)).await.unwrap();
+    let time_ms = cluster[fast].append("a", &["two"]).await.append_time_ms;
+    assert!((right_ms..right_ms + 2_000).contains(&time_ms), "{right_ms} and {time_ms}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_restored_from_a_backup_catches_up() {
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    let leader = cluster.leader().await;
+    let [follower, _] = others(leader);
+    cluster.caught_up(follower).await;
+    let backup = cluster.machines[follower].disk.copy(1);
+    cluster[leader].append("a", &["one"]).await;
+    cluster.caught_up(follower).await;
+    cluster.kill(follower).await;
+    cluster.machines[follower].disk = backup;
+    cluster.start(follower).await;
+    cluster.caught_up(follower).await;
+    assert_eq!(cluster.leader().await, leader);
+}

@@ -1,0 +1,457 @@
+//! A Writer with three replicas under process, network, disk and object store faults.
+//!
+//! On a busy machine the leader also changes on its own. A fault therefore asks who leads, and is
+//! repeated if it has missed its target.
+
+pub(crate) mod cluster;
+
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use pyramid_client::producer::ResumeState;
+use pyramid_client::{Producer, append};
+use pyramid_e2e::history::Fault;
+use pyramid_e2e::identities::Identities;
+use pyramid_e2e::load::PROGRESS_TIMEOUT;
+use pyramid_e2e::network::{self, Host};
+use pyramid_e2e::process::{log_line, wait_until};
+use pyramid_e2e::producer::SteadyProducer;
+use pyramid_protocol::Records;
+use pyramid_protocol::net::channel;
+use pyramid_protocol::pb::v1::append_response::Answer;
+use pyramid_protocol::pb::v1::raft_client::RaftClient;
+use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_protocol::pb::v1::{
+    AppendEntriesRequest, AppendRequest, Effect, Record, Refusal, VoteRequest,
+};
+use rand::RngExt;
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use self::cluster::{Cluster, RAFT_PORT, WRITER_PORT, address};
+use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
+use crate::world::TestEnvOptions;
+
+/// The number of rounds. Each round injects all of [`FAULTS`] in a random order.
+const ROUNDS_VARIABLE: &str = "PYRAMID_REPLICA_ROUNDS";
+
+/// The space-separated names of the faults to inject, such as `FullDisk StopLeader`. By default,
+/// all are injected.
+const FAULTS_VARIABLE: &str = "PYRAMID_REPLICA_FAULTS";
+
+/// How long a paused leader stays paused after another replica has taken over.
+const PAUSE_VARIABLE: &str = "PYRAMID_PAUSE_SECONDS";
+
+/// The faults from which the cluster recovers completely.
+const FAULTS: [Fault; 11] = [
+    Fault::KillWriter,
+    Fault::StopLeader,
+    Fault::PauseLeader,
+    Fault::LinkDown,
+    Fault::OneWayLoss,
+    Fault::PowerLoss,
+    Fault::PowerLossOfAll,
+    Fault::FullDisk,
+    Fault::FullFollowerDisk,
+    Fault::StoreOutage,
+    Fault::MajorityLost,
+];
+
+/// How often a fault is injected before the test gives up on confirming it.
+const ATTEMPTS_MAX: u32 = 10;
+
+/// A disk that is quick to fill, and whose log outlasts every fault.
+const DISK_BYTES: u64 = 256 << 20;
+
+/// A stream that is not in the history, for appends that fill the log or probe a replica.
+const SCRATCH: &str = "scratch";
+const FILLER_BYTES: usize = 1_000_000;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_replicas_survive_every_fault() {
+    if !network::isolate().await.unwrap() {
+        return;
+    }
+    let rounds = count_from_env(ROUNDS_VARIABLE, 1);
+    let mut faults = selected_faults();
+    let mut suite = Suite::new("three replicas", min_activity(rounds, faults.clone()));
+    suite.minimum.faults.insert(Fault::DamagedReplica, 1);
+    suite.options = TestEnvOptions {
+        disk_bytes: Some(DISK_BYTES),
+        has_bucket: true,
+        is_replicated: true,
+        ..TestEnvOptions::default()
+    };
+    let inject_all = async |run: &mut TestRun| {
+        let mut injector = Injector::start(run).await?;
+        injector.check_raft_port().await.context("call the Raft port")?;
+        for round in 0..rounds {
+            faults.shuffle(&mut injector.run.rng);
+            for &fault in &faults {
+                let injected = injector.inject(fault).await;
+                injected.with_context(|| format!("{fault:?} in round {round}"))?;
+            }
+        }
+        // This comes last, because a damaged replica cannot be replaced.
+        injector.inject(Fault::DamagedReplica).await.context("DamagedReplica")?;
+        injector.check_logs()
+    };
+    Box::pin(suite.run_and_check(inject_all)).await;
+}
+
+#[expect(clippy::disallowed_methods, reason = "a developer selects the faults")]
+fn selected_faults() -> Vec<Fault> {
+    let Ok(names) = std::env::var(FAULTS_VARIABLE) else { return FAULTS.into() };
+    let find = |name| FAULTS.into_iter().find(|fault| format!("{fault:?}") == name);
+    let faults: Option<_> = names.split_whitespace().map(find).collect();
+    faults.unwrap_or_else(|| panic!("{FAULTS_VARIABLE}={names}: choose from {FAULTS:?}"))
+}
+
+/// Injects faults into a run, and watches a producer that must not notice them.
+struct Injector<'a> {
+    run: &'a mut TestRun,
+    producer: Arc<SteadyProducer>,
+}
+
+impl<'a> Injector<'a> {
+    async fn start(run: &'a mut TestRun) -> anyhow::Result<Self> {
+        run.world.put_streams([SCRATCH.to_owned()]).await?;
+        let producer = Arc::new(SteadyProducer::default());
+        let (client, load) = (run.world.retrying_client.clone(), Arc::clone(&run.load));
+        run.tasks.spawn(Arc::clone(&producer).run(client, ORDERS, load, run.rng.random()));
+        Ok(Self { run, producer })
+    }
+
+    fn cluster(&self) -> &Cluster {
+        self.run.world.cluster.as_ref().unwrap()
+    }
+
+    fn cluster_mut(&mut self) -> &mut Cluster {
+        self.run.world.cluster.as_mut().unwrap()
+    }
+
+    /// Injects a fault under load, ends it, and waits until the replicas have caught up.
+    async fn inject(&mut self, fault: Fault) -> anyhow::Result<()> {
+        for _ in 0..ATTEMPTS_MAX {
+            let started = Instant::now();
+            self.run.under_load().await?;
+            let leader = self.cluster().leader().await?;
+            let id = self.run.recorder.fault_start(fault);
+            let is_confirmed = Box::pin(self.apply(fault, leader)).await?;
+            if is_confirmed {
+                self.run.recorder.fault_confirmed(id, fault);
+            }
+            if fault != Fault::DamagedReplica {
+                self.cluster_mut().start_missing().await?;
+            }
+            self.wait_for_append().await?;
+            self.cluster().wait_caught_up().await?;
+            self.run.recorder.fault_end(id, fault);
+            log_line(&format!(
+                "three replicas: {:<16} leader {}, longest pause {:>5} ms, took {:.1?}{}",
+                format!("{fault:?}"),
+                leader.number(),
+                self.producer.take_longest_pause().as_millis(),
+                started.elapsed(),
+                if is_confirmed { "" } else { ", not confirmed" },
+            ));
+            if is_confirmed {
+                return Ok(());
+            }
+        }
+        bail!("not confirmed in {ATTEMPTS_MAX} attempts")
+    }
+
+    /// Causes a fault and ends it, except that it restarts no replica. Returns whether the fault
+    /// had its intended effect.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other suites inject the other faults")]
+    async fn apply(&mut self, fault: Fault, leader: Host) -> anyhow::Result<bool> {
+        let follower = leader.others()[self.run.rng.random_range(0..2)];
+        match fault {
+            Fault::StopLeader => return self.stop_leader(leader).await,
+            Fault::FullDisk => return self.fill_leader(leader).await,
+            Fault::KillWriter => {
+                self.cluster_mut().take(leader)?.kill().await?;
+                self.wait_for_failover(leader).await?;
+            }
+            Fault::PauseLeader => self.pause_leader(leader).await?,
+            Fault::LinkDown => {
+                leader.set_link(false).await?;
+                self.wait_for_failover(leader).await?;
+                leader.set_link(true).await?;
+            }
+            Fault::OneWayLoss => self.lose_packets(leader, follower).await?,
+            Fault::PowerLoss => {
+                self.cut_power(&[leader]).await?;
+                self.wait_for_failover(leader).await?;
+            }
+            Fault::PowerLossOfAll => self.cut_power(&Host::ALL).await?,
+            Fault::FullFollowerDisk => self.fill_follower(follower).await?,
+            Fault::StoreOutage => self.lose_store(leader).await?,
+            Fault::MajorityLost => self.lose_majority(leader).await?,
+            Fault::DamagedReplica => self.damage(leader).await?,
+            _ => bail!("unknown fault"),
+        }
+        Ok(true)
+    }
+
+    /// Waits until the producer has written a new record. Fails if a client or replica has exited.
+    async fn wait_for_append(&mut self) -> anyhow::Result<()> {
+        let now = Instant::now();
+        wait_until("the producer continues", PROGRESS_TIMEOUT, async || {
+            self.run.check_tasks()?;
+            self.cluster_mut().check_running()?;
+            Ok(self.producer.has_appended_since(now))
+        })
+        .await
+    }
+
+    /// Waits until another replica leads and the producer has found it.
+    async fn wait_for_failover(&mut self, former: Host) -> anyhow::Result<()> {
+        self.cluster().leader_among(&former.others()).await?;
+        self.wait_for_append().await
+    }
+
+    /// Returns how often a replica has logged this text.
+    fn count_logged(&self, host: Host, text: &str) -> anyhow::Result<usize> {
+        Ok(self.cluster().replica(host).log()?.matches(text).count())
+    }
+
+    async fn stop_leader(&mut self, leader: Host) -> anyhow::Result<bool> {
+        const TRANSFERRED: &str = "transferred leadership before shutting down";
+        let before = self.count_logged(leader, TRANSFERRED)?;
+        let status = self.cluster_mut().take(leader)?.terminate(PROGRESS_TIMEOUT).await?;
+        ensure!(status.success(), "{status}");
+        self.wait_for_failover(leader).await?;
+        Ok(self.count_logged(leader, TRANSFERRED)? > before)
+    }
+
+    /// Pauses the leader, which resumes with open connections and does not know its successor.
+    async fn pause_leader(&mut self, leader: Host) -> anyhow::Result<()> {
+        self.cluster().replica(leader).process()?.pause().await?;
+        self.wait_for_failover(leader).await?;
+        sleep(Duration::from_secs(count_from_env(PAUSE_VARIABLE, 0).into())).await;
+        self.cluster().replica(leader).process()?.resume()
+    }
+
+    /// Loses the packets of one follower to the leader, and then those of both. The leader can
+    /// still send, and clients still reach it.
+    async fn lose_packets(&mut self, leader: Host, follower: Host) -> anyhow::Result<()> {
+        follower.set_loss_to(leader, true).await?;
+        let leader_id = u64::from(leader.number());
+        self.cluster().replica(follower).wait_for(|info| info.leader_id != leader_id).await?;
+        self.wait_for_append().await?;
+        for host in leader.others() {
+            host.set_loss_to(leader, true).await?;
+        }
+        self.cluster().replica(leader).wait_for(|info| !info.leader).await?;
+        self.wait_for_failover(leader).await?;
+        for host in leader.others() {
+            host.set_loss_to(leader, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Cuts the power of these replicas. None of them runs while another one has lost it.
+    async fn cut_power(&mut self, hosts: &[Host]) -> anyhow::Result<()> {
+        let cluster = self.cluster_mut();
+        for host in hosts {
+            cluster.replica(*host).process()?.pause().await?;
+        }
+        for host in hosts {
+            cluster.replica(*host).disk.cut_power().await?;
+            cluster.take(*host)?.kill().await?;
+            let is_lost = cluster.replica(*host).disk.restore_power().await?;
+            ensure!(is_lost, "unsynced data survived the power cut");
+        }
+        Ok(())
+    }
+
+    /// Keeps the leader's disk full until it no longer leads.
+    async fn fill_leader(&mut self, leader: Host) -> anyhow::Result<bool> {
+        const HANDING_OVER: &str = "handing over leadership";
+        let before = self.count_logged(leader, HANDING_OVER)?;
+        let (cluster, mut filler) = (self.cluster(), self.filler().await?);
+        wait_until("another replica leads", PROGRESS_TIMEOUT, async || {
+            cluster.replica(leader).disk.fill()?;
+            append_filler(&mut filler).await?;
+            Ok(cluster.leader().await? != leader)
+        })
+        .await?;
+        self.wait_for_append().await?;
+        self.cluster().replica(leader).disk.free_space()?;
+        Ok(self.count_logged(leader, HANDING_OVER)? > before)
+    }
+
+    /// Keeps a follower's disk full until it refuses entries.
+    async fn fill_follower(&mut self, follower: Host) -> anyhow::Result<()> {
+        let (cluster, mut filler) = (self.cluster(), self.filler().await?);
+        let mut filled_index = 0;
+        wait_until("the follower refuses entries", PROGRESS_TIMEOUT, async || {
+            cluster.replica(follower).disk.fill()?;
+            let (_, info) = cluster.leader_among(&Host::ALL).await?;
+            let node_id = u64::from(follower.number());
+            let peer = info.peers.iter().find(|peer| peer.node_id == node_id);
+            // Appending faster than the follower accepts would leave it too far behind.
+            if peer.is_none_or(|peer| peer.matched_index >= Some(filled_index)) {
+                append_filler(&mut filler).await?;
+                filled_index = info.committed_index;
+            }
+            Ok(peer.is_some_and(|peer| peer.error.contains("log is full")))
+        })
+        .await?;
+        self.wait_for_append().await?;
+        self.cluster().replica(follower).disk.free_space()
+    }
+
+    async fn filler(&self) -> anyhow::Result<Producer> {
+        let options = append::Options { timeout: PROGRESS_TIMEOUT, ..append::Options::default() };
+        let client = &self.run.world.retrying_client;
+        Ok(Producer::open(client, SCRATCH.parse()?, "filler", ResumeState::New, options).await?)
+    }
+
+    /// Kills the leader during an outage of the object store. Its successor must accept appends
+    /// without the store, and ship them afterwards.
+    async fn lose_store(&mut self, leader: Host) -> anyhow::Result<()> {
+        self.run.world.bucket.as_ref().unwrap().proxy.refuse_connections().await;
+        self.cluster_mut().take(leader)?.kill().await?;
+        self.wait_for_failover(leader).await?;
+        let (cluster, mut filler) = (self.cluster(), self.filler().await?);
+        append_filler(&mut filler).await?;
+        wait_until("the leader reports the outage", PROGRESS_TIMEOUT, async || {
+            Ok(!cluster.leader_among(&Host::ALL).await?.1.shipping_error.is_empty())
+        })
+        .await?;
+        self.wait_for_append().await?;
+        self.run.world.bucket.as_ref().unwrap().proxy.accept_connections().await?;
+        self.run.world.ship(SCRATCH).await.map(drop)
+    }
+
+    /// Kills two replicas. The survivor must refuse appends, name both, and still serve history.
+    async fn lose_majority(&mut self, survivor: Host) -> anyhow::Result<()> {
+        let mut shipped = 0;
+        wait_until("a chunk is shipped", PROGRESS_TIMEOUT, async || {
+            shipped = self.run.world.stream(ORDERS).await?.shipped_offset;
+            Ok(shipped > 0)
+        })
+        .await?;
+        let applied = self.cluster().leader_among(&Host::ALL).await?.1.applied_index;
+        self.cluster().replica(survivor).wait_for(|info| info.applied_index >= applied).await?;
+        for host in survivor.others() {
+            self.cluster_mut().take(host)?.kill().await?;
+        }
+        let (killed_at, mut refusal) = (Instant::now(), Refusal::default());
+        let refused = wait_until("the refusal names both replicas", PROGRESS_TIMEOUT, async || {
+            refusal = self.refusal_of(survivor).await?;
+            ensure!(refusal.retry || refusal.effect() == Effect::Unknown, "not retryable");
+            let is_named = |host: &Host| refusal.message.contains(&host.ip().to_string());
+            Ok(survivor.others().iter().all(is_named) && refusal.effect() == Effect::NoEffect)
+        });
+        refused.await.with_context(|| format!("{refusal:?}"))?;
+        let after = killed_at.elapsed();
+        log_line(&format!("three replicas: refused after {after:.1?}: {}", refusal.message));
+        self.run.source(ORDERS).read_history(shipped).await
+    }
+
+    /// Sends an append to one replica, which must not acknowledge it.
+    async fn refusal_of(&self, host: Host) -> anyhow::Result<Refusal> {
+        let channel = channel(self.run.world.identities.user(), &address(host, WRITER_PORT))?;
+        let records = Records::encode(&[Record::default()])?.bytes().clone();
+        let request = AppendRequest { stream: SCRATCH.to_owned(), records, ..Default::default() };
+        let call = async {
+            let requests = tokio_stream::iter([request]);
+            WriterClient::new(channel).append(requests).await?.into_inner().message().await
+        };
+        match call.await.map(|response| response.and_then(|response| response.answer)) {
+            Ok(Some(Answer::Refused(refusal))) => Ok(refusal),
+            Ok(answer) => bail!("a replica without a majority responded with {answer:?}"),
+            Err(status) => Ok(Refusal::from_status(&status)),
+        }
+    }
+
+    /// Overwrites the start of each WAL segment of a replica, which must then refuse to start.
+    async fn damage(&mut self, host: Host) -> anyhow::Result<()> {
+        self.cluster_mut().take(host)?.kill().await?;
+        let replica = self.cluster().replica(host);
+        for entry in std::fs::read_dir(replica.wal())? {
+            let segment = std::fs::OpenOptions::new().write(true).open(entry?.path())?;
+            segment.write_all_at(&[0xFF; 4096], 0)?;
+        }
+        let status = replica.spec.spawn()?.wait_for_exit(PROGRESS_TIMEOUT).await?;
+        let log = replica.log()?;
+        let message = log.lines().next_back().unwrap_or_default();
+        ensure!(status.code() == Some(75), "{status}: {message}");
+        for part in ["acknowledged data is damaged", "keep this one stopped"] {
+            ensure!(message.contains(part), "{message}");
+        }
+        log_line(&format!("three replicas: {message}"));
+        self.wait_for_failover(host).await
+    }
+
+    /// Checks that only this Writer's identity reaches the Raft service.
+    async fn check_raft_port(&self) -> anyhow::Result<()> {
+        const REFUSED: &str = "only replicas of this Writer may use the Raft port";
+        let identities = &self.run.world.identities;
+        let callers = [
+            (Identities::connector(&identities.pusher)?, REFUSED),
+            (identities.operator(), REFUSED),
+            (Identities::connector(&identities.other_writer)?, REFUSED),
+            // The Writer's identity passes, and the empty request is refused for its content.
+            (Identities::connector(&identities.writer)?, "the replica belongs to another cluster"),
+        ];
+        for (connect, expected) in callers {
+            let mut raft = RaftClient::new(channel(connect, &address(Host::ALL[0], RAFT_PORT))?);
+            wait_until("the Raft port responds", PROGRESS_TIMEOUT, async || {
+                let statuses = call_raft(&mut raft).await?;
+                // A TLS handshake can time out on a busy machine.
+                if statuses.iter().any(|status| status.code() == Code::Unavailable) {
+                    return Ok(false);
+                }
+                for status in statuses {
+                    let found = (status.code(), status.message());
+                    ensure!(found == (Code::PermissionDenied, expected), "{found:?}");
+                }
+                Ok(true)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that failed calls between replicas do not flood their logs.
+    fn check_logs(&self) -> anyhow::Result<()> {
+        for host in Host::ALL {
+            let log = self.cluster().replica(host).log()?;
+            let count = |text| log.lines().filter(|line| line.contains(text)).count();
+            let (number, [info, warn, error]) =
+                (host.number(), [" INFO ", " WARN ", " ERROR "].map(count));
+            log_line(&format!(
+                "three replicas: replica {number} logged {info} info, {warn} warn, {error} error"
+            ));
+            let noise = log.lines().find(|line| line.contains(" openraft::"));
+            ensure!(noise.is_none(), "replica {number} logged {noise:?}");
+        }
+        Ok(())
+    }
+}
+
+async fn append_filler(producer: &mut Producer) -> anyhow::Result<()> {
+    let record = Record { value: vec![0; FILLER_BYTES].into(), headers: Vec::new() };
+    let result = producer.append(&Records::encode(&[record])?).await.await;
+    ensure!(result.is_ok(), "{result:?}");
+    Ok(())
+}
+
+/// Sends an empty vote request and an empty append request, and returns their errors.
+async fn call_raft(
+    raft: &mut RaftClient<tonic::transport::Channel>,
+) -> anyhow::Result<[Status; 2]> {
+    let vote = raft.vote(VoteRequest::default()).await.err();
+    let requests = tokio_stream::iter([AppendEntriesRequest::default()]);
+    let append = async { raft.append_entries(requests).await?.into_inner().message().await };
+    let append = append.await.err();
+    Ok([vote.context("a vote was served")?, append.context("an append was served")?])
+}

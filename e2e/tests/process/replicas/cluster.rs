@@ -1,0 +1,190 @@
+//! The three replicas of a Writer, each on its own host and its own disk.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use futures::future::{select_all, try_join_all};
+use pyramid_e2e::load::PROGRESS_TIMEOUT;
+use pyramid_e2e::network::Host;
+use pyramid_e2e::process::{Process, ProcessSpec, wait_until};
+use pyramid_e2e::volume::Volume;
+use pyramid_protocol::net::channel;
+use pyramid_protocol::pb::v1::admin_client::AdminClient;
+use pyramid_protocol::pb::v1::{GetInfoRequest, GetInfoResponse, Refusal};
+use pyramid_protocol::replicas::{self, NewReplica};
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+
+use crate::world::{CliFlag, ProcessSpecs};
+
+pub(super) const WRITER_PORT: u16 = 7400;
+pub(super) const RAFT_PORT: u16 = 7401;
+const ADMIN_PORT: u16 = 7402;
+
+/// The delay between two `GetInfo` calls to a replica.
+const POLL_DELAY: Duration = Duration::from_millis(50);
+
+pub(super) fn address(host: Host, port: u16) -> String {
+    format!("{}:{port}", host.ip())
+}
+
+/// Returns the address of the Writer service of each replica.
+pub(crate) fn writer_addresses() -> Vec<String> {
+    Host::ALL.map(|host| address(host, WRITER_PORT)).into()
+}
+
+/// The replicas. Their node ids are the numbers of their hosts.
+pub(crate) struct Cluster(Vec<Replica>);
+
+pub(crate) struct Replica {
+    /// The process, or `None` while it is down.
+    process: Option<Process>,
+    pub(super) disk: Volume,
+    pub(crate) admin: AdminClient<Channel>,
+    pub(super) spec: ProcessSpec,
+    host: Host,
+}
+
+impl Cluster {
+    /// Creates the disks and the command lines, but starts nothing.
+    pub(crate) async fn new(
+        specs: &ProcessSpecs<'_>,
+        flags: &[CliFlag],
+        disk_bytes: u64,
+    ) -> anyhow::Result<Self> {
+        let replicas = Host::ALL.map(|host| Replica::new(host, specs, flags, disk_bytes));
+        Ok(Self(try_join_all(replicas).await?))
+    }
+
+    /// Starts the replicas and makes them the voters of a new cluster.
+    pub(crate) async fn bootstrap(&mut self, cluster_id: [u8; 16]) -> anyhow::Result<()> {
+        self.start_missing().await?;
+        let voters = self.0.iter().map(|replica| NewReplica {
+            admin: replica.admin.clone(),
+            raft_address: address(replica.host, RAFT_PORT),
+            writer_address: address(replica.host, WRITER_PORT),
+        });
+        let mut voters: Vec<NewReplica> = voters.collect();
+        wait_until("the cluster is bootstrapped", PROGRESS_TIMEOUT, async || {
+            let Err(status) = replicas::bootstrap(cluster_id, &mut voters).await else {
+                return Ok(true);
+            };
+            ensure!(Refusal::from_status(&status).retry, status);
+            Ok(false)
+        })
+        .await
+    }
+
+    pub(crate) fn replica(&self, host: Host) -> &Replica {
+        &self.0[usize::from(host.number()) - 1]
+    }
+
+    /// Returns the process of a replica, which then counts as down.
+    pub(super) fn take(&mut self, host: Host) -> anyhow::Result<Process> {
+        let process = self.0[usize::from(host.number()) - 1].process.take();
+        process.with_context(|| format!("the replica on {host} is not running"))
+    }
+
+    /// Starts the replicas that are down.
+    pub(super) async fn start_missing(&mut self) -> anyhow::Result<()> {
+        let missing = self.0.iter_mut().filter(|replica| replica.process.is_none());
+        let starts = missing.map(async |replica| {
+            replica.process = Some(replica.spec.start().await?);
+            anyhow::Ok(())
+        });
+        try_join_all(starts).await.map(drop)
+    }
+
+    /// Fails if a replica has exited on its own.
+    pub(super) fn check_running(&mut self) -> anyhow::Result<()> {
+        let mut processes = self.0.iter_mut().filter_map(|replica| replica.process.as_mut());
+        processes.try_for_each(Process::check_running)
+    }
+
+    /// Waits until a replica reports that it leads.
+    pub(crate) async fn leader(&self) -> anyhow::Result<Host> {
+        Ok(self.leader_among(&Host::ALL).await?.0)
+    }
+
+    /// Waits until one of these replicas reports that it leads, and returns that report too.
+    pub(super) async fn leader_among(
+        &self,
+        hosts: &[Host],
+    ) -> anyhow::Result<(Host, GetInfoResponse)> {
+        let waits = hosts.iter().map(|host| {
+            Box::pin(async { Ok((*host, self.replica(*host).wait_for(|info| info.leader).await?)) })
+        });
+        select_all(waits).await.0
+    }
+
+    /// Waits until every running replica has applied what is committed now.
+    pub(super) async fn wait_caught_up(&self) -> anyhow::Result<()> {
+        let (_, leader) = self.leader_among(&Host::ALL).await?;
+        for replica in self.0.iter().filter(|replica| replica.process.is_some()) {
+            let info = replica.wait_for(|info| {
+                let is_current = info.applied_index >= leader.committed_index;
+                (is_current && info.leader_id != 0) || info.too_far_behind
+            });
+            ensure!(!info.await?.too_far_behind, "{} is too far behind", replica.spec.name);
+        }
+        Ok(())
+    }
+}
+
+impl Replica {
+    async fn new(
+        host: Host,
+        specs: &ProcessSpecs<'_>,
+        flags: &[CliFlag],
+        disk_bytes: u64,
+    ) -> anyhow::Result<Self> {
+        let name = format!("replica-{}", host.number());
+        let mount_point = specs.dir.join(&name);
+        let disk =
+            Volume::new(&mount_point.with_extension("img"), &mount_point, disk_bytes).await?;
+        let listeners = [
+            ("--listen", address(host, WRITER_PORT)),
+            ("--raft-listen", address(host, RAFT_PORT)),
+            ("--admin-listen", address(host, ADMIN_PORT)),
+        ];
+        let spec = specs.writer(&mount_point.join("data"), [flags, &listeners].concat())?;
+        let spec = ProcessSpec { name, log: mount_point.with_extension("log"), ..spec };
+        let spec = host.spec(disk.spec(spec));
+        let admin = channel(specs.identities.operator(), &address(host, ADMIN_PORT))?;
+        Ok(Self { process: None, disk, admin: AdminClient::new(admin), spec, host })
+    }
+
+    pub(super) fn process(&self) -> anyhow::Result<&Process> {
+        self.process.as_ref().with_context(|| format!("{} is not running", self.spec.name))
+    }
+
+    /// Returns the directory of the WAL as seen from this process.
+    pub(super) fn wal(&self) -> PathBuf {
+        self.disk.join("data/wal")
+    }
+
+    /// Returns the output of all of the replica's processes.
+    pub(super) fn log(&self) -> anyhow::Result<String> {
+        Ok(std::fs::read_to_string(&self.spec.log)?)
+    }
+
+    /// Polls the replica until it responds with a report that satisfies `condition`.
+    pub(super) async fn wait_for(
+        &self,
+        condition: impl Fn(&GetInfoResponse) -> bool,
+    ) -> anyhow::Result<GetInfoResponse> {
+        let mut last = None;
+        let polling = async {
+            loop {
+                match self.admin.clone().get_info(GetInfoRequest::default()).await {
+                    Ok(info) if condition(info.get_ref()) => return info.into_inner(),
+                    other => last = Some(other),
+                }
+                sleep(POLL_DELAY).await;
+            }
+        };
+        let info = timeout(PROGRESS_TIMEOUT, polling).await;
+        info.with_context(|| format!("{} still reports {last:?}", self.spec.name))
+    }
+}

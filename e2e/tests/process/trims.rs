@@ -1,0 +1,230 @@
+//! Measures what trims cost appends, with and without many attached pushers.
+//!
+//! The figures are printed and not asserted, because they depend on the machine. The pushers are
+//! simulated: each has its own connection, is attached to a subscription of all streams, watches
+//! all of them, and follows the one that is trimmed. Appends go to another stream, so that the
+//! figures do not include delivery. The CPU time does include the keep-alive pings and reports of
+//! the pushers, which weigh more per append on a slow machine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use futures::{FutureExt, StreamExt, stream};
+use pyramid_e2e::plain_writer::{self, CLUSTER};
+use pyramid_e2e::process::{DEADLINE, Process, TestDir, log_line, program};
+use pyramid_protocol::Records;
+use pyramid_protocol::net::{TcpConnect, channel};
+use pyramid_protocol::pb::v1::append_response::Answer;
+use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_protocol::pb::v1::{self as pb, attach_request, attach_response};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use crate::run::count_from_env;
+
+const APPENDED: &str = "appended";
+const TRIMMED: &str = "trimmed";
+const SUBSCRIPTION: &str = "all";
+
+/// One trim starts together with this many sequential appends.
+const APPENDS_PER_TRIM: u32 = 10;
+
+/// The interval at which an idle pusher reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The unit of CPU times in `/proc`.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pushers_stay_attached_and_idle_during_trims() {
+    let dir = TestDir::new().unwrap();
+    let pushers = count_from_env("PYRAMID_PUSHERS", 3);
+    compare(&dir, pushers).await.unwrap();
+}
+
+async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
+    // The Watch calls of 300 pushers reserve 300 MiB.
+    let flags = ["--memory-bytes-max", "4294967296", "--segment-bytes", "16777216"];
+    let writer = plain_writer::spec_of(program("pyramid-writer")?, dir, &flags)?.start().await?;
+    let mut admin = plain_writer::bootstrap(&writer).await?;
+    let others = (1..count * 10 / 3).map(|number| format!("stream-{number}"));
+    let streams: Vec<String> = others.chain([TRIMMED.to_owned()]).collect();
+    let all = streams.iter().cloned().chain([APPENDED.to_owned()]);
+    plain_writer::put_streams(&mut admin, all).await?;
+    admin.put_subscriptions(put_subscription(streams.clone())).await?;
+    let mut load = Load::start(&writer, count).await?;
+    let end = load.session.append(TRIMMED, 2 * count).await?;
+
+    log_line(&format!("trims: {count} pushers, {} streams", streams.len()));
+    load.measure("no pushers").await?;
+    let mut pushers = Vec::new();
+    for number in 0..count {
+        pushers.push(Pusher::attach(&writer, number, &streams, end).await?);
+    }
+    load.measure("pushers").await?;
+
+    // The next message of each call is about this append, so the trims have sent nothing.
+    load.session.append(TRIMMED, 1).await?;
+    for pusher in &mut pushers {
+        let watched = next(&mut pusher.watch).await?.streams;
+        let offsets: Vec<_> = watched.iter().map(|one| one.next.map(|at| at.offset)).collect();
+        ensure!(offsets == [Some(end + 1)], "{watched:?}");
+        let item = next(&mut pusher.read).await?.item;
+        ensure!(matches!(item, Some(Item::Batches(_))), "{item:?}");
+        let message = pusher.attach.message().now_or_never();
+        ensure!(message.is_none(), "the attachment has changed or ended: {message:?}");
+    }
+    writer.kill().await
+}
+
+fn put_subscription(streams: Vec<String>) -> pb::PutSubscriptionsRequest {
+    let name = SUBSCRIPTION.to_owned();
+    let object = Some(pb::ObjectRef { uid: name.clone(), ..Default::default() });
+    let put = pb::PutSubscription { object, name, streams, ..Default::default() };
+    pb::PutSubscriptionsRequest { cluster_id: CLUSTER.to_vec().into(), subscriptions: vec![put] }
+}
+
+fn connect(writer: &Process) -> anyhow::Result<WriterClient<Channel>> {
+    Ok(WriterClient::new(channel(Arc::new(TcpConnect), writer.value("writer")?)?))
+}
+
+async fn next<T>(responses: &mut Streaming<T>) -> anyhow::Result<T> {
+    timeout(DEADLINE, responses.message()).await??.context("the call has ended")
+}
+
+/// Returns the user and system time of all threads of a process.
+fn cpu_time(process: &Process) -> anyhow::Result<Duration> {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id()?))?;
+    // The times are fields 14 and 15, and the program name is field 2.
+    let (_, fields) = stat.rsplit_once(") ").context("malformed process status")?;
+    let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u32>);
+    Ok(CLOCK_TICK * ticks.sum::<Result<u32, _>>()?)
+}
+
+struct Session {
+    requests: mpsc::Sender<pb::AppendRequest>,
+    responses: Streaming<pb::AppendResponse>,
+}
+
+impl Session {
+    /// Appends `count` records at once, and returns the next offset.
+    async fn append(&mut self, stream: &str, count: u32) -> anyhow::Result<u64> {
+        let record = pb::Record { value: vec![7; 100].into(), headers: vec![] };
+        let records = Records::encode(&vec![record; usize::try_from(count)?])?.bytes().clone();
+        let stream = stream.to_owned();
+        self.requests.send(pb::AppendRequest { stream, records, ..Default::default() }).await?;
+        let answer = next(&mut self.responses).await?.answer;
+        let Some(Answer::Appended(appended)) = answer else { anyhow::bail!("{answer:?}") };
+        Ok(appended.next_offset())
+    }
+}
+
+struct Load<'a> {
+    writer: &'a Process,
+    client: WriterClient<Channel>,
+    session: Session,
+    /// The number of trims in one measurement.
+    rounds: u32,
+    first_offset: u64,
+}
+
+impl<'a> Load<'a> {
+    async fn start(writer: &'a Process, rounds: u32) -> anyhow::Result<Self> {
+        let mut client = connect(writer)?;
+        let (requests, receiver) = mpsc::channel(1);
+        let responses = client.append(ReceiverStream::new(receiver)).await?.into_inner();
+        let session = Session { requests, responses };
+        Ok(Self { writer, client, session, rounds, first_offset: 0 })
+    }
+
+    /// Prints the latency of appends, and the Writer's CPU time per append including the trims.
+    /// Rounds with and without a trim alternate, so that other work affects both alike.
+    async fn measure(&mut self, name: &str) -> anyhow::Result<()> {
+        let mut rows = [false, true].map(|with_trim| (with_trim, Vec::new(), Duration::ZERO));
+        for _ in 0..self.rounds {
+            for (with_trim, latencies, cpu) in &mut rows {
+                let before = cpu_time(self.writer)?;
+                self.round(*with_trim, latencies).await?;
+                *cpu += cpu_time(self.writer)? - before;
+            }
+        }
+        for (with_trim, mut latencies, cpu) in rows {
+            latencies.sort_unstable();
+            let [p50, p99] = [50, 99].map(|percent| latencies[latencies.len() * percent / 100]);
+            let cpu = cpu / (self.rounds * APPENDS_PER_TRIM);
+            let name = format!("{name}, {}", if with_trim { "trims" } else { "no trims" });
+            log_line(&format!("{name:>20}: append p50 {p50:.2?}, p99 {p99:.2?}, CPU {cpu:.2?}"));
+        }
+        Ok(())
+    }
+
+    async fn round(
+        &mut self,
+        with_trim: bool,
+        latencies: &mut Vec<Duration>,
+    ) -> anyhow::Result<()> {
+        let trim = async {
+            if with_trim {
+                self.first_offset += 1;
+                let (stream, first_offset) = (TRIMMED.to_owned(), self.first_offset);
+                self.client.trim(pb::TrimRequest { stream, stream_id: None, first_offset }).await?;
+            }
+            anyhow::Ok(())
+        };
+        let appends = async {
+            for _ in 0..APPENDS_PER_TRIM {
+                let start = Instant::now();
+                self.session.append(APPENDED, 1).await?;
+                latencies.push(start.elapsed());
+            }
+            anyhow::Ok(())
+        };
+        tokio::try_join!(trim, appends).map(drop)
+    }
+}
+
+/// The open calls of a simulated pusher.
+struct Pusher {
+    attach: Streaming<pb::AttachResponse>,
+    watch: Streaming<pb::WatchResponse>,
+    read: Streaming<pb::ReadResponse>,
+}
+
+impl Pusher {
+    /// Opens the calls and consumes their initial messages. `end` is that of the trimmed stream.
+    async fn attach(
+        writer: &Process,
+        number: u32,
+        streams: &[String],
+        end: u64,
+    ) -> anyhow::Result<Self> {
+        let mut client = connect(writer)?;
+        let (subscription, pod) = (SUBSCRIPTION.to_owned(), format!("pod-{number}"));
+        let hello = pb::AttachHello { subscription, pod, ..Default::default() };
+        let reports = stream::repeat(()).then(|()| sleep(REPORT_INTERVAL));
+        let reports = reports.map(|()| attach_request::Message::Report(Default::default()));
+        let messages = stream::iter([attach_request::Message::Hello(hello)]).chain(reports);
+        let requests = messages.map(|message| pb::AttachRequest { message: Some(message) });
+        let (stream, start) = (TRIMMED.to_owned(), Some(pb::read_request::Start::Offset(end)));
+        let read = pb::ReadRequest { stream, start, follow: true, ..Default::default() };
+        let mut pusher = Self {
+            attach: client.attach(requests).await?.into_inner(),
+            watch: client.watch(pb::WatchRequest { streams: streams.to_vec() }).await?.into_inner(),
+            read: client.read(read).await?.into_inner(),
+        };
+        let message = next(&mut pusher.attach).await?.message;
+        let Some(attach_response::Message::Assignment(assigned)) = message else {
+            anyhow::bail!("{message:?}");
+        };
+        let existing = assigned.streams.iter().filter(|one| one.stream_id.is_some()).count();
+        ensure!(existing == streams.len(), "only {existing} streams are assigned");
+        next(&mut pusher.watch).await?;
+        while !matches!(next(&mut pusher.read).await?.item, Some(Item::CaughtUp(_))) {}
+        Ok(pusher)
+    }
+}

@@ -1,0 +1,125 @@
+//! Checks the invariants between replicas whenever one of them applies entries or changes its role.
+//!
+//! - A term has at most one leader.
+//! - All replicas apply the same entries, also after a restart.
+//! - An entry is applied only after a majority has flushed it.
+//! - Replicas at the same index have the same state.
+//! - Log time is not ahead of the clocks of a majority.
+//!
+//! A violation is a panic, which ends the run.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use pyramid_writer::log::wal::{LogEntry, LogId, Wal};
+use pyramid_writer::member::MemberPhase;
+use pyramid_writer::state::State;
+use pyramid_writer::state::entry::Entry;
+use tokio::sync::watch;
+
+use super::machine::{WallClock, serving};
+
+/// A leader may use its own clock while that is up to a second ahead. The rest is for rounding.
+const CLOCK_TOLERANCE_MS: u64 = 1_010;
+
+/// A shared record of what the replicas of a Writer have done.
+#[derive(Clone)]
+pub(super) struct Observer(Arc<Mutex<Observations>>);
+
+struct Observations {
+    /// The wall clock of each replica.
+    clocks: Vec<Arc<WallClock>>,
+    /// The last entry that each replica has flushed. It remains known while the replica is down.
+    flushed: BTreeMap<usize, watch::Receiver<Option<LogId>>>,
+    /// The index of the leader of each term.
+    leaders: BTreeMap<u64, usize>,
+    /// The committed entries by log index, each with the state that it must produce.
+    committed: Vec<(LogEntry, State)>,
+}
+
+impl Observer {
+    pub(super) fn new(clocks: Vec<Arc<WallClock>>) -> Self {
+        let (flushed, leaders, committed) = Default::default();
+        Self(Arc::new(Mutex::new(Observations { clocks, flushed, leaders, committed })))
+    }
+
+    /// Returns the state after the last entry that any replica has applied.
+    pub(super) fn committed_state(&self) -> Option<State> {
+        self.0.lock().committed.last().map(|(_, state)| state.clone())
+    }
+
+    /// Returns how often another replica has become the leader.
+    pub(super) fn leader_changes(&self) -> usize {
+        let observations = self.0.lock();
+        let leaders = observations.leaders.values();
+        leaders.clone().zip(leaders.skip(1)).filter(|(one, next)| one != next).count()
+    }
+
+    /// Checks one process of the replica with this index, until the task is dropped.
+    pub(super) async fn follow(self, index: usize, mut phase: watch::Receiver<MemberPhase>) {
+        let member = loop {
+            if let Some(member) = serving(&phase) {
+                break member;
+            }
+            if phase.changed().await.is_err() {
+                return;
+            }
+        };
+        // A clone has its own read cursor.
+        let wal = member.wal.clone();
+        self.0.lock().flushed.insert(index, wal.flushed());
+        let (mut status, mut progress) = (member.consensus.watch_status(), member.view.progress());
+        let mut unchecked = 0;
+        loop {
+            if let Some(term) = member.consensus.leader_term() {
+                let leader = *self.0.lock().leaders.entry(term).or_insert(index);
+                assert_eq!(leader, index, "term {term} has two leaders");
+            }
+            member.view.read(|state, _| self.0.lock().check(index, &wal, state, &mut unchecked));
+            tokio::select! {
+                biased;
+                Ok(()) = status.changed() => {}
+                Ok(()) = progress.changed() => {}
+            }
+        }
+    }
+}
+
+impl Observations {
+    /// Checks a replica's state, and the entries that it has applied from `unchecked` on.
+    fn check(&mut self, index: usize, wal: &Wal, state: &State, unchecked: &mut u64) {
+        let Some(applied) = state.applied().filter(|id| id.index >= *unchecked) else { return };
+        let first = wal.log_state().first_index.unwrap_or(0).max(*unchecked);
+        // A read fails if the disk has just crashed. Another process then shows the same entries.
+        let Ok(entries) = wal.entries(first..applied.index + 1, None) else { return };
+        for entry in entries {
+            match self.get(entry.id.index) {
+                Some((known, _)) => assert_eq!(entry, *known, "replica {index} has another entry"),
+                None => self.commit(entry),
+            }
+        }
+        let (_, expected) = self.get(applied.index).expect("the applied entry is in the log");
+        assert_eq!(state, expected, "replica {index} has another state at {applied:?}");
+        *unchecked = applied.index + 1;
+    }
+
+    fn get(&self, log_index: u64) -> Option<&(LogEntry, State)> {
+        self.committed.get(usize::try_from(log_index).unwrap())
+    }
+
+    /// Checks and records an entry that a replica has applied for the first time.
+    fn commit(&mut self, entry: LogEntry) {
+        let (id, majority) = (entry.id, self.clocks.len() / 2 + 1);
+        let flushed = self.flushed.values().filter_map(|last| *last.borrow());
+        let copies = flushed.filter(|last| last.term >= id.term && last.index >= id.index).count();
+        assert!(copies >= majority, "{id:?} was committed with {copies} durable copies");
+
+        let mut state = self.committed.last().map(|(_, state)| state.clone()).unwrap_or_default();
+        state.apply(id, &Entry::decode(&entry.payload).unwrap());
+        let limit_ms = state.time_ms().saturating_sub(CLOCK_TOLERANCE_MS);
+        let reached = self.clocks.iter().filter(|clock| clock.latest_ms() >= limit_ms).count();
+        assert!(reached >= majority, "only {reached} clocks have reached the log time of {id:?}");
+        self.committed.push((entry, state));
+    }
+}

@@ -1,0 +1,168 @@
+//! The Writer as a whole: one, three or five machines that share an object store.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::select_all;
+use pyramid_protocol::pb::v1::DeliveryMode;
+use pyramid_protocol::replicas::{self, NewReplica};
+use pyramid_storage::MemoryStore;
+use pyramid_writer::replica;
+use pyramid_writer::state::State;
+use tokio::time::{Instant, sleep};
+
+use super::admin::{self, CLUSTER, POLL_INTERVAL};
+use super::machine::{Addresses, Crash, Machine};
+use super::network::{Host, Network};
+use super::objects;
+use super::observer::Observer;
+
+/// The machines of a Writer, in the order of their node ids.
+pub(super) struct Replicas {
+    pub(super) store: Arc<MemoryStore>,
+    machines: Vec<Machine>,
+    network: Network,
+    /// This is `None` for a single replica.
+    observer: Option<Observer>,
+}
+
+impl Deref for Replicas {
+    type Target = [Machine];
+
+    fn deref(&self) -> &[Machine] {
+        &self.machines
+    }
+}
+
+impl DerefMut for Replicas {
+    fn deref_mut(&mut self) -> &mut [Machine] {
+        &mut self.machines
+    }
+}
+
+impl Replicas {
+    /// Creates `count` machines that are configured like the first. None of them is started.
+    pub(super) fn new(mut first: Machine, count: usize, network: &Network) -> anyhow::Result<Self> {
+        let store = Arc::clone(&first.store);
+        let peers = (1..count).map(|index| first.peer(index));
+        let mut machines = peers.collect::<anyhow::Result<Vec<_>>>()?;
+        machines.insert(0, first);
+        let clocks = machines.iter().map(|machine| Arc::clone(&machine.clock)).collect();
+        let observer = (count > 1).then(|| Observer::new(clocks));
+        if let Some(observer) = &observer {
+            machines.iter_mut().for_each(|machine| machine.replicate(observer));
+        }
+        Ok(Self { store, machines, network: network.clone(), observer })
+    }
+
+    /// Founds the cluster and declares its streams and subscription, retrying until all exist.
+    pub(super) fn bootstrap(
+        &self,
+        mode: DeliveryMode,
+    ) -> impl Future<Output = anyhow::Result<()>> + use<> {
+        let (network, count) = (self.network.clone(), self.len());
+        async move {
+            if count > 1 {
+                found(&network, count).await?;
+            }
+            admin::bootstrap(&network, mode).await
+        }
+    }
+
+    /// Waits until a replica exits, and returns its index and its result.
+    pub(super) async fn wait_for_exit(
+        &mut self,
+    ) -> anyhow::Result<(usize, Result<(), replica::Error>)> {
+        let exits = self.iter_mut().map(|machine| Box::pin(machine.wait_for_exit()));
+        let (ended, index, _) = select_all(exits).await;
+        Ok((index, ended?))
+    }
+
+    /// Crashes all replicas at once and starts them again.
+    pub(super) fn restart(&mut self, crash: Crash) {
+        self.iter_mut().for_each(|machine| machine.crash(crash));
+        self.iter_mut().for_each(Machine::start);
+    }
+
+    /// Returns the address of each replica's stream API.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        (0..self.len()).map(|index| Addresses::of(index).writer).collect()
+    }
+
+    /// Returns the indexes of all replicas but one.
+    pub(super) fn others(&self, index: usize) -> Vec<usize> {
+        (0..self.len()).filter(|other| *other != index).collect()
+    }
+
+    /// Leads the Raft address of one replica to the replica `to`, and breaks the connections to the
+    /// first. Like a DNS record that is corrected, it leaves connections to other replicas open.
+    pub(super) fn route_raft(&self, index: usize, to: usize) {
+        let address = Addresses::of(index).raft;
+        self.network.route(&address, &Addresses::of(to).raft);
+        if to != index {
+            self.network.disconnect(&address, Host::Writer(index));
+        }
+    }
+
+    /// Returns the index of the replica that serves as the leader in the newest term.
+    pub(super) fn leader(&self) -> Option<usize> {
+        let term_of = |index: usize| Some(self[index].member()?.appender.leadership()?.term);
+        let leaders = (0..self.len()).filter_map(|index| Some((term_of(index)?, index)));
+        leaders.max().map(|(_, index)| index)
+    }
+
+    /// Returns how often another replica has become the leader.
+    pub(super) fn leader_changes(&self) -> usize {
+        self.observer.as_ref().map_or(0, Observer::leader_changes)
+    }
+
+    /// Returns whether there is a leader, and every replica has applied its whole log.
+    pub(super) fn has_converged(&self) -> bool {
+        let Some(leader) = self.leader().and_then(|index| self[index].member()) else {
+            return false;
+        };
+        let last = leader.wal.log_state().last;
+        let mut members = self.iter().map(Machine::member);
+        members.all(|member| member.is_some_and(|member| *member.view.progress().borrow() == last))
+    }
+
+    /// Describes the role and the log of each replica, for the message of a failed run.
+    pub(super) fn describe(&self) -> String {
+        let lines = self.iter().map(|machine| {
+            let Some(member) = machine.member() else { return "\nnot serving".to_owned() };
+            let (status, log) = (member.consensus.status(), member.wal.log_state());
+            let applied = *member.view.progress().borrow();
+            format!("\n{status:?}, {log:?}, applied {applied:?}, {:?}", member.consensus.peers())
+        });
+        lines.collect()
+    }
+
+    /// Returns the state after the last committed entry, or `None` before the bootstrap. A single
+    /// replica commits every entry on its disk.
+    pub(super) fn committed_state(&self) -> anyhow::Result<Option<State>> {
+        match &self.observer {
+            Some(observer) => Ok(observer.committed_state()),
+            None => objects::recovered_state(&self[0]),
+        }
+    }
+
+    /// Returns how long the Writer has been running since `since` at most.
+    pub(super) fn ran_since(&self, since: Instant) -> Duration {
+        let total: Duration = self.iter().map(|machine| machine.ran_since(since)).sum();
+        total.min(since.elapsed())
+    }
+}
+
+/// Makes `count` replicas the voters of a new cluster, retrying until that has succeeded.
+async fn found(network: &Network, count: usize) -> anyhow::Result<()> {
+    let mut voters = Vec::new();
+    for Addresses { writer, raft, admin } in (0..count).map(Addresses::of) {
+        let admin = admin::admin_at(network, &admin)?;
+        voters.push(NewReplica { admin, raft_address: raft, writer_address: writer });
+    }
+    while replicas::bootstrap(CLUSTER, &mut voters).await.is_err() {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
