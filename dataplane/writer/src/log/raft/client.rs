@@ -347,7 +347,9 @@ impl<'s> Pipeline<'s> {
         self.in_flight.push_back(request.encoded_len());
         // The window keeps the queue from filling. If the call has ended, its responses carry the
         // reason.
-        drop(self.requests.as_ref().map(|requests| requests.try_send(request)));
+        if let Some(requests) = &self.requests {
+            drop(requests.try_send(request));
+        }
     }
 
     /// Reports a follower that has lost entries, and fails the call of one that is too slow.

@@ -219,7 +219,8 @@ async fn invalid_voters_are_refused() {
         raft_address: raft_address(replica),
         writer_address: writer_address(replica),
     });
-    let cases: [(fn(&mut Vec<pb::Replica>), &str); 7] = [
+    type Change = fn(&mut Vec<pb::Replica>);
+    let cases: [(Change, &str); 7] = [
         (|all| all.truncate(2), "replicas: list 3 or 5, or none for one; got 2"),
         (|all| all[2].node_id = 2, "replica 2: the node id is reserved or listed twice"),
         (|all| all[0].node_id = 4, "replicas: node 1, which is this replica, is missing"),
