@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | [`types`], [`storage`] | openraft's types, and its storage traits on the WAL and the state |
 //! | [`wire`], [`peers`] | the messages between replicas, and what their headers reveal |
-//! | [`client`], [`service`] | the two sides of the transport |
+//! | [`client`], [`window`], [`service`] | the two sides of the transport |
 //! | [`status`] | roles, and the state of the peers |
 //!
 //! openraft and its connections run on a dedicated single-threaded runtime, so that elections and
@@ -23,6 +23,7 @@ mod storage;
 mod suite;
 mod thread;
 mod types;
+mod window;
 mod wire;
 
 use std::sync::{Arc, OnceLock};
@@ -176,12 +177,12 @@ pub fn prepare() {
 /// Fails if the log cannot be read or the timings are inconsistent.
 pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Consensus, StartError> {
     let RaftParts { identity, initial_voters, port, wal, view, clock, timing, seed } = parts;
-    let config = Arc::new(config(timing).validate().map_err(start_error)?);
+    let config = Arc::new(config(timing, port.is_some()).validate().map_err(start_error)?);
     let peers = Arc::new(Peers::new(&identity, clock, wal.clone()));
     let clients =
         ClientFactory::new(Arc::clone(&peers), port.as_ref().map(|it| Arc::clone(&it.connect)));
     let voters = view.read(|state, _| state.membership().map_or(0, |(_, known)| known.nodes.len()));
-    let (log, flushed) = LogStore::new(wal.clone(), voters);
+    let (log, flushed) = LogStore::new(wal.clone(), identity.node_id, voters);
     let damaged_lsn = Arc::clone(&log.damaged_lsn);
     let node = Raft::new(identity.node_id, config, clients, log, StateMachine { view });
     let starting = async move {
@@ -209,7 +210,7 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
     Ok(consensus)
 }
 
-fn config(timing: Timing) -> openraft::Config {
+fn config(timing: Timing, has_peers: bool) -> openraft::Config {
     openraft::Config {
         cluster_name: "pyramid".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
@@ -226,6 +227,8 @@ fn config(timing: Timing) -> openraft::Config {
         max_in_snapshot_log_to_keep: u64::MAX,
         max_append_entries: Some(APPEND_ENTRIES_MAX),
         quorum_loss_probe_interval: Some(millis(timing.election_max) * 2),
+        // Send entries to followers before handling other messages.
+        broadcast_submitted_on_append: Some(has_peers),
         backoff: PEER_BACKOFF.to_owned(),
         // Otherwise a follower that was restored from a backup would stop the leader.
         allow_log_reversion: Some(true),

@@ -2,7 +2,7 @@
 //!
 //! There are two connections to each peer: one for log entries, and one for everything else.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,14 +34,12 @@ use tonic::{Code, Status};
 
 use crate::log::raft::peers::Peers;
 use crate::log::raft::types::{Node, SnapshotRef, TypeConfig, VoteOf};
+use crate::log::raft::window::{self, Acknowledgement, Window};
 use crate::log::raft::wire;
 
-/// The maximum bytes of entries that a follower has not acknowledged yet. It bounds the memory that
-/// a slow follower takes, on both sides.
-const WINDOW_BYTES: usize = 8 << 20;
-
-/// The maximum number of requests that a follower has not responded to yet.
-const WINDOW_REQUESTS: usize = 64;
+/// How long a request that only announces a commit waits for entries that would replace it. With one
+/// append at a time, this halves the number of messages.
+const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 /// A call fails when the peer has not responded for this long. openraft does not purge entries that
 /// are in flight, so a follower with a hung disk would otherwise fill the leader's log.
@@ -310,8 +308,9 @@ struct Pipeline<'s> {
     /// The body of the call, which is closed when `input` ends.
     requests: Option<mpsc::Sender<pb::AppendEntriesRequest>>,
     responses: BoxStream<'static, Result<pb::AppendEntriesResponse, Status>>,
-    /// The size of each request that has no response yet, oldest first.
-    in_flight: VecDeque<usize>,
+    window: Window,
+    /// A request that only announces a commit, and when to send it.
+    delayed: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
     /// When the wait for the next response started.
     waiting_since: Instant,
 }
@@ -321,7 +320,7 @@ impl<'s> Pipeline<'s> {
         client: &'s PeerClient,
         input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
     ) -> Self {
-        let (requests, body) = mpsc::channel(WINDOW_REQUESTS);
+        let (requests, body) = mpsc::channel(window::REQUESTS_MAX);
         let (connections, is_heartbeat) = (client.pool.get(&client.address), client.is_heartbeat);
         let call = async move {
             let Connections { entries, control, .. } = connections?;
@@ -333,18 +332,46 @@ impl<'s> Pipeline<'s> {
             input,
             requests: Some(requests),
             responses: call.try_flatten_stream().boxed(),
-            in_flight: VecDeque::new(),
+            window: Window::default(),
+            delayed: None,
             waiting_since: Instant::now(),
+        }
+    }
+
+    /// Sends or delays openraft's next request, or closes the call if there is none.
+    fn forward(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
+        let Some(request) = request else {
+            self.send_delayed();
+            (self.requests, self.waiting_since) = (None, Instant::now());
+            return;
+        };
+        // This request announces the same commit, or a later one.
+        self.delayed = None;
+        if request.entries.is_empty() {
+            self.window.note_commit();
+            // The window holds back an acknowledgement until the next response, which delays no
+            // append if the whole log is committed.
+            if request.leader_commit >= request.prev_log_id {
+                self.delayed = Some((request, Instant::now() + COMMIT_DELAY));
+                return;
+            }
+        }
+        self.send(request);
+    }
+
+    fn send_delayed(&mut self) {
+        if let Some((request, _)) = self.delayed.take() {
+            self.send(request);
         }
     }
 
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let needed_from = self.client.peers.needed_from();
         let request = wire::encode_append(self.client.header(), request, needed_from);
-        if self.in_flight.is_empty() {
+        if self.window.is_empty() {
             self.waiting_since = Instant::now();
         }
-        self.in_flight.push_back(request.encoded_len());
+        self.window.push(&request);
         // The window keeps the queue from filling. If the call has ended, its responses carry the
         // reason.
         if let Some(requests) = &self.requests {
@@ -375,23 +402,30 @@ impl<'s> Pipeline<'s> {
     async fn next_result(&mut self) -> Result<Option<StreamAppendResult<TypeConfig>>, Status> {
         loop {
             let is_open = self.requests.is_some();
-            let has_window = self.in_flight.len() < WINDOW_REQUESTS
-                && self.in_flight.iter().sum::<usize>() < WINDOW_BYTES;
-            let is_waiting = !is_open || !self.in_flight.is_empty();
+            let is_waiting = !is_open || !self.window.is_empty();
+            let send_at = self.delayed.as_ref().map(|(_, at)| *at);
             tokio::select! {
                 biased;
                 response = self.responses.next() => {
                     let Some(response) = response.transpose()? else { return Ok(None) };
                     self.client.check(response.header)?;
-                    self.in_flight.pop_front();
                     self.waiting_since = Instant::now();
                     let result = wire::decode_append_result(response.result)?;
-                    return self.check_progress(&result).map(|()| Some(result));
+                    self.check_progress(&result)?;
+                    match (self.window.pop(), result) {
+                        (Acknowledgement::Skip, Ok(_)) => {}
+                        (Acknowledgement::UpTo(prev), Ok(_)) => {
+                            return Ok(Some(Ok(prev.map(wire::decode_log_id))));
+                        }
+                        (_, result) => return Ok(Some(result)),
+                    }
                 }
-                request = self.input.next(), if is_open && has_window => match request {
-                    Some(request) => self.send(request),
-                    None => (self.requests, self.waiting_since) = (None, Instant::now()),
-                },
+                request = self.input.next(), if is_open && self.window.has_space() => {
+                    self.forward(request);
+                }
+                () = sleep_until(send_at.unwrap_or(self.waiting_since)), if send_at.is_some() => {
+                    self.send_delayed();
+                }
                 () = sleep_until(self.waiting_since + STALL_TIMEOUT), if is_waiting => {
                     return Err(stalled());
                 }

@@ -43,9 +43,10 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 pub(super) struct LogStore {
     wal: Arc<Wal>,
     flushed: watch::Sender<Stamp>,
-    /// The number of voters in the newest membership. With several voters, replication must proceed
+    /// The number of voters in the newest membership. The leader of several voters must replicate
     /// during the flush.
     voters: usize,
+    node_id: u64,
     /// The position of a damaged block that replication has found. openraft keeps only the text of
     /// an error.
     pub(super) damaged_lsn: Arc<OnceLock<u64>>,
@@ -53,9 +54,9 @@ pub(super) struct LogStore {
 
 impl LogStore {
     /// Returns the store, and a watch on the stamp of the newest flushed appender entry.
-    pub(super) fn new(wal: Wal, voters: usize) -> (Self, watch::Receiver<Stamp>) {
+    pub(super) fn new(wal: Wal, node_id: u64, voters: usize) -> (Self, watch::Receiver<Stamp>) {
         let (flushed, newest) = watch::channel(Stamp::default());
-        (Self { wal: Arc::new(wal), flushed, voters, damaged_lsn: Arc::default() }, newest)
+        (Self { wal: Arc::new(wal), flushed, voters, node_id, damaged_lsn: Arc::default() }, newest)
     }
 
     /// Reads the entries in `start..end`, or a prefix of about `bytes_max`.
@@ -211,7 +212,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(());
         }
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
-        let is_inline = self.voters <= 1 && bytes <= INLINE_BYTES_MAX;
+        let is_following =
+            || self.wal.log_state().vote.is_some_and(|it| it.node_id != self.node_id);
+        let is_inline = bytes <= INLINE_BYTES_MAX && (self.voters <= 1 || is_following());
         let write_on = if is_inline { WriteThread::Caller } else { WriteThread::WalThread };
         Ok(self.wal.append_on(write_on, entries, on_flushed)?)
     }
