@@ -116,11 +116,10 @@ pub fn subscriber(
 const RAFT_LIBRARY: &str = "openraft";
 
 /// Returns whether an event is internal to the Raft library, which logs every failed heartbeat and
-/// vote as a warning or an error. The Writer logs each outage once, and reports fatal errors when it
-/// exits. Only the library notices that a follower has lost acknowledged entries.
+/// vote as a warning or an error. The Writer logs each outage once, and reports fatal errors when
+/// it exits. Only the library notices that a follower has lost acknowledged entries.
 fn is_raft_noise(event: &Metadata<'_>) -> bool {
-    let is_log_reversion =
-        event.target().starts_with("openraft::progress") && *event.level() <= Level::WARN;
+    let is_log_reversion = event.target().contains("::progress") && *event.level() <= Level::WARN;
     event.target().starts_with(RAFT_LIBRARY) && !is_log_reversion
 }
 
@@ -205,8 +204,8 @@ mod tests {
     fn raft_library_is_quiet_unless_the_filter_names_it() {
         for (filter, expected) in [("debug", false), ("info,openraft=warn", true)] {
             let written = capture(filter, LogFormat::Text, || {
-                tracing::error!(target: "openraft::core::raft_core", "a failed vote");
-                tracing::warn!(target: "openraft::progress::entry::update", "a reverted log");
+                tracing::error!(target: RAFT_LIBRARY, "a failed vote");
+                tracing::warn!(target: concat!("openraft", "::progress"), "a reverted log");
             });
 
             assert_eq!(written.contains("a failed vote"), expected, "{written}");

@@ -418,15 +418,16 @@ fn bootstrap(
 ) -> Result<Result<Option<WalIdentity>, Refusal>, Error> {
     if let DataDirState::Member(identity) = directory.contents() {
         let message = match kind {
-            _ if identity.cluster_id != cluster_id => "belongs to another cluster".to_owned(),
+            _ if identity.cluster_id != cluster_id => {
+                "this replica belongs to another cluster; use an empty data directory".to_owned()
+            }
             BootstrapKind::Adopt(node_id) if node_id != identity.node_id => {
-                format!("is already node {}", identity.node_id)
+                format!("this replica is already node {}", identity.node_id)
             }
             BootstrapKind::Found(_) | BootstrapKind::Adopt(_) | BootstrapKind::Recover(_) => {
                 return Ok(Ok(Some(identity)));
             }
         };
-        let message = format!("this replica {message}; use an empty data directory");
         return Ok(Err(Refusal::new(Reason::Foreign, message)));
     }
     let (node_id, voters) = match kind {

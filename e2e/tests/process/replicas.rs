@@ -431,7 +431,7 @@ impl<'a> Injector<'a> {
             log_line(&format!(
                 "three replicas: replica {number} logged {info} info, {warn} warn, {error} error"
             ));
-            let noise = log.lines().find(|line| line.contains(" openraft::"));
+            let noise = log.lines().find(|line| line.contains(" openraft:"));
             ensure!(noise.is_none(), "replica {number} logged {noise:?}");
         }
         Ok(())
