@@ -642,7 +642,7 @@ fn peer_info(peer: PeerStatus) -> pb::PeerInfo {
 }
 
 fn keks(member: &Member) -> Vec<pb::KekInfo> {
-    let keks = member.chunks.keks.current();
+    let keks = member.chunks.keks.loaded();
     let keks = keks.ids().map(|id| {
         let stream_count = member
             .view

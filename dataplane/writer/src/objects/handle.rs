@@ -139,6 +139,10 @@ impl ShipperHandle {
     #[must_use]
     pub fn is_unused(&self, kek_id: &str) -> bool {
         let Some(period) = self.period() else { return false };
+        // The newest KEK is about to be used, even if the other replicas do not have it yet.
+        if kek_id == self.parts.chunks.keks.loaded().newest_id() {
+            return false;
+        }
         self.view.read(|state, _| {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
             let changed = state.keys_changed_index();

@@ -81,11 +81,17 @@ impl SharedKeks {
         Arc::clone(&self.keks.read().current)
     }
 
+    /// Returns the keys in the order of the key file, including one that is still held back.
+    #[must_use]
+    pub fn loaded(&self) -> Arc<Keks> {
+        Arc::clone(&self.keks.read().loaded)
+    }
+
     /// Announces this replica's KEKs to the others, and holds back the newest one until they have
     /// it too. Never returns.
     pub(crate) async fn agree_with_peers(self, view: Arc<View>, consensus: Consensus) {
         loop {
-            let loaded = Arc::clone(&self.keks.read().loaded);
+            let loaded = self.loaded();
             consensus.set_kek_ids(loaded.ids());
             let in_use = view.read(|state, _| state.kek_id().to_owned());
             let is_shared = is_shared(loaded.newest_id(), &consensus.peers());

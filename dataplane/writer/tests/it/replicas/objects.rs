@@ -449,18 +449,17 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
     let new_key = cluster.add_kek(&[old]);
     sleep(Duration::from_secs(15)).await;
     cluster[old].put_stream("b").await;
-    let wraps_both_streams = async |cluster: &Cluster, id: &str| {
-        let active = cluster[old].get_info().await.keks.remove(1);
-        active.id == id && active.stream_count == 2
-    };
-    assert!(wraps_both_streams(&cluster, "kek-1").await);
+    // The order and the flags are what `pyramid keys rotate` waits for.
+    let keks = cluster[old].get_info().await.keks;
+    let keks: Vec<_> = keks.iter().map(|kek| (&*kek.id, kek.stream_count, kek.unused)).collect();
+    assert_eq!(keks, [("kek-1", 2, false), ("second", 0, false)]);
 
     let add_key = |cluster: &Cluster, replica: usize| {
         let path = &cluster.configs[replica].kek_file;
         std::fs::write(path, std::fs::read_to_string(path).unwrap() + &new_key).unwrap();
     };
     add_key(&cluster, late);
-    wait_until("the rotation", async || wraps_both_streams(&cluster, "second").await).await;
+    wait_until("the rotation", async || cluster[old].streams_per_kek().await == [0, 2]).await;
 
     cluster.start(absent).await;
     wait_for_metric(&cluster[absent], "key_file_refused", 1.0).await;
