@@ -29,7 +29,8 @@ impl Clock for SystemClock {
     fn wall_ms(&self) -> u64 {
         let since_1970 = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
-            // A clock before 1970 is as wrong as one at 1970, and log time never goes backwards.
+            // A clock before 1970 is clamped to 0. This is safe because log time never goes
+            // backwards.
             .unwrap_or_default();
         millis(since_1970)
     }

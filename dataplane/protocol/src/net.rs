@@ -39,7 +39,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The time to wait for a ping response, so a dead peer is detected after 10 s in total. Most of
 /// that time is allowed for the response, because an overloaded or briefly paused peer is not dead.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(7);
-/// The TCP handshake is handled by the peer's kernel, so it is fast even if the peer is busy.
+/// The timeout of the TCP handshake. It is short because the peer's kernel completes the handshake
+/// even if the peer is busy.
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The deadline for the whole connection setup, including TLS, which also has its own timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(9);
@@ -403,7 +404,7 @@ pub fn server() -> Server {
     server_with_age(ConnectionAge::default())
 }
 
-/// Like [`server`], but with a custom connection lifetime. Use it with [`incoming_with_age`].
+/// Works like [`server`], but with a custom connection lifetime. Use it with [`incoming_with_age`].
 #[must_use]
 pub fn server_with_age(age: ConnectionAge) -> Server {
     Server::builder()
@@ -425,7 +426,7 @@ pub fn incoming(accept: impl Accept) -> impl Stream<Item = io::Result<AcceptedCo
     incoming_with_age(accept, ConnectionAge::default())
 }
 
-/// Like [`incoming`], but with a custom connection lifetime.
+/// Works like [`incoming`], but with a custom connection lifetime.
 pub fn incoming_with_age(
     accept: impl Accept,
     age: ConnectionAge,
@@ -433,9 +434,9 @@ pub fn incoming_with_age(
     AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, Admission::FairShare)
 }
 
-/// Like [`incoming_with_age`], but with a custom connection limit, for clients that send occasional
-/// requests. A new client is always admitted, no matter how many addresses hold the other
-/// connections. A client that sends nothing within 5 s is disconnected.
+/// Works like [`incoming_with_age`], but with a custom connection limit, for clients that send
+/// occasional requests. A new client is always admitted, no matter how many addresses hold the
+/// other connections. A client that sends nothing within 5 s is disconnected.
 pub fn incoming_limited(
     accept: impl Accept,
     age: ConnectionAge,
@@ -447,10 +448,11 @@ pub fn incoming_limited(
 /// Selects the connection to drop when a port is at its limit.
 #[derive(Clone, Copy, Debug)]
 enum Admission {
-    /// Evicts the oldest connection of the address with the most, but refuses the new connection if
-    /// its address has as many. This suits connections that are expensive to reopen.
+    /// Evicts the oldest connection of the IP address with the most connections, but refuses the
+    /// new connection if its address has as many. This suits connections that are expensive to
+    /// reopen.
     FairShare,
-    /// Always evicts the oldest connection of the address with the most.
+    /// Always evicts the oldest connection of the IP address with the most connections.
     AlwaysAdmit,
 }
 

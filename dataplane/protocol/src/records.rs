@@ -13,7 +13,8 @@ use crate::pb::v1 as pb;
 
 /// The tag of `records` in `Records` and `RecordBatch`: field 5, length-delimited.
 const RECORDS_TAG: u8 = 5 << 3 | 2;
-/// The tags of `value` and `headers` in `Record`, and of `name` and `value` in `Header`.
+/// The protobuf tags of fields 1 and 2: `value` and `headers` in `Record`, and `name` and `value`
+/// in `Header`.
 const FIRST_TAG: u8 = 1 << 3 | 2;
 const SECOND_TAG: u8 = 2 << 3 | 2;
 
@@ -346,7 +347,7 @@ mod tests {
         for name in ["pyramid", "Pyramid.x", "é"] {
             assert!(Records::encode(&[record(b"", &[(name, b"v")])]).is_ok(), "{name:?}");
         }
-        // records { headers { name: "\xff" } }
+        // The bytes encode `records { headers { name: "\xff" } }`.
         let not_utf8 = Bytes::from_static(&[0x2a, 5, 0x12, 3, 0x0a, 1, 0xff]);
         assert_eq!(Records::check(not_utf8), Err(Error::HeaderName { record: 0 }));
     }

@@ -43,7 +43,8 @@ pub struct ClusterFile {
 pub struct ClusterHolder {
     /// A hash that identifies the Writer's data directory and machine until the next reboot.
     pub place: [u8; 32],
-    /// Cleared on a graceful shutdown. It remains set after a crash.
+    /// Whether the holder is running. A graceful shutdown clears the flag, but a crash leaves it
+    /// set.
     pub running: bool,
     /// The Raft term of the leader that holds the objects, or `None` for a single replica.
     pub term: Option<u64>,

@@ -75,7 +75,7 @@ pub(crate) struct PlainFrame<'a> {
 pub(crate) struct FrameBinding<'a> {
     /// The zero-based index of the frame.
     pub(crate) number: u32,
-    /// Identifies the object.
+    /// The bytes that identify the object.
     pub(crate) context: &'a [u8],
     pub(crate) keys: &'a FrameKeys,
 }
@@ -489,7 +489,7 @@ pub(crate) struct ForgedFrame {
     pub(crate) first_time_ms: u64,
     pub(crate) batch_count: u32,
     pub(crate) plain_len: u32,
-    /// Defaults to the length of `packed`.
+    /// The claimed compressed length. It defaults to the length of `packed`.
     pub(crate) packed_len: Option<u32>,
     pub(crate) compressed: bool,
     pub(crate) packed: Vec<u8>,
@@ -590,7 +590,7 @@ mod tests {
         }
     }
 
-    /// Covers invariants I3 and I5.
+    /// This test covers invariants I3 and I5 of `docs/security.md`.
     #[test]
     fn frame_is_bound_to_its_position_and_keys() {
         let (keys, other) = (keys(1), keys(2));
@@ -614,7 +614,7 @@ mod tests {
         assert_ne!(opened, Ok(plain.bytes.to_vec()));
     }
 
-    /// Covers invariant I8.
+    /// This test covers invariant I8 of `docs/security.md`.
     #[test]
     fn rows_round_trip_and_invalid_rows_are_rejected() {
         let keys = keys(1);
@@ -670,8 +670,8 @@ mod tests {
         (row, ciphertext)
     }
 
-    /// Covers invariant I7. Only the correct one of the 256 possible final bytes is accepted, and
-    /// all others produce the same error.
+    /// This test covers invariant I7 of `docs/security.md`. Only the correct one of the 256
+    /// possible final bytes is accepted, and all others produce the same error.
     #[test]
     fn all_padding_errors_are_indistinguishable() {
         let keys = keys(1);
@@ -702,7 +702,8 @@ mod tests {
         }
     }
 
-    /// Covers invariant I7. A modified IV or block produces the same error, before any decryption.
+    /// This test covers invariant I7 of `docs/security.md`. A modified IV or block produces the
+    /// same error, before any decryption.
     #[test]
     fn modified_iv_or_ciphertext_is_rejected() {
         let keys = keys(1);

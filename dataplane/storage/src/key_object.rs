@@ -28,7 +28,7 @@ pub struct KeyObject {
     pub stream_id: StreamId,
     /// The stream's name, for recovery.
     pub name: String,
-    /// Wraps the stream's chunk keys.
+    /// The stream key, which wraps the stream's chunk keys.
     pub key: StreamKey,
     /// The stream's settings, for recovery.
     pub settings: Option<pb::StreamSettings>,
@@ -195,7 +195,7 @@ mod tests {
         assert!(u64::try_from(bytes.len()).unwrap() <= KEY_OBJECT_BYTES_MAX);
     }
 
-    /// Covers invariants I1 and I2.
+    /// This test covers invariants I1 and I2 of `docs/security.md`.
     #[test]
     fn flipped_bits_and_truncation_are_detected() {
         let (object, keks) = (sealed(7), keks(1));
@@ -209,7 +209,7 @@ mod tests {
         }
     }
 
-    /// Covers invariant I6.
+    /// This test covers invariant I6 of `docs/security.md`.
     #[test]
     fn each_kek_error_suggests_a_fix() {
         let line = |id: &str, seed| {

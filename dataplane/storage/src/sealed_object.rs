@@ -73,7 +73,7 @@ impl ObjectKind {
     }
 }
 
-/// [`frame::TARGET_LEN`] as a `u64`.
+/// The value of [`frame::TARGET_LEN`] as a `u64`.
 const TARGET_LEN: u64 = 256 << 10;
 const _: () = assert!(frame::TARGET_LEN == 256 << 10, "the two constants must be equal");
 
@@ -376,7 +376,7 @@ mod tests {
         assert!(!seal(&vec![0; (64 << 10) + 1]));
     }
 
-    /// Covers invariants I1 and I2.
+    /// This test covers invariants I1 and I2 of `docs/security.md`.
     #[test]
     fn flipped_bits_and_length_changes_are_detected() {
         let (object, keks) = (sealed(&NAME, b"authenticated content"), keks());
@@ -394,7 +394,7 @@ mod tests {
         }
     }
 
-    /// Covers invariant I4.
+    /// This test covers invariant I4 of `docs/security.md`.
     #[test]
     fn object_is_bound_to_its_name() {
         let object = sealed(&NAME, b"content");
@@ -418,7 +418,7 @@ mod tests {
         }
     }
 
-    /// Covers invariant I6.
+    /// This test covers invariant I6 of `docs/security.md`.
     #[test]
     fn wrong_or_unknown_kek_is_rejected() {
         let object = sealed(&NAME, b"content");
@@ -430,7 +430,7 @@ mod tests {
         assert_eq!(open(&NAME, &object, &other_id), Err(unknown));
     }
 
-    /// Covers invariants I3 and I5.
+    /// This test covers invariants I3 and I5 of `docs/security.md`.
     #[test]
     fn swapped_wrapped_keys_and_frames_are_detected() {
         let content = vec![0; 600_000];
@@ -453,7 +453,7 @@ mod tests {
         assert_eq!(open(&name, &swapped, &keks()), Err(OpenError::Damaged));
     }
 
-    /// Covers invariant I8.
+    /// This test covers invariant I8 of `docs/security.md`.
     #[test]
     fn header_with_oversized_fields_is_rejected() {
         let object = sealed(&NAME, b"content");

@@ -564,7 +564,7 @@ impl<'p> Recorder<'p> {
             offsets: None,
         };
         for (key, problem) in &keys.bad {
-            // One valid key object is enough.
+            // The stream is readable as long as one of its key objects is valid.
             if keys.opens() {
                 self.note(note(key, NoteKind::BadExtra { problem: problem.clone() }));
             } else {

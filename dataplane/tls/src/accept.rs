@@ -19,8 +19,8 @@ use crate::leaf;
 use crate::tls::{self, ClientPolicy, Protocols, Tls};
 use crate::verifier::RefusalReason;
 
-/// The limit of concurrent handshakes, including refused clients that have not closed yet. One more
-/// evicts the oldest handshake of the address with the most.
+/// The limit of concurrent handshakes, including refused clients that have not closed yet. At the
+/// limit, a new handshake evicts the oldest one of the IP address with the most handshakes.
 pub const HANDSHAKES_MAX: usize = 256;
 /// The time that a client gets to complete its handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,8 +33,8 @@ const LINGER_BYTES_MAX: u64 = 64 << 10;
 /// [`Tls::accept`], and never for one from [`Tls::accept_anonymous`].
 ///
 /// Handshakes run concurrently, so idle clients do not block others. Above [`HANDSHAKES_MAX`], the
-/// oldest handshake of the address with the most is evicted. A failed handshake is counted and
-/// skipped rather than returned as an error of [`Accept::accept`].
+/// oldest handshake of the IP address with the most handshakes is evicted. A failed handshake is
+/// counted and skipped rather than returned as an error of [`Accept::accept`].
 pub struct TlsAccept<A> {
     tls: Tls,
     clients: ClientPolicy,
@@ -92,7 +92,8 @@ impl<A: Accept> Accept for TlsAccept<A> {
         let mut state = self.state.lock().await;
         let AcceptState { handshakes, next } = &mut *state;
         loop {
-            // An evicted handshake takes a moment to finish, so allow one above the limit.
+            // An evicted handshake takes a moment to finish, so allow one handshake above the
+            // limit.
             let has_capacity = handshakes.len() <= HANDSHAKES_MAX;
             let waiting = next.get_or_insert_with(|| {
                 let inner = Arc::clone(&self.inner);
@@ -164,7 +165,8 @@ async fn handshake(
         Err(_elapsed) => (RefusalReason::Timeout, String::new(), None),
     };
     tls.count_refusal(reason);
-    // A higher level would let any client flood the log. Alerts use the counter.
+    // This is logged at debug level, because any client could flood a higher one. Alerts use the
+    // counter.
     tracing::debug!(peer, reason = reason.as_str(), "connection refused: {cause}");
     if let Some(connection) = connection {
         close_gracefully(connection).await;

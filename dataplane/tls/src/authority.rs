@@ -139,9 +139,9 @@ pub enum Error {
 /// The extended key usage of a leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeafUsage {
-    /// For Writers, which serve clients and connect to other replicas.
+    /// The leaf is for a Writer, which serves clients and connects to other replicas.
     ServerAndClient,
-    /// For programs that only connect to servers.
+    /// The leaf is for a program that only connects to servers.
     Client,
 }
 

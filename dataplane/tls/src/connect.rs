@@ -45,9 +45,9 @@ pub struct TlsConnect {
 /// The certificate that a client presents and the roots that it trusts.
 #[derive(Clone)]
 enum Credentials {
-    /// The certificate and the bundle from a TLS directory.
+    /// The client uses the certificate and the bundle from a TLS directory.
     Directory(Tls),
-    /// No certificate; see [`connect_without_identity`].
+    /// The client presents no certificate; see [`connect_without_identity`].
     Anonymous { config: Arc<ClientConfig>, bundle: Arc<Path> },
 }
 
@@ -204,7 +204,7 @@ pub enum Error {
     /// The server is overloaded, or it is another program that waits for the client to speak first.
     #[error("the server did not finish the handshake within {0:?}; check that it speaks TLS")]
     Timeout(Duration),
-    /// Any other TLS error.
+    /// The handshake failed with another TLS error.
     #[error("TLS: {0}")]
     Tls(rustls::Error),
 }

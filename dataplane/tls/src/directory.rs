@@ -103,7 +103,7 @@ pub enum Error {
     Bundle {
         /// The path of the file.
         path: PathBuf,
-        /// What is wrong with the bundle.
+        /// The error from parsing the bundle.
         source: bundle::Error,
     },
     /// The key and the certificate do not match: one is stale, or an update is in progress.
@@ -129,7 +129,7 @@ pub enum Error {
     Identity {
         /// The TLS directory.
         directory: PathBuf,
-        /// What is wrong with the certificate.
+        /// The error from parsing the certificate.
         #[source]
         source: leaf::Error,
     },
@@ -337,7 +337,7 @@ impl TlsMaterial {
 }
 
 fn chain(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
-    // Parsing one more than allowed is enough to detect a chain that is too long.
+    // Parsing one certificate more than allowed is enough to detect a chain that is too long.
     CertificateDer::pem_slice_iter(pem).take(INTERMEDIATES_MAX + 2).collect::<Result<_, _>>().ok()
 }
 
@@ -369,8 +369,8 @@ pub fn write_directory(
     write(directory, &content(issued, bundle_pem))
 }
 
-/// Like [`write_directory`], but first checks that a client could use the content, which may come
-/// from a remote issuer. Returns the identity in the certificate.
+/// Works like [`write_directory`], but first checks that a client could use the content, which may
+/// come from a remote issuer. Returns the identity in the certificate.
 ///
 /// # Errors
 ///

@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn renewal_is_due_at_half_life_or_before_validity() {
-        // Issued at 1,000,000 ms, backdated by 300,000 ms, with a lifetime of 100,000 ms.
+        // The certificate is issued at 1,000,000 ms, is backdated by 300,000 ms, and lasts 100,000
+        // ms.
         let validity = Validity { not_before_ms: 700_000, not_after_ms: 1_100_000 };
         assert_eq!(validity.renewal_ms(), 1_050_000);
         for (now_ms, is_due) in [

@@ -34,18 +34,19 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// The application protocols that a server offers to anonymous clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocols {
-    /// HTTP/2 only.
+    /// The server offers only HTTP/2.
     Grpc,
-    /// HTTP/2, or HTTP/1.1 if the client requests it or does not use ALPN.
+    /// The server offers HTTP/2, and HTTP/1.1 if the client requests it or does not use ALPN.
     Http,
 }
 
 /// The clients that a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientPolicy {
-    /// Clients with a certificate from the server's trust domain.
+    /// The server accepts clients with a certificate from its trust domain.
     Authenticated,
-    /// Any client. No certificate is requested, and `Peer::identity` stays empty.
+    /// The server accepts any client. No certificate is requested, and `Peer::identity` stays
+    /// empty.
     Anonymous(Protocols),
 }
 

@@ -34,7 +34,7 @@ pub enum PeerRefusal {
     Purpose {
         /// The identity of the peer.
         identity: SpiffeId,
-        /// Either `servers` or `clients`.
+        /// The required usage, which is either `servers` or `clients`.
         purpose: &'static str,
     },
     /// The peer is from another trust domain whose root is in the bundle.

@@ -23,16 +23,17 @@ use crate::{
 /// The metadata and the key that a chunk is sealed with.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity<'a> {
-    /// Determines the cluster id and the object key.
+    /// The naming scheme, which determines the cluster id and the object key.
     pub names: &'a ObjectNames,
     /// The epoch in which the chunk is sealed.
     pub epoch: u32,
     pub stream_id: StreamId,
     /// The log index of the `Seal` command.
     pub intent: u64,
-    /// Always 0. Higher generations are reserved for merged chunks.
+    /// The generation of the chunk, which is always 0. Higher generations are reserved for merged
+    /// chunks.
     pub generation: u32,
-    /// Wraps the chunk key. The digest key is also derived from it.
+    /// The stream key, which wraps the chunk key. The digest key is also derived from it.
     pub stream_key: &'a StreamKey,
     /// The stream's latest digest, or [`super::DIGEST_START`] for its first chunk.
     pub digest_before: [u8; DIGEST_LEN],

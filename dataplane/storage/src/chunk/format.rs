@@ -57,7 +57,8 @@ pub struct ChunkHeader {
     pub frame_count: u32,
     /// The log index of the `Seal` command.
     pub intent: u64,
-    /// Always 0. Higher generations are reserved for merged chunks.
+    /// The generation of the chunk, which is always 0. Higher generations are reserved for merged
+    /// chunks.
     pub generation: u32,
     /// The log time of the first batch, in milliseconds since the Unix epoch.
     pub first_time_ms: u64,

@@ -70,7 +70,7 @@ async fn small() -> (Readers, Bytes) {
     (readers, sealed.bytes().clone())
 }
 
-/// Covers invariant I1.
+/// This test covers invariant I1 of `docs/security.md`.
 #[tokio::test]
 async fn every_flipped_bit_is_detected() {
     let (readers, bytes) = small().await;
@@ -81,7 +81,7 @@ async fn every_flipped_bit_is_detected() {
     }
 }
 
-/// Covers invariant I2, including the empty object.
+/// This test covers invariant I2 of `docs/security.md`, including the empty object.
 #[tokio::test]
 async fn truncation_and_trailing_bytes_are_detected() {
     let (readers, bytes) = small().await;
@@ -116,7 +116,8 @@ async fn with_equal_frames() -> (Readers, Vec<Bytes>) {
     (Readers::new(stream, &sealed).await, parts)
 }
 
-/// Covers invariant I3. The header counts the frames, so no last-frame flag is needed.
+/// This test covers invariant I3 of `docs/security.md`. The header counts the frames, so no
+/// last-frame flag is needed.
 #[tokio::test]
 async fn swapped_dropped_or_duplicated_frames_are_detected() {
     let (readers, parts) = with_equal_frames().await;
@@ -138,8 +139,9 @@ async fn swapped_dropped_or_duplicated_frames_are_detected() {
     readers.assert_rejected(&swapped, "swapped with their rows");
 }
 
-/// Covers invariant I3. Frames are moved, duplicated or dropped together with their rows, and the
-/// header is adjusted to match. The MAC cannot be recomputed without the key.
+/// This test covers invariant I3 of `docs/security.md`. Frames are moved, duplicated or dropped
+/// together with their rows, and the header is adjusted to match. The MAC cannot be recomputed
+/// without the key.
 #[tokio::test]
 async fn frames_moved_with_their_rows_are_detected() {
     let (readers, parts) = with_equal_frames().await;
@@ -174,7 +176,8 @@ async fn frames_moved_with_their_rows_are_detected() {
     }
 }
 
-/// Covers invariant I4 for offsets, streams, generations, clusters, epochs, intents and histories.
+/// This test covers invariant I4 of `docs/security.md` for offsets, streams, generations, clusters,
+/// epochs, intents and histories.
 #[tokio::test]
 async fn chunk_cannot_be_substituted_for_another() {
     let (readers, own) = small().await;
@@ -221,7 +224,7 @@ async fn chunk_cannot_be_substituted_for_another() {
     }
 }
 
-/// Covers invariant I4.
+/// This test covers invariant I4 of `docs/security.md`.
 #[tokio::test]
 async fn old_generation_is_rejected() {
     let (readers, old) = small().await;
@@ -233,8 +236,8 @@ async fn old_generation_is_rejected() {
     assert!(Chunk::open_location(&expected, &old).is_err());
 }
 
-/// Covers invariant I5, both for keys that are unwrapped on open and for the keys in a location,
-/// which were unwrapped before the swap.
+/// This test covers invariant I5 of `docs/security.md`, both for keys that are unwrapped on open
+/// and for the keys in a location, which were unwrapped before the swap.
 #[tokio::test]
 async fn swapped_or_unrelated_keys_are_rejected() {
     let (readers, bytes) = small().await;
@@ -375,7 +378,7 @@ fn well_formed_forged_chunk_opens() {
     assert_eq!(open(&[uncompressed_frame(&plain(&batches()))], unchanged), Ok(batches().to_vec()));
 }
 
-/// Covers invariant I9 for decompression bombs with a valid MAC.
+/// This test covers invariant I9 of `docs/security.md` for decompression bombs with a valid MAC.
 #[test]
 fn decompression_bomb_is_rejected() {
     let bomb = zstd(&vec![0; 64 << 20]);
@@ -387,7 +390,8 @@ fn decompression_bomb_is_rejected() {
     }
 }
 
-/// Covers invariant I9 for dictionaries, skippable frames and garbage with a valid MAC.
+/// This test covers invariant I9 of `docs/security.md` for dictionaries, skippable frames and
+/// garbage with a valid MAC.
 #[test]
 fn only_a_single_plain_zstd_frame_is_accepted() {
     let plain = plain(&batches());
@@ -421,7 +425,7 @@ fn only_a_single_plain_zstd_frame_is_accepted() {
     }
 }
 
-/// Covers invariant I8.
+/// This test covers invariant I8 of `docs/security.md`.
 #[test]
 fn row_that_contradicts_its_frame_is_rejected() {
     let plain_len = valid_frame().plain_len;
@@ -456,7 +460,7 @@ fn row_that_contradicts_its_frame_is_rejected() {
     }
 }
 
-/// Covers invariant I8 for headers with a valid MAC.
+/// This test covers invariant I8 of `docs/security.md` for headers with a valid MAC.
 #[test]
 fn header_that_contradicts_its_table_is_rejected() {
     type Change = fn(&mut ChunkHeader);
@@ -480,8 +484,8 @@ fn header_that_contradicts_its_table_is_rejected() {
     }
 }
 
-/// Covers invariant I8. Huge counts, lengths and offsets are rejected before a table of that size
-/// is read, even if the object ends right after the header.
+/// This test covers invariant I8 of `docs/security.md`. Huge counts, lengths and offsets are
+/// rejected before a table of that size is read, even if the object ends right after the header.
 #[test]
 fn header_with_oversized_fields_is_rejected() {
     let stream = TestStream::new(1);
@@ -558,7 +562,8 @@ fn decreasing_times_within_a_frame_are_rejected() {
     assert_eq!([run(999), run(1_002)], [Err(()), Err(())]);
 }
 
-/// Covers invariant I3 for frames with valid MACs, where only offsets and times reveal the problem.
+/// This test covers invariant I3 of `docs/security.md` for frames with valid MACs, where only
+/// offsets and times reveal the problem.
 #[test]
 fn non_contiguous_frames_are_rejected() {
     let [first, second] = batches();

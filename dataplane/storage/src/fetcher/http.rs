@@ -232,7 +232,7 @@ fn transport_error(name: &str, server: &str, cause: &FailureCause) -> Error {
 
 /// The streaming body of an HTTP response.
 pub(super) struct HttpBody {
-    /// `None` if the body is empty or has failed.
+    /// The response body, or `None` if it is empty or has failed.
     body: Option<Incoming>,
     /// The remainder of a frame that was longer than [`PIECE_LEN_MAX`].
     rest: Bytes,

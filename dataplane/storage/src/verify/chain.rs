@@ -79,7 +79,7 @@ struct ChainLink<'a> {
 /// The values that the next chunk must continue from.
 #[derive(Clone, Copy)]
 struct ChainTip {
-    /// `None` after a gap, where the digest is unknown.
+    /// The digest of the last chunk. It is `None` after a gap, where the digest is unknown.
     digest: Option<[u8; DIGEST_LEN]>,
     time_ms: u64,
     epoch: u32,

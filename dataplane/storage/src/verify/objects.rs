@@ -300,7 +300,8 @@ pub(super) struct ChunkInfo {
 pub(super) struct CandidateChunk {
     pub(super) key: ObjectKey,
     pub(super) name: ChunkName,
-    /// Set if the head is authentic and matches the object key. Frames may still be damaged.
+    /// The chunk's metadata, which is set if the head is authentic and matches the object key.
+    /// Frames may still be damaged.
     pub(super) info: Option<ChunkInfo>,
     pub(super) problem: Option<FindingKind>,
     /// The end offset from an unauthenticated head. It is used only to make reports more precise.

@@ -12,7 +12,7 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(86_400);
-/// 2026-08-01T00:00:00Z.
+/// The time 2026-08-01T00:00:00Z, in milliseconds since the Unix epoch.
 const NOW_MS: u64 = 1_785_542_400_000;
 
 struct FixedClock(u64);
@@ -318,7 +318,8 @@ fn damaged_ca_is_not_reported_as_missing() {
     assert!(matches!(Authority::load(&path), Err(Error::File { .. })));
 }
 
-/// Attack A12: the CSR requests the operator's identity and a CA certificate.
+/// This test covers attack A12 of `docs/security.md`: the CSR requests the operator's identity and
+/// a CA certificate.
 #[test]
 fn only_the_key_of_a_csr_is_used() {
     let key = KeyPair::generate().unwrap();
@@ -341,7 +342,8 @@ fn only_the_key_of_a_csr_is_used() {
     assert_eq!(public, key.public_key_raw());
 }
 
-/// Attack A12: the CSR contains a key that its sender does not hold.
+/// This test covers attack A12 of `docs/security.md`: the CSR contains a key that its sender does
+/// not hold.
 #[test]
 fn csr_must_be_signed_by_its_own_key() {
     let key = KeyPair::generate().unwrap();

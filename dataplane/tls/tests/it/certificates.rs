@@ -27,7 +27,7 @@ async fn client_is_identified_by_its_certificate() {
     server.refused(&[]).await;
 }
 
-/// Covers attack A1.
+/// This test covers attack A1 of `docs/security.md`.
 #[tokio::test]
 async fn client_without_certificate_is_refused() {
     let world = TestPki::new();
@@ -41,7 +41,7 @@ async fn client_without_certificate_is_refused() {
     );
 }
 
-/// Covers attack A2.
+/// This test covers attack A2 of `docs/security.md`.
 #[tokio::test]
 async fn client_from_another_ca_is_refused() {
     let world = TestPki::new();
@@ -60,7 +60,7 @@ async fn client_from_another_ca_is_refused() {
     greeted(&world.user(), &server).await;
 }
 
-/// Covers attack A2.
+/// This test covers attack A2 of `docs/security.md`.
 #[tokio::test]
 async fn server_from_another_ca_is_refused() {
     let world = TestPki::new();
@@ -77,7 +77,7 @@ async fn server_from_another_ca_is_refused() {
     greeted(&other.user(), &server).await;
 }
 
-/// Covers attack A2.
+/// This test covers attack A2 of `docs/security.md`.
 #[tokio::test]
 async fn self_signed_client_is_refused() {
     let world = TestPki::new();
@@ -88,7 +88,7 @@ async fn self_signed_client_is_refused() {
     assert_eq!(world.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
 }
 
-/// Covers attack A2.
+/// This test covers attack A2 of `docs/security.md`.
 #[tokio::test]
 async fn ca_with_same_name_and_other_key_is_refused() {
     let world = TestPki::new();
@@ -99,7 +99,8 @@ async fn ca_with_same_name_and_other_key_is_refused() {
     assert_eq!(world.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
 }
 
-/// Attack A2: a certificate is public, so the client must prove that it holds the key.
+/// This test covers attack A2 of `docs/security.md`: a certificate is public, so the client must
+/// prove that it holds the key.
 #[tokio::test]
 async fn stolen_certificate_without_key_is_refused() {
     let world = TestPki::new();
@@ -111,7 +112,7 @@ async fn stolen_certificate_without_key_is_refused() {
     assert_eq!(world.raw_handshake(&server, stolen).await.unwrap(), user_id().as_str());
 }
 
-/// Covers attack A4.
+/// This test covers attack A4 of `docs/security.md`.
 #[tokio::test]
 async fn wrong_host_error_lists_the_server_names() {
     let world = TestPki::new();
@@ -144,7 +145,7 @@ async fn wildcard_matches_exactly_one_label() {
     }
 }
 
-/// Covers attack A4.
+/// This test covers attack A4 of `docs/security.md`.
 #[tokio::test]
 async fn server_with_client_certificate_is_refused() {
     let world = TestPki::new();
@@ -159,7 +160,7 @@ async fn server_with_client_certificate_is_refused() {
     }
 }
 
-/// Covers attack A4.
+/// This test covers attack A4 of `docs/security.md`.
 #[tokio::test]
 async fn client_without_client_usage_is_refused() {
     let world = TestPki::new();
@@ -290,7 +291,7 @@ async fn server_without_identity_is_refused() {
     assert!(matches!(error, pyramid_tls::Error::Identity { source: LeafError::NoUri, .. }));
 }
 
-/// Covers attack A5.
+/// This test covers attack A5 of `docs/security.md`.
 #[tokio::test]
 async fn intermediate_must_be_a_ca() {
     let world = TestPki::new();
@@ -308,7 +309,7 @@ async fn intermediate_must_be_a_ca() {
     server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
-/// Covers attack A5.
+/// This test covers attack A5 of `docs/security.md`.
 #[tokio::test]
 async fn intermediate_path_length_is_enforced() {
     let world = TestPki::new();
@@ -325,7 +326,7 @@ async fn intermediate_path_length_is_enforced() {
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
 }
 
-/// Covers attack A5.
+/// This test covers attack A5 of `docs/security.md`.
 #[tokio::test]
 async fn intermediate_name_constraints_are_enforced() {
     let world = TestPki::new();
@@ -346,7 +347,7 @@ async fn intermediate_name_constraints_are_enforced() {
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
 }
 
-/// Covers attack A5.
+/// This test covers attack A5 of `docs/security.md`.
 #[tokio::test]
 async fn chain_has_at_most_4_intermediates() {
     let world = TestPki::new();
@@ -365,7 +366,7 @@ async fn chain_has_at_most_4_intermediates() {
     server.refused(&[(RefusalReason::Identity, 1)]).await;
 }
 
-/// Covers attack A5.
+/// This test covers attack A5 of `docs/security.md`.
 #[tokio::test]
 async fn certificate_has_at_most_64_names() {
     let world = TestPki::new();
@@ -384,7 +385,7 @@ async fn certificate_has_at_most_64_names() {
     world.raw_handshake(&server, with(NAMES_MAX)).await.unwrap();
 }
 
-/// Covers attack A5.
+/// This test covers attack A5 of `docs/security.md`.
 #[tokio::test]
 async fn certificate_has_at_most_16_kib() {
     let world = TestPki::new();

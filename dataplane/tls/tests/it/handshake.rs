@@ -26,7 +26,7 @@ use crate::world::{
     with_stopped_clock, writer_id, writer_request,
 };
 
-/// Covers attack A1.
+/// This test covers attack A1 of `docs/security.md`.
 #[tokio::test]
 async fn tls_1_2_is_refused() {
     let world = TestPki::new();
@@ -41,7 +41,8 @@ async fn tls_1_2_is_refused() {
     }
 }
 
-/// Attack A1: a `ClientHello` from a client that supports nothing newer.
+/// This test covers attack A1 of `docs/security.md`: the client sends a `ClientHello` that offers
+/// nothing newer than TLS 1.1.
 #[tokio::test]
 async fn tls_1_0_and_1_1_are_refused() {
     let world = TestPki::new();
@@ -49,8 +50,8 @@ async fn tls_1_0_and_1_1_are_refused() {
     for (minor, refused) in [(1, 1), (2, 2)] {
         let mut hello = vec![3, minor];
         hello.extend([7; 32]);
-        // It has no session, one cipher suite (ECDHE with AES-128-CBC), no compression and no
-        // extension.
+        // The `ClientHello` has no session, one cipher suite (ECDHE with AES-128-CBC), no
+        // compression and no extension.
         hello.extend([0, 0, 2, 0xc0, 0x09, 1, 0]);
         let len = u8::try_from(hello.len()).unwrap();
         let mut record = vec![0x16, 3, 1, 0, len + 4, 1, 0, 0, len];
@@ -65,7 +66,7 @@ async fn tls_1_0_and_1_1_are_refused() {
     greeted(&world.user(), &server).await;
 }
 
-/// Covers attack A1.
+/// This test covers attack A1 of `docs/security.md`.
 #[tokio::test]
 async fn plaintext_and_noise_are_refused() {
     let world = TestPki::new();
@@ -85,7 +86,8 @@ async fn plaintext_and_noise_are_refused() {
     greeted(&world.user(), &server).await;
 }
 
-/// Attack A1: another program's server, or a Pyramid server that runs without TLS.
+/// This test covers attack A1 of `docs/security.md`: the server belongs to another program, or is a
+/// Pyramid server that runs without TLS.
 #[tokio::test]
 async fn plaintext_server_is_reported_as_not_tls() {
     let world = TestPki::new();

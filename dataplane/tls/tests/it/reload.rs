@@ -75,7 +75,7 @@ async fn new_leaf_applies_only_to_new_connections() {
     assert_eq!(watched.stop().await.reloads, 1);
 }
 
-/// Attack A6: the steps of a CA rotation.
+/// This test covers attack A6 of `docs/security.md` by performing the steps of a CA rotation.
 #[tokio::test]
 async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     let world = TestPki::new();
@@ -121,7 +121,7 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
-/// Attack A6: clients reload just like servers.
+/// This test covers attack A6 of `docs/security.md`: clients reload just like servers.
 #[tokio::test]
 async fn client_trusts_a_newly_added_root() {
     let world = TestPki::new();
@@ -140,7 +140,7 @@ async fn client_trusts_a_newly_added_root() {
     greeted(&watched.tls, &server).await;
 }
 
-/// Attack A7: the files are replaced one at a time.
+/// This test covers attack A7 of `docs/security.md`: the files are replaced one at a time.
 #[tokio::test]
 async fn partial_update_keeps_the_old_certificate() {
     let world = TestPki::new();
@@ -236,7 +236,7 @@ impl Clocks {
     }
 }
 
-/// Covers attack A3.
+/// This test covers attack A3 of `docs/security.md`.
 #[tokio::test]
 async fn expired_client_certificate_is_refused() {
     let world = TestPki::new();
@@ -249,7 +249,7 @@ async fn expired_client_certificate_is_refused() {
     clocks.greeter.refused(&[(RefusalReason::Expired, 1)]).await;
 }
 
-/// Covers attack A3.
+/// This test covers attack A3 of `docs/security.md`.
 #[tokio::test]
 async fn expired_server_certificate_error_shows_both_times() {
     let world = TestPki::new();
@@ -262,14 +262,14 @@ async fn expired_server_certificate_error_shows_both_times() {
     );
 }
 
-/// Covers attack A3.
+/// This test covers attack A3 of `docs/security.md`.
 #[tokio::test]
 async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     let world = TestPki::new();
     let tomorrow = TestPki::new();
     tomorrow.clock.forward(DAY);
     let clock = || TestClock::at(NOW_MS + 24 * 3_600_000);
-    // Both trust the same CA, which was created today.
+    // The client and the server trust the same CA, which was created today.
     let write = |name: &str, request: &Request| {
         let issued = world.authority.issue(request, &*clock()).unwrap();
         let path = tomorrow.path(name);
@@ -300,7 +300,7 @@ async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     greeted(&user_of_tomorrow, &server).await;
 }
 
-/// Attack A3: a small clock skew is tolerated.
+/// This test covers attack A3 of `docs/security.md`: a small clock skew is tolerated.
 #[tokio::test]
 async fn clock_skew_of_five_minutes_is_tolerated() {
     let world = TestPki::new();
@@ -315,7 +315,7 @@ async fn clock_skew_of_five_minutes_is_tolerated() {
     }
 }
 
-/// Covers attack A3.
+/// This test covers attack A3 of `docs/security.md`.
 #[tokio::test]
 async fn directory_outside_its_validity_is_not_loaded() {
     let world = TestPki::new();
@@ -338,7 +338,8 @@ async fn directory_outside_its_validity_is_not_loaded() {
     open(NOW_MS - 300_000).unwrap();
 }
 
-/// Attack A3: session resumption would skip the certificate check.
+/// This test covers attack A3 of `docs/security.md`: session resumption would skip the certificate
+/// check.
 #[tokio::test]
 async fn returning_client_is_verified_again() {
     let world = TestPki::new();

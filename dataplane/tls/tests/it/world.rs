@@ -44,7 +44,7 @@ impl Clock for TestClock {
     }
 }
 
-/// 2026-08-01T00:00:00Z.
+/// The time 2026-08-01T00:00:00Z, in milliseconds since the Unix epoch.
 pub(crate) const NOW_MS: u64 = 1_785_542_400_000;
 
 /// A CA and a temporary directory for TLS directories.

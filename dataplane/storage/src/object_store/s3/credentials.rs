@@ -45,7 +45,7 @@ pub(super) struct FileCredentials {
     read: Mutex<Option<(Instant, Credentials)>>,
 }
 
-/// Omits the credentials.
+/// The `Debug` output omits the credentials.
 impl fmt::Debug for FileCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "credentials in {}", self.directory.display())

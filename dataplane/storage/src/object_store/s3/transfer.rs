@@ -64,7 +64,7 @@ pub(super) struct Upload {
     taken: Arc<AtomicU64>,
 }
 
-/// Omits the content.
+/// The `Debug` output omits the content.
 impl fmt::Debug for Upload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "an upload of {} bytes", self.bytes.len())

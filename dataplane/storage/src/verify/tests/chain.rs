@@ -15,7 +15,7 @@ async fn duplicate_upload_is_extra() {
     let [note] = &report.notes[..] else { panic!("{:?}", report.notes) };
     assert_eq!((&note.kind, note.offsets), (&NoteKind::Extra, span(10, 20)));
     assert_eq!(counts(&report)["orders"], (4, 40, 0, 40));
-    // Either copy is sufficient on its own.
+    // Either copy of the chunk is sufficient on its own.
     for key in [bucket.streams["orders"].key(1), again.key()] {
         let bytes = bucket.bytes(key);
         bucket.delete(key).await;

@@ -217,7 +217,7 @@ async fn chunk_from_another_history_breaks_the_chain() {
         identity.epoch = EPOCH - 1;
     });
     bucket.delete(stream.key(1)).await;
-    // As a control, an identical resealed chunk is accepted.
+    // As a control, verify that an identical resealed chunk is accepted.
     bucket.put(&good);
     assert!(bucket.verify().await.is_clean());
     bucket.delete(good.key()).await;

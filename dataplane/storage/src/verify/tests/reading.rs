@@ -143,8 +143,8 @@ async fn transient_store_failures_are_retried() {
 #[tokio::test(start_paused = true)]
 async fn verification_succeeds_on_a_slow_link() {
     let bucket = Bucket::full().await;
-    // One piece takes about one or three minutes. In the second case, four concurrent reads time
-    // out.
+    // Downloading one piece takes about one or three minutes. In the second case, four concurrent
+    // reads time out.
     for seconds in [1, 3] {
         let mut store = InstrumentedStore::new(&bucket, Vec::new(), unavailable());
         Arc::get_mut(&mut store).unwrap().unit_time = Duration::from_secs(seconds);
