@@ -495,7 +495,7 @@ impl Forwarder {
                     self.send_and_buffer(BufferedRequest { body, ..buffered }).await?;
                 Ok(Response::from_parts(head, full(body)))
             }
-            Fault::CutBody | Fault::FlipResponse | Fault::SlowBody => {
+            Fault::TruncateBody | Fault::FlipResponse | Fault::SlowBody => {
                 let (head, body) = self.send_and_buffer(buffered).await?;
                 // Errors and empty bodies are passed through.
                 if !head.status.is_success() || body.is_empty() {

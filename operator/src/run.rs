@@ -19,7 +19,9 @@ use pyramid_crds::Subscription;
 use pyramid_protocol::net::TcpAccept;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy as _, SystemClock, SystemEntropy};
-use pyramid_telemetry::health::{Health, Monitor, ProbeResult, Pulse, check_progress};
+use pyramid_telemetry::health::{
+    Health, HeartbeatCounter, ProbeResult, StallMonitor, check_progress,
+};
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use pyramid_tls::{Protocols, Tls};
@@ -285,7 +287,7 @@ async fn serve(
     let trust = context.trust.clone();
     let registry = metrics.registry(tls, move || trust.borrow().authority.not_after_ms());
     let probes = Arc::new(ProbeState::new(access, bundle, stop.all.clone()));
-    let beating = probes.pulse.clone().keep_beating();
+    let beating = probes.pulse.clone().run_heartbeat();
     spawn(tasks, "heartbeat", stopped().run_until_cancelled_owned(beating));
     let listener = bind(config.ops_listen).await?.for_probes();
     spawn(tasks, "health and metrics", ops::serve(listener, probes, registry, stopped()));
@@ -325,14 +327,14 @@ struct ProbeState {
     access: AccessCache,
     bundle: BundleReadyFlag,
     shutdown: CancellationToken,
-    pulse: Pulse,
-    monitor: Monitor,
+    pulse: HeartbeatCounter,
+    monitor: StallMonitor,
 }
 
 impl ProbeState {
     fn new(access: AccessCache, bundle: BundleReadyFlag, shutdown: CancellationToken) -> Self {
-        let pulse = Pulse::default();
-        let monitor = Monitor::new(pulse.beats());
+        let pulse = HeartbeatCounter::default();
+        let monitor = StallMonitor::new(pulse.beats());
         Self { access, bundle, shutdown, pulse, monitor }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pyramid_protocol::Offset;
 use pyramid_telemetry::health::{
-    HEARTBEAT_INTERVAL, Health, Monitor, ProbeResult, Pulse, check_progress,
+    HEARTBEAT_INTERVAL, Health, HeartbeatCounter, ProbeResult, StallMonitor, check_progress,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -109,8 +109,8 @@ pub(crate) struct HealthSampler {
     board: StatusBoard,
     routes: watch::Receiver<Arc<Routes>>,
     stop: CancellationToken,
-    runtime: Pulse,
-    monitor: Monitor,
+    runtime: HeartbeatCounter,
+    monitor: StallMonitor,
     serving: AtomicBool,
     was_caught_up: AtomicBool,
 }
@@ -127,8 +127,8 @@ impl HealthSampler {
             board,
             routes,
             stop,
-            runtime: Pulse::default(),
-            monitor: Monitor::new(0),
+            runtime: HeartbeatCounter::default(),
+            monitor: StallMonitor::new(0),
             serving: AtomicBool::new(false),
             was_caught_up: AtomicBool::new(false),
         }

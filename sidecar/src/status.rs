@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::{Offset, Position, StreamName, millis};
-use pyramid_telemetry::health::LastTrue;
+use pyramid_telemetry::health::OutageTimer;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -212,7 +212,7 @@ impl StatusBoard {
             let attached = link.attached.load(Ordering::Acquire);
             let applied = link.applied.load(Ordering::Acquire);
             LinkStatus {
-                lost_for: link.last.lost_for(attached),
+                lost_for: link.last.outage_duration(attached),
                 knows_streams: attached && applied == link.received.load(Ordering::Acquire),
             }
         });
@@ -255,7 +255,7 @@ impl StatusBoard {
 #[derive(Debug, Default)]
 struct AttachmentState {
     attached: AtomicBool,
-    last: LastTrue,
+    last: OutageTimer,
     /// The sequence numbers of the last received and the last applied assignment.
     received: AtomicU64,
     applied: AtomicU64,
@@ -281,7 +281,7 @@ impl Drop for AttachGuard {
     fn drop(&mut self) {
         if let Some(link) = self.board.0.links.get(&self.subscription) {
             // Start measuring the loss from now.
-            link.last.lost_for(true);
+            link.last.outage_duration(true);
             link.attached.store(false, Ordering::Release);
         }
     }

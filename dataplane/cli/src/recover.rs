@@ -141,7 +141,7 @@ impl RecoveryJob {
             names: self.names.clone(),
             keks: self.keks.clone(),
             entropy: Arc::new(SystemEntropy),
-            threads: Threads::Many,
+            threads: Threads::Dedicated,
         };
         Recovery::open(source, self.options, progress).await.map_err(explain)
     }

@@ -4,7 +4,7 @@
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// The polynomial x⁸. Appending a byte multiplies a checksum by it.
-const BYTE: u32 = 1 << 23;
+const BYTE_SHIFT_POLYNOMIAL: u32 = 1 << 23;
 
 /// Returns the CRC-32C of two concatenated byte strings, given their checksums and the length of
 /// the second.
@@ -13,7 +13,7 @@ const BYTE: u32 = 1 << 23;
 /// this for every append of a producer.
 #[must_use]
 pub fn combine(mut first: u32, second: u32, mut second_len: u32) -> u32 {
-    let mut shift = BYTE;
+    let mut shift = BYTE_SHIFT_POLYNOMIAL;
     while second_len > 0 {
         if second_len & 1 == 1 {
             first = multiply(first, shift);

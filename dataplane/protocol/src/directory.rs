@@ -14,16 +14,16 @@ use std::path::Path;
 ///
 /// Returns the file system's error. Some directories may have been created; retrying is safe.
 pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
-    create_levels(path, mode, sync_directory)
+    create_missing_dirs(path, mode, sync_directory)
 }
 
 /// Creates the missing levels of `path` from the top, and calls `sync` on the parent of each.
-fn create_levels(
+fn create_missing_dirs(
     path: &Path,
     mode: u32,
     mut sync: impl FnMut(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    for level in levels(path, |level| or_current(level).is_dir()) {
+    for level in path_levels(path, |level| or_current_dir(level).is_dir()) {
         let created = DirBuilder::new().mode(mode).create(level);
         let synced = level.parent().map_or(Ok(()), &mut sync);
         match created {
@@ -31,7 +31,7 @@ fn create_levels(
             // An earlier call may have crashed before its sync. A sync error is ignored here,
             // because the directory may be a volume mounted under a parent that this process cannot
             // open.
-            Err(_exists) if or_current(level).is_dir() => {}
+            Err(_exists) if or_current_dir(level).is_dir() => {}
             Err(error) => return Err(error),
         }
     }
@@ -44,11 +44,11 @@ fn create_levels(
 ///
 /// Returns the file system's error. The entries may or may not be durable in that case.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(or_current(path))?.sync_all()
+    File::open(or_current_dir(path))?.sync_all()
 }
 
 /// Returns the deepest existing ancestor of `path`, followed by each level down to `path`.
-fn levels(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path> {
+fn path_levels(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path> {
     let mut levels = Vec::new();
     for level in path.ancestors() {
         levels.push(level);
@@ -61,7 +61,7 @@ fn levels(path: &Path, exists: impl Fn(&Path) -> bool) -> Vec<&Path> {
 }
 
 /// Maps the empty path, which is the parent of a single-component relative path, to `.`.
-fn or_current(path: &Path) -> &Path {
+fn or_current_dir(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
 
@@ -83,7 +83,7 @@ mod tests {
                 }
                 Ok(())
             };
-            create_levels(&data, 0o700, sync).unwrap();
+            create_missing_dirs(&data, 0o700, sync).unwrap();
             synced
         };
         assert_eq!(create(), [(root.to_owned(), 1), (parent.clone(), 1)]);
@@ -94,7 +94,7 @@ mod tests {
     fn failed_sync_is_an_error_only_for_a_new_directory() {
         let root = tempfile::tempdir().unwrap();
         let denied = |_: &Path| Err(io::ErrorKind::PermissionDenied.into());
-        let create = || create_levels(&root.path().join("data"), 0o700, denied);
+        let create = || create_missing_dirs(&root.path().join("data"), 0o700, denied);
         assert_eq!(create().unwrap_err().kind(), io::ErrorKind::PermissionDenied);
         create().unwrap();
     }
@@ -102,8 +102,9 @@ mod tests {
     #[test]
     fn levels_start_at_the_deepest_existing_ancestor() {
         let of = |path: &str, existing: &[&str]| {
-            let levels =
-                levels(Path::new(path), |level| existing.iter().any(|it| level == Path::new(it)));
+            let levels = path_levels(Path::new(path), |level| {
+                existing.iter().any(|it| level == Path::new(it))
+            });
             levels.iter().map(|level| level.display().to_string()).collect::<Vec<_>>()
         };
         assert_eq!(of("/a/b/c", &["/", "/a"]), ["/a", "/a/b", "/a/b/c"]);

@@ -99,15 +99,15 @@ impl Entropy for SeededEntropy {
 const NICENESS: i32 = 10;
 
 /// The thread pool for [`Priority::Low`].
-static LOW: LazyLock<Runtime> = LazyLock::new(|| background(lower_priority));
+static LOW_PRIORITY_POOL: LazyLock<Runtime> = LazyLock::new(|| background_pool(lower_priority));
 
 /// The thread pool for [`Priority::Normal`]. It is separate because a thread cannot raise its
 /// priority again after lowering it.
-static NORMAL: LazyLock<Runtime> = LazyLock::new(|| background(|| {}));
+static NORMAL_PRIORITY_POOL: LazyLock<Runtime> = LazyLock::new(|| background_pool(|| {}));
 
 /// Creates a pool with one thread per core. The runtime only runs blocking tasks, so it needs
 /// neither a driver thread nor a shutdown.
-fn background(on_thread_start: fn()) -> Runtime {
+fn background_pool(on_thread_start: fn()) -> Runtime {
     Builder::new_current_thread()
         .thread_name("background")
         .max_blocking_threads(available_parallelism().map_or(1, NonZero::get))
@@ -130,10 +130,10 @@ pub enum Priority {
 pub enum Threads {
     /// The work runs on dedicated threads, so it does not delay other tasks.
     #[default]
-    Many,
+    Dedicated,
     /// The work runs as ordinary tasks. Only the runtime determines the order of events, which
     /// makes simulations repeatable.
-    One,
+    Inline,
 }
 
 impl Threads {
@@ -146,8 +146,8 @@ impl Threads {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> JoinHandle<T> {
         match self {
-            Self::Many => tokio::task::spawn_blocking(work),
-            Self::One => tokio::spawn(async { work() }),
+            Self::Dedicated => tokio::task::spawn_blocking(work),
+            Self::Inline => tokio::spawn(async { work() }),
         }
     }
 
@@ -163,9 +163,9 @@ impl Threads {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> AbortOnDropHandle<T> {
         AbortOnDropHandle::new(match (self, priority) {
-            (Self::Many, Priority::Low) => LOW.spawn_blocking(work),
-            (Self::Many, Priority::Normal) => NORMAL.spawn_blocking(work),
-            (Self::One, _) => tokio::spawn(async { work() }),
+            (Self::Dedicated, Priority::Low) => LOW_PRIORITY_POOL.spawn_blocking(work),
+            (Self::Dedicated, Priority::Normal) => NORMAL_PRIORITY_POOL.spawn_blocking(work),
+            (Self::Inline, _) => tokio::spawn(async { work() }),
         })
     }
 }
@@ -188,8 +188,8 @@ mod tests {
     async fn blocking_work_runs_on_the_configured_thread() {
         let here = std::thread::current().id();
         let there = |threads: Threads| threads.spawn_blocking(|| std::thread::current().id());
-        assert_ne!(there(Threads::Many).await.unwrap(), here);
-        assert_eq!(there(Threads::One).await.unwrap(), here);
+        assert_ne!(there(Threads::Dedicated).await.unwrap(), here);
+        assert_eq!(there(Threads::Inline).await.unwrap(), here);
     }
 
     #[cfg(target_os = "linux")]
@@ -197,18 +197,18 @@ mod tests {
     async fn background_work_runs_at_the_requested_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         let usual = niceness();
-        let low = Threads::Many.spawn_background(Priority::Low, niceness).await.unwrap();
+        let low = Threads::Dedicated.spawn_background(Priority::Low, niceness).await.unwrap();
         assert_eq!(low, (usual + NICENESS).min(19));
-        let normal = Threads::Many.spawn_background(Priority::Normal, niceness).await.unwrap();
+        let normal = Threads::Dedicated.spawn_background(Priority::Normal, niceness).await.unwrap();
         assert_eq!([normal, niceness()], [usual; 2]);
-        let on_the_runtime = Threads::One.spawn_background(Priority::Low, niceness);
+        let on_the_runtime = Threads::Inline.spawn_background(Priority::Low, niceness);
         assert_eq!(on_the_runtime.await.unwrap(), usual);
     }
 
     #[tokio::test]
     async fn dropping_the_handle_cancels_background_work() {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        drop(Threads::One.spawn_background(Priority::Low, move || sender.send(())));
+        drop(Threads::Inline.spawn_background(Priority::Low, move || sender.send(())));
         assert!(receiver.await.is_err(), "the work was not cancelled");
     }
 }

@@ -27,7 +27,7 @@ pub struct FairLimit {
 #[derive(Debug, Default)]
 struct FairLimitState {
     units: usize,
-    next: u64,
+    next_permit_id: u64,
     sources: HashMap<IpAddr, SourcePermits>,
 }
 
@@ -56,7 +56,7 @@ impl FairLimit {
         let mut state = self.state.lock();
         let permit = self.add(&mut state, source, units);
         while state.units > self.units_max
-            && let Some((largest, _)) = state.largest()
+            && let Some((largest, _)) = state.largest_holder()
         {
             state.revoke_oldest(largest);
         }
@@ -73,7 +73,7 @@ impl FairLimit {
         let mut state = self.state.lock();
         if state.units >= self.units_max {
             let own = state.sources.get(&source).map_or(0, |own| own.units);
-            let (largest, _) = state.largest().filter(|(_, units)| *units > own + 1)?;
+            let (largest, _) = state.largest_holder().filter(|(_, units)| *units > own + 1)?;
             state.revoke_oldest(largest);
         }
         Some(self.add(&mut state, source, 1))
@@ -81,20 +81,20 @@ impl FairLimit {
 
     fn add(&self, state: &mut FairLimitState, address: IpAddr, units: usize) -> Permit {
         let (sender, revocation) = oneshot::channel();
-        let number = state.next;
-        state.next += 1;
+        let permit_id = state.next_permit_id;
+        state.next_permit_id += 1;
         state.units += units;
         let source = state.sources.entry(address).or_default();
         source.units += units;
-        source.permits.insert(number, (units, sender));
+        source.permits.insert(permit_id, (units, sender));
         let turn = Arc::clone(&source.turn);
-        Permit { limit: self.clone(), address, number, revocation, turn }
+        Permit { limit: self.clone(), address, permit_id, revocation, turn }
     }
 }
 
 impl FairLimitState {
     /// Returns the address with the most units, and that number. The oldest permit breaks ties.
-    fn largest(&self) -> Option<(IpAddr, usize)> {
+    fn largest_holder(&self) -> Option<(IpAddr, usize)> {
         let age = |source: &SourcePermits| Reverse(source.permits.keys().next().copied());
         let largest = self.sources.iter().max_by_key(|(_, source)| (source.units, age(source)));
         largest.map(|(address, source)| (*address, source.units))
@@ -108,9 +108,9 @@ impl FairLimitState {
     }
 
     /// Removes a permit, unless it was already revoked.
-    fn remove(&mut self, address: IpAddr, number: u64) {
+    fn remove(&mut self, address: IpAddr, permit_id: u64) {
         let Entry::Occupied(mut source) = self.sources.entry(address) else { return };
-        let Some((units, _sender)) = source.get_mut().permits.remove(&number) else { return };
+        let Some((units, _sender)) = source.get_mut().permits.remove(&permit_id) else { return };
         self.units -= units;
         source.get_mut().units -= units;
         if source.get().permits.is_empty() {
@@ -124,7 +124,7 @@ impl FairLimitState {
 pub struct Permit {
     limit: FairLimit,
     address: IpAddr,
-    number: u64,
+    permit_id: u64,
     revocation: oneshot::Receiver<()>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -153,7 +153,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limit.state.lock().remove(self.address, self.number);
+        self.limit.state.lock().remove(self.address, self.permit_id);
     }
 }
 

@@ -16,14 +16,14 @@ pub type FuzzTarget = fn(&[u8]);
 
 /// The targets of this crate, named after their corpus directories.
 pub const TARGETS: [(&str, FuzzTarget); 4] = [
-    ("records", validated_records),
-    ("batch", batch),
-    ("names", names),
-    ("refusal", status_refusal),
+    ("records", fuzz_records),
+    ("batch", fuzz_batch),
+    ("names", fuzz_names),
+    ("refusal", fuzz_refusal),
 ];
 
 /// Checks that validated records decode to the same count and pass validation again.
-fn validated_records(bytes: &[u8]) {
+fn fuzz_records(bytes: &[u8]) {
     let Ok(checked) = Records::check(Bytes::copy_from_slice(bytes)) else { return };
     let decoded: Result<Vec<_>, _> = records::Iter::new(checked.bytes().clone()).collect();
     let decoded = decoded.expect("validated records must decode");
@@ -34,7 +34,7 @@ fn validated_records(bytes: &[u8]) {
 }
 
 /// Checks that a batch with a valid checksum and arbitrary records splits cleanly at any offset.
-fn batch(bytes: &[u8]) {
+fn fuzz_batch(bytes: &[u8]) {
     let Ok(batch) = Batch::decode(Bytes::copy_from_slice(bytes)) else { return };
     assert_eq!(batch.encode(), bytes, "a batch has two encodings");
     let batch = Batch { records_crc32c: crc32c::crc32c(&batch.records), ..batch };
@@ -57,7 +57,7 @@ fn batch(bytes: &[u8]) {
 }
 
 /// Checks that stream names, identities and the bootstrap configuration round-trip.
-fn names(bytes: &[u8]) {
+fn fuzz_names(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Ok(name) = text.parse::<StreamName>() {
         assert_eq!(name.as_str(), text);
@@ -84,7 +84,7 @@ fn names(bytes: &[u8]) {
 
 /// Checks that a refusal round-trips through a gRPC status. The input is one byte for the code, a
 /// line with the message, and then the trailer value.
-fn status_refusal(bytes: &[u8]) {
+fn fuzz_refusal(bytes: &[u8]) {
     let Some((code, rest)) = bytes.split_first() else { return };
     let line = rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
     let (message, trailer) = rest.split_at(line);

@@ -55,7 +55,7 @@ const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 /// connection that exceeds it only generates load and is closed.
 const RESETS_PENDING_MAX: usize = 32;
 /// The maximum number of calls with protocol errors before the connection is closed.
-const BROKEN_CALLS_MAX: usize = 256;
+const PROTOCOL_ERRORS_MAX: usize = 256;
 /// The maximum number of connections per port, unless [`incoming_limited`] sets a lower one.
 const CONNECTIONS_MAX: usize = 4096;
 /// The time within which a client of an [`incoming_limited`] port must send its first bytes.
@@ -124,24 +124,24 @@ impl Accept for Box<dyn Accept> {
 pub struct Connection<T> {
     io: BoxIo,
     attachment: T,
-    limits: Option<Limits>,
-    closing: CloseTrigger,
+    limits: Option<ConnectionLimits>,
+    close_trigger: CloseTrigger,
 }
 
-/// An additional trigger for closing a connection, independent of its [`Limits`].
+/// An additional trigger for closing a connection, independent of its [`ConnectionLimits`].
 enum CloseTrigger {
     Never,
     /// The connection closes when the future completes.
-    When(Pin<Box<dyn Future<Output = ()> + Send>>),
-    Now,
+    OnSignal(Pin<Box<dyn Future<Output = ()> + Send>>),
+    Triggered,
 }
 
 /// The limits on an accepted connection.
-struct Limits {
+struct ConnectionLimits {
     /// Reads return EOF after this deadline.
     age: Pin<Box<Sleep>>,
     /// Reads return EOF after this deadline if the client has sent nothing yet.
-    first_bytes: Option<Pin<Box<Sleep>>>,
+    first_bytes_deadline: Option<Pin<Box<Sleep>>>,
     /// Both reads and writes fail once the permit is revoked. Otherwise a client that never reads
     /// its responses could keep the connection open.
     permit: Permit,
@@ -151,25 +151,25 @@ impl<T> Connection<T> {
     /// Attaches `attachment` to a connection.
     #[must_use]
     pub fn new(io: BoxIo, attachment: T) -> Self {
-        Self { io, attachment, limits: None, closing: CloseTrigger::Never }
+        Self { io, attachment, limits: None, close_trigger: CloseTrigger::Never }
     }
 
     /// Aborts the connection when `ready` completes. The future is dropped with the connection at
     /// the latest.
     #[must_use]
     pub fn close_when(self, ready: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self { closing: CloseTrigger::When(Box::pin(ready)), ..self }
+        Self { close_trigger: CloseTrigger::OnSignal(Box::pin(ready)), ..self }
     }
 
     fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if let CloseTrigger::When(ready) = &mut self.closing
+        if let CloseTrigger::OnSignal(ready) = &mut self.close_trigger
             && ready.as_mut().poll(cx).is_ready()
         {
-            self.closing = CloseTrigger::Now;
+            self.close_trigger = CloseTrigger::Triggered;
         }
         let permit = self.limits.as_mut().map(|limits| &mut limits.permit);
         let is_revoked = permit.is_some_and(|permit| permit.poll_revoked(cx).is_ready());
-        if is_revoked || matches!(self.closing, CloseTrigger::Now) {
+        if is_revoked || matches!(self.close_trigger, CloseTrigger::Triggered) {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         Ok(())
@@ -240,10 +240,12 @@ impl<T: Unpin> AsyncRead for Connection<T> {
             return Poll::Ready(Ok(()));
         }
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
-        if let Some(Limits { first_bytes, .. }) = &mut self.limits {
+        if let Some(ConnectionLimits { first_bytes_deadline, .. }) = &mut self.limits {
             if read.is_ready() {
-                *first_bytes = None;
-            } else if first_bytes.as_mut().is_some_and(|limits| limits.as_mut().poll(cx).is_ready())
+                *first_bytes_deadline = None;
+            } else if first_bytes_deadline
+                .as_mut()
+                .is_some_and(|limits| limits.as_mut().poll(cx).is_ready())
             {
                 return Poll::Ready(Ok(()));
             }
@@ -417,7 +419,7 @@ pub fn server_with_age(age: ConnectionAge) -> Server {
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
         .http2_max_header_list_size(HEADER_LIST_BYTES_MAX)
         .http2_max_pending_accept_reset_streams(Some(RESETS_PENDING_MAX))
-        .http2_max_local_error_reset_streams(Some(BROKEN_CALLS_MAX))
+        .http2_max_local_error_reset_streams(Some(PROTOCOL_ERRORS_MAX))
 }
 
 /// Returns an endless stream of connections for `serve_with_incoming`. An error affects only one
@@ -431,7 +433,7 @@ pub fn incoming_with_age(
     accept: impl Accept,
     age: ConnectionAge,
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> {
-    AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, Admission::FairShare)
+    AcceptStream::new(accept, FairLimit::new(CONNECTIONS_MAX), age, EvictionPolicy::FairShare)
 }
 
 /// Works like [`incoming_with_age`], but with a custom connection limit, for clients that send
@@ -442,12 +444,12 @@ pub fn incoming_limited(
     age: ConnectionAge,
     connections_max: usize,
 ) -> impl Stream<Item = io::Result<AcceptedConnection>> {
-    AcceptStream::new(accept, FairLimit::new(connections_max), age, Admission::AlwaysAdmit)
+    AcceptStream::new(accept, FairLimit::new(connections_max), age, EvictionPolicy::AlwaysAdmit)
 }
 
 /// Selects the connection to drop when a port is at its limit.
 #[derive(Clone, Copy, Debug)]
-enum Admission {
+enum EvictionPolicy {
     /// Evicts the oldest connection of the IP address with the most connections, but refuses the
     /// new connection if its address has as many. This suits connections that are expensive to
     /// reopen.
@@ -460,15 +462,15 @@ async fn next(
     accept: Arc<impl Accept>,
     limit: FairLimit,
     age: ConnectionAge,
-    admission: Admission,
+    admission: EvictionPolicy,
 ) -> io::Result<AcceptedConnection> {
     match accept.accept().await {
-        Ok(Connection { io, attachment: peer, closing, .. }) => {
-            let (permit, first_bytes) = match admission {
-                Admission::FairShare => (limit.try_grant(peer.source()), None),
-                Admission::AlwaysAdmit => {
-                    let first_bytes = Box::pin(sleep(FIRST_BYTES_TIMEOUT));
-                    (Some(limit.grant(peer.source(), 1)), Some(first_bytes))
+        Ok(Connection { io, attachment: peer, close_trigger, .. }) => {
+            let (permit, first_bytes_deadline) = match admission {
+                EvictionPolicy::FairShare => (limit.try_grant(peer.source()), None),
+                EvictionPolicy::AlwaysAdmit => {
+                    let first_bytes_deadline = Box::pin(sleep(FIRST_BYTES_TIMEOUT));
+                    (Some(limit.grant(peer.source(), 1)), Some(first_bytes_deadline))
                 }
             };
             let Some(permit) = permit else {
@@ -476,8 +478,8 @@ async fn next(
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, text));
             };
             let age = Box::pin(sleep(age.max + age.grace));
-            let limits = Some(Limits { age, first_bytes, permit });
-            Ok(Connection { io, attachment: peer, limits, closing })
+            let limits = Some(ConnectionLimits { age, first_bytes_deadline, permit });
+            Ok(Connection { io, attachment: peer, limits, close_trigger })
         }
         Err(error) => {
             sleep(ACCEPT_BACKOFF).await;
@@ -490,12 +492,12 @@ struct AcceptStream<A> {
     accept: Arc<A>,
     limit: FairLimit,
     age: ConnectionAge,
-    admission: Admission,
+    admission: EvictionPolicy,
     next: Pin<Box<dyn Future<Output = io::Result<AcceptedConnection>> + Send>>,
 }
 
 impl<A: Accept> AcceptStream<A> {
-    fn new(accept: A, limit: FairLimit, age: ConnectionAge, admission: Admission) -> Self {
+    fn new(accept: A, limit: FairLimit, age: ConnectionAge, admission: EvictionPolicy) -> Self {
         let accept = Arc::new(accept);
         let next = Box::pin(next(Arc::clone(&accept), limit.clone(), age, admission));
         Self { accept, limit, age, admission, next }

@@ -53,18 +53,18 @@ pub fn raise_limit() {
 pub(crate) fn check(connection: RawFd, clients: ClientKind) -> io::Result<()> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let open = u64::try_from(connection).unwrap_or_default();
-    if open < usable(limit, clients) { Ok(()) } else { Err(Errno::EMFILE.into()) }
+    if open < usable_descriptors(limit, clients) { Ok(()) } else { Err(Errno::EMFILE.into()) }
 }
 
 /// Logs an accept error if it was caused by the open file limit. The message is rate-limited.
 pub(crate) fn log_refused(error: &io::Error) {
-    static LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
+    static LAST_LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let errno = error.raw_os_error().map(Errno::from_raw);
     if !matches!(errno, Some(Errno::EMFILE | Errno::ENFILE)) {
         return;
     }
     let now = Instant::now();
-    let mut logged = LOGGED.lock();
+    let mut logged = LAST_LOGGED_AT.lock();
     if logged.is_none_or(|at| now.saturating_duration_since(at) >= LOG_INTERVAL) {
         *logged = Some(now);
         let limit = getrlimit(Resource::RLIMIT_NOFILE).map(|(soft, _)| soft).unwrap_or_default();
@@ -78,7 +78,7 @@ pub(crate) fn log_refused(error: &io::Error) {
 }
 
 /// Returns the number of open files at which new connections are refused.
-fn usable(limit: u64, clients: ClientKind) -> u64 {
+fn usable_descriptors(limit: u64, clients: ClientKind) -> u64 {
     let reserved = (limit / RESERVED_DIVISOR).min(RESERVED_MAX);
     match clients {
         ClientKind::Any => limit - reserved,
@@ -95,8 +95,8 @@ mod tests {
         for (limit, any, probes) in
             [(64, 48, 56), (1024, 768, 896), (4096, 3072, 3584), (1 << 20, 1_047_552, 1_048_064)]
         {
-            let usable =
-                [ClientKind::Any, ClientKind::Probes].map(|clients| usable(limit, clients));
+            let usable = [ClientKind::Any, ClientKind::Probes]
+                .map(|clients| usable_descriptors(limit, clients));
             assert_eq!(usable, [any, probes], "{limit}");
         }
     }

@@ -15,8 +15,8 @@ use crate::pb::v1 as pb;
 const RECORDS_TAG: u8 = 5 << 3 | 2;
 /// The protobuf tags of fields 1 and 2: `value` and `headers` in `Record`, and `name` and `value`
 /// in `Header`.
-const FIRST_TAG: u8 = 1 << 3 | 2;
-const SECOND_TAG: u8 = 2 << 3 | 2;
+const FIELD_1_TAG: u8 = 1 << 3 | 2;
+const FIELD_2_TAG: u8 = 2 << 3 | 2;
 
 /// The maximum size of a length varint. Five bytes cover every valid length. The decoders of some
 /// languages reject longer varints, so their applications would be stuck at such a record.
@@ -98,7 +98,8 @@ impl Records {
             if count == APPEND_RECORDS_MAX {
                 return Err(Error::TooMany);
             }
-            let record = field(&mut rest, RECORDS_TAG).ok_or(Error::Malformed { record: count })?;
+            let record =
+                take_field(&mut rest, RECORDS_TAG).ok_or(Error::Malformed { record: count })?;
             check_record(record, count)?;
             count += 1;
         }
@@ -151,10 +152,10 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
     let mut header_bytes = 0;
     let mut has_value = false;
     while let Some(&tag) = rest.first() {
-        let content = field(&mut rest, tag).ok_or(malformed.clone())?;
+        let content = take_field(&mut rest, tag).ok_or(malformed.clone())?;
         match tag {
-            FIRST_TAG if !has_value => has_value = true,
-            SECOND_TAG => {
+            FIELD_1_TAG if !has_value => has_value = true,
+            FIELD_2_TAG => {
                 headers += 1;
                 header_bytes += check_header(content, record)?;
                 if headers > HEADERS_MAX || header_bytes > HEADER_BYTES_MAX {
@@ -173,10 +174,10 @@ fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
     let mut name: Option<&[u8]> = None;
     let mut value: Option<&[u8]> = None;
     while let Some(&tag) = rest.first() {
-        let content = field(&mut rest, tag).ok_or(malformed.clone())?;
+        let content = take_field(&mut rest, tag).ok_or(malformed.clone())?;
         let slot = match tag {
-            FIRST_TAG => &mut name,
-            SECOND_TAG => &mut value,
+            FIELD_1_TAG => &mut name,
+            FIELD_2_TAG => &mut value,
             _ => return Err(malformed),
         };
         if slot.replace(content).is_some() {
@@ -192,7 +193,7 @@ fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
 }
 
 /// Consumes one length-delimited field with the given one-byte tag.
-fn field<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
+fn take_field<'a>(rest: &mut &'a [u8], tag: u8) -> Option<&'a [u8]> {
     let (&first, mut after) = rest.split_first()?;
     if first != tag {
         return None;
@@ -223,7 +224,7 @@ impl Iter {
     /// Skips the next record without decoding it. Returns `None` at the end or on malformed input.
     pub(crate) fn skip_one(&mut self) -> Option<()> {
         let mut rest: &[u8] = &self.rest;
-        field(&mut rest, RECORDS_TAG)?;
+        take_field(&mut rest, RECORDS_TAG)?;
         let used = self.rest.len() - rest.len();
         self.rest.advance(used);
         Some(())

@@ -164,7 +164,7 @@ const WILDCARD: &str = "*";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Grantee {
     /// A single identity.
-    One(SpiffeId),
+    Identity(SpiffeId),
     /// Every service account of one namespace: `spiffe://<trust domain>/ns/<namespace>/sa/*`.
     ServiceAccounts {
         /// The entry without its `*`, which is the common prefix of the identities.
@@ -204,7 +204,7 @@ impl FromStr for Grantee {
 
     fn from_str(text: &str) -> Result<Self, ParseGranteeError> {
         let Some(prefix) = text.strip_suffix(WILDCARD) else {
-            return text.parse().map(Self::One).map_err(|_| ParseGranteeError);
+            return text.parse().map(Self::Identity).map_err(|_| ParseGranteeError);
         };
         // Replacing the wildcard with any name must yield a service account with the same prefix.
         let one: SpiffeId = format!("{prefix}x").parse().map_err(|_| ParseGranteeError)?;
@@ -323,7 +323,7 @@ mod tests {
         assert!(domain(TRUST_DOMAIN_BYTES_MAX + 1).parse::<SpiffeId>().is_err());
     }
 
-    const EVERY: &str = "spiffe://td/ns/a/sa/*";
+    const ALL_SERVICE_ACCOUNTS: &str = "spiffe://td/ns/a/sa/*";
 
     fn id(text: &str) -> SpiffeId {
         text.parse().unwrap()
@@ -332,9 +332,9 @@ mod tests {
     #[test]
     fn wildcard_must_be_the_whole_service_account_name() {
         let every = Grantee::ServiceAccounts { prefix: "spiffe://td/ns/a/sa/".into() };
-        assert_eq!(EVERY.parse(), Ok(every));
+        assert_eq!(ALL_SERVICE_ACCOUNTS.parse(), Ok(every));
         let one = "spiffe://td/ns/a/sa/x";
-        assert_eq!(one.parse(), Ok(Grantee::One(id(one))));
+        assert_eq!(one.parse(), Ok(Grantee::Identity(id(one))));
         for invalid in [
             "",
             "*",
@@ -378,9 +378,12 @@ mod tests {
     #[test]
     fn wildcard_covers_only_its_namespace() {
         for inside in ["spiffe://td/ns/a/sa/x", "spiffe://td/ns/a/sa/sa"] {
-            assert!(Grantee::covers(EVERY, &id(inside)), "{inside}");
+            assert!(Grantee::covers(ALL_SERVICE_ACCOUNTS, &id(inside)), "{inside}");
             assert!(Grantee::covers(inside, &id(inside)), "{inside}");
-            assert_eq!(Grantee::service_accounts_of(&id(inside)).as_deref(), Some(EVERY));
+            assert_eq!(
+                Grantee::service_accounts_of(&id(inside)).as_deref(),
+                Some(ALL_SERVICE_ACCOUNTS)
+            );
         }
         for outside in [
             "spiffe://td/ns/b/sa/x",
@@ -390,8 +393,11 @@ mod tests {
             "spiffe://td/ns/a/writer/x",
             "spiffe://td/operator",
         ] {
-            assert!(!Grantee::covers(EVERY, &id(outside)), "{outside}");
-            assert_ne!(Grantee::service_accounts_of(&id(outside)).as_deref(), Some(EVERY));
+            assert!(!Grantee::covers(ALL_SERVICE_ACCOUNTS, &id(outside)), "{outside}");
+            assert_ne!(
+                Grantee::service_accounts_of(&id(outside)).as_deref(),
+                Some(ALL_SERVICE_ACCOUNTS)
+            );
         }
         let x = id("spiffe://td/ns/a/sa/x");
         for other in ["*", "spiffe://td/*", "spiffe://td/ns/a/sa/x*", "spiffe://td/ns/a/sa/"] {

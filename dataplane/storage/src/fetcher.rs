@@ -23,7 +23,7 @@ use tokio::{
 };
 
 pub use self::http::HttpSettings;
-use self::http::{ACTION, HttpBody, PIECE_LEN_MAX, length, refused};
+use self::http::{ACTION, HttpBody, PIECE_LEN_MAX, length, refused_error};
 use crate::{
     file_url,
     object_store::{Error, ObjectKey, ObjectStore},
@@ -104,23 +104,23 @@ impl Fetcher {
     /// for an expired URL, and otherwise the store's error. Errors never include the URL's query.
     pub async fn open(&self, url: &str, range: Range<u64>) -> Result<Body, Error> {
         let name = url.split(['?', '#']).next().unwrap_or(url);
-        let Some(range) = within_url(url, range) else {
-            return Err(refused(name, "the chunk URL has a malformed byte range"));
+        let Some(range) = absolute_range(url, range) else {
+            return Err(refused_error(name, "the chunk URL has a malformed byte range"));
         };
         if let Some(key) = name.strip_prefix("mem:") {
             let Some(store) = &self.memory else {
-                return Err(refused(
+                return Err(refused_error(
                     name,
                     "this reader has no in-memory store, so it cannot read mem: URLs",
                 ));
             };
             let key = key
                 .parse()
-                .map_err(|_| refused(name, "the chunk URL has an invalid object key"))?;
+                .map_err(|_| refused_error(name, "the chunk URL has an invalid object key"))?;
             Ok(Body::stored(Arc::clone(store), key, range))
         } else if name.starts_with("file:") {
             let Some(directory) = &self.directory else {
-                return Err(refused(
+                return Err(refused_error(
                     name,
                     "this reader has no object directory; configure one to read file: URLs",
                 ));
@@ -128,17 +128,17 @@ impl Fetcher {
             Ok(Body(BodyKind::File(open_file(directory, name, range).await?)))
         } else if name.starts_with("https:") || name.starts_with("http:") {
             let Some(http) = &self.http else {
-                return Err(refused(name, "this reader is not configured for HTTP or HTTPS"));
+                return Err(refused_error(name, "this reader is not configured for HTTP or HTTPS"));
             };
             Ok(Body(BodyKind::Http(Box::new(http.open(url, name, range).await?))))
         } else {
-            Err(refused(name, "only https:, http:, file: and mem: URLs are supported"))
+            Err(refused_error(name, "only https:, http:, file: and mem: URLs are supported"))
         }
     }
 }
 
 /// Translates `range`, which is relative to the URL's fragment, into a range of the object.
-fn within_url(url: &str, range: Range<u64>) -> Option<Range<u64>> {
+fn absolute_range(url: &str, range: Range<u64>) -> Option<Range<u64>> {
     let Some((_, fragment)) = url.split_once('#') else { return Some(range) };
     let (start, end) = fragment.strip_prefix("range=")?.split_once("..")?;
     let (start, end): (u64, u64) = (start.parse().ok()?, end.parse().ok()?);
@@ -189,7 +189,7 @@ impl Body {
 impl fmt::Debug for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            BodyKind::File(body) => write!(f, "{} bytes of {}", body.left, body.name),
+            BodyKind::File(body) => write!(f, "{} bytes of {}", body.remaining_bytes, body.name),
             BodyKind::Http(body) => fmt::Debug::fmt(body, f),
             BodyKind::Stored { key, range, .. } => write!(f, "bytes {range:?} of {key}"),
         }
@@ -198,19 +198,20 @@ impl fmt::Debug for Body {
 
 struct FileBody {
     file: File,
-    left: u64,
+    remaining_bytes: u64,
     name: String,
 }
 
 /// Opens a `file:` URL if it resolves to a regular file inside `directory`.
 async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<FileBody, Error> {
-    let outside = || refused(name, "the chunk path is outside this reader's object directory");
+    let outside =
+        || refused_error(name, "the chunk path is outside this reader's object directory");
     let path = file_url::path(name).ok_or_else(outside)?;
     let failed = |source: &io::Error| {
         if source.kind() == ErrorKind::NotFound {
             Error::NotFound { key: name.to_owned() }
         } else if source.kind() == ErrorKind::PermissionDenied {
-            refused(name, "permission denied")
+            refused_error(name, "permission denied")
         } else {
             Error::unavailable(ACTION, name, source)
         }
@@ -218,7 +219,7 @@ async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<Fi
     // The directory may be a symlink, and a symlink inside it may point outside, so compare
     // canonical paths.
     let directory = tokio::fs::canonicalize(directory).await.map_err(|source| {
-        refused(name, &format!("cannot open this reader's object directory: {source}"))
+        refused_error(name, &format!("cannot open this reader's object directory: {source}"))
     })?;
     let real = match tokio::fs::canonicalize(&path).await {
         Ok(real) => real,
@@ -232,24 +233,24 @@ async fn open_file(directory: &Path, name: &str, range: Range<u64>) -> Result<Fi
     // Opening a FIFO would block forever, and a device is not an object.
     let is_file = tokio::fs::metadata(&real).await.map_err(|source| failed(&source))?.is_file();
     if !is_file {
-        return Err(refused(name, "the chunk path is not a regular file"));
+        return Err(refused_error(name, "the chunk path is not a regular file"));
     }
     let mut file = File::open(&real).await.map_err(|source| failed(&source))?;
     file.seek(SeekFrom::Start(range.start)).await.map_err(|source| failed(&source))?;
-    let left = range.end.saturating_sub(range.start);
-    Ok(FileBody { file, left, name: name.to_owned() })
+    let remaining_bytes = range.end.saturating_sub(range.start);
+    Ok(FileBody { file, remaining_bytes, name: name.to_owned() })
 }
 
 impl FileBody {
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let len = self.left.min(PIECE_LEN_MAX);
+        let len = self.remaining_bytes.min(PIECE_LEN_MAX);
         let mut piece = BytesMut::with_capacity(usize::try_from(len).unwrap_or(0));
         (&mut self.file)
             .take(len)
             .read_buf(&mut piece)
             .await
             .map_err(|source| Error::unavailable(ACTION, &self.name, source))?;
-        self.left -= length(&piece);
+        self.remaining_bytes -= length(&piece);
         Ok((!piece.is_empty()).then(|| piece.freeze()))
     }
 }
@@ -274,7 +275,7 @@ mod tests {
     }
 
     /// Creates `shared/` with one object, and secret files next to it.
-    fn dirs() -> (tempfile::TempDir, PathBuf) {
+    fn create_test_dirs() -> (tempfile::TempDir, PathBuf) {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().canonicalize().unwrap();
         fs::create_dir_all(path.join("shared/c")).unwrap();
@@ -291,7 +292,7 @@ mod tests {
 
     #[tokio::test]
     async fn file_ranges_are_relative_to_the_url_fragment() {
-        let (_root, path) = dirs();
+        let (_root, path) = create_test_dirs();
         let object = url(&path.join("shared/c/object"));
         let fetcher = Fetcher::new().with_directory(path.join("shared"));
         for (fragment, range, expected) in [
@@ -322,7 +323,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_file_is_streamed_in_pieces() {
-        let (_root, path) = dirs();
+        let (_root, path) = create_test_dirs();
         let content: Vec<u8> = (0..1_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
         fs::write(path.join("shared/long"), &content).unwrap();
         let fetcher = Fetcher::new().with_directory(path.join("shared"));
@@ -332,7 +333,7 @@ mod tests {
 
     #[tokio::test]
     async fn paths_outside_the_directory_are_refused() {
-        let (_root, path) = dirs();
+        let (_root, path) = create_test_dirs();
         let shared = path.join("shared");
         symlink(path.join("secret"), shared.join("link")).unwrap();
         symlink(&path, shared.join("up")).unwrap();
@@ -377,7 +378,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_regular_files_are_opened() {
-        let (_root, path) = dirs();
+        let (_root, path) = create_test_dirs();
         let fifo = path.join("shared/fifo");
         let made = std::process::Command::new("mkfifo").arg(&fifo).status().unwrap();
         assert!(made.success(), "mkfifo failed");
@@ -390,7 +391,7 @@ mod tests {
 
     #[tokio::test]
     async fn unconfigured_schemes_are_refused() {
-        let (_root, path) = dirs();
+        let (_root, path) = create_test_dirs();
         let file = url(&path.join("shared/c/object"));
         for url in
             [&file, "mem:a", "https://host/a?secret", "http://host/a", "ftp://a", "/etc/passwd", ""]

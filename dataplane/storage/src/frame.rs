@@ -564,7 +564,7 @@ mod tests {
         ChunkKey::random(&SeededEntropy::new(seed)).frame_keys("chunk")
     }
 
-    fn sealed(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (FrameRow, Vec<u8>) {
+    fn sealed_frame(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (FrameRow, Vec<u8>) {
         let mut ciphertext = Vec::new();
         let entropy = SeededEntropy::new(9);
         let row = seal(plain, binding, &mut Compressor::new(), &entropy, &mut ciphertext);
@@ -582,7 +582,7 @@ mod tests {
                     Entropy::fill(&SeededEntropy::new(2), &mut bytes);
                 }
                 let plain = PlainFrame { bytes: &bytes, ..PlainFrame::default() };
-                let (row, ciphertext) = sealed(&plain, &binding);
+                let (row, ciphertext) = sealed_frame(&plain, &binding);
                 assert_eq!(u64::try_from(ciphertext.len()), Ok(row.cipher_len()), "length {len}");
                 let opened = open(&row, &binding, &ciphertext, &mut Decompressor::default());
                 assert_eq!(opened, Ok(bytes), "length {len}");
@@ -597,7 +597,7 @@ mod tests {
         let mixed = FrameKeys::from_slices(other.encryption(), keys.mac()).unwrap();
         let binding = FrameBinding { number: 3, context: b"here", keys: &keys };
         let plain = PlainFrame { bytes: b"secret", ..PlainFrame::default() };
-        let (row, ciphertext) = sealed(&plain, &binding);
+        let (row, ciphertext) = sealed_frame(&plain, &binding);
         for elsewhere in [
             FrameBinding { number: 2, ..binding },
             FrameBinding { number: 4, ..binding },
@@ -621,7 +621,7 @@ mod tests {
         let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
         let plain =
             PlainFrame { bytes: &[0; 1000], first_offset: 5, first_time_ms: 6, batch_count: 7 };
-        let (row, _) = sealed(&plain, &binding);
+        let (row, _) = sealed_frame(&plain, &binding);
         let encode = |row: &FrameRow| {
             let mut bytes = Vec::new();
             row.encode_to(&mut bytes);
@@ -658,7 +658,7 @@ mod tests {
         binding: &FrameBinding<'_>,
     ) -> (FrameRow, Vec<u8>) {
         let plain = PlainFrame { bytes: &[0; 15], ..PlainFrame::default() };
-        let (mut row, _) = sealed(&plain, binding);
+        let (mut row, _) = sealed_frame(&plain, binding);
         row.packed_len = packed_len;
         row.plain_len = packed_len;
         row.compressed = false;
@@ -709,7 +709,7 @@ mod tests {
         let keys = keys(1);
         let binding = FrameBinding { number: 0, context: b"here", keys: &keys };
         let plain = PlainFrame { bytes: &[b'x'; 64], ..PlainFrame::default() };
-        let (row, ciphertext) = sealed(&plain, &binding);
+        let (row, ciphertext) = sealed_frame(&plain, &binding);
         let open = |row: &FrameRow, ciphertext: &[u8]| {
             open(row, &binding, ciphertext, &mut Decompressor::default())
         };

@@ -33,9 +33,9 @@ pub type FuzzTarget = fn(&[u8]);
 pub const TARGETS: [(&str, FuzzTarget); 6] = [
     ("chunk", chunk::fuzz::chunk),
     ("location", chunk::fuzz::location),
-    ("sealed", sealed),
-    ("objects", objects),
-    ("urls", urls),
+    ("sealed", fuzz_sealed_objects),
+    ("objects", fuzz_object_names),
+    ("urls", fuzz_urls),
     ("http", http::fuzz_response),
 ];
 
@@ -47,7 +47,7 @@ fn keks() -> Keks {
 }
 
 /// Fuzzes the key object and snapshot decoders, and the plaintext of a key object.
-fn sealed(bytes: &[u8]) {
+fn fuzz_sealed_objects(bytes: &[u8]) {
     let (keks, entropy) = (keks(), SeededEntropy::new(1));
     let stream_id = StreamId::new(77).expect("77 is a valid stream id");
     let open = |object: &[u8]| KeyObject::open("k", object, CLUSTER, stream_id, &keks);
@@ -70,7 +70,7 @@ fn sealed(bytes: &[u8]) {
 }
 
 /// Fuzzes object names and the two plaintext formats: `cluster.json` and the key file.
-fn objects(bytes: &[u8]) {
+fn fuzz_object_names(bytes: &[u8]) {
     if ClusterFile::decode(bytes).is_some() {
         assert!(
             !ClusterFile::has_unknown_format(bytes),
@@ -95,7 +95,7 @@ fn objects(bytes: &[u8]) {
 }
 
 /// Fuzzes chunk URLs and the `Content-Range` header.
-fn urls(bytes: &[u8]) {
+fn fuzz_urls(bytes: &[u8]) {
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Some(path) = file_url::path(text) {
         let url = file_url::write(&path, &(0..1));

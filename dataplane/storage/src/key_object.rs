@@ -164,7 +164,7 @@ mod tests {
         }
     }
 
-    fn sealed(id: u64) -> Bytes {
+    fn sealed_key_object(id: u64) -> Bytes {
         key_object(id).seal(CLUSTER, &keks(1), &SeededEntropy::new(2))
     }
 
@@ -178,14 +178,14 @@ mod tests {
 
     #[test]
     fn key_object_round_trips() {
-        let opened = open(&sealed(7), 7, &keks(1)).unwrap();
+        let opened = open(&sealed_key_object(7), 7, &keks(1)).unwrap();
         let expected = key_object(7);
         assert_eq!(opened.key.as_bytes(), expected.key.as_bytes());
         assert_eq!(
             (opened.stream_id, opened.name, opened.settings),
             (expected.stream_id, expected.name, expected.settings)
         );
-        assert_eq!(sealing_kek_id(&sealed(7)).as_deref(), Some("k1"));
+        assert_eq!(sealing_kek_id(&sealed_key_object(7)).as_deref(), Some("k1"));
     }
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
     /// This test covers invariants I1 and I2 of `docs/security.md`.
     #[test]
     fn flipped_bits_and_truncation_are_detected() {
-        let (object, keks) = (sealed(7), keks(1));
+        let (object, keks) = (sealed_key_object(7), keks(1));
         for bit in 0..object.len() * 8 {
             let mut changed = object.to_vec();
             changed[bit / 8] ^= 1 << (bit % 8);
@@ -217,12 +217,13 @@ mod tests {
             file.lines().last().unwrap().to_owned()
         };
         let file = |lines: &[String]| Keks::parse(&lines.join("\n")).unwrap();
-        let message =
-            |id, lines: &[String]| open(&sealed(7), id, &file(lines)).unwrap_err().to_string();
+        let message = |id, lines: &[String]| {
+            open(&sealed_key_object(7), id, &file(lines)).unwrap_err().to_string()
+        };
         let (right, other, newer) = (line("k1", 1), line("k1", 5), line("k2", 5));
         // An older key still unwraps after a newer one was added.
         for lines in [&[right.clone()][..], &[right.clone(), newer.clone()]] {
-            assert!(open(&sealed(7), 7, &file(lines)).is_ok());
+            assert!(open(&sealed_key_object(7), 7, &file(lines)).is_ok());
         }
         assert_eq!(
             message(7, &[other]),

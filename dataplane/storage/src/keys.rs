@@ -441,7 +441,7 @@ fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
             continue;
         }
         let not_key = |reason| LoadError::NotKey { path: path.clone(), reason };
-        let Some(number) = number(&name) else {
+        let Some(number) = parse_kek_number(&name) else {
             return Err(not_key(
                 "the name of a key file must be a positive integer without leading zeros",
             ));
@@ -461,7 +461,7 @@ fn load_directory(directory: &Path) -> Result<Keks, LoadError> {
 }
 
 /// Parses a file name as a positive integer in canonical form.
-fn number(name: &str) -> Option<u32> {
+fn parse_kek_number(name: &str) -> Option<u32> {
     let number: u32 = name.parse().ok()?;
     (number > 0 && number.to_string() == name).then_some(number)
 }

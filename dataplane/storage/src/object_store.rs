@@ -73,7 +73,7 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
 
-    use super::contract::{bytes, key, listed, whole};
+    use super::contract::{bytes, get_whole_object, key, list_all};
     use super::*;
 
     /// Returns a directory store, a memory store and the guard of the temporary directory.
@@ -140,7 +140,7 @@ mod tests {
             memory.tamper(&key(&text), bytes("x"));
         }
         let (by_directory, by_memory) =
-            (listed(&directory, "p/").await, listed(&memory, "p/").await);
+            (list_all(&directory, "p/").await, list_all(&memory, "p/").await);
         assert_eq!(by_directory, by_memory);
         assert_eq!(by_memory.len(), 2 * LISTING_LEN_MAX + 100);
         assert!(by_memory.is_sorted_by(|a, b| a.key < b.key));
@@ -191,7 +191,7 @@ mod tests {
                                 let condition = if call == 0 { Condition::None } else { Condition::Absent };
                                 format!("{:?}", store.put(&wanted, content, condition).await.map(|_| ()))
                             }
-                            2 => format!("{:?}", whole(&**store, &text).await),
+                            2 => format!("{:?}", get_whole_object(&**store, &text).await),
                             3 => format!("{:?}", store.delete(&wanted).await),
                             _ => format!("{:?}", store.list(&text[..2], None).await),
                         });

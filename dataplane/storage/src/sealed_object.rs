@@ -349,7 +349,7 @@ mod tests {
         Keks::parse(&Keks::generate("k1", &SeededEntropy::new(9))).unwrap()
     }
 
-    fn sealed(name: &ObjectIdentity, content: &[u8]) -> Vec<u8> {
+    fn sealed_object(name: &ObjectIdentity, content: &[u8]) -> Vec<u8> {
         seal(name, content, &keks(), &SeededEntropy::new(1)).unwrap().to_vec()
     }
 
@@ -362,7 +362,7 @@ mod tests {
                 if random {
                     SeededEntropy::new(3).fill(&mut content);
                 }
-                let object = sealed(&snapshot, &content);
+                let object = sealed_object(&snapshot, &content);
                 assert_eq!(open(&snapshot, &object, &keks()).unwrap().as_slice(), content, "{len}");
             }
         }
@@ -379,7 +379,7 @@ mod tests {
     /// This test covers invariants I1 and I2 of `docs/security.md`.
     #[test]
     fn flipped_bits_and_length_changes_are_detected() {
-        let (object, keks) = (sealed(&NAME, b"authenticated content"), keks());
+        let (object, keks) = (sealed_object(&NAME, b"authenticated content"), keks());
         for bit in 0..object.len() * 8 {
             let mut changed = object.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
@@ -397,7 +397,7 @@ mod tests {
     /// This test covers invariant I4 of `docs/security.md`.
     #[test]
     fn object_is_bound_to_its_name() {
-        let object = sealed(&NAME, b"content");
+        let object = sealed_object(&NAME, b"content");
         let others = [
             ObjectIdentity { kind: ObjectKind::Snapshot, ..NAME },
             ObjectIdentity { cluster_id: ClusterId::new([0xc2; 16]), ..NAME },
@@ -408,10 +408,10 @@ mod tests {
             assert_eq!(open(&other, &object, &keks()), Err(OpenError::Damaged), "{other:?}");
             // An attacker with bucket access can also rewrite the name in the header.
             let mut renamed = object.clone();
-            renamed[..64].copy_from_slice(&sealed(&other, b"CONTENT")[..64]);
+            renamed[..64].copy_from_slice(&sealed_object(&other, b"CONTENT")[..64]);
             assert_eq!(open(&other, &renamed, &keks()), Err(OpenError::Damaged), "{other:?}");
             // The attacker can also combine one object's valid head with another object's frames.
-            let other_object = sealed(&other, b"CONTENT");
+            let other_object = sealed_object(&other, b"CONTENT");
             let head_len = HEADER_LEN + 80 + 32;
             let mixed = [&other_object[..head_len], &object[head_len..]].concat();
             assert_eq!(open(&other, &mixed, &keks()), Err(OpenError::Damaged), "{other:?}");
@@ -421,7 +421,7 @@ mod tests {
     /// This test covers invariant I6 of `docs/security.md`.
     #[test]
     fn wrong_or_unknown_kek_is_rejected() {
-        let object = sealed(&NAME, b"content");
+        let object = sealed_object(&NAME, b"content");
         let other_key = Keks::parse(&Keks::generate("k1", &SeededEntropy::new(10))).unwrap();
         let wrong = OpenError::WrongKek { kek_id: "k1".to_owned() };
         assert_eq!(open(&NAME, &object, &other_key), Err(wrong));
@@ -456,7 +456,7 @@ mod tests {
     /// This test covers invariant I8 of `docs/security.md`.
     #[test]
     fn header_with_oversized_fields_is_rejected() {
-        let object = sealed(&NAME, b"content");
+        let object = sealed_object(&NAME, b"content");
         // Corrupt frame_count, the reserved field, plain_bytes, total_len and the KEK id padding.
         for (at, value) in
             [(48, 0xff), (51, 0xff), (52, 1), (56, 0xff), (63, 0xff), (71, 0xff), (103, b'x')]

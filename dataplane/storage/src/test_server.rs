@@ -53,14 +53,14 @@ enum BodyEnd {
 
 /// A canned HTTP response.
 #[derive(Clone, Debug)]
-pub(crate) struct Reply {
+pub(crate) struct CannedResponse {
     status: u16,
     headers: Vec<(String, String)>,
     pieces: VecDeque<Bytes>,
     end: BodyEnd,
 }
 
-impl Reply {
+impl CannedResponse {
     pub(crate) fn new(status: u16, body: impl Into<Bytes>) -> Self {
         let body = body.into();
         let headers = vec![("content-length".to_owned(), body.len().to_string())];
@@ -73,7 +73,7 @@ impl Reply {
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>text \
              of {code}</Message>{more}</Error>"
         );
-        Self::new(status, body).with("content-type", "application/xml")
+        Self::new(status, body).with_header("content-type", "application/xml")
     }
 
     /// Builds a 206 response for the range at `start` of an object of `total` bytes.
@@ -81,31 +81,31 @@ impl Reply {
         let body = body.into();
         let end = start + u64::try_from(body.len()).unwrap();
         let range = format!("bytes {start}-{}/{total}", end - 1);
-        Self::new(206, body).with("content-range", &range)
+        Self::new(206, body).with_header("content-range", &range)
     }
 
-    pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
-        self = self.without(name);
+    pub(crate) fn with_header(mut self, name: &str, value: &str) -> Self {
+        self = self.without_header(name);
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    pub(crate) fn without(mut self, name: &str) -> Self {
+    pub(crate) fn without_header(mut self, name: &str) -> Self {
         self.headers.retain(|(known, _)| known != name);
         self
     }
 
     /// Drops the connection after `len` bytes of the body.
     pub(crate) fn cut_after(self, len: usize) -> Self {
-        self.short(len, BodyEnd::Cut)
+        self.truncate_body(len, BodyEnd::Cut)
     }
 
     /// Stops sending after `len` bytes of the body.
     pub(crate) fn stalled_after(self, len: usize) -> Self {
-        self.short(len, BodyEnd::Stall)
+        self.truncate_body(len, BodyEnd::Stall)
     }
 
-    fn short(mut self, len: usize, end: BodyEnd) -> Self {
+    fn truncate_body(mut self, len: usize, end: BodyEnd) -> Self {
         for piece in &mut self.pieces {
             piece.truncate(len);
         }
@@ -143,16 +143,16 @@ impl Body for ReplyBody {
 }
 
 /// A running test server. It stops when it is dropped.
-pub(crate) struct Server {
+pub(crate) struct TestServer {
     address: SocketAddr,
     scheme: &'static str,
     received: Arc<Mutex<Vec<RecordedRequest>>>,
     _task: JoinSet<()>,
 }
 
-impl Server {
+impl TestServer {
     pub(crate) async fn start(
-        respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
+        respond: impl Fn(&RecordedRequest) -> CannedResponse + Send + Sync + 'static,
     ) -> Self {
         Self::serve("http", None, respond).await
     }
@@ -160,7 +160,7 @@ impl Server {
     /// Starts a TLS server with the given certificate.
     pub(crate) async fn start_tls(
         certificate: &Certificate,
-        respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
+        respond: impl Fn(&RecordedRequest) -> CannedResponse + Send + Sync + 'static,
     ) -> Self {
         Self::serve("https", Some(certificate.acceptor()), respond).await
     }
@@ -168,7 +168,7 @@ impl Server {
     async fn serve(
         scheme: &'static str,
         tls: Option<TlsAcceptor>,
-        respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
+        respond: impl Fn(&RecordedRequest) -> CannedResponse + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -200,7 +200,7 @@ impl Server {
     }
 
     /// Asserts that exactly one request was received, and returns it.
-    pub(crate) fn one(&self) -> RecordedRequest {
+    pub(crate) fn single_request(&self) -> RecordedRequest {
         let mut received = self.requests();
         assert_eq!(received.len(), 1, "{received:?}");
         received.remove(0)
@@ -213,7 +213,7 @@ async fn connection<A>(
     respond: Arc<A>,
     log: Arc<Mutex<Vec<RecordedRequest>>>,
 ) where
-    A: Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
+    A: Fn(&RecordedRequest) -> CannedResponse + Send + Sync + 'static,
 {
     let service = service_fn(move |request: Request<Incoming>| {
         let (respond, log) = (Arc::clone(&respond), Arc::clone(&log));
@@ -224,7 +224,7 @@ async fn connection<A>(
             let received =
                 RecordedRequest { method: head.method, target, headers: head.headers, body };
             log.lock().unwrap().push(received.clone());
-            let Reply { status, headers, pieces, end } = respond(&received);
+            let CannedResponse { status, headers, pieces, end } = respond(&received);
             let mut response = Response::builder().status(status);
             for (name, value) in headers {
                 response = response.header(name, value);

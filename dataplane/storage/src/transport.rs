@@ -301,7 +301,7 @@ pub(crate) fn is_allowed_address(address: IpAddr) -> bool {
                 || address.is_multicast()
                 || address.is_unicast_link_local()
                 || METADATA_V6.contains(&address);
-            !is_special && embedded(address).is_none_or(is_allowed_v4)
+            !is_special && embedded_ipv4(address).is_none_or(is_allowed_v4)
         }
     }
 }
@@ -316,7 +316,7 @@ fn is_allowed_v4(address: Ipv4Addr) -> bool {
 }
 
 /// Returns the IPv4 address embedded in a mapped, NAT64, 6to4 or IPv4-compatible address.
-fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
+fn embedded_ipv4(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let of = |high: u16, low: u16| {
         let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
         Ipv4Addr::new(a, b, c, d)

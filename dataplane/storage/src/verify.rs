@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 
 use self::objects::{
     CandidateChunk, FetchedKeyObject, KeyTable, StoreReader, StreamKeys, VerifyContext,
-    check_chunk, check_snapshot, unreadable,
+    check_chunk, check_snapshot, unreadable_finding,
 };
 pub use self::{
     chain::{ExpectedStream, ReferencedChunk, WriterView},
@@ -119,10 +119,10 @@ pub async fn verify(
     progress: &mut (dyn FnMut(VerifyProgress) + Send),
 ) -> Result<Report, Error> {
     let store = StoreReader::new(store);
-    let mut recorder = Recorder::new(names.cluster_id(), progress);
+    let mut recorder = ReportBuilder::new(names.cluster_id(), progress);
     let has_cluster_file = check_cluster_file(&store, names, &mut recorder).await?;
     let keys = read_keys(&store, names, keks, options, &mut recorder).await?;
-    let wanted = wanted(&keys, options)?;
+    let wanted = selected_streams(&keys, options)?;
     for (stream_id, stream) in keys.iter() {
         if wanted.as_ref().is_none_or(|wanted| wanted.contains(&stream_id)) {
             recorder.add_key_objects(&keys.label(stream_id), stream);
@@ -153,7 +153,7 @@ pub async fn verify(
 async fn check_cluster_file(
     store: &StoreReader,
     names: &ObjectNames,
-    recorder: &mut Recorder<'_>,
+    recorder: &mut ReportBuilder<'_>,
 ) -> Result<bool, Error> {
     let key = names.cluster_file();
     let bytes = match store.get(&key, 0..cluster_file::BYTES_MAX).await {
@@ -166,7 +166,7 @@ async fn check_cluster_file(
             return Ok(false);
         }
         Err(error) => {
-            let problem = unreadable(&error);
+            let problem = unreadable_finding(&error);
             recorder.count_unreadable(Some(&problem))?;
             recorder.add_object_finding(&key, problem);
             return Ok(true);
@@ -191,11 +191,11 @@ async fn read_keys(
     names: &ObjectNames,
     keks: &Keks,
     options: &Options,
-    recorder: &mut Recorder<'_>,
+    recorder: &mut ReportBuilder<'_>,
 ) -> Result<KeyTable, Error> {
     let mut objects = Vec::new();
     let mut tasks: JoinSet<Option<(FetchedKeyObject, u64)>> = JoinSet::new();
-    let mut take = |read: Option<(FetchedKeyObject, u64)>, recorder: &mut Recorder<'_>| {
+    let mut take = |read: Option<(FetchedKeyObject, u64)>, recorder: &mut ReportBuilder<'_>| {
         let Some((object, len)) = read else { return Ok(()) };
         recorder.count_object(len);
         recorder.count_unreadable(object.bytes.as_ref().err())?;
@@ -217,7 +217,7 @@ async fn read_keys(
             let bytes = match store.get(&key, 0..KEY_OBJECT_BYTES_MAX + 1).await {
                 Ok(Some((bytes, _))) => Ok(bytes),
                 Ok(None) => return None,
-                Err(error) => Err(unreadable(&error)),
+                Err(error) => Err(unreadable_finding(&error)),
             };
             Some((FetchedKeyObject { key, stream_id, bytes }, len))
         });
@@ -230,7 +230,10 @@ async fn read_keys(
 }
 
 /// Resolves the requested stream names to ids. Returns `None` if all streams are selected.
-fn wanted(keys: &KeyTable, options: &Options) -> Result<Option<BTreeSet<StreamId>>, Error> {
+fn selected_streams(
+    keys: &KeyTable,
+    options: &Options,
+) -> Result<Option<BTreeSet<StreamId>>, Error> {
     if options.streams.is_empty() {
         return Ok(None);
     }
@@ -292,7 +295,7 @@ struct Verifier<'a, 'p> {
     context: Arc<VerifyContext>,
     keks: Keks,
     options: &'a Options,
-    recorder: Recorder<'p>,
+    recorder: ReportBuilder<'p>,
     tasks: JoinSet<(TaskResult, u64)>,
     open: BTreeMap<StreamId, PendingStream>,
     /// The streams whose chains have been checked.
@@ -308,7 +311,7 @@ impl Verifier<'_, '_> {
             if let Some(name) = names.parse_chunk(&listed.key) {
                 // The chunks of one stream are adjacent in the listing.
                 if current != Some(name.stream_id) {
-                    self.listed(current.replace(name.stream_id));
+                    self.mark_listed(current.replace(name.stream_id));
                 }
                 self.chunk(listed, name).await?;
             } else if let Some(name) = names.parse_snapshot(&listed.key) {
@@ -320,7 +323,7 @@ impl Verifier<'_, '_> {
                 self.recorder.add_object_finding(&listed.key, FindingKind::Foreign);
             }
         }
-        self.listed(current);
+        self.mark_listed(current);
         Ok(())
     }
 
@@ -392,7 +395,7 @@ impl Verifier<'_, '_> {
         Ok(())
     }
 
-    fn listed(&mut self, stream_id: Option<StreamId>) {
+    fn mark_listed(&mut self, stream_id: Option<StreamId>) {
         let Some(stream_id) = stream_id else { return };
         self.open.entry(stream_id).or_default().is_listed = true;
         self.check_chain_if_complete(stream_id);
@@ -408,7 +411,7 @@ impl Verifier<'_, '_> {
 
     fn check_chain(&mut self, stream_id: StreamId, candidates: Vec<CandidateChunk>) {
         self.done.insert(stream_id);
-        let expected = self.expected(stream_id).cloned();
+        let expected = self.expected_stream(stream_id).cloned();
         let mut label = self.context.keys.label(stream_id);
         if label.name.is_none() {
             label.name = expected.as_ref().map(|expected| expected.name.clone());
@@ -423,7 +426,7 @@ impl Verifier<'_, '_> {
         self.recorder.report.streams.push(outcome.total);
     }
 
-    fn expected(&self, stream_id: StreamId) -> Option<&ExpectedStream> {
+    fn expected_stream(&self, stream_id: StreamId) -> Option<&ExpectedStream> {
         self.options.writer.as_ref()?.streams.get(&stream_id)
     }
 
@@ -434,7 +437,7 @@ impl Verifier<'_, '_> {
         candidates: &[CandidateChunk],
         expected: Option<&ExpectedStream>,
     ) {
-        if self.context.keys.holds(label.id) {
+        if self.context.keys.has_key_object(label.id) {
             // The key object has already been reported.
             return;
         }
@@ -473,13 +476,13 @@ impl Verifier<'_, '_> {
                 continue;
             }
             let has_shipped = self
-                .expected(stream_id)
+                .expected_stream(stream_id)
                 .is_some_and(|expected| expected.first_offset < expected.shipped_offset);
             if known.contains(&stream_id) || has_shipped {
                 self.check_chain(stream_id, Vec::new());
             }
         }
-        let Recorder { mut report, .. } = self.recorder;
+        let ReportBuilder { mut report, .. } = self.recorder;
         if report.objects == 0 && !has_cluster_file {
             let prefix = self.context.names.root_prefix();
             return Err(Error::NoObjects { prefix });
@@ -490,14 +493,14 @@ impl Verifier<'_, '_> {
 }
 
 /// Accumulates a report and counts store failures.
-struct Recorder<'p> {
+struct ReportBuilder<'p> {
     report: Report,
     /// The number of objects that could not be read.
     unreadable: u64,
     progress: &'p mut (dyn FnMut(VerifyProgress) + Send),
 }
 
-impl<'p> Recorder<'p> {
+impl<'p> ReportBuilder<'p> {
     fn new(cluster_id: ClusterId, progress: &'p mut (dyn FnMut(VerifyProgress) + Send)) -> Self {
         let report = Report {
             cluster_id,
@@ -565,7 +568,7 @@ impl<'p> Recorder<'p> {
         };
         for (key, problem) in &keys.bad {
             // The stream is readable as long as one of its key objects is valid.
-            if keys.opens() {
+            if keys.has_usable_key() {
                 self.note(note(key, NoteKind::BadExtra { problem: problem.clone() }));
             } else {
                 let (object, stream) = (Some(key.to_string()), Some(label.clone()));

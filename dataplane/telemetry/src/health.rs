@@ -37,9 +37,9 @@ pub trait Health: Send + Sync + 'static {
 
 /// A cheap heartbeat counter for one thread or task. Clones share the counter.
 #[derive(Clone, Debug, Default)]
-pub struct Pulse(Arc<AtomicU64>);
+pub struct HeartbeatCounter(Arc<AtomicU64>);
 
-impl Pulse {
+impl HeartbeatCounter {
     /// Records a heartbeat.
     pub fn beat(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
@@ -53,7 +53,7 @@ impl Pulse {
 
     /// Records a heartbeat every [`HEARTBEAT_INTERVAL`] forever, which shows that the runtime still
     /// runs tasks and timers.
-    pub async fn keep_beating(self) {
+    pub async fn run_heartbeat(self) {
         let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -65,20 +65,20 @@ impl Pulse {
 
 /// Measures how long a progress counter has remained unchanged.
 #[derive(Debug)]
-pub struct Monitor(Mutex<LastChange>);
+pub struct StallMonitor(Mutex<LastProgress>);
 
 /// The latest counter value and the time at which it was first observed.
 #[derive(Debug)]
-struct LastChange {
+struct LastProgress {
     counter: u64,
     at: Instant,
 }
 
-impl Monitor {
+impl StallMonitor {
     /// Starts monitoring at the current counter value.
     #[must_use]
     pub fn new(counter: u64) -> Self {
-        Self(Mutex::new(LastChange { counter, at: Instant::now() }))
+        Self(Mutex::new(LastProgress { counter, at: Instant::now() }))
     }
 
     /// Records the current counter value and returns the time since it last changed. A change is
@@ -86,7 +86,7 @@ impl Monitor {
     pub fn stalled_for(&self, counter: u64) -> Duration {
         let mut last = self.0.lock();
         if last.counter != counter {
-            *last = LastChange { counter, at: Instant::now() };
+            *last = LastProgress { counter, at: Instant::now() };
         }
         last.at.elapsed()
     }
@@ -107,12 +107,12 @@ pub fn check_progress(what: &str, stalled_for: Duration) -> ProbeResult {
 
 /// Tracks when a condition last held, so that probes can tolerate a brief interruption.
 #[derive(Debug, Default)]
-pub struct LastTrue(Mutex<Option<Instant>>);
+pub struct OutageTimer(Mutex<Option<Instant>>);
 
-impl LastTrue {
+impl OutageTimer {
     /// Records the current state and returns how long the condition has been false. Returns zero
     /// while it holds, and `None` if it never has.
-    pub fn lost_for(&self, is_true: bool) -> Option<Duration> {
+    pub fn outage_duration(&self, is_true: bool) -> Option<Duration> {
         let mut last = self.0.lock();
         if is_true {
             *last = Some(Instant::now());
@@ -132,8 +132,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stall_is_measured_from_the_last_change() {
-        let pulse = Pulse::default();
-        let monitor = Monitor::new(pulse.beats());
+        let pulse = HeartbeatCounter::default();
+        let monitor = StallMonitor::new(pulse.beats());
         let verdict = || check_progress("the disk", monitor.stalled_for(pulse.beats()));
         advance(STALL_TIMEOUT).await;
         assert_eq!(verdict(), Ok(()));
@@ -147,20 +147,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn runtime_beats_every_second() {
-        let pulse = Pulse::default();
+        let pulse = HeartbeatCounter::default();
         let mut tasks = tokio::task::JoinSet::new();
-        tasks.spawn(pulse.clone().keep_beating());
+        tasks.spawn(pulse.clone().run_heartbeat());
         tokio::time::sleep(10 * HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL / 2).await;
         assert_eq!(pulse.beats(), 11);
     }
 
     #[tokio::test(start_paused = true)]
     async fn outage_is_measured_from_the_last_success() {
-        let last = LastTrue::default();
-        assert_eq!(last.lost_for(false), None);
-        assert_eq!(last.lost_for(true), Some(Duration::ZERO));
+        let last = OutageTimer::default();
+        assert_eq!(last.outage_duration(false), None);
+        assert_eq!(last.outage_duration(true), Some(Duration::ZERO));
         advance(SECOND).await;
-        assert_eq!(last.lost_for(false), Some(SECOND));
-        assert_eq!(last.lost_for(true), Some(Duration::ZERO));
+        assert_eq!(last.outage_duration(false), Some(SECOND));
+        assert_eq!(last.outage_duration(true), Some(Duration::ZERO));
     }
 }

@@ -214,7 +214,7 @@ mod tests {
     }
 
     /// Returns the output for one `info` and one `debug` event inside a span.
-    fn written(filter: &str, format: LogFormat) -> String {
+    fn log_output(filter: &str, format: LogFormat) -> String {
         capture(filter, format, || {
             let _span = tracing::info_span!("outer", secret = "in the span").entered();
             tracing::info!(stream = 7, text = "a \"b\"\nc", "shipped");
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn json_line_has_flattened_fields() {
-        let text = written("info", LogFormat::Json);
+        let text = log_output("info", LogFormat::Json);
         assert_eq!(text.lines().count(), 1);
         let mut line: serde_json::Value = serde_json::from_str(&text).unwrap();
         let time = line.as_object_mut().unwrap().remove("timestamp").unwrap();
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn text_line_has_level_target_and_fields() {
-        let text = written("info", LogFormat::Text);
+        let text = log_output("info", LogFormat::Text);
         assert_eq!(text.lines().count(), 1, "{text}");
         for part in ["INFO", module_path!(), "shipped", "stream=7"] {
             assert!(text.contains(part), "{part} in {text}");
@@ -250,10 +250,10 @@ mod tests {
 
     #[test]
     fn filter_selects_events() {
-        assert_eq!(written("debug", LogFormat::Json).lines().count(), 2);
-        assert_eq!(written("warn", LogFormat::Json), "");
+        assert_eq!(log_output("debug", LogFormat::Json).lines().count(), 2);
+        assert_eq!(log_output("warn", LogFormat::Json), "");
         let other = format!("warn,{}=debug", module_path!());
-        assert_eq!(written(&other, LogFormat::Json).lines().count(), 2);
+        assert_eq!(log_output(&other, LogFormat::Json).lines().count(), 2);
     }
 
     #[test]

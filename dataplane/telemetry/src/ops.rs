@@ -57,10 +57,10 @@ const PATHS: &str = "/healthz  liveness probe\n\
                      /startupz startup probe\n\
                      /metrics  metrics in OpenMetrics format\n";
 
-struct Ops {
+struct OpsServer {
     health: Arc<dyn Health>,
     registry: Registry,
-    collected: Mutex<Option<(Instant, Bytes)>>,
+    cached_metrics: Mutex<Option<(Instant, Bytes)>>,
 }
 
 /// Serves requests until `shutdown` is cancelled.
@@ -70,7 +70,7 @@ pub async fn serve(
     registry: Registry,
     shutdown: CancellationToken,
 ) {
-    let ops = Arc::new(Ops { health, registry, collected: Mutex::default() });
+    let ops = Arc::new(OpsServer { health, registry, cached_metrics: Mutex::default() });
     let mut connections = JoinSet::new();
     let limit = FairLimit::new(CONNECTIONS_MAX);
     loop {
@@ -97,7 +97,7 @@ pub async fn serve(
     }
 }
 
-async fn serve_connection(ops: Arc<Ops>, connection: AcceptedConnection, mut permit: Permit) {
+async fn serve_connection(ops: Arc<OpsServer>, connection: AcceptedConnection, mut permit: Permit) {
     let service = service_fn(move |request: Request<Incoming>| {
         let response = ops.handle(request.method(), request.uri().path());
         async move { Ok::<_, Infallible>(response) }
@@ -122,7 +122,7 @@ async fn serve_connection(ops: Arc<Ops>, connection: AcceptedConnection, mut per
     }
 }
 
-impl Ops {
+impl OpsServer {
     fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         if *method != Method::GET && *method != Method::HEAD {
             let mut response =
@@ -147,12 +147,12 @@ impl Ops {
     /// Returns the cached metrics. They are collected under the lock, so concurrent scrapes share
     /// the work.
     fn metrics(&self) -> Bytes {
-        let mut collected = self.collected.lock();
-        match &*collected {
+        let mut cached_metrics = self.cached_metrics.lock();
+        match &*cached_metrics {
             Some((at, text)) if at.elapsed() < METRICS_AGE_MAX => text.clone(),
             Some(_) | None => {
                 let text = Bytes::from(metrics::text(&self.registry));
-                *collected = Some((Instant::now(), text.clone()));
+                *cached_metrics = Some((Instant::now(), text.clone()));
                 text
             }
         }

@@ -115,7 +115,7 @@ impl<A: Accept> Accept for TlsAccept<A> {
                     let accepted = accepted?;
                     let permit = self.limit.grant(accepted.peer().source(), 1);
                     let handshake = handshake(self.tls.clone(), self.clients, accepted);
-                    handshakes.spawn(unless_revoked(permit, self.tls.clone(), handshake));
+                    handshakes.spawn(abort_on_revocation(permit, self.tls.clone(), handshake));
                 }
             }
         }
@@ -123,7 +123,7 @@ impl<A: Accept> Accept for TlsAccept<A> {
 }
 
 /// Runs a handshake, and aborts it if its permit is revoked in favor of another client.
-async fn unless_revoked(
+async fn abort_on_revocation(
     mut permit: Permit,
     tls: Tls,
     handshake: impl Future<Output = Option<AcceptedConnection>>,

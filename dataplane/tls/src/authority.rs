@@ -7,7 +7,7 @@
 //! past to tolerate clock skew. Only the public key of a certificate signing request (CSR) is used.
 //!
 //! The clock may be ahead when a root is created and correct when it signs. A root is therefore
-//! backdated by [`ROOT_BACKDATED`], and a leaf may become valid before its root: Pyramid's own
+//! backdated by [`ROOT_BACKDATE`], and a leaf may become valid before its root: Pyramid's own
 //! programs do not check a root's `notBefore`.
 
 use std::net::IpAddr;
@@ -39,7 +39,7 @@ pub use crate::leaf::{BACKDATED, namespace_uid_name};
 /// How far a root is backdated. Other programs, such as the API server when it calls the webhook,
 /// reject a root that is not valid yet, and a root cannot be renewed like a leaf. Backdating is
 /// harmless because the key did not exist earlier.
-pub const ROOT_BACKDATED: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub const ROOT_BACKDATE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The minimum time between the expiry of a leaf and the expiry of its root.
 pub const ROOT_EXPIRY_MARGIN: Duration = Duration::from_secs(3600);
 /// The size limit of a CSR in PEM.
@@ -232,7 +232,7 @@ impl Authority {
         name.push(DnType::CommonName, format!("pyramid-ca {short}"));
         let uri = format!("{SCHEME}{trust_domain}");
         let mut params = CertificateParams::default();
-        params.not_before = date_time(now_ms.saturating_sub(millis(ROOT_BACKDATED)))?;
+        params.not_before = date_time(now_ms.saturating_sub(millis(ROOT_BACKDATE)))?;
         params.not_after = date_time(now_ms.saturating_add(millis(life)))?;
         params.serial_number = Some(SerialNumber::from(serial));
         params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(Error::Generate)?)];
@@ -388,7 +388,7 @@ impl Authority {
     }
 
     /// Returns when the root becomes valid, or `None` if it already is. A root is not valid yet if
-    /// the clock was more than [`ROOT_BACKDATED`] ahead at its creation. Pyramid's programs accept
+    /// the clock was more than [`ROOT_BACKDATE`] ahead at its creation. Pyramid's programs accept
     /// such a root, but others reject it.
     #[must_use]
     pub fn valid_from(&self, clock: &dyn Clock) -> Option<Timestamp> {

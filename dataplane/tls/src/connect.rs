@@ -25,7 +25,7 @@ use crate::verifier::PeerRefusal;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The size of the buffer for the server's first HTTP/2 bytes. Larger reads bypass it.
-const FIRST_BYTES: usize = 64;
+const FIRST_READ_BYTES: usize = 64;
 /// The maximum number of server names listed in an error.
 const NAMES_LISTED_MAX: usize = 8;
 
@@ -37,21 +37,21 @@ const NAMES_LISTED_MAX: usize = 8;
 /// HTTP/2 sends unprompted, so that it can report a rejection.
 #[derive(Clone)]
 pub struct TlsConnect {
-    credentials: Credentials,
+    credentials: ClientCredentials,
     inner: Arc<dyn Connect>,
     expected: Option<SpiffeId>,
 }
 
 /// The certificate that a client presents and the roots that it trusts.
 #[derive(Clone)]
-enum Credentials {
+enum ClientCredentials {
     /// The client uses the certificate and the bundle from a TLS directory.
     Directory(Tls),
     /// The client presents no certificate; see [`connect_without_identity`].
     Anonymous { config: Arc<ClientConfig>, bundle: Arc<Path> },
 }
 
-impl fmt::Debug for Credentials {
+impl fmt::Debug for ClientCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory(tls) => tls.fmt(f),
@@ -89,7 +89,7 @@ pub fn connect_without_identity(
     }
     let config = tls::anonymous_config(Arc::new(roots), server, clock);
     let credentials =
-        Credentials::Anonymous { config: Arc::new(config), bundle: bundle_path.into() };
+        ClientCredentials::Anonymous { config: Arc::new(config), bundle: bundle_path.into() };
     Ok(TlsConnect { credentials, inner, expected: None })
 }
 
@@ -122,7 +122,7 @@ pub enum Error {
         bundle: PathBuf,
     },
     /// The address belongs to another server, or the certificate lacks this name.
-    #[error("the server's certificate is not valid for {expected}{}", alternatives(.presented))]
+    #[error("the server's certificate is not valid for {expected}{}", format_presented_names(.presented))]
     Name {
         /// The host in the address.
         expected: String,
@@ -237,7 +237,11 @@ impl Tls {
     /// Wraps `inner` with mutual TLS for outgoing connections.
     #[must_use]
     pub fn connect(&self, inner: Arc<dyn Connect>) -> TlsConnect {
-        TlsConnect { credentials: Credentials::Directory(self.clone()), inner, expected: None }
+        TlsConnect {
+            credentials: ClientCredentials::Directory(self.clone()),
+            inner,
+            expected: None,
+        }
     }
 }
 
@@ -250,34 +254,36 @@ impl TlsConnect {
 
     async fn handshake(&self, name: ServerName<'static>, io: BoxIo) -> Result<BoxIo, Error> {
         let config = match &self.credentials {
-            Credentials::Directory(tls) => tls.client_config(self.expected.clone()),
-            Credentials::Anonymous { config, .. } => Arc::clone(config),
+            ClientCredentials::Directory(tls) => tls.client_config(self.expected.clone()),
+            ClientCredentials::Anonymous { config, .. } => Arc::clone(config),
         };
         let connector = TlsConnector::from(config);
-        let stream = connector.connect(name, io).await.map_err(|error| self.explain(&error))?;
+        let stream =
+            connector.connect(name, io).await.map_err(|error| self.classify_error(&error))?;
         if stream.get_ref().1.alpn_protocol() != Some(tls::ALPN) {
             return Err(Error::Incompatible);
         }
-        if matches!(self.credentials, Credentials::Anonymous { .. }) {
+        if matches!(self.credentials, ClientCredentials::Anonymous { .. }) {
             // Without a client certificate, the server cannot reject the client late.
             return Ok(Box::new(stream));
         }
-        let mut stream = BufReader::with_capacity(FIRST_BYTES, stream);
-        let is_closed = stream.fill_buf().await.map_err(|error| self.explain(&error))?.is_empty();
+        let mut stream = BufReader::with_capacity(FIRST_READ_BYTES, stream);
+        let is_closed =
+            stream.fill_buf().await.map_err(|error| self.classify_error(&error))?.is_empty();
         if is_closed { Err(Error::Closed) } else { Ok(Box::new(stream)) }
     }
 
     /// Translates a handshake error into an actionable [`Error`].
-    fn explain(&self, error: &io::Error) -> Error {
+    fn classify_error(&self, error: &io::Error) -> Error {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         let Some(error) = inner else {
             return Error::Closed;
         };
         if let rustls::Error::InvalidCertificate(error) = error {
-            return self.explain_certificate(error);
+            return self.classify_certificate_error(error);
         }
         if let rustls::Error::AlertReceived(alert) = error {
-            return self.explain_alert(*alert);
+            return self.classify_alert(*alert);
         }
         if matches!(error, rustls::Error::InvalidMessage(_)) {
             return Error::NotTls;
@@ -288,7 +294,7 @@ impl TlsConnect {
         Error::Tls(error.clone())
     }
 
-    fn explain_certificate(&self, error: &CertificateError) -> Error {
+    fn classify_certificate_error(&self, error: &CertificateError) -> Error {
         if let Some(refused) = PeerRefusal::in_rustls(error) {
             return Error::Refused { source: refused.clone() };
         }
@@ -312,21 +318,21 @@ impl TlsConnect {
         if matches!(error, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
             return Error::Untrusted {
                 bundle: match &self.credentials {
-                    Credentials::Directory(tls) => {
+                    ClientCredentials::Directory(tls) => {
                         tls.directory().join(crate::directory::BUNDLE_FILE)
                     }
-                    Credentials::Anonymous { bundle, .. } => bundle.to_path_buf(),
+                    ClientCredentials::Anonymous { bundle, .. } => bundle.to_path_buf(),
                 },
             };
         }
         Error::Tls(rustls::Error::InvalidCertificate(error.clone()))
     }
 
-    fn explain_alert(&self, alert: AlertDescription) -> Error {
+    fn classify_alert(&self, alert: AlertDescription) -> Error {
         use AlertDescription as A;
         // Alerts about the client certificate only make sense if one was presented.
-        if let Credentials::Directory(tls) = &self.credentials
-            && let Some(error) = explain_refusal(tls, alert)
+        if let ClientCredentials::Directory(tls) = &self.credentials
+            && let Some(error) = classify_client_cert_alert(tls, alert)
         {
             return error;
         }
@@ -341,7 +347,7 @@ impl TlsConnect {
 }
 
 /// Translates an alert if it concerns the client's certificate.
-fn explain_refusal(tls: &Tls, alert: AlertDescription) -> Option<Error> {
+fn classify_client_cert_alert(tls: &Tls, alert: AlertDescription) -> Option<Error> {
     use AlertDescription as A;
     let identity = tls.identity().clone();
     if matches!(alert, A::UnknownCA | A::DecryptError) {
@@ -389,7 +395,7 @@ fn host_name(name: &str) -> Option<String> {
 }
 
 /// Returns the end of the message of [`Error::Name`].
-fn alternatives(hosts: &[String]) -> String {
+fn format_presented_names(hosts: &[String]) -> String {
     if hosts.is_empty() {
         return " or any other host; reissue it with this name".to_owned();
     }

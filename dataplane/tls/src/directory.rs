@@ -258,9 +258,9 @@ impl PemFiles {
 /// The parsed and validated content of a TLS directory.
 pub(crate) struct TlsMaterial {
     pub(crate) leaf: Leaf,
-    pub(crate) pair: Arc<CertifiedKey>,
+    pub(crate) certified_key: Arc<CertifiedKey>,
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
-    pub(crate) servers: Arc<dyn ServerCertVerifier>,
+    pub(crate) server_verifier: Arc<dyn ServerCertVerifier>,
     pub(crate) bundle_sha256: [u8; 32],
 }
 
@@ -298,7 +298,7 @@ impl TlsMaterial {
         let identity = |source| Error::Identity { directory: directory.clone(), source };
         leaf::check_size(end_entity, intermediates).map_err(identity)?;
         let leaf = leaf::read(end_entity).map_err(identity)?;
-        let pair = pair(&chain, key).map_err(|error| {
+        let certified_key = pair(&chain, key).map_err(|error| {
             if matches!(error, rustls::Error::InconsistentKeys(_)) {
                 Error::KeyMismatch { directory: directory.clone() }
             } else {
@@ -313,7 +313,7 @@ impl TlsMaterial {
                 source: bundle::Error::NotPem,
             })?;
         }
-        let (clients, servers) = verifier::of(Arc::new(store));
+        let (clients, server_verifier) = verifier::of(Arc::new(store));
         let now = verifier::unix_time(clock);
         clients.verify_client_cert(end_entity, intermediates, now).map_err(|source| {
             let is = |wanted: fn(&CertificateError) -> bool| {
@@ -332,7 +332,13 @@ impl TlsMaterial {
         if purpose == TlsRole::Writer && !(leaf.is_for_servers && leaf.identity.is_writer()) {
             return Err(Error::NotWriter { directory, identity: leaf.identity });
         }
-        Ok(Self { leaf, pair: Arc::new(pair), clients, servers, bundle_sha256 })
+        Ok(Self {
+            leaf,
+            certified_key: Arc::new(certified_key),
+            clients,
+            server_verifier,
+            bundle_sha256,
+        })
     }
 }
 
@@ -345,9 +351,9 @@ fn pair(
     chain: &[CertificateDer<'static>],
     key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, rustls::Error> {
-    let pair = CertifiedKey::from_der(chain.to_vec(), key, &verifier::provider())?;
-    pair.keys_match()?;
-    Ok(pair)
+    let certified_key = CertifiedKey::from_der(chain.to_vec(), key, &verifier::provider())?;
+    certified_key.keys_match()?;
+    Ok(certified_key)
 }
 
 const NEXT_LINK: &str = "..data_next";

@@ -48,7 +48,7 @@ pub enum Error {
     },
     /// The request timed out and can be retried.
     #[error("the issuer at {address} did not respond in time")]
-    Silent {
+    Timeout {
         /// The address of the issuer.
         address: String,
     },
@@ -122,7 +122,7 @@ impl Issuer {
                 let refusal = Box::new(Refusal::from_status(&status));
                 Err(Error::Refused { address, refusal })
             }
-            Err(_elapsed) => Err(Error::Silent { address }),
+            Err(_elapsed) => Err(Error::Timeout { address }),
         }
     }
 }

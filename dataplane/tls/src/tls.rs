@@ -271,7 +271,7 @@ impl Tls {
 
     fn log_expiry(&self, watch: &mut WatchState) {
         let leaf = &self.shared.current.load().material.leaf;
-        let expiry = Expiry::of(leaf.validity, self.shared.clock.wall_ms());
+        let expiry = ExpiryState::of(leaf.validity, self.shared.clock.wall_ms());
         let warned = (leaf.serial.clone(), expiry);
         if watch.warned.as_ref() == Some(&warned) {
             return;
@@ -279,17 +279,17 @@ impl Tls {
         let not_after = Timestamp { ms: leaf.validity.not_after_ms };
         let directory = self.shared.directory.display();
         match expiry {
-            Expiry::Valid => {}
-            Expiry::Soon => {
+            ExpiryState::Valid => {}
+            ExpiryState::Soon => {
                 tracing::warn!(%not_after, "the certificate in {directory} expires soon; renew it");
             }
-            Expiry::Expired => {
+            ExpiryState::Expired => {
                 tracing::error!(
                     %not_after,
                     "the certificate in {directory} has expired and peers will refuse it; renew it"
                 );
             }
-            Expiry::NotYetValid => {
+            ExpiryState::NotYetValid => {
                 let not_before = Timestamp { ms: leaf.validity.not_before_ms };
                 tracing::error!(
                     %not_before,
@@ -330,12 +330,12 @@ struct WatchState {
     /// The error of the last reload, if it failed.
     failure: Option<String>,
     /// The serial number and the expiry state that were last logged.
-    warned: Option<(String, Expiry)>,
+    warned: Option<(String, ExpiryState)>,
 }
 
 /// How close a certificate is to its expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expiry {
+enum ExpiryState {
     Valid,
     Soon,
     Expired,
@@ -343,7 +343,7 @@ enum Expiry {
     NotYetValid,
 }
 
-impl Expiry {
+impl ExpiryState {
     fn of(Validity { not_before_ms, not_after_ms }: Validity, now_ms: u64) -> Self {
         if now_ms < not_before_ms {
             return Self::NotYetValid;
@@ -365,13 +365,13 @@ impl ActiveConfig {
         };
         let builder = || {
             let provider = Arc::new(verifier::provider());
-            only_tls13(ServerConfig::builder_with_details(provider, time(clock)))
+            only_tls13(ServerConfig::builder_with_details(provider, time_provider(clock)))
         };
         let mutual = builder().with_client_cert_verifier(Arc::new(clients));
         let complete = |builder: ConfigBuilder<ServerConfig, WantsServerCert>,
                         protocols: &[&[u8]]| {
-            let pair = SingleCertAndKey::from((*material.pair).clone());
-            let mut server = builder.with_cert_resolver(Arc::new(pair));
+            let certified_key = SingleCertAndKey::from((*material.certified_key).clone());
+            let mut server = builder.with_cert_resolver(Arc::new(certified_key));
             server.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             // A resumed session would skip the check of a certificate that has since expired.
             server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -385,14 +385,14 @@ impl ActiveConfig {
     }
 
     fn client_config(&self, clock: &Arc<dyn Clock>, expected: Option<SpiffeId>) -> ClientConfig {
-        let TlsMaterial { leaf, pair, servers, .. } = &self.material;
-        let servers = ServerVerifier {
-            chain: Arc::clone(servers),
+        let TlsMaterial { leaf, certified_key, server_verifier, .. } = &self.material;
+        let server_verifier = ServerVerifier {
+            chain: Arc::clone(server_verifier),
             trust_domain: leaf.identity.trust_domain().to_owned(),
             expected,
         };
-        let client = client_builder(servers, clock)
-            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from((**pair).clone())));
+        let client = client_builder(server_verifier, clock)
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from((**certified_key).clone())));
         with_client_defaults(client)
     }
 }
@@ -405,16 +405,17 @@ pub(crate) fn anonymous_config(
 ) -> ClientConfig {
     let (_clients, chain) = verifier::of(roots);
     let trust_domain = server.trust_domain().to_owned();
-    let servers = ServerVerifier { chain, trust_domain, expected: Some(server) };
-    with_client_defaults(client_builder(servers, clock).with_no_client_auth())
+    let server_verifier = ServerVerifier { chain, trust_domain, expected: Some(server) };
+    with_client_defaults(client_builder(server_verifier, clock).with_no_client_auth())
 }
 
 fn client_builder(
-    servers: ServerVerifier,
+    server_verifier: ServerVerifier,
     clock: &Arc<dyn Clock>,
 ) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    let builder = ClientConfig::builder_with_details(Arc::new(verifier::provider()), time(clock));
-    only_tls13(builder).dangerous().with_custom_certificate_verifier(Arc::new(servers))
+    let builder =
+        ClientConfig::builder_with_details(Arc::new(verifier::provider()), time_provider(clock));
+    only_tls13(builder).dangerous().with_custom_certificate_verifier(Arc::new(server_verifier))
 }
 
 /// Applies the settings that all Pyramid clients share.
@@ -424,7 +425,7 @@ fn with_client_defaults(mut client: ClientConfig) -> ClientConfig {
     client
 }
 
-fn time(clock: &Arc<dyn Clock>) -> Arc<ClockAdapter> {
+fn time_provider(clock: &Arc<dyn Clock>) -> Arc<ClockAdapter> {
     Arc::new(ClockAdapter(Arc::clone(clock)))
 }
 
@@ -442,14 +443,14 @@ mod tests {
     fn certificate_expires_soon_in_last_fifth_of_lifetime() {
         let validity = Validity { not_before_ms: 1000, not_after_ms: 2000 };
         for (now_ms, expiry) in [
-            (999, Expiry::NotYetValid),
-            (1000, Expiry::Valid),
-            (1800, Expiry::Valid),
-            (1801, Expiry::Soon),
-            (2000, Expiry::Soon),
-            (2001, Expiry::Expired),
+            (999, ExpiryState::NotYetValid),
+            (1000, ExpiryState::Valid),
+            (1800, ExpiryState::Valid),
+            (1801, ExpiryState::Soon),
+            (2000, ExpiryState::Soon),
+            (2001, ExpiryState::Expired),
         ] {
-            assert_eq!(Expiry::of(validity, now_ms), expiry, "{now_ms}");
+            assert_eq!(ExpiryState::of(validity, now_ms), expiry, "{now_ms}");
         }
     }
 }

@@ -341,7 +341,7 @@ impl Environment {
             keks,
             clock,
             entropy: Arc::new(SystemEntropy),
-            threads: Threads::Many,
+            threads: Threads::Dedicated,
             writer: writer.0,
             admin: admin.0,
             ops: ops.map(|ops| Box::new(ops.0.for_probes()) as Box<dyn Accept>),

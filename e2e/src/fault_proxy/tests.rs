@@ -132,7 +132,7 @@ async fn successful_put_can_be_reported_as_failed() {
 #[tokio::test]
 async fn bodies_are_cut_flipped_and_slowed() {
     let world = ProxyFixture::new().await;
-    world.proxy.fail_next(S3Operation::Get, Fault::CutBody);
+    world.proxy.fail_next(S3Operation::Get, Fault::TruncateBody);
     assert!(world.get().await.is_err());
     world.proxy.fail_next(S3Operation::Get, Fault::FlipResponse);
     assert_eq!(flipped_bits(&world.get().await.unwrap().1, &content()), 1);
@@ -140,7 +140,7 @@ async fn bodies_are_cut_flipped_and_slowed() {
     let start = tokio::time::Instant::now();
     assert_eq!(world.get().await.unwrap().1, content());
     assert!(start.elapsed() >= Duration::from_millis(450), "{:?}", start.elapsed());
-    for fault in [Fault::CutBody, Fault::FlipResponse, Fault::SlowBody] {
+    for fault in [Fault::TruncateBody, Fault::FlipResponse, Fault::SlowBody] {
         assert_eq!(world.injected(fault), 1, "{fault:?}");
     }
 }

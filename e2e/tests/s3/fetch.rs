@@ -108,7 +108,7 @@ async fn read_faults_yield_errors_and_never_wrong_bytes() {
         Fault::Reset,
         Fault::HoldBefore,
         Fault::HoldAfter,
-        Fault::CutBody,
+        Fault::TruncateBody,
     ] {
         proxy.fail_next(S3Operation::Presigned, fault);
         let result = fetched(&reader, &url, 0..10).await;

@@ -11,7 +11,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Records, StreamId, SystemEntropy};
-use pyramid_storage::chunk::{DIGEST_START, Identity, seal};
+use pyramid_storage::chunk::{ChunkIdentity, DIGEST_START, seal};
 use pyramid_storage::{Chunk, ClusterId, ObjectNames, StreamKey};
 use serde_json::json;
 use tokio::time::Instant;
@@ -121,7 +121,7 @@ fn chunks() -> anyhow::Result<(f64, f64)> {
     });
     let batches: Vec<Batch> = batches.collect::<anyhow::Result<_>>()?;
     let stream_key = StreamKey::random(&SystemEntropy);
-    let identity = Identity {
+    let identity = ChunkIdentity {
         names: &ObjectNames::new("", ClusterId::new([0; 16]))?,
         epoch: 1,
         stream_id: StreamId::new(1).context("invalid stream id")?,

@@ -19,7 +19,7 @@ use pyramid_protocol::net::{self, Accept, AcceptedConnection, ConnectionAge, Pee
 use pyramid_protocol::pb::v1::writer_server::WriterServer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId};
-use pyramid_storage::chunk::{self, Identity};
+use pyramid_storage::chunk::{self, ChunkIdentity};
 use pyramid_storage::object_store::Condition;
 use pyramid_storage::{ClusterId, Fetcher, MemoryStore, ObjectNames, ObjectStore, StreamKey};
 use tokio::sync::watch;
@@ -343,7 +343,7 @@ impl FakeWriter {
                 .filter(|batch| batch.base_offset.get() >= stream.shipped())
                 .cloned()
                 .collect();
-            let identity = Identity {
+            let identity = ChunkIdentity {
                 names: &self.names,
                 epoch: stream.epoch,
                 stream_id: StreamId::new(stream.id).unwrap(),

@@ -48,7 +48,7 @@ impl Chunk {
     ///
     /// Fails if the head does not match the location.
     pub fn open_location(location: &pb::ChunkLocation, head: &[u8]) -> Result<Self, DamagedError> {
-        let object = object_of(&location.url);
+        let object = strip_url_query(&location.url);
         Self::try_open_location(object, location, head).map_err(DamagedError::for_object(object))
     }
 
@@ -144,7 +144,7 @@ impl Chunk {
         }
         frame::verify_head(head, &keys)?;
         let table = header.table(head)?;
-        if !rows_agree(&header, table.rows()) {
+        if !table_matches_header(&header, table.rows()) {
             return Err(CorruptError);
         }
         let context = header.frame_context();
@@ -255,11 +255,11 @@ impl Chunk {
         let binding = FrameBinding { number, context: &self.context, keys: &self.keys };
         let plain = frame::open(row, &binding, ciphertext, decompressor)?;
         let batches = decode_batches(plain.into())?;
-        if self.batches_agree(frame, row, &batches) { Ok(batches) } else { Err(CorruptError) }
+        if self.batches_match_row(frame, row, &batches) { Ok(batches) } else { Err(CorruptError) }
     }
 
     /// Returns whether the batches of a frame are consistent with its row and the next row.
-    fn batches_agree(&self, frame: usize, row: &FrameRow, batches: &[Batch]) -> bool {
+    fn batches_match_row(&self, frame: usize, row: &FrameRow, batches: &[Batch]) -> bool {
         let next_row = frame.checked_add(1).and_then(|next| self.table.row(next));
         let (next_offset, last_time_is_valid) = match next_row {
             Some(next) => (
@@ -312,7 +312,7 @@ impl ExpectedHead<'_> {
 
 /// Returns whether the header and the table are consistent. Both are already authenticated, so a
 /// mismatch indicates a bug in the sealing code, and the chunk must not be read.
-fn rows_agree(header: &ChunkHeader, rows: &[FrameRow]) -> bool {
+fn table_matches_header(header: &ChunkHeader, rows: &[FrameRow]) -> bool {
     let batch_count: u64 = rows.iter().map(|row| u64::from(row.batch_count)).sum();
     let starts = rows.first().is_some_and(|first| {
         first.first_offset == header.base_offset.get()
@@ -330,6 +330,6 @@ fn rows_agree(header: &ChunkHeader, rows: &[FrameRow]) -> bool {
 }
 
 /// Strips the query and fragment from a URL. The query of a presigned URL is a secret.
-pub(super) fn object_of(url: &str) -> &str {
+pub(super) fn strip_url_query(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or(url)
 }

@@ -22,7 +22,7 @@ use crate::{
 
 /// The metadata and the key that a chunk is sealed with.
 #[derive(Clone, Copy, Debug)]
-pub struct Identity<'a> {
+pub struct ChunkIdentity<'a> {
     /// The naming scheme, which determines the cluster id and the object key.
     pub names: &'a ObjectNames,
     /// The epoch in which the chunk is sealed.
@@ -39,7 +39,7 @@ pub struct Identity<'a> {
     pub digest_before: [u8; DIGEST_LEN],
 }
 
-impl Identity<'_> {
+impl ChunkIdentity<'_> {
     /// Returns the stream's digest after `batches`. Computing it separately allows the next chunk,
     /// which needs it, to be sealed concurrently with this one.
     #[must_use]
@@ -61,7 +61,7 @@ pub enum SealError {
     NotContiguous { expected: Offset, found: Offset },
     /// Log time decreases, so these cannot be the batches that were applied.
     #[error("the batch at offset {base_offset} has an earlier time than the previous batch")]
-    TimeWentBack { base_offset: Offset },
+    NonMonotonicTime { base_offset: Offset },
     /// A batch fails its checksum or exceeds the append limit, so its source is corrupt.
     #[error("the batch at offset {base_offset} is damaged")]
     DamagedBatch { base_offset: Offset },
@@ -82,14 +82,14 @@ pub struct SealedChunk {
 
 /// Seals consecutive batches under a new random key and assigns a unique object key.
 ///
-/// `digest_after` must come from [`Identity::digest_after`]; [`SealedChunk::verify`] checks it
+/// `digest_after` must come from [`ChunkIdentity::digest_after`]; [`SealedChunk::verify`] checks it
 /// against the content. Sealing takes about 5 ms per megabyte, so call this on a blocking thread.
 ///
 /// # Errors
 ///
 /// Fails if the batches are not a valid range of one stream, or if the range is too large.
 pub fn seal(
-    identity: &Identity<'_>,
+    identity: &ChunkIdentity<'_>,
     batches: &[Batch],
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
@@ -135,7 +135,10 @@ pub fn seal(
 }
 
 /// Builds the header fields that are known without reading any record. The others are zero.
-fn partial_header(identity: &Identity<'_>, batches: &[Batch]) -> Result<ChunkHeader, SealError> {
+fn partial_header(
+    identity: &ChunkIdentity<'_>,
+    batches: &[Batch],
+) -> Result<ChunkHeader, SealError> {
     let first = batches.first().ok_or(SealError::Empty)?;
     let (mut next_offset, mut last_time_ms) = (first.base_offset, first.append_time_ms);
     let mut plain_bytes = 0;
@@ -150,7 +153,7 @@ fn partial_header(identity: &Identity<'_>, batches: &[Batch]) -> Result<ChunkHea
             return Err(SealError::NotContiguous { expected: next_offset, found: base_offset });
         }
         if batch.append_time_ms < last_time_ms {
-            return Err(SealError::TimeWentBack { base_offset });
+            return Err(SealError::NonMonotonicTime { base_offset });
         }
         (next_offset, last_time_ms) = (end, batch.append_time_ms);
         plain_bytes += u64::try_from(field_len(batch)).map_err(|_| SealError::TooLarge)?;
@@ -282,8 +285,8 @@ impl SealedChunk {
     ///
     /// Fails if the chunk cannot be opened or its content differs. The caller should seal the range
     /// again.
-    pub fn verify(&self, identity: &Identity<'_>) -> Result<(), DamagedError> {
-        let Identity { names, stream_id, stream_key, .. } = identity;
+    pub fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
+        let ChunkIdentity { names, stream_id, stream_key, .. } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
         let mut digest = DigestChain::new(stream_key, self.digest_before);
         chunk.open_each(&self.bytes, |batches| {
@@ -501,7 +504,7 @@ mod tests {
 
         let (first, second) = batches.split_at(7);
         let first = stream.seal(first);
-        let identity = Identity { digest_before: first.digest_after(), ..stream.identity() };
+        let identity = ChunkIdentity { digest_before: first.digest_after(), ..stream.identity() };
         assert_eq!(
             identity.digest_after(second),
             sealed.digest_after(),
@@ -563,7 +566,7 @@ mod tests {
         let (older, younger) = (batch(0, 5, &["a"]), batch(1, 4, &["b"]));
         assert_eq!(
             sealed(vec![older, younger]),
-            Err(SealError::TimeWentBack { base_offset: offset(1) })
+            Err(SealError::NonMonotonicTime { base_offset: offset(1) })
         );
         let good = batch(0, 5, &["a"]);
         let at_the_end = Batch { base_offset: offset(u64::MAX), ..good.clone() };

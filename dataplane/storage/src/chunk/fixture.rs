@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pyramid_protocol::{Batch, Entropy, Offset, Records, SeededEntropy, StreamId, pb::v1 as pb};
 
-use super::{DIGEST_START, Identity, SealedChunk, seal};
+use super::{ChunkIdentity, DIGEST_START, SealedChunk, seal};
 use crate::{cluster_id::ClusterId, keys::StreamKey, object_names::ObjectNames};
 
 /// A test stream with its own key and object names.
@@ -20,8 +20,8 @@ impl TestStream {
         Self { names, key: StreamKey::random(&entropy), entropy }
     }
 
-    pub(crate) fn identity(&self) -> Identity<'_> {
-        Identity {
+    pub(crate) fn identity(&self) -> ChunkIdentity<'_> {
+        ChunkIdentity {
             names: &self.names,
             epoch: 3,
             stream_id: StreamId::new(77).unwrap(),

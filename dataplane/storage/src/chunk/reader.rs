@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    decode::{Chunk, object_of},
+    decode::{Chunk, strip_url_query},
     format::{DamagedError, FRAMES_MAX, HEADER_LEN, KIND},
 };
 use crate::{
@@ -71,11 +71,11 @@ pub struct ChunkReader {
 
 /// The source of a chunk's bytes.
 enum ChunkSource {
-    Located {
+    Url {
         fetcher: Fetcher,
         location: pb::ChunkLocation,
     },
-    Stored {
+    Store {
         store: Arc<dyn ObjectStore>,
         names: ObjectNames,
         stream_id: StreamId,
@@ -89,7 +89,7 @@ impl ChunkReader {
     /// Starts reading the chunk at a location received from a Writer. Requires a tokio runtime.
     #[must_use]
     pub fn located(fetcher: &Fetcher, location: pb::ChunkLocation, start: StartPosition) -> Self {
-        Self::spawn(ChunkSource::Located { fetcher: fetcher.clone(), location }, start)
+        Self::spawn(ChunkSource::Url { fetcher: fetcher.clone(), location }, start)
     }
 
     /// Starts reading a chunk directly from the store. The Writer uses this to serve readers that
@@ -105,7 +105,7 @@ impl ChunkReader {
         threads: Threads,
     ) -> Self {
         let (names, stream_key) = (names.clone(), stream_key.clone());
-        let source = ChunkSource::Stored { store, names, stream_id, chunk, stream_key, threads };
+        let source = ChunkSource::Store { store, names, stream_id, chunk, stream_key, threads };
         Self::spawn(source, start)
     }
 
@@ -170,7 +170,7 @@ async fn read(
 ) -> Result<(), ReadError> {
     let head_len = source.head_len()?;
     let mut body = BufferedBody::new(source.body(0..source.total_len()).await?);
-    let head = body.take(head_len).await?.ok_or_else(|| source.damaged())?;
+    let head = body.take(head_len).await?.ok_or_else(|| source.damaged_error())?;
     let chunk = Arc::new(source.open(&head)?);
 
     let first = match start {
@@ -179,18 +179,18 @@ async fn read(
         StartPosition::Time(time_ms) => chunk.frame_of_time(time_ms),
     };
     let Some(first) = first else { return Ok(()) };
-    let position = chunk.frame_range(first).ok_or_else(|| source.damaged())?.start;
+    let position = chunk.frame_range(first).ok_or_else(|| source.damaged_error())?.start;
     let skip_len = position - head_len;
     if skip_len > SKIP_LEN_MAX {
         body = BufferedBody::new(source.body(position..source.total_len()).await?);
     } else {
-        body.take(skip_len).await?.ok_or_else(|| source.damaged())?;
+        body.take(skip_len).await?.ok_or_else(|| source.damaged_error())?;
     }
 
     for frame in first..chunk.frame_count() {
-        let range = chunk.frame_range(frame).ok_or_else(|| source.damaged())?;
+        let range = chunk.frame_range(frame).ok_or_else(|| source.damaged_error())?;
         let Some(ciphertext) = body.take(range.end - range.start).await? else {
-            return Err(source.damaged());
+            return Err(source.damaged_error());
         };
         // Reserve a slot before spawning the task, to bound the number of frames in memory.
         let Ok(slot) = frames.reserve().await else { return Ok(()) };
@@ -205,34 +205,34 @@ impl ChunkSource {
     /// Returns the head length in bytes, or an error if no valid chunk has a head that long.
     fn head_len(&self) -> Result<u64, ReadError> {
         let head_len = match self {
-            Self::Located { location, .. } => location.head_len,
-            Self::Stored { chunk, .. } => chunk.head_len,
+            Self::Url { location, .. } => location.head_len,
+            Self::Store { chunk, .. } => chunk.head_len,
         };
         let len_max = frame::head_len(HEADER_LEN, FRAMES_MAX);
         let is_valid = usize::try_from(head_len).is_ok_and(|len| Some(len) <= len_max);
-        if is_valid { Ok(u64::from(head_len)) } else { Err(self.damaged()) }
+        if is_valid { Ok(u64::from(head_len)) } else { Err(self.damaged_error()) }
     }
 
     fn threads(&self) -> Threads {
         match self {
-            Self::Located { fetcher, .. } => fetcher.threads(),
-            Self::Stored { threads, .. } => *threads,
+            Self::Url { fetcher, .. } => fetcher.threads(),
+            Self::Store { threads, .. } => *threads,
         }
     }
 
     fn total_len(&self) -> u64 {
         match self {
-            Self::Located { location, .. } => location.total_len,
-            Self::Stored { chunk, .. } => chunk.total_len,
+            Self::Url { location, .. } => location.total_len,
+            Self::Store { chunk, .. } => chunk.total_len,
         }
     }
 
     async fn body(&self, range: Range<u64>) -> Result<Body, ReadError> {
         match self {
-            Self::Located { fetcher, location } => {
+            Self::Url { fetcher, location } => {
                 fetcher.open(&location.url, range).await.map_err(ReadError::Store)
             }
-            Self::Stored { store, names, stream_id, chunk, .. } => {
+            Self::Store { store, names, stream_id, chunk, .. } => {
                 Ok(Body::stored(Arc::clone(store), names.chunk_of(*stream_id, chunk), range))
             }
         }
@@ -240,8 +240,8 @@ impl ChunkSource {
 
     fn open(&self, head: &[u8]) -> Result<Chunk, DamagedError> {
         match self {
-            Self::Located { location, .. } => Chunk::open_location(location, head),
-            Self::Stored { names, stream_id, chunk, stream_key, .. } => {
+            Self::Url { location, .. } => Chunk::open_location(location, head),
+            Self::Store { names, stream_id, chunk, stream_key, .. } => {
                 Chunk::open_ref(names, *stream_id, chunk, stream_key, head)
             }
         }
@@ -249,14 +249,14 @@ impl ChunkSource {
 
     fn object(&self) -> String {
         match self {
-            Self::Located { location, .. } => object_of(&location.url).to_owned(),
-            Self::Stored { names, stream_id, chunk, .. } => {
+            Self::Url { location, .. } => strip_url_query(&location.url).to_owned(),
+            Self::Store { names, stream_id, chunk, .. } => {
                 names.chunk_of(*stream_id, chunk).to_string()
             }
         }
     }
 
-    fn damaged(&self) -> ReadError {
+    fn damaged_error(&self) -> ReadError {
         DamagedError { object: self.object() }.into()
     }
 }
@@ -361,7 +361,7 @@ mod tests {
         },
     };
 
-    const LIFE: Duration = Duration::from_secs(60);
+    const URL_TTL: Duration = Duration::from_secs(60);
 
     /// A chunk of about 3 MiB that has been uploaded to a store.
     struct StoredChunk<S> {
@@ -380,7 +380,8 @@ mod tests {
             store.put(sealed.key(), sealed.bytes().clone(), Condition::Absent).await.unwrap();
             let stream_id = stream.identity().stream_id;
             let (names, chunk_ref) = (&stream.names, sealed.chunk_ref());
-            let location = location(&store, names, stream_id, chunk_ref, &stream.key, LIFE).await;
+            let location =
+                location(&store, names, stream_id, chunk_ref, &stream.key, URL_TTL).await;
             let location = location.unwrap();
             Self { store: Arc::new(store), sealed, batches, location, stream }
         }
@@ -389,7 +390,7 @@ mod tests {
             let (store, names) = (Arc::clone(&self.store), &self.stream.names);
             let (stream_id, chunk) = (self.stream.identity().stream_id, self.sealed.chunk_ref());
             let (chunk, key) = (chunk.clone(), &self.stream.key);
-            ChunkReader::stored(store, names, stream_id, chunk, key, start, Threads::Many)
+            ChunkReader::stored(store, names, stream_id, chunk, key, start, Threads::Dedicated)
         }
     }
 
@@ -401,9 +402,9 @@ mod tests {
         }
     }
 
-    const FRONT: StartPosition = StartPosition::Offset(Offset::START);
+    const CHUNK_START: StartPosition = StartPosition::Offset(Offset::START);
 
-    async fn all(mut reader: ChunkReader) -> Result<Vec<Batch>, ReadError> {
+    async fn read_all(mut reader: ChunkReader) -> Result<Vec<Batch>, ReadError> {
         let mut batches = Vec::new();
         while let Some(frame) = reader.next().await? {
             assert!(!frame.is_empty());
@@ -416,15 +417,15 @@ mod tests {
     #[tokio::test]
     async fn chunk_is_read_by_url_and_from_the_store() {
         let memory = StoredChunk::new(MemoryStore::new()).await;
-        assert_eq!(all(memory.located(FRONT)).await.as_ref(), Ok(&memory.batches));
-        assert_eq!(all(memory.stored(FRONT)).await.as_ref(), Ok(&memory.batches));
+        assert_eq!(read_all(memory.located(CHUNK_START)).await.as_ref(), Ok(&memory.batches));
+        assert_eq!(read_all(memory.stored(CHUNK_START)).await.as_ref(), Ok(&memory.batches));
 
         let root = tempfile::tempdir().unwrap();
         let directory = StoredChunk::new(DirectoryStore::open(root.path()).await.unwrap()).await;
         let fetcher = Fetcher::new().with_directory(root.path());
-        let reader = ChunkReader::located(&fetcher, directory.location.clone(), FRONT);
-        assert_eq!(all(reader).await.as_ref(), Ok(&directory.batches));
-        assert_eq!(all(directory.stored(FRONT)).await.as_ref(), Ok(&directory.batches));
+        let reader = ChunkReader::located(&fetcher, directory.location.clone(), CHUNK_START);
+        assert_eq!(read_all(reader).await.as_ref(), Ok(&directory.batches));
+        assert_eq!(read_all(directory.stored(CHUNK_START)).await.as_ref(), Ok(&directory.batches));
     }
 
     #[tokio::test]
@@ -434,7 +435,7 @@ mod tests {
             let mut expected = stored.batches.clone();
             expected.retain(|batch| batch.next_offset().get() > offset);
             let start = StartPosition::Offset(Offset::new(offset));
-            assert_eq!(all(stored.located(start)).await, Ok(expected), "offset {offset}");
+            assert_eq!(read_all(stored.located(start)).await, Ok(expected), "offset {offset}");
         }
     }
 
@@ -445,7 +446,7 @@ mod tests {
             let mut expected = stored.batches.clone();
             expected.retain(|batch| batch.append_time_ms >= time_ms);
             assert_eq!(
-                all(stored.located(StartPosition::Time(time_ms))).await,
+                read_all(stored.located(StartPosition::Time(time_ms))).await,
                 Ok(expected),
                 "{time_ms}"
             );
@@ -455,7 +456,7 @@ mod tests {
     #[tokio::test]
     async fn next_is_cancel_safe() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
-        let mut reader = stored.located(FRONT);
+        let mut reader = stored.located(CHUNK_START);
         let mut batches = Vec::new();
         loop {
             // Poll the future once and drop it.
@@ -481,7 +482,7 @@ mod tests {
             let mut changed = stored.sealed.bytes().to_vec();
             changed[at] ^= 0x10;
             stored.store.tamper(stored.sealed.key(), changed.into());
-            let mut reader = stored.located(FRONT);
+            let mut reader = stored.located(CHUNK_START);
             let mut good = Vec::new();
             let error = loop {
                 match reader.next().await {
@@ -505,8 +506,11 @@ mod tests {
         let head_len = usize::try_from(stored.sealed.head_len()).unwrap();
         for len in [0, 1, head_len - 1, head_len, head_len + 1, bytes.len() - 1] {
             stored.store.tamper(stored.sealed.key(), bytes.slice(..len));
-            for reader in [stored.located(FRONT), stored.stored(FRONT)] {
-                assert!(matches!(all(reader).await, Err(ReadError::Damaged(_))), "cut to {len}");
+            for reader in [stored.located(CHUNK_START), stored.stored(CHUNK_START)] {
+                assert!(
+                    matches!(read_all(reader).await, Err(ReadError::Damaged(_))),
+                    "cut to {len}"
+                );
             }
         }
     }
@@ -519,14 +523,14 @@ mod tests {
         stored.store.fail_next(StoreOperation::Get, Fault::NotFound);
         let key = stored.sealed.key().to_string();
         assert_eq!(
-            all(stored.located(FRONT)).await,
+            read_all(stored.located(CHUNK_START)).await,
             Err(ReadError::Store(Error::NotFound { key }))
         );
         stored.store.fail_next(StoreOperation::Get, Fault::FailBefore);
-        let unavailable = all(stored.located(FRONT)).await;
+        let unavailable = read_all(stored.located(CHUNK_START)).await;
         assert!(matches!(unavailable, Err(ReadError::Store(Error::Unavailable { .. }))));
-        let refusing = ChunkReader::located(&Fetcher::new(), stored.location.clone(), FRONT);
-        assert!(matches!(all(refusing).await, Err(ReadError::Store(Error::Refused { .. }))));
+        let refusing = ChunkReader::located(&Fetcher::new(), stored.location.clone(), CHUNK_START);
+        assert!(matches!(read_all(refusing).await, Err(ReadError::Store(Error::Refused { .. }))));
         assert_eq!(stored.store.faults_injected(), 2);
     }
 
@@ -537,8 +541,8 @@ mod tests {
         stored.store.fail_next(StoreOperation::Get, Fault::Hang);
         let location = pb::ChunkLocation { head_len: u32::MAX, ..stored.location.clone() };
         let fetcher = Fetcher::new().with_memory(stored.store.clone());
-        let reader = ChunkReader::located(&fetcher, location, FRONT);
-        assert!(matches!(all(reader).await, Err(ReadError::Damaged(_))));
+        let reader = ChunkReader::located(&fetcher, location, CHUNK_START);
+        assert!(matches!(read_all(reader).await, Err(ReadError::Damaged(_))));
         assert_eq!(stored.store.faults_injected(), 0);
     }
 
@@ -556,7 +560,7 @@ mod tests {
         let (mut whole, mut failed) = (0, 0);
         for seed in 0..20 {
             stored.store.fail_at_random(rates, seed);
-            match all(stored.located(FRONT)).await {
+            match read_all(stored.located(CHUNK_START)).await {
                 Ok(batches) => {
                     assert_eq!(batches, stored.batches, "seed {seed}");
                     whole += 1;

@@ -8,7 +8,7 @@ use pyramid_protocol::{
 use sha2::{Digest, Sha256};
 
 use super::{
-    Chunk, ChunkHeader, HEADER_LEN, Identity, SealedChunk,
+    Chunk, ChunkHeader, ChunkIdentity, HEADER_LEN, SealedChunk,
     fixture::{TestStream, batch, run},
     format::{BATCH_LEN_MAX, DamagedError, FRAME_LEN_MAX, PLAIN_BYTES_MAX, encode_batch},
     fuzz::forge_chunk,
@@ -25,13 +25,13 @@ use crate::{
 type OpenResult = Result<Vec<Batch>, DamagedError>;
 
 /// Opens a chunk through all three entry points, each of which must reject damage.
-struct Readers {
+struct ChunkOpeners {
     stream: TestStream,
     chunk_ref: stored::ChunkRef,
     location: pb::ChunkLocation,
 }
 
-impl Readers {
+impl ChunkOpeners {
     async fn new(stream: TestStream, sealed: &SealedChunk) -> Self {
         let store = MemoryStore::new();
         let (id, life) = (stream.identity().stream_id, std::time::Duration::from_secs(60));
@@ -59,11 +59,11 @@ impl Readers {
     }
 }
 
-async fn small() -> (Readers, Bytes) {
+async fn small_chunk() -> (ChunkOpeners, Bytes) {
     let stream = TestStream::new(1);
     let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
     let sealed = stream.seal(&batches);
-    let readers = Readers::new(stream, &sealed).await;
+    let readers = ChunkOpeners::new(stream, &sealed).await;
     for opened in readers.open(sealed.bytes()) {
         assert_eq!(opened.as_deref(), Ok(batches.as_slice()));
     }
@@ -73,7 +73,7 @@ async fn small() -> (Readers, Bytes) {
 /// This test covers invariant I1 of `docs/security.md`.
 #[tokio::test]
 async fn every_flipped_bit_is_detected() {
-    let (readers, bytes) = small().await;
+    let (readers, bytes) = small_chunk().await;
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
@@ -84,7 +84,7 @@ async fn every_flipped_bit_is_detected() {
 /// This test covers invariant I2 of `docs/security.md`, including the empty object.
 #[tokio::test]
 async fn truncation_and_trailing_bytes_are_detected() {
-    let (readers, bytes) = small().await;
+    let (readers, bytes) = small_chunk().await;
     for len in 0..bytes.len() {
         readers.assert_rejected(&bytes[..len], &format!("truncation to {len} bytes"));
     }
@@ -95,7 +95,7 @@ async fn truncation_and_trailing_bytes_are_detected() {
 }
 
 /// Builds a chunk whose frames have equal ciphertext lengths, and splits it into head and frames.
-async fn with_equal_frames() -> (Readers, Vec<Bytes>) {
+async fn with_equal_frames() -> (ChunkOpeners, Vec<Bytes>) {
     let stream = TestStream::new(1);
     // Random bytes do not compress, and each batch is large enough to get its own frame.
     let batches: Vec<_> = (0..4)
@@ -113,7 +113,7 @@ async fn with_equal_frames() -> (Readers, Vec<Bytes>) {
         sealed.bytes().slice(position(frame.range.start)..position(frame.range.end))
     }));
     assert!(parts[1..].iter().all(|frame| frame.len() == parts[1].len()));
-    (Readers::new(stream, &sealed).await, parts)
+    (ChunkOpeners::new(stream, &sealed).await, parts)
 }
 
 /// This test covers invariant I3 of `docs/security.md`. The header counts the frames, so no
@@ -154,7 +154,7 @@ async fn frames_moved_with_their_rows_are_detected() {
         let plain = |part: usize| u64::from(frames[part - 1].plain_len);
         header.frame_count = u32::try_from(order.len()).unwrap();
         header.batch_count = header.frame_count;
-        header.plain_bytes = order.iter().map(|&part| plain(part)).sum();
+        header.plain_bytes = order.iter().map(|&part| encode_plaintext(part)).sum();
         let head_len = frame::head_len(HEADER_LEN, header.frame_count).unwrap();
         let frames_len: usize = order.iter().map(|&part| parts[part].len()).sum();
         header.total_len = u64::try_from(head_len + frames_len).unwrap();
@@ -180,7 +180,7 @@ async fn frames_moved_with_their_rows_are_detected() {
 /// epochs, intents and histories.
 #[tokio::test]
 async fn chunk_cannot_be_substituted_for_another() {
-    let (readers, own) = small().await;
+    let (readers, own) = small_chunk().await;
     let TestStream { names, key, entropy } = &readers.stream;
     let other_names = ObjectNames::new("test", ClusterId::new([0xc2; 16])).unwrap();
     let identity = readers.stream.identity();
@@ -190,12 +190,12 @@ async fn chunk_cannot_be_substituted_for_another() {
     for (what, identity, batches) in [
         ("another attempt", identity, &batches),
         ("another offset", identity, &moved),
-        ("another stream", Identity { stream_id: other_stream, ..identity }, &batches),
-        ("another generation", Identity { generation: 1, ..identity }, &batches),
-        ("another cluster", Identity { names: &other_names, ..identity }, &batches),
-        ("another epoch", Identity { epoch: 4, ..identity }, &batches),
-        ("another intent", Identity { intent: 6, ..identity }, &batches),
-        ("another history", Identity { digest_before: [1; 32], ..identity }, &batches),
+        ("another stream", ChunkIdentity { stream_id: other_stream, ..identity }, &batches),
+        ("another generation", ChunkIdentity { generation: 1, ..identity }, &batches),
+        ("another cluster", ChunkIdentity { names: &other_names, ..identity }, &batches),
+        ("another epoch", ChunkIdentity { epoch: 4, ..identity }, &batches),
+        ("another intent", ChunkIdentity { intent: 6, ..identity }, &batches),
+        ("another history", ChunkIdentity { digest_before: [1; 32], ..identity }, &batches),
     ] {
         let other = seal(&identity, batches, identity.digest_after(batches), entropy).unwrap();
         // The store returns a different chunk that was sealed under the same stream key.
@@ -227,7 +227,7 @@ async fn chunk_cannot_be_substituted_for_another() {
 /// This test covers invariant I4 of `docs/security.md`.
 #[tokio::test]
 async fn old_generation_is_rejected() {
-    let (readers, old) = small().await;
+    let (readers, old) = small_chunk().await;
     let stream_id = readers.stream.identity().stream_id;
     let expected = stored::ChunkRef { generation: 1, ..readers.chunk_ref.clone() };
     let TestStream { names, key, .. } = &readers.stream;
@@ -240,7 +240,7 @@ async fn old_generation_is_rejected() {
 /// and for the keys in a location, which were unwrapped before the swap.
 #[tokio::test]
 async fn swapped_or_unrelated_keys_are_rejected() {
-    let (readers, bytes) = small().await;
+    let (readers, bytes) = small_chunk().await;
     let TestStream { names, key, entropy } = &readers.stream;
     let stream_id = readers.stream.identity().stream_id;
     let other = readers.stream.seal(&run(100, 2, 50));
@@ -280,7 +280,7 @@ async fn swapped_or_unrelated_keys_are_rejected() {
 
 #[tokio::test]
 async fn chunk_keys_cannot_forge_a_referenced_head() {
-    let (readers, bytes) = small().await;
+    let (readers, bytes) = small_chunk().await;
     // The keys in a location can produce a head with a valid MAC, but not one with the hash that
     // the log records.
     let keys = &readers.location;
@@ -318,7 +318,7 @@ fn batches() -> [Batch; 2] {
     [batch(7, 1_000, &[[b'a'; 200], [b'b'; 200]]), batch(9, 1_001, &[[b'c'; 200]])]
 }
 
-fn plain(batches: &[Batch]) -> Vec<u8> {
+fn encode_plaintext(batches: &[Batch]) -> Vec<u8> {
     let mut plain = Vec::new();
     batches.iter().for_each(|batch| encode_batch(batch, &mut plain));
     plain
@@ -334,7 +334,7 @@ fn len(bytes: &[u8]) -> u32 {
 
 /// Returns a well-formed frame.
 fn valid_frame() -> ForgedFrame {
-    let plain = plain(&batches());
+    let plain = encode_plaintext(&batches());
     ForgedFrame {
         first_offset: 7,
         first_time_ms: 1_000,
@@ -370,12 +370,15 @@ fn open(frames: &[ForgedFrame], change: impl FnOnce(&mut ChunkHeader)) -> Result
         .map_err(|_| ())
 }
 
-fn unchanged(_: &mut ChunkHeader) {}
+fn keep_header(_: &mut ChunkHeader) {}
 
 #[test]
 fn well_formed_forged_chunk_opens() {
-    assert_eq!(open(&[valid_frame()], unchanged), Ok(batches().to_vec()));
-    assert_eq!(open(&[uncompressed_frame(&plain(&batches()))], unchanged), Ok(batches().to_vec()));
+    assert_eq!(open(&[valid_frame()], keep_header), Ok(batches().to_vec()));
+    assert_eq!(
+        open(&[uncompressed_frame(&encode_plaintext(&batches()))], keep_header),
+        Ok(batches().to_vec())
+    );
 }
 
 /// This test covers invariant I9 of `docs/security.md` for decompression bombs with a valid MAC.
@@ -385,7 +388,7 @@ fn decompression_bomb_is_rejected() {
     assert!(bomb.len() < 100_000, "the bomb must compress well");
     let frame_len_max = u32::try_from(FRAME_LEN_MAX).unwrap();
     for plain_len in [len(&bomb) + 1, frame_len_max, 64 << 20, u32::MAX] {
-        let open = open(&[packed(bomb.clone(), plain_len)], unchanged);
+        let open = open(&[packed(bomb.clone(), plain_len)], keep_header);
         assert_eq!(open, Err(()), "{plain_len}");
     }
 }
@@ -394,7 +397,7 @@ fn decompression_bomb_is_rejected() {
 /// garbage with a valid MAC.
 #[test]
 fn only_a_single_plain_zstd_frame_is_accepted() {
-    let plain = plain(&batches());
+    let plain = encode_plaintext(&batches());
     let good = zstd(&plain);
     let skippable = [0x184D_2A50_u32.to_le_bytes(), 4_u32.to_le_bytes(), *b"skip"].concat();
 
@@ -421,7 +424,7 @@ fn only_a_single_plain_zstd_frame_is_accepted() {
         ("no frame", vec![0; 100]),
     ] {
         assert!(len(&bytes) < len(&plain), "{what}: the row itself must be valid");
-        assert_eq!(open(&[packed(bytes, len(&plain))], unchanged), Err(()), "{what}");
+        assert_eq!(open(&[packed(bytes, len(&plain))], keep_header), Err(()), "{what}");
     }
 }
 
@@ -439,7 +442,7 @@ fn row_that_contradicts_its_frame_is_rejected() {
         ForgedFrame { plain_len: u32::MAX, ..valid_frame() },
         ForgedFrame { plain_len: 0, ..valid_frame() },
         ForgedFrame { compressed: false, ..valid_frame() },
-        ForgedFrame { compressed: true, ..uncompressed_frame(&plain(&batches())) },
+        ForgedFrame { compressed: true, ..uncompressed_frame(&encode_plaintext(&batches())) },
         ForgedFrame { batch_count: 1, ..valid_frame() },
         ForgedFrame { batch_count: 3, ..valid_frame() },
         ForgedFrame { batch_count: 0, ..valid_frame() },
@@ -456,15 +459,15 @@ fn row_that_contradicts_its_frame_is_rejected() {
             header.first_time_ms = frame.first_time_ms;
         };
         assert_eq!(open(std::slice::from_ref(&frame), agree), Err(()), "{frame:?}");
-        assert_eq!(open(std::slice::from_ref(&frame), unchanged), Err(()), "{frame:?}");
+        assert_eq!(open(std::slice::from_ref(&frame), keep_header), Err(()), "{frame:?}");
     }
 }
 
 /// This test covers invariant I8 of `docs/security.md` for headers with a valid MAC.
 #[test]
 fn header_that_contradicts_its_table_is_rejected() {
-    type Change = fn(&mut ChunkHeader);
-    let changes: [(&str, Change); 13] = [
+    type HeaderMutation = fn(&mut ChunkHeader);
+    let changes: [(&str, HeaderMutation); 13] = [
         ("batches", |header| header.batch_count += 1),
         ("no batches", |header| header.batch_count = 0),
         ("u32::MAX frames", |header| header.frame_count = u32::MAX),
@@ -518,7 +521,7 @@ fn header_with_oversized_fields_is_rejected() {
 #[test]
 fn malformed_frame_content_is_rejected() {
     let [first, second] = batches();
-    let good = plain(&batches());
+    let good = encode_plaintext(&batches());
     let damaged = Batch { records_crc32c: second.records_crc32c ^ 1, ..second.clone() };
     let gap = Batch { base_offset: Offset::new(10), ..second.clone() };
     let overlap = Batch { base_offset: Offset::new(8), ..second.clone() };
@@ -527,14 +530,14 @@ fn malformed_frame_content_is_rejected() {
     let empty =
         Batch { record_count: 0, records: Bytes::new(), records_crc32c: 0, ..second.clone() };
     for (what, content) in [
-        ("a wrong checksum", plain(&[first.clone(), damaged])),
-        ("a gap", plain(&[first.clone(), gap])),
-        ("an overlap", plain(&[first.clone(), overlap])),
-        ("the wrong order", plain(&[second.clone(), first.clone()])),
-        ("an earlier time", plain(&[first.clone(), older])),
-        ("a later time", plain(&[first.clone(), younger])),
-        ("no records", plain(&[first.clone(), empty])),
-        ("a missing batch", plain(std::slice::from_ref(&first))),
+        ("a wrong checksum", encode_plaintext(&[first.clone(), damaged])),
+        ("a gap", encode_plaintext(&[first.clone(), gap])),
+        ("an overlap", encode_plaintext(&[first.clone(), overlap])),
+        ("the wrong order", encode_plaintext(&[second.clone(), first.clone()])),
+        ("an earlier time", encode_plaintext(&[first.clone(), older])),
+        ("a later time", encode_plaintext(&[first.clone(), younger])),
+        ("no records", encode_plaintext(&[first.clone(), empty])),
+        ("a missing batch", encode_plaintext(std::slice::from_ref(&first))),
         ("another field", [&[0x12, 0x00][..], &good].concat()),
         ("trailing garbage", [&good[..], &[0x0a]].concat()),
         ("a length past the end", [&good[..], &[0x0a, 0x7f]].concat()),
@@ -543,7 +546,7 @@ fn malformed_frame_content_is_rejected() {
         ("an empty batch", [&[0x0a, 0x00][..], &good].concat()),
         ("no message", vec![0xff; 50]),
     ] {
-        assert_eq!(open(&[uncompressed_frame(&content)], unchanged), Err(()), "{what}");
+        assert_eq!(open(&[uncompressed_frame(&content)], keep_header), Err(()), "{what}");
     }
 }
 
@@ -555,7 +558,8 @@ fn decreasing_times_within_a_frame_are_rejected() {
             batch(8, middle, &["second"]),
             batch(9, 1_001, &["third"]),
         ];
-        let frame = ForgedFrame { batch_count: 3, ..uncompressed_frame(&plain(&batches)) };
+        let frame =
+            ForgedFrame { batch_count: 3, ..uncompressed_frame(&encode_plaintext(&batches)) };
         open(&[frame], |header| header.batch_count = 3).map(|opened| opened == batches)
     };
     assert_eq!([run(1_000), run(1_001)], [Ok(true), Ok(true)]);
@@ -568,7 +572,7 @@ fn decreasing_times_within_a_frame_are_rejected() {
 fn non_contiguous_frames_are_rejected() {
     let [first, second] = batches();
     let frame = |batch: &Batch| {
-        let plain = plain(std::slice::from_ref(batch));
+        let plain = encode_plaintext(std::slice::from_ref(batch));
         ForgedFrame {
             first_offset: batch.base_offset.get(),
             first_time_ms: batch.append_time_ms,
@@ -576,7 +580,7 @@ fn non_contiguous_frames_are_rejected() {
             ..uncompressed_frame(&plain)
         }
     };
-    assert_eq!(open(&[frame(&first), frame(&second)], unchanged), Ok(batches().to_vec()));
+    assert_eq!(open(&[frame(&first), frame(&second)], keep_header), Ok(batches().to_vec()));
     let moved = |base| Batch { base_offset: Offset::new(base), ..second.clone() };
     let late = Batch { append_time_ms: 1_002, ..first.clone() };
     for (what, frames) in [
@@ -593,7 +597,7 @@ fn non_contiguous_frames_are_rejected() {
             [ForgedFrame { first_time_ms: 1_000, ..frame(&late) }, frame(&second)],
         ),
     ] {
-        assert_eq!(open(&frames, unchanged), Err(()), "{what}");
+        assert_eq!(open(&frames, keep_header), Err(()), "{what}");
     }
 }
 

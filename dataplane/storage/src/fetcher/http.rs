@@ -100,7 +100,7 @@ impl fmt::Debug for Client {
 impl Client {
     pub(super) fn new(settings: HttpSettings) -> Result<Self, TrustError> {
         let HttpSettings { ca_file, allows_plain_http } = settings;
-        let ca_stamp = ca_file.as_ref().and_then(stamp);
+        let ca_stamp = ca_file.as_ref().and_then(file_stamp);
         let client = client_from_file(ca_file.as_ref())?;
         let state = ConnectionPool { client, ca_stamp, checked_at: Instant::now() };
         Ok(Self { allows_plain_http, ca_file, state: Mutex::new(state) })
@@ -123,7 +123,7 @@ impl Client {
             return state.client.clone();
         }
         state.checked_at = Instant::now();
-        let now = stamp(file);
+        let now = file_stamp(file);
         if now.is_some() && now != state.ca_stamp {
             match client_from_file(Some(file)) {
                 Ok(client) => {
@@ -153,29 +153,32 @@ impl Client {
         // User info may contain a password, and `name` appears in errors.
         let authority = name.split('/').nth(2).unwrap_or_default();
         if authority.contains('@') {
-            return Err(refused("a URL with user info", "chunk URLs must not contain user info"));
+            return Err(refused_error(
+                "a URL with user info",
+                "chunk URLs must not contain user info",
+            ));
         }
         if name.starts_with("http:") && !self.allows_plain_http {
-            return Err(refused(name, "this reader's settings do not allow plain HTTP"));
+            return Err(refused_error(name, "this reader's settings do not allow plain HTTP"));
         }
         let uri: Uri = url
             .split('#')
             .next()
             .and_then(|url| url.parse().ok())
-            .ok_or_else(|| refused(name, "invalid URL"))?;
+            .ok_or_else(|| refused_error(name, "invalid URL"))?;
         let server =
-            server(&uri).ok_or_else(|| refused(name, "the chunk URL has no valid host"))?;
+            server(&uri).ok_or_else(|| refused_error(name, "the chunk URL has no valid host"))?;
         if range.start >= range.end {
             return Ok(HttpBody::new(None, 0, name, server));
         }
-        let request = request(uri, &range).ok_or_else(|| refused(name, "invalid URL"))?;
+        let request = request(uri, &range).ok_or_else(|| refused_error(name, "invalid URL"))?;
 
         let client = self.client();
         let response = match timeout(HEADER_TIMEOUT, client.request(request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => {
                 if let Some(blocked) = BlockedAddress::find(&error) {
-                    return Err(refused(name, &blocked.to_string()));
+                    return Err(refused_error(name, &blocked.to_string()));
                 }
                 return Err(transport_error(name, &server, &cause(&error)));
             }
@@ -224,7 +227,7 @@ fn request(uri: Uri, range: &Range<u64>) -> Option<Request<Empty<Bytes>>> {
 fn transport_error(name: &str, server: &str, cause: &FailureCause) -> Error {
     let reason = cause.text(server, CA_SETTING);
     if cause.is_permanent() {
-        refused(name, &reason)
+        refused_error(name, &reason)
     } else {
         Error::unavailable(ACTION, name, reason)
     }
@@ -235,39 +238,39 @@ pub(super) struct HttpBody {
     /// The response body, or `None` if it is empty or has failed.
     body: Option<Incoming>,
     /// The remainder of a frame that was longer than [`PIECE_LEN_MAX`].
-    rest: Bytes,
-    left: u64,
+    remainder: Bytes,
+    remaining_bytes: u64,
     name: String,
     server: String,
 }
 
 impl fmt::Debug for HttpBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes of {}", self.left + length(&self.rest), self.name)
+        write!(f, "{} bytes of {}", self.remaining_bytes + length(&self.remainder), self.name)
     }
 }
 
 impl HttpBody {
     fn new(body: Option<Incoming>, len: u64, name: &str, server: String) -> Self {
-        Self { body, rest: Bytes::new(), left: len, name: name.to_owned(), server }
+        Self { body, remainder: Bytes::new(), remaining_bytes: len, name: name.to_owned(), server }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         loop {
-            if !self.rest.is_empty() {
+            if !self.remainder.is_empty() {
                 let len = usize::try_from(PIECE_LEN_MAX).unwrap_or(usize::MAX);
-                return Ok(Some(self.rest.split_to(self.rest.len().min(len))));
+                return Ok(Some(self.remainder.split_to(self.remainder.len().min(len))));
             }
-            if self.left == 0 {
+            if self.remaining_bytes == 0 {
                 return Ok(None);
             }
             let Some(body) = &mut self.body else { return Ok(None) };
             let cause = match timeout(STALL_TIMEOUT, body.frame()).await {
                 Ok(Some(Ok(frame))) => {
                     let Ok(data) = frame.into_data() else { continue };
-                    if let Some(left) = self.left.checked_sub(length(&data)) {
-                        self.left = left;
-                        self.rest = data;
+                    if let Some(remaining_bytes) = self.remaining_bytes.checked_sub(length(&data)) {
+                        self.remaining_bytes = remaining_bytes;
+                        self.remainder = data;
                         continue;
                     }
                     FailureCause::Other("the response body is longer than announced".to_owned())
@@ -287,7 +290,7 @@ impl HttpBody {
     }
 }
 
-pub(super) fn refused(name: &str, reason: &str) -> Error {
+pub(super) fn refused_error(name: &str, reason: &str) -> Error {
     Error::refused(ACTION, name, reason)
 }
 
@@ -347,7 +350,7 @@ fn classify_head(head: &Parts, requested: &Range<u64>) -> RangeResponse {
 /// Converts an unusable response into an error. `body` is the start of the response body.
 fn response_error(head: &Parts, body: &[u8], name: &str, server: &str) -> Error {
     let status = head.status;
-    let code = code(body);
+    let code = s3_error_code(body);
     let suffix = code.map_or_else(String::new, |code| format!(" {code}"));
     let reason = format!("{server} returned {}{suffix}", status.as_u16());
     let unavailable = |reason| {
@@ -365,9 +368,9 @@ fn response_error(head: &Parts, body: &[u8], name: &str, server: &str) -> Error 
         400 if has_expired => expired(reason),
         404 => Error::NotFound { key: name.to_owned() },
         408 | 425 | 429 | 500..=599 => unavailable(reason),
-        300..=399 => refused(name, &format!("{reason}, but readers do not follow redirects")),
+        300..=399 => refused_error(name, &format!("{reason}, but readers do not follow redirects")),
         200 | 206 => unavailable(format!("{server} returned a different range than requested")),
-        _ => refused(name, &reason),
+        _ => refused_error(name, &reason),
     }
 }
 
@@ -377,10 +380,10 @@ fn header_text<'a>(head: &'a Parts, name: &HeaderName) -> Option<&'a str> {
 
 /// Extracts the S3 error code, such as `AccessDenied`. The rest of the body is never reported,
 /// because stores echo signatures in it.
-fn code(body: &[u8]) -> Option<&str> {
+fn s3_error_code(body: &[u8]) -> Option<&str> {
     let body = std::str::from_utf8(body).ok()?;
-    let (_, rest) = body.split_once("<Code>")?;
-    let (code, _) = rest.split_once("</Code>")?;
+    let (_, remainder) = body.split_once("<Code>")?;
+    let (code, _) = remainder.split_once("</Code>")?;
     let is_word =
         (1..=64).contains(&code.len()) && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
     is_word.then_some(code)
@@ -389,7 +392,7 @@ fn code(body: &[u8]) -> Option<&str> {
 /// Fuzzes response handling. The input is a status line, header lines, an empty line and the body.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz_response(bytes: &[u8]) {
-    const REQUESTED: Range<u64> = 3..9;
+    const REQUESTED_RANGE: Range<u64> = 3..9;
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let status = lines.next().and_then(|status| StatusCode::from_bytes(status).ok());
     let mut response = http::Response::new(());
@@ -403,8 +406,8 @@ pub(crate) fn fuzz_response(bytes: &[u8]) {
         }
     }
     let (head, ()) = response.into_parts();
-    if let RangeResponse::Body { len } = classify_head(&head, &REQUESTED) {
-        assert!((1..=REQUESTED.end).contains(&len), "{len} bytes exceed the requested range");
+    if let RangeResponse::Body { len } = classify_head(&head, &REQUESTED_RANGE) {
+        assert!((1..=REQUESTED_RANGE.end).contains(&len), "{len} bytes exceed the requested range");
     }
     let body = lines.next().unwrap_or_default();
     let message = response_error(&head, body, "name", "server").to_string();
@@ -425,7 +428,7 @@ const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type HttpClient = LegacyClient<GuardedConnector, Empty<Bytes>>;
 
-fn stamp(file: &PathBuf) -> Option<FileStamp> {
+fn file_stamp(file: &PathBuf) -> Option<FileStamp> {
     let metadata = std::fs::metadata(file).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
 }

@@ -20,7 +20,7 @@ pub(crate) fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-pub(crate) async fn whole(store: &dyn ObjectStore, of: &str) -> Result<Bytes, Error> {
+pub(crate) async fn get_whole_object(store: &dyn ObjectStore, of: &str) -> Result<Bytes, Error> {
     store.get(&key(of), 0..u64::MAX).await.map(|object| object.bytes)
 }
 
@@ -29,7 +29,7 @@ fn not_found<T>(key: &str) -> Result<T, Error> {
 }
 
 /// Lists all objects under `prefix`, following pagination.
-pub(crate) async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<ListedObject> {
+pub(crate) async fn list_all(store: &dyn ObjectStore, prefix: &str) -> Vec<ListedObject> {
     let mut listed = Vec::new();
     loop {
         let after = listed.last().map(|last: &ListedObject| last.key.clone());
@@ -44,7 +44,7 @@ pub(crate) async fn listed(store: &dyn ObjectStore, prefix: &str) -> Vec<ListedO
 }
 
 /// Runs 16 concurrent puts and returns the contents of those that succeeded.
-async fn race(
+async fn race_puts(
     store: &Arc<dyn ObjectStore>,
     condition: &Condition,
     first: u8,
@@ -69,18 +69,18 @@ async fn race(
 }
 
 pub(crate) async fn check_round_trip(store: Arc<dyn ObjectStore>) {
-    assert_eq!(whole(&*store, "a/b/c").await, not_found("a/b/c"));
+    assert_eq!(get_whole_object(&*store, "a/b/c").await, not_found("a/b/c"));
     store.put(&key("a/b/c"), bytes("one"), Condition::None).await.unwrap();
-    assert_eq!(whole(&*store, "a/b/c").await, Ok(bytes("one")));
+    assert_eq!(get_whole_object(&*store, "a/b/c").await, Ok(bytes("one")));
     store.put(&key("a/b/c"), bytes("two"), Condition::None).await.unwrap();
-    assert_eq!(whole(&*store, "a/b/c").await, Ok(bytes("two")));
-    assert_eq!(whole(&*store, "a/b").await, not_found("a/b"));
-    assert_eq!(whole(&*store, "a/b/c/d").await, not_found("a/b/c/d"));
+    assert_eq!(get_whole_object(&*store, "a/b/c").await, Ok(bytes("two")));
+    assert_eq!(get_whole_object(&*store, "a/b").await, not_found("a/b"));
+    assert_eq!(get_whole_object(&*store, "a/b/c/d").await, not_found("a/b/c/d"));
     for _ in 0..2 {
         assert_eq!(store.delete(&key("a/b/c")).await, Ok(()));
     }
     assert_eq!(store.delete(&key("a/b/c/d/e")).await, Ok(()));
-    assert_eq!(whole(&*store, "a/b/c").await, not_found("a/b/c"));
+    assert_eq!(get_whole_object(&*store, "a/b/c").await, not_found("a/b/c"));
 }
 
 pub(crate) async fn check_ranges(store: Arc<dyn ObjectStore>) {
@@ -110,17 +110,17 @@ pub(crate) async fn check_conditions(store: Arc<dyn ObjectStore>) {
         async move { store.put(&key("a"), bytes(content), condition).await }
     };
     assert_eq!(put("x", Condition::Unchanged(Version::new("\"1\""))).await, failed());
-    assert_eq!(whole(&*store, "a").await, not_found("a"));
+    assert_eq!(get_whole_object(&*store, "a").await, not_found("a"));
 
     let first = put("first", Condition::Absent).await.unwrap();
     assert_eq!(put("x", Condition::Absent).await, failed());
-    assert_eq!(whole(&*store, "a").await, Ok(bytes("first")));
+    assert_eq!(get_whole_object(&*store, "a").await, Ok(bytes("first")));
     let read = store.get(&key("a"), 0..100).await.unwrap();
     assert_eq!(read.version.as_ref(), Some(&first));
 
     let second = put("second", Condition::Unchanged(first.clone())).await.unwrap();
     assert_eq!(put("x", Condition::Unchanged(first)).await, failed());
-    assert_eq!(whole(&*store, "a").await, Ok(bytes("second")));
+    assert_eq!(get_whole_object(&*store, "a").await, Ok(bytes("second")));
     store.delete(&key("a")).await.unwrap();
     assert_eq!(put("x", Condition::Unchanged(second)).await, failed());
     put("third", Condition::Absent).await.unwrap();
@@ -128,16 +128,16 @@ pub(crate) async fn check_conditions(store: Arc<dyn ObjectStore>) {
 
 /// Set `retries` for S3, which may respond to conflicting puts with a temporary error.
 pub(crate) async fn check_concurrent_puts(store: Arc<dyn ObjectStore>, retries: bool) {
-    let winners = race(&store, &Condition::Absent, 0, retries).await;
+    let winners = race_puts(&store, &Condition::Absent, 0, retries).await;
     assert_eq!(winners.len(), 1);
     let object = store.get(&key("race/a"), 0..100_000).await.unwrap();
     assert_eq!(object.bytes, winners[0]);
 
     // Use new contents, because equal contents may have equal versions.
     let condition = Condition::Unchanged(object.version.unwrap());
-    let winners = race(&store, &condition, 16, retries).await;
+    let winners = race_puts(&store, &condition, 16, retries).await;
     assert_eq!(winners.len(), 1);
-    assert_eq!(whole(&*store, "race/a").await, Ok(winners[0].clone()));
+    assert_eq!(get_whole_object(&*store, "race/a").await, Ok(winners[0].clone()));
 }
 
 pub(crate) async fn check_listing(store: Arc<dyn ObjectStore>, keys: &[&str], prefixes: &[&str]) {
@@ -152,7 +152,7 @@ pub(crate) async fn check_listing(store: Arc<dyn ObjectStore>, keys: &[&str], pr
             .filter(|key| key.starts_with(*prefix))
             .map(|text| ListedObject { key: key(text), len: 5 })
             .collect();
-        assert_eq!(listed(&*store, prefix).await, expected, "prefix {prefix:?}");
+        assert_eq!(list_all(&*store, prefix).await, expected, "prefix {prefix:?}");
     }
     for (position, after) in sorted.iter().enumerate() {
         let listing = store.list("", Some(&key(after))).await.unwrap();

@@ -112,7 +112,11 @@ impl MemoryStore {
 
     /// Injects the next fault before a call executes. `Ok` carries a fault that applies to the
     /// response.
-    async fn before(&self, call: StoreOperation, key: &str) -> Result<Option<Fault>, Error> {
+    async fn inject_before_call(
+        &self,
+        call: StoreOperation,
+        key: &str,
+    ) -> Result<Option<Fault>, Error> {
         let fault = self.faults.lock().take(call);
         match fault {
             Some(Fault::FailBefore) => {
@@ -134,9 +138,8 @@ impl MemoryStore {
                 tokio::time::sleep(delay).await;
                 Ok(None)
             }
-            Some(Fault::TimeoutAfter | Fault::CutBody { .. } | Fault::WrongBit { .. }) | None => {
-                Ok(fault)
-            }
+            Some(Fault::TimeoutAfter | Fault::TruncateBody { .. } | Fault::FlipBit { .. })
+            | None => Ok(fault),
         }
     }
 
@@ -166,7 +169,7 @@ impl StoreContents {
 }
 
 /// Replaces the response with a timeout if that fault was injected.
-fn after<T>(
+fn inject_after_call<T>(
     fault: Option<&Fault>,
     call: StoreOperation,
     key: &str,
@@ -186,7 +189,7 @@ impl ObjectStore for MemoryStore {
         bytes: Bytes,
         condition: Condition,
     ) -> Result<Version, Error> {
-        let fault = self.before(StoreOperation::Put, key.as_str()).await?;
+        let fault = self.inject_before_call(StoreOperation::Put, key.as_str()).await?;
         self.transfer(key).await?;
         let version = {
             let mut content = self.content.lock();
@@ -205,23 +208,23 @@ impl ObjectStore for MemoryStore {
             }
             version
         };
-        after(fault.as_ref(), StoreOperation::Put, key.as_str(), version)
+        inject_after_call(fault.as_ref(), StoreOperation::Put, key.as_str(), version)
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        let fault = self.before(StoreOperation::Get, key.as_str()).await?;
+        let fault = self.inject_before_call(StoreOperation::Get, key.as_str()).await?;
         let found = self.content.lock().objects.get(key).cloned();
         let (bytes, version) = found.ok_or_else(|| Error::NotFound { key: key.to_string() })?;
         let total_len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         let mut object = Object { bytes: part(&bytes, &range), total_len, version: Some(version) };
         if let Some(fault) = &fault {
-            fault.change(&mut object, range.start);
+            fault.corrupt_response(&mut object, range.start);
         }
-        after(fault.as_ref(), StoreOperation::Get, key.as_str(), object)
+        inject_after_call(fault.as_ref(), StoreOperation::Get, key.as_str(), object)
     }
 
     async fn list(&self, prefix: &str, after_key: Option<&ObjectKey>) -> Result<Listing, Error> {
-        let fault = self.before(StoreOperation::List, prefix).await?;
+        let fault = self.inject_before_call(StoreOperation::List, prefix).await?;
         let mut listing = Listing::default();
         {
             let content = self.content.lock();
@@ -236,11 +239,11 @@ impl ObjectStore for MemoryStore {
                 listing.objects.push(ListedObject { key: key.clone(), len });
             }
         }
-        after(fault.as_ref(), StoreOperation::List, prefix, listing)
+        inject_after_call(fault.as_ref(), StoreOperation::List, prefix, listing)
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        let fault = self.before(StoreOperation::Delete, key.as_str()).await?;
+        let fault = self.inject_before_call(StoreOperation::Delete, key.as_str()).await?;
         if self.faults.lock().inject_lock(key) {
             return Err(Error::refused(
                 StoreOperation::Delete.action(),
@@ -253,7 +256,7 @@ impl ObjectStore for MemoryStore {
             content.objects.remove(key);
             content.deletions += 1;
         }
-        after(fault.as_ref(), StoreOperation::Delete, key.as_str(), ())
+        inject_after_call(fault.as_ref(), StoreOperation::Delete, key.as_str(), ())
     }
 
     async fn locate(
@@ -262,9 +265,9 @@ impl ObjectStore for MemoryStore {
         range: Range<u64>,
         _life: Duration,
     ) -> Result<String, Error> {
-        let fault = self.before(StoreOperation::Locate, key.as_str()).await?;
+        let fault = self.inject_before_call(StoreOperation::Locate, key.as_str()).await?;
         let url = format!("mem:{key}{}", range_fragment(&range));
-        after(fault.as_ref(), StoreOperation::Locate, key.as_str(), url)
+        inject_after_call(fault.as_ref(), StoreOperation::Locate, key.as_str(), url)
     }
 }
 
@@ -306,9 +309,9 @@ pub enum Fault {
     /// The call returns `NotFound` even if the object exists.
     NotFound,
     /// A `get` sees the object truncated to `len` bytes.
-    CutBody { len: u64 },
+    TruncateBody { len: u64 },
     /// A `get` returns one flipped bit.
-    WrongBit {
+    FlipBit {
         /// The index of the bit, modulo the size of the response.
         bit: u64,
     },
@@ -320,18 +323,18 @@ pub enum Fault {
 
 impl Fault {
     /// Corrupts a `get` response that starts at byte `start` of the object.
-    fn change(&self, object: &mut Object, start: u64) {
-        if let Self::CutBody { len } = self {
+    fn corrupt_response(&self, object: &mut Object, start: u64) {
+        if let Self::TruncateBody { len } = self {
             object.total_len = object.total_len.min(*len);
             let left = usize::try_from(len.saturating_sub(start)).unwrap_or(usize::MAX);
             object.bytes.truncate(left);
-        } else if let Self::WrongBit { bit } = self {
-            object.bytes = flipped(&object.bytes, *bit);
+        } else if let Self::FlipBit { bit } = self {
+            object.bytes = with_flipped_bit(&object.bytes, *bit);
         }
     }
 }
 
-fn flipped(bytes: &Bytes, bit: u64) -> Bytes {
+fn with_flipped_bit(bytes: &Bytes, bit: u64) -> Bytes {
     let mut changed = bytes.to_vec();
     let bits = u64::try_from(changed.len()).unwrap_or(u64::MAX).saturating_mul(8);
     let bit = bit.checked_rem(bits).unwrap_or(0);
@@ -349,9 +352,9 @@ pub struct FaultRates {
     pub timeout_after: u16,
     /// The rate of [`Fault::NotFound`] for `get`.
     pub not_found: u16,
-    /// The rate of [`Fault::CutBody`] for `get`. The cut is within the first MiB.
+    /// The rate of [`Fault::TruncateBody`] for `get`. The cut is within the first MiB.
     pub cut_body: u16,
-    /// The rate of [`Fault::WrongBit`] for `get`.
+    /// The rate of [`Fault::FlipBit`] for `get`.
     pub wrong_bit: u16,
     /// The rate of [`Fault::Delay`]. The delay is at most 10 s.
     pub delay: u16,
@@ -408,7 +411,7 @@ impl Faults {
         let planned = self.next.get_mut(&call).and_then(VecDeque::pop_front);
         let fault = planned.or_else(|| {
             let (rates, entropy) = self.random.as_ref()?;
-            draw(*rates, call, entropy)
+            draw_random_fault(*rates, call, entropy)
         });
         self.injected += u64::from(fault.is_some());
         fault
@@ -417,7 +420,11 @@ impl Faults {
 
 /// Picks a random fault. It always draws two numbers, so that changing one rate does not shift the
 /// sequence for later calls.
-fn draw(rates: FaultRates, call: StoreOperation, entropy: &SeededEntropy) -> Option<Fault> {
+fn draw_random_fault(
+    rates: FaultRates,
+    call: StoreOperation,
+    entropy: &SeededEntropy,
+) -> Option<Fault> {
     let FaultRates { fail_before, timeout_after, not_found, cut_body, wrong_bit, delay } = rates;
     let of_get = |rate| if call == StoreOperation::Get { rate } else { 0 };
     let (mut roll, detail) = (entropy.u64() % 1000, entropy.u64());
@@ -425,8 +432,8 @@ fn draw(rates: FaultRates, call: StoreOperation, entropy: &SeededEntropy) -> Opt
         (fail_before, Fault::FailBefore),
         (timeout_after, Fault::TimeoutAfter),
         (of_get(not_found), Fault::NotFound),
-        (of_get(cut_body), Fault::CutBody { len: detail % (1 << 20) }),
-        (of_get(wrong_bit), Fault::WrongBit { bit: detail }),
+        (of_get(cut_body), Fault::TruncateBody { len: detail % (1 << 20) }),
+        (of_get(wrong_bit), Fault::FlipBit { bit: detail }),
         (delay, Fault::Delay(Duration::from_millis(detail % 10_000))),
     ]
     .into_iter()
@@ -499,9 +506,9 @@ mod tests {
     async fn body_faults_affect_only_one_response() {
         let store = MemoryStore::new();
         put(&store).await.unwrap();
-        store.fail_next(StoreOperation::Get, Fault::CutBody { len: 4 });
-        store.fail_next(StoreOperation::Get, Fault::CutBody { len: 4 });
-        store.fail_next(StoreOperation::Get, Fault::WrongBit { bit: 8 });
+        store.fail_next(StoreOperation::Get, Fault::TruncateBody { len: 4 });
+        store.fail_next(StoreOperation::Get, Fault::TruncateBody { len: 4 });
+        store.fail_next(StoreOperation::Get, Fault::FlipBit { bit: 8 });
         store.fail_next(StoreOperation::Get, Fault::NotFound);
         store.fail_next(StoreOperation::Get, Fault::Refuse);
         for (range, expected) in [(0..7, "cont"), (2..7, "nt"), (0..7, "cnntent")] {

@@ -172,7 +172,11 @@ impl S3Store {
         }
         let head = self.result("get", key.as_str(), response)?;
         let Some(total_len) = head.content_length().and_then(|len| u64::try_from(len).ok()) else {
-            return Err(self.unusable("get", key, "a response without the object's length"));
+            return Err(self.invalid_response_error(
+                "get",
+                key,
+                "a response without the object's length",
+            ));
         };
         Ok(Object { bytes: Bytes::new(), total_len, version: head.e_tag().map(Version::new) })
     }
@@ -197,10 +201,14 @@ impl S3Store {
             None => body_len.filter(|len| wanted.start == 0 && *len <= wanted.end),
         };
         let (Some(total_len), Some(body_len)) = (total_len, body_len) else {
-            return Err(self.unusable("get", key, "a different range than requested"));
+            return Err(self.invalid_response_error(
+                "get",
+                key,
+                "a different range than requested",
+            ));
         };
         if body_len > wanted.end - wanted.start {
-            return Err(self.unusable("get", key, "more bytes than requested"));
+            return Err(self.invalid_response_error("get", key, "more bytes than requested"));
         }
         match transfer::download(got.body, body_len).await {
             Ok(bytes) => Ok(Object { bytes, total_len, version }),
@@ -227,8 +235,13 @@ impl S3Store {
         }
     }
 
-    fn unusable(&self, action: &'static str, key: &ObjectKey, what: &'static str) -> Error {
-        self.error(action, key.as_str(), &S3Failure::Unusable(what))
+    fn invalid_response_error(
+        &self,
+        action: &'static str,
+        key: &ObjectKey,
+        what: &'static str,
+    ) -> Error {
+        self.error(action, key.as_str(), &S3Failure::InvalidResponse(what))
     }
 }
 
@@ -264,16 +277,16 @@ impl ObjectStore for S3Store {
         let put = put.customize().interceptor(signature).interceptor(upload.clone());
         // The SDK's futures are large, so box them.
         let sent = Box::pin(put.send());
-        let response = upload.unless_stalled(sent).await;
+        let response = upload.with_stall_timeout(sent).await;
         let done = match self.result("put", key.as_str(), response) {
             // S3 returns `NoSuchKey` for `If-Match` on a missing object.
             Err(Error::NotFound { key }) => Err(Error::ConditionFailed { key }),
             other => other,
         }?;
         self.warn_if_versioned(done.version_id());
-        done.e_tag()
-            .map(Version::new)
-            .ok_or_else(|| self.unusable("put", key, "a response without the object's ETag"))
+        done.e_tag().map(Version::new).ok_or_else(|| {
+            self.invalid_response_error("put", key, "a response without the object's ETag")
+        })
     }
 
     async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
@@ -289,7 +302,11 @@ impl ObjectStore for S3Store {
         if error_status(response.as_ref()) == Some(416) {
             let head = self.head(key).await?;
             if head.total_len > start {
-                return Err(self.unusable("get", key, "inconsistent lengths for the object"));
+                return Err(self.invalid_response_error(
+                    "get",
+                    key,
+                    "inconsistent lengths for the object",
+                ));
             }
             return Ok(head);
         }
@@ -327,11 +344,15 @@ impl ObjectStore for S3Store {
                 };
                 let is_in_order = objects.last().map(|last| &last.key).or(after) < Some(&key);
                 if !is_in_order || !key.as_str().starts_with(prefix) {
-                    return Err(self.error("list", prefix, &S3Failure::Unordered));
+                    return Err(self.error("list", prefix, &S3Failure::UnsortedListing));
                 }
                 let len = found.size().and_then(|len| u64::try_from(len).ok());
                 let Some(len) = len else {
-                    return Err(self.unusable("list", &key, "a listing entry without a size"));
+                    return Err(self.invalid_response_error(
+                        "list",
+                        &key,
+                        "a listing entry without a size",
+                    ));
                 };
                 objects.push(ListedObject { key, len });
             }
@@ -346,7 +367,7 @@ impl ObjectStore for S3Store {
                 return Err(self.error(
                     "list",
                     prefix,
-                    &S3Failure::Unusable("a truncated listing without a continuation token"),
+                    &S3Failure::InvalidResponse("a truncated listing without a continuation token"),
                 ));
             }
         }
@@ -367,12 +388,16 @@ impl ObjectStore for S3Store {
         life: Duration,
     ) -> Result<String, Error> {
         let presigning = PresigningConfig::expires_in(life)
-            .map_err(|_| self.error("locate", key.as_str(), &S3Failure::LifeTooLong))?;
+            .map_err(|_| self.error("locate", key.as_str(), &S3Failure::UrlTtlTooLong))?;
         // The reader chooses its own range, so the signature must not cover the `Range` header.
         let get = self.client.get_object().bucket(&self.bucket).key(key.as_str());
         let signed = self.call("locate", key.as_str(), get.presigned(presigning)).await?;
         if signed.headers().next().is_some() {
-            return Err(self.unusable("locate", key, "a presigned URL that requires headers"));
+            return Err(self.invalid_response_error(
+                "locate",
+                key,
+                "a presigned URL that requires headers",
+            ));
         }
         Ok(format!("{}{}", signed.uri(), range_fragment(&range)))
     }

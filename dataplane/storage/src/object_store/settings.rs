@@ -345,7 +345,7 @@ mod tests {
         S3Options { endpoint: Some(endpoint.to_owned()), ..options() }
     }
 
-    fn parsed(url: &str, options: S3Options) -> Result<String, SettingsError> {
+    fn parse_to_string(url: &str, options: S3Options) -> Result<String, SettingsError> {
         StoreSettings::parse(url, options).map(|settings| settings.to_string())
     }
 
@@ -366,12 +366,15 @@ mod tests {
                 "s3://chunks at http://10.0.0.1:9000",
             ),
         ] {
-            assert_eq!(parsed(url, options), Ok(expected.to_owned()));
+            assert_eq!(parse_to_string(url, options), Ok(expected.to_owned()));
         }
         for url in ["", "file:", "/var/chunks", "s3:chunks", "S3://chunks", "https://chunks"] {
-            assert_eq!(parsed(url, options()), Err(SettingsError::Url { given: url.to_owned() }));
+            assert_eq!(
+                parse_to_string(url, options()),
+                Err(SettingsError::Url { given: url.to_owned() })
+            );
         }
-        let secret = parsed("https://user:password@host", options()).unwrap_err();
+        let secret = parse_to_string("https://user:password@host", options()).unwrap_err();
         assert!(!secret.to_string().contains("password"), "{secret}");
     }
 
@@ -407,7 +410,7 @@ mod tests {
     fn bucket_name_must_follow_s3_rules() {
         let longest = "a".repeat(BUCKET_LEN_MAX);
         for bucket in ["abc", "a-b.c", "0a1", "chunks-2026", &longest] {
-            assert!(parsed(&format!("s3://{bucket}"), options()).is_ok(), "{bucket}");
+            assert!(parse_to_string(&format!("s3://{bucket}"), options()).is_ok(), "{bucket}");
         }
         let too_long = format!("{longest}a");
         for bucket in [
@@ -427,7 +430,7 @@ mod tests {
             "chunks/dev",
             "chunks--x-s3",
         ] {
-            let error = parsed(&format!("s3://{bucket}"), options()).unwrap_err();
+            let error = parse_to_string(&format!("s3://{bucket}"), options()).unwrap_err();
             assert!(matches!(&error, SettingsError::Bucket { .. }), "{bucket}: {error}");
             assert!(error.to_string().starts_with(&format!("--object-store s3://{bucket}: ")));
         }
@@ -503,23 +506,23 @@ mod tests {
     fn conflicting_flags_are_rejected() {
         let ca = || S3Options { ca_file: Some("/ca.crt".into()), ..options() };
         assert!(
-            parsed("s3://chunks", ca()).is_ok(),
+            parse_to_string("s3://chunks", ca()).is_ok(),
             "a custom CA is allowed for AWS, to support proxies"
         );
         let with = |endpoint: &str| S3Options {
             ca_file: Some("/ca.crt".into()),
             ..options_with_endpoint(endpoint)
         };
-        assert!(parsed("s3://chunks", with("https://a")).is_ok());
+        assert!(parse_to_string("s3://chunks", with("https://a")).is_ok());
         assert_eq!(
-            parsed("s3://chunks", with("http://a")),
+            parse_to_string("s3://chunks", with("http://a")),
             Err(SettingsError::CaWithoutTls { endpoint: "http://a".to_owned() })
         );
         let region = |region: &str| S3Options { region: Some(region.to_owned()), ..options() };
-        assert!(parsed("s3://chunks", region("eu-west-1")).is_ok());
+        assert!(parse_to_string("s3://chunks", region("eu-west-1")).is_ok());
         for invalid in ["", "EU", "eu west", "eu/west", &"a".repeat(REGION_LEN_MAX + 1)] {
             let expected = SettingsError::Region { given: invalid.to_owned() };
-            assert_eq!(parsed("s3://chunks", region(invalid)), Err(expected));
+            assert_eq!(parse_to_string("s3://chunks", region(invalid)), Err(expected));
         }
         for (options, flag) in [
             (options_with_endpoint("https://a"), "--s3-endpoint"),
@@ -527,7 +530,7 @@ mod tests {
             (ca(), "--s3-ca"),
             (S3Options { credentials_dir: Some("/keys".into()), ..options() }, "--s3-credentials"),
         ] {
-            assert_eq!(parsed("file:/a", options), Err(SettingsError::OnlyForS3 { flag }));
+            assert_eq!(parse_to_string("file:/a", options), Err(SettingsError::OnlyForS3 { flag }));
         }
     }
 

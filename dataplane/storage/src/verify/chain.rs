@@ -43,7 +43,7 @@ pub(super) fn chain(
         candidates: &candidates,
         paths: &paths,
         chosen: Vec::new(),
-        blamed: BTreeSet::new(),
+        reported: BTreeSet::new(),
         findings: Vec::new(),
     };
     walk.run(start, expected.map(ExpectedStream::end));
@@ -55,7 +55,7 @@ pub(super) fn chain(
 struct PathScore {
     /// The epoch of the last chunk on the path.
     epoch: u32,
-    reach: Offset,
+    end_offset: Offset,
     damaged: Reverse<u32>,
     generation: u32,
     intent: u64,
@@ -115,11 +115,11 @@ impl<'a> ChainPaths<'a> {
                 continue;
             }
             let end = ChainTip::of(info);
-            let after = paths.best(info.next_offset, |next| end.is_followed_by(next));
+            let after = paths.best_link(info.next_offset, |next| end.is_followed_by(next));
             let own_damage = u32::from(candidate.problem.is_some());
             let score = PathScore {
                 epoch: after.map_or(info.epoch, |after| after.score.epoch),
-                reach: after.map_or(info.next_offset, |after| after.score.reach),
+                end_offset: after.map_or(info.next_offset, |after| after.score.end_offset),
                 damaged: Reverse(
                     after.map_or(0, |after| after.score.damaged.0).saturating_add(own_damage),
                 ),
@@ -133,7 +133,7 @@ impl<'a> ChainPaths<'a> {
     }
 
     /// Returns the chunk at this offset that starts the best path.
-    fn best(&self, at: Offset, accept: impl Fn(&ChunkInfo) -> bool) -> Option<ChainLink<'a>> {
+    fn best_link(&self, at: Offset, accept: impl Fn(&ChunkInfo) -> bool) -> Option<ChainLink<'a>> {
         let here = self.links.get(&at)?;
         here.iter().filter(|link| accept(link.info)).max_by_key(|link| link.score).copied()
     }
@@ -153,7 +153,7 @@ struct ChainWalk<'a> {
     /// The chunks on the path so far, in offset order.
     chosen: Vec<ChainLink<'a>>,
     /// The indexes of the candidates that already have a finding.
-    blamed: BTreeSet<usize>,
+    reported: BTreeSet<usize>,
     findings: Vec<Finding>,
 }
 
@@ -162,10 +162,10 @@ impl<'a> ChainWalk<'a> {
         let mut cursor = start;
         let mut end = if start == Offset::START { ChainTip::START } else { ChainTip::UNKNOWN };
         loop {
-            if let Some(next) = self.paths.best(cursor, |info| end.is_followed_by(info)) {
+            if let Some(next) = self.paths.best_link(cursor, |info| end.is_followed_by(info)) {
                 self.choose(next);
                 (cursor, end) = (next.info.next_offset, ChainTip::of(next.info));
-            } else if let Some(unlinked) = self.paths.best(cursor, |_| true) {
+            } else if let Some(unlinked) = self.paths.best_link(cursor, |_| true) {
                 self.report_chunk(
                     unlinked.index,
                     FindingKind::BrokenChain,
@@ -208,7 +208,7 @@ impl<'a> ChainWalk<'a> {
         for (position, &(index, candidate)) in bad.iter().enumerate() {
             let base = candidate.name.base_offset;
             if reached < base {
-                self.missing(reached, base);
+                self.report_missing(reached, base);
             }
             let next_bad = bad.iter().skip(position).map(|(_, other)| other.name.base_offset);
             let limit = next_bad.into_iter().find(|other| *other > base).or(until);
@@ -224,11 +224,11 @@ impl<'a> ChainWalk<'a> {
         if let Some(until) = until
             && reached < until
         {
-            self.missing(reached, until);
+            self.report_missing(reached, until);
         }
     }
 
-    fn missing(&mut self, from: Offset, to: Offset) {
+    fn report_missing(&mut self, from: Offset, to: Offset) {
         self.findings.push(Finding {
             kind: FindingKind::Missing,
             object: None,
@@ -239,7 +239,7 @@ impl<'a> ChainWalk<'a> {
 
     fn report_chunk(&mut self, index: usize, kind: FindingKind, to: Option<Offset>) {
         let Some(candidate) = self.candidates.get(index) else { return };
-        self.blamed.insert(index);
+        self.reported.insert(index);
         self.findings.push(Finding {
             kind,
             object: Some(candidate.key.to_string()),
@@ -280,7 +280,7 @@ impl<'a> ChainWalk<'a> {
         let chosen: BTreeSet<usize> = self.chosen.iter().map(|chosen| chosen.index).collect();
         let mut unlinked = Vec::new();
         for (index, candidate) in self.candidates.iter().enumerate() {
-            if chosen.contains(&index) || self.blamed.contains(&index) {
+            if chosen.contains(&index) || self.reported.contains(&index) {
                 continue;
             }
             let base = candidate.name.base_offset;

@@ -221,7 +221,7 @@ impl KeyTable {
     }
 
     /// Returns whether the stream has any key object, even an unreadable one.
-    pub(super) fn holds(&self, stream_id: StreamId) -> bool {
+    pub(super) fn has_key_object(&self, stream_id: StreamId) -> bool {
         self.streams.contains_key(&stream_id)
     }
 
@@ -231,7 +231,7 @@ impl KeyTable {
 }
 
 impl StreamKeys {
-    pub(super) fn opens(&self) -> bool {
+    pub(super) fn has_usable_key(&self) -> bool {
         !self.keys.is_empty()
     }
 
@@ -344,7 +344,7 @@ async fn read_chunk(
     };
     let (front, total_len) = match context.store.get(key, 0..PIECE_LEN).await {
         Ok(read) => read?,
-        Err(error) => return candidate(None, Some(unreadable(&error)), None),
+        Err(error) => return candidate(None, Some(unreadable_finding(&error)), None),
     };
     let (chunk, stream_key) = match open_head(context, name, &front) {
         Ok(opened) => opened,
@@ -361,7 +361,7 @@ async fn read_chunk(
     let problem = match opened {
         Ok(digest) if digest.digest() == header.digest_after => None,
         Ok(_) | Err(FrameError::Corrupt) => Some(FindingKind::Damaged),
-        Err(FrameError::Store(error)) => Some(unreadable(&error)),
+        Err(FrameError::Store(error)) => Some(unreadable_finding(&error)),
         Err(FrameError::Deleted) => return None,
     };
     candidate(info, problem, None)
@@ -388,7 +388,7 @@ impl FramedObject for Chunk {
 }
 
 /// Converts a store error into a finding.
-pub(super) fn unreadable(error: &Error) -> FindingKind {
+pub(super) fn unreadable_finding(error: &Error) -> FindingKind {
     FindingKind::Unreadable { reason: error.to_string() }
 }
 
@@ -460,7 +460,7 @@ pub(super) async fn check_snapshot(
     key: &ObjectKey,
     (index, term): (u64, u64),
 ) -> Option<FindingKind> {
-    let (front, total_len) = match read_front(store, key).await {
+    let (front, total_len) = match read_prefix(store, key).await {
         Ok(front) => front?,
         Err(problem) => return Some(problem),
     };
@@ -485,17 +485,17 @@ pub(super) async fn check_snapshot(
     match open_frames(store, key, &Arc::new(object), &front, ()).await {
         Ok(()) | Err(FrameError::Deleted) => None,
         Err(FrameError::Corrupt) => Some(FindingKind::Damaged),
-        Err(FrameError::Store(error)) => Some(unreadable(&error)),
+        Err(FrameError::Store(error)) => Some(unreadable_finding(&error)),
     }
 }
 
 /// Reads the first piece, or the whole head if it is longer, as it can be for a large snapshot.
 /// Also returns the length of the object.
-async fn read_front(
+async fn read_prefix(
     store: &StoreReader,
     key: &ObjectKey,
 ) -> Result<Option<(Bytes, u64)>, FindingKind> {
-    let get = async |len| store.get(key, 0..len).await.map_err(|error| unreadable(&error));
+    let get = async |len| store.get(key, 0..len).await.map_err(|error| unreadable_finding(&error));
     let Some((bytes, total_len)) = get(PIECE_LEN).await? else { return Ok(None) };
     let head_len = SealedObject::head_len(&bytes).and_then(|len| u64::try_from(len).ok());
     match head_len {

@@ -16,7 +16,7 @@ use super::{
     verify,
 };
 use crate::{
-    chunk::{DIGEST_START, Identity, SealedChunk, fixture::batch, seal},
+    chunk::{ChunkIdentity, DIGEST_START, SealedChunk, fixture::batch, seal},
     cluster_file::{self, ClusterFile, ClusterHolder},
     cluster_id::ClusterId,
     key_object::KeyObject,
@@ -28,10 +28,10 @@ use crate::{
 const CLUSTER: ClusterId = ClusterId::new([0xc1; 16]);
 const EPOCH: u32 = 3;
 
-/// The number of records in each chunk of [`Bucket::full`].
+/// The number of records in each chunk of [`TestBucket::with_two_streams`].
 const CHUNK_RECORDS: u64 = 10;
 
-struct Bucket {
+struct TestBucket {
     store: Arc<MemoryStore>,
     names: ObjectNames,
     keks: Keks,
@@ -57,7 +57,7 @@ impl TestStream {
         self.chunks[chunk].key()
     }
 
-    fn expected(&self) -> ExpectedStream {
+    fn expected_stream(&self) -> ExpectedStream {
         let heads: Vec<_> = self.chunks.iter().map(head).collect();
         ExpectedStream {
             name: self.name.to_owned(),
@@ -88,7 +88,7 @@ fn batches(base: u64, records: u64) -> Vec<Batch> {
     (base..base + records).step_by(2).map(batch).collect()
 }
 
-impl Bucket {
+impl TestBucket {
     async fn new() -> Self {
         let store = Arc::new(MemoryStore::new());
         let names = ObjectNames::new("dev/a", CLUSTER).unwrap();
@@ -105,7 +105,7 @@ impl Bucket {
     }
 
     /// Creates a bucket with four chunks of `orders` and two of `clicks`.
-    async fn full() -> Self {
+    async fn with_two_streams() -> Self {
         let mut bucket = Self::new().await;
         bucket.add_stream("orders", 77);
         bucket.add_stream("clicks", 5);
@@ -147,11 +147,11 @@ impl Bucket {
         &'a self,
         name: &str,
         batches: &[Batch],
-        change: impl FnOnce(&mut Identity<'a>),
+        change: impl FnOnce(&mut ChunkIdentity<'a>),
     ) -> SealedChunk {
         let stream = &self.streams[name];
         let digest_before = stream.chunks.last().map_or(DIGEST_START, SealedChunk::digest_after);
-        let mut identity = Identity {
+        let mut identity = ChunkIdentity {
             names: &self.names,
             epoch: EPOCH,
             stream_id: stream.id,
@@ -184,14 +184,15 @@ impl Bucket {
         objects.into_iter().find(|(found, _)| found == key).unwrap().1
     }
 
-    fn flip(&self, key: &ObjectKey, at: usize) {
+    fn flip_bit(&self, key: &ObjectKey, at: usize) {
         let mut bytes = self.bytes(key).to_vec();
         bytes[at] ^= 1;
         self.store.tamper(key, bytes.into());
     }
 
     fn writer(&self) -> Options {
-        let streams = self.streams.values().map(|stream| (stream.id, stream.expected())).collect();
+        let streams =
+            self.streams.values().map(|stream| (stream.id, stream.expected_stream())).collect();
         Options { writer: Some(WriterView { streams }), ..Options::default() }
     }
 

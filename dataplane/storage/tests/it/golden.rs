@@ -14,7 +14,7 @@ use pyramid_protocol::{
 };
 use pyramid_storage::{
     Chunk, ClusterId, Keks, ObjectNames, StreamKey,
-    chunk::{DIGEST_START, DigestChain, Identity, seal},
+    chunk::{ChunkIdentity, DIGEST_START, DigestChain, seal},
     key_object::KeyObject,
     snapshot_object::{self, SnapshotId},
 };
@@ -81,7 +81,7 @@ fn compare(file: &str, bytes: &[u8]) -> Vec<u8> {
 /// Seals the golden chunk with this build.
 fn chunk() -> Bytes {
     let (names, stream_key) = (names(), stream_key());
-    let identity = Identity {
+    let identity = ChunkIdentity {
         names: &names,
         epoch: 2,
         stream_id: stream_id(),

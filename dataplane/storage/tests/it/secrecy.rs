@@ -5,7 +5,7 @@ use bytes::Bytes;
 use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, pb::v1 as pb};
 use pyramid_storage::{
     ClusterId, Keks, ObjectNames, StreamKey,
-    chunk::{DIGEST_START, Identity, location, seal},
+    chunk::{ChunkIdentity, DIGEST_START, location, seal},
     key_object::KeyObject,
     object_store::{Condition, MemoryStore, ObjectStore},
 };
@@ -27,7 +27,7 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let record = pb::Record { value: Bytes::from_static(MARKER), headers: Vec::new() };
     let records = Records::encode(&[record]).unwrap();
     let batch = Batch::new(Offset::START, 1_000, &records);
-    let identity = Identity {
+    let identity = ChunkIdentity {
         names: &names,
         epoch: 1,
         stream_id,

@@ -14,7 +14,7 @@ pub fn reference(document: &str, program: &str, text: &str) -> String {
     let (section, after) = rest.split_at(rest.find("\n## ").unwrap_or(rest.len()));
     let (introduction, table) =
         section.split_at(section.find("\n|").map_or(section.len(), |newline| newline + 1));
-    let advice: BTreeMap<&str, &str> = table.lines().filter_map(advice).collect();
+    let advice: BTreeMap<&str, &str> = table.lines().filter_map(advice_column).collect();
     let mut rows: Vec<String> = descriptors(text)
         .map(|(name, kind, help)| {
             let cell = advice.get(name.as_str()).copied().unwrap_or_default();
@@ -27,7 +27,7 @@ pub fn reference(document: &str, program: &str, text: &str) -> String {
 }
 
 /// Returns the metric name and the last cell of a row, including the cell's trailing space.
-fn advice(row: &str) -> Option<(&str, &str)> {
+fn advice_column(row: &str) -> Option<(&str, &str)> {
     let (name, cells) = row.strip_prefix("| `")?.split_once('`')?;
     let (_, last) = cells.strip_suffix('|')?.rsplit_once("| ")?;
     Some((name, last))

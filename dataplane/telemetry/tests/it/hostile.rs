@@ -62,10 +62,10 @@ async fn request_body_is_not_awaited() {
 }
 
 /// Accepts in-memory connections, so that tests can pause the clock.
-struct Pipes(Mutex<mpsc::Receiver<DuplexStream>>);
+struct PipeListener(Mutex<mpsc::Receiver<DuplexStream>>);
 
 #[tonic::async_trait]
-impl Accept for Pipes {
+impl Accept for PipeListener {
     async fn accept(&self) -> std::io::Result<AcceptedConnection> {
         let mut pipes = self.0.lock().await;
         match pipes.recv().await {
@@ -79,7 +79,7 @@ impl Accept for Pipes {
 /// dropped.
 fn serve(registry: Registry) -> (mpsc::Sender<DuplexStream>, JoinSet<()>) {
     let (connections, pipes) = mpsc::channel(1);
-    let pipes = Pipes(Mutex::new(pipes));
+    let pipes = PipeListener(Mutex::new(pipes));
     let mut server = JoinSet::new();
     server.spawn(ops::serve(
         pipes,

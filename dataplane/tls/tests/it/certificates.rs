@@ -13,16 +13,20 @@ use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Nam
 
 use crate::forge::{ClientCert, TestCa, dns, padding, raw_handshake, self_signed, uri};
 use crate::world::{
-    DAY, Greeter, TRUST_DOMAIN, TestPki, authority, connect_error, greeted, open, open_at, user_id,
-    user_request, with_stopped_clock, writer_id, writer_request,
+    DAY, EchoServer, TRUST_DOMAIN, TestPki, authority, connect_error, identity_seen_by_server,
+    open, open_at, user_id, user_request, with_paused_clock, writer_id, writer_request,
 };
 
 #[tokio::test]
 async fn client_is_identified_by_its_certificate() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
-    assert_eq!(greeted(&world.user(), &server).await, user_id().as_str());
-    assert_eq!(greeted(&world.writer(), &server).await, writer_id().as_str(), "other replicas");
+    let server = EchoServer::start(&world.writer()).await;
+    assert_eq!(identity_seen_by_server(&world.user(), &server).await, user_id().as_str());
+    assert_eq!(
+        identity_seen_by_server(&world.writer(), &server).await,
+        writer_id().as_str(),
+        "other replicas"
+    );
     assert_eq!(server.tls.status().handshakes, 2);
     server.refused(&[]).await;
 }
@@ -31,7 +35,7 @@ async fn client_is_identified_by_its_certificate() {
 #[tokio::test]
 async fn client_without_certificate_is_refused() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let error = raw_handshake(&server, world.raw_client(None)).await.unwrap_err();
     assert!(error.to_string().contains("CertificateRequired"), "{error}");
     server.refused(&[(RefusalReason::NoCertificate, 1)]).await;
@@ -45,7 +49,7 @@ async fn client_without_certificate_is_refused() {
 #[tokio::test]
 async fn client_from_another_ca_is_refused() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     // The client has the right names and trusts the server, but is from another CA.
     let other = authority(&world.clock);
     let issued = other.issue(&user_request(), &*world.clock).unwrap();
@@ -57,7 +61,7 @@ async fn client_from_another_ca_is_refused() {
         matches!(&error, ConnectError::ClientCertUntrusted { identity } if *identity == user_id())
     );
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
-    greeted(&world.user(), &server).await;
+    identity_seen_by_server(&world.user(), &server).await;
 }
 
 /// This test covers attack A2 of `docs/security.md`.
@@ -65,7 +69,7 @@ async fn client_from_another_ca_is_refused() {
 async fn server_from_another_ca_is_refused() {
     let world = TestPki::new();
     let other = TestPki::new();
-    let server = Greeter::start(&other.writer()).await;
+    let server = EchoServer::start(&other.writer()).await;
     let client = world.user();
     let error = connect_error(open(&client, &server).await);
     let bundle = client.directory().join("ca.crt");
@@ -74,7 +78,7 @@ async fn server_from_another_ca_is_refused() {
         "{error}"
     );
     server.refused(&[(RefusalReason::PeerAborted, 1)]).await;
-    greeted(&other.user(), &server).await;
+    identity_seen_by_server(&other.user(), &server).await;
 }
 
 /// This test covers attack A2 of `docs/security.md`.
@@ -82,7 +86,7 @@ async fn server_from_another_ca_is_refused() {
 async fn self_signed_client_is_refused() {
     let world = TestPki::new();
     let forge = TestCa::root();
-    let server = world.greeter_trusting(&forge).await;
+    let server = world.server_trusting(&forge).await;
     world.raw_handshake(&server, self_signed()).await.unwrap_err();
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
     assert_eq!(world.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
@@ -93,7 +97,7 @@ async fn self_signed_client_is_refused() {
 async fn ca_with_same_name_and_other_key_is_refused() {
     let world = TestPki::new();
     let (forge, double) = (TestCa::root_named("a root"), TestCa::root_named("a root"));
-    let server = world.greeter_trusting(&forge).await;
+    let server = world.server_trusting(&forge).await;
     world.raw_handshake(&server, double.leaf(|_| {})).await.unwrap_err();
     server.refused(&[(RefusalReason::Untrusted, 1)]).await;
     assert_eq!(world.raw_handshake(&server, forge.leaf(|_| {})).await.unwrap(), user_id().as_str());
@@ -104,7 +108,7 @@ async fn ca_with_same_name_and_other_key_is_refused() {
 #[tokio::test]
 async fn stolen_certificate_without_key_is_refused() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let (stolen, own) = (world.client_cert(), world.client_cert());
     let chain = stolen.chain.clone();
     world.raw_handshake(&server, ClientCert { chain, key: own.key }).await.unwrap_err();
@@ -116,7 +120,7 @@ async fn stolen_certificate_without_key_is_refused() {
 #[tokio::test]
 async fn wrong_host_error_lists_the_server_names() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let client = world.user();
     let error = connect_error(open_at(&client, "other.example", server.address).await);
     assert_eq!(
@@ -136,7 +140,7 @@ async fn wildcard_matches_exactly_one_label() {
     let world = TestPki::new();
     let request =
         Request { dns_names: vec!["*.main-writer-peers.shop.svc".to_owned()], ..writer_request() };
-    let server = Greeter::start(&world.open("peers", &request)).await;
+    let server = EchoServer::start(&world.open("peers", &request)).await;
     let client = world.user();
     let open = |host: &'static str| open_at(&client, host, server.address);
     open("main-0.main-writer-peers.shop.svc").await.unwrap();
@@ -151,7 +155,7 @@ async fn server_with_client_certificate_is_refused() {
     let world = TestPki::new();
     for (usage, is_accepted) in [(LeafUsage::Client, false), (LeafUsage::ServerAndClient, true)] {
         let server =
-            Greeter::start(&world.open("server", &Request { usage, ..writer_request() })).await;
+            EchoServer::start(&world.open("server", &Request { usage, ..writer_request() })).await;
         let result = open(&world.user(), &server).await;
         assert_eq!(result.is_ok(), is_accepted, "{usage:?}");
         if !is_accepted {
@@ -165,7 +169,7 @@ async fn server_with_client_certificate_is_refused() {
 async fn client_without_client_usage_is_refused() {
     let world = TestPki::new();
     let forge = TestCa::root();
-    let server = world.greeter_trusting(&forge).await;
+    let server = world.server_trusting(&forge).await;
     let with = |purposes: &[ExtendedKeyUsagePurpose]| {
         forge.leaf(|leaf| leaf.extended_key_usages = purposes.to_vec())
     };
@@ -184,7 +188,7 @@ async fn client_without_client_usage_is_refused() {
 async fn client_from_another_trust_domain_is_refused() {
     let world = TestPki::new();
     let forge = TestCa::root();
-    let server = world.greeter_trusting(&forge).await;
+    let server = world.server_trusting(&forge).await;
     let of = |domain: &str| {
         let identity = SpiffeId::service_account(domain, "shop", "user").unwrap();
         forge.leaf(|leaf| leaf.subject_alt_names = vec![uri(identity.as_str())])
@@ -205,7 +209,7 @@ async fn server_from_another_trust_domain_is_refused() {
     let issued = elsewhere.issue(&request, &*world.clock).unwrap();
     write_directory(&world.path("stranger"), &issued, &both).unwrap();
     let client = Tls::open(&world.path("stranger"), world.clock.clone()).unwrap();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let error = connect_error(open(&client, &server).await);
     let ConnectError::Refused { source } = error else { panic!("{error}") };
     let trust_domain = "elsewhere.local".to_owned();
@@ -216,7 +220,7 @@ async fn server_from_another_trust_domain_is_refused() {
 async fn client_must_have_exactly_one_identity() {
     let world = TestPki::new();
     let forge = TestCa::root();
-    let server = world.greeter_trusting(&forge).await;
+    let server = world.server_trusting(&forge).await;
     let mine = user_id();
     let mut refused = 0;
     for names in [
@@ -247,7 +251,7 @@ async fn server_must_be_a_writer() {
         (writer_id(), true),
     ] {
         let request = Request { identity: identity.clone(), ..writer_request() };
-        let server = Greeter::start(&world.open(&identity.as_str()[9..], &request)).await;
+        let server = EchoServer::start(&world.open(&identity.as_str()[9..], &request)).await;
         let result = open(&world.user(), &server).await;
         assert_eq!(result.is_ok(), is_accepted, "{identity}");
         if !is_accepted {
@@ -261,14 +265,14 @@ async fn server_must_be_a_writer() {
 #[tokio::test]
 async fn expected_identity_excludes_other_writers() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let other = SpiffeId::writer(TRUST_DOMAIN, "shop", "other").unwrap();
     let address = format!("localhost:{}", server.address.port());
     let connect = |identity: &SpiffeId| {
         world.user().connect(Arc::new(TcpConnect)).expecting(identity.clone())
     };
-    with_stopped_clock(connect(&writer_id()).connect(&address)).await.unwrap();
-    let error = connect_error(with_stopped_clock(connect(&other).connect(&address)).await);
+    with_paused_clock(connect(&writer_id()).connect(&address)).await.unwrap();
+    let error = connect_error(with_paused_clock(connect(&other).connect(&address)).await);
     let ConnectError::Refused { source } = error else { panic!("{error}") };
     assert_eq!(source, PeerRefusal::Unexpected { identity: writer_id(), expected: other });
 }
@@ -276,8 +280,8 @@ async fn expected_identity_excludes_other_writers() {
 #[tokio::test]
 async fn server_without_identity_is_refused() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
-    greeted(&world.user(), &server).await;
+    let server = EchoServer::start(&world.writer()).await;
+    identity_seen_by_server(&world.user(), &server).await;
     // Such a certificate cannot even be loaded, and loading uses the same check as the handshake.
     let forge = TestCa::root();
     let client_cert = forge.leaf(|leaf| leaf.subject_alt_names = vec![dns("localhost")]);
@@ -296,7 +300,7 @@ async fn server_without_identity_is_refused() {
 async fn intermediate_must_be_a_ca() {
     let world = TestPki::new();
     let root = TestCa::root();
-    let server = world.greeter_trusting(&root).await;
+    let server = world.server_trusting(&root).await;
     for (is_ca, is_accepted) in [
         (IsCa::NoCa, false),
         (IsCa::ExplicitNoCa, false),
@@ -314,7 +318,7 @@ async fn intermediate_must_be_a_ca() {
 async fn intermediate_path_length_is_enforced() {
     let world = TestPki::new();
     let root = TestCa::root();
-    let server = world.greeter_trusting(&root).await;
+    let server = world.server_trusting(&root).await;
     for (length, is_accepted) in [(0, false), (1, true)] {
         let limited = root.intermediate("limited", |it| {
             it.is_ca = IsCa::Ca(BasicConstraints::Constrained(length));
@@ -331,7 +335,7 @@ async fn intermediate_path_length_is_enforced() {
 async fn intermediate_name_constraints_are_enforced() {
     let world = TestPki::new();
     let root = TestCa::root();
-    let server = world.greeter_trusting(&root).await;
+    let server = world.server_trusting(&root).await;
     let limited = root.intermediate("limited", |it| {
         it.name_constraints = Some(NameConstraints {
             permitted_subtrees: vec![GeneralSubtree::DnsName("shop.example".to_owned())],
@@ -352,7 +356,7 @@ async fn intermediate_name_constraints_are_enforced() {
 async fn chain_has_at_most_4_intermediates() {
     let world = TestPki::new();
     let root = TestCa::root();
-    let server = world.greeter_trusting(&root).await;
+    let server = world.server_trusting(&root).await;
     let mut last = root;
     for depth in 1..=INTERMEDIATES_MAX + 1 {
         last = last.intermediate(&format!("depth {depth}"), |_| {});
@@ -371,7 +375,7 @@ async fn chain_has_at_most_4_intermediates() {
 async fn certificate_has_at_most_64_names() {
     let world = TestPki::new();
     let root = TestCa::root();
-    let server = world.greeter_trusting(&root).await;
+    let server = world.server_trusting(&root).await;
     let with = |names: usize| {
         root.leaf(|leaf| {
             let more = (1..names).map(|name| dns(&format!("{name:04}")));
@@ -390,7 +394,7 @@ async fn certificate_has_at_most_64_names() {
 async fn certificate_has_at_most_16_kib() {
     let world = TestPki::new();
     let root = TestCa::root();
-    let server = world.greeter_trusting(&root).await;
+    let server = world.server_trusting(&root).await;
     let with = |bytes: usize| {
         let client_cert = root.leaf(|leaf| leaf.custom_extensions = vec![padding(bytes)]);
         (client_cert.chain[0].len(), client_cert)

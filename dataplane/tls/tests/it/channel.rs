@@ -25,8 +25,8 @@ use tokio_rustls::TlsConnector;
 use tonic::{Code, Request, Response, Status};
 
 use crate::world::{
-    TestPki, connect_error, eventually, greet, greeting, refused, user_id, user_request,
-    with_stopped_clock,
+    TestPki, connect_error, eventually, greet, read_greeting, refused, user_id, user_request,
+    with_paused_clock,
 };
 
 /// A service that returns the identity of its caller.
@@ -65,7 +65,7 @@ fn client(tls: &Tls, address: SocketAddr) -> ConsumerClient<tonic::transport::Ch
 async fn caller_identity(
     client: &mut ConsumerClient<tonic::transport::Channel>,
 ) -> Result<String, Status> {
-    let answer = with_stopped_clock(client.push(PushRequest::default())).await?.into_inner().answer;
+    let answer = with_paused_clock(client.push(PushRequest::default())).await?.into_inner().answer;
     let Some(Answer::Rejected(Rejected { reason, .. })) = answer else { panic!("{answer:?}") };
     Ok(reason)
 }
@@ -141,24 +141,24 @@ async fn calls_continue_after_connection_reaches_max_age() {
 
 /// In-memory connections, which work with a paused clock.
 #[derive(Clone)]
-struct Pipes(mpsc::Sender<DuplexStream>);
+struct PipeConnector(mpsc::Sender<DuplexStream>);
 
-struct PipesAccept(Mutex<mpsc::Receiver<DuplexStream>>);
+struct PipeListener(Mutex<mpsc::Receiver<DuplexStream>>);
 
-fn pipes() -> (Pipes, PipesAccept) {
+fn pipes() -> (PipeConnector, PipeListener) {
     let (sender, receiver) = mpsc::channel(2 * HANDSHAKES_MAX);
-    (Pipes(sender), PipesAccept(Mutex::new(receiver)))
+    (PipeConnector(sender), PipeListener(Mutex::new(receiver)))
 }
 
-fn greet_over_pipes(server: &Tls) -> (Pipes, JoinSet<()>) {
+fn greet_over_pipes(server: &Tls) -> (PipeConnector, JoinSet<()>) {
     let (pipes, accept) = pipes();
     let mut serving = JoinSet::new();
     serving.spawn(greet(server.accept(accept)));
     (pipes, serving)
 }
 
-impl Pipes {
-    async fn idle(&self) -> DuplexStream {
+impl PipeConnector {
+    async fn open_idle_connection(&self) -> DuplexStream {
         let (here, there) = duplex(1 << 16);
         self.0.send(there).await.unwrap();
         here
@@ -166,14 +166,14 @@ impl Pipes {
 }
 
 #[async_trait::async_trait]
-impl Connect for Pipes {
+impl Connect for PipeConnector {
     async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
-        Ok(Box::new(self.idle().await))
+        Ok(Box::new(self.open_idle_connection().await))
     }
 }
 
 #[async_trait::async_trait]
-impl Accept for PipesAccept {
+impl Accept for PipeListener {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self.0.lock().await.recv().await {
             Some(pipe) => {
@@ -185,7 +185,7 @@ impl Accept for PipesAccept {
     }
 }
 
-async fn connect(client: &Tls, pipes: &Pipes) -> io::Result<BoxIo> {
+async fn connect(client: &Tls, pipes: &PipeConnector) -> io::Result<BoxIo> {
     client.connect(Arc::new(pipes.clone())).connect("localhost:1").await
 }
 
@@ -197,11 +197,11 @@ async fn excess_handshake_evicts_the_oldest() {
         let (pipes, _serving) = greet_over_pipes(&writer);
         let mut kept = Vec::new();
         for _ in 0..idle {
-            kept.push(pipes.idle().await);
+            kept.push(pipes.open_idle_connection().await);
         }
         let start = Instant::now();
         let io = connect(&world.user(), &pipes).await.unwrap();
-        assert_eq!(greeting(io).await.unwrap(), user_id().as_str(), "{idle}");
+        assert_eq!(read_greeting(io).await.unwrap(), user_id().as_str(), "{idle}");
         assert_eq!(start.elapsed(), Duration::ZERO, "{idle}");
         let evictions: &[_] = if is_overloaded { &[(RefusalReason::Overloaded, 1)] } else { &[] };
         assert_eq!(refused(&writer), evictions, "{idle}");
@@ -221,11 +221,11 @@ async fn completed_handshakes_release_their_slot() {
     let world = TestPki::new();
     let writer = world.writer();
     let (pipes, _serving) = greet_over_pipes(&writer);
-    let _silent = pipes.idle().await;
+    let _silent = pipes.open_idle_connection().await;
     let client = world.user();
     for _ in 0..HANDSHAKES_MAX + 1 {
         let io = connect(&client, &pipes).await.unwrap();
-        assert_eq!(greeting(io).await.unwrap(), user_id().as_str());
+        assert_eq!(read_greeting(io).await.unwrap(), user_id().as_str());
     }
     assert_eq!(refused(&writer), []);
 }
@@ -236,7 +236,7 @@ async fn idle_client_is_dropped_after_5_s() {
     let writer = world.writer();
     let (pipes, _serving) = greet_over_pipes(&writer);
     let start = Instant::now();
-    let mut idle = pipes.idle().await;
+    let mut idle = pipes.open_idle_connection().await;
     let mut received = Vec::new();
     let _result = idle.read_to_end(&mut received).await;
     assert_eq!((start.elapsed(), received), (HANDSHAKE_TIMEOUT, Vec::new()));
@@ -251,7 +251,7 @@ async fn refused_client_that_writes_first_reads_the_alert() {
     let (pipes, _serving) = greet_over_pipes(&writer);
     let connector = TlsConnector::from(Arc::new(world.raw_client(None)));
     let server = ServerName::try_from("localhost").unwrap();
-    let mut client = connector.connect(server, pipes.idle().await).await.unwrap();
+    let mut client = connector.connect(server, pipes.open_idle_connection().await).await.unwrap();
     eventually(|| !refused(&writer).is_empty(), || "a refusal".to_owned()).await;
     client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     client.flush().await.unwrap();
@@ -281,7 +281,7 @@ async fn accept_is_cancel_safe() {
     let mut clients = JoinSet::new();
     for _ in 0..10 {
         let (client, pipes) = (client.clone(), pipes.clone());
-        clients.spawn(async move { greeting(connect(&client, &pipes).await?).await });
+        clients.spawn(async move { read_greeting(connect(&client, &pipes).await?).await });
     }
     let mut taken = Vec::new();
     while taken.len() < 10 {
@@ -304,13 +304,13 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
     let writer = world.writer();
     let (pipes, accept) = pipes();
     let accept = writer.accept(accept);
-    let mut noise = pipes.idle().await;
+    let mut noise = pipes.open_idle_connection().await;
     noise.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let request =
         authority::Request { dns_names: vec![namespace_uid_name("4f1c")], ..user_request() };
     let (client, good) = (world.open("user", &request), pipes.clone());
     let mut clients = JoinSet::new();
-    clients.spawn(async move { greeting(connect(&client, &good).await?).await });
+    clients.spawn(async move { read_greeting(connect(&client, &good).await?).await });
     let mut first = accept.accept().await.unwrap();
     assert_eq!(
         first.peer(),

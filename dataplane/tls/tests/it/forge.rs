@@ -24,14 +24,15 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::world::{
-    Greeter, NOW_MS, TestClock, TestPki, greeting, user_id, with_stopped_clock, writer_request,
+    EchoServer, NOW_MS, TestClock, TestPki, read_greeting, user_id, with_paused_clock,
+    writer_request,
 };
 
 /// A CA certificate and its key.
 pub(crate) struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     /// This certificate and its issuers, without the root.
-    above: Vec<CertificateDer<'static>>,
+    issuer_chain: Vec<CertificateDer<'static>>,
     root_pem: String,
 }
 
@@ -67,7 +68,7 @@ impl TestCa {
         let params = authority_params(name, BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let root_pem = params.self_signed(&key).unwrap().pem();
-        Self { issuer: Issuer::new(params, key), above: Vec::new(), root_pem }
+        Self { issuer: Issuer::new(params, key), issuer_chain: Vec::new(), root_pem }
     }
 
     pub(crate) fn root_pem(&self) -> &str {
@@ -84,9 +85,9 @@ impl TestCa {
         change(&mut params);
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        let mut above = vec![certificate.der().clone()];
-        above.extend(self.above.iter().cloned());
-        Self { issuer: Issuer::new(params, key), above, root_pem: self.root_pem.clone() }
+        let mut issuer_chain = vec![certificate.der().clone()];
+        issuer_chain.extend(self.issuer_chain.iter().cloned());
+        Self { issuer: Issuer::new(params, key), issuer_chain, root_pem: self.root_pem.clone() }
     }
 
     /// Issues a client leaf. `change` can alter its parameters.
@@ -95,7 +96,7 @@ impl TestCa {
         change(&mut params);
         let key = KeyPair::generate().unwrap();
         let mut chain = vec![params.signed_by(&key, &self.issuer).unwrap().der().clone()];
-        chain.extend(self.above.iter().cloned());
+        chain.extend(self.issuer_chain.iter().cloned());
         ClientCert { chain, key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
     }
 }
@@ -108,7 +109,7 @@ pub(crate) fn self_signed() -> ClientCert {
 }
 
 fn leaf_params() -> CertificateParams {
-    let mut params = around_now();
+    let mut params = set_validity_around_now();
     params.is_ca = IsCa::ExplicitNoCa;
     params.subject_alt_names = vec![uri(user_id().as_str())];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -117,7 +118,7 @@ fn leaf_params() -> CertificateParams {
 }
 
 fn authority_params(name: &str, constraints: BasicConstraints) -> CertificateParams {
-    let mut params = around_now();
+    let mut params = set_validity_around_now();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(constraints);
@@ -125,7 +126,7 @@ fn authority_params(name: &str, constraints: BasicConstraints) -> CertificatePar
     params
 }
 
-fn around_now() -> CertificateParams {
+fn set_validity_around_now() -> CertificateParams {
     let mut params = CertificateParams::default();
     let now = OffsetDateTime::from_unix_timestamp(i64::try_from(NOW_MS / 1000).unwrap()).unwrap();
     params.not_before = now - Duration::from_secs(3600);
@@ -152,10 +153,10 @@ pub(crate) fn padding(bytes: usize) -> CustomExtension {
 
 impl TestPki {
     /// Starts a server that also trusts the root of `forge`.
-    pub(crate) async fn greeter_trusting(&self, forge: &TestCa) -> Greeter {
+    pub(crate) async fn server_trusting(&self, forge: &TestCa) -> EchoServer {
         let bundle = bundle::join(&[self.authority.bundle_pem(), forge.root_pem()]).unwrap();
         let path = self.write_with("writer", &writer_request(), &bundle);
-        Greeter::start(&Tls::open(&path, self.clock.clone()).unwrap()).await
+        EchoServer::start(&Tls::open(&path, self.clock.clone()).unwrap()).await
     }
 
     /// Returns a valid client certificate.
@@ -205,7 +206,7 @@ impl TestPki {
     /// Connects with `client_cert` and returns the server's greeting.
     pub(crate) async fn raw_handshake(
         &self,
-        server: &Greeter,
+        server: &EchoServer,
         client_cert: ClientCert,
     ) -> io::Result<String> {
         raw_handshake(server, self.raw_client(Some(client_cert))).await
@@ -222,10 +223,10 @@ impl TimeProvider for TestTime {
 }
 
 /// Connects with `config` and returns the server's greeting.
-pub(crate) async fn raw_handshake(server: &Greeter, config: ClientConfig) -> io::Result<String> {
+pub(crate) async fn raw_handshake(server: &EchoServer, config: ClientConfig) -> io::Result<String> {
     let tcp = TcpStream::connect(server.address).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let connector = TlsConnector::from(Arc::new(config));
-    let greeted = Box::pin(async { greeting(connector.connect(name, tcp).await?).await });
-    with_stopped_clock(greeted).await
+    let greeted = Box::pin(async { read_greeting(connector.connect(name, tcp).await?).await });
+    with_paused_clock(greeted).await
 }

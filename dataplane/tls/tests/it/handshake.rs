@@ -22,15 +22,15 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::forge::raw_handshake;
 use crate::world::{
-    Greeter, TRUST_DOMAIN, TestPki, connect_error, greeted, greeting, open_at, user_id,
-    with_stopped_clock, writer_id, writer_request,
+    EchoServer, TRUST_DOMAIN, TestPki, connect_error, identity_seen_by_server, open_at,
+    read_greeting, user_id, with_paused_clock, writer_id, writer_request,
 };
 
 /// This test covers attack A1 of `docs/security.md`.
 #[tokio::test]
 async fn tls_1_2_is_refused() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let only12 = world.raw_client_of(&[&TLS12], Some(world.client_cert()));
     let error = raw_handshake(&server, only12).await.unwrap_err();
     assert!(error.to_string().contains("ProtocolVersion"), "{error}");
@@ -46,7 +46,7 @@ async fn tls_1_2_is_refused() {
 #[tokio::test]
 async fn tls_1_0_and_1_1_are_refused() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     for (minor, refused) in [(1, 1), (2, 2)] {
         let mut hello = vec![3, minor];
         hello.extend([7; 32]);
@@ -59,18 +59,18 @@ async fn tls_1_0_and_1_1_are_refused() {
         let mut tcp = TcpStream::connect(server.address).await.unwrap();
         tcp.write_all(&record).await.unwrap();
         let mut received = Vec::new();
-        with_stopped_clock(tcp.read_to_end(&mut received)).await.unwrap();
+        with_paused_clock(tcp.read_to_end(&mut received)).await.unwrap();
         assert_eq!(received.first(), Some(&0x15), "1.{}: an alert: {received:?}", minor - 1);
         server.refused(&[(RefusalReason::Incompatible, refused)]).await;
     }
-    greeted(&world.user(), &server).await;
+    identity_seen_by_server(&world.user(), &server).await;
 }
 
 /// This test covers attack A1 of `docs/security.md`.
 #[tokio::test]
 async fn plaintext_and_noise_are_refused() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let mut noise = vec![0x5a; 100_000];
     for (at, byte) in noise.iter_mut().enumerate() {
         *byte ^= u8::try_from(at * 31 % 251).unwrap();
@@ -83,7 +83,7 @@ async fn plaintext_and_noise_are_refused() {
         let _result = tcp.write_all(bytes).await;
         server.refused(&[(RefusalReason::NotTls, count)]).await;
     }
-    greeted(&world.user(), &server).await;
+    identity_seen_by_server(&world.user(), &server).await;
 }
 
 /// This test covers attack A1 of `docs/security.md`: the server belongs to another program, or is a
@@ -106,7 +106,7 @@ async fn plaintext_server_is_reported_as_not_tls() {
         let error = connect_error(open_at(&client, "localhost", address).await);
         assert!(matches!(error, ConnectError::NotTls), "{error}");
     }
-    greeted(&client, &Greeter::start(&world.writer()).await).await;
+    identity_seen_by_server(&client, &EchoServer::start(&world.writer()).await).await;
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn server_hangup_is_reported_as_closed() {
 #[tokio::test]
 async fn client_must_negotiate_http_2() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     for (refused, protocols) in [(1, vec![]), (2, vec![b"http/1.1".to_vec()])] {
         let mut config = world.raw_client(Some(world.client_cert()));
         config.alpn_protocols = protocols;
@@ -205,8 +205,8 @@ fn operator(world: &TestPki) -> Tls {
     world.open("operator", &Request { identity, ..writer_request() })
 }
 
-async fn start(tls: &Tls, protocols: Protocols) -> Greeter {
-    Greeter::start_with(tls, |tcp| tls.accept_anonymous(tcp, protocols)).await
+async fn start(tls: &Tls, protocols: Protocols) -> EchoServer {
+    EchoServer::start_with(tls, |tcp| tls.accept_anonymous(tcp, protocols)).await
 }
 
 #[tokio::test]
@@ -220,7 +220,7 @@ async fn anonymous_port_accepts_clients_without_identity() {
         let client_cert = world.raw_client(Some(world.client_cert()));
         assert_eq!(raw_handshake(&server, client_cert).await.unwrap(), "anonymous");
     }
-    let strict = Greeter::start(&tls).await;
+    let strict = EchoServer::start(&tls).await;
     raw_handshake(&strict, world.raw_client(None)).await.unwrap_err();
     strict.refused(&[(RefusalReason::NoCertificate, 1)]).await;
     assert_eq!(tls.status().handshakes, 4);
@@ -292,10 +292,10 @@ async fn anonymous_client_verifies_the_server_identity() {
         let connect =
             connect_without_identity(bundle, Path::new("ca.crt"), expected, &clock, tcp).unwrap();
         let address = format!("localhost:{}", server.address.port());
-        let connected = with_stopped_clock(connect.connect(&address)).await;
+        let connected = with_paused_clock(connect.connect(&address)).await;
         assert_eq!(connected.is_ok(), is_accepted);
         if let Ok(io) = connected {
-            assert_eq!(greeting(io).await.unwrap(), "anonymous");
+            assert_eq!(read_greeting(io).await.unwrap(), "anonymous");
         }
     }
 }

@@ -14,8 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::forge::raw_handshake;
 use crate::world::{
-    DAY, Greeter, HOUR, NOW_MS, TRUST_DOMAIN, TestClock, TestPki, authority, connect_error, echoes,
-    eventually, greeted, greeting, open, user_id, user_request, writer_request,
+    DAY, EchoServer, HOUR, NOW_MS, TRUST_DOMAIN, TestClock, TestPki, authority, connect_error,
+    connection_echoes, eventually, identity_seen_by_server, open, read_greeting, user_id,
+    user_request, writer_request,
 };
 
 /// A short poll interval keeps the tests fast.
@@ -24,19 +25,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 struct WatchedDirectory {
     tls: Tls,
     shutdown: CancellationToken,
-    watching: JoinSet<()>,
+    watch_task: JoinSet<()>,
 }
 
 impl WatchedDirectory {
     fn new(tls: Tls) -> Self {
         let shutdown = CancellationToken::new();
-        let mut watching = JoinSet::new();
+        let mut watch_task = JoinSet::new();
         let (watched, stop) = (tls.clone(), shutdown.clone());
-        watching.spawn(async move { watched.watch(POLL_INTERVAL, stop).await });
-        Self { tls, shutdown, watching }
+        watch_task.spawn(async move { watched.watch(POLL_INTERVAL, stop).await });
+        Self { tls, shutdown, watch_task }
     }
 
-    async fn until(&self, reloads: u64, failures: u64) -> TlsStatus {
+    async fn wait_for_reloads(&self, reloads: u64, failures: u64) -> TlsStatus {
         let counts = || {
             let status = self.tls.status();
             (status.reloads, status.reload_failures)
@@ -48,7 +49,7 @@ impl WatchedDirectory {
     /// Stops the watch task and returns the final status.
     async fn stop(mut self) -> TlsStatus {
         self.shutdown.cancel();
-        while self.watching.join_next().await.is_some() {}
+        while self.watch_task.join_next().await.is_some() {}
         self.tls.status()
     }
 }
@@ -61,17 +62,17 @@ fn write(path: &Path, by: &Authority, request: &Request, bundle: &str, world: &T
 async fn new_leaf_applies_only_to_new_connections() {
     let world = TestPki::new();
     let watched = WatchedDirectory::new(world.writer());
-    let server = Greeter::start(&watched.tls).await;
+    let server = EchoServer::start(&watched.tls).await;
     let client = world.user();
     let mut old = open(&client, &server).await.unwrap();
     let mut greeting = vec![0; user_id().as_str().len() + 1];
     old.read_exact(&mut greeting).await.unwrap();
     let before = watched.tls.status().serial;
     world.write("writer", &writer_request());
-    let after = watched.until(1, 0).await;
+    let after = watched.wait_for_reloads(1, 0).await;
     assert_ne!(before, after.serial);
-    greeted(&client, &server).await;
-    assert!(echoes(&mut old).await);
+    identity_seen_by_server(&client, &server).await;
+    assert!(connection_echoes(&mut old).await);
     assert_eq!(watched.stop().await.reloads, 1);
 }
 
@@ -84,40 +85,40 @@ async fn ca_rotation_trusts_both_roots_then_only_the_new() {
     let both = bundle::join(&[old_pem, new_pem]).unwrap();
     let path = world.write("writer", &writer_request());
     let watched = WatchedDirectory::new(Tls::open(&path, world.clock.clone()).unwrap());
-    let server = Greeter::start(&watched.tls).await;
+    let server = EchoServer::start(&watched.tls).await;
     let directory = |name: &str, by: &Authority| {
         write(&world.path(name), by, &user_request(), &both, &world);
         Tls::open(&world.path(name), world.clock.clone()).unwrap()
     };
     let (of_old, of_new) = (directory("old", &world.authority), directory("new", &next));
 
-    greeted(&of_old, &server).await;
+    identity_seen_by_server(&of_old, &server).await;
     assert!(matches!(
         connect_error(open(&of_new, &server).await),
         ConnectError::ClientCertUntrusted { .. }
     ));
 
     write(&path, &world.authority, &writer_request(), &both, &world);
-    let status = watched.until(1, 0).await;
+    let status = watched.wait_for_reloads(1, 0).await;
     assert_eq!(status.bundle_sha256, bundle::hex(&bundle::digest(&both).unwrap()));
-    greeted(&of_old, &server).await;
-    greeted(&of_new, &server).await;
+    identity_seen_by_server(&of_old, &server).await;
+    identity_seen_by_server(&of_new, &server).await;
 
     write(&path, &next, &writer_request(), &both, &world);
-    watched.until(2, 0).await;
+    watched.wait_for_reloads(2, 0).await;
     let mut opened_before = open(&of_old, &server).await.unwrap();
     let mut greeting = vec![0; user_id().as_str().len() + 1];
     opened_before.read_exact(&mut greeting).await.unwrap();
-    greeted(&of_new, &server).await;
+    identity_seen_by_server(&of_new, &server).await;
 
     write(&path, &next, &writer_request(), new_pem, &world);
-    watched.until(3, 0).await;
+    watched.wait_for_reloads(3, 0).await;
     assert!(matches!(
         connect_error(open(&of_old, &server).await),
         ConnectError::ClientCertUntrusted { .. }
     ));
-    greeted(&of_new, &server).await;
-    assert!(echoes(&mut opened_before).await, "an open connection should stay usable");
+    identity_seen_by_server(&of_new, &server).await;
+    assert!(connection_echoes(&mut opened_before).await, "an open connection should stay usable");
     server.refused(&[(RefusalReason::Untrusted, 2)]).await;
 }
 
@@ -129,15 +130,15 @@ async fn client_trusts_a_newly_added_root() {
     let both = bundle::join(&[world.authority.bundle_pem(), next.bundle_pem()]).unwrap();
     write(&world.path("next"), &next, &writer_request(), &both, &world);
     let server =
-        Greeter::start(&Tls::open(&world.path("next"), world.clock.clone()).unwrap()).await;
+        EchoServer::start(&Tls::open(&world.path("next"), world.clock.clone()).unwrap()).await;
     let watched = WatchedDirectory::new(world.user());
     assert!(matches!(
         connect_error(open(&watched.tls, &server).await),
         ConnectError::Untrusted { .. }
     ));
     world.write_with("user", &user_request(), &both);
-    watched.until(1, 0).await;
-    greeted(&watched.tls, &server).await;
+    watched.wait_for_reloads(1, 0).await;
+    identity_seen_by_server(&watched.tls, &server).await;
 }
 
 /// This test covers attack A7 of `docs/security.md`: the files are replaced one at a time.
@@ -145,7 +146,7 @@ async fn client_trusts_a_newly_added_root() {
 async fn partial_update_keeps_the_old_certificate() {
     let world = TestPki::new();
     let watched = WatchedDirectory::new(world.writer());
-    let server = Greeter::start(&watched.tls).await;
+    let server = EchoServer::start(&watched.tls).await;
     let client = world.user();
     let before = watched.tls.status().serial;
     let issued = world.authority.issue(&writer_request(), &*world.clock).unwrap();
@@ -159,18 +160,18 @@ async fn partial_update_keeps_the_old_certificate() {
     let failures = || watched.tls.status().reload_failures;
     eventually(|| failures() >= 1, || "a failure".to_owned()).await;
     assert_eq!(watched.tls.status().serial, before);
-    greeted(&client, &server).await;
+    identity_seen_by_server(&client, &server).await;
     replace("tls.crt", &issued.chain_pem);
     eventually(|| watched.tls.status().reloads == 1, || "a reload".to_owned()).await;
     assert_ne!(watched.tls.status().serial, before);
-    greeted(&client, &server).await;
+    identity_seen_by_server(&client, &server).await;
 }
 
 #[tokio::test]
 async fn invalid_update_is_ignored_and_counted_once() {
     let world = TestPki::new();
     let watched = WatchedDirectory::new(world.writer());
-    let server = Greeter::start(&watched.tls).await;
+    let server = EchoServer::start(&watched.tls).await;
     let client = world.user();
     let before = watched.tls.status();
     let bundle = world.authority.bundle_pem();
@@ -178,16 +179,16 @@ async fn invalid_update_is_ignored_and_counted_once() {
     let mut bad = world.authority.issue(&writer_request(), &*world.clock).unwrap();
     bad.key_pem = world.authority.issue(&writer_request(), &*world.clock).unwrap().key_pem;
     write_directory(&path, &bad, bundle).unwrap();
-    watched.until(0, 1).await;
+    watched.wait_for_reloads(0, 1).await;
     write(&path, &authority(&world.clock), &writer_request(), bundle, &world);
-    watched.until(0, 2).await;
+    watched.wait_for_reloads(0, 2).await;
     let other = SpiffeId::writer(TRUST_DOMAIN, "shop", "other").unwrap();
     let request = Request { identity: other, ..writer_request() };
     write(&path, &world.authority, &request, bundle, &world);
-    watched.until(0, 3).await;
+    watched.wait_for_reloads(0, 3).await;
     write(&path, &world.authority, &writer_request(), "no bundle", &world);
-    watched.until(0, 4).await;
-    greeted(&client, &server).await;
+    watched.wait_for_reloads(0, 4).await;
+    identity_seen_by_server(&client, &server).await;
     let now = watched.tls.status();
     assert_eq!(
         TlsStatus { reload_failures: 0, handshakes: 0, ..now },
@@ -195,8 +196,8 @@ async fn invalid_update_is_ignored_and_counted_once() {
         "the old certificate should stay in use"
     );
     write(&path, &world.authority, &writer_request(), bundle, &world);
-    watched.until(1, 4).await;
-    greeted(&client, &server).await;
+    watched.wait_for_reloads(1, 4).await;
+    identity_seen_by_server(&client, &server).await;
     assert_eq!(watched.stop().await.reload_failures, 4);
 }
 
@@ -213,25 +214,25 @@ async fn repeated_writes_are_never_seen_partially() {
     eventually(|| watched.tls.status().serial == last, || "the latest certificate".to_owned())
         .await;
     assert_eq!(watched.stop().await.reload_failures, 0);
-    let io = open(&world.user(), &Greeter::start(&world.writer()).await).await.unwrap();
-    greeting(io).await.unwrap();
+    let io = open(&world.user(), &EchoServer::start(&world.writer()).await).await.unwrap();
+    read_greeting(io).await.unwrap();
 }
 
 /// A server and a client with separate clocks that start in sync. Certificates last twelve hours.
-struct Clocks {
+struct SkewFixture {
     server: Arc<TestClock>,
     client: Arc<TestClock>,
-    greeter: Greeter,
+    greeter: EchoServer,
     user: Tls,
 }
 
-impl Clocks {
+impl SkewFixture {
     async fn new(world: &TestPki) -> Self {
         let (server, client) = (TestClock::at(NOW_MS), TestClock::at(NOW_MS));
         let writer = Tls::open(&world.write("writer", &writer_request()), server.clone()).unwrap();
         let user = Tls::open(&world.write("user", &user_request()), client.clone()).unwrap();
-        let greeter = Greeter::start(&writer).await;
-        greeted(&user, &greeter).await;
+        let greeter = EchoServer::start(&writer).await;
+        identity_seen_by_server(&user, &greeter).await;
         Self { server, client, greeter, user }
     }
 }
@@ -240,9 +241,9 @@ impl Clocks {
 #[tokio::test]
 async fn expired_client_certificate_is_refused() {
     let world = TestPki::new();
-    let clocks = Clocks::new(&world).await;
+    let clocks = SkewFixture::new(&world).await;
     // The server's certificate has expired too, but the client's clock is slow, so it accepts it.
-    clocks.server.forward(DAY);
+    clocks.server.advance(DAY);
     let error = connect_error(open(&clocks.user, &clocks.greeter).await);
     assert!(matches!(error, ConnectError::ClientCertExpired { .. }), "{error}");
     assert!(error.to_string().contains("expires at 2026-08-01T12:00:00Z"), "{error}");
@@ -253,8 +254,8 @@ async fn expired_client_certificate_is_refused() {
 #[tokio::test]
 async fn expired_server_certificate_error_shows_both_times() {
     let world = TestPki::new();
-    let clocks = Clocks::new(&world).await;
-    clocks.client.forward(DAY);
+    let clocks = SkewFixture::new(&world).await;
+    clocks.client.advance(DAY);
     assert_eq!(
         connect_error(open(&clocks.user, &clocks.greeter).await).to_string(),
         "the server's certificate expired at 2026-08-01T12:00:00Z and the local time is \
@@ -267,7 +268,7 @@ async fn expired_server_certificate_error_shows_both_times() {
 async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     let world = TestPki::new();
     let tomorrow = TestPki::new();
-    tomorrow.clock.forward(DAY);
+    tomorrow.clock.advance(DAY);
     let clock = || TestClock::at(NOW_MS + 24 * 3_600_000);
     // The client and the server trust the same CA, which was created today.
     let write = |name: &str, request: &Request| {
@@ -279,38 +280,38 @@ async fn not_yet_valid_certificates_are_refused_by_both_sides() {
     let writer_of_tomorrow = Tls::open(&write("writer", &writer_request()), clock()).unwrap();
     let user_of_tomorrow = Tls::open(&write("user", &user_request()), clock()).unwrap();
 
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     let refused = connect_error(open(&user_of_tomorrow, &server).await);
     // The client's clock is a day ahead, so it rejects the server's certificate first.
     assert!(matches!(refused, ConnectError::Expired { .. }), "{refused}");
     // With a longer-lived server certificate, the handshake reaches the server's check.
     let long = Request { life: 2 * DAY, ..writer_request() };
-    let server = Greeter::start(&world.open("long", &long)).await;
+    let server = EchoServer::start(&world.open("long", &long)).await;
     let refused = connect_error(open(&user_of_tomorrow, &server).await);
     assert!(matches!(refused, ConnectError::ClientCertExpired { .. }), "{refused}");
     server.refused(&[(RefusalReason::NotYetValid, 1)]).await;
-    greeted(&world.user(), &server).await;
+    identity_seen_by_server(&world.user(), &server).await;
 
-    let server = Greeter::start(&writer_of_tomorrow).await;
+    let server = EchoServer::start(&writer_of_tomorrow).await;
     assert_eq!(
         connect_error(open(&world.user(), &server).await).to_string(),
         "the server's certificate is not valid before 2026-08-01T23:55:00Z and the local time is \
          2026-08-01T00:00:00Z; check this machine's clock"
     );
-    greeted(&user_of_tomorrow, &server).await;
+    identity_seen_by_server(&user_of_tomorrow, &server).await;
 }
 
 /// This test covers attack A3 of `docs/security.md`: a small clock skew is tolerated.
 #[tokio::test]
 async fn clock_skew_of_five_minutes_is_tolerated() {
     let world = TestPki::new();
-    let server = Greeter::start(&world.writer()).await;
+    let server = EchoServer::start(&world.writer()).await;
     for (skew_ms, is_accepted) in [(300_000, true), (301_000, false)] {
         let clock = TestClock::at(world.clock.wall_ms() - skew_ms);
         let opened = Tls::open(&world.write("user", &user_request()), clock);
         assert_eq!(opened.is_ok(), is_accepted, "{skew_ms} ms");
         if let Ok(client) = opened {
-            greeted(&client, &server).await;
+            identity_seen_by_server(&client, &server).await;
         }
     }
 }
@@ -345,13 +346,13 @@ async fn returning_client_is_verified_again() {
     let world = TestPki::new();
     let clock = TestClock::at(NOW_MS);
     let writer = Tls::open(&world.write("writer", &writer_request()), clock.clone()).unwrap();
-    let server = Greeter::start(&writer).await;
+    let server = EchoServer::start(&writer).await;
     // Clones of the configuration share the session cache.
     let client = world.raw_client(Some(world.client_cert()));
     for _ in 0..2 {
         raw_handshake(&server, client.clone()).await.unwrap();
     }
-    clock.forward(DAY);
+    clock.advance(DAY);
     raw_handshake(&server, client).await.unwrap_err();
     server.refused(&[(RefusalReason::Expired, 1)]).await;
 }

@@ -33,7 +33,7 @@ impl TestClock {
         Arc::new(Self(AtomicU64::new(ms)))
     }
 
-    pub(crate) fn forward(&self, by: Duration) {
+    pub(crate) fn advance(&self, by: Duration) {
         self.0.fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
     }
 }
@@ -124,13 +124,13 @@ pub(crate) fn user_request() -> Request {
 }
 
 /// A server that sends each client its identity and then echoes. It stops when dropped.
-pub(crate) struct Greeter {
+pub(crate) struct EchoServer {
     pub(crate) address: SocketAddr,
     pub(crate) tls: Tls,
     _serving: JoinSet<()>,
 }
 
-impl Greeter {
+impl EchoServer {
     pub(crate) async fn start(tls: &Tls) -> Self {
         Self::start_with(tls, |tcp| tls.accept(tcp)).await
     }
@@ -193,16 +193,16 @@ impl Connect for FixedTarget {
 pub(crate) async fn open_at(client: &Tls, host: &str, server: SocketAddr) -> io::Result<BoxIo> {
     let connect = client.connect(Arc::new(FixedTarget(server)));
     let address = format!("{host}:{}", server.port());
-    with_stopped_clock(connect.connect(&address)).await
+    with_paused_clock(connect.connect(&address)).await
 }
 
-pub(crate) async fn open(client: &Tls, server: &Greeter) -> io::Result<BoxIo> {
+pub(crate) async fn open(client: &Tls, server: &EchoServer) -> io::Result<BoxIo> {
     open_at(client, "localhost", server.address).await
 }
 
 /// Returns the identity that the server sees for `client`.
-pub(crate) async fn greeted(client: &Tls, server: &Greeter) -> String {
-    greeting(open(client, server).await.unwrap()).await.unwrap()
+pub(crate) async fn identity_seen_by_server(client: &Tls, server: &EchoServer) -> String {
+    read_greeting(open(client, server).await.unwrap()).await.unwrap()
 }
 
 /// Extracts the error of a connection attempt that must have failed.
@@ -213,7 +213,7 @@ pub(crate) fn connect_error(result: io::Result<BoxIo>) -> ConnectError {
 }
 
 /// Reads the first line from the server.
-pub(crate) async fn greeting(io: impl AsyncRead + Unpin) -> io::Result<String> {
+pub(crate) async fn read_greeting(io: impl AsyncRead + Unpin) -> io::Result<String> {
     let mut line = String::new();
     with_deadline(BufReader::new(io).read_line(&mut line)).await?;
     if line.ends_with('\n') {
@@ -224,7 +224,7 @@ pub(crate) async fn greeting(io: impl AsyncRead + Unpin) -> io::Result<String> {
 }
 
 /// Returns whether the connection echoes. The greeting must have been read already.
-pub(crate) async fn echoes(io: &mut BoxIo) -> bool {
+pub(crate) async fn connection_echoes(io: &mut BoxIo) -> bool {
     let mut back = [0; 4];
     with_deadline(async {
         io.write_all(b"ping").await.is_ok()
@@ -240,7 +240,7 @@ async fn with_deadline<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// Pauses the tokio clock during `work`, so that a busy machine cannot cause a handshake timeout.
-pub(crate) async fn with_stopped_clock<T>(work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_paused_clock<T>(work: impl Future<Output = T>) -> T {
     // A paused clock auto-advances when all tasks are idle, but not while a blocking task runs.
     // This task exits with the work, or at the deadline, which lets pending timeouts fire.
     let (running, finished) = mpsc::channel::<()>();

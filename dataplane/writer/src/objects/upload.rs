@@ -21,7 +21,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Backoff, Batch, Entropy, Offset, StreamId, millis};
 use pyramid_storage::StreamKey;
-use pyramid_storage::chunk::{self, DIGEST_LEN, Identity, SealedChunk};
+use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealedChunk};
 use pyramid_storage::object_store::Condition;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -95,7 +95,7 @@ fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
 /// Builds a chunk and verifies that its content has the digest `digest_after`, so that a memory
 /// error or a codec bug does not reach the object store.
 fn seal_and_verify(
-    identity: &Identity<'_>,
+    identity: &ChunkIdentity<'_>,
     batches: Vec<Batch>,
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
@@ -359,7 +359,7 @@ impl Uploader {
         let (stream_id, (sender, digest_after)) = (stream.id, oneshot::channel());
         let priority = self.handle.usage(&self.wal).background_priority();
         let chunk = self.chunks.threads.spawn_background(priority, move || {
-            let identity = Identity {
+            let identity = ChunkIdentity {
                 names: &names,
                 epoch,
                 stream_id,
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn chunk_that_changed_while_it_was_built_is_refused() {
         let entropy = SeededEntropy::new(1);
-        let identity = Identity {
+        let identity = ChunkIdentity {
             names: &ObjectNames::new("", ClusterId::new([1; ClusterId::LEN])).unwrap(),
             epoch: 0,
             stream_id: StreamId::new(1).unwrap(),

@@ -9,7 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyramid_telemetry::health::{
-    HEARTBEAT_INTERVAL, Health, LastTrue, Monitor, ProbeResult, Pulse, check_progress,
+    HEARTBEAT_INTERVAL, Health, HeartbeatCounter, OutageTimer, ProbeResult, StallMonitor,
+    check_progress,
 };
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
@@ -104,26 +105,26 @@ pub(crate) struct HealthSampler {
     phase: watch::Receiver<MemberPhase>,
     shutdown: CancellationToken,
     /// Beats on every disk read.
-    pub(crate) reads: Pulse,
+    pub(crate) reads: HeartbeatCounter,
     /// Tracks the progress of disk reads and of the applied index.
-    recovery: Monitor,
+    recovery: StallMonitor,
     runtime: Heartbeat,
     /// Set once the log is open.
     opened: OnceLock<OpenLog>,
     /// Set once Raft is running.
     raft: OnceLock<(Consensus, Heartbeat)>,
-    leader: LastTrue,
+    leader: OutageTimer,
 }
 
 /// A heartbeat together with its stall monitor.
 struct Heartbeat {
-    pulse: Pulse,
-    monitor: Monitor,
+    pulse: HeartbeatCounter,
+    monitor: StallMonitor,
 }
 
 impl Heartbeat {
-    fn new(pulse: Pulse) -> Self {
-        Self { monitor: Monitor::new(pulse.beats()), pulse }
+    fn new(pulse: HeartbeatCounter) -> Self {
+        Self { monitor: StallMonitor::new(pulse.beats()), pulse }
     }
 
     fn stalled_for(&self) -> Duration {
@@ -146,12 +147,12 @@ impl HealthSampler {
         Arc::new(Self {
             phase,
             shutdown,
-            reads: Pulse::default(),
-            recovery: Monitor::new(0),
-            runtime: Heartbeat::new(Pulse::default()),
+            reads: HeartbeatCounter::default(),
+            recovery: StallMonitor::new(0),
+            runtime: Heartbeat::new(HeartbeatCounter::default()),
             opened: OnceLock::new(),
             raft: OnceLock::new(),
-            leader: LastTrue::default(),
+            leader: OutageTimer::default(),
         })
     }
 
@@ -168,8 +169,8 @@ impl HealthSampler {
     }
 
     /// Records that Raft has started, and returns the pulse that its thread must beat.
-    pub(crate) fn raft_started(&self, consensus: Consensus) -> Pulse {
-        let pulse = Pulse::default();
+    pub(crate) fn raft_started(&self, consensus: Consensus) -> HeartbeatCounter {
+        let pulse = HeartbeatCounter::default();
         self.raft.get_or_init(|| (consensus, Heartbeat::new(pulse.clone())));
         pulse
     }
@@ -221,7 +222,7 @@ impl HealthSampler {
             runtime_stall: self.runtime.stalled_for(),
             raft_stall: self.raft.get().map(|(_, raft)| raft.stalled_for()),
             disk_stall: opened.map(|opened| opened.disk.stalled_for()),
-            leader_lost: self.leader.lost_for(knows_leader),
+            leader_lost: self.leader.outage_duration(knows_leader),
             apply_lag: committed.unwrap_or(0).saturating_sub(applied.unwrap_or(0)),
             is_too_far_behind: consensus.is_some_and(Consensus::is_too_far_behind),
         }

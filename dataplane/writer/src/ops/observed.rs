@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
 use pyramid_storage::{ObjectKey, ObjectStore};
-use pyramid_telemetry::health::Pulse;
+use pyramid_telemetry::health::HeartbeatCounter;
 use pyramid_telemetry::metrics::Histogram;
 use tokio::time::Instant;
 
@@ -21,14 +21,14 @@ use crate::metrics::{Metrics, StoreCall, StoreResult};
 pub(crate) struct ObservedDisk {
     pub(crate) disk: Arc<dyn Disk>,
     /// Beats on every read.
-    pub(crate) reads: Pulse,
+    pub(crate) reads: HeartbeatCounter,
     pub(crate) syncs: Histogram,
 }
 
 #[derive(Debug)]
 struct ObservedFile {
     file: Arc<dyn File>,
-    reads: Pulse,
+    reads: HeartbeatCounter,
     /// This is `None` for files whose syncs are not timed.
     syncs: Option<Histogram>,
 }
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn opened_files_time_their_syncs_and_report_reads() {
-        let (reads, syncs) = (Pulse::default(), Histogram::default());
+        let (reads, syncs) = (HeartbeatCounter::default(), Histogram::default());
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
         let disk = ObservedDisk { disk, reads: reads.clone(), syncs: syncs.clone() };
         disk.create("a").unwrap().sync().unwrap();

@@ -92,10 +92,10 @@ async fn load(
         let base = checkpoints.newest.as_ref().map(|newest| &newest.base);
         let covers = base.map(|base| base.covers.index);
         let (wal, opened, driver) = match threads {
-            Threads::Many => {
+            Threads::Dedicated => {
                 Wal::open(disk, config, &identity, base).map(|(wal, opened)| (wal, opened, None))
             }
-            Threads::One => Wal::open_driven(disk, config, &identity, base)
+            Threads::Inline => Wal::open_driven(disk, config, &identity, base)
                 .map(|(wal, opened, driver)| (wal, opened, Some(driver))),
         }
         .map_err(Error::OpenLog)?;
@@ -209,7 +209,7 @@ impl RunningMember {
         let has_raft_port = parts.raft_port.lock().is_some();
         let (raft_thread, consensus) = start_raft(parts, &wal, &view, identity).await?;
         // The heartbeat task stops with the thread.
-        drop(raft_thread.spawn(vitals.raft_started(consensus.clone()).keep_beating()));
+        drop(raft_thread.spawn(vitals.raft_started(consensus.clone()).run_heartbeat()));
         let (appender, handle) =
             Appender::new(identity.cluster_id, consensus.clone(), Arc::clone(&view), wal.space());
         let appender = raft_thread.spawn(appender.run(shutdown.clone()));

@@ -619,7 +619,7 @@ async fn bit_flip_in_transit_is_not_mistaken_for_another_writer() {
     // Flipping the lowest bit of a decimal digit yields another valid digit.
     let digit = own.bytes().position(|digit| digit.is_ascii_digit()).expect("a decimal digit");
     let bit = u64::try_from((start + digit) * 8).unwrap();
-    machine.store.fail_next(StoreOperation::Get, Fault::WrongBit { bit });
+    machine.store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
     let mut writer = machine.start(&[]).await;
     assert_eq!(machine.store.faults_injected(), 1);
     writer.seal("a").await;

@@ -132,7 +132,7 @@ impl Machine {
             keks: SharedKeks::load(&config.kek_file).unwrap(),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SystemEntropy),
-            threads: Threads::One,
+            threads: Threads::Inline,
             writer: Box::new(Listener::new(Box::new(NoListener), writers)),
             admin: Box::new(Listener::new(Box::new(NoListener), admins)),
             ops: Some(Box::new(ops)),

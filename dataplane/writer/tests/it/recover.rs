@@ -12,7 +12,7 @@ use pyramid_protocol::pb::v1::{DataState, Reason};
 use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, SystemEntropy, Threads};
-use pyramid_storage::chunk::{self, DIGEST_START, Identity};
+use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_START};
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{FaultRates, Listing};
@@ -55,7 +55,7 @@ async fn open(
         names: names(),
         keks: Keks::load(&machine.dir.path().join("kek")).unwrap(),
         entropy: Arc::new(SystemEntropy),
-        threads: Threads::One,
+        threads: Threads::Inline,
     };
     Recovery::open(source, options, watch::Sender::new(RecoveryProgress::default())).await
 }
@@ -725,7 +725,7 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
     store.tamper(&names.key_object(stream_id, 1), object.seal(names.cluster_id(), keks, &entropy));
     let mut digest_before = DIGEST_START;
     for intent in 0..CHUNKS {
-        let identity = Identity {
+        let identity = ChunkIdentity {
             names: &names,
             epoch: 0,
             stream_id,

@@ -174,7 +174,7 @@ impl Machine {
             names: objects::names()?,
             keks: self.key_file.keks()?,
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
-            threads: Threads::One,
+            threads: Threads::Inline,
         };
         let (disk, wal) = (Arc::new(self.disk.clone()), self.wal);
         Ok(async move {
@@ -229,7 +229,7 @@ impl Machine {
             keks: SharedKeks::load(&self.key_file.path()).expect("the key file is valid"),
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
-            threads: Threads::One,
+            threads: Threads::Inline,
             writer: self.network.listen(host, &addresses.writer),
             admin: self.network.listen(host, &addresses.admin),
             ops: None,

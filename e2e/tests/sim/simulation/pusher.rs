@@ -134,5 +134,5 @@ pub(super) async fn wait_for_exit(pushers: &mut [Pusher]) -> anyhow::Result<()> 
 
 /// Returns a fetcher for the in-memory object store.
 pub(super) fn fetcher(store: &Arc<MemoryStore>) -> Fetcher {
-    Fetcher::new().with_memory(Arc::clone(store) as _).with_threads(Threads::One)
+    Fetcher::new().with_memory(Arc::clone(store) as _).with_threads(Threads::Inline)
 }

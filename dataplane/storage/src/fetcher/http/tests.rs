@@ -6,21 +6,21 @@ use tokio::time::Instant;
 use super::*;
 use crate::{
     fetcher::Fetcher,
-    test_server::{Reply, Server, TestCa},
+    test_server::{CannedResponse, TestCa, TestServer},
 };
 
 const SECRET: &str = "X-Amz-Signature=0123456789abcdef";
 
-fn plain() -> Fetcher {
+fn plain_http_fetcher() -> Fetcher {
     let settings = HttpSettings { allows_plain_http: true, ..HttpSettings::default() };
     Fetcher::new().with_http(settings).unwrap()
 }
 
-fn all_digits() -> Reply {
-    Reply::part("0123456789", 0, 10)
+fn full_object_reply() -> CannedResponse {
+    CannedResponse::part("0123456789", 0, 10)
 }
 
-fn url(server: &Server) -> String {
+fn url(server: &TestServer) -> String {
     format!("{}/bucket/a/b.pyc?{SECRET}#range=0..10", server.url())
 }
 
@@ -35,7 +35,7 @@ async fn read(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, 
 }
 
 /// Asserts that the error leaks no signature, and returns its reason.
-fn reason(error: &Error) -> &str {
+fn error_reason(error: &Error) -> &str {
     for text in [error.to_string(), format!("{error:?}")] {
         assert!(!text.contains("0123456789abcdef") && !text.contains("X-Amz"), "{text}");
     }
@@ -50,23 +50,24 @@ fn reason(error: &Error) -> &str {
 }
 
 /// Starts a server that serves ranges of a ten-digit object as S3 does.
-async fn digits() -> Server {
-    Server::start(|received| {
+async fn start_range_server() -> TestServer {
+    TestServer::start(|received| {
         let range = received.header("range").unwrap().strip_prefix("bytes=").unwrap();
         let (first, last) = range.split_once('-').unwrap();
         let (first, last): (usize, usize) = (first.parse().unwrap(), last.parse().unwrap());
         if first >= 10 {
-            return Reply::s3_error(416, "InvalidRange", "").with("content-range", "bytes */10");
+            return CannedResponse::s3_error(416, "InvalidRange", "")
+                .with_header("content-range", "bytes */10");
         }
         let part = &b"0123456789"[first..last.min(9) + 1];
-        Reply::part(part, u64::try_from(first).unwrap(), 10)
+        CannedResponse::part(part, u64::try_from(first).unwrap(), 10)
     })
     .await
 }
 
 #[tokio::test]
 async fn http_ranges_are_relative_to_the_url_fragment() {
-    let server = digits().await;
+    let server = start_range_server().await;
     let object = format!("{}/bucket/a/b.pyc?{SECRET}", server.url());
     for (fragment, range, expected) in [
         ("", 0..10, "0123456789"),
@@ -79,7 +80,7 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
         ("#range=2..8", 4..100, "67"),
         ("#range=2..8", 5..6, "7"),
     ] {
-        let read = read(&plain(), &format!("{object}{fragment}"), range.clone()).await;
+        let read = read(&plain_http_fetcher(), &format!("{object}{fragment}"), range.clone()).await;
         assert_eq!(read, Ok(Bytes::from_static(expected.as_bytes())), "{fragment} {range:?}");
     }
     let received = server.requests().remove(5);
@@ -94,7 +95,7 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
 
     let before = server.requests().len();
     for (fragment, range) in [("", 5..5), ("#range=2..8", 6..100), ("#range=8..2", 0..100)] {
-        let read = read(&plain(), &format!("{object}{fragment}"), range).await;
+        let read = read(&plain_http_fetcher(), &format!("{object}{fragment}"), range).await;
         assert_eq!(read, Ok(Bytes::new()));
     }
     assert_eq!(server.requests().len(), before, "an empty range must not cause a request");
@@ -104,8 +105,8 @@ async fn http_ranges_are_relative_to_the_url_fragment() {
 async fn large_body_is_streamed_in_pieces() {
     let content: Bytes = (0..3_000_000_u32).map(|at| at.to_le_bytes()[1]).collect();
     let (total, body) = (length(&content), content.clone());
-    let server = Server::start(move |_| Reply::part(body.clone(), 0, total)).await;
-    let fetcher = plain();
+    let server = TestServer::start(move |_| CannedResponse::part(body.clone(), 0, total)).await;
+    let fetcher = plain_http_fetcher();
     for _ in 0..3 {
         let url = format!("{}/b/long#range=0..{total}", server.url());
         assert_eq!(read(&fetcher, &url, 0..total).await, Ok(content.clone()));
@@ -115,87 +116,101 @@ async fn large_body_is_streamed_in_pieces() {
 
 #[tokio::test]
 async fn response_with_wrong_range_is_rejected() {
-    let whole = || Reply::new(200, "0123456789");
-    let part = |start, total| Reply::part("0123456789", start, total);
+    let whole = || CannedResponse::new(200, "0123456789");
+    let part = |start, total| CannedResponse::part("0123456789", start, total);
     let other = "a different range than requested";
     for (name, reply, expected) in [
         ("exact range", part(0, 10), Ok("0123456789")),
         ("exact range of a larger object", part(0, 20), Ok("0123456789")),
         ("elsewhere", part(1, 20), Err(other)),
-        ("shorter", Reply::part("012", 0, 20), Err(other)),
-        ("longer", Reply::part("0123456789a", 0, 20), Err(other)),
-        ("end of the object", Reply::part("012", 0, 3), Ok("012")),
-        ("no Content-Range", Reply::new(206, "0123456789"), Err(other)),
-        ("unknown total length", part(0, 10).with("content-range", "bytes 0-9/*"), Err(other)),
+        ("shorter", CannedResponse::part("012", 0, 20), Err(other)),
+        ("longer", CannedResponse::part("0123456789a", 0, 20), Err(other)),
+        ("end of the object", CannedResponse::part("012", 0, 3), Ok("012")),
+        ("no Content-Range", CannedResponse::new(206, "0123456789"), Err(other)),
+        (
+            "unknown total length",
+            part(0, 10).with_header("content-range", "bytes 0-9/*"),
+            Err(other),
+        ),
         (
             "wrong length",
-            Reply::part("012", 0, 20).with("content-range", "bytes 0-9/20"),
+            CannedResponse::part("012", 0, 20).with_header("content-range", "bytes 0-9/20"),
             Err(other),
         ),
         ("whole object", whole(), Ok("0123456789")),
-        ("whole object, too long", Reply::new(200, "0123456789a"), Err(other)),
-        ("empty object", Reply::new(200, ""), Ok("")),
+        ("whole object, too long", CannedResponse::new(200, "0123456789a"), Err(other)),
+        ("empty object", CannedResponse::new(200, ""), Ok("")),
     ] {
-        let server = Server::start(move |_| reply.clone()).await;
-        match (read(&plain(), &url(&server), 0..10).await, expected) {
+        let server = TestServer::start(move |_| reply.clone()).await;
+        match (read(&plain_http_fetcher(), &url(&server), 0..10).await, expected) {
             (Ok(bytes), Ok(expected)) => assert_eq!(bytes, expected, "{name}"),
             (Err(error @ Error::Unavailable { .. }), Err(expected)) => {
-                assert!(reason(&error).ends_with(expected), "{name}: {error}");
+                assert!(error_reason(&error).ends_with(expected), "{name}: {error}");
             }
             (read, expected) => panic!("{name}: {read:?}, not {expected:?}"),
         }
     }
-    let server = Server::start(move |_| whole()).await;
-    let after = read(&plain(), &url(&server), 1..10).await;
+    let server = TestServer::start(move |_| whole()).await;
+    let after = read(&plain_http_fetcher(), &url(&server), 1..10).await;
     assert!(matches!(after, Err(Error::Unavailable { .. })), "the server ignored the range");
 }
 
 #[tokio::test]
 async fn error_responses_are_classified() {
-    type Check = fn(&Error) -> bool;
-    let expired: Check = |error| matches!(error, Error::Expired { .. });
-    let not_found: Check = |error| matches!(error, Error::NotFound { .. });
-    let refused: Check = |error| matches!(error, Error::Refused { .. });
-    let unavailable: Check = |error| matches!(error, Error::Unavailable { wait: None, .. });
-    let waiting: Check = |error| error.wait() == Some(Duration::from_secs(7));
+    type ErrorPredicate = fn(&Error) -> bool;
+    let expired: ErrorPredicate = |error| matches!(error, Error::Expired { .. });
+    let not_found: ErrorPredicate = |error| matches!(error, Error::NotFound { .. });
+    let refused: ErrorPredicate = |error| matches!(error, Error::Refused { .. });
+    let unavailable: ErrorPredicate =
+        |error| matches!(error, Error::Unavailable { wait: None, .. });
+    let waiting: ErrorPredicate = |error| error.wait() == Some(Duration::from_secs(7));
     for (reply, check) in [
-        (Reply::s3_error(403, "AccessDenied", SECRET), expired),
-        (Reply::s3_error(403, "SignatureDoesNotMatch", SECRET), expired),
-        (Reply::new(403, SECRET), expired),
-        (Reply::s3_error(401, "Unauthorized", ""), expired),
-        (Reply::s3_error(400, "ExpiredToken", ""), expired),
-        (Reply::s3_error(400, "InvalidRequest", SECRET), refused),
-        (Reply::s3_error(404, "NoSuchKey", ""), not_found),
-        (Reply::s3_error(500, "InternalError", SECRET), unavailable),
-        (Reply::s3_error(503, "SlowDown", ""), unavailable),
-        (Reply::s3_error(503, "SlowDown", "").with("retry-after", "7"), waiting),
-        (Reply::s3_error(429, "TooManyRequests", "").with("retry-after", "7"), waiting),
-        (Reply::new(502, "<html>"), unavailable),
-        (Reply::new(204, ""), refused),
-        (Reply::new(418, SECRET), refused),
+        (CannedResponse::s3_error(403, "AccessDenied", SECRET), expired),
+        (CannedResponse::s3_error(403, "SignatureDoesNotMatch", SECRET), expired),
+        (CannedResponse::new(403, SECRET), expired),
+        (CannedResponse::s3_error(401, "Unauthorized", ""), expired),
+        (CannedResponse::s3_error(400, "ExpiredToken", ""), expired),
+        (CannedResponse::s3_error(400, "InvalidRequest", SECRET), refused),
+        (CannedResponse::s3_error(404, "NoSuchKey", ""), not_found),
+        (CannedResponse::s3_error(500, "InternalError", SECRET), unavailable),
+        (CannedResponse::s3_error(503, "SlowDown", ""), unavailable),
+        (CannedResponse::s3_error(503, "SlowDown", "").with_header("retry-after", "7"), waiting),
+        (
+            CannedResponse::s3_error(429, "TooManyRequests", "").with_header("retry-after", "7"),
+            waiting,
+        ),
+        (CannedResponse::new(502, "<html>"), unavailable),
+        (CannedResponse::new(204, ""), refused),
+        (CannedResponse::new(418, SECRET), refused),
     ] {
         let description = format!("{reply:?}");
-        let server = Server::start(move |_| reply.clone()).await;
-        let error = read(&plain(), &url(&server), 0..10).await.unwrap_err();
-        reason(&error);
+        let server = TestServer::start(move |_| reply.clone()).await;
+        let error = read(&plain_http_fetcher(), &url(&server), 0..10).await.unwrap_err();
+        error_reason(&error);
         assert!(check(&error), "{description}: {error:?}");
         // The fetcher never retries.
-        let received = server.one();
+        let received = server.single_request();
         assert_eq!((received.method, received.body), (Method::GET, Bytes::new()));
     }
 }
 
 #[tokio::test]
 async fn redirect_is_not_followed() {
-    let secret = Server::start(|_| all_digits()).await;
+    let secret = TestServer::start(|_| full_object_reply()).await;
     let target = url(&secret);
-    assert!(read(&plain(), &target, 0..10).await.is_ok(), "the target must be readable directly");
+    assert!(
+        read(&plain_http_fetcher(), &target, 0..10).await.is_ok(),
+        "the target must be readable directly"
+    );
     for status in [301, 302, 303, 307, 308] {
         let target = target.clone();
-        let server = Server::start(move |_| Reply::new(status, "").with("location", &target)).await;
-        let error = read(&plain(), &url(&server), 0..10).await.unwrap_err();
+        let server = TestServer::start(move |_| {
+            CannedResponse::new(status, "").with_header("location", &target)
+        })
+        .await;
+        let error = read(&plain_http_fetcher(), &url(&server), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(reason(&error).contains("do not follow redirects"));
+        assert!(error_reason(&error).contains("do not follow redirects"));
     }
     assert_eq!(secret.requests().len(), 1);
 }
@@ -203,16 +218,16 @@ async fn redirect_is_not_followed() {
 #[tokio::test]
 async fn truncated_body_is_an_error() {
     for cut in [Some(0), Some(4), Some(9), None] {
-        let server = Server::start(move |_| {
-            let whole = all_digits();
+        let server = TestServer::start(move |_| {
+            let whole = full_object_reply();
             cut.map_or(whole.clone(), |len| whole.cut_after(len))
         })
         .await;
-        match (read(&plain(), &url(&server), 0..10).await, cut) {
+        match (read(&plain_http_fetcher(), &url(&server), 0..10).await, cut) {
             (Ok(bytes), None) => assert_eq!(bytes, "0123456789"),
             (Err(error @ Error::Unavailable { .. }), Some(_)) => {
                 let expected = "closed the connection before the response was complete";
-                assert!(reason(&error).ends_with(expected), "{error}");
+                assert!(error_reason(&error).ends_with(expected), "{error}");
             }
             (read, cut) => panic!("cut at {cut:?}: {read:?}"),
         }
@@ -221,14 +236,14 @@ async fn truncated_body_is_an_error() {
 
 #[tokio::test]
 async fn stalled_body_times_out() {
-    let server = Server::start(|_| all_digits().stalled_after(4)).await;
-    let mut body = plain().open(&url(&server), 0..10).await.unwrap();
+    let server = TestServer::start(|_| full_object_reply().stalled_after(4)).await;
+    let mut body = plain_http_fetcher().open(&url(&server), 0..10).await.unwrap();
     assert_eq!(body.next().await, Ok(Some(Bytes::from_static(b"0123"))));
     tokio::time::pause();
     let started = Instant::now();
     let error = body.next().await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert!(reason(&error).ends_with("did not respond in time"));
+    assert!(error_reason(&error).ends_with("did not respond in time"));
     assert!(started.elapsed() >= STALL_TIMEOUT && started.elapsed() < STALL_TIMEOUT * 2);
 }
 
@@ -237,21 +252,21 @@ async fn unresponsive_server_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/b/a?{SECRET}", listener.local_addr().unwrap());
     let started = Instant::now();
-    let error = read(&plain(), &url, 0..10).await.unwrap_err();
+    let error = read(&plain_http_fetcher(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert!(reason(&error).ends_with("did not respond in time"));
+    assert!(error_reason(&error).ends_with("did not respond in time"));
     assert!(started.elapsed() <= HEADER_TIMEOUT + Duration::from_secs(1));
 }
 
 #[tokio::test]
 async fn body_never_exceeds_requested_range() {
     // hyper's server does not send more than `Content-Length`, so use chunked encoding.
-    let server = Server::start(|_| {
-        let reply = all_digits().repeated(3).with("transfer-encoding", "chunked");
-        reply.without("content-length")
+    let server = TestServer::start(|_| {
+        let reply = full_object_reply().repeated(3).with_header("transfer-encoding", "chunked");
+        reply.without_header("content-length")
     })
     .await;
-    let mut body = plain().open(&url(&server), 0..10).await.unwrap();
+    let mut body = plain_http_fetcher().open(&url(&server), 0..10).await.unwrap();
     let mut bytes = Vec::new();
     while let Ok(Some(piece)) = body.next().await {
         bytes.extend_from_slice(&piece);
@@ -264,38 +279,41 @@ async fn refused_connection_is_unavailable() {
     let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/b/a?{SECRET}", free.local_addr().unwrap());
     drop(free);
-    let error = read(&plain(), &url, 0..10).await.unwrap_err();
+    let error = read(&plain_http_fetcher(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert!(reason(&error).starts_with("connection refused by http://127.0.0.1:"));
+    assert!(error_reason(&error).starts_with("connection refused by http://127.0.0.1:"));
 }
 
 #[tokio::test]
 async fn unresolvable_host_is_unavailable() {
     let url = format!("http://no-such-name.invalid:9/b/a?{SECRET}");
-    let error = read(&plain(), &url, 0..10).await.unwrap_err();
+    let error = read(&plain_http_fetcher(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
-    assert_eq!(reason(&error), "cannot resolve http://no-such-name.invalid:9; check the host name");
+    assert_eq!(
+        error_reason(&error),
+        "cannot resolve http://no-such-name.invalid:9; check the host name"
+    );
 }
 
 #[tokio::test]
 async fn plain_http_requires_opt_in() {
-    let server = digits().await;
+    let server = start_range_server().await;
     let without = Fetcher::new().with_http(HttpSettings::default()).unwrap();
     let error = read(&without, &url(&server), 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-    reason(&error);
+    error_reason(&error);
     assert_eq!(server.requests().len(), 0);
-    assert!(read(&plain(), &url(&server), 0..10).await.is_ok());
+    assert!(read(&plain_http_fetcher(), &url(&server), 0..10).await.is_ok());
 }
 
 #[tokio::test]
 async fn metadata_services_are_blocked_by_address_and_name() {
-    let server = digits().await;
+    let server = start_range_server().await;
     let port = server.port();
     let refusal = |url: String| async move {
-        let error = read(&plain(), &url, 0..10).await.unwrap_err();
+        let error = read(&plain_http_fetcher(), &url, 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{url}: {error:?}");
-        reason(&error).to_owned()
+        error_reason(&error).to_owned()
     };
     for host in [
         "169.254.169.254",
@@ -319,13 +337,13 @@ async fn metadata_services_are_blocked_by_address_and_name() {
     // The same notations are allowed for loopback.
     for host in ["127.0.0.1", "localhost", "2130706433", "0x7f000001"] {
         let url = format!("http://{host}:{port}/b/a");
-        assert!(read(&plain(), &url, 0..10).await.is_ok(), "{host}");
+        assert!(read(&plain_http_fetcher(), &url, 0..10).await.is_ok(), "{host}");
     }
 }
 
 #[tokio::test]
 async fn url_with_user_info_or_no_host_is_refused() {
-    let server = digits().await;
+    let server = start_range_server().await;
     for url in [
         format!("http://user:{SECRET}@127.0.0.1:{}/b/a", server.port()),
         "http://".to_owned(),
@@ -334,7 +352,7 @@ async fn url_with_user_info_or_no_host_is_refused() {
         "https:".to_owned(),
         "http://a b/".to_owned(),
     ] {
-        let error = read(&plain(), &url, 0..10).await.unwrap_err();
+        let error = read(&plain_http_fetcher(), &url, 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{url}: {error:?}");
         assert!(!error.to_string().contains("0123456789abcdef"), "{error}");
     }
@@ -357,7 +375,7 @@ async fn only_the_configured_ca_is_trusted() {
         Fetcher::new().with_http(HttpSettings { ca_file, ..HttpSettings::default() }).unwrap()
     };
     let ok = Ok(Bytes::from_static(b"0123456789"));
-    let good = Server::start_tls(&right.issue(), |_| all_digits()).await;
+    let good = TestServer::start_tls(&right.issue(), |_| full_object_reply()).await;
     assert_eq!(read(&with("right", right.pem()), &url(&good), 0..10).await, ok);
     let both = with("both", wrong.pem() + &right.pem());
     assert_eq!(read(&both, &url(&good), 0..10).await, ok);
@@ -366,7 +384,10 @@ async fn only_the_configured_ca_is_trusted() {
     for other in [with("wrong", wrong.pem()), with("twin", twin.pem()), machine] {
         let error = read(&other, &url(&good), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(reason(&error).ends_with("set the correct CA with --object-store-ca"), "{error}");
+        assert!(
+            error_reason(&error).ends_with("set the correct CA with --object-store-ca"),
+            "{error}"
+        );
     }
 
     let right_ca = with("right", right.pem());
@@ -374,26 +395,26 @@ async fn only_the_configured_ca_is_trusted() {
         (right.issue_until("127.0.0.2", 4000), "does not match the host name"),
         (right.issue_until("127.0.0.1", 2001), "has expired or is not yet valid"),
     ] {
-        let bad = Server::start_tls(&certificate, |_| all_digits()).await;
+        let bad = TestServer::start_tls(&certificate, |_| full_object_reply()).await;
         let error = read(&right_ca, &url(&bad), 0..10).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(reason(&error).contains(expected), "{error}");
+        assert!(error_reason(&error).contains(expected), "{error}");
     }
 }
 
 #[tokio::test]
 async fn tls_mismatch_is_diagnosed() {
     let ca = TestCa::new("right");
-    let tls = Server::start_tls(&ca.issue(), |_| all_digits()).await;
-    let plaintext = digits().await;
-    let fetcher = plain();
+    let tls = TestServer::start_tls(&ca.issue(), |_| full_object_reply()).await;
+    let plaintext = start_range_server().await;
+    let fetcher = plain_http_fetcher();
     let without = url(&tls).replace("https:", "http:");
     let error = read(&fetcher, &without, 0..10).await.unwrap_err();
-    assert!(reason(&error).contains("does not speak plain HTTP"), "{error}");
+    assert!(error_reason(&error).contains("does not speak plain HTTP"), "{error}");
     let with = url(&plaintext).replace("http:", "https:");
     let error = read(&fetcher, &with, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-    assert!(reason(&error).contains("does not speak TLS"), "{error}");
+    assert!(error_reason(&error).contains("does not speak TLS"), "{error}");
 }
 
 #[tokio::test]
@@ -404,7 +425,7 @@ async fn changed_ca_file_is_reloaded() {
     fs::write(&path, old.pem()).unwrap();
     let settings = HttpSettings { ca_file: Some(path.clone()), ..HttpSettings::default() };
     let fetcher = Fetcher::new().with_http(settings).unwrap();
-    let server = Server::start_tls(&new.issue(), |_| all_digits()).await;
+    let server = TestServer::start_tls(&new.issue(), |_| full_object_reply()).await;
     let refused = read(&fetcher, &url(&server), 0..10).await;
     assert!(matches!(refused, Err(Error::Refused { .. })));
 

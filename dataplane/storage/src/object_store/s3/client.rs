@@ -171,12 +171,12 @@ mod tests {
             S3Options,
             s3::failure::{S3Failure, from_sdk_error},
         },
-        test_server::{Reply, Server},
+        test_server::{CannedResponse, TestServer},
     };
 
     #[tokio::test]
     async fn metadata_service_denial_is_permanent() {
-        let server = Server::start(|_| Reply::new(403, "")).await;
+        let server = TestServer::start(|_| CannedResponse::new(403, "")).await;
         let http = http_client(TrustStore::empty());
         let ambient = ProviderConfig::without_region().with_http_client(http.clone());
         let imds = imds::Client::builder()

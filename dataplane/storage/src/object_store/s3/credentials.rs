@@ -42,7 +42,7 @@ pub(super) struct FileError {
 
 pub(super) struct FileCredentials {
     directory: PathBuf,
-    read: Mutex<Option<(Instant, Credentials)>>,
+    cached: Mutex<Option<(Instant, Credentials)>>,
 }
 
 /// The `Debug` output omits the credentials.
@@ -54,18 +54,18 @@ impl fmt::Debug for FileCredentials {
 
 impl FileCredentials {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory, read: Mutex::new(None) }
+        Self { directory, cached: Mutex::new(None) }
     }
 
     async fn provide(&self) -> provider::Result {
-        let mut read = self.read.lock().await;
-        if let Some((at, credentials)) = &*read
+        let mut cached = self.cached.lock().await;
+        if let Some((at, credentials)) = &*cached
             && at.elapsed() < CACHE_TTL
         {
             return Ok(credentials.clone());
         }
         let credentials = load(&self.directory).await.map_err(CredentialsError::provider_error)?;
-        *read = Some((Instant::now(), credentials.clone()));
+        *cached = Some((Instant::now(), credentials.clone()));
         Ok(credentials)
     }
 }
@@ -139,7 +139,7 @@ mod tests {
         fs::write(directory.join(SECRET_ACCESS_KEY), secret).unwrap();
     }
 
-    async fn provided(files: &FileCredentials) -> (String, String, Option<String>) {
+    async fn load_credentials(files: &FileCredentials) -> (String, String, Option<String>) {
         let credentials = files.provide_credentials().await.unwrap();
         (
             credentials.access_key_id().to_owned(),
@@ -148,7 +148,7 @@ mod tests {
         )
     }
 
-    async fn refusal(files: &FileCredentials) -> String {
+    async fn load_error(files: &FileCredentials) -> String {
         let error = files.provide_credentials().await.unwrap_err();
         error.source().unwrap().to_string()
     }
@@ -166,16 +166,16 @@ mod tests {
         write(dir.path(), " key1\n", "secret1\n");
         let files = FileCredentials::new(dir.path().to_owned());
         let first = ("key1".to_owned(), "secret1".to_owned(), None);
-        assert_eq!(provided(&files).await, first);
+        assert_eq!(load_credentials(&files).await, first);
 
         write(dir.path(), "key2", "secret2");
         fs::write(dir.path().join(SESSION_TOKEN), "token2\n").unwrap();
         advance(CACHE_TTL).await;
         let second = ("key2".to_owned(), "secret2".to_owned(), Some("token2".to_owned()));
-        assert_eq!(provided(&files).await, second);
+        assert_eq!(load_credentials(&files).await, second);
         fs::remove_file(dir.path().join(SESSION_TOKEN)).unwrap();
         advance(CACHE_TTL).await;
-        assert_eq!(provided(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
+        assert_eq!(load_credentials(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
     }
 
     #[tokio::test]
@@ -191,11 +191,11 @@ mod tests {
             symlink(Path::new("..data").join(name), path.join(name)).unwrap();
         }
         let files = FileCredentials::new(path.to_owned());
-        assert_eq!(provided(&files).await.0, "key1");
+        assert_eq!(load_credentials(&files).await.0, "key1");
         symlink("..2", path.join("..new")).unwrap();
         fs::rename(path.join("..new"), path.join("..data")).unwrap();
         advance(CACHE_TTL).await;
-        assert_eq!(provided(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
+        assert_eq!(load_credentials(&files).await, ("key2".to_owned(), "secret2".to_owned(), None));
     }
 
     #[tokio::test]
@@ -204,24 +204,24 @@ mod tests {
         let path = |name: &str| dir.path().join(name);
         let files = FileCredentials::new(dir.path().to_owned());
         let is_missing = |name: &str| format!("{}: file not found", path(name).display());
-        assert_eq!(refusal(&files).await, is_missing(ACCESS_KEY_ID));
+        assert_eq!(load_error(&files).await, is_missing(ACCESS_KEY_ID));
         fs::write(path(ACCESS_KEY_ID), "key").unwrap();
-        assert_eq!(refusal(&files).await, is_missing(SECRET_ACCESS_KEY));
+        assert_eq!(load_error(&files).await, is_missing(SECRET_ACCESS_KEY));
         let invalid = format!(
             "{}: the credentials file must contain printable ASCII without spaces",
             path(SECRET_ACCESS_KEY).display()
         );
         for content in ["", " \n", "two words", "line1\nline2", "gehei\u{df}"] {
             fs::write(path(SECRET_ACCESS_KEY), content).unwrap();
-            assert_eq!(refusal(&files).await, invalid, "{content:?}");
+            assert_eq!(load_error(&files).await, invalid, "{content:?}");
         }
         fs::write(path(SECRET_ACCESS_KEY), [0xff]).unwrap();
-        assert!(refusal(&files).await.contains("UTF-8"));
+        assert!(load_error(&files).await.contains("UTF-8"));
         let longest = usize::try_from(FILE_LEN_MAX).unwrap();
         fs::write(path(SECRET_ACCESS_KEY), "s".repeat(longest + 1)).unwrap();
-        assert!(refusal(&files).await.contains("the limit is 65536"));
+        assert!(load_error(&files).await.contains("the limit is 65536"));
         fs::write(path(SECRET_ACCESS_KEY), "s".repeat(longest)).unwrap();
-        assert_eq!(provided(&files).await.1.len(), longest);
+        assert_eq!(load_credentials(&files).await.1.len(), longest);
         assert!(!format!("{files:?}").contains("sss"));
     }
 }

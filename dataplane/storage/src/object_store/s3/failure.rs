@@ -43,11 +43,11 @@ pub(super) enum S3Failure {
         cause: Option<String>,
     },
     /// The server reported success, but its response is not valid S3.
-    Unusable(&'static str),
+    InvalidResponse(&'static str),
     /// A listing is not sorted bytewise by key.
-    Unordered,
+    UnsortedListing,
     /// The requested URL lifetime exceeds the limit for presigned URLs.
-    LifeTooLong,
+    UrlTtlTooLong,
 }
 
 /// An error response from the server.
@@ -100,14 +100,14 @@ pub(super) fn classify(failure: &S3Failure, context: &FailureContext<'_>) -> Err
                           or assign a role to this machine or pod";
             (*is_permanent, format!("no credentials were found{cause}; {advice}"))
         }
-        S3Failure::Unusable(what) => {
+        S3Failure::InvalidResponse(what) => {
             (false, format!("{server} sent {what}; check that it is an S3 server"))
         }
-        S3Failure::Unordered => {
+        S3Failure::UnsortedListing => {
             let advice = "so objects could be missed; use a server with ordered listings";
             (true, format!("{server} does not list the keys of {bucket} in order, {advice}"))
         }
-        S3Failure::LifeTooLong => {
+        S3Failure::UrlTtlTooLong => {
             (true, "presigned URLs last at most 7 days; reduce the URL lifetime".to_owned())
         }
     };
@@ -120,7 +120,9 @@ fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Er
     let server = context.server;
     let summary = format!("{server} returned {}", describe(response));
     let reason = match response.status {
-        408 | 409 | 425 | 429 | 500 | 502..=599 => return retry(context, response, summary),
+        408 | 409 | 425 | 429 | 500 | 502..=599 => {
+            return retryable_error(context, response, summary);
+        }
         412 => return Error::ConditionFailed { key: context.key.to_owned() },
         301 | 302 | 307 | 308 => wrong_region(response, context),
         // S3 servers include an error code. A TLS port that receives plain HTTP does not.
@@ -145,7 +147,7 @@ fn classify_status(response: &ErrorResponse, context: &FailureContext<'_>) -> Er
 fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<Error> {
     let FailureContext { action, key, bucket, server, .. } = *context;
     let credentials = credentials(context);
-    let transient = |reason| Some(retry(context, response, reason));
+    let transient = |reason| Some(retryable_error(context, response, reason));
     let reason = match response.code.as_deref()? {
         "NoSuchKey" => return Some(Error::NotFound { key: key.to_owned() }),
         "PreconditionFailed" => return Some(Error::ConditionFailed { key: key.to_owned() }),
@@ -181,15 +183,15 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
         }
         "AccessDenied" | "AccountProblem" | "AllAccessDisabled" => format!(
             "{credentials} are not allowed to {action} in bucket {bucket}; grant {}",
-            permissions(action)
+            required_permissions(action)
         ),
         "InvalidAccessKeyId" => {
             format!("{server} does not recognise the access key; check {credentials}")
         }
         "SignatureDoesNotMatch" => {
             // Some servers report clock skew only as a signature mismatch.
-            let skew =
-                skew(response, context).map_or(String::new(), |skew| format!("; also, {skew}"));
+            let skew = describe_clock_skew(response, context)
+                .map_or(String::new(), |skew| format!("; also, {skew}"));
             format!("the secret key does not match the access key; check {credentials}{skew}")
         }
         "ExpiredToken" | "TokenRefreshRequired" | "InvalidToken" | "InvalidClientTokenId" => {
@@ -197,7 +199,8 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
         }
         "RequestTimeTooSkewed" | "RequestExpired" | "RequestInTheFuture" => {
             let unknown = || format!("the local clock differs too much from the clock of {server}");
-            skew(response, context).unwrap_or_else(unknown) + "; correct the local clock"
+            describe_clock_skew(response, context).unwrap_or_else(unknown)
+                + "; correct the local clock"
         }
         "PermanentRedirect"
         | "TemporaryRedirect"
@@ -231,12 +234,12 @@ fn wrong_region(response: &ErrorResponse, context: &FailureContext<'_>) -> Strin
 
 /// Extracts the region from "…; the region 'us-east-1' is wrong; expecting 'eu-west-1'".
 fn expected_region(message: &str) -> Option<&str> {
-    let (_, rest) = message.split_once("expecting '")?;
-    rest.split_once('\'').map(|(region, _)| region)
+    let (_, remainder) = message.split_once("expecting '")?;
+    remainder.split_once('\'').map(|(region, _)| region)
 }
 
 /// Describes the clock skew, if the server reported its time and the skew is significant.
-fn skew(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<String> {
+fn describe_clock_skew(response: &ErrorResponse, context: &FailureContext<'_>) -> Option<String> {
     let server_ms = response.server_ms?;
     let apart = Duration::from_millis(server_ms.abs_diff(context.now_ms));
     if apart < REPORTED_SKEW_MIN {
@@ -261,7 +264,7 @@ fn credentials(context: &FailureContext<'_>) -> String {
     }
 }
 
-fn permissions(action: &str) -> &'static str {
+fn required_permissions(action: &str) -> &'static str {
     match action {
         "put" => "s3:PutObject",
         "get" => "s3:GetObject and s3:ListBucket",
@@ -303,7 +306,11 @@ fn describe(response: &ErrorResponse) -> String {
     text
 }
 
-fn retry(context: &FailureContext<'_>, response: &ErrorResponse, reason: String) -> Error {
+fn retryable_error(
+    context: &FailureContext<'_>,
+    response: &ErrorResponse,
+    reason: String,
+) -> Error {
     let FailureContext { action, key, .. } = context;
     let wait = response.retry_after.map(|wait| wait.min(RETRY_AFTER_MAX));
     Error::Unavailable { action, key: (*key).to_owned(), reason, wait }
@@ -323,7 +330,7 @@ where
         SdkError::ServiceError(context) => {
             let (code, message) = (context.err().code(), context.err().message());
             if code.is_none() && context.raw().status().is_success() {
-                return S3Failure::Unusable("a response that cannot be parsed");
+                return S3Failure::InvalidResponse("a response that cannot be parsed");
             }
             S3Failure::Response(parse_error_response(context.raw(), code, message))
         }
@@ -363,8 +370,8 @@ fn parse_error_response(
     };
     let server_ms = header("date")
         .and_then(|text| time(text, DateTimeFormat::HttpDate))
-        .or_else(|| time(element(&body, "ServerTime")?, DateTimeFormat::DateTime));
-    let region = header("x-amz-bucket-region").or_else(|| element(&body, "Region"));
+        .or_else(|| time(xml_element(&body, "ServerTime")?, DateTimeFormat::DateTime));
+    let region = header("x-amz-bucket-region").or_else(|| xml_element(&body, "Region"));
     let retry_after = header("retry-after").and_then(|text| text.trim().parse().ok());
     ErrorResponse {
         status: raw.status().as_u16(),
@@ -383,9 +390,9 @@ fn plain_text(body: &str) -> Option<String> {
 }
 
 /// Returns the text of an XML element that has no children.
-fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = body.split_once(&format!("<{name}>"))?;
-    let (text, _) = rest.split_once("</")?;
+fn xml_element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
+    let (_, remainder) = body.split_once(&format!("<{name}>"))?;
+    let (text, _) = remainder.split_once("</")?;
     Some(text.trim())
 }
 
@@ -610,12 +617,12 @@ mod tests {
             (Credentials { is_permanent: true, cause: None }, true, "found; set --s3-credentials"),
             (Credentials { is_permanent: false, cause: Some(detail()) }, false, "(detail); set"),
             (
-                S3Failure::Unusable("detail"),
+                S3Failure::InvalidResponse("detail"),
                 false,
                 "https://s3 sent detail; check that it is an S3 server",
             ),
-            (S3Failure::Unordered, true, "does not list the keys of chunks in order"),
-            (S3Failure::LifeTooLong, true, "at most 7 days; reduce the URL lifetime"),
+            (S3Failure::UnsortedListing, true, "does not list the keys of chunks in order"),
+            (S3Failure::UrlTtlTooLong, true, "at most 7 days; reduce the URL lifetime"),
         ] {
             let error = classify_put(&failure);
             assert_eq!(matches!(error, Error::Refused { .. }), is_permanent, "{error:?}");

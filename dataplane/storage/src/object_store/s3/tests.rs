@@ -14,10 +14,10 @@ use tokio::{
 use super::*;
 use crate::{
     object_store::{S3Options, StoreSettings, probe},
-    test_server::{RecordedRequest, Reply, Server, TestCa},
+    test_server::{CannedResponse, RecordedRequest, TestCa, TestServer},
 };
 
-const ACCESS: &str = "AKIATESTTESTTEST";
+const ACCESS_KEY_ID: &str = "AKIATESTTESTTEST";
 const SECRET: &str = "secretsecretsecretsecret";
 const ETAG: &str = "\"0123456789abcdef\"";
 
@@ -27,7 +27,7 @@ fn key(text: &str) -> ObjectKey {
 
 fn credentials() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    write_credentials(dir.path(), ACCESS, SECRET);
+    write_credentials(dir.path(), ACCESS_KEY_ID, SECRET);
     dir
 }
 
@@ -54,22 +54,22 @@ fn settings(endpoint: &str, credentials: &Path, ca_file: Option<&Path>) -> S3Set
 
 /// Starts a test server with the given handler and opens a store on it.
 async fn store(
-    respond: impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static,
-) -> (S3Store, Server, tempfile::TempDir) {
-    let server = Server::start(respond).await;
+    respond: impl Fn(&RecordedRequest) -> CannedResponse + Send + Sync + 'static,
+) -> (S3Store, TestServer, tempfile::TempDir) {
+    let server = TestServer::start(respond).await;
     let keys = credentials();
     let store = S3Store::open(&settings(&server.url(), keys.path(), None)).await.unwrap();
     (store, server, keys)
 }
 
-fn stored() -> Reply {
-    Reply::new(200, "").with("etag", ETAG)
+fn put_ok_reply() -> CannedResponse {
+    CannedResponse::new(200, "").with_header("etag", ETAG)
 }
 
 /// Asserts that the error leaks no credentials, and returns its message.
 fn text(error: &Error) -> String {
     for text in [error.to_string(), format!("{error:?}")] {
-        assert!(!text.contains(SECRET) && !text.contains(ACCESS), "{text}");
+        assert!(!text.contains(SECRET) && !text.contains(ACCESS_KEY_ID), "{text}");
         assert!(!text.contains("Signature="), "{text}");
     }
     error.to_string()
@@ -77,7 +77,7 @@ fn text(error: &Error) -> String {
 
 #[tokio::test]
 async fn put_sends_condition_and_signed_checksum() {
-    let (store, server, _keys) = store(|_| stored()).await;
+    let (store, server, _keys) = store(|_| put_ok_reply()).await;
     let version = Version::new(ETAG);
     let body = Bytes::from_static(b"the body");
     for condition in
@@ -102,7 +102,7 @@ async fn put_sends_condition_and_signed_checksum() {
         assert_eq!(one.header("content-length"), Some("8"));
         assert_eq!(one.header("content-encoding"), None, "no trailing checksum");
         let authorization = one.header("authorization").unwrap();
-        assert!(authorization.contains(ACCESS) && authorization.contains("/us-east-1/s3/"));
+        assert!(authorization.contains(ACCESS_KEY_ID) && authorization.contains("/us-east-1/s3/"));
         assert!(authorization.contains("x-amz-checksum-crc32c"), "the checksum is signed");
     }
 }
@@ -110,7 +110,7 @@ async fn put_sends_condition_and_signed_checksum() {
 #[tokio::test]
 async fn put_over_tls_does_not_hash_the_body() {
     let ca = TestCa::new("right");
-    let server = Server::start_tls(&ca.issue(), |_| stored()).await;
+    let server = TestServer::start_tls(&ca.issue(), |_| put_ok_reply()).await;
     let keys = credentials();
     let ca_file = keys.path().join("ca.crt");
     fs::write(&ca_file, ca.pem()).unwrap();
@@ -118,7 +118,7 @@ async fn put_over_tls_does_not_hash_the_body() {
     let store = S3Store::open(&settings).await.unwrap();
     let body = Bytes::from_static(b"the body");
     store.put(&key("a"), body.clone(), Condition::None).await.unwrap();
-    let one = server.one();
+    let one = server.single_request();
     assert_eq!(one.header("x-amz-content-sha256"), Some("UNSIGNED-PAYLOAD"));
     let crc32c = BASE64_STANDARD.encode(crc32c::crc32c(&body).to_be_bytes());
     assert_eq!(one.header("x-amz-checksum-crc32c"), Some(crc32c.as_str()));
@@ -128,32 +128,35 @@ async fn put_over_tls_does_not_hash_the_body() {
 async fn failed_precondition_and_missing_etag_are_errors() {
     let failed = Err(Error::ConditionFailed { key: "a".to_owned() });
     for (status, code) in [(412, "PreconditionFailed"), (404, "NoSuchKey")] {
-        let (store, _server, _keys) = store(move |_| Reply::s3_error(status, code, "")).await;
+        let (store, _server, _keys) =
+            store(move |_| CannedResponse::s3_error(status, code, "")).await;
         let condition = Condition::Unchanged(Version::new(ETAG));
         assert_eq!(store.put(&key("a"), Bytes::new(), condition).await, failed, "{code}");
     }
-    let (store, _server, _keys) = store(|_| Reply::new(200, "")).await;
+    let (store, _server, _keys) = store(|_| CannedResponse::new(200, "")).await;
     let put = store.put(&key("a"), Bytes::new(), Condition::None).await;
     assert!(text(&put.unwrap_err()).contains("without the object's ETag"));
 }
 
 /// Returns a handler that serves ranges of `content`.
-fn object(content: &'static [u8]) -> impl Fn(&RecordedRequest) -> Reply + Send + Sync + 'static {
+fn object(
+    content: &'static [u8],
+) -> impl Fn(&RecordedRequest) -> CannedResponse + Send + Sync + 'static {
     move |received| {
         let total = u64::try_from(content.len()).unwrap();
         if received.method == "HEAD" {
-            let head = Reply::new(200, "").with("etag", ETAG);
-            return head.with("content-length", &total.to_string());
+            let head = CannedResponse::new(200, "").with_header("etag", ETAG);
+            return head.with_header("content-length", &total.to_string());
         }
         let range = received.header("range").unwrap().strip_prefix("bytes=").unwrap();
         let (first, last) = range.split_once('-').unwrap();
         let (first, last): (u64, u64) = (first.parse().unwrap(), last.parse().unwrap());
         if first >= total {
-            return Reply::s3_error(416, "InvalidRange", "");
+            return CannedResponse::s3_error(416, "InvalidRange", "");
         }
         let at = |position| usize::try_from(position).unwrap();
         let part = &content[at(first)..at((last + 1).min(total))];
-        Reply::part(part, first, total).with("etag", ETAG)
+        CannedResponse::part(part, first, total).with_header("etag", ETAG)
     }
 }
 
@@ -189,30 +192,34 @@ async fn empty_object_has_a_version() {
 #[tokio::test]
 async fn missing_object_is_not_found() {
     let not_found = Error::NotFound { key: "a".to_owned() };
-    let (there, _server, _keys) = store(|_| Reply::s3_error(404, "NoSuchKey", "")).await;
+    let (there, _server, _keys) = store(|_| CannedResponse::s3_error(404, "NoSuchKey", "")).await;
     assert_eq!(there.get(&key("a"), 0..10).await, Err(not_found.clone()));
     assert_eq!(there.delete(&key("a")).await, Ok(()), "deleting a missing object succeeds");
     // The object is deleted between the GET and the HEAD.
     let (gone, _server, _keys) = store(|received| match received.method.as_str() {
-        "HEAD" => Reply::new(404, ""),
-        _ => Reply::s3_error(416, "InvalidRange", ""),
+        "HEAD" => CannedResponse::new(404, ""),
+        _ => CannedResponse::s3_error(416, "InvalidRange", ""),
     })
     .await;
     assert_eq!(gone.get(&key("a"), 5..10).await, Err(not_found));
     // A 404 from a server that is not S3 does not prove that the object is missing.
-    let (web, _server, _keys) = store(|_| Reply::new(404, "<html>Not found</html>")).await;
+    let (web, _server, _keys) = store(|_| CannedResponse::new(404, "<html>Not found</html>")).await;
     assert!(matches!(web.get(&key("a"), 0..10).await, Err(Error::Refused { .. })));
 }
 
 #[tokio::test]
 async fn response_with_wrong_range_is_rejected() {
-    let ten = || Reply::part("0123456789", 0, 20).with("etag", ETAG);
+    let ten = || CannedResponse::part("0123456789", 0, 20).with_header("etag", ETAG);
     for (name, reply, expected) in [
         ("exact range", ten(), Ok("0123456789")),
-        ("without ranges", Reply::new(200, "0123").with("etag", ETAG), Ok("0123")),
-        ("elsewhere", ten().with("content-range", "bytes 1-10/20"), Err("a different range")),
-        ("too much", Reply::new(200, "0123456789a"), Err("a different range")),
-        ("too little", Reply::part("012", 0, 20), Err("a different range")),
+        ("without ranges", CannedResponse::new(200, "0123").with_header("etag", ETAG), Ok("0123")),
+        (
+            "elsewhere",
+            ten().with_header("content-range", "bytes 1-10/20"),
+            Err("a different range"),
+        ),
+        ("too much", CannedResponse::new(200, "0123456789a"), Err("a different range")),
+        ("too little", CannedResponse::part("012", 0, 20), Err("a different range")),
         ("cut", ten().cut_after(4), Err("closed the connection")),
     ] {
         let (store, _server, _keys) = store(move |_| reply.clone()).await;
@@ -226,7 +233,7 @@ async fn response_with_wrong_range_is_rejected() {
     }
 }
 
-fn page(keys: &[&str], next: Option<&str>) -> Reply {
+fn page(keys: &[&str], next: Option<&str>) -> CannedResponse {
     let contents: String = keys
         .iter()
         .map(|key| format!("<Contents><Key>{key}</Key><Size>5</Size></Contents>"))
@@ -237,10 +244,10 @@ fn page(keys: &[&str], next: Option<&str>) -> Reply {
         ),
         None => "<IsTruncated>false</IsTruncated>".to_owned(),
     };
-    Reply::new(200, format!("<ListBucketResult>{next}{contents}</ListBucketResult>"))
+    CannedResponse::new(200, format!("<ListBucketResult>{next}{contents}</ListBucketResult>"))
 }
 
-fn listed(keys: &[&str]) -> Vec<ListedObject> {
+fn listed_objects(keys: &[&str]) -> Vec<ListedObject> {
     keys.iter().map(|text| ListedObject { key: key(text), len: 5 }).collect()
 }
 
@@ -256,7 +263,7 @@ async fn list_joins_pages_and_skips_invalid_keys() {
         }
     })
     .await;
-    let objects = listed(&["dev/a", "dev/b", "dev/c", "dev/d"]);
+    let objects = listed_objects(&["dev/a", "dev/b", "dev/c", "dev/d"]);
     assert_eq!(store.list("dev/", None).await, Ok(Listing { objects, more: false }));
     let first = &server.requests()[0].target;
     assert!(first.contains("prefix=dev%2F") && first.contains("max-keys=1000"), "{first}");
@@ -271,7 +278,7 @@ async fn full_page_sets_more() {
             .await;
     let listing = store.list("dev/", None).await.unwrap();
     assert_eq!((listing.objects.len(), listing.more), (LISTING_LEN_MAX, true));
-    server.one();
+    server.single_request();
 }
 
 #[tokio::test]
@@ -281,9 +288,9 @@ async fn start_after_is_sent_only_within_the_prefix() {
         let store = &store;
         async move { store.list("dev/", Some(&key(after))).await.unwrap().objects }
     };
-    assert_eq!(list_after("dev/a").await, listed(&["dev/b"]));
-    assert!(server.one().target.contains("start-after=dev%2Fa"));
-    assert_eq!(list_after("a").await, listed(&["dev/b"]));
+    assert_eq!(list_after("dev/a").await, listed_objects(&["dev/b"]));
+    assert!(server.single_request().target.contains("start-after=dev%2Fa"));
+    assert_eq!(list_after("a").await, listed_objects(&["dev/b"]));
     assert!(
         !server.requests()[1].target.contains("start-after"),
         "the key sorts before the prefix"
@@ -303,7 +310,7 @@ async fn unordered_listing_is_refused() {
 
 #[tokio::test]
 async fn location_is_presigned_for_any_range() {
-    let (store, server, _keys) = store(|_| stored()).await;
+    let (store, server, _keys) = store(|_| put_ok_reply()).await;
     let located = store.locate(&key("dev/a.pyc"), 3..9, Duration::from_secs(300)).await.unwrap();
     let (url, fragment) = located.split_once('#').unwrap();
     assert_eq!(fragment, "range=3..9");
@@ -315,7 +322,7 @@ async fn location_is_presigned_for_any_range() {
     };
     assert_eq!(value("X-Amz-Expires").as_deref(), Some("300"));
     assert_eq!(value("X-Amz-SignedHeaders").as_deref(), Some("host"), "no range is signed");
-    assert!(value("X-Amz-Credential").is_some_and(|value| value.starts_with(ACCESS)));
+    assert!(value("X-Amz-Credential").is_some_and(|value| value.starts_with(ACCESS_KEY_ID)));
     assert_eq!(value("X-Amz-Signature").map(|value| value.len()), Some(64));
     assert_eq!(value("x-amz-checksum-mode"), None);
     assert!(!located.contains(SECRET));
@@ -336,16 +343,17 @@ async fn fetcher_reads_a_presigned_location() {
     let mut body = fetcher.open(&url, 1..100).await.unwrap();
     assert_eq!(body.next().await, Ok(Some(Bytes::from_static(b"34567"))));
     assert_eq!(body.next().await, Ok(None));
-    assert_eq!(server.one().header("authorization"), None);
+    assert_eq!(server.single_request().header("authorization"), None);
 }
 
 #[tokio::test]
 async fn sdk_does_not_retry() {
     let (store, server, _keys) =
-        store(|_| Reply::s3_error(503, "SlowDown", "").with("retry-after", "7")).await;
+        store(|_| CannedResponse::s3_error(503, "SlowDown", "").with_header("retry-after", "7"))
+            .await;
     let error = store.put(&key("a"), Bytes::from_static(b"a"), Condition::Absent).await;
     assert_eq!(error.unwrap_err().wait(), Some(Duration::from_secs(7)));
-    server.one();
+    server.single_request();
 }
 
 #[tokio::test]
@@ -353,39 +361,53 @@ async fn error_responses_are_parsed_and_classified() {
     let later = "Sun, 01 Jan 3000 00:00:00 GMT";
     for (reply, expected) in [
         (
-            Reply::s3_error(404, "NoSuchBucket", ""),
+            CannedResponse::s3_error(404, "NoSuchBucket", ""),
             "the bucket chunks does not exist at http://127",
         ),
         (
-            Reply::s3_error(403, "AccessDenied", ""),
+            CannedResponse::s3_error(403, "AccessDenied", ""),
             "not allowed to list in bucket chunks; grant s3:List",
         ),
-        (Reply::s3_error(403, "InvalidAccessKeyId", SECRET), "does not recognise the access key"),
         (
-            Reply::s3_error(403, "RequestTimeTooSkewed", "").with("date", later),
+            CannedResponse::s3_error(403, "InvalidAccessKeyId", SECRET),
+            "does not recognise the access key",
+        ),
+        (
+            CannedResponse::s3_error(403, "RequestTimeTooSkewed", "").with_header("date", later),
             "days behind the clock of http://127.0.0.1",
         ),
         (
-            Reply::s3_error(
+            CannedResponse::s3_error(
                 403,
                 "RequestTimeTooSkewed",
                 "<ServerTime>3000-01-01T00:00:00Z</ServerTime>",
             )
-            .with("date", "yesterday"),
+            .with_header("date", "yesterday"),
             "days behind the clock of http://127.0.0.1",
         ),
         (
-            Reply::s3_error(301, "PermanentRedirect", "").with("x-amz-bucket-region", "eu-west-1"),
+            CannedResponse::s3_error(301, "PermanentRedirect", "")
+                .with_header("x-amz-bucket-region", "eu-west-1"),
             "set --s3-region eu-west-1",
         ),
         (
-            Reply::s3_error(400, "AuthorizationHeaderMalformed", "<Region>eu-west-1</Region>"),
+            CannedResponse::s3_error(
+                400,
+                "AuthorizationHeaderMalformed",
+                "<Region>eu-west-1</Region>",
+            ),
             "set --s3-region eu-west-1",
         ),
-        (Reply::s3_error(500, "InternalError", ""), "500 InternalError (text of InternalError)"),
-        (Reply::new(502, "<html>bad gateway</html>"), "returned 502; will retry"),
-        (Reply::new(400, "Client sent an HTTP request to an HTTPS server."), "use https://"),
-        (Reply::new(200, "no XML"), "will retry"),
+        (
+            CannedResponse::s3_error(500, "InternalError", ""),
+            "500 InternalError (text of InternalError)",
+        ),
+        (CannedResponse::new(502, "<html>bad gateway</html>"), "returned 502; will retry"),
+        (
+            CannedResponse::new(400, "Client sent an HTTP request to an HTTPS server."),
+            "use https://",
+        ),
+        (CannedResponse::new(200, "no XML"), "will retry"),
     ] {
         let description = format!("{reply:?}");
         let (store, _server, _keys) = store(move |_| reply.clone()).await;
@@ -406,8 +428,8 @@ impl Clock for FixedClock {
 async fn clock_skew_is_reported_and_not_corrected() {
     // The server's clock is at 1 January 2000.
     let (store, server, _keys) = store(|_| {
-        Reply::s3_error(403, "RequestTimeTooSkewed", "")
-            .with("date", "Sat, 01 Jan 2000 00:00:00 GMT")
+        CannedResponse::s3_error(403, "RequestTimeTooSkewed", "")
+            .with_header("date", "Sat, 01 Jan 2000 00:00:00 GMT")
     })
     .await;
     let store = store.with_clock(Arc::new(FixedClock(946_684_800_000 + 24 * 3_600_000)));
@@ -431,12 +453,12 @@ async fn rotated_credentials_apply_without_restart() {
         .requests()
         .iter()
         .map(|received| {
-            let (_, rest) =
+            let (_, remainder) =
                 received.header("authorization").unwrap().split_once("Credential=").unwrap();
-            rest.split('/').next().unwrap().to_owned()
+            remainder.split('/').next().unwrap().to_owned()
         })
         .collect();
-    assert_eq!(used, [ACCESS, "AKIANEW"]);
+    assert_eq!(used, [ACCESS_KEY_ID, "AKIANEW"]);
 
     fs::remove_file(keys.path().join("accessKeyId")).unwrap();
     expire_cached_credentials().await;
@@ -454,7 +476,7 @@ async fn rotated_credentials_apply_without_restart() {
 #[tokio::test]
 async fn only_the_configured_ca_is_trusted() {
     let (right, wrong) = (TestCa::new("right"), TestCa::new("wrong"));
-    let server = Server::start_tls(&right.issue(), |_| page(&[], None)).await;
+    let server = TestServer::start_tls(&right.issue(), |_| page(&[], None)).await;
     let keys = credentials();
     let open = |name: &'static str, pem: String| {
         let path = keys.path().join(name);
@@ -489,8 +511,8 @@ async fn only_the_configured_ca_is_trusted() {
 #[tokio::test]
 async fn tls_mismatch_is_diagnosed() {
     let ca = TestCa::new("right");
-    let tls = Server::start_tls(&ca.issue(), |_| page(&[], None)).await;
-    let plaintext = Server::start(|_| page(&[], None)).await;
+    let tls = TestServer::start_tls(&ca.issue(), |_| page(&[], None)).await;
+    let plaintext = TestServer::start(|_| page(&[], None)).await;
     let keys = credentials();
     let without = settings(&tls.url().replace("https:", "http:"), keys.path(), None);
     let error = S3Store::open(&without).await.unwrap().list("", None).await.unwrap_err();
@@ -542,8 +564,8 @@ async fn probe_detects_a_missing_bucket() {
     let respond = |bucket_code: &'static str| {
         move |received: &RecordedRequest| match received.target.contains("list-type=2") {
             true if bucket_code.is_empty() => page(&[], None),
-            true => Reply::s3_error(404, bucket_code, ""),
-            false => Reply::s3_error(404, "NoSuchKey", ""),
+            true => CannedResponse::s3_error(404, bucket_code, ""),
+            false => CannedResponse::s3_error(404, "NoSuchKey", ""),
         }
     };
     let (good, server, _keys) = store(respond("")).await;
@@ -555,7 +577,7 @@ async fn probe_detects_a_missing_bucket() {
 
 #[tokio::test]
 async fn display_shows_bucket_and_endpoint_only() {
-    let (store, server, keys) = store(|_| stored()).await;
+    let (store, server, keys) = store(|_| put_ok_reply()).await;
     assert_eq!(format!("{store:?}"), format!("bucket chunks at {}", server.url()));
     let settings = StoreSettings::S3(settings(&server.url(), keys.path(), None));
     assert_eq!(settings.to_string(), format!("s3://chunks at {}", server.url()));
@@ -584,18 +606,18 @@ async fn serve(
     while !head.ends_with(b"\r\n\r\n") {
         head.push(socket.read_u8().await.unwrap());
     }
-    let (mut taken, mut buffer) = (0, vec![0; 64 << 10]);
-    while taken < STEPS * STEP {
-        let left = *allowed.borrow_and_update() - taken;
-        if left == 0 {
+    let (mut consumed_bytes, mut buffer) = (0, vec![0; 64 << 10]);
+    while consumed_bytes < STEPS * STEP {
+        let remaining_bytes = *allowed.borrow_and_update() - consumed_bytes;
+        if remaining_bytes == 0 {
             allowed.changed().await.unwrap();
             continue;
         }
-        let capacity = left.min(buffer.len());
+        let capacity = remaining_bytes.min(buffer.len());
         let len = socket.read(&mut buffer[..capacity]).await.unwrap_or(0);
-        taken += len;
-        if len == 0 || len == left {
-            reached.send(len == left).await.unwrap();
+        consumed_bytes += len;
+        if len == 0 || len == remaining_bytes {
+            reached.send(len == remaining_bytes).await.unwrap();
         }
         if len == 0 {
             return;

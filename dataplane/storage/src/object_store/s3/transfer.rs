@@ -61,7 +61,7 @@ const RESERVED_LEN_MAX: u64 = 64 << 20;
 #[derive(Clone)]
 pub(super) struct Upload {
     bytes: Bytes,
-    taken: Arc<AtomicU64>,
+    consumed_bytes: Arc<AtomicU64>,
 }
 
 /// The `Debug` output omits the content.
@@ -73,22 +73,26 @@ impl fmt::Debug for Upload {
 
 impl Upload {
     pub(super) fn new(bytes: Bytes) -> Self {
-        Self { bytes, taken: Arc::default() }
+        Self { bytes, consumed_bytes: Arc::default() }
     }
 
     /// Waits for the response to the upload. Returns `None` if the upload stalls or the response
     /// times out.
-    pub(super) async fn unless_stalled<T>(&self, response: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn with_stall_timeout<T>(
+        &self,
+        response: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut response = pin!(response);
         let len = length(&self.bytes);
-        let (mut taken, mut moved) = (0, Instant::now());
+        let (mut consumed_bytes, mut moved) = (0, Instant::now());
         loop {
             if let Ok(response) = timeout(CHECK_INTERVAL, response.as_mut()).await {
                 return Some(response);
             }
-            let before = std::mem::replace(&mut taken, self.taken.load(Ordering::Relaxed));
-            let wait = if taken < len { STALL_TIMEOUT } else { response_timeout(len) };
-            if taken > before {
+            let before =
+                std::mem::replace(&mut consumed_bytes, self.consumed_bytes.load(Ordering::Relaxed));
+            let wait = if consumed_bytes < len { STALL_TIMEOUT } else { response_timeout(len) };
+            if consumed_bytes > before {
                 moved = Instant::now();
             } else if moved.elapsed() >= wait {
                 return None;
@@ -114,7 +118,10 @@ impl Intercept for Upload {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        let pieces = ProgressBody { rest: self.bytes.clone(), taken: Arc::clone(&self.taken) };
+        let pieces = ProgressBody {
+            remainder: self.bytes.clone(),
+            consumed_bytes: Arc::clone(&self.consumed_bytes),
+        };
         *context.request_mut().body_mut() = SdkBody::from_body_1_x(pieces);
         Ok(())
     }
@@ -154,8 +161,8 @@ impl Intercept for BodySignature {
 }
 
 struct ProgressBody {
-    rest: Bytes,
-    taken: Arc<AtomicU64>,
+    remainder: Bytes,
+    consumed_bytes: Arc<AtomicU64>,
 }
 
 impl Body for ProgressBody {
@@ -166,21 +173,21 @@ impl Body for ProgressBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if self.rest.is_empty() {
+        if self.remainder.is_empty() {
             return Poll::Ready(None);
         }
-        let len = self.rest.len().min(PIECE_LEN_MAX);
-        let piece = self.rest.split_to(len);
-        self.taken.fetch_add(length(&piece), Ordering::Relaxed);
+        let len = self.remainder.len().min(PIECE_LEN_MAX);
+        let piece = self.remainder.split_to(len);
+        self.consumed_bytes.fetch_add(length(&piece), Ordering::Relaxed);
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty()
+        self.remainder.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(length(&self.rest))
+        SizeHint::with_exact(length(&self.remainder))
     }
 }
 
@@ -213,11 +220,13 @@ mod tests {
     use super::*;
 
     /// Consumes an upload one piece per interval, as a connection would.
-    async fn take(upload: &Upload, every: Duration) {
-        let mut pieces =
-            ProgressBody { rest: upload.bytes.clone(), taken: Arc::clone(&upload.taken) };
+    async fn take(upload: &Upload, byte_interval: Duration) {
+        let mut pieces = ProgressBody {
+            remainder: upload.bytes.clone(),
+            consumed_bytes: Arc::clone(&upload.consumed_bytes),
+        };
         loop {
-            sleep(every).await;
+            sleep(byte_interval).await;
             if pieces.frame().await.is_none() {
                 return;
             }
@@ -229,19 +238,19 @@ mod tests {
         let upload = || Upload::new(Bytes::from(vec![7; 20 * PIECE_LEN_MAX]));
         let slow = upload();
         assert_eq!(
-            slow.unless_stalled(take(&slow, STALL_TIMEOUT - 2 * CHECK_INTERVAL)).await,
+            slow.with_stall_timeout(take(&slow, STALL_TIMEOUT - 2 * CHECK_INTERVAL)).await,
             Some(())
         );
         let stalled = upload();
-        assert_eq!(stalled.unless_stalled(take(&stalled, STALL_TIMEOUT * 2)).await, None);
+        assert_eq!(stalled.with_stall_timeout(take(&stalled, STALL_TIMEOUT * 2)).await, None);
 
         let no_response = upload();
         let started = Instant::now();
-        let taken = async {
+        let consume = async {
             take(&no_response, Duration::ZERO).await;
             pending::<()>().await;
         };
-        assert_eq!(no_response.unless_stalled(taken).await, None);
+        assert_eq!(no_response.with_stall_timeout(consume).await, None);
         let waited = started.elapsed();
         let expected = response_timeout(length(&no_response.bytes));
         assert!(waited >= expected && waited <= expected + 2 * CHECK_INTERVAL, "{waited:?}");
@@ -249,8 +258,8 @@ mod tests {
 
     /// A body that yields one byte per interval.
     struct SlowBody {
-        left: u64,
-        every: Duration,
+        remaining_bytes: u64,
+        byte_interval: Duration,
         wait: Pin<Box<Sleep>>,
     }
 
@@ -263,9 +272,11 @@ mod tests {
             context: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
             ready!(self.wait.as_mut().poll(context));
-            let Some(left) = self.left.checked_sub(1) else { return Poll::Ready(None) };
-            self.left = left;
-            self.wait = Box::pin(sleep(self.every));
+            let Some(remaining_bytes) = self.remaining_bytes.checked_sub(1) else {
+                return Poll::Ready(None);
+            };
+            self.remaining_bytes = remaining_bytes;
+            self.wait = Box::pin(sleep(self.byte_interval));
             Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"x")))))
         }
     }
@@ -273,11 +284,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn download_times_out_when_stalled_but_not_when_slow() {
         let second = Duration::from_secs(1);
-        for (every, expected) in [
+        for (byte_interval, expected) in [
             (CALL_TIMEOUT - second, Ok(Bytes::from(vec![b'x'; 20]))),
             (CALL_TIMEOUT + second, Err(FailureCause::Timeout)),
         ] {
-            let body = SlowBody { left: 20, every, wait: Box::pin(sleep(every)) };
+            let body = SlowBody {
+                remaining_bytes: 20,
+                byte_interval,
+                wait: Box::pin(sleep(byte_interval)),
+            };
             assert_eq!(download(ByteStream::from_body_1_x(body), 20).await, expected);
         }
     }

@@ -2,12 +2,12 @@
 
 use pyramid_protocol::Offset;
 
-use super::{Bucket, EPOCH, batches, counts, head, span, span_from};
+use super::{EPOCH, TestBucket, batches, counts, head, span, span_from};
 use crate::verify::{Finding, FindingKind, Note, NoteKind, StreamLabel, chain::ExpectedStream};
 
 #[tokio::test]
 async fn duplicate_upload_is_extra() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let again = bucket.reseal(1);
     bucket.put(&again);
     let report = bucket.verify().await;
@@ -27,7 +27,7 @@ async fn duplicate_upload_is_extra() {
 
 #[tokio::test]
 async fn truncated_duplicate_is_only_a_note() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let again = bucket.reseal(1);
     let bytes = again.bytes();
     for (len, offsets) in [(bytes.len() - 1, span(10, 20)), (224, span(10, 20))] {
@@ -40,7 +40,7 @@ async fn truncated_duplicate_is_only_a_note() {
     // If both copies are damaged, one is a finding and the other a note.
     bucket.store.tamper(again.key(), bytes.slice(..bytes.len() - 1));
     let own = bucket.streams["orders"].key(1).clone();
-    bucket.flip(&own, bucket.bytes(&own).len() - 1);
+    bucket.flip_bit(&own, bucket.bytes(&own).len() - 1);
     let report = bucket.verify().await;
     assert_eq!((report.finding_count, report.note_count), (1, 1));
     assert_eq!(
@@ -51,7 +51,7 @@ async fn truncated_duplicate_is_only_a_note() {
 
 #[tokio::test]
 async fn older_epoch_is_extra_even_if_it_reaches_further() {
-    let mut bucket = Bucket::new().await;
+    let mut bucket = TestBucket::new().await;
     bucket.add_stream("orders", 77);
     let first = bucket.seal("orders", &batches(0, 10), |identity| identity.epoch = EPOCH - 1);
     bucket.put(&first);
@@ -69,7 +69,7 @@ async fn older_epoch_is_extra_even_if_it_reaches_further() {
 
 #[tokio::test]
 async fn path_that_reaches_furthest_is_chosen() {
-    let mut bucket = Bucket::new().await;
+    let mut bucket = TestBucket::new().await;
     bucket.add_stream("orders", 77);
     let large = bucket.seal("orders", &batches(0, 14), |_| {});
     bucket.put(&large);
@@ -89,7 +89,7 @@ async fn path_that_reaches_furthest_is_chosen() {
 
 #[tokio::test]
 async fn unlinked_overlapping_chunk_is_reported() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let overlap = bucket.seal("orders", &batches(36, 10), |identity| {
         identity.digest_before = [9; 32];
     });
@@ -103,7 +103,7 @@ async fn unlinked_overlapping_chunk_is_reported() {
 
 #[tokio::test]
 async fn leftover_of_trimmed_range_needs_the_writer_view() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     // Cleanup may delete trimmed chunks in any order. Without the Writer's view, the gap looks like
     // data loss.
     bucket.delete(bucket.streams["orders"].key(1)).await;
@@ -123,7 +123,7 @@ async fn leftover_of_trimmed_range_needs_the_writer_view() {
 
 #[tokio::test]
 async fn bucket_matching_the_writer_view_is_clean() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let report = bucket.verify_with(&bucket.writer()).await.unwrap();
     assert!(report.is_clean() && report.notes.is_empty());
     assert_eq!(report, bucket.verify().await);
@@ -132,7 +132,7 @@ async fn bucket_matching_the_writer_view_is_clean() {
 #[tokio::test]
 async fn each_missing_referenced_chunk_is_reported() {
     for (chunk, offsets) in [(0, span(0, 10)), (1, span(10, 20)), (3, span(30, 40))] {
-        let bucket = Bucket::full().await;
+        let bucket = TestBucket::with_two_streams().await;
         let key = bucket.streams["orders"].key(chunk).clone();
         bucket.delete(&key).await;
         let report = bucket.verify_with(&bucket.writer()).await.unwrap();
@@ -141,7 +141,7 @@ async fn each_missing_referenced_chunk_is_reported() {
         assert_eq!(report.notes, [], "chunk {chunk}");
     }
     // A completely missing stream is reported, with or without its key object.
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     for chunk in &bucket.streams["orders"].chunks {
         bucket.delete(chunk.key()).await;
     }
@@ -155,7 +155,7 @@ async fn each_missing_referenced_chunk_is_reported() {
 
 #[tokio::test]
 async fn duplicate_upload_does_not_replace_referenced_chunk() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let again = bucket.reseal(3);
     bucket.put(&again);
     let note = bucket.note(NoteKind::Extra, Some(again.key()), "orders", span(30, 40));
@@ -171,9 +171,9 @@ async fn duplicate_upload_does_not_replace_referenced_chunk() {
 #[tokio::test]
 async fn damaged_referenced_chunk_is_not_reported_as_missing() {
     for at in [0, 100, 300] {
-        let bucket = Bucket::full().await;
+        let bucket = TestBucket::with_two_streams().await;
         let key = bucket.streams["orders"].key(3).clone();
-        bucket.flip(&key, at);
+        bucket.flip_bit(&key, at);
         let report = bucket.verify_with(&bucket.writer()).await.unwrap();
         let expected = bucket.finding(FindingKind::Damaged, Some(&key), "orders", span(30, 40));
         assert_eq!(report.findings, [expected], "byte {at}");
@@ -182,7 +182,7 @@ async fn damaged_referenced_chunk_is_not_reported_as_missing() {
 
 #[tokio::test]
 async fn uncommitted_upload_is_extra() {
-    let mut bucket = Bucket::full().await;
+    let mut bucket = TestBucket::with_two_streams().await;
     let options = bucket.writer();
     bucket.ship("orders");
     let report = bucket.verify_with(&options).await.unwrap();
@@ -194,7 +194,7 @@ async fn uncommitted_upload_is_extra() {
 
 #[tokio::test]
 async fn unknown_streams_are_verified_alone_or_noted_as_deleted() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let orders = bucket.streams["orders"].id;
     let mut options = bucket.writer();
     options.writer.as_mut().unwrap().streams.remove(&orders);
@@ -222,10 +222,10 @@ async fn unknown_streams_are_verified_alone_or_noted_as_deleted() {
 
 #[tokio::test]
 async fn stream_without_shipped_records_is_clean() {
-    let mut bucket = Bucket::full().await;
+    let mut bucket = TestBucket::with_two_streams().await;
     bucket.add_stream("empty", 9);
     let mut options = bucket.writer();
-    let empty = bucket.streams["empty"].expected();
+    let empty = bucket.streams["empty"].expected_stream();
     assert_eq!((empty.first_offset, empty.heads.len()), (empty.shipped_offset, 0));
     let report = bucket.verify_with(&options).await.unwrap();
     assert!(report.is_clean());
@@ -240,7 +240,7 @@ async fn stream_without_shipped_records_is_clean() {
 
 #[tokio::test]
 async fn chunk_with_a_different_head_hash_is_missing() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let orders = &bucket.streams["orders"];
     let mut options = bucket.writer();
     let expected = options.writer.as_mut().unwrap().streams.get_mut(&orders.id).unwrap();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pyramid_protocol::{Entropy, Offset};
 use sha2::{Digest, Sha256};
 
-use super::{Bucket, CHUNK_RECORDS, CLUSTER, EPOCH, batches, counts, keks, span, span_from};
+use super::{CHUNK_RECORDS, CLUSTER, EPOCH, TestBucket, batches, counts, keks, span, span_from};
 use crate::{
     chunk::{Chunk, ChunkHeader, DIGEST_START, HEADER_LEN},
     cluster_id::ClusterId,
@@ -18,7 +18,7 @@ use crate::{
 
 #[tokio::test]
 async fn clean_bucket_reports_only_totals() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let report = bucket.verify().await;
     let objects = bucket.store.objects();
     let total = |name: &str| {
@@ -55,11 +55,11 @@ const FIELDS: [usize; 35] = [
 /// The chunk tests cover every individual bit.
 #[tokio::test]
 async fn flipped_bit_in_any_field_yields_one_finding() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let key = bucket.streams["orders"].key(1).clone();
     let good = bucket.bytes(&key);
     for at in FIELDS.into_iter().chain([good.len() - 1]) {
-        bucket.flip(&key, at);
+        bucket.flip_bit(&key, at);
         let report = bucket.verify().await;
         // A changed version, codec or cipher could also come from a newer build.
         let is_version = (8..10).contains(&at) || at == 84 || at == 85;
@@ -78,7 +78,7 @@ async fn flipped_bit_in_any_field_yields_one_finding() {
 
 #[tokio::test]
 async fn truncated_or_extended_chunk_is_damaged() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let key = bucket.streams["orders"].key(1).clone();
     let good = bucket.bytes(&key);
     let cuts = [0, 1, HEADER_LEN, HEADER_LEN + 80, HEADER_LEN + 112, good.len() - 1];
@@ -95,11 +95,11 @@ async fn truncated_or_extended_chunk_is_damaged() {
 
 #[tokio::test]
 async fn end_of_damaged_last_chunk_needs_an_authentic_head() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let key = bucket.streams["orders"].key(3).clone();
     let good = bucket.bytes(&key);
     for (at, offsets) in [(good.len() - 1, span(30, 40)), (0, span_from(30))] {
-        bucket.flip(&key, at);
+        bucket.flip_bit(&key, at);
         let found = bucket.verify().await.findings;
         assert_eq!(found, [bucket.finding(FindingKind::Damaged, Some(&key), "orders", offsets)]);
         bucket.store.tamper(&key, good.clone());
@@ -108,7 +108,7 @@ async fn end_of_damaged_last_chunk_needs_an_authentic_head() {
 
 #[tokio::test]
 async fn deleted_middle_chunk_is_a_missing_range() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     bucket.delete(bucket.streams["orders"].key(1)).await;
     let report = bucket.verify().await;
     assert_eq!(
@@ -126,10 +126,10 @@ async fn deleted_middle_chunk_is_a_missing_range() {
 
 #[tokio::test]
 async fn adjacent_missing_and_damaged_chunks_are_distinguished() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let (one, two) = (bucket.streams["orders"].key(1), bucket.streams["orders"].key(2));
     bucket.delete(one).await;
-    bucket.flip(two, 0);
+    bucket.flip_bit(two, 0);
     let missing = bucket.finding(FindingKind::Missing, None, "orders", span(10, 20));
     let damaged = bucket.finding(FindingKind::Damaged, Some(two), "orders", span(20, 30));
     assert_eq!(bucket.verify().await.findings, [missing, damaged]);
@@ -137,7 +137,7 @@ async fn adjacent_missing_and_damaged_chunks_are_distinguished() {
 
 #[tokio::test]
 async fn missing_start_is_a_note_and_missing_end_is_undetected() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     bucket.delete(bucket.streams["orders"].key(0)).await;
     bucket.delete(bucket.streams["clicks"].key(1)).await;
     let report = bucket.verify().await;
@@ -149,7 +149,7 @@ async fn missing_start_is_a_note_and_missing_end_is_undetected() {
 
 #[tokio::test]
 async fn swapped_chunks_are_both_misplaced() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let (one, two) = (bucket.streams["orders"].key(1), bucket.streams["orders"].key(2));
     let (first, second) = (bucket.bytes(one), bucket.bytes(two));
     bucket.store.tamper(one, second);
@@ -163,7 +163,7 @@ async fn swapped_chunks_are_both_misplaced() {
 
 #[tokio::test]
 async fn substituted_chunk_is_classified_by_its_origin() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let key = bucket.streams["orders"].key(1).clone();
     let other_stream = bucket.bytes(bucket.streams["clicks"].key(1));
     let intent = bucket.seal("orders", &batches(10, 10), |identity| {
@@ -197,7 +197,7 @@ async fn substituted_chunk_is_classified_by_its_origin() {
 
 #[tokio::test]
 async fn chunk_from_another_history_breaks_the_chain() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let stream = &bucket.streams["orders"];
     let before = stream.chunks[1].digest_before();
     let good = bucket.reseal(1);
@@ -251,7 +251,7 @@ async fn chunk_from_another_history_breaks_the_chain() {
 
 #[tokio::test]
 async fn first_chunk_must_start_with_the_initial_digest() {
-    let mut bucket = Bucket::new().await;
+    let mut bucket = TestBucket::new().await;
     bucket.add_stream("orders", 77);
     let other = bucket.seal("orders", &batches(0, 10), |identity| {
         assert_eq!(identity.digest_before, DIGEST_START);
@@ -266,7 +266,7 @@ async fn first_chunk_must_start_with_the_initial_digest() {
 
 #[tokio::test]
 async fn wrong_digest_under_a_valid_mac_is_damage() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let stream = &bucket.streams["orders"];
     let key = stream.key(3).clone();
     let good = bucket.bytes(&key);
@@ -292,7 +292,7 @@ async fn wrong_digest_under_a_valid_mac_is_damage() {
 
 #[tokio::test]
 async fn unrecognised_object_names_are_reported() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let root = bucket.names.root_prefix();
     let chunk = bucket.streams["orders"].key(1).to_string();
     let mut expected = Vec::new();
@@ -322,7 +322,7 @@ async fn unrecognised_object_names_are_reported() {
 
 #[tokio::test]
 async fn cluster_file_is_verified() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let key = bucket.names.cluster_file();
     let good = String::from_utf8(bucket.bytes(&key).to_vec()).unwrap();
     let own = CLUSTER.to_string();
@@ -347,9 +347,9 @@ async fn cluster_file_is_verified() {
 
 #[tokio::test]
 async fn cluster_without_objects_is_an_error() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let names = ObjectNames::new("dev/b", CLUSTER).unwrap();
-    let other = Bucket { names, keks: keks("k1", 1), ..bucket };
+    let other = TestBucket { names, keks: keks("k1", 1), ..bucket };
     let error = other.verify_with(&Options::default()).await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -359,7 +359,7 @@ async fn cluster_without_objects_is_an_error() {
 
 #[tokio::test]
 async fn random_bytes_are_reported_as_damage() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let mut count = 0;
     for (key, bytes) in bucket.store.objects() {
         if key != bucket.names.cluster_file() {
@@ -377,9 +377,9 @@ async fn random_bytes_are_reported_as_damage() {
 
 #[tokio::test]
 async fn wrong_key_file_is_distinguished_from_damage() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     for (id, is_known) in [("k1", true), ("k2", false)] {
-        let other = Bucket { keks: keks(id, 9), ..Bucket::full().await };
+        let other = TestBucket { keks: keks(id, 9), ..TestBucket::with_two_streams().await };
         let report = other.verify().await;
         let wrong = |stream: &str| {
             let stream = &other.streams[stream];
@@ -396,33 +396,33 @@ async fn wrong_key_file_is_distinguished_from_damage() {
     // 104.
     let key = bucket.streams["orders"].key_object.clone();
     for at in [0, 20, 104, 150, bucket.bytes(&key).len() - 1] {
-        bucket.flip(&key, at);
+        bucket.flip_bit(&key, at);
         let report = bucket.verify().await;
         let [found] = &report.findings[..] else { panic!("{at}: {:?}", report.findings) };
         let kind = if at == 20 { FindingKind::Foreign } else { FindingKind::Damaged };
         assert_eq!((&found.kind, &found.object), (&kind, &Some(key.to_string())), "byte {at}");
         // The other stream is unaffected.
         assert_eq!(report.streams.len(), 1);
-        bucket.flip(&key, at);
+        bucket.flip_bit(&key, at);
     }
     assert!(bucket.verify().await.is_clean());
 }
 
 #[tokio::test]
 async fn older_kek_still_opens_its_objects() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let line = |id: &str, seed| {
         let text = crate::keys::Keks::generate(id, &pyramid_protocol::SeededEntropy::new(seed));
         text.lines().last().unwrap().to_owned()
     };
     let both = crate::keys::Keks::parse(&format!("{}\n{}", line("k1", 1), line("k2", 5))).unwrap();
-    let rotated = Bucket { keks: both, ..bucket };
+    let rotated = TestBucket { keks: both, ..bucket };
     assert!(rotated.verify().await.is_clean());
 }
 
 #[tokio::test]
 async fn missing_key_object_is_reported_once() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     bucket.delete(&bucket.streams["orders"].key_object).await;
     let report = bucket.verify().await;
     let orders = StreamLabel { id: bucket.streams["orders"].id, name: None };
@@ -441,7 +441,7 @@ async fn missing_key_object_is_reported_once() {
 
 #[tokio::test]
 async fn one_valid_key_object_is_enough() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let orders = &bucket.streams["orders"];
     let second = bucket.put_key_object(orders.id, "orders", &orders.key);
     let report = bucket.verify().await;
@@ -449,12 +449,12 @@ async fn one_valid_key_object_is_enough() {
     let extra: Vec<_> = report.notes.iter().map(|note| note.kind.clone()).collect();
     assert_eq!(extra, [NoteKind::Extra]);
     for bad in [&orders.key_object, &second] {
-        bucket.flip(bad, 150);
+        bucket.flip_bit(bad, 150);
         let report = bucket.verify().await;
         let kind = NoteKind::BadExtra { problem: FindingKind::Damaged };
         assert_eq!(report.notes, [bucket.note(kind, Some(bad), "orders", None)]);
         assert!(report.is_clean());
-        bucket.flip(bad, 150);
+        bucket.flip_bit(bad, 150);
     }
     // An additional valid key object with a different key is harmless.
     let wrong = bucket.put_key_object(orders.id, "orders", &StreamKey::random(&bucket.entropy));
@@ -468,7 +468,7 @@ async fn one_valid_key_object_is_enough() {
 
 #[tokio::test]
 async fn substituted_or_newer_key_object_is_reported() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let key = bucket.streams["orders"].key_object.clone();
     let other = bucket.bytes(&bucket.streams["clicks"].key_object);
     bucket.store.tamper(&key, other);
@@ -479,7 +479,7 @@ async fn substituted_or_newer_key_object_is_reported() {
     assert_eq!(bucket.verify().await.findings[0].kind, FindingKind::UnknownVersion);
 }
 
-fn snapshot(bucket: &Bucket, cluster_id: ClusterId, len: usize) -> (ObjectKey, Bytes) {
+fn snapshot(bucket: &TestBucket, cluster_id: ClusterId, len: usize) -> (ObjectKey, Bytes) {
     let name =
         ObjectIdentity { kind: sealed_object::ObjectKind::Snapshot, cluster_id, ident: [500, 2] };
     let mut content = vec![0; len];
@@ -491,7 +491,7 @@ fn snapshot(bucket: &Bucket, cluster_id: ClusterId, len: usize) -> (ObjectKey, B
 
 #[tokio::test]
 async fn snapshots_are_verified_completely() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     // The snapshot spans several pieces.
     let (key, good) = snapshot(&bucket, CLUSTER, 5 << 20);
     bucket.store.tamper(&key, good.clone());

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use pyramid_protocol::Entropy;
 use tokio::sync::Mutex;
 
-use super::{Bucket, CLUSTER, counts, span};
+use super::{CLUSTER, TestBucket, counts, span};
 use crate::{
     chunk::fixture::batch,
     cluster_id::ClusterId,
@@ -37,7 +37,7 @@ struct InstrumentedStore {
     lost: Vec<ObjectKey>,
     fault: StoreError,
     gets: AtomicU64,
-    longest: AtomicU64,
+    largest_read: AtomicU64,
     in_flight: AtomicUsize,
     in_flight_max: AtomicUsize,
     /// The time to transfer [`LINK_UNIT`] bytes over the link that all calls share.
@@ -49,13 +49,13 @@ struct InstrumentedStore {
 const LINK_UNIT: u64 = 64 << 10;
 
 impl InstrumentedStore {
-    fn new(bucket: &Bucket, lost: Vec<ObjectKey>, fault: StoreError) -> Arc<Self> {
+    fn new(bucket: &TestBucket, lost: Vec<ObjectKey>, fault: StoreError) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&bucket.store),
             lost,
             fault,
             gets: AtomicU64::new(0),
-            longest: AtomicU64::new(0),
+            largest_read: AtomicU64::new(0),
             in_flight: AtomicUsize::new(0),
             in_flight_max: AtomicUsize::new(0),
             unit_time: Duration::ZERO,
@@ -74,7 +74,7 @@ impl ObjectStore for InstrumentedStore {
         self.gets.fetch_add(1, Ordering::Relaxed);
         let in_flight = self.in_flight.fetch_add(1, Ordering::Relaxed) + 1;
         self.in_flight_max.fetch_max(in_flight, Ordering::Relaxed);
-        self.longest.fetch_max(range.end - range.start, Ordering::Relaxed);
+        self.largest_read.fetch_max(range.end - range.start, Ordering::Relaxed);
         // Sleep so that all permitted reads overlap.
         tokio::time::sleep(Duration::from_millis(5)).await;
         if !self.unit_time.is_zero() {
@@ -115,7 +115,7 @@ fn unavailable() -> StoreError {
 }
 
 async fn verify_on(
-    bucket: &Bucket,
+    bucket: &TestBucket,
     store: Arc<dyn ObjectStore>,
     options: &Options,
 ) -> Result<crate::verify::Report, Error> {
@@ -124,7 +124,7 @@ async fn verify_on(
 
 #[tokio::test(start_paused = true)]
 async fn transient_store_failures_are_retried() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let clean = bucket.verify().await;
     for call in [StoreOperation::Get, StoreOperation::List] {
         for fault in [Fault::FailBefore, Fault::TimeoutAfter, Fault::Hang] {
@@ -142,7 +142,7 @@ async fn transient_store_failures_are_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn verification_succeeds_on_a_slow_link() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     // Downloading one piece takes about one or three minutes. In the second case, four concurrent
     // reads time out.
     for seconds in [1, 3] {
@@ -155,18 +155,18 @@ async fn verification_succeeds_on_a_slow_link() {
 
 #[tokio::test(start_paused = true)]
 async fn corruption_in_transit_triggers_a_second_read() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let options = Options { parallel: 1, ..Options::default() };
     // `cluster.json` and two key objects are read before the first chunk.
     for skipped in [3, 4, 8] {
         for _ in 0..skipped {
             bucket.store.fail_next(StoreOperation::Get, Fault::Delay(Duration::ZERO));
         }
-        bucket.store.fail_next(StoreOperation::Get, Fault::WrongBit { bit: 2_000 });
+        bucket.store.fail_next(StoreOperation::Get, Fault::FlipBit { bit: 2_000 });
         assert!(bucket.verify_with(&options).await.unwrap().is_clean());
     }
     // Two corrupt reads in a row are reported as damage.
-    for (count, fault) in [(3, Fault::Delay(Duration::ZERO)), (2, Fault::WrongBit { bit: 2_000 })] {
+    for (count, fault) in [(3, Fault::Delay(Duration::ZERO)), (2, Fault::FlipBit { bit: 2_000 })] {
         for _ in 0..count {
             bucket.store.fail_next(StoreOperation::Get, fault.clone());
         }
@@ -176,7 +176,7 @@ async fn corruption_in_transit_triggers_a_second_read() {
 
 #[tokio::test(start_paused = true)]
 async fn random_faults_do_not_change_the_report() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let clean = bucket.verify().await;
     let rates =
         FaultRates { fail_before: 80, timeout_after: 50, delay: 300, ..FaultRates::default() };
@@ -189,7 +189,7 @@ async fn random_faults_do_not_change_the_report() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_read_is_unreadable_rather_than_damaged() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let key = bucket.streams["orders"].key(1).clone();
     let refused = StoreError::refused("get", "key", "access denied");
     for (fault, tries) in [(unavailable(), TRIES_MAX), (refused, 1)] {
@@ -206,7 +206,7 @@ async fn failed_read_is_unreadable_rather_than_damaged() {
 
 #[tokio::test(start_paused = true)]
 async fn too_many_unreadable_objects_abort_the_run() {
-    let mut bucket = Bucket::full().await;
+    let mut bucket = TestBucket::with_two_streams().await;
     for _ in 0..UNREADABLE_MAX {
         bucket.ship("orders");
     }
@@ -230,7 +230,7 @@ async fn too_many_unreadable_objects_abort_the_run() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrency_is_bounded_and_progress_is_reported() {
-    let mut bucket = Bucket::full().await;
+    let mut bucket = TestBucket::with_two_streams().await;
     for _ in 0..20 {
         bucket.ship("orders");
     }
@@ -254,7 +254,7 @@ async fn concurrency_is_bounded_and_progress_is_reported() {
 
 #[tokio::test]
 async fn large_chunk_is_read_in_pieces() {
-    let mut bucket = Bucket::new().await;
+    let mut bucket = TestBucket::new().await;
     bucket.add_stream("large", 1);
     // Random data does not compress.
     let batches: Vec<_> = (0..12)
@@ -270,23 +270,23 @@ async fn large_chunk_is_read_in_pieces() {
     let report = verify_on(&bucket, store.clone(), &Options::default()).await.unwrap();
     assert!(report.is_clean());
     assert_eq!(counts(&report)["large"], (1, 12, 0, 12));
-    assert_eq!(store.longest.load(Ordering::Relaxed), PIECE_LEN);
+    assert_eq!(store.largest_read.load(Ordering::Relaxed), PIECE_LEN);
     // The reads are `cluster.json`, the key object and three pieces of four frames.
     assert_eq!(store.gets.load(Ordering::Relaxed), 5);
     let len = sealed.bytes().len();
     for at in [len / 2, len - 1] {
-        bucket.flip(sealed.key(), at);
+        bucket.flip_bit(sealed.key(), at);
         let found = bucket.verify().await.findings;
         let expected =
             bucket.finding(FindingKind::Damaged, Some(sealed.key()), "large", span(0, 12));
         assert_eq!(found, [expected], "byte {at}");
-        bucket.flip(sealed.key(), at);
+        bucket.flip_bit(sealed.key(), at);
     }
 }
 
 #[tokio::test]
 async fn directory_and_memory_give_the_same_report() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let dir = tempfile::tempdir().unwrap();
     let store = DirectoryStore::open(dir.path()).await.unwrap();
     for (key, bytes) in bucket.store.objects() {
@@ -307,7 +307,7 @@ async fn directory_and_memory_give_the_same_report() {
 
 #[tokio::test]
 async fn clusters_are_found_under_their_prefix() {
-    let bucket = Bucket::full().await;
+    let bucket = TestBucket::with_two_streams().await;
     let [second, lost] = [ClusterId::new([0x0a; 16]), ClusterId::new([0xff; 16])];
     let put = |key: String| bucket.store.tamper(&key.parse().unwrap(), Bytes::new());
     put(ObjectNames::new("dev/a", second).unwrap().cluster_file().to_string());

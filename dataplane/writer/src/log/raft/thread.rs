@@ -26,7 +26,7 @@ impl RaftThread {
     /// Fails if the operating system cannot create a thread.
     pub(crate) fn start(threads: Threads, has_peers: bool) -> io::Result<Self> {
         let tasks = Mutex::default();
-        if threads == Threads::One {
+        if threads == Threads::Inline {
             let (runtime, stop) = (Handle::current(), CancellationToken::new());
             return Ok(Self { runtime, stop, thread: None, tasks });
         }

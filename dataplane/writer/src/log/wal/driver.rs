@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, RwLock};
-use pyramid_telemetry::health::{HEARTBEAT_INTERVAL, Pulse};
+use pyramid_telemetry::health::{HEARTBEAT_INTERVAL, HeartbeatCounter};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
@@ -47,7 +47,7 @@ pub(crate) struct WalShared {
     /// Throttles the thread that fills spares.
     throttle: Throttle,
     /// The heartbeat of the WAL thread, which also beats while idle.
-    pub(crate) pulse: Pulse,
+    pub(crate) pulse: HeartbeatCounter,
 }
 
 /// The log and its queue, under one lock so that both have the same order.
@@ -113,7 +113,7 @@ impl WalShared {
             is_disk_full: AtomicBool::new(false),
             space: watch::Sender::default(),
             throttle: Throttle::default(),
-            pulse: Pulse::default(),
+            pulse: HeartbeatCounter::default(),
         }
     }
 

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 use pyramid_protocol::Threads;
-use pyramid_telemetry::health::Pulse;
+use pyramid_telemetry::health::HeartbeatCounter;
 use tokio::sync::{oneshot, watch};
 
 use crate::log::disk::Disk;
@@ -124,7 +124,8 @@ impl Wal {
         identity: &WalIdentity,
         base: Option<&CheckpointBase>,
     ) -> Result<(Self, InitialState), OpenError> {
-        let (wal, opened, driver) = Self::recover(disk, config, identity, base, Threads::Many)?;
+        let (wal, opened, driver) =
+            Self::recover(disk, config, identity, base, Threads::Dedicated)?;
         let (shared_driver, threads) = driver::start(driver).map_err(|source| OpenError::Io {
             action: "start a thread for",
             path: "wal".to_owned(),
@@ -150,7 +151,7 @@ impl Wal {
         identity: &WalIdentity,
         base: Option<&CheckpointBase>,
     ) -> Result<(Self, InitialState, Driver), OpenError> {
-        Self::recover(disk, config, identity, base, Threads::One)
+        Self::recover(disk, config, identity, base, Threads::Inline)
     }
 
     fn recover(
@@ -435,7 +436,7 @@ impl Wal {
 
     /// Returns the heartbeat of the WAL thread, which also beats while idle.
     #[must_use]
-    pub fn pulse(&self) -> Pulse {
+    pub fn pulse(&self) -> HeartbeatCounter {
         self.log.shared.pulse.clone()
     }
 
