@@ -57,13 +57,13 @@ macro_rules! within_limit {
 /// expression, because the API server limits the cost of rules.
 const NO_METADATA: &str = concat!(
     "!self.matches('(?i)^[a-z]+://(",
-    // Well-known addresses and names.
+    // These are the well-known addresses and names of metadata services.
     r"169[.]254[.][0-9.]*|0[.]0[.]0[.]0|100[.]100[.]100[.]200|168[.]63[.]129[.]16|192[.]0[.]0[.]192",
     r"|metadata[.]?|metadata[.]google[.]internal[.]?|instance-data[.]?",
-    // Numeric forms other than four decimal octets.
+    // These are numeric forms other than four decimal octets.
     r"|[0-9]+([.][0-9]+){0,2}[.]?|([0-9]+[.]){4}|([0-9]+[.])*0[0-9]+([.][0-9]+)*",
     r"|([^/:]*[.])?0x[0-9a-f]*[.]?",
-    // IPv6 equivalents, and addresses with a zone or an embedded IPv4 address.
+    // These are the IPv6 equivalents, and addresses with a zone or an embedded IPv4 address.
     r"|\\[(fe[89ab][0-9a-f]:.*|fd00:ec2::254|fd20:ce::254|::|.*[.%].*|(0*:)*:?ffff:.*)\\]",
     ")(:[0-9]*)?/?$')"
 );

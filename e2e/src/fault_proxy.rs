@@ -84,7 +84,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Every fault.
+    /// The list of all faults.
     pub const ALL: [Self; 14] = [
         Self::InternalError,
         Self::SlowDown,

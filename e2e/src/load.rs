@@ -469,7 +469,7 @@ impl PendingAppend {
     }
 }
 
-/// What a session does after a response.
+/// The action that a session takes after a response.
 enum SessionStep {
     /// The append is complete and leaves the queue.
     Remove,
@@ -507,7 +507,7 @@ impl Endpoint {
         Ok(self.open_all()?.current())
     }
 
-    /// Returns such a channel for each address.
+    /// Returns a lazily connected channel for each address.
     pub(crate) fn open_all(&self) -> anyhow::Result<Channels> {
         ensure!(!self.addresses.is_empty(), "the endpoint has no address");
         let open = |address: &String| channel(Arc::clone(&self.connect), address);

@@ -18,7 +18,7 @@ pub fn spec(dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
     spec_of(release_program("pyramid-writer")?, dir, flags)
 }
 
-/// Like [`spec`], but for another build of the Writer.
+/// Works like [`spec`], but for another build of the Writer.
 pub fn spec_of(program: PathBuf, dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
     let path = |name: &str| dir.join(name).display().to_string();
     let kek = pyramid_storage::Keks::generate("kek-1", &SystemEntropy);

@@ -1,4 +1,4 @@
-//! The commands of `pyramid-probe`: the calls that a pusher makes, and some that it never would.
+//! The commands of `pyramid-probe`, which sends both the calls of a pusher and hostile ones.
 //!
 //! Each command prints one line of JSON, either `{"done": …}` or `{"refused": {"reason": …,
 //! "message": …}}`, and succeeds if it received any response.

@@ -65,7 +65,7 @@ impl Drop for TestDir {
 
 /// Writes a line to standard error, bypassing the output capture of the test harness.
 pub fn log_line(text: &str) {
-    // A closed standard error cannot be reported anywhere.
+    // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "{text}"));
 }
 

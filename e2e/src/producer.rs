@@ -1,7 +1,7 @@
 //! A producer of the client library that appends at a steady rate and must never see an error.
 //!
 //! Unlike an [`Appender`](crate::load::Appender), it leaves failover and retries to the library, so
-//! it shows what users see.
+//! it measures the behaviour that users get.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -272,7 +272,7 @@ impl SourceStream {
     }
 }
 
-/// Collects the pieces of one call and returns the end offset if the read caught up.
+/// Collects the record runs of one call and returns the end offset if the read caught up.
 async fn read_call(responses: ReadCall, all: &mut Vec<RecordRun>) -> anyhow::Result<Option<u64>> {
     let mut responses = responses?.into_inner();
     while let Some(ReadResponse { item: Some(item) }) = responses.message().await? {
@@ -297,7 +297,7 @@ fn is_damage(item: &read_response::Item) -> bool {
     matches!(item, read_response::Item::Refused(refusal) if refusal.reason() == Reason::Damaged)
 }
 
-/// Decodes an item into its pieces, and the end offset if the read caught up.
+/// Decodes an item into its record runs, and the end offset if the read caught up.
 fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<RecordRun>, Option<u64>)> {
     match item {
         read_response::Item::Start(_) | read_response::Item::Moved(_) => Ok((vec![], None)),

@@ -179,7 +179,7 @@ pub(crate) fn strip_metadata<K: Resource>(object: &mut K) {
     };
 }
 
-/// Like [`strip_metadata`], but keeps a Stream's labels and its force-delete annotation.
+/// Works like [`strip_metadata`], but keeps a Stream's labels and its force-delete annotation.
 pub(crate) fn strip_stream<K: Resource>(stream: &mut K) {
     let meta = stream.meta_mut();
     let mut labels = meta.labels.take();
@@ -199,7 +199,7 @@ pub(crate) fn strip_stream<K: Resource>(stream: &mut K) {
     meta.annotations = annotations.filter(|annotations| !annotations.is_empty());
 }
 
-/// Like [`strip_metadata`], but keeps the Writer annotations that affect Streams.
+/// Works like [`strip_metadata`], but keeps the Writer annotations that affect Streams.
 pub(crate) fn strip_writer<K: Resource>(writer: &mut K) {
     let mut annotations = writer.meta_mut().annotations.take();
     if let Some(annotations) = &mut annotations {
@@ -231,7 +231,7 @@ mod tests {
 
     use super::*;
 
-    /// What the API server sends before it stops responding.
+    /// The part of a response that the API server sends before it stops responding.
     #[derive(Clone, Copy)]
     enum PartialResponse {
         Nothing,

@@ -329,12 +329,13 @@ mod tests {
 
     use super::*;
 
-    /// Chosen so that every fraction that the election uses is a whole number of seconds.
+    /// The lease duration, chosen so that every fraction that the election uses is a whole number
+    /// of seconds.
     const DURATION: Duration = Duration::from_secs(63);
     const POLL_INTERVAL: Duration = Duration::from_secs(9);
     /// A leader that fails to renew for this long loses the lease.
     const DEADLINE_SECONDS: u64 = 42;
-    /// Long enough for a candidate to take over a lease that is not renewed.
+    /// A wait that is long enough for a candidate to take over a lease that is not renewed.
     const LONG: Duration = Duration::from_secs(130);
 
     const FORBIDDEN: &str = "leases.coordination.k8s.io \"pyramid-operator\" is forbidden";

@@ -87,7 +87,7 @@ fn main() -> ExitCode {
         };
     }
     let (Some(settings), Some(namespace), Some(pod)) = (settings, namespace, pod) else {
-        // Unreachable: clap requires these arguments unless a subcommand is given.
+        // This is unreachable, because clap requires these arguments unless a subcommand is given.
         Args::command().error(ErrorKind::MissingRequiredArgument, "--settings").exit()
     };
     let config =

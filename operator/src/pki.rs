@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     pub(super) const DAY: Duration = Duration::from_secs(86_400);
-    /// 2026-08-01T00:00:00Z.
+    /// The current time in tests, 2026-08-01T00:00:00Z.
     pub(super) const NOW_MS: u64 = 1_785_542_400_000;
     const WRITER: WriterKey<'_> = WriterKey { namespace: "shop", name: "main" };
 

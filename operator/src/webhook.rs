@@ -213,7 +213,7 @@ mod tests {
         );
     }
 
-    /// Otherwise 128 idle clients could occupy all connections for an hour.
+    /// Without the timeout, 128 idle clients could occupy all connections for an hour.
     #[tokio::test(start_paused = true)]
     async fn idle_connection_is_closed() {
         let running = start().await;

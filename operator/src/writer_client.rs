@@ -76,9 +76,10 @@ impl Interceptor for Term {
 
 /// The method of connecting to a replica.
 enum Dialer {
-    /// Mutual TLS with the operator's identity. The peer must be the expected Writer.
+    /// The dialer uses mutual TLS with the operator's identity. The peer must be the expected
+    /// Writer.
     Tls(Tls),
-    /// No authentication, for tests.
+    /// The dialer uses no authentication. Only tests use this.
     #[cfg(test)]
     Plain(Arc<dyn Connect>),
 }
@@ -123,7 +124,7 @@ impl Writers {
         Self { shared: Arc::new(WritersInner { dial, cluster_domain, metrics, term, channels }) }
     }
 
-    /// Attaches `term` to all later calls. Called when this process becomes the leader.
+    /// Attaches `term` to all later calls. The process calls this when it becomes the leader.
     pub(crate) fn lead(&self, term: OperatorTerm) {
         self.shared.term.0.store(term.get(), Ordering::Release);
     }

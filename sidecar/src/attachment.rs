@@ -172,8 +172,8 @@ impl Attachment {
                     if let Err(refusal) = message.and_then(|message| self.handle_message(message)) {
                         return AttachEnd::Refused(refusal);
                     }
-                    // Report even if the streams are idle: leases are renewed from the pusher's
-                    // last message, and a silent standby is never granted one.
+                    // Report even if the streams are idle. The Writer renews leases based on the
+                    // pusher's last message, and grants none to a standby that does not report.
                     if self.is_exclusive() {
                         reported = self.report(&requests, reported).unwrap_or(0);
                         report_at = Instant::now() + REPORT_INTERVAL_MIN;
@@ -185,7 +185,8 @@ impl Attachment {
                     leave(&mut messages).await;
                     return AttachEnd::Outdated;
                 },
-                // Delaying loses nothing, because the version identifies all changes since.
+                // A delayed report loses no change, because the next one includes everything after
+                // `version`.
                 () = changed(&mut changes, report_at) => {
                     reported = self.report(&requests, reported).unwrap_or(0);
                     report_at = Instant::now() + REPORT_INTERVAL_MIN;
@@ -247,7 +248,7 @@ async fn leave(messages: &mut tonic::Streaming<pb::AttachResponse>) {
 
 async fn changed(changes: &mut watch::Receiver<u64>, not_before: Instant) {
     sleep_until(not_before).await;
-    // The board outlives this task.
+    // The status board outlives this task.
     if changes.changed().await.is_err() {
         let () = std::future::pending().await;
     }

@@ -9,8 +9,8 @@
 //!
 //! In a [`pod`], the pusher is configured with names only. The namespace's bootstrap configuration
 //! provides the addresses of the Writers and the issuer, a service account token is exchanged for a
-//! certificate, and the `routes` follow from both. `lease` tracks who may push an exclusive stream,
-//! and [`drain`] stops pushes before the pod terminates.
+//! certificate, and the `routes` are built from both. `lease` tracks which pusher may push an
+//! exclusive stream, and [`drain`] stops pushes before the pod terminates.
 //!
 //! The pusher deliberately stores no state. After a restart, it queries the application.
 

@@ -93,7 +93,7 @@ pub(crate) async fn serve(
     };
     tokio::select! {
         served = serving => served.map_err(|source| Error::Serve { address, source }),
-        // A following read would never finish by itself.
+        // A read with `follow` set would otherwise block the shutdown forever.
         () = last_calls => Ok(()),
     }
 }

@@ -220,7 +220,8 @@ pub(crate) struct PusherParts {
     pub(crate) certificate: WatchCertificate,
     /// The tasks that keep the routes up to date.
     pub(crate) tasks: JoinSet<Result<(), Error>>,
-    /// Cancelled when any task exits, so that the pusher never keeps running partially.
+    /// The token that is cancelled when any task exits, so that the pusher never keeps running
+    /// partially.
     pub(crate) stop: CancellationToken,
 }
 

@@ -9,7 +9,7 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_storage::Fetcher;
 use pyramid_tls::Tls;
 
-/// A Writer and the means to reach it.
+/// A Writer and the clients that connect to it.
 #[derive(Debug)]
 pub(crate) struct Upstream {
     /// The Writer's unique name.

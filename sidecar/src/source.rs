@@ -53,7 +53,7 @@ struct BufferedBatch {
     /// The batch as it is pushed. The records of `batch` are a slice of it.
     encoded: Bytes,
     batch: Batch,
-    // The batch's share of the memory budget.
+    // The permit holds the batch's share of the memory budget.
     _permit: BytePermit,
 }
 
@@ -107,7 +107,7 @@ impl StreamSource {
         match self.reader.next().await {
             Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset, is_stale })) => {
                 self.interrupted = None;
-                // Everything buffered is at or below a position that is valid in this epoch.
+                // All buffered records precede a position that is valid in this epoch.
                 self.position.epoch = position.epoch;
                 self.is_live = false;
                 if is_stale {

@@ -101,7 +101,7 @@ impl StatusBoard {
         if *status == before {
             return false;
         }
-        // Update the version under the lock, so that a reader who sees it also sees the change.
+        // Update the version under the lock, so that a reader that sees it also sees the change.
         self.0.version.send_modify(|version| {
             *version += 1;
             status.changed = *version;

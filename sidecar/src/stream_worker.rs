@@ -687,7 +687,7 @@ async fn fill(source: Option<&mut StreamSource>) {
     }
 }
 
-/// The initial and maximum backoff after a failed push.
+/// The initial backoff after a failed push.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The maximum delay that an application may request, so that a unit mistake cannot stall a stream

@@ -8,7 +8,8 @@ use pyramid_crds::definition;
 use pyramid_crds::generated::{CHART, PLAIN, files};
 use serde_json::Value;
 
-/// Client-side apply copies an object into an annotation, which must stay far below 256 KiB.
+/// The maximum size of a manifest. Client-side apply copies an object into an annotation, which
+/// must stay far below 256 KiB.
 const FILE_LEN_MAX: usize = 100_000;
 
 /// Returns the contents of each file in a directory of the repository, by name.

@@ -33,7 +33,7 @@ pub(crate) enum Caller {
 
 /// A connection to the Admin service of one Writer.
 pub(crate) struct Admin {
-    /// The client of the replica that was last known to lead.
+    /// The client for the last known leader.
     pub(crate) rpc: AdminClient<Channel>,
     replicas: ReplicaClients,
     /// The 16-byte cluster id, which is empty until the replica is bootstrapped.
@@ -92,7 +92,7 @@ impl Admin {
         }
     }
 
-    /// Returns whether another replica may accept a refused request, after finding that replica.
+    /// Looks for a new leader and returns whether the refused request should be sent to it.
     async fn should_retry(
         &mut self,
         refusal: Option<&Refusal>,
@@ -184,7 +184,7 @@ impl Admin {
                 *outcome =
                     retried.context("the Writer returned no result for the Admin request")?;
             }
-            // An attempt whose response was lost with its leader may have created the stream.
+            // An earlier attempt may have created the stream before a failover lost its response.
             let is_create = put.expected.as_ref().is_some_and(|it| it.uid.is_empty());
             let exists = outcome.refusal().is_some_and(|it| it.reason() == Reason::AlreadyExists);
             if is_create

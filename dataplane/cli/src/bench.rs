@@ -153,7 +153,7 @@ struct AppendArgs {
     idempotent: bool,
 }
 
-/// Shorter pauses between acknowledgements are not worth a line in the report.
+/// The report omits pauses between acknowledgements that are shorter than this.
 const NOTABLE_PAUSE: Duration = Duration::from_millis(100);
 
 async fn run_append(
@@ -234,7 +234,7 @@ fn disruptions(appended: &AppendStats, is_idempotent: bool) -> String {
 /// How long the stream is read repeatedly from each source.
 const READ_DURATION: Duration = Duration::from_secs(1);
 const RECORDS_PER_APPEND: u16 = 100;
-/// [`RECORDS_PER_APPEND`] records of this size still fit into one append.
+/// The largest record size at which [`RECORDS_PER_APPEND`] records fit into one append.
 const READ_RECORD_BYTES_MAX: i64 = 16 << 10;
 
 #[derive(Debug, clap::Args)]

@@ -111,11 +111,12 @@ impl ChunkArgs {
 /// A resolved Writer and the credentials for it.
 pub(crate) struct WriterTarget {
     writers: Vec<String>,
-    /// `None` if no address was specified. A default could belong to a different Writer.
+    /// The Admin addresses, or `None` if none was specified. A default could belong to a different
+    /// Writer.
     admin: Option<Vec<String>>,
     tls: Option<Credentials>,
     dev: Option<DevInfo>,
-    /// Set if the Writer is reached from outside its cluster.
+    /// The route into the cluster, if the CLI runs outside it.
     route: Option<ClusterRoute>,
     access: AccessMethod,
 }
@@ -464,7 +465,7 @@ fn running(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<DevInfo>> {
 /// The timeout of a probe. A TLS handshake times out earlier.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The head start of each probe over the next one, which is usually not needed.
+/// The delay between the starts of two probes. The second probe is usually not needed.
 const PROBE_STAGGER: Duration = Duration::from_millis(100);
 
 /// The HTTP/2 client preface, followed by an empty SETTINGS frame (RFC 9113, 3.4 and 6.5).

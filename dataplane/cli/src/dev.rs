@@ -197,8 +197,8 @@ fn child_spec(json: &str) -> serde_json::Result<ChildSpec> {
 }
 
 impl Args {
-    /// Returns the configuration of a replica in the data directory `root`: of the only one, or of
-    /// one child out of `count`.
+    /// Returns the configuration of a replica in the data directory `root`. The replica is either
+    /// the only one or one of `count` child processes.
     fn config(
         &self,
         root: &Path,

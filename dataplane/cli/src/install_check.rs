@@ -128,7 +128,7 @@ const WRITER_CONDITIONS: [&str; 3] =
 
 struct Checker {
     cluster: Cluster,
-    /// `None` until the namespace has a stream.
+    /// The bootstrap configuration, or `None` if the namespace has no stream yet.
     discovery: Option<Discovery>,
     /// The error from reading the bootstrap ConfigMap, if any.
     discovery_error: Option<String>,

@@ -274,10 +274,11 @@ fn style(template: &str) -> ProgressStyle {
     })
 }
 
-/// Numbers in this range are current timestamps in seconds, but dates in 1970 as milliseconds.
+/// The range of current Unix timestamps in seconds. As milliseconds, they would be dates in 1970.
 const LIKELY_SECONDS: RangeInclusive<u64> = 1_000_000_000..=9_999_999_999;
 
-/// Numbers from here on are current timestamps in a finer unit, but millennia away as milliseconds.
+/// The smallest number that is taken for a timestamp in a finer unit. As milliseconds, it would be
+/// millennia in the future.
 const LIKELY_MICROS_MIN: u64 = 100_000_000_000_000;
 
 /// Formats milliseconds since the Unix epoch as RFC 3339: `2026-11-24T18:30:00.250Z`.

@@ -273,7 +273,7 @@ fn statuses(members: &[pb::GetInfoResponse]) -> Vec<ReplicaStatus> {
 mod tests {
     use super::*;
 
-    /// Returns the report of a member of a cluster of three.
+    /// Returns the status that one member of a three-replica cluster reports.
     fn member(node_id: u64, leader_id: u64, term: u64) -> pb::GetInfoResponse {
         let leader = node_id == leader_id;
         let peer = |id: u64| pb::PeerInfo {

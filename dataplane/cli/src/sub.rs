@@ -88,7 +88,7 @@ pub(crate) struct Subscription {
 
 struct Pusher {
     pod: String,
-    /// `None` on a cluster, where the status does not include it.
+    /// The pusher's version. It is `None` on a cluster, where the status does not include it.
     version: Option<String>,
     positions: Vec<StreamProgress>,
 }

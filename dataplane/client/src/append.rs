@@ -202,7 +202,8 @@ enum CallEnd {
     Finished,
     /// The call reached its maximum age and has no appends in flight.
     Aged,
-    /// A refusal may not recur on another connection, and no unacknowledged append was written.
+    /// The Writer refused an append that may succeed on another connection. No unacknowledged
+    /// append was written.
     Refused(Refusal),
     /// The connection broke, or a response timed out.
     Lost(Refusal),
@@ -212,7 +213,7 @@ enum CallEnd {
 #[derive(Default)]
 struct ReceivedResponses {
     count: usize,
-    /// Whether any of them was a success.
+    /// Whether at least one response was a success.
     appended: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A memory limit shared by several readers, with fairness for those that hold little.
+//! A memory limit that several readers share. Readers that hold no memory get priority.
 //!
 //! All partitions of a budget share one pool. A reader whose consumer has stalled keeps its bytes,
 //! and must not starve the others. Each partition therefore has its own reserve, which only readers
@@ -41,7 +41,7 @@ pub struct BudgetShare {
 #[derive(Debug, Default)]
 struct ShareUsage {
     bytes: AtomicUsize,
-    /// Notified when `bytes` drops to 0.
+    /// Signals that `bytes` has dropped to 0.
     emptied: Notify,
 }
 

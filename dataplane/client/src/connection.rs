@@ -286,7 +286,7 @@ impl Writer {
         }
     }
 
-    /// Returns whether the client tries another replica after this refusal.
+    /// Returns whether this refusal makes the client fail over to another replica.
     pub(crate) fn is_left_after(refusal: &Refusal) -> bool {
         matches!(refusal.reason(), Reason::NotLeader | Reason::Unavailable)
     }

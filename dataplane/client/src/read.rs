@@ -67,9 +67,9 @@ pub struct Batches {
 /// The source of a group of batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOrigin {
-    /// The Writer sent them.
+    /// The Writer sent the batches.
     Writer,
-    /// They were fetched from a chunk in the object store.
+    /// The reader fetched the batches from a chunk in the object store.
     Chunk,
 }
 

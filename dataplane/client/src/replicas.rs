@@ -1,9 +1,10 @@
-//! The replicas that a client knows, the one that it calls, and the detection of one that hangs.
+//! Tracks the replicas of a Writer, selects the one to call, and detects when it hangs.
 //!
-//! A replica that is paused or unreachable ends no calls, and the keep-alive takes 10 s to notice.
-//! While calls are open, a monitor therefore checks their replica. If it is silent, the monitor asks
-//! the other replicas. Silence alone never ends a call, because the leader may only be slow, and
-//! the outcome of its appends would become unknown.
+//! Calls to a paused or unreachable replica stay open until the keep-alive fails after 10 s. While
+//! calls are open, a monitor therefore checks the health of their replica. If it does not respond,
+//! the monitor queries the other replicas for the leader. A failed health check alone never cancels
+//! a call, because the leader may only be slow, and the outcome of its appends would become
+//! unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +23,15 @@ use tonic::transport::Channel;
 
 /// The maximum number of replicas that are remembered from redirects.
 const LEARNED_MAX: usize = 8;
-/// The interval between the checks of a replica that has open calls.
+/// The interval between health checks of a replica that has open calls.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that a replica has to respond to a check before the other replicas are asked.
+/// The timeout of a health check, after which the client queries the other replicas.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
-/// The interval at which the other replicas are asked.
+/// The interval at which the other replicas are queried for the leader.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
-/// A silent replica is left for one without a leader once no replica has named it as the leader for
-/// this long. The replica without a leader serves history and reports what is missing.
+/// The client fails over from an unresponsive replica to a leaderless one if no replica has
+/// reported it as the leader for this long. The leaderless replica serves history and reports which
+/// replicas are unreachable.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(2);
 
 /// One replica of a Writer.
@@ -37,7 +39,7 @@ const LEADERLESS_AFTER: Duration = Duration::from_secs(2);
 pub(crate) struct Replica {
     pub(crate) address: String,
     pub(crate) calls: WriterClient<Channel>,
-    /// Tells the open calls to give up. Each of them has a receiver.
+    /// Cancels the open calls to this replica. Each call holds a receiver.
     abandoned: watch::Sender<()>,
 }
 
@@ -51,8 +53,8 @@ impl Replica {
         Some(Arc::new(Self { address: address.to_owned(), calls, abandoned }))
     }
 
-    /// Asks the replica who leads. Returns an empty address if it knows no leader, and `None` if
-    /// the call fails for another reason.
+    /// Queries the replica for the leader's address. Returns an empty address if it knows no
+    /// leader, and `None` if the call fails for another reason.
     async fn ask_for_leader(&self) -> Option<String> {
         match self.calls.clone().check_leader(pb::CheckLeaderRequest {}).await {
             Ok(_) => Some(self.address.clone()),
@@ -164,7 +166,7 @@ impl ReplicaSet {
         routing.select(replica);
     }
 
-    /// Registers an open call. The receiver changes when the call should give up on the replica.
+    /// Registers an open call. The receiver is notified when the call should be cancelled.
     pub(crate) fn register_call(&self, replica: &Replica) -> watch::Receiver<()> {
         let abandoned = replica.abandoned.subscribe();
         self.wake.notify_one();
@@ -186,11 +188,11 @@ impl ReplicaSet {
         }
     }
 
-    /// Waits until the replica responds, or until its calls can continue elsewhere.
+    /// Waits until the replica responds, or until its calls can fail over to another replica.
     async fn check(&self, replica: &Arc<Replica>, known: &[Arc<Replica>]) {
         let address = tokio::select! {
             biased;
-            // A replica that responds at all ends its calls by itself if it does not lead.
+            // A responsive replica closes its own calls if it is not the leader.
             _ = replica.ask_for_leader() => return,
             address = find_successor(replica, known) => address,
         };
@@ -217,8 +219,8 @@ fn replicas(
     Ok(replicas)
 }
 
-/// Asks the other replicas until one gives a reason to leave `silent`, and returns the address to
-/// continue at. They are asked independently, because any of them may hang too.
+/// Queries the other replicas until a response justifies a failover from `silent`, and returns the
+/// new address. The queries run concurrently, because any of those replicas may hang too.
 async fn find_successor(silent: &Replica, known: &[Arc<Replica>]) -> String {
     sleep(SILENT_AFTER).await;
     let mut asking = stream::FuturesUnordered::new();

@@ -1,4 +1,4 @@
-//! [`Retry`]: when and where a failed call is repeated.
+//! [`Retry`] decides when a failed call is retried, and on which replica.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::replicas::leader_address;
 /// The default backoff for reconnecting to a Writer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 
-/// How long a replica's report that it has no leader explains other failures. It covers a round in
-/// which the other replicas time out.
+/// How long a "no leader" report replaces the message of later connection errors. This covers one
+/// round in which the other replicas time out.
 const NO_LEADER_VALID_FOR: Duration = Duration::from_secs(30);
 
 /// The retry state of one call.
@@ -81,8 +81,8 @@ impl Retry {
         Some(if is_search { delay.saturating_sub(started.elapsed()) } else { delay.max(advised) })
     }
 
-    /// Returns the refusal to show to the user. Without a majority, most attempts fail to connect,
-    /// but the useful message is that of the replica that names the missing ones.
+    /// Returns the refusal to show to the user. Without a quorum, most attempts fail to connect, so
+    /// this prefers a recent "no leader" message, which lists the unreachable replicas.
     #[must_use]
     pub fn explain(&self, refusal: Refusal) -> Refusal {
         match &self.no_leader {

@@ -37,7 +37,7 @@ fn all() -> impl Iterator<Item = (&'static str, FuzzTarget)> {
 fn log_line(text: &str) {
     use std::io::Write;
 
-    // A closed standard error cannot be reported anywhere.
+    // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "{text}"));
 }
 

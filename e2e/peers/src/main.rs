@@ -1,4 +1,4 @@
-//! Puts the same load on another log system that `pyramid bench` puts on a Writer.
+//! Runs the workloads of `pyramid bench` against other log systems, for comparison.
 //!
 //! The records, the definition of latency and the JSON report are the same, so differences in the
 //! results come from the servers and not from the clients.

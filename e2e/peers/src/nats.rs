@@ -1,4 +1,4 @@
-//! NATS JetStream.
+//! The benchmark client for NATS JetStream.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! s2-lite.
+//! The benchmark client for s2-lite.
 
 use anyhow::anyhow;
 use bytes::Bytes;

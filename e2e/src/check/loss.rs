@@ -22,7 +22,8 @@ impl Loss {
     /// Returns the history without the lost records.
     #[must_use]
     pub fn forget(&self, lines: &[HistoryLine]) -> Vec<HistoryLine> {
-        // Maps each operation that started before the recovery to the cut of its stream.
+        // This maps each operation that started before the recovery to the truncation offset of its
+        // stream.
         let mut cuts: HashMap<u64, u64> = HashMap::new();
         let forget = |(index, line): (usize, &HistoryLine)| {
             let mut line = line.clone();
@@ -108,7 +109,7 @@ fn truncate_outcome(op: u64, result: OperationResult, cut: u64) -> HistoryEvent 
     HistoryEvent::Ok { op, result }
 }
 
-/// Returns the part of a piece that survived the cut.
+/// Returns the records of a run that precede the truncation offset.
 fn truncate_piece(mut piece: RecordRun, cut: u64) -> Option<RecordRun> {
     let count = cut.checked_sub(piece.first).filter(|count| *count > 0)?;
     piece.records.truncate(usize::try_from(count).unwrap_or(usize::MAX));

@@ -61,41 +61,41 @@ pub struct MinActivity {
 /// The statistics of a run. Fields count records unless they state another unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunStats {
-    /// Records of appends that were acknowledged at least once.
+    /// The records of appends that were acknowledged at least once.
     pub acknowledged: u64,
-    /// Records with an unknown outcome that are in the log.
+    /// The records with an unknown outcome that are in the log.
     pub unknown_found: u64,
-    /// Records with an unknown outcome that are not in the log.
+    /// The records with an unknown outcome that are not in the log.
     pub unknown_not_found: u64,
-    /// Records of appends that were definitely refused on every attempt.
+    /// The records of appends that were definitely refused on every attempt.
     pub refused: u64,
-    /// Records of appends that were retried.
+    /// The records of appends that were retried.
     pub retried: u64,
-    /// Acknowledged records that are missing from the log.
+    /// The acknowledged records that are missing from the log.
     pub lost: u64,
-    /// Extra copies of records in the log.
+    /// The extra copies of records in the log.
     pub duplicated: u64,
-    /// Records that are in the log, but not at their acknowledged offset.
+    /// The records that are in the log, but not at their acknowledged offset.
     pub reordered: u64,
-    /// Records in the log that were never sent or were definitely refused.
+    /// The records in the log that were never sent or were definitely refused.
     pub invented: u64,
-    /// Records in the final logs.
+    /// The records in the final logs.
     pub logged: u64,
-    /// Records returned by all reads, including the final ones.
+    /// The records returned by all reads, including the final ones.
     pub read: u64,
-    /// Responses that reported a stream's tail, including refused conditional appends.
+    /// The responses that reported a stream's tail, including refused conditional appends.
     pub tails_observed: u64,
-    /// Records in accepted pushes.
+    /// The records in accepted pushes.
     pub pushed: u64,
-    /// Rows that applications had stored at the end.
+    /// The rows that applications had stored at the end.
     pub effects: u64,
-    /// Records that are missing from those rows.
+    /// The records that are missing from the applications' tables.
     pub effects_lost: u64,
-    /// Rows that duplicate another row.
+    /// The rows that duplicate another row.
     pub effects_duplicated: u64,
-    /// Rows that are stored at the wrong offset.
+    /// The rows that are stored at the wrong offset.
     pub effects_reordered: u64,
-    /// Chunks in the object store, summed over all streams.
+    /// The chunks in the object store, summed over all streams.
     pub sealed_chunks: u64,
     /// The number of confirmed faults of each kind.
     pub faults: BTreeMap<Fault, u64>,
@@ -114,7 +114,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns the report as an error if a rule was violated or the run was too quiet.
+    /// Returns the report as an error if a rule was violated or the run had too little activity.
     pub fn verdict(self) -> Result<Self, Box<Self>> {
         let passes = self.violated.is_empty() && self.too_quiet.is_empty();
         if passes { Ok(self) } else { Err(Box::new(self)) }

@@ -300,8 +300,8 @@ fn position_of_append(
     if append.refused() {
         return None;
     }
-    // The attempt acknowledged as new wrote the records. Without such an attempt, assume the
-    // earliest one that could have.
+    // The attempt that was not acknowledged as a duplicate wrote the records. Without such an
+    // attempt, assume the earliest one that could have.
     let writer = append.acknowledgements().find(|(_, _, _, duplicate)| !duplicate);
     let writer = writer.map(|(attempt, ..)| attempt.op);
     let can_have_written = |attempt: &&Operation<'_>| {
@@ -394,7 +394,7 @@ impl PositionedOperation {
     }
 }
 
-/// What one operation of a session observed about the length of a stream.
+/// The bounds on a stream's length that one operation of a session observed.
 struct LengthObservation<'h> {
     operation: Operation<'h>,
     /// A lower bound on the length of the stream.
@@ -652,7 +652,7 @@ fn check_fencing(operations: &Operations<'_>, report: &mut Report) {
 /// Pushes are checked in the order of their acceptance. A slow application may still be processing
 /// a push that the pusher has abandoned and repeated.
 pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, report: &mut Report) {
-    // The position that each application stored last.
+    // This map holds the position that each application stored last.
     let mut stored: BTreeMap<(&str, &str, &str), u64> = BTreeMap::new();
     let mut ended: Vec<_> = operations.all.iter().collect();
     ended.sort_by_key(|operation| operation.ended);

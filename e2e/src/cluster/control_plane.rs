@@ -103,7 +103,8 @@ fn api_server(layout: &Layout) -> Vec<String> {
         ("kubelet-certificate-authority", pki("ca.crt")),
         ("kubelet-client-certificate", pki("apiserver-kubelet.crt")),
         ("kubelet-client-key", pki("apiserver-kubelet.key")),
-        // Otherwise `kubectl logs` and `kubectl exec` resolve the node's name in DNS.
+        // Without this flag, `kubectl logs` and `kubectl exec` would resolve the node's name in
+        // DNS.
         ("kubelet-preferred-address-types", "InternalIP".into()),
         ("authorization-mode", "Node,RBAC".into()),
         ("enable-admission-plugins", "NodeRestriction".into()),

@@ -1,5 +1,5 @@
-//! S3 requests signed with Signature Version 4, for what the production client does not do:
-//! creating buckets and sending deliberately invalid requests.
+//! S3 requests signed with Signature Version 4. Tests use them to create buckets and to send
+//! invalid requests, which the production client cannot do.
 
 use std::fmt::Write;
 use std::io::Write as _;

@@ -28,8 +28,8 @@ use crate::world::{TestEnv, TestEnvOptions};
 const KILLS: u32 = 5;
 const KILLS_VARIABLE: &str = "PYRAMID_KILLS";
 
-/// The crash points in rotation, alternating between their two sides. A purge comes late, because a
-/// segment must fill up first.
+/// The crash points that the run cycles through, killing alternately before and after each one. A
+/// purge comes late, because a segment must fill up first.
 const CRASH_POINTS: [Fault; 5] = [
     Fault::KillInUpload,
     Fault::KillInCheckpoint,

@@ -1,4 +1,4 @@
-//! The Writer on a disk that fills up or loses power under load.
+//! Tests the Writer on a disk that fills up or loses power under load.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::history::{Fault, ReadPath};

@@ -1,7 +1,7 @@
-//! A Writer with three replicas under process, network, disk and object store faults.
+//! Tests a Writer with three replicas under process, network, disk and object store faults.
 //!
-//! On a busy machine the leader also changes on its own. A fault therefore asks who leads, and is
-//! repeated if it has missed its target.
+//! On a busy machine, leader elections also happen without a fault. Each fault therefore looks up
+//! the current leader, and is repeated if it hit another replica.
 
 pub(crate) mod cluster;
 
@@ -63,7 +63,8 @@ const FAULTS: [Fault; 11] = [
 /// How often a fault is injected before the test gives up on confirming it.
 const ATTEMPTS_MAX: u32 = 10;
 
-/// A disk that is quick to fill, and whose log outlasts every fault.
+/// The disk size, which is small enough to fill quickly and large enough to retain the log during
+/// every fault.
 const DISK_BYTES: u64 = 256 << 20;
 
 /// A stream that is not in the history, for appends that fill the log or probe a replica.
@@ -110,7 +111,7 @@ fn selected_faults() -> Vec<Fault> {
     faults.unwrap_or_else(|| panic!("{FAULTS_VARIABLE}={names}: choose from {FAULTS:?}"))
 }
 
-/// Injects faults into a run, and watches a producer that must not notice them.
+/// Injects faults into a run, and checks that a producer sees no errors.
 struct Injector<'a> {
     run: &'a mut TestRun,
     producer: Arc<SteadyProducer>,
@@ -165,8 +166,8 @@ impl<'a> Injector<'a> {
         bail!("not confirmed in {ATTEMPTS_MAX} attempts")
     }
 
-    /// Causes a fault and ends it, except that it restarts no replica. Returns whether the fault
-    /// had its intended effect.
+    /// Injects a fault and heals it, but restarts no replica. Returns whether the fault had its
+    /// intended effect.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other suites inject the other faults")]
     async fn apply(&mut self, fault: Fault, leader: Host) -> anyhow::Result<bool> {
         let follower = leader.others()[self.run.rng.random_range(0..2)];
@@ -209,7 +210,7 @@ impl<'a> Injector<'a> {
         .await
     }
 
-    /// Waits until another replica leads and the producer has found it.
+    /// Waits until another replica is the leader and the producer has failed over to it.
     async fn wait_for_failover(&mut self, former: Host) -> anyhow::Result<()> {
         self.cluster().leader_among(&former.others()).await?;
         self.wait_for_append().await
@@ -229,7 +230,7 @@ impl<'a> Injector<'a> {
         Ok(self.count_logged(leader, TRANSFERRED)? > before)
     }
 
-    /// Pauses the leader, which resumes with open connections and does not know its successor.
+    /// Pauses the leader, which later resumes with open connections and a stale term.
     async fn pause_leader(&mut self, leader: Host) -> anyhow::Result<()> {
         self.cluster().replica(leader).process()?.pause().await?;
         self.wait_for_failover(leader).await?;
@@ -237,7 +238,7 @@ impl<'a> Injector<'a> {
         self.cluster().replica(leader).process()?.resume()
     }
 
-    /// Loses the packets of one follower to the leader, and then those of both. The leader can
+    /// Drops the packets from one follower to the leader, and then those from both. The leader can
     /// still send, and clients still reach it.
     async fn lose_packets(&mut self, leader: Host, follower: Host) -> anyhow::Result<()> {
         follower.set_loss_to(leader, true).await?;
@@ -255,7 +256,7 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// Cuts the power of these replicas. None of them runs while another one has lost it.
+    /// Cuts the power of these replicas at the same time, by pausing all of them first.
     async fn cut_power(&mut self, hosts: &[Host]) -> anyhow::Result<()> {
         let cluster = self.cluster_mut();
         for host in hosts {
@@ -270,7 +271,7 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// Keeps the leader's disk full until it no longer leads.
+    /// Keeps the leader's disk full until it steps down.
     async fn fill_leader(&mut self, leader: Host) -> anyhow::Result<bool> {
         const HANDING_OVER: &str = "handing over leadership";
         let before = self.count_logged(leader, HANDING_OVER)?;
@@ -330,7 +331,8 @@ impl<'a> Injector<'a> {
         self.run.world.ship(SCRATCH).await.map(drop)
     }
 
-    /// Kills two replicas. The survivor must refuse appends, name both, and still serve history.
+    /// Kills two replicas. The remaining one must refuse appends, list both in its error, and still
+    /// serve history.
     async fn lose_majority(&mut self, survivor: Host) -> anyhow::Result<()> {
         let mut shipped = 0;
         wait_until("a chunk is shipped", PROGRESS_TIMEOUT, async || {

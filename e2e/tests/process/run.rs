@@ -90,7 +90,7 @@ impl Suite {
             run.end().await
         };
         if let Err(error) = through.await {
-            // A timeout may be caused by lost records, so check what the Writer still has.
+            // A timeout may be caused by lost records, so check the Writer's remaining contents.
             match run.read_remaining().await {
                 Ok(()) => log_line(&check(&run.recorder.lines(), &minimum)?.to_string()),
                 Err(error) => log_line(&format!("failed to read the remaining records: {error:#}")),
@@ -305,7 +305,7 @@ impl TestRun {
         Ok(())
     }
 
-    /// Records what the Writer still has after a failed run.
+    /// Records the Writer's remaining contents after a failed run.
     async fn read_remaining(&mut self) -> anyhow::Result<()> {
         self.tasks.shutdown().await;
         self.readers.shutdown().await;

@@ -1,4 +1,4 @@
-//! Measures what trims cost appends, with and without many attached pushers.
+//! Measures the effect of trims on append latency, with and without many attached pushers.
 //!
 //! The figures are printed and not asserted, because they depend on the machine. The pushers are
 //! simulated: each has its own connection, is attached to a subscription of all streams, watches
@@ -68,7 +68,8 @@ async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
     }
     load.measure("pushers").await?;
 
-    // The next message of each call is about this append, so the trims have sent nothing.
+    // The next message of each call reports this append, which shows that the trims sent no
+    // messages.
     load.session.append(TRIMMED, 1).await?;
     for pusher in &mut pushers {
         let watched = next(&mut pusher.watch).await?.streams;

@@ -29,7 +29,7 @@ const MAY_USE: [(&str, &[&str]); 14] = [
             "pyramid-storage",
             "pyramid-telemetry",
             "pyramid-tls",
-            // Its tests append through the client library.
+            // The crate's tests append through the client library.
             "pyramid-client",
         ],
     ),
@@ -54,7 +54,7 @@ const MAY_USE: [(&str, &[&str]); 14] = [
             "pyramid-writer",
             "pyramid-sidecar",
             "pyramid-crds",
-            // Starts an API server for its tests.
+            // The crate's tests start an API server.
             "pyramid-e2e",
         ],
     ),
@@ -81,7 +81,7 @@ const MAY_USE: [(&str, &[&str]); 14] = [
             "pyramid-telemetry",
             "pyramid-tls",
             "pyramid-crds",
-            // Starts an API server for its tests.
+            // The crate's tests start an API server.
             "pyramid-e2e",
         ],
     ),

@@ -242,7 +242,8 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
     );
     let appended: usize = load.values.iter().flatten().map(Vec::len).sum();
     let appended = u64::try_from(appended).unwrap();
-    // An append of 64 KiB takes 68 KiB, and on a slow machine an idle block of 4 KiB after it.
+    // An append of 64 KiB takes 68 KiB in the WAL. On a slow machine, an idle block of 4 KiB
+    // follows it.
     assert!(appended > BUDGET / 2, "refused after {appended} bytes of {BUDGET}");
 
     // Once the store is back, everything is shipped without intervention.

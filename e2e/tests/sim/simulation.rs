@@ -11,8 +11,8 @@
 //! [`Scenario`], such as a copied volume.
 //!
 //! The Writer has one, three or five replicas (`replicas`), each on its own `machine`. With
-//! several, the `observer` checks Raft's invariants, and `scripted` plays sequences of faults that
-//! seeds rarely find.
+//! several, the `observer` checks Raft's invariants, and `scripted` runs sequences of faults that
+//! random seeds rarely produce.
 
 mod admin;
 mod application;

@@ -35,8 +35,8 @@ use crate::webhook::inject::CONTAINER;
 
 /// The timeout of the whole test. The chart gives the test Pod one minute.
 const TEST_TIMEOUT: Duration = Duration::from_secs(50);
-/// How many times the Stream is polled until it must have become ready and been deleted. The first
-/// Stream of an installation has to wait for a Writer.
+/// The maximum number of polls for the Stream to become ready and then be deleted. The first Stream
+/// of an installation has to wait for a Writer.
 const POLLS_MAX: u32 = 40;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for appending the record and reading it back.

@@ -257,7 +257,7 @@ status:
         );
     }
 
-    /// Otherwise every reconciliation of an undecodable object would update its status.
+    /// If it were reported repeatedly, every reconciliation of the object would update its status.
     #[test]
     fn undecodable_object_is_reported_once() {
         let condition = json!({"type": "Ready", "status": "False", "reason": "Ready",

@@ -64,7 +64,7 @@ struct Reconciler {
     context: Arc<Context>,
     bound: Arc<StreamBindings>,
     state: Mutex<ReconcilerState>,
-    /// Held from the decision to replace a Pod until its eviction.
+    /// The lock that is held from the decision to replace a Pod until its eviction.
     eviction: AsyncMutex<()>,
 }
 
@@ -527,7 +527,7 @@ mod tests {
         assert_eq!(statuses_after(&new_writer(), 409).await, (vec![], true));
     }
 
-    /// Otherwise the two field managers would keep overwriting each other.
+    /// If both field managers wrote the recovery point, they would keep overwriting each other.
     #[tokio::test]
     async fn status_update_omits_the_recovery_point() {
         let mut writer = new_writer();
@@ -644,7 +644,8 @@ mod tests {
         assert_eq!(history("RollingUpdate").await, ["RolloutBlocked"]);
     }
 
-    /// Otherwise a second bad image would take down the next Writer.
+    /// If the Pod were not replaced within the rollout, a second bad image would take down the next
+    /// Writer.
     #[tokio::test]
     async fn unready_pod_is_replaced_during_its_rollout() {
         let mut pod = fixture::pod();

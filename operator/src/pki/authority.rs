@@ -36,7 +36,7 @@ use crate::settings::Settings;
 
 /// The name of the webhook configuration.
 pub(crate) const WEBHOOK: &str = "pyramid-sidecar-injector";
-/// Appended to a Writer's name to form the name of its TLS Secret.
+/// The suffix that turns a Writer's name into the name of its TLS Secret.
 pub(crate) const WRITER_SECRET_SUFFIX: &str = "-writer-tls";
 pub(crate) const KEY: &str = "tls.key";
 pub(crate) const CERTIFICATE: &str = "tls.crt";

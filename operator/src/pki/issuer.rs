@@ -206,7 +206,7 @@ impl Issuer {
         })
     }
 
-    /// Has the API server authenticate the token.
+    /// Sends the token to the API server for authentication.
     async fn review(&self, token: String) -> Result<TokenReviewStatus, Error> {
         // Without an audience, any token for the API server would be accepted.
         let audiences = Some(vec![ISSUER_AUDIENCE.to_owned()]);
@@ -387,7 +387,7 @@ async fn buffer_request(
     }
 }
 
-/// The time in which a holder earns one more request.
+/// The interval at which a token holder's rate limit is refilled by one request.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The number of requests that a holder may send in a burst.
 const BURST: u32 = 5;
@@ -672,7 +672,8 @@ mod tests {
         let reasons = flood.join_all().await;
         assert_eq!(start.elapsed(), RECEIVE_TIMEOUT);
         let count = |reason| reasons.iter().filter(|reasons| **reasons == Some(reason)).count();
-        // The first complete request evicted one more, which left capacity for the others.
+        // The first complete request evicted one more stalled request, which freed capacity for the
+        // others.
         let counts = (count(Reason::ResourceExhausted), count(Reason::Invalid));
         assert_eq!(counts, (51, BUFFERING_MAX - 1));
         assert_eq!(metrics.issuer_requests.get(IssueOutcome::Limited), 51);

@@ -49,7 +49,7 @@ pub(crate) struct Injection {
     pub(crate) warnings: Vec<String>,
 }
 
-/// What the webhook does with an admitted Pod.
+/// The action that the webhook takes for an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InjectionOutcome {
     /// The pusher is added with this patch.

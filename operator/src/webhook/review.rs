@@ -590,8 +590,8 @@ mod tests {
     #[tokio::test]
     async fn pod_is_limited_to_65536_values() {
         let state = state();
-        // The Pod itself, two strings, metadata with two members, and the spec with its list,
-        // container and name.
+        // The values are the Pod itself, two strings, the metadata with two members, and the spec
+        // with its list, container and name.
         let others = 10;
         let with = |values: usize| {
             let mut pod = pod(&json!({}));

@@ -161,7 +161,7 @@ async fn probe(port: u16, path: &str) -> io::Result<String> {
     Ok(response.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Otherwise the Pod would be in restart backoff when the API server comes back.
+/// Without this, the Pod would be in restart backoff when the API server comes back.
 #[tokio::test]
 async fn operator_without_api_server_is_live_but_not_ready() {
     let directory = TestDir::new().unwrap();

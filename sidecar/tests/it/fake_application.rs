@@ -277,5 +277,5 @@ impl Consumer for Service {
     }
 }
 
-/// The largest push must fit a server with default settings.
+/// Asserts at compile time that the largest push fits a gRPC server with default settings.
 const _: () = assert!(PUSH_BYTES_MAX < MESSAGE_BYTES_MAX);

@@ -165,8 +165,7 @@ async fn restart_ends_a_halt_while_waiting_for_a_slot() {
     reported(&writer, "a", PushState::HaltedRejected).await;
     writer.append("b", &["holds the only slot"]);
     application.wait_for("a push of b", |state| state.pushes.contains_key("b")).await;
-    // Two position checks of the other application take long enough for the halted stream's to be
-    // due.
+    // The halted stream's position check is due by the time the other application has had two.
     let checks = other.inspect(|state| state.position_checks.get("c").copied().unwrap_or_default());
     other
         .wait_for("two position checks", |state| {

@@ -1,4 +1,4 @@
-//! The Admin services of all replicas of a Writer: finding the leader, and bootstrapping.
+//! The Admin clients of all replicas of a Writer, which find the leader and bootstrap the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,8 +66,8 @@ impl ReplicaClients {
         join_all(self.0.iter().map(|(_, rpc)| info(rpc.clone()))).await
     }
 
-    /// Waits until a replica leads. If there is only one address, its replica is returned in any
-    /// state, because calls have no alternative.
+    /// Waits until a leader is elected. If there is only one address, its replica is returned in
+    /// any state, because no other one can be called.
     pub(crate) async fn leader(&self) -> anyhow::Result<Leader> {
         if let [(_, rpc)] = &self.0[..] {
             let mut rpc = rpc.clone();

@@ -27,7 +27,7 @@ const FILE_BLOCKS: u64 = 4096;
 const MESSAGE_BYTES: usize = 1024;
 const RECORD_BYTES: usize = 1024;
 const RECORDS: usize = 1000;
-/// This many batches add up to roughly the size of a chunk.
+/// The number of batches that add up to roughly one chunk.
 const BATCHES: u64 = 8;
 
 #[derive(Debug, clap::Args)]

@@ -125,7 +125,7 @@ pub(super) async fn run(
 #[derive(Clone, Copy)]
 struct Schedule {
     start: Instant,
-    /// Records per second.
+    /// The number of records per second.
     rate: u32,
     count: u64,
 }

@@ -42,7 +42,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const ISSUE_ATTEMPTS: u32 = 4;
 const ISSUE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A service account and the means to obtain its certificate.
+/// The state that is needed to obtain the certificate of a service account.
 struct Account {
     cluster: Cluster,
     issuer: Issuer,

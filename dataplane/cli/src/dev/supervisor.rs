@@ -40,7 +40,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// would fail in the same way.
 const INTERNAL_ERROR: i32 = 70;
 
-/// What a child needs in addition to the parent's flags. It is the value of `--as-replica`.
+/// The settings that a child needs in addition to the parent's flags. They are passed as
+/// `--as-replica`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ChildSpec {
     pub(super) replica: ReplicaInfo,
@@ -63,7 +64,7 @@ pub(super) async fn run_child(
         while std::io::stdin().read_exact(&mut [0]).is_ok() {
             stop_requested.cancel();
         }
-        // The parent was killed, so stop as abruptly. No acknowledged record is lost.
+        // The parent was killed, so exit immediately too. No acknowledged record is lost.
         std::process::exit(INTERRUPTED.into());
     });
     let mut signals = Signals::listen()?;
@@ -93,8 +94,8 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Runs until `stop`, and signals `ready` once there is a leader. Fails if so many replicas
-    /// have failed permanently that the others are no majority.
+    /// Runs until `stop`, and signals `ready` once there is a leader. Fails if permanent failures
+    /// leave too few replicas for a quorum.
     pub(super) async fn run(
         self,
         ready: oneshot::Sender<()>,
@@ -200,7 +201,7 @@ async fn majority_failed(children: &mut JoinSet<anyhow::Result<()>>) -> anyhow::
     anyhow!("{} of {count} replicas have failed, so there is no majority", count - children.len())
 }
 
-/// The successive processes of one replica.
+/// Runs and restarts the process of one replica.
 struct ReplicaProcess {
     id: u8,
     program: PathBuf,
@@ -235,7 +236,8 @@ impl ReplicaProcess {
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).stdin(Stdio::piped());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        // A separate process group keeps Ctrl-C from the children, which must outlast the pusher.
+        // The children get their own process group so that Ctrl-C does not stop them before the
+        // pusher.
         let mut child = command.process_group(0).spawn()?;
         let stdout = child.stdout.take().context("standard output is not piped")?;
         let stderr = child.stderr.take().context("standard error is not piped")?;
@@ -254,7 +256,7 @@ impl ReplicaProcess {
         status
     }
 
-    /// Waits for the process to exit, and asks it to on `stop`.
+    /// Waits for the process to exit, and requests its shutdown on `stop`.
     async fn wait(&self, child: &mut Child, pid: u32) -> anyhow::Result<ExitStatus> {
         // `Child::wait` would close standard input, which ends the child.
         let mut stdin = child.stdin.take().context("standard input is not piped")?;
@@ -263,7 +265,7 @@ impl ReplicaProcess {
         }
         // Writing fails only if the process has just exited.
         drop(stdin.write_all(b"\n").await);
-        // The process may be paused. It has not been reaped, so the id is still its own.
+        // The process may be paused. It has not been reaped, so its pid cannot have been reused.
         kill(Pid::from_raw(pid.try_into()?), Signal::SIGCONT)?;
         Ok(child.wait().await?)
     }
@@ -272,7 +274,7 @@ impl ReplicaProcess {
     async fn forward_log(&self, stderr: ChildStderr) {
         let (id, mut lines) = (self.id, BufReader::new(stderr).lines());
         while let Ok(Some(line)) = lines.next_line().await {
-            // Replicas that stop together warn about each other's absence, which is expected.
+            // During a shutdown, replicas are expected to warn that their peers are unreachable.
             if self.stop.is_cancelled() && line.contains("pyramid_writer::log::raft::") {
                 continue;
             }

@@ -397,7 +397,7 @@ pub(super) struct Batches {
     open_input_bytes: u64,
     /// The deadline at which the open batch is sent even if it is not full.
     due: Option<Instant>,
-    /// Set once the input has ended or failed.
+    /// The final result, which is set once the input has ended or failed.
     end: Option<anyhow::Result<()>>,
 }
 

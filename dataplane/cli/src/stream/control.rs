@@ -1,4 +1,4 @@
-//! `pyramid stream create`, `ls`, `info`, `set-retention`, `seal`, `trim` and `rm`.
+//! Implements `pyramid stream create`, `ls`, `info`, `set-retention`, `seal`, `trim` and `rm`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `pyramid stream permissions`, `grant` and `revoke`.
+//! Implements `pyramid stream permissions`, `grant` and `revoke`.
 //!
 //! Permissions are part of a stream's configuration. An update reads the configuration, modifies it
 //! and writes it back with the next generation, and retries if another client changed it first.

@@ -1,4 +1,4 @@
-//! `pyramid stream read` and `tail`.
+//! Implements `pyramid stream read` and `tail`.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -196,7 +196,7 @@ async fn print_stream(
     })
 }
 
-/// Tells the user about the connection of a read.
+/// Prints notices when a read loses or regains its connection.
 struct Notices {
     client: Client,
     follow: bool,

@@ -123,7 +123,7 @@ async fn closed_stdout_does_not_stop_dev() {
         }
     };
     tokio::time::timeout(DEADLINE, ready).await.unwrap();
-    // It keeps serving after it has noticed the closed pipe.
+    // `pyramid dev` keeps serving after it has detected the closed pipe.
     for _ in 0..5 {
         assert_eq!(run(&mut list).ok(), "");
     }
@@ -169,7 +169,7 @@ fn anonymous_bytes(pid: &Value) -> u64 {
 #[tokio::test]
 async fn load_stays_within_the_smallest_memory_limit() {
     const MEMORY_BYTES: u64 = 256 << 20;
-    /// Each import fills three chunks.
+    /// The number of lines per import, which fills three chunks.
     const LINES: usize = 24_000;
     const LINE_BYTES: usize = 1_000;
     let dir = tempfile::tempdir().unwrap();

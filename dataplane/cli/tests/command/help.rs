@@ -163,7 +163,7 @@ fn try_examples(help: &HelpPage, sandbox: &Sandbox) {
     let has_commands = !help.section("Commands:").is_empty();
     let has_example = examples.iter().any(|example| example.contains(&name_words.join(" ")));
     assert!(has_example || has_commands, "the help of {name_words:?} has no example");
-    // The remains of streams that other examples removed would delay the rotation for minutes.
+    // Objects of the streams that other examples removed would delay the rotation for minutes.
     let other = (help.words == ["keys", "rotate"]).then(|| Sandbox::new("1"));
     let other =
         other.or_else(|| (help.words == ["replica", "transfer"]).then(|| Sandbox::new("3")));

@@ -36,7 +36,7 @@ fn appends_and_reads_go_through_the_pusher() {
     assert_eq!(values(via_pusher(&["stream", "tail", "orders", "-n", "1"])), ["milk"]);
     assert_eq!(via_pusher(&["stream", "info", "orders"]).json()[0]["next_offset"], json!(3));
 
-    // Commands that a pod cannot run point to the alternative.
+    // Commands that cannot run in a pod suggest an alternative in their error.
     let create = via_pusher(&["stream", "create", "other"]).failed(1);
     assert!(create.contains("kubectl get streams"), "{create}");
     let list = via_pusher(&["stream", "ls"]).failed(1);

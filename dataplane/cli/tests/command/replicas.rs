@@ -28,7 +28,7 @@ fn pid(replica: &Value) -> Pid {
     Pid::from_raw(replica["pid"].as_i64().unwrap().try_into().unwrap())
 }
 
-/// An orphan may remain a zombie, because not every init process reaps it.
+/// Returns whether the process is gone or a zombie. Not every init process reaps orphans.
 fn has_exited(replica: &Value) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid(replica)));
     !stat.is_ok_and(|stat| !stat.contains(") Z "))

@@ -19,7 +19,7 @@ pub(crate) struct UnackedAppend {
     deadline: Instant,
     /// Whether it was in flight when an earlier connection ended, and so may have been written.
     uncertain: bool,
-    // The session capacity, which is released when the append completes.
+    // The permits hold the session's capacity until the append completes.
     _permits: [OwnedSemaphorePermit; 2],
 }
 

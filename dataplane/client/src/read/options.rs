@@ -34,7 +34,7 @@ pub struct Options {
     /// The record limit, or 0 for none. The reader returns at least one batch, then whole batches
     /// up to the limit.
     pub max_records: u64,
-    /// The same kind of limit in bytes of encoded batches.
+    /// The limit on the encoded size of the batches, or 0 for none. It applies like `max_records`.
     pub max_bytes: u64,
     /// Waits until the replica has applied the stream up to this offset.
     pub min_next_offset: Option<Offset>,

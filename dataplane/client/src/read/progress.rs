@@ -26,7 +26,7 @@ pub(crate) enum Violation {
 #[derive(Debug)]
 pub(crate) struct ReadProgress {
     options: Options,
-    /// The position of the next batch. Unset until the Writer has sent the start position.
+    /// The position of the next batch. It is unset until the Writer has sent the start position.
     reached: Option<Position>,
     /// The remainder of `max_records` and `max_bytes`, or `None` if unlimited.
     records_left: Option<u64>,

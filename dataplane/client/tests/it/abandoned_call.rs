@@ -70,7 +70,7 @@ async fn abandoned_call_does_not_write_unsent_appends() {
     for value in ["1", "2", "3"] {
         patient.push(session.append(request("patient", value)).await);
     }
-    // More data follows, so the Writer would have to read them before the call ends.
+    // More data follows, so the Writer must read these appends before the call ends.
     for _ in 0..FILLING {
         filling.push(session.append(request("large", &large)).await);
     }

@@ -134,7 +134,7 @@ struct OrderHeader {
     number: u64,
 }
 
-/// What this run knows about its orders in the stream.
+/// The progress of this producer's orders in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct OrderProgress {
     /// All orders below this number are written.

@@ -152,7 +152,7 @@ fn append_without_response_may_be_written_later() {
     // The append may be written after later appends of other clients.
     let late = history.clone().appended(12, 1).tail_returns(2).complete(&[10, 12, 11]);
     assert_eq!(late.violated(), none());
-    // It cannot be written before it was sent.
+    // The append cannot be written before it was sent.
     let early = History::default().appended(10, 1).unknown(&[11]).complete(&[11, 10]);
     assert_eq!(early.violated(), only(Rule::RealTime));
 }

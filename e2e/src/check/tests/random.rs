@@ -186,7 +186,7 @@ fn correct_log_passes() {
         assert_eq!(model.violations(&model.log, &rows(&model.log)), none(), "seed {seed}");
         acknowledged += model.acknowledged.len();
     }
-    // Empty histories would pass too.
+    // Check that there was activity, because empty histories would pass too.
     assert!(acknowledged > 6_000, "{acknowledged} acknowledged records");
 }
 

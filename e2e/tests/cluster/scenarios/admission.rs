@@ -1,4 +1,4 @@
-//! Sidecar injection into unusual and malicious Pods.
+//! Tests sidecar injection into unusual and malicious Pods.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;

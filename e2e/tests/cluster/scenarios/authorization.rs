@@ -1,4 +1,4 @@
-//! Access control, tested from inside Pods with and without permissions.
+//! Tests access control from inside Pods with and without permissions.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;

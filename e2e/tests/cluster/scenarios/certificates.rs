@@ -1,4 +1,4 @@
-//! Certificate renewal, with lifetimes of a few minutes.
+//! Tests certificate renewal, with lifetimes of a few minutes.
 
 use std::time::Duration;
 

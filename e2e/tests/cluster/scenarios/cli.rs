@@ -1,4 +1,4 @@
-//! The CLI, used from outside the cluster with nothing but a kubeconfig.
+//! Tests the CLI from outside the cluster, with nothing but a kubeconfig.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

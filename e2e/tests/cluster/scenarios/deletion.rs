@@ -1,4 +1,4 @@
-//! What is removed and what is kept when objects are deleted.
+//! Tests which data is removed and which is kept when objects are deleted.
 
 use anyhow::ensure;
 use pyramid_e2e::cluster::{BUCKET, Cluster, ENDPOINT};

@@ -1,4 +1,4 @@
-//! Delivery modes and stream selection.
+//! Tests delivery modes and stream selection.
 
 use std::ops::Range;
 
@@ -60,7 +60,7 @@ pub(crate) async fn exclusive_subscription_fails_over(cluster: &Cluster) -> anyh
 
     let first = active(&shop, NAME, "").await?;
     cluster.kill_pod(shop.namespace, &first).await?;
-    // Otherwise the kubelet would restart it.
+    // Without the deletion, the kubelet would restart the Pod.
     shop.kubectl(&["delete", "pod", &first, "--grace-period=0", "--force"]).await?;
     let second = active(&shop, NAME, &first).await?;
     shop.kubectl(&["delete", "pod", &second, "--wait=false"]).await?;

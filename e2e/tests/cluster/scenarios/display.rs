@@ -1,4 +1,4 @@
-//! What users see of their objects: printer columns, `kubectl explain` and `helm --wait`.
+//! Tests the output that users see: printer columns, `kubectl explain` and `helm --wait`.
 
 use std::fs;
 

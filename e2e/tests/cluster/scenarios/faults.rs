@@ -1,4 +1,4 @@
-//! Failures of Pods, nodes and the object store under load.
+//! Tests failures of Pods, nodes and the object store under load.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;

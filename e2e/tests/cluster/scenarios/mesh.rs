@@ -1,4 +1,5 @@
-//! Pods that also have the sidecar of a service mesh, simulated by a proxy that starts slowly.
+//! Tests Pods that also have the sidecar of a service mesh, which a slowly starting proxy
+//! simulates.
 //!
 //! The proxy intercepts no traffic, so these scenarios test only the container order and the
 //! reinvocation of webhooks.

@@ -1,4 +1,4 @@
-//! Jobs, restricted Pods, readiness modes, Pods that precede their Subscription, and IPv6.
+//! Tests Jobs, restricted Pods, readiness modes, Pods that precede their Subscription, and IPv6.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;

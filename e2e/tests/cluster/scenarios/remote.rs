@@ -1,4 +1,4 @@
-//! Writers in [`ELSEWHERE`], outside the namespace of the release.
+//! Tests Writers in [`ELSEWHERE`], outside the namespace of the release.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;

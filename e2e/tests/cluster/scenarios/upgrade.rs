@@ -1,4 +1,4 @@
-//! Upgrades, reinstallation and operator outages.
+//! Tests upgrades, reinstallation and operator outages.
 
 use anyhow::ensure;
 use pyramid_e2e::cluster::Cluster;

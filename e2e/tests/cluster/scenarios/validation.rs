@@ -1,4 +1,4 @@
-//! Invalid objects and chart values, and the errors that users get for them.
+//! Tests the errors that users get for invalid objects and chart values.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -175,8 +175,8 @@ pub(crate) async fn replicated_writer_is_not_created(cluster: &Cluster) -> anyho
     Ok(())
 }
 
-/// A running Writer that is scaled up reports the same, keeps its objects and Pod, and still
-/// accepts appends.
+/// A running Writer that is scaled up reports that this is unsupported, keeps its objects and Pod,
+/// and still accepts appends.
 pub(crate) async fn scaled_up_writer_keeps_running(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);
     let shop = Shop::new(cluster, "more-replicas").await?;

@@ -1,4 +1,4 @@
-//! Volumes that are expanded, lost and restored, or copied to a second Writer.
+//! Tests volumes that are expanded, lost and restored, or copied to a second Writer.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
@@ -228,8 +228,8 @@ fn claim_ref(namespace: &str, name: &str) -> Value {
 /// An empty volume that replaces the WAL is reported and never bootstrapped under the same
 /// identity. The Writer resumes once its volume is restored from a copy.
 ///
-/// Of a volume and its copy, the one that runs first keeps the objects. At the start that is the
-/// original, and after the restore it is the copy.
+/// If a volume is copied, the Writer that starts first owns the objects in the bucket. Initially
+/// that is the one on the original volume, and after the restore it is the one on the copy.
 pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> anyhow::Result<()> {
     let system = &Shop::system(cluster);
     let writer = LostWriter { system };
@@ -249,7 +249,8 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     let before = writer.get(known).await?;
     ensure!(before.len() > 40, "{before:?}");
 
-    // This must come first: afterwards, no running Writer would contest the copy's claim.
+    // This step must come first, because afterwards no running Writer would reject the copy's claim
+    // of the bucket.
     writer.wait_refused(ON_COPY).await?;
     writer.replace_claim().await?;
     let lost =
@@ -266,7 +267,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     ensure!(mark.is_null(), "the empty volume is marked with {mark}");
     ensure!(writer.get(known).await? == before, "the identity has changed from {before}");
 
-    // No Writer runs on the original volume, so its copy gets the objects.
+    // No Writer runs on the original volume, so the Writer on the copy takes over the objects.
     let restored = writer.copy_volume(&original, CLAIM).await?;
     writer.replace_claim().await?;
     let bound = writer.volume().await?;

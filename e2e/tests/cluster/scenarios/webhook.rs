@@ -1,4 +1,4 @@
-//! The webhook under hostile callers and broken configurations.
+//! Tests the webhook with hostile callers and broken configurations.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -90,7 +90,7 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     shop.apply(&stream("refunds", "")).await?;
     shop.wait_ready(&[REFUNDED]).await?;
 
-    // A deleted Stream keeps its records, and its successor reports that it found them.
+    // A deleted Stream keeps its records, and a recreated Stream reports that it has adopted them.
     let writer = system.uid(DEFAULT).await?;
     shop.wait_condition(REFUNDS, "Programmed", "True/Programmed", "in Writer").await?;
     // The order matters: a Subscription is removed from the Writer once its last Stream is gone.

@@ -102,12 +102,13 @@ impl Cluster {
         processes.try_for_each(Process::check_running)
     }
 
-    /// Waits until a replica reports that it leads.
+    /// Waits until a replica reports that it is the leader.
     pub(crate) async fn leader(&self) -> anyhow::Result<Host> {
         Ok(self.leader_among(&Host::ALL).await?.0)
     }
 
-    /// Waits until one of these replicas reports that it leads, and returns that report too.
+    /// Waits until one of these replicas reports that it is the leader, and also returns its
+    /// status.
     pub(super) async fn leader_among(
         &self,
         hosts: &[Host],

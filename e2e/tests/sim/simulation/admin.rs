@@ -108,7 +108,7 @@ pub(super) fn admin_at(network: &Network, address: &str) -> anyhow::Result<Admin
     Ok(AdminClient::new(pyramid_protocol::net::channel(connect, address)?))
 }
 
-/// Asks a replica to transfer its leadership to another one. Both are given by their index.
+/// Requests a leadership transfer from one replica to another. Both are given by their index.
 pub(super) async fn transfer(network: &Network, from: usize, to: usize) -> anyhow::Result<()> {
     let (cluster_id, to) = (CLUSTER.to_vec().into(), u64::try_from(to)? + 1);
     let mut admin = admin_at(network, &Addresses::of(from).admin)?;

@@ -218,7 +218,7 @@ impl Application {
 /// The process of one pod.
 struct Service {
     pod: usize,
-    /// Cancelled when the process dies, which aborts its calls on whichever task they run.
+    /// The token that is cancelled when the process dies, which aborts its calls on any task.
     life: CancellationToken,
     defect: watch::Receiver<Defect>,
     database: Database,
@@ -227,7 +227,7 @@ struct Service {
     rng: Mutex<StdRng>,
 }
 
-/// How the application handles a push, drawn before its transaction starts.
+/// How the application handles a push. This is chosen at random before its transaction starts.
 enum PushHandling {
     Accept,
     AcceptPart,
@@ -301,7 +301,8 @@ impl Service {
         Ok(())
     }
 
-    /// Draws how a push is handled, how many records are left out, and the duration of both steps.
+    /// Randomly selects how a push is handled, how many records are left out, and the duration of
+    /// both steps.
     fn draw(&self, records: usize) -> (PushHandling, u64, Duration, Duration) {
         let mut rng = self.rng.lock();
         let mut step = || Duration::from_millis(rng.random_range(0..=STEP_MS_MAX));

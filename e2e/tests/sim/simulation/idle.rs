@@ -1,5 +1,5 @@
-//! The background work of a healthy Writer: almost none when it is idle, and timely snapshots even
-//! if a cold stream keeps a record in the WAL.
+//! Checks the background work of a healthy Writer. It must do almost none when it is idle, and must
+//! publish timely snapshots even if a cold stream keeps a record in the WAL.
 
 use std::sync::Arc;
 use std::time::Duration;

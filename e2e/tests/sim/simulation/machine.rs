@@ -35,12 +35,12 @@ use super::objects;
 use super::observer::Observer;
 use super::plan::WriterSizes;
 
-/// The addresses of the Writer's stream API and Admin service, for the calls of `admin`.
-/// They lead to the leader, like a load balancer with a health check.
+/// The addresses of the Writer's stream API and Admin service, for the calls of `admin`. They are
+/// routed to the leader, as by a load balancer with a health check.
 pub(super) const WRITER: &str = "writer:7400";
 pub(super) const ADMIN: &str = "writer:7402";
 
-/// The interval of that health check.
+/// The interval of the load balancer's health check.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The addresses of one replica.
@@ -57,7 +57,7 @@ impl Addresses {
         Self { writer, raft, admin }
     }
 
-    /// Leads new connections for [`WRITER`] and [`ADMIN`] to this replica.
+    /// Routes new connections for [`WRITER`] and [`ADMIN`] to this replica.
     fn attract_clients(&self, network: &Network) {
         network.route(WRITER, &self.writer);
         network.route(ADMIN, &self.admin);
@@ -157,7 +157,8 @@ impl Machine {
         Ok(Self { store: Arc::clone(&self.store), ..peer })
     }
 
-    /// Makes this one of several replicas, with a Raft port and the timers of production.
+    /// Configures this machine as one of several replicas, with a Raft port and the production
+    /// timers.
     pub(super) fn replicate(&mut self, observer: &Observer) {
         self.config.timing = Timing::new(ELECTION_TIMEOUT);
         self.observer = Some(observer.clone());
@@ -319,7 +320,7 @@ impl Machine {
         runs.sum()
     }
 
-    /// Whether a Writer has run for long enough to delete trimmed or orphaned chunks.
+    /// Returns whether a Writer has run for long enough to delete trimmed or orphaned chunks.
     pub(super) fn may_delete_chunks(&self) -> bool {
         let wait = self.config.chunks.delete_wait.min(self.config.chunks.orphan_age);
         self.runs.first().is_some_and(|(started, _)| self.ran_since(*started) >= wait)
@@ -357,7 +358,8 @@ pub(super) fn serving(phase: &watch::Receiver<MemberPhase>) -> Option<Arc<Member
     }
 }
 
-/// Leads clients to a replica while it claims to lead, and away once it knows another leader.
+/// Routes clients to a replica while it reports that it is the leader, and disconnects them once it
+/// knows another leader.
 async fn balance_clients(network: Network, index: usize, phase: watch::Receiver<MemberPhase>) {
     let (host, addresses) = (Host::Writer(index), Addresses::of(index));
     loop {
@@ -470,7 +472,7 @@ impl WallClock {
         self.ahead_ms_max.fetch_max(ahead_ms, Ordering::Relaxed);
     }
 
-    /// Returns what the clock would show if it had stayed at its furthest lead.
+    /// Returns the current time plus the largest skew that the clock has had.
     pub(super) fn latest_ms(&self) -> u64 {
         self.true_ms().saturating_add_signed(self.ahead_ms_max.load(Ordering::Relaxed))
     }

@@ -43,7 +43,7 @@ pub(super) struct Network(Arc<Mutex<NetworkState>>);
 
 struct NetworkState {
     listeners: BTreeMap<String, (Host, mpsc::Sender<DuplexStream>)>,
-    /// The addresses that lead to the listener of another address.
+    /// The addresses that are routed to the listener of another address.
     routes: BTreeMap<String, String>,
     links: watch::Sender<Links>,
     /// How often the process of each host has died.
@@ -125,8 +125,8 @@ impl Network {
         Box::new(Listener(sync::Mutex::new(receiver)))
     }
 
-    /// Closes all listeners and connections of a host, as its death would. Bytes in flight are
-    /// lost, and tasks that the process leaves behind cannot connect again.
+    /// Closes all listeners and connections of a host, as a crash would. Bytes in flight are lost,
+    /// and remaining tasks of the process cannot reconnect.
     pub(super) fn cut_off(&self, host: Host) {
         let mut inner = self.0.lock();
         inner.listeners.retain(|_, (at, _)| *at != host);
@@ -134,7 +134,7 @@ impl Network {
         inner.close(|connection| connection.ends.contains(&host));
     }
 
-    /// Leads new connections for `address` to the listener of `target`.
+    /// Routes new connections for `address` to the listener of `target`.
     pub(super) fn route(&self, address: &str, target: &str) {
         self.0.lock().routes.insert(address.to_owned(), target.to_owned());
     }
@@ -144,12 +144,12 @@ impl Network {
         self.0.lock().close(|open| open.ends[1] == host && open.address == address);
     }
 
-    /// Loses the packets in one direction, until [`Network::heal`].
+    /// Drops the packets in one direction, until [`Network::heal`].
     pub(super) fn block(&self, from: Host, to: Host) {
         self.0.lock().links.send_if_modified(|links| links.blocked.insert([from, to]));
     }
 
-    /// Loses the packets in both directions, until [`Network::heal`].
+    /// Drops the packets in both directions, until [`Network::heal`].
     pub(super) fn separate(&self, one: Host, other: Host) {
         self.block(one, other);
         self.block(other, one);

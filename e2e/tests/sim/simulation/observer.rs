@@ -23,7 +23,7 @@ use super::machine::{WallClock, serving};
 /// A leader may use its own clock while that is up to a second ahead. The rest is for rounding.
 const CLOCK_TOLERANCE_MS: u64 = 1_010;
 
-/// A shared record of what the replicas of a Writer have done.
+/// A shared record of the terms, logs and clocks of a Writer's replicas.
 #[derive(Clone)]
 pub(super) struct Observer(Arc<Mutex<Observations>>);
 

@@ -49,7 +49,7 @@ pub(crate) enum Fault {
     Partition,
     /// The packets from or to one replica are lost, on some of its links.
     OneWayLoss,
-    /// The Raft address of one replica leads to another.
+    /// The Raft address of one replica is routed to another replica.
     WrongAddress,
     /// The leader is asked to transfer its leadership, which is not a failure.
     Transfer,
@@ -173,7 +173,7 @@ pub(super) struct SimPlan {
 }
 
 impl SimPlan {
-    /// Draws a plan for a Writer with this many replicas.
+    /// Generates a random plan for a Writer with this many replicas.
     pub(super) fn draw_for(replicas: usize, rng: &mut StdRng) -> Self {
         let single = Self::draw(rng);
         if replicas == 1 {
@@ -183,7 +183,7 @@ impl SimPlan {
         Self {
             replicas,
             faults: Fault::REPLICATED.into_iter().filter(|_| rng.random()).collect(),
-            // Every replica writes every entry, so a run can afford fewer of them.
+            // Every replica writes every entry, so a run uses fewer entries to stay fast.
             records_per_step: single.records_per_step / 3,
             // The log is kept long enough for any follower to catch up.
             sizes: WriterSizes { wal_bytes: 256 * single.sizes.segment_bytes, ..single.sizes },
@@ -192,7 +192,7 @@ impl SimPlan {
         }
     }
 
-    /// Draws a plan for a single replica.
+    /// Generates a random plan for a single replica.
     pub(super) fn draw(rng: &mut StdRng) -> Self {
         let faults = Fault::SINGLE.into_iter().filter(|_| rng.random()).collect();
         let segment_bytes = 4096 * rng.random_range(16..64);

@@ -1,4 +1,4 @@
-//! The Writer as a whole: one, three or five machines that share an object store.
+//! The replicas of a Writer: one, three or five machines that share an object store.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) struct Replicas {
     pub(super) store: Arc<MemoryStore>,
     machines: Vec<Machine>,
     network: Network,
-    /// This is `None` for a single replica.
+    /// The checker of the invariants between replicas, or `None` for a single replica.
     observer: Option<Observer>,
 }
 
@@ -56,7 +56,7 @@ impl Replicas {
         Ok(Self { store, machines, network: network.clone(), observer })
     }
 
-    /// Founds the cluster and declares its streams and subscription, retrying until all exist.
+    /// Bootstraps the cluster and declares its streams and subscription, retrying until all exist.
     pub(super) fn bootstrap(
         &self,
         mode: DeliveryMode,
@@ -95,8 +95,8 @@ impl Replicas {
         (0..self.len()).filter(|other| *other != index).collect()
     }
 
-    /// Leads the Raft address of one replica to the replica `to`, and breaks the connections to the
-    /// first. Like a DNS record that is corrected, it leaves connections to other replicas open.
+    /// Routes the Raft address of one replica to the replica `to`, and breaks the connections to
+    /// the first. Like a corrected DNS record, this leaves connections to other replicas open.
     pub(super) fn route_raft(&self, index: usize, to: usize) {
         let address = Addresses::of(index).raft;
         self.network.route(&address, &Addresses::of(to).raft);
@@ -147,7 +147,7 @@ impl Replicas {
         }
     }
 
-    /// Returns how long the Writer has been running since `since` at most.
+    /// Returns an upper bound for the Writer's uptime since `since`.
     pub(super) fn ran_since(&self, since: Instant) -> Duration {
         let total: Duration = self.iter().map(|machine| machine.ran_since(since)).sum();
         total.min(since.elapsed())

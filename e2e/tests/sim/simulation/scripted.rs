@@ -1,5 +1,6 @@
-//! Scripted sequences of faults that seeds rarely find. Most of them once broke openraft, and the
-//! others catch a planted bug. The [observer](super::observer) checks its invariants throughout.
+//! Scripted sequences of faults that random seeds rarely produce. Most of them reproduce former
+//! openraft bugs, and the others catch a planted bug. The [observer](super::observer) checks its
+//! invariants throughout.
 //!
 //! All times are simulated, so the limits do not depend on the speed of the machine.
 
@@ -25,12 +26,13 @@ use super::run_simulated;
 /// The time limit for a failover. The first candidate may have the shorter log and lose.
 const FAILOVER: Duration = ELECTION_TIMEOUT.saturating_mul(10);
 
-/// Long enough for an entry to be replicated and flushed, and far shorter than the leader's lease.
+/// A delay that lets an entry be replicated and flushed, and is far shorter than the leader's
+/// lease.
 const MOMENT: Duration = Duration::from_millis(20);
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
-/// Sizes with which the Writer proposes nothing by itself.
+/// The sizes at which the Writer proposes no entries of its own.
 const QUIET: WriterSizes = WriterSizes {
     segment_bytes: SEGMENT_BYTES,
     wal_bytes: 64 * SEGMENT_BYTES,
@@ -40,7 +42,7 @@ const QUIET: WriterSizes = WriterSizes {
     chunk_age: Duration::from_secs(600),
 };
 
-/// Sizes with which checkpoints, snapshots and purges follow each other quickly.
+/// The sizes at which checkpoints, snapshots and purges follow each other quickly.
 const BUSY: WriterSizes =
     WriterSizes { wal_bytes: 16 * SEGMENT_BYTES, chunk_age: Duration::from_millis(300), ..QUIET };
 
@@ -48,14 +50,14 @@ const BUSY: WriterSizes =
 struct Script {
     network: Network,
     writer: Replicas,
-    /// The replica that led when the script started, and the others.
+    /// The leader at the start of the script.
     leader: usize,
     followers: Vec<usize>,
     /// The next offset after the last acknowledged record.
     acknowledged: u64,
 }
 
-/// Plays a script on a new Writer with this many replicas.
+/// Runs a script on a new Writer with this many replicas.
 fn play(count: usize, sizes: &WriterSizes, script: impl AsyncFnOnce(&mut Script) -> Outcome) {
     if std::env::var_os("PYRAMID_LOG").is_some() {
         crate::print_logs();
@@ -98,7 +100,7 @@ impl Script {
         }
     }
 
-    /// Lets time pass. Fails if a replica exits.
+    /// Advances the simulated time. Fails if a replica exits.
     async fn advance(&mut self, time: Duration) -> Outcome {
         match timeout(time, self.writer.wait_for_exit()).await {
             Ok(exit) => bail!("a replica exited: {:?}", exit?),

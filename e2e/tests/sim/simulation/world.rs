@@ -1,4 +1,4 @@
-//! One simulated run: it starts all components, injects faults, plays a [`Scenario`], heals the
+//! One simulated run, which starts all components, injects faults, runs a [`Scenario`], heals the
 //! faults, and checks safety and liveness.
 
 mod replication;
@@ -102,7 +102,7 @@ enum ScheduledAction {
     Resume(usize),
     /// Ends all partitions and one-way losses.
     HealNetwork,
-    /// Leads this replica's Raft address to it again.
+    /// Routes this replica's Raft address back to it.
     RestoreAddress(usize),
 }
 
@@ -119,7 +119,7 @@ pub(super) struct SimEnv {
     load: Arc<LoadGenerator>,
     /// The appenders, which exit when the load is stopped.
     appenders: JoinSet<anyhow::Result<()>>,
-    /// The readers, which run until the world is dropped.
+    /// The readers, which run until the simulation is dropped.
     readers: JoinSet<anyhow::Result<()>>,
     /// The requests for leadership transfers, which may fail.
     transfers: JoinSet<anyhow::Result<()>>,
@@ -383,8 +383,8 @@ impl SimEnv {
         self.advance(2 * DOWN_MAX + HELD_MAX).await
     }
 
-    /// Checks that every referenced object exists, that no chunk changes or is deleted before the
-    /// waits for trimmed and orphaned chunks, and that no record is trimmed too early.
+    /// Checks that every referenced object exists, that no chunk changes or is deleted before its
+    /// grace period ends, and that no record is trimmed too early.
     fn check_objects(&mut self) -> anyhow::Result<()> {
         let now = self.writer.store.objects().into_iter();
         let now = now.filter(|(key, _)| key.as_str().ends_with(".pyc")).collect();
@@ -689,7 +689,7 @@ impl SimEnv {
         }
     }
 
-    /// Waits until the Writer has stored again what the object store has lost.
+    /// Waits until the Writer has uploaded the lost key objects again.
     async fn restore_key_objects(&mut self) -> anyhow::Result<()> {
         let end = Instant::now() + SHIPPED_WITHIN;
         loop {
@@ -771,7 +771,7 @@ impl SimEnv {
         self.advance(time).await?;
         let known = self.writer.committed_state()?.context("the Writer has no log")?;
         self.writer[0].crash(Crash::Kill);
-        // The clients remember records that may be lost, so they are replaced.
+        // The clients have state about records that may be lost, so they are replaced.
         (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
         if self.plan.faults.contains(&Fault::Store) {
             let rates =

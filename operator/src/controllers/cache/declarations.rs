@@ -196,7 +196,7 @@ pub(crate) struct DeclarationCache {
 #[derive(Default)]
 struct WriterState {
     state: Mutex<CacheState>,
-    /// Held while the first listing is read, so that concurrent reconciliations share it.
+    /// The lock that is held during the first listing, so that concurrent reconciliations share it.
     reading: AsyncMutex<()>,
 }
 

@@ -15,7 +15,7 @@ const WAIT_MIN: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// The maximum delay after a transient failure. It stays below 15 seconds including jitter.
 const TRANSIENT_WAIT_MAX: Duration = Duration::from_secs(12);
-/// This many doublings always reach [`WAIT_MAX`].
+/// The number of doublings after which the backoff has always reached [`WAIT_MAX`].
 const DOUBLINGS_MAX: u32 = 16;
 /// The maximum jitter that is added to a delay, so that objects that fail together are not retried
 /// together.

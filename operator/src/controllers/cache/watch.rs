@@ -106,8 +106,8 @@ fn subscription_fingerprint(guarded: &GuardedObject<Subscription>) -> u64 {
 /// The last observed state of a Writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct WriterFingerprint {
-    /// Covers the bootstrap state and the reason for an outage. Messages and counts do not affect
-    /// Streams.
+    /// A hash of the bootstrap state and the reason for an outage. Messages and counts do not
+    /// affect Streams.
     hash: u64,
     is_ready: bool,
 }

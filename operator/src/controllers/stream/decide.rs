@@ -182,7 +182,7 @@ fn missing_writer(state: &StreamObservation<'_>, name: &WriterName, own: &str) -
     }
 }
 
-/// Decides for a Stream that its Writer has accepted.
+/// Computes the decision for a Stream that its Writer has accepted.
 fn program(
     state: &StreamObservation<'_>,
     writer: &Writer,
@@ -250,8 +250,8 @@ fn program(
     outcome(StreamAction::Idle, Some(stream_id), True, reason, text)
 }
 
-/// Decides for a Stream whose name refers to the records of a deleted namespace. A new namespace
-/// with the same name may adopt them only with the approval of the Writer's owner.
+/// Computes the decision for a Stream whose name refers to the records of a deleted namespace. A
+/// new namespace with the same name may adopt them only with the approval of the Writer's owner.
 fn namespace_replaced(
     state: &StreamObservation<'_>,
     bootstrapped: WriterTarget,
@@ -277,7 +277,7 @@ fn namespace_replaced(
     StreamDecision { step, stream_id: None, desired }
 }
 
-/// Decides for a Stream that is being deleted.
+/// Computes the decision for a Stream that is being deleted.
 fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
     let stream = state.stream;
     let outcome = |step, stream_id: Option<u64>, reason, text: String| {

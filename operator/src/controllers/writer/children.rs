@@ -329,7 +329,8 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
     PodSpec {
         service_account_name: Some(parent.names().main()),
         automount_service_account_token: Some(false),
-        // A Service with an unfortunate name could otherwise set one of the Writer's variables.
+        // Service links are disabled because a Service's name could collide with one of the
+        // Writer's variables.
         enable_service_links: Some(false),
         termination_grace_period_seconds: Some(60),
         image_pull_secrets: (!pull_secrets.is_empty()).then_some(pull_secrets),
@@ -354,7 +355,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
     }
 }
 
-/// Builds a soft constraint, so that a single-node cluster still works.
+/// Builds a soft topology spread constraint, so that a single-node cluster still works.
 fn with_jitter(writer: &str, topology_key: &str) -> TopologySpreadConstraint {
     TopologySpreadConstraint {
         max_skew: 1,

@@ -25,7 +25,7 @@ pub(crate) struct ObservedState {
     /// The desired number of replicas.
     pub(crate) replicas: i32,
     pub(crate) when_deleted: DeletionPolicy,
-    /// Set if the Writer is being deleted.
+    /// The deletion state, if the Writer is being deleted.
     pub(crate) deletion: Option<Deletion>,
     /// Whether `storage.size` can be parsed. The WAL limit is derived from it.
     pub(crate) is_size_readable: bool,

@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(at(NEXT_DAY, &[writer("first", NEW, "True", "Stable")]), None);
     }
 
-    /// An example is a template with a security context that the cluster rejects.
+    /// A template is bad if, for example, the cluster rejects its security context.
     #[test]
     fn bad_template_stops_at_the_first_writer() {
         let first = writer("first", NEW, "False", "RollingUpdate");

@@ -50,9 +50,9 @@ pub(super) enum InjectionMode {
 /// A validated request for a pusher, with at least one Subscription or Stream.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct InjectionRequest {
-    /// Unique Subscription names in the Pod's namespace, in annotation order.
+    /// The unique Subscription names in the Pod's namespace, in annotation order.
     pub(super) subscriptions: Vec<String>,
-    /// Unique Streams as `name` or `namespace/name` in annotation order, or just `*`.
+    /// The unique Streams as `name` or `namespace/name` in annotation order, or just `*`.
     pub(super) append: Vec<String>,
     /// The port that all Subscriptions push to. With `None`, each Subscription's own port applies.
     pub(super) app_port: Option<u16>,
@@ -522,7 +522,7 @@ mod tests {
             );
             assert_eq!(requested(MEMORY_LIMIT, text), invalid_value(MEMORY_LIMIT, text, memory));
         }
-        // A common mistake: `128m` means 0.128 bytes.
+        // This catches a common mistake: `128m` means 0.128 bytes.
         let memory = "use a memory quantity in whole bytes such as 128Mi";
         assert_eq!(requested(MEMORY_LIMIT, "128m"), invalid_value(MEMORY_LIMIT, "128m", memory));
     }

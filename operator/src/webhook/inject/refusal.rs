@@ -95,7 +95,7 @@ pub(crate) enum Refusal {
          pyramid.dev/pusher-{resource}-limit or lower pyramid.dev/pusher-{resource}-request"
     )]
     RequestAboveLimit {
-        /// Either `cpu` or `memory`.
+        /// The name of the resource, either `cpu` or `memory`.
         resource: &'static str,
         request: String,
         limit: String,

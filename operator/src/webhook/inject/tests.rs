@@ -197,7 +197,7 @@ fn chart_pull_secrets_are_merged_into_the_pod() {
     }
 }
 
-// Property tests: injection never panics and never removes anything from a Pod.
+// These property tests check that injection never panics and never removes anything from a Pod.
 
 /// Keys and values that are significant in a Pod.
 const WORDS: [&str; 24] = [
@@ -382,8 +382,8 @@ fn containment_check_detects_removals() {
     }
 }
 
-// Golden tests: `operator/tests/injection/<name>.yaml` is a Pod in the namespace `shop`, and
-// `<name>.injected.yaml` is the expected result.
+// In these golden tests, `operator/tests/injection/<name>.yaml` is a Pod in the namespace `shop`,
+// and `<name>.injected.yaml` is the expected result.
 //
 // `UPDATE_GENERATED=1 cargo test --workspace golden` regenerates the results.
 
@@ -464,7 +464,7 @@ fn injection_is_idempotent() {
     }
 }
 
-// Refusal tests: each checks the full message and a similar Pod that is admitted.
+// Each refusal test checks the full message and a similar Pod that is admitted.
 
 fn refused(pod: &Value) -> String {
     inject_shop(pod).unwrap_err().to_string()

@@ -1,5 +1,5 @@
-//! Everything between the CLI and the records of a cluster: a node with a fake kubelet, a fake
-//! issuer, and the Writer of a `pyramid dev`.
+//! A fixture for the data path of a cluster: a node with a fake kubelet, a fake issuer, and the
+//! Writer of a `pyramid dev`.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};

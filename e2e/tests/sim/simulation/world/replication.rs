@@ -102,15 +102,15 @@ impl SimEnv {
         self.schedule(FAULT_MAX, ScheduledAction::HealNetwork);
     }
 
-    /// Leads the Raft address of another replica to this one.
+    /// Routes the Raft address of another replica to this one.
     pub(super) fn misroute(&mut self, index: usize) {
         let other = self.pick_others(index, 1)[0];
         self.writer.route_raft(other, index);
         self.schedule(FAULT_MAX, ScheduledAction::RestoreAddress(other));
     }
 
-    /// Asks the leader to hand over to any other replica, even to one that is down. Returns `false`
-    /// if there is no leader.
+    /// Requests a leadership transfer to a random replica, even to one that is down. Returns
+    /// `false` if there is no leader.
     pub(super) fn transfer(&mut self) -> bool {
         let Some(from) = self.writer.leader() else { return false };
         let (network, to) = (self.network.clone(), self.pick_others(from, 1)[0]);
@@ -135,8 +135,9 @@ impl SimEnv {
         self.converge().await
     }
 
-    /// Hands the leadership back after all replicas have restarted. Any other replica would wait
-    /// 20 s before it ships, which doubles the cost of a run. `Fault::KillAll` covers that case.
+    /// Transfers the leadership back after all replicas have restarted. Any other replica would
+    /// wait 20 s before it ships, which doubles the cost of a run. `Fault::KillAll` covers that
+    /// case.
     pub(super) async fn restore_leader(&mut self, index: usize) -> anyhow::Result<()> {
         self.converge().await?;
         let from = self.writer.leader().context("the Writer has no leader")?;

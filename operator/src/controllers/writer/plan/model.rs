@@ -35,7 +35,7 @@ fn run_events(events: &[(ModelEvent, Option<ModelEvent>)]) -> ClusterModel {
     world
 }
 
-/// Leaves the world with one Writer that has one replica and is not being deleted.
+/// Restores a single Writer that has one replica and is not being deleted.
 fn settle_user(world: &mut ClusterModel) {
     for event in [ModelEvent::Rejoin, ModelEvent::ScaleToOne] {
         world.apply_event(event);
@@ -108,7 +108,7 @@ enum CrashPoint {
     After,
 }
 
-/// Returns the world after `steps` steps for a new Writer, or `None` if it is stable sooner. The
+/// Returns the model after `steps` steps for a new Writer, or `None` if it is stable sooner. The
 /// Kubernetes controllers run whenever the operator waits.
 fn world_after(steps: usize) -> Option<ClusterModel> {
     let mut world = ClusterModel::default();
