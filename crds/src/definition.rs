@@ -12,7 +12,7 @@ use crate::{Stream, Subscription, Writer, stream, subscription, writer};
 const PENDING_MESSAGE: &str = "Waiting for the operator";
 
 /// The JSON pointer to the schema of `spec`.
-const SPEC: &str = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
+const SPEC_POINTER: &str = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
 
 /// The default length limit for strings and map keys in a spec. It equals the limit for label keys.
 const TEXT_LEN_MAX: usize = 317;
@@ -25,7 +25,7 @@ const SELECTOR_VALUES_MAX: usize = 64;
 
 /// The definition of one kind.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Definition {
+pub struct CrdManifest {
     /// The lowercase plural name, such as `writers`.
     pub plural: String,
     /// The complete object for the API server.
@@ -49,7 +49,7 @@ pub struct Definition {
 ///
 /// Panics if a derived schema lacks an expected field, which the tests rule out.
 #[must_use]
-pub fn all() -> Vec<Definition> {
+pub fn all() -> Vec<CrdManifest> {
     let writer_name = json!({
         "type": "string",
         "maxLength": writer::NAME_LEN_MAX,
@@ -57,16 +57,16 @@ pub fn all() -> Vec<Definition> {
     });
     let stream_name = json!({"type": "string", "maxLength": stream::NAME_LEN_MAX});
     let subscription_name = json!({"type": "string", "maxLength": subscription::NAME_LEN_MAX});
-    let mut subscriptions = define::<Subscription>(&subscription_name, false);
+    let mut subscriptions = build_manifest::<Subscription>(&subscription_name, false);
     limit_selector(&mut subscriptions.object);
     let mut definitions = vec![
-        define::<Writer>(&writer_name, false),
-        define::<Stream>(&stream_name, true),
+        build_manifest::<Writer>(&writer_name, false),
+        build_manifest::<Stream>(&stream_name, true),
         subscriptions,
     ];
-    for Definition { object, .. } in &mut definitions {
-        limit_strings(object.pointer_mut(SPEC).expect("every kind has a spec"));
-        *object = canonical(std::mem::take(object));
+    for CrdManifest { object, .. } in &mut definitions {
+        limit_strings(object.pointer_mut(SPEC_POINTER).expect("every kind has a spec"));
+        *object = canonicalize(std::mem::take(object));
     }
     definitions
 }
@@ -84,23 +84,31 @@ fn limit_selector(subscriptions: &mut Value) {
         ("matchLabels/maxProperties", json!(SELECTOR_LEN_MAX)),
         ("matchLabels/additionalProperties/maxLength", json!(LABEL_VALUE_LEN_MAX)),
     ] {
-        let place = format!("{SPEC}/properties/selector/properties/{place}");
-        set(subscriptions, &place, &value);
+        let place = format!("{SPEC_POINTER}/properties/selector/properties/{place}");
+        insert_at_pointer(subscriptions, &place, &value);
     }
 }
 
-fn define<K: CustomResourceExt>(name: &Value, spec_may_be_absent: bool) -> Definition {
+fn build_manifest<K: CustomResourceExt>(name: &Value, spec_may_be_absent: bool) -> CrdManifest {
     let definition = K::crd();
     let plural = definition.spec.names.plural.clone();
     let mut object = serde_json::to_value(definition).expect("a CRD serializes to JSON");
     let schema = object
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema")
         .expect("a derived definition has one version with a schema");
-    simplify(schema);
-    set(schema, "/properties/metadata", &json!({"type": "object", "properties": {"name": name}}));
-    set(schema, "/properties/status/default", &json!({"conditions": [pending()]}));
+    simplify_schema(schema);
+    insert_at_pointer(
+        schema,
+        "/properties/metadata",
+        &json!({"type": "object", "properties": {"name": name}}),
+    );
+    insert_at_pointer(
+        schema,
+        "/properties/status/default",
+        &json!({"conditions": [pending_condition()]}),
+    );
     if spec_may_be_absent {
-        set(schema, "/properties/spec/default", &json!({}));
+        insert_at_pointer(schema, "/properties/spec/default", &json!({}));
         if let Some(root) = schema.as_object_mut() {
             root.remove("required");
         }
@@ -108,11 +116,11 @@ fn define<K: CustomResourceExt>(name: &Value, spec_may_be_absent: bool) -> Defin
     if let Some(root) = object.as_object_mut() {
         root.remove("status");
     }
-    Definition { plural, object }
+    CrdManifest { plural, object }
 }
 
 /// Returns the condition of an object that has not been reconciled yet.
-fn pending() -> Value {
+fn pending_condition() -> Value {
     json!({
         "type": types::READY,
         "status": ConditionStatus::Unknown.as_str(),
@@ -123,21 +131,21 @@ fn pending() -> Value {
 }
 
 /// Inserts `value` at the JSON pointer `place`, whose parent must exist.
-fn set(schema: &mut Value, place: &str, value: &Value) {
+fn insert_at_pointer(schema: &mut Value, place: &str, value: &Value) {
     let (parent, key) = place.rsplit_once('/').expect("a JSON pointer starts with a slash");
     let parent = schema.pointer_mut(parent).and_then(Value::as_object_mut);
     parent.expect("the parent exists in the schema").insert(key.to_owned(), value.clone());
 }
 
 /// Recursively removes `nullable` and titles, and unwraps descriptions.
-fn simplify(schema: &mut Value) {
+fn simplify_schema(schema: &mut Value) {
     let Some(schema) = schema.as_object_mut() else { return };
     schema.remove("nullable");
     schema.remove("title");
     if let Some(Value::String(text)) = schema.get_mut("description") {
-        *text = unwrapped(text);
+        *text = unwrap_paragraphs(text);
     }
-    for_each_child(schema, simplify);
+    for_each_child(schema, simplify_schema);
 }
 
 /// Recursively adds a length limit to map keys and to strings that have none.
@@ -171,7 +179,7 @@ fn for_each_child(schema: &mut Map<String, Value>, change: fn(&mut Value)) {
 }
 
 /// Joins the lines of each paragraph, so that `kubectl explain` can wrap them for the terminal.
-fn unwrapped(text: &str) -> String {
+fn unwrap_paragraphs(text: &str) -> String {
     let paragraphs = text
         .split("\n\n")
         .map(|paragraph| paragraph.lines().map(str::trim).collect::<Vec<_>>().join(" "));
@@ -180,13 +188,13 @@ fn unwrapped(text: &str) -> String {
 
 /// Sorts keys, regardless of the features of `serde_json`, and writes `1.0` as `1`. The derived
 /// schema has floating-point bounds.
-fn canonical(value: Value) -> Value {
+fn canonicalize(value: Value) -> Value {
     match value {
         Value::Number(number) => as_integer(&number).map_or(Value::Number(number), Value::from),
-        Value::Array(items) => Value::Array(items.into_iter().map(canonical).collect()),
+        Value::Array(items) => Value::Array(items.into_iter().map(canonicalize).collect()),
         Value::Object(fields) => {
             let sorted: BTreeMap<String, Value> =
-                fields.into_iter().map(|(key, inner)| (key, canonical(inner))).collect();
+                fields.into_iter().map(|(key, inner)| (key, canonicalize(inner))).collect();
             Value::Object(sorted.into_iter().collect())
         }
         Value::Null | Value::Bool(_) | Value::String(_) => value,

@@ -3,20 +3,21 @@
 
 use serde_json::Value;
 
-use crate::definition::{self, Definition};
+use crate::definition::{self, CrdManifest};
 
 /// The header comment of each file.
-const NOTE: &str = "Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.";
+const HEADER_COMMENT: &str =
+    "Generated from the Rust types by `cargo run --bin crdgen`. Do not edit.";
 
 /// The directory of the plain manifests, relative to the repository root.
-pub const PLAIN: &str = "crds/yaml";
+pub const MANIFEST_DIR: &str = "crds/yaml";
 /// The directory of the Helm templates, relative to the repository root.
-pub const CHART: &str = "helm/pyramid/templates/crds";
+pub const CHART_TEMPLATE_DIR: &str = "helm/pyramid/templates/crds";
 
 /// One generated file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
-    /// Either [`PLAIN`] or [`CHART`].
+pub struct GeneratedFile {
+    /// Either [`MANIFEST_DIR`] or [`CHART_TEMPLATE_DIR`].
     pub dir: &'static str,
     /// The file name.
     pub name: String,
@@ -29,13 +30,17 @@ pub struct File {
 /// # Errors
 ///
 /// Fails if a definition cannot be serialized as YAML.
-pub fn files() -> Result<Vec<File>, serde_saphyr::ser::Error> {
+pub fn files() -> Result<Vec<GeneratedFile>, serde_saphyr::ser::Error> {
     let mut files = Vec::new();
     for definition in definition::all() {
         let name = format!("{}.yaml", definition.plural);
-        let text = format!("# {NOTE}\n{}", serde_saphyr::to_string(&definition.object)?);
-        files.push(File { dir: PLAIN, name: name.clone(), text });
-        files.push(File { dir: CHART, name, text: template(&definition)? });
+        let text = format!("# {HEADER_COMMENT}\n{}", serde_saphyr::to_string(&definition.object)?);
+        files.push(GeneratedFile { dir: MANIFEST_DIR, name: name.clone(), text });
+        files.push(GeneratedFile {
+            dir: CHART_TEMPLATE_DIR,
+            name,
+            text: helm_template(&definition)?,
+        });
     }
     Ok(files)
 }
@@ -44,13 +49,13 @@ pub fn files() -> Result<Vec<File>, serde_saphyr::ser::Error> {
 /// whether it is kept on uninstall.
 ///
 /// Only the metadata contains template actions, so it is written by hand here.
-fn template(definition: &Definition) -> Result<String, serde_saphyr::ser::Error> {
+fn helm_template(definition: &CrdManifest) -> Result<String, serde_saphyr::ser::Error> {
     let spec = definition.object.get("spec").unwrap_or(&Value::Null);
     let spec = serde_saphyr::to_string(&serde_json::json!({"spec": spec}))?;
     let name = definition.object.pointer("/metadata/name").and_then(Value::as_str);
     let name = name.unwrap_or_default();
     Ok(format!(
-        "{{{{- /* {NOTE} */}}}}
+        "{{{{- /* {HEADER_COMMENT} */}}}}
 {{{{- if .Values.crds.install }}}}
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

@@ -8,18 +8,18 @@
 //! * [`writer`], [`stream`] and [`subscription`] define one kind each.
 //! * [`condition`] defines the condition types and reasons.
 //! * [`annotation`], [`label`] and [`finalizer`] define the metadata that the operator uses.
-//! * [`trial`] builds a Pod for testing pusher injection.
+//! * [`dry_run`] builds a Pod for testing pusher injection.
 //! * [`definition`] and [`generated`] build the `CustomResourceDefinition`s and their files.
 
 pub mod annotation;
 pub mod condition;
 pub mod definition;
+pub mod dry_run;
 pub mod finalizer;
 pub mod generated;
 pub mod label;
 pub mod stream;
 pub mod subscription;
-pub mod trial;
 pub mod writer;
 
 pub use stream::Stream;

@@ -187,7 +187,7 @@ pub struct Account {
 impl Account {
     /// Returns the account's namespace, which defaults to `own`.
     #[must_use]
-    pub fn namespace_from<'a>(&'a self, own: &'a str) -> &'a str {
+    pub fn namespace_or<'a>(&'a self, own: &'a str) -> &'a str {
         if self.namespace.is_empty() { own } else { &self.namespace }
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The maximum length of a Subscription's name.
 pub const NAME_LEN_MAX: usize = 63;
 /// The maximum number of entries in [`SubscriptionStatus::streams`].
-pub const WORST_STREAMS_MAX: usize = 10;
+pub const STATUS_STREAMS_MAX: usize = 10;
 
 /// The desired state of the Subscription.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -136,7 +136,7 @@ pub struct StreamRef {
 impl StreamRef {
     /// Returns the Stream's namespace, which defaults to `own`.
     #[must_use]
-    pub fn namespace_from<'a>(&'a self, own: &'a str) -> &'a str {
+    pub fn namespace_or<'a>(&'a self, own: &'a str) -> &'a str {
         if self.namespace.is_empty() { own } else { &self.namespace }
     }
 }

@@ -33,7 +33,7 @@ pub const CREDENTIALS_SESSION_TOKEN: &str = "sessionToken";
 pub const CA_KEY: &str = "ca.crt";
 
 /// Expands to the CEL rule that a resource request does not exceed its limit.
-macro_rules! within_limit {
+macro_rules! request_within_limit_rule {
     ($resource:literal) => {
         concat!(
             "!has(self.requests) || !has(self.limits) || !('",
@@ -55,7 +55,7 @@ macro_rules! within_limit {
 /// The rule covers link-local ranges and alternative spellings such as 0xa9fea9fe, which resolvers
 /// accept too. The target of a DNS name can only be checked when connecting. It is a single
 /// expression, because the API server limits the cost of rules.
-const NO_METADATA: &str = concat!(
+const NO_METADATA_ENDPOINT_RULE: &str = concat!(
     "!self.matches('(?i)^[a-z]+://(",
     // These are the well-known addresses and names of metadata services.
     r"169[.]254[.][0-9.]*|0[.]0[.]0[.]0|100[.]100[.]100[.]200|168[.]63[.]129[.]16|192[.]0[.]0[.]192",
@@ -70,13 +70,14 @@ const NO_METADATA: &str = concat!(
 
 /// Limits the size to that of the largest cloud volumes. A typo above it could not be undone,
 /// because volumes never shrink.
-const SIZE_AT_MOST: &str = "!isQuantity(self) || quantity(self).compareTo(quantity('64Ti')) <= 0";
+const SIZE_LIMIT_RULE: &str =
+    "!isQuantity(self) || quantity(self).compareTo(quantity('64Ti')) <= 0";
 
 /// Without this rule, a request above its limit would only be rejected when the StatefulSet is
 /// applied. Quantities may be written as numbers.
-const MEMORY_WITHIN_LIMIT: &str = within_limit!("memory");
-/// The CPU equivalent of [`MEMORY_WITHIN_LIMIT`].
-const CPU_WITHIN_LIMIT: &str = within_limit!("cpu");
+const MEMORY_REQUEST_RULE: &str = request_within_limit_rule!("memory");
+/// The CPU equivalent of [`MEMORY_REQUEST_RULE`].
+const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
 
 /// The desired state of the Writer.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -207,7 +208,7 @@ pub struct Storage {
     #[x_kube(
         validation = Rule::new("isQuantity(self) && quantity(self).compareTo(quantity('1Gi')) >= 0")
             .message("storage.size must be a quantity of at least 1Gi"),
-        validation = Rule::new(SIZE_AT_MOST).message("storage.size must be at most 64Ti"),
+        validation = Rule::new(SIZE_LIMIT_RULE).message("storage.size must be at most 64Ti"),
         validation = Rule::new("!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0")
             .message("storage.size cannot be decreased")
     )]
@@ -291,7 +292,7 @@ pub struct ObjectStorage {
             .message("objectStorage.endpoint must be an http or https URL"),
         validation = Rule::new("!isURL(self) || self.matches('^[a-zA-Z]+://[^/?#@]+/?$')")
             .message("objectStorage.endpoint must contain only a scheme, host and port, such as https://s3.example.com:9000; put credentials in a Secret"),
-        validation = Rule::new(NO_METADATA)
+        validation = Rule::new(NO_METADATA_ENDPOINT_RULE)
             .message("objectStorage.endpoint must not point to an instance metadata service, such as 169.254.169.254; use the address of an object store")
     )]
     pub endpoint: Option<String>,
@@ -369,9 +370,9 @@ pub struct Scheduling {
 /// The compute resources of a container.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[x_kube(
-    validation = Rule::new(MEMORY_WITHIN_LIMIT)
+    validation = Rule::new(MEMORY_REQUEST_RULE)
         .message("resources.requests.memory must not exceed resources.limits.memory"),
-    validation = Rule::new(CPU_WITHIN_LIMIT)
+    validation = Rule::new(CPU_REQUEST_RULE)
         .message("resources.requests.cpu must not exceed resources.limits.cpu")
 )]
 pub struct Resources {

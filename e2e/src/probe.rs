@@ -276,7 +276,7 @@ impl CallArgs {
         // The request stream stays open, because closing it would detach.
         let requests = stream::iter([hello]).chain(stream::pending());
         let first = async {
-            let mut calls = client.writer().calls();
+            let mut calls = client.writer().grpc_client();
             calls.attach(requests).await?.into_inner().message().await
         };
         let message = match timeout(WRITER_TIMEOUT, first).await? {

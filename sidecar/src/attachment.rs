@@ -74,8 +74,8 @@ impl Attachment {
             let writer = self.client.writer();
             let end = tokio::select! {
                 biased;
-                end = self.attach(writer.calls(), &mut retry, &stop) => end,
-                refusal = writer.abandoned() => AttachEnd::Refused(refusal),
+                end = self.attach(writer.grpc_client(), &mut retry, &stop) => end,
+                refusal = writer.wait_until_unresponsive() => AttachEnd::Refused(refusal),
             };
             let refusal = match end {
                 AttachEnd::Stopped => return,
@@ -83,8 +83,8 @@ impl Attachment {
                 AttachEnd::Refused(refusal) => refusal,
             };
             let is_first_failure = !retry.has_backed_off();
-            let Some(wait) = retry.failed(&writer, &refusal) else { continue };
-            let refusal = retry.explain(refusal);
+            let Some(wait) = retry.record_failure(&writer, &refusal) else { continue };
+            let refusal = retry.final_error(refusal);
             self.metrics.attach_failures.inc();
             if matches!(refusal.reason(), Reason::NotFound | Reason::Denied) {
                 // The subscription was deleted, or this pod has lost its permission.

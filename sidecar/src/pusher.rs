@@ -324,7 +324,7 @@ fn partition_factory(budget: &ByteBudget, parts: usize) -> impl Fn() -> ByteBudg
     let reserve = RESERVE_BYTES.checked_div(parts).unwrap_or(RESERVE_BYTES);
     let chunks_max = CHUNKS_MAX.checked_div(parts).unwrap_or(CHUNKS_MAX);
     let budget = budget.clone();
-    move || budget.part(bytes(reserve), chunks_max)
+    move || budget.partition(bytes(reserve), chunks_max)
 }
 
 fn bytes(bytes: usize) -> u32 {

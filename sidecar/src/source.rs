@@ -311,7 +311,7 @@ mod tests {
             metrics: Metrics::default(),
         };
         let mut source = StreamSource::open(&read_context, &"a".parse().unwrap(), position_at(10));
-        let permit = budget.share().hold(batches.iter().map(Batch::encoded_len).sum()).await;
+        let permit = budget.share().acquire(batches.iter().map(Batch::encoded_len).sum()).await;
         source.buffer(Batches { batches, permit, origin: BatchOrigin::Writer }).unwrap();
         (source, budget)
     }
@@ -388,7 +388,7 @@ mod tests {
     }
 
     async fn more(base: u64, budget: &ByteBudget) -> Batches {
-        let permit = budget.share().hold(1).await;
+        let permit = budget.share().acquire(1).await;
         Batches { batches: vec![large(base)], permit, origin: BatchOrigin::Writer }
     }
 
@@ -396,7 +396,7 @@ mod tests {
     async fn read_ahead_shrinks_under_memory_pressure() {
         let (mut source, budget) = source(vec![large(10)]).await;
         assert!(source.wants_more());
-        let held = budget.share().hold(40 << 20).await;
+        let held = budget.share().acquire(40 << 20).await;
         assert!(source.wants_more(), "one push is always read");
         source.buffer(more(12, &budget).await).unwrap();
         assert!(!source.wants_more());

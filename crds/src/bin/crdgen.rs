@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Context;
-use pyramid_crds::generated::{CHART, PLAIN, files};
+use pyramid_crds::generated::{CHART_TEMPLATE_DIR, MANIFEST_DIR, files};
 
 fn main() -> anyhow::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for dir in [PLAIN, CHART] {
+    for dir in [MANIFEST_DIR, CHART_TEMPLATE_DIR] {
         let dir = root.join(dir);
         // Start from an empty directory, so that the files of removed kinds are deleted.
         if dir.exists() {

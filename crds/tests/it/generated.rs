@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use pyramid_crds::definition;
-use pyramid_crds::generated::{CHART, PLAIN, files};
+use pyramid_crds::generated::{CHART_TEMPLATE_DIR, MANIFEST_DIR, files};
 use serde_json::Value;
 
 /// The maximum size of a manifest. Client-side apply copies an object into an annotation, which
@@ -13,7 +13,7 @@ use serde_json::Value;
 const FILE_LEN_MAX: usize = 100_000;
 
 /// Returns the contents of each file in a directory of the repository, by name.
-fn on_disk(dir: &str) -> BTreeMap<String, String> {
+fn read_files(dir: &str) -> BTreeMap<String, String> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(dir);
     fs::read_dir(dir)
         .unwrap()
@@ -28,7 +28,7 @@ fn on_disk(dir: &str) -> BTreeMap<String, String> {
 
 #[test]
 fn files_match_the_types() {
-    for dir in [PLAIN, CHART] {
+    for dir in [MANIFEST_DIR, CHART_TEMPLATE_DIR] {
         let expected: BTreeMap<String, String> = files()
             .unwrap()
             .into_iter()
@@ -36,14 +36,14 @@ fn files_match_the_types() {
             .map(|file| (file.name, file.text))
             .collect();
         assert_eq!(expected.len(), 3);
-        assert!(on_disk(dir) == expected, "{dir} is out of date: cargo run --bin crdgen");
+        assert!(read_files(dir) == expected, "{dir} is out of date: cargo run --bin crdgen");
     }
 }
 
 #[test]
 fn manifests_parse_back_to_the_definitions() {
     for definition in definition::all() {
-        let text = on_disk(PLAIN).remove(&format!("{}.yaml", definition.plural)).unwrap();
+        let text = read_files(MANIFEST_DIR).remove(&format!("{}.yaml", definition.plural)).unwrap();
         assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), definition.object);
     }
 }
@@ -51,8 +51,8 @@ fn manifests_parse_back_to_the_definitions() {
 /// Both copies have an identical `spec`, and it contains no template actions.
 #[test]
 fn templates_contain_the_same_spec() {
-    let plain = on_disk(PLAIN);
-    for (name, template) in on_disk(CHART) {
+    let plain = read_files(MANIFEST_DIR);
+    for (name, template) in read_files(CHART_TEMPLATE_DIR) {
         let from_spec =
             |text: &str| text.get(text.find("\nspec:\n").unwrap()..).unwrap().to_owned();
         let specification = from_spec(&plain[&name]);
@@ -71,7 +71,7 @@ fn files_are_small() {
 /// The values schema lets Helm reject unknown fields, which the API server would silently drop.
 #[test]
 fn values_schema_covers_the_writer_spec() {
-    let values = on_disk("helm/pyramid").remove("values.schema.json").unwrap();
+    let values = read_files("helm/pyramid").remove("values.schema.json").unwrap();
     let values: Value = serde_json::from_str(&values).unwrap();
     let values = &values["properties"]["defaultWriter"]["properties"]["spec"]["anyOf"][1];
     let writer = definition::all().into_iter().find(|one| one.plural == "writers").unwrap().object;

@@ -13,33 +13,33 @@ use kube_cel::Validator;
 use pyramid_crds::{Stream, Subscription, Writer, definition};
 use serde_json::Value;
 
-const BY_RULE: &str = "# rejected by a rule: ";
-const BY_SCHEMA: &str = "# rejected by the schema: ";
+const RULE_ERROR_PREFIX: &str = "# rejected by a rule: ";
+const SCHEMA_ERROR_PREFIX: &str = "# rejected by the schema: ";
 
-struct Sample {
+struct SampleManifest {
     name: String,
     text: String,
     /// One object, or an object and its update.
     objects: Vec<Value>,
 }
 
-impl Sample {
+impl SampleManifest {
     /// Returns the rest of the first line if it starts with `prefix`.
     fn header(&self, prefix: &str) -> Option<&str> {
         self.text.lines().next().and_then(|line| line.strip_prefix(prefix))
     }
 }
 
-fn samples(dir: &str) -> Vec<Sample> {
+fn load_samples(dir: &str) -> Vec<SampleManifest> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(dir);
-    let mut samples: Vec<Sample> = fs::read_dir(&dir)
+    let mut samples: Vec<SampleManifest> = fs::read_dir(&dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .map(|path| {
             let text = fs::read_to_string(&path).unwrap();
             let objects = text.split("---\n").map(|part| serde_saphyr::from_str(part).unwrap());
             let name = path.file_stem().unwrap().to_str().unwrap().to_owned();
-            Sample { name, objects: objects.collect(), text }
+            SampleManifest { name, objects: objects.collect(), text }
         })
         .collect();
     samples.sort_by(|a, b| a.name.cmp(&b.name));
@@ -60,7 +60,7 @@ fn schemas() -> BTreeMap<String, Value> {
 }
 
 /// Returns the messages of the rules that the sample's last object violates.
-fn violations(sample: &Sample) -> Vec<String> {
+fn violations(sample: &SampleManifest) -> Vec<String> {
     let (new, old) = sample.objects.split_last().unwrap();
     let schema = &schemas()[new["kind"].as_str().unwrap()];
     match Validator::new().validate(schema, new, old.last()) {
@@ -72,7 +72,7 @@ fn violations(sample: &Sample) -> Vec<String> {
 #[test]
 fn rules_accept_valid_samples() {
     for dir in ["accept", "accept-update"] {
-        for sample in samples(dir) {
+        for sample in load_samples(dir) {
             assert_eq!(violations(&sample), Vec::<String>::new(), "{dir}/{}", sample.name);
         }
     }
@@ -81,9 +81,9 @@ fn rules_accept_valid_samples() {
 #[test]
 fn rules_reject_invalid_samples_with_a_message() {
     for dir in ["reject", "reject-update"] {
-        for sample in samples(dir) {
-            let expected: Vec<&str> = sample.header(BY_RULE).into_iter().collect();
-            let by_schema = sample.header(BY_SCHEMA).is_some();
+        for sample in load_samples(dir) {
+            let expected: Vec<&str> = sample.header(RULE_ERROR_PREFIX).into_iter().collect();
+            let by_schema = sample.header(SCHEMA_ERROR_PREFIX).is_some();
             assert_ne!(
                 by_schema,
                 !expected.is_empty(),
@@ -99,7 +99,7 @@ fn rules_reject_invalid_samples_with_a_message() {
 #[test]
 fn update_samples_start_from_a_valid_object() {
     for dir in ["accept-update", "reject-update"] {
-        for mut sample in samples(dir) {
+        for mut sample in load_samples(dir) {
             assert_eq!(sample.objects.len(), 2, "{}", sample.name);
             sample.objects.truncate(1);
             assert_eq!(violations(&sample), Vec::<String>::new(), "{dir}/{}", sample.name);
@@ -109,25 +109,25 @@ fn update_samples_start_from_a_valid_object() {
 
 #[test]
 fn every_rule_has_a_rejected_sample() {
-    fn messages(schema: &Value, into: &mut BTreeSet<String>) {
+    fn collect_rule_messages(schema: &Value, into: &mut BTreeSet<String>) {
         match schema {
-            Value::Array(items) => items.iter().for_each(|item| messages(item, into)),
+            Value::Array(items) => items.iter().for_each(|item| collect_rule_messages(item, into)),
             Value::Object(fields) => {
                 let rules = fields.get("x-kubernetes-validations").and_then(Value::as_array);
                 for rule in rules.into_iter().flatten() {
                     into.insert(rule["message"].as_str().unwrap().to_owned());
                 }
-                fields.values().for_each(|field| messages(field, into));
+                fields.values().for_each(|field| collect_rule_messages(field, into));
             }
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
         }
     }
     let mut rules = BTreeSet::new();
-    schemas().values().for_each(|schema| messages(schema, &mut rules));
+    schemas().values().for_each(|schema| collect_rule_messages(schema, &mut rules));
     let sampled: BTreeSet<String> = ["reject", "reject-update"]
         .into_iter()
-        .flat_map(samples)
-        .filter_map(|sample| sample.header(BY_RULE).map(ToOwned::to_owned))
+        .flat_map(load_samples)
+        .filter_map(|sample| sample.header(RULE_ERROR_PREFIX).map(ToOwned::to_owned))
         .collect();
     assert_eq!(rules.len(), 26);
     assert_eq!(sampled, rules);
@@ -136,7 +136,7 @@ fn every_rule_has_a_rejected_sample() {
 /// The operator can decode every accepted object without losing a field.
 #[test]
 fn accepted_samples_round_trip_through_the_types() {
-    for sample in samples("accept") {
+    for sample in load_samples("accept") {
         let mut object = sample.objects[0].clone();
         if object.get("spec").is_none() {
             object["spec"] = serde_json::json!({});

@@ -4,15 +4,15 @@ use pyramid_crds::definition;
 use serde_json::{Value, json};
 
 /// Calls `visit` with the path of `schema` and of each subschema.
-fn each(path: &str, schema: &Value, visit: &mut impl FnMut(&str, &Value)) {
+fn visit_schemas(path: &str, schema: &Value, visit: &mut impl FnMut(&str, &Value)) {
     visit(path, schema);
     for keyword in ["items", "additionalProperties"] {
         if let Some(inner) = schema.get(keyword).filter(|inner| inner.is_object()) {
-            each(&format!("{path}[]"), inner, visit);
+            visit_schemas(&format!("{path}[]"), inner, visit);
         }
     }
     for (name, inner) in schema.get("properties").and_then(Value::as_object).into_iter().flatten() {
-        each(&format!("{path}.{name}"), inner, visit);
+        visit_schemas(&format!("{path}.{name}"), inner, visit);
     }
 }
 
@@ -26,10 +26,10 @@ fn schemas() -> Vec<(String, Value)> {
 }
 
 /// Returns the number of checked schemas and one line per problem.
-fn problems(check: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec<String>) {
+fn find_problems(check: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec<String>) {
     let (mut count, mut found) = (0, Vec::new());
     for (plural, schema) in schemas() {
-        each(&plural, &schema, &mut |path, schema| {
+        visit_schemas(&plural, &schema, &mut |path, schema| {
             count += 1;
             found.extend(check(path, schema).map(|what| format!("{path}: {what}")));
         });
@@ -39,7 +39,7 @@ fn problems(check: impl Fn(&str, &Value) -> Option<&'static str>) -> (usize, Vec
 
 #[track_caller]
 fn assert_no_problems(check: impl Fn(&str, &Value) -> Option<&'static str>) {
-    let (count, found) = problems(check);
+    let (count, found) = find_problems(check);
     assert!(count > 100, "only {count} schemas were checked");
     assert_eq!(found, Vec::<String>::new());
 }
@@ -138,16 +138,16 @@ fn only_stream_spec_is_optional() {
 
 #[test]
 fn schemas_contain_no_floats() {
-    fn floats(value: &Value) -> usize {
+    fn count_floats(value: &Value) -> usize {
         match value {
             Value::Number(number) => usize::from(number.is_f64()),
-            Value::Array(items) => items.iter().map(floats).sum(),
-            Value::Object(fields) => fields.values().map(floats).sum(),
+            Value::Array(items) => items.iter().map(count_floats).sum(),
+            Value::Object(fields) => fields.values().map(count_floats).sum(),
             Value::Null | Value::Bool(_) | Value::String(_) => 0,
         }
     }
     for definition in definition::all() {
-        assert_eq!(floats(&definition.object), 0, "{}", definition.plural);
+        assert_eq!(count_floats(&definition.object), 0, "{}", definition.plural);
     }
     let (_, schema) = schemas().remove(2);
     let port = &schema["properties"]["spec"]["properties"]["target"]["properties"]["port"];

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, ListParams, PostParams};
 use pyramid_crds::condition::{find, reasons, types};
-use pyramid_crds::{Subscription, Writer, trial, writer};
+use pyramid_crds::{Subscription, Writer, dry_run, writer};
 use pyramid_protocol::bootstrap::CONFIG_MAP;
 use serde::Serialize;
 use serde_json::Value;
@@ -478,7 +478,7 @@ async fn find_operator(cluster: &Cluster) -> Option<String> {
 }
 
 fn dry_run_pod() -> DynamicObject {
-    let pod = trial::pod("pyramid-install-check", "orders");
+    let pod = dry_run::pod("pyramid-install-check", "orders");
     serde_json::from_value(pod).expect("a Pod is an object")
 }
 

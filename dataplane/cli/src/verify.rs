@@ -414,11 +414,11 @@ async fn read_locations(
     };
     let writer = client.writer();
     let fail = |refusal: Refusal| {
-        writer.failed(&refusal);
+        writer.report_failure(&refusal);
         Ok(Err(refusal))
     };
     let timed_out = || Refusal::unknown(Reason::Unavailable, "timed out");
-    let mut calls = writer.calls();
+    let mut calls = writer.grpc_client();
     let mut items = match timeout(ITEM_TIMEOUT, calls.read(request)).await {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => return fail(Refusal::from_status(&status)),

@@ -37,7 +37,7 @@ use tonic::Status;
 
 pub use crate::append::queue::AppendResult;
 use crate::append::queue::{AppendQueue, UnackedAppend};
-use crate::connection::{Client, TIMEOUT_MAX, Writer};
+use crate::connection::{Client, ReplicaHandle, TIMEOUT_MAX};
 use crate::retry::Retry;
 
 /// The limits of an [`AppendSession`].
@@ -137,7 +137,7 @@ impl AppendSession {
     }
 
     /// Reserves capacity for an append of `records_len` bytes. This method is cancel safe.
-    pub(crate) async fn reserve(&self, records_len: usize) -> Reservation<'_> {
+    pub(crate) async fn reserve(&self, records_len: usize) -> AppendReservation<'_> {
         let bytes = u32::try_from(records_len.min(APPEND_BYTES_MAX)).unwrap_or(u32::MAX);
         let bytes = bytes.clamp(1, self.options.in_flight_bytes_max);
         let slot = Arc::clone(&self.slots).acquire_owned().await;
@@ -146,18 +146,18 @@ impl AppendSession {
             slot.expect("the session's semaphores are never closed"),
             bytes.expect("the session's semaphores are never closed"),
         ];
-        Reservation { session: self, permits }
+        AppendReservation { session: self, permits }
     }
 }
 
 /// Reserved capacity for one append.
 #[derive(Debug)]
-pub(crate) struct Reservation<'a> {
+pub(crate) struct AppendReservation<'a> {
     session: &'a AppendSession,
     permits: [tokio::sync::OwnedSemaphorePermit; 2],
 }
 
-impl Reservation<'_> {
+impl AppendReservation<'_> {
     /// Queues the append without waiting.
     pub(crate) fn append(self, request: pb::AppendRequest) -> PendingAppend {
         let (result, pending) = oneshot::channel();
@@ -197,16 +197,16 @@ struct SessionDriver {
 }
 
 /// The reason why a call ended.
-enum CallEnd {
+enum AppendCallOutcome {
     /// The session was dropped.
     Finished,
     /// The call reached its maximum age and has no appends in flight.
-    Aged,
+    MaxAgeReached,
     /// The Writer refused an append that may succeed on another connection. No unacknowledged
     /// append was written.
     Refused(Refusal),
     /// The connection broke, or a response timed out.
-    Lost(Refusal),
+    ConnectionLost(Refusal),
 }
 
 /// The responses received on one call.
@@ -214,7 +214,7 @@ enum CallEnd {
 struct ReceivedResponses {
     count: usize,
     /// Whether at least one response was a success.
-    appended: bool,
+    has_success: bool,
 }
 
 impl SessionDriver {
@@ -236,31 +236,33 @@ impl SessionDriver {
             let writer = self.client.writer();
             let (outgoing, queued) = mpsc::channel(OUTGOING_LEN_MAX);
             let requests = RequestStream::new(queued);
-            let mut responses = Box::pin(call(&writer, requests.clone()));
+            let mut responses = Box::pin(start_call(&writer, requests.clone()));
             let mut received = ReceivedResponses::default();
             let end = tokio::select! {
                 biased;
                 end = self.drive_call(outgoing, &mut responses, &mut received) => end,
-                refusal = writer.abandoned() => CallEnd::Lost(refusal),
+                refusal = writer.wait_until_unresponsive() => AppendCallOutcome::ConnectionLost(refusal),
             };
             // The requests must be closed explicitly. Otherwise the connection keeps sending them
             // after the response stream is dropped.
             let taken = requests.close();
             drop(responses);
-            if received.appended {
+            if received.has_success {
                 retry.reset();
             }
             let (refusal, unacknowledged) = match end {
-                CallEnd::Finished => return,
-                CallEnd::Aged => continue,
-                CallEnd::Refused(refusal) => (refusal, 0),
-                CallEnd::Lost(refusal) => (refusal, taken.saturating_sub(received.count)),
+                AppendCallOutcome::Finished => return,
+                AppendCallOutcome::MaxAgeReached => continue,
+                AppendCallOutcome::Refused(refusal) => (refusal, 0),
+                AppendCallOutcome::ConnectionLost(refusal) => {
+                    (refusal, taken.saturating_sub(received.count))
+                }
             };
-            let delay = retry.failed(&writer, &refusal);
-            let cause = retry.explain(refusal);
-            self.queue.disconnected(unacknowledged, Instant::now(), &cause);
+            let delay = retry.record_failure(&writer, &refusal);
+            let cause = retry.final_error(refusal);
+            self.queue.handle_disconnect(unacknowledged, Instant::now(), &cause);
             if let Some(delay) = delay.filter(|_| !self.queue.is_empty()) {
-                self.pause(delay, &cause).await;
+                self.back_off(delay, &cause).await;
             }
         }
     }
@@ -272,7 +274,7 @@ impl SessionDriver {
         outgoing: mpsc::Sender<pb::AppendRequest>,
         responses: &mut (impl Stream<Item = Result<pb::AppendResponse, Status>> + Unpin),
         received: &mut ReceivedResponses,
-    ) -> CallEnd {
+    ) -> AppendCallOutcome {
         let mut refused: Option<Refusal> = None;
         let (mut open, aged_at) = (true, Instant::now() + self.call_age);
         loop {
@@ -280,11 +282,11 @@ impl SessionDriver {
                 && self.queue.needs_new_connection()
                 && self.queue.sent() == 0
             {
-                return CallEnd::Refused(refusal.clone());
+                return AppendCallOutcome::Refused(refusal.clone());
             }
             let is_aged = Instant::now() >= aged_at;
             if is_aged && self.queue.sent() == 0 {
-                return CallEnd::Aged;
+                return AppendCallOutcome::MaxAgeReached;
             }
             let to_send = self.queue.next_to_send().filter(|_| !is_aged).cloned();
             let deadline = self.queue.deadline();
@@ -301,27 +303,27 @@ impl SessionDriver {
                         }
                         received.count += 1;
                         if result.is_ok() {
-                            received.appended = true;
+                            received.has_success = true;
                             self.queue.extend_deadlines(Instant::now() + self.timeout);
                         }
                         if !self.queue.handle_response(result) {
-                            return CallEnd::Lost(unavailable("the Writer sent a response without a request"));
+                            return AppendCallOutcome::ConnectionLost(unavailable_refusal("the Writer sent a response without a request"));
                         }
                         if !self.queue.needs_new_connection() {
                             refused = None;
                         }
                     }
                     Some(Ok(pb::AppendResponse { answer: None })) => {
-                        return CallEnd::Lost(unavailable("the Writer sent an empty response"));
+                        return AppendCallOutcome::ConnectionLost(unavailable_refusal("the Writer sent an empty response"));
                     }
                     Some(Err(status)) => return match Refusal::from_trailer(&status) {
                         // The Writer acknowledged everything it wrote before it closed the call.
                         Some(end) if end.effect() == Effect::NoEffect => {
-                            CallEnd::Refused(refused.unwrap_or(end))
+                            AppendCallOutcome::Refused(refused.unwrap_or(end))
                         }
-                        Some(_) | None => CallEnd::Lost(Refusal::from_status(&status)),
+                        Some(_) | None => AppendCallOutcome::ConnectionLost(Refusal::from_status(&status)),
                     },
-                    None => return CallEnd::Lost(unavailable("the Writer closed the session")),
+                    None => return AppendCallOutcome::ConnectionLost(unavailable_refusal("the Writer closed the session")),
                 },
                 slot = outgoing.reserve(), if open && to_send.is_some() => {
                     match (slot, to_send) {
@@ -336,11 +338,11 @@ impl SessionDriver {
                 entry = self.incoming.recv() => match entry {
                     Some(entry) => self.queue.push(entry),
                     // The session was dropped.
-                    None => return CallEnd::Finished,
+                    None => return AppendCallOutcome::Finished,
                 },
                 () = sleep_until(aged_at), if !is_aged => {}
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    return CallEnd::Lost(unavailable("the Writer did not respond in time"));
+                    return AppendCallOutcome::ConnectionLost(unavailable_refusal("the Writer did not respond in time"));
                 }
             }
         }
@@ -348,13 +350,13 @@ impl SessionDriver {
 
     /// Backs off while still queueing new appends, then fails the expired ones with the reason for
     /// the backoff.
-    async fn pause(&mut self, pause: Duration, cause: &Refusal) {
+    async fn back_off(&mut self, pause: Duration, cause: &Refusal) {
         let until = Instant::now() + pause;
         while let Ok(Some(entry)) = timeout_at(until, self.incoming.recv()).await {
             self.queue.push(entry);
         }
         sleep(until.saturating_duration_since(Instant::now())).await;
-        self.queue.disconnected(0, Instant::now(), cause);
+        self.queue.handle_disconnect(0, Instant::now(), cause);
     }
 }
 
@@ -396,16 +398,16 @@ impl Stream for RequestStream {
 }
 
 /// Starts an `Append` call and returns its responses. If connecting fails, no requests are taken.
-fn call(
-    writer: &Writer,
+fn start_call(
+    writer: &ReplicaHandle,
     requests: RequestStream,
 ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + use<> {
-    let mut calls = writer.calls();
+    let mut calls = writer.grpc_client();
     async move { calls.append(requests).await }
         .map_ok(tonic::Response::into_inner)
         .try_flatten_stream()
 }
 
-fn unavailable(message: &str) -> Refusal {
+fn unavailable_refusal(message: &str) -> Refusal {
     Refusal::unknown(Reason::Unavailable, message)
 }

@@ -42,7 +42,7 @@ pub struct BudgetShare {
 struct ShareUsage {
     bytes: AtomicUsize,
     /// Signals that `bytes` has dropped to 0.
-    emptied: Notify,
+    empty_notify: Notify,
 }
 
 /// Bytes reserved from a budget. Dropping the permit releases them.
@@ -55,7 +55,7 @@ pub struct BytePermit {
 
 /// A permit for one open chunk.
 #[derive(Debug)]
-pub(crate) struct OpenChunk {
+pub(crate) struct ChunkPermit {
     _permit: OwnedSemaphorePermit,
 }
 
@@ -85,7 +85,7 @@ impl ByteBudget {
     /// Creates a partition with an additional `reserve_bytes` for readers that hold nothing, and at
     /// most `chunks_max` open chunks. Both values are raised to at least 1.
     #[must_use]
-    pub fn part(&self, reserve_bytes: u32, chunks_max: usize) -> Self {
+    pub fn partition(&self, reserve_bytes: u32, chunks_max: usize) -> Self {
         let chunks_max = chunks_max.max(1);
         Self {
             pool: self.pool.clone(),
@@ -114,19 +114,19 @@ impl ByteBudget {
     }
 
     /// Waits for a permit to open a chunk.
-    pub(crate) async fn open_chunk(&self) -> OpenChunk {
+    pub(crate) async fn open_chunk(&self) -> ChunkPermit {
         let permit = Arc::clone(&self.chunks).acquire_owned().await;
-        OpenChunk { _permit: permit.expect("a budget's semaphores are never closed") }
+        ChunkPermit { _permit: permit.expect("a budget's semaphores are never closed") }
     }
 
     /// Returns a permit to prefetch a chunk, but only while more than half of the permits are free,
     /// so that prefetching never starves a reader without a chunk.
-    pub(crate) fn try_prefetch_chunk(&self) -> Option<OpenChunk> {
+    pub(crate) fn try_prefetch_chunk(&self) -> Option<ChunkPermit> {
         if self.chunks.available_permits() * 2 <= self.chunks_max {
             return None;
         }
         let permit = Arc::clone(&self.chunks).try_acquire_owned().ok()?;
-        Some(OpenChunk { _permit: permit })
+        Some(ChunkPermit { _permit: permit })
     }
 }
 
@@ -136,11 +136,11 @@ impl BudgetShare {
     /// # Panics
     ///
     /// Does not panic, because a budget is never closed.
-    pub async fn hold(&self, bytes: usize) -> BytePermit {
+    pub async fn acquire(&self, bytes: usize) -> BytePermit {
         let ByteBudget { pool, reserve, .. } = &self.budget;
         loop {
             // Register before loading `bytes`, so that no notification is missed.
-            let emptied = self.usage.emptied.notified();
+            let emptied = self.usage.empty_notify.notified();
             let holds_nothing = self.usage.bytes.load(Ordering::Acquire) == 0;
             let permit = tokio::select! {
                 biased;
@@ -174,7 +174,7 @@ impl Drop for BytePermit {
     fn drop(&mut self) {
         let before = self.usage.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
         if before == self.bytes && self.bytes > 0 {
-            self.usage.emptied.notify_waiters();
+            self.usage.empty_notify.notify_waiters();
         }
     }
 }
@@ -185,26 +185,26 @@ mod tests {
 
     use super::*;
 
-    fn now(share: &BudgetShare, bytes: usize) -> Option<BytePermit> {
-        share.hold(bytes).now_or_never()
+    fn try_acquire(share: &BudgetShare, bytes: usize) -> Option<BytePermit> {
+        share.acquire(bytes).now_or_never()
     }
 
     #[tokio::test]
     async fn budget_is_never_exceeded() {
         let budget = ByteBudget::new(10);
         let (first, second) = (budget.share(), budget.share());
-        let held = first.hold(6).await;
-        assert!(now(&second, 5).is_none());
-        assert!(now(&second, 4).is_some());
+        let held = first.acquire(6).await;
+        assert!(try_acquire(&second, 5).is_none());
+        assert!(try_acquire(&second, 4).is_some());
         drop(held);
-        assert!(now(&second, 5).is_some());
+        assert!(try_acquire(&second, 5).is_some());
         assert_eq!(budget.free(), 10);
     }
 
     #[tokio::test]
     async fn oversized_item_takes_the_whole_budget() {
         let budget = ByteBudget::new(10);
-        let held = budget.share().hold(11).await;
+        let held = budget.share().acquire(11).await;
         assert_eq!(budget.free(), 0);
         drop(held);
         assert_eq!(budget.free(), 10);
@@ -213,7 +213,7 @@ mod tests {
     #[tokio::test]
     async fn split_permit_is_released_separately() {
         let budget = ByteBudget::new(10);
-        let mut held = budget.share().hold(6).await;
+        let mut held = budget.share().acquire(6).await;
         drop(held.split(2));
         assert_eq!(budget.free(), 6);
         drop(held.split(9));
@@ -223,27 +223,30 @@ mod tests {
     #[tokio::test]
     async fn only_empty_readers_may_use_the_reserve() {
         let budget = ByteBudget::new(10);
-        let part = budget.part(5, 1);
+        let part = budget.partition(5, 1);
         let (greedy, modest) = (part.share(), part.share());
-        let _all = greedy.hold(10).await;
-        assert!(now(&greedy, 1).is_none());
-        let held = now(&modest, 3);
+        let _all = greedy.acquire(10).await;
+        assert!(try_acquire(&greedy, 1).is_none());
+        let held = try_acquire(&modest, 3);
         assert!(held.is_some());
-        assert!(now(&modest, 1).is_none(), "the reader already holds bytes");
-        assert!(now(&part.share(), 3).is_none(), "the reserve is limited too");
-        assert!(now(&budget.part(5, 1).share(), 3).is_some(), "each partition has a reserve");
+        assert!(try_acquire(&modest, 1).is_none(), "the reader already holds bytes");
+        assert!(try_acquire(&part.share(), 3).is_none(), "the reserve is limited too");
+        assert!(
+            try_acquire(&budget.partition(5, 1).share(), 3).is_some(),
+            "each partition has a reserve"
+        );
         drop(held);
-        assert!(now(&modest, 5).is_some());
+        assert!(try_acquire(&modest, 5).is_some());
     }
 
     #[tokio::test]
     async fn waiting_reader_uses_the_reserve_once_empty() {
         let budget = ByteBudget::new(10);
-        let part = budget.part(5, 1);
+        let part = budget.partition(5, 1);
         let (greedy, modest) = (part.share(), part.share());
-        let _all = greedy.hold(10).await;
-        let held = now(&modest, 3);
-        let mut waiting = Box::pin(modest.hold(4));
+        let _all = greedy.acquire(10).await;
+        let held = try_acquire(&modest, 3);
+        let mut waiting = Box::pin(modest.acquire(4));
         assert!((&mut waiting).now_or_never().is_none());
         drop(held);
         assert!(waiting.now_or_never().is_some());
@@ -251,7 +254,7 @@ mod tests {
 
     #[tokio::test]
     async fn open_chunks_are_limited() {
-        let part = ByteBudget::new(10).part(5, 1);
+        let part = ByteBudget::new(10).partition(5, 1);
         let open = part.open_chunk().await;
         assert!(part.open_chunk().now_or_never().is_none());
         drop(open);
@@ -260,10 +263,10 @@ mod tests {
 
     #[tokio::test]
     async fn prefetch_uses_at_most_half_of_the_permits() {
-        let part = ByteBudget::new(10).part(5, 4);
+        let part = ByteBudget::new(10).partition(5, 4);
         let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk()).collect();
         assert_eq!(open.len(), 2);
         assert!(part.open_chunk().now_or_never().is_some());
-        assert!(ByteBudget::new(10).part(5, 1).try_prefetch_chunk().is_some());
+        assert!(ByteBudget::new(10).partition(5, 1).try_prefetch_chunk().is_some());
     }
 }

@@ -112,7 +112,7 @@ impl fmt::Debug for Client {
 
 /// A handle for calling one replica and reporting its failures.
 #[derive(Clone, Debug)]
-pub struct Writer {
+pub struct ReplicaHandle {
     client: Client,
     replica: Arc<Replica>,
     generation: u64,
@@ -151,9 +151,9 @@ impl Client {
 
     /// Returns a handle for the current target replica.
     #[must_use]
-    pub fn writer(&self) -> Writer {
+    pub fn writer(&self) -> ReplicaHandle {
         let (replica, generation) = self.shared.replicas.current();
-        Writer { client: self.clone(), replica, generation, created_at: Instant::now() }
+        ReplicaHandle { client: self.clone(), replica, generation, created_at: Instant::now() }
     }
 
     /// Returns the random source for retry jitter.
@@ -229,22 +229,22 @@ impl Client {
             let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
             let refusal = tokio::select! {
                 biased;
-                response = attempt(writer.calls(), request.clone()) => match response {
+                response = attempt(writer.grpc_client(), request.clone()) => match response {
                     Ok(response) => return Ok(response.into_inner()),
                     Err(status) => Refusal::from_status(&status),
                 },
-                refusal = writer.abandoned() => refusal,
+                refusal = writer.wait_until_unresponsive() => refusal,
                 () = sleep_until(attempt_deadline) => {
                     Refusal::unknown(Reason::Unavailable, "request timed out")
                 }
             };
-            let delay = retry.failed(&writer, &refusal);
+            let delay = retry.record_failure(&writer, &refusal);
             if !refusal.retry {
                 return Err(Error::Refused(Box::new(refusal)));
             }
             let retry_at = Instant::now() + delay.unwrap_or_default();
             if retry_at >= deadline {
-                let (address, last) = (writer.address().to_owned(), retry.explain(refusal));
+                let (address, last) = (writer.address().to_owned(), retry.final_error(refusal));
                 return Err(Error::NoAnswer { address, last: Box::new(last) });
             }
             sleep_until(retry_at).await;
@@ -252,11 +252,11 @@ impl Client {
     }
 }
 
-impl Writer {
+impl ReplicaHandle {
     /// Returns the gRPC client for this replica.
     #[must_use]
-    pub fn calls(&self) -> WriterClient<Channel> {
-        self.replica.calls.clone()
+    pub fn grpc_client(&self) -> WriterClient<Channel> {
+        self.replica.grpc_client.clone()
     }
 
     /// Returns the replica's `host:port`.
@@ -266,8 +266,8 @@ impl Writer {
     }
 
     /// Reports a refusal. If this replica cannot serve calls, the client switches to another one.
-    pub fn failed(&self, refusal: &Refusal) {
-        if Self::is_left_after(refusal) {
+    pub fn report_failure(&self, refusal: &Refusal) {
+        if Self::should_fail_over(refusal) {
             self.client.shared.replicas.switch(self.generation, refusal);
         }
     }
@@ -275,7 +275,7 @@ impl Writer {
     /// Waits until this replica has stopped responding and the others confirm that it does not
     /// lead. A call that is still open should then end with the returned refusal. The client checks
     /// the replica for as long as the future exists.
-    pub fn abandoned(&self) -> impl Future<Output = Refusal> + Send + use<> {
+    pub fn wait_until_unresponsive(&self) -> impl Future<Output = Refusal> + Send + use<> {
         let replica = Arc::clone(&self.replica);
         let mut abandoned = self.client.shared.replicas.register_call(&replica);
         async move {
@@ -287,7 +287,7 @@ impl Writer {
     }
 
     /// Returns whether this refusal makes the client fail over to another replica.
-    pub(crate) fn is_left_after(refusal: &Refusal) -> bool {
+    pub(crate) fn should_fail_over(refusal: &Refusal) -> bool {
         matches!(refusal.reason(), Reason::NotLeader | Reason::Unavailable)
     }
 

@@ -23,10 +23,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tonic::Streaming;
 
-use crate::budget::{BudgetShare, BytePermit, OpenChunk};
-use crate::connection::{Client, Writer};
+use crate::budget::{BudgetShare, BytePermit, ChunkPermit};
+use crate::connection::{Client, ReplicaHandle};
 pub use crate::read::options::{Options, Start};
-use crate::read::progress::{BatchVerdict, ReadProgress, Violation};
+use crate::read::progress::{BatchVerdict, ReadProgress, ReadProtocolViolation};
 use crate::retry::Retry;
 
 /// An event in a read.
@@ -159,21 +159,21 @@ struct PeekableResponses {
 }
 
 /// The reason why a `Read` call ended.
-enum CallEnd {
+enum ReadCallOutcome {
     /// The read is complete, or the reader was dropped.
     Finished,
     /// The read must be reissued, because the offset has moved or a chunk location has expired.
     Moved(String),
     /// The read must be reissued, and the Writer reads chunks from now on.
-    FellBack,
+    FallbackToWriter,
     /// The read must be reissued after a backoff.
-    Lost(Refusal),
+    ConnectionLost(Refusal),
     /// The read failed permanently.
     Refused(Refusal),
 }
 
 /// A result whose error ends the current call.
-type CallResult<T> = Result<T, CallEnd>;
+type CallResult<T> = Result<T, ReadCallOutcome>;
 
 impl ReadDriver {
     fn new(
@@ -196,24 +196,24 @@ impl ReadDriver {
 
     async fn run(mut self) {
         loop {
-            let before = self.progress.reached();
+            let before = self.progress.position();
             let writer = self.client.writer();
             let Err(end) = self.call(&writer).await;
             let refusal = match end {
-                CallEnd::Finished => return,
-                CallEnd::FellBack => continue,
-                CallEnd::Moved(_) if self.progress.reached() != before => continue,
+                ReadCallOutcome::Finished => return,
+                ReadCallOutcome::FallbackToWriter => continue,
+                ReadCallOutcome::Moved(_) if self.progress.position() != before => continue,
                 // Back off if the Writer redirects the reader without progress.
-                CallEnd::Moved(cause) => Refusal::unknown(Reason::Unavailable, cause),
-                CallEnd::Lost(refusal) => refusal,
-                CallEnd::Refused(refusal) => {
+                ReadCallOutcome::Moved(cause) => Refusal::unknown(Reason::Unavailable, cause),
+                ReadCallOutcome::ConnectionLost(refusal) => refusal,
+                ReadCallOutcome::Refused(refusal) => {
                     // The reader may have been dropped.
                     drop(self.items.send(Err(Error::Refused(Box::new(refusal)))).await);
                     return;
                 }
             };
-            let delay = self.retry.failed(&writer, &refusal);
-            let refusal = self.retry.explain(refusal);
+            let delay = self.retry.record_failure(&writer, &refusal);
+            let refusal = self.retry.final_error(refusal);
             let since = *self.failing_since.get_or_insert_with(Instant::now);
             let limit = self.progress.options().give_up_after;
             if limit.is_some_and(|limit| since.elapsed() >= limit) {
@@ -230,25 +230,25 @@ impl ReadDriver {
     }
 
     /// Runs one `Read` call until it ends.
-    async fn call(&mut self, writer: &Writer) -> CallResult<std::convert::Infallible> {
+    async fn call(&mut self, writer: &ReplicaHandle) -> CallResult<std::convert::Infallible> {
         let request = self.progress.request();
         let timed = request.min_next_offset.is_none();
-        let mut calls = writer.calls();
+        let mut calls = writer.grpc_client();
         let opening = async {
             let mut messages = calls.read(request).await?.into_inner();
             let first = next(&mut messages).await?;
             Ok::<_, tonic::Status>((first, messages))
         };
         // Only the waits for the Writer are interrupted, because a delivery is not cancel safe.
-        let mut abandoned = pin!(writer.abandoned());
+        let mut abandoned = pin!(writer.wait_until_unresponsive());
         let opened = tokio::select! {
             biased;
             opened = opening => opened,
-            refusal = &mut abandoned => return Err(CallEnd::Lost(refusal)),
-            () = sleep(START_TIMEOUT), if timed => return Err(lost("request timed out")),
+            refusal = &mut abandoned => return Err(ReadCallOutcome::ConnectionLost(refusal)),
+            () = sleep(START_TIMEOUT), if timed => return Err(connection_lost("request timed out")),
         };
         let (first, messages) =
-            opened.map_err(|status| end_for_refusal(Refusal::from_status(&status)))?;
+            opened.map_err(|status| classify_refusal(Refusal::from_status(&status)))?;
         let mut messages = PeekableResponses { messages, chunk: None, peeked: None };
         self.handle_item(first, &mut messages).await?;
         loop {
@@ -261,10 +261,10 @@ impl ReadDriver {
                 None => tokio::select! {
                     biased;
                     item = next(&mut messages.messages) => item,
-                    refusal = &mut abandoned => return Err(CallEnd::Lost(refusal)),
+                    refusal = &mut abandoned => return Err(ReadCallOutcome::ConnectionLost(refusal)),
                 },
             };
-            let item = item.map_err(|status| end_for_refusal(Refusal::from_status(&status)))?;
+            let item = item.map_err(|status| classify_refusal(Refusal::from_status(&status)))?;
             self.handle_item(item, &mut messages).await?;
         }
     }
@@ -277,7 +277,7 @@ impl ReadDriver {
         match item {
             Some(PbItem::Start(start)) => {
                 let pb::ReadStart { first_offset, next_offset, stale, .. } = start;
-                let position = self.progress.started(start).map_err(violation)?;
+                let position = self.progress.handle_start(start).map_err(protocol_violation)?;
                 self.deliver(ReadEvent::Started {
                     position,
                     first_offset: Offset::new(first_offset),
@@ -288,15 +288,15 @@ impl ReadDriver {
             }
             Some(PbItem::Batches(pb::ReadBatches { batches })) => {
                 if batches.is_empty() {
-                    return Err(violation(Violation::Empty));
+                    return Err(protocol_violation(ReadProtocolViolation::Empty));
                 }
                 let bytes = batches.iter().map(bytes::Bytes::len).sum();
                 let batches = batches
                     .into_iter()
                     .map(Batch::decode)
                     .collect::<Result<_, _>>()
-                    .map_err(|error| violation(error.into()))?;
-                let permit = self.share.hold(bytes).await;
+                    .map_err(|error| protocol_violation(error.into()))?;
+                let permit = self.share.acquire(bytes).await;
                 self.deliver_batches(Batches { batches, permit, origin: BatchOrigin::Writer }).await
             }
             Some(PbItem::Chunk(location)) => {
@@ -306,21 +306,23 @@ impl ReadDriver {
             }
             Some(PbItem::CaughtUp(pb::CaughtUp { next_offset })) => {
                 let next_offset = Offset::new(next_offset);
-                self.progress.expect(next_offset).map_err(violation)?;
+                self.progress.check_offset(next_offset).map_err(protocol_violation)?;
                 self.record_progress();
                 self.deliver(ReadEvent::CaughtUp(next_offset)).await?;
-                if self.progress.options().follow { Ok(()) } else { Err(CallEnd::Finished) }
+                if self.progress.options().follow { Ok(()) } else { Err(ReadCallOutcome::Finished) }
             }
             Some(PbItem::Moved(pb::Moved { offset })) => {
-                self.progress.expect(Offset::new(offset)).map_err(violation)?;
-                Err(CallEnd::Moved("the read was redirected without making progress".to_owned()))
+                self.progress.check_offset(Offset::new(offset)).map_err(protocol_violation)?;
+                Err(ReadCallOutcome::Moved(
+                    "the read was redirected without making progress".to_owned(),
+                ))
             }
-            Some(PbItem::Refused(refusal)) => Err(end_for_refusal(refusal)),
+            Some(PbItem::Refused(refusal)) => Err(classify_refusal(refusal)),
             // The Writer closes a limited read without a final item.
             None if self.progress.has_limits() && self.progress.has_delivered() => {
-                Err(CallEnd::Finished)
+                Err(ReadCallOutcome::Finished)
             }
-            None => Err(lost("the Writer closed the read call")),
+            None => Err(connection_lost("the Writer closed the read call")),
         }
     }
 
@@ -342,7 +344,7 @@ impl ReadDriver {
                         let batches = Batches { batches: admitted, permit, origin };
                         self.deliver(ReadEvent::Batches(batches)).await?;
                     }
-                    return Err(violation(error));
+                    return Err(protocol_violation(error));
                 }
             }
         }
@@ -350,14 +352,17 @@ impl ReadDriver {
             self.record_progress();
             self.deliver(ReadEvent::Batches(Batches { batches: admitted, permit, origin })).await?;
         }
-        if over || self.progress.is_done() { Err(CallEnd::Finished) } else { Ok(()) }
+        if over || self.progress.is_done() { Err(ReadCallOutcome::Finished) } else { Ok(()) }
     }
 
     /// Opens a chunk at the current offset, or at its start if that is later.
-    fn open(&self, location: &pb::ChunkLocation, open: OpenChunk) -> CallResult<ChunkBatches> {
-        let reached = self.progress.reached().ok_or(violation(Violation::NotStarted))?;
+    fn open(&self, location: &pb::ChunkLocation, open: ChunkPermit) -> CallResult<ChunkBatches> {
+        let reached = self
+            .progress
+            .position()
+            .ok_or(protocol_violation(ReadProtocolViolation::NotStarted))?;
         let Some(fetcher) = &self.progress.options().fetcher else {
-            return Err(lost("the Writer sent a chunk location that was not requested"));
+            return Err(connection_lost("the Writer sent a chunk location that was not requested"));
         };
         Ok(ChunkBatches::open(fetcher, location.clone(), reached.offset, open))
     }
@@ -374,21 +379,21 @@ impl ReadDriver {
             self.prefetch(end, messages)?;
             match chunk.next(&self.share).await {
                 Ok(Some(batches)) => self.deliver_batches(batches).await?,
-                Ok(None) => return self.progress.expect(end).map_err(violation),
-                Err(error) => return Err(self.chunk_failed(&error)),
+                Ok(None) => return self.progress.check_offset(end).map_err(protocol_violation),
+                Err(error) => return Err(self.handle_chunk_error(&error)),
             }
         }
     }
 
     /// Handles a chunk error by requesting the chunk again or falling back to the Writer.
-    fn chunk_failed(&mut self, error: &ChunkError) -> CallEnd {
+    fn handle_chunk_error(&mut self, error: &ChunkError) -> ReadCallOutcome {
         self.chunk_failures += 1;
         let is_exhausted = error.is_refused() || self.chunk_failures >= CHUNK_FAILURES_MAX;
         if is_exhausted && self.progress.options().falls_back {
             self.progress.disable_fetcher();
-            return CallEnd::FellBack;
+            return ReadCallOutcome::FallbackToWriter;
         }
-        end_for_chunk_error(error)
+        classify_chunk_error(error)
     }
 
     /// Prefetches the chunk that starts at `end`, if its location has arrived and a permit is free.
@@ -417,7 +422,7 @@ impl ReadDriver {
     }
 
     async fn deliver(&self, item: ReadEvent) -> CallResult<()> {
-        self.items.send(Ok(item)).await.map_err(|_gone| CallEnd::Finished)
+        self.items.send(Ok(item)).await.map_err(|_gone| ReadCallOutcome::Finished)
     }
 }
 
@@ -431,36 +436,43 @@ async fn next(messages: &mut Streaming<pb::ReadResponse>) -> Result<Option<PbIte
     }
 }
 
-fn end_for_refusal(refusal: Refusal) -> CallEnd {
-    if refusal.retry { CallEnd::Lost(refusal) } else { CallEnd::Refused(refusal) }
+fn classify_refusal(refusal: Refusal) -> ReadCallOutcome {
+    if refusal.retry {
+        ReadCallOutcome::ConnectionLost(refusal)
+    } else {
+        ReadCallOutcome::Refused(refusal)
+    }
 }
 
-fn lost(message: &str) -> CallEnd {
-    CallEnd::Lost(Refusal::unknown(Reason::Unavailable, message))
+fn connection_lost(message: &str) -> ReadCallOutcome {
+    ReadCallOutcome::ConnectionLost(Refusal::unknown(Reason::Unavailable, message))
 }
 
 /// Discards an invalid item and reconnects, because another connection may succeed.
 #[expect(clippy::needless_pass_by_value, reason = "used as a map_err callback")]
-fn violation(error: Violation) -> CallEnd {
-    CallEnd::Lost(Refusal::unknown(Reason::Unavailable, error.to_string()))
+fn protocol_violation(error: ReadProtocolViolation) -> ReadCallOutcome {
+    ReadCallOutcome::ConnectionLost(Refusal::unknown(Reason::Unavailable, error.to_string()))
 }
 
 /// Maps a chunk error to a retry. An expired location is requested again, immediately if the read
 /// has advanced since receiving it. A retry also fixes corruption in transit. Corruption in the
 /// object store persists and is reported on every attempt.
-fn end_for_chunk_error(error: &ChunkError) -> CallEnd {
+fn classify_chunk_error(error: &ChunkError) -> ReadCallOutcome {
     let ChunkError::Read(ReadError::Store(store)) = error else {
-        return CallEnd::Lost(Refusal::unknown(Reason::Damaged, error.to_string()));
+        return ReadCallOutcome::ConnectionLost(Refusal::unknown(
+            Reason::Damaged,
+            error.to_string(),
+        ));
     };
     if let object_store::Error::Expired { reason, .. } = store {
-        return CallEnd::Moved(format!(
+        return ReadCallOutcome::Moved(format!(
             "a newly issued chunk location was refused: {reason}; check the Writer's \
              s3:GetObject permission, recently rotated credentials, and the clocks of the \
              Writer and the object store"
         ));
     }
     let wait = store.wait().unwrap_or_default().as_millis();
-    CallEnd::Lost(Refusal {
+    ReadCallOutcome::ConnectionLost(Refusal {
         retry_after_ms: u32::try_from(wait).unwrap_or(u32::MAX),
         ..Refusal::unknown(Reason::Damaged, store.to_string())
     })
@@ -490,11 +502,16 @@ struct ChunkBatches {
     chunk: ChunkReader,
     from: Offset,
     // This field is declared last so that the permit is released after the chunk is closed.
-    _open: OpenChunk,
+    _open: ChunkPermit,
 }
 
 impl ChunkBatches {
-    fn open(fetcher: &Fetcher, location: pb::ChunkLocation, from: Offset, open: OpenChunk) -> Self {
+    fn open(
+        fetcher: &Fetcher,
+        location: pb::ChunkLocation,
+        from: Offset,
+        open: ChunkPermit,
+    ) -> Self {
         let chunk = ChunkReader::located(fetcher, location, chunk::StartPosition::Offset(from));
         Self { chunk, from, _open: open }
     }
@@ -507,7 +524,7 @@ impl ChunkBatches {
         {
             *first = first.skip_to(self.from)?;
         }
-        let permit = share.hold(batches.iter().map(Batch::encoded_len).sum()).await;
+        let permit = share.acquire(batches.iter().map(Batch::encoded_len).sum()).await;
         Ok(Some(Batches { batches, permit, origin: BatchOrigin::Chunk }))
     }
 }

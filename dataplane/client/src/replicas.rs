@@ -22,25 +22,25 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
 /// The maximum number of replicas that are remembered from redirects.
-const LEARNED_MAX: usize = 8;
+const DISCOVERED_REPLICAS_MAX: usize = 8;
 /// The interval between health checks of a replica that has open calls.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a health check, after which the client queries the other replicas.
-const SILENT_AFTER: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the other replicas are queried for the leader.
-const ASK_INTERVAL: Duration = Duration::from_millis(100);
+const LEADER_QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The client fails over from an unresponsive replica to a leaderless one if no replica has
 /// reported it as the leader for this long. The leaderless replica serves history and reports which
 /// replicas are unreachable.
-const LEADERLESS_AFTER: Duration = Duration::from_secs(2);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One replica of a Writer.
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) address: String,
-    pub(crate) calls: WriterClient<Channel>,
+    pub(crate) grpc_client: WriterClient<Channel>,
     /// Cancels the open calls to this replica. Each call holds a receiver.
-    abandoned: watch::Sender<()>,
+    cancel_calls: watch::Sender<()>,
 }
 
 impl Replica {
@@ -50,13 +50,17 @@ impl Replica {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let abandoned = watch::Sender::new(());
-        Some(Arc::new(Self { address: address.to_owned(), calls, abandoned }))
+        Some(Arc::new(Self {
+            address: address.to_owned(),
+            grpc_client: calls,
+            cancel_calls: abandoned,
+        }))
     }
 
     /// Queries the replica for the leader's address. Returns an empty address if it knows no
     /// leader, and `None` if the call fails for another reason.
-    async fn ask_for_leader(&self) -> Option<String> {
-        match self.calls.clone().check_leader(pb::CheckLeaderRequest {}).await {
+    async fn query_leader(&self) -> Option<String> {
+        match self.grpc_client.clone().check_leader(pb::CheckLeaderRequest {}).await {
             Ok(_) => Some(self.address.clone()),
             Err(status) => leader_address(&Refusal::from_status(&status)).map(str::to_owned),
         }
@@ -74,14 +78,14 @@ pub(crate) fn leader_address(refusal: &Refusal) -> Option<&str> {
 /// The known replicas of a Writer.
 pub(crate) struct ReplicaSet {
     connect: Arc<dyn Connect>,
-    routing: Mutex<Routing>,
+    routing: Mutex<RoutingTable>,
     /// Wakes the monitor when it may have a replica to check.
     wake: Notify,
 }
 
-struct Routing {
+struct RoutingTable {
     /// The configured replicas, followed by those from redirects.
-    known: Vec<Arc<Replica>>,
+    replicas: Vec<Arc<Replica>>,
     configured_len: usize,
     /// The replica that new calls are sent to.
     current: Arc<Replica>,
@@ -89,48 +93,54 @@ struct Routing {
     generation: u64,
 }
 
-impl Routing {
+impl RoutingTable {
     fn select(&mut self, replica: Arc<Replica>) {
         self.current = replica;
         self.generation += 1;
     }
 
     fn find(&self, address: &str) -> Option<Arc<Replica>> {
-        self.known.iter().find(|known| known.address == address).cloned()
+        self.replicas.iter().find(|known| known.address == address).cloned()
     }
 
     /// Returns the replica at `address`, and remembers it if it is new.
-    fn learn(&mut self, connect: &Arc<dyn Connect>, address: &str) -> Option<Arc<Replica>> {
+    fn find_or_insert(
+        &mut self,
+        connect: &Arc<dyn Connect>,
+        address: &str,
+    ) -> Option<Arc<Replica>> {
         self.find(address).or_else(|| {
             let replica = Replica::new(connect, address)?;
-            if self.known.len() == self.configured_len + LEARNED_MAX {
-                self.known.remove(self.configured_len);
+            if self.replicas.len() == self.configured_len + DISCOVERED_REPLICAS_MAX {
+                self.replicas.remove(self.configured_len);
             }
-            self.known.push(Arc::clone(&replica));
+            self.replicas.push(Arc::clone(&replica));
             Some(replica)
         })
     }
 
     /// Returns the replica that follows the current one.
     fn next(&self) -> Arc<Replica> {
-        let from_current = self.known.iter().skip_while(|known| !Arc::ptr_eq(known, &self.current));
-        Arc::clone(from_current.skip(1).chain(&self.known).next().unwrap_or(&self.current))
+        let from_current =
+            self.replicas.iter().skip_while(|known| !Arc::ptr_eq(known, &self.current));
+        Arc::clone(from_current.skip(1).chain(&self.replicas).next().unwrap_or(&self.current))
     }
 }
 
 impl ReplicaSet {
     /// Fails with the first invalid address, or with an empty one if there are none.
     pub(crate) fn new(connect: Arc<dyn Connect>, addresses: &[String]) -> Result<Self, String> {
-        let known = replicas(addresses, |address| Replica::new(&connect, address))?;
+        let known = resolve_replicas(addresses, |address| Replica::new(&connect, address))?;
         let current = known.first().cloned().ok_or_else(String::new)?;
-        let routing = Routing { configured_len: known.len(), known, current, generation: 0 };
+        let routing =
+            RoutingTable { configured_len: known.len(), replicas: known, current, generation: 0 };
         Ok(Self { connect, routing: Mutex::new(routing), wake: Notify::new() })
     }
 
     /// Replaces the known replicas and keeps their connections. Fails like [`ReplicaSet::new`].
     pub(crate) fn set_addresses(&self, addresses: &[String]) -> Result<(), String> {
         let mut routing = self.routing.lock();
-        let known = replicas(addresses, |address| {
+        let known = resolve_replicas(addresses, |address| {
             routing.find(address).or_else(|| Replica::new(&self.connect, address))
         })?;
         let first = known.first().cloned().ok_or_else(String::new)?;
@@ -138,13 +148,13 @@ impl ReplicaSet {
             routing.select(first);
         }
         routing.configured_len = known.len();
-        routing.known = known;
+        routing.replicas = known;
         self.wake.notify_one();
         Ok(())
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.routing.lock().known.len()
+        self.routing.lock().replicas.len()
     }
 
     /// Returns the replica to call, and the generation with which to report its failure.
@@ -161,14 +171,14 @@ impl ReplicaSet {
             return;
         }
         let address = leader_address(refusal).filter(|address| !address.is_empty());
-        let leader = address.and_then(|address| routing.learn(&self.connect, address));
+        let leader = address.and_then(|address| routing.find_or_insert(&self.connect, address));
         let replica = leader.unwrap_or_else(|| routing.next());
         routing.select(replica);
     }
 
     /// Registers an open call. The receiver is notified when the call should be cancelled.
     pub(crate) fn register_call(&self, replica: &Replica) -> watch::Receiver<()> {
-        let abandoned = replica.abandoned.subscribe();
+        let abandoned = replica.cancel_calls.subscribe();
         self.wake.notify_one();
         abandoned
     }
@@ -177,14 +187,14 @@ impl ReplicaSet {
     /// never returns.
     pub(crate) async fn monitor(self: Arc<Self>) {
         loop {
-            let known = self.routing.lock().known.clone();
-            let in_use: Vec<_> = known.iter().filter(|it| !it.abandoned.is_closed()).collect();
+            let known = self.routing.lock().replicas.clone();
+            let in_use: Vec<_> = known.iter().filter(|it| !it.cancel_calls.is_closed()).collect();
             if known.len() == 1 || in_use.is_empty() {
                 self.wake.notified().await;
                 continue;
             }
             join_all(in_use.into_iter().map(|replica| self.check(replica, &known))).await;
-            sleep(CHECK_INTERVAL).await;
+            sleep(HEALTH_CHECK_INTERVAL).await;
         }
     }
 
@@ -193,20 +203,20 @@ impl ReplicaSet {
         let address = tokio::select! {
             biased;
             // A responsive replica closes its own calls if it is not the leader.
-            _ = replica.ask_for_leader() => return,
+            _ = replica.query_leader() => return,
             address = find_successor(replica, known) => address,
         };
         let mut routing = self.routing.lock();
         if Arc::ptr_eq(&routing.current, replica)
-            && let Some(successor) = routing.learn(&self.connect, &address)
+            && let Some(successor) = routing.find_or_insert(&self.connect, &address)
         {
             routing.select(successor);
         }
-        replica.abandoned.send_replace(());
+        replica.cancel_calls.send_replace(());
     }
 }
 
-fn replicas(
+fn resolve_replicas(
     addresses: &[String],
     replica: impl Fn(&str) -> Option<Arc<Replica>>,
 ) -> Result<Vec<Arc<Replica>>, String> {
@@ -222,25 +232,27 @@ fn replicas(
 /// Queries the other replicas until a response justifies a failover from `silent`, and returns the
 /// new address. The queries run concurrently, because any of those replicas may hang too.
 async fn find_successor(silent: &Replica, known: &[Arc<Replica>]) -> String {
-    sleep(SILENT_AFTER).await;
+    sleep(HEALTH_CHECK_TIMEOUT).await;
     let mut asking = stream::FuturesUnordered::new();
     for other in known.iter().filter(|other| other.address != silent.address) {
-        asking.push(ask_after(Duration::ZERO, other));
+        asking.push(query_leader_after(Duration::ZERO, other));
     }
     let mut confirmed_at = Instant::now();
     while let Some((other, leader)) = asking.next().await {
         match leader {
             Some(leader) if leader == silent.address => confirmed_at = Instant::now(),
             Some(leader) if !leader.is_empty() => return leader,
-            Some(_) if confirmed_at.elapsed() >= LEADERLESS_AFTER => return other.address.clone(),
+            Some(_) if confirmed_at.elapsed() >= LEADERLESS_TIMEOUT => {
+                return other.address.clone();
+            }
             Some(_) | None => {}
         }
-        asking.push(ask_after(ASK_INTERVAL, other));
+        asking.push(query_leader_after(LEADER_QUERY_INTERVAL, other));
     }
     std::future::pending().await
 }
 
-async fn ask_after(delay: Duration, replica: &Replica) -> (&Replica, Option<String>) {
+async fn query_leader_after(delay: Duration, replica: &Replica) -> (&Replica, Option<String>) {
     sleep(delay).await;
-    (replica, replica.ask_for_leader().await)
+    (replica, replica.query_leader().await)
 }

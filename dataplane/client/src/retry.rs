@@ -6,15 +6,15 @@ use pyramid_protocol::Backoff;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use tokio::time::Instant;
 
-use crate::connection::Writer;
+use crate::connection::ReplicaHandle;
 use crate::replicas::leader_address;
 
 /// The default backoff for reconnecting to a Writer.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+const DEFAULT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 
 /// How long a "no leader" report replaces the message of later connection errors. This covers one
 /// round in which the other replicas time out.
-const NO_LEADER_VALID_FOR: Duration = Duration::from_secs(30);
+const NO_LEADER_REPORT_TTL: Duration = Duration::from_secs(30);
 
 /// The retry state of one call.
 ///
@@ -33,7 +33,7 @@ pub struct Retry {
 
 impl Default for Retry {
     fn default() -> Self {
-        Self::new(BACKOFF)
+        Self::new(DEFAULT_BACKOFF)
     }
 }
 
@@ -56,11 +56,15 @@ impl Retry {
         self.backoff.failures() > 0
     }
 
-    /// Records a failed attempt and reports it with [`Writer::failed`]. Returns the delay before the
+    /// Records a failed attempt and reports it with [`ReplicaHandle::report_failure`]. Returns the delay before the
     /// next attempt, or `None` if the search for the leader continues at once.
     #[must_use]
-    pub fn failed(&mut self, writer: &Writer, refusal: &Refusal) -> Option<Duration> {
-        writer.failed(refusal);
+    pub fn record_failure(
+        &mut self,
+        writer: &ReplicaHandle,
+        refusal: &Refusal,
+    ) -> Option<Duration> {
+        writer.report_failure(refusal);
         let leader = leader_address(refusal);
         if leader == Some("") {
             self.no_leader = Some((refusal.message.clone(), Instant::now()));
@@ -70,7 +74,8 @@ impl Retry {
         let advised = Duration::from_millis(refusal.retry_after_ms.into());
         let (started, attempts) = self.round.take().unwrap_or((writer.created_at(), 0));
         let replicas = writer.client().replica_count();
-        let is_search = replicas > 1 && Writer::is_left_after(refusal) && advised.is_zero();
+        let is_search =
+            replicas > 1 && ReplicaHandle::should_fail_over(refusal) && advised.is_zero();
         // A redirect is followed even at the end of a round.
         let attempts_max = replicas + usize::from(leader.is_some_and(|it| !it.is_empty()));
         if is_search && attempts + 1 < attempts_max {
@@ -84,9 +89,9 @@ impl Retry {
     /// Returns the refusal to show to the user. Without a quorum, most attempts fail to connect, so
     /// this prefers a recent "no leader" message, which lists the unreachable replicas.
     #[must_use]
-    pub fn explain(&self, refusal: Refusal) -> Refusal {
+    pub fn final_error(&self, refusal: Refusal) -> Refusal {
         match &self.no_leader {
-            Some((message, at)) if at.elapsed() < NO_LEADER_VALID_FOR => {
+            Some((message, at)) if at.elapsed() < NO_LEADER_REPORT_TTL => {
                 Refusal { message: message.clone(), ..refusal }
             }
             Some(_) | None => refusal,

@@ -9,7 +9,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::connection::{Client, Error, Writer};
+use crate::connection::{Client, Error, ReplicaHandle};
 use crate::retry::Retry;
 
 /// The time a replica has to accept the call.
@@ -18,7 +18,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 struct Watch {
     client: Client,
     request: pb::WatchRequest,
-    open: Option<(Writer, Streaming<pb::WatchResponse>)>,
+    open: Option<(ReplicaHandle, Streaming<pb::WatchResponse>)>,
     retry: Retry,
     ended: bool,
 }
@@ -50,7 +50,7 @@ impl Watch {
             let received = tokio::select! {
                 biased;
                 received = receive(&writer, messages, &self.request) => received,
-                refusal = writer.abandoned() => Err(refusal),
+                refusal = writer.wait_until_unresponsive() => Err(refusal),
             };
             match received {
                 Ok((message, messages)) => {
@@ -59,7 +59,9 @@ impl Watch {
                     return Ok(message.streams);
                 }
                 Err(lost) if !lost.retry => return Err(Error::Refused(Box::new(lost))),
-                Err(lost) => sleep(self.retry.failed(&writer, &lost).unwrap_or_default()).await,
+                Err(lost) => {
+                    sleep(self.retry.record_failure(&writer, &lost).unwrap_or_default()).await
+                }
             }
         }
     }
@@ -67,7 +69,7 @@ impl Watch {
 
 /// Returns the next message of a call, after starting the call if `messages` is `None`.
 async fn receive(
-    writer: &Writer,
+    writer: &ReplicaHandle,
     messages: Option<Streaming<pb::WatchResponse>>,
     request: &pb::WatchRequest,
 ) -> Result<(pb::WatchResponse, Streaming<pb::WatchResponse>), Refusal> {
@@ -75,7 +77,7 @@ async fn receive(
     let mut messages = match messages {
         Some(messages) => messages,
         None => {
-            let mut calls = writer.calls();
+            let mut calls = writer.grpc_client();
             let opened = timeout(OPEN_TIMEOUT, calls.watch(request.clone())).await;
             let opened = opened.map_err(|_elapsed| lost("request timed out"))?;
             opened.map_err(|status| Refusal::from_status(&status))?.into_inner()

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{DeleteParams, PostParams};
 use kube::{Api, Client};
 use pyramid_crds::condition::{reasons, types};
-use pyramid_crds::{Stream, trial};
+use pyramid_crds::{Stream, dry_run};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
 use pyramid_protocol::net::{self, TcpConnect};
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
@@ -171,7 +171,7 @@ async fn check_injection(client: &Client, namespace: &str) -> Result<(), SelfTes
 }
 
 fn pod() -> Pod {
-    serde_json::from_value(trial::pod(NAME, NAME)).unwrap_or_default()
+    serde_json::from_value(dry_run::pod(NAME, NAME)).unwrap_or_default()
 }
 
 fn has_pusher(pod: &Pod) -> bool {

@@ -181,7 +181,7 @@ async fn new_epoch_below_the_safe_offset_does_not_halt() {
     let position = pb::Position { stream_id, epoch: 1, offset: 36 };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
     let _pusher = Pusher::start(&writer, &application).await;
-    writer.lose("a", 38);
+    writer.simulate_data_loss("a", 38);
     writer.append("a", &["another 38"]);
     application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")[36..]).await;

@@ -104,7 +104,7 @@ async fn only_a_position_past_the_end_halts() {
 async fn only_a_position_above_the_safe_offset_halts() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
-    writer.lose("a", 38);
+    writer.simulate_data_loss("a", 38);
     writer.append("a", &["another 38"]);
     let message = reported(&writer, "a", PushState::HaltedEpochChanged).await;
     assert!(message.contains("above 38"), "{message}");

@@ -230,7 +230,7 @@ async fn local_read_ends_when_the_epoch_changes() {
     let (writer, _application, pusher) = start_all().await;
     let mut local = local(&pusher).await;
     let mut items = follow(&mut local).await;
-    writer.lose("a", 40);
+    writer.simulate_data_loss("a", 40);
     let item = next(&mut items).await;
     let Item::Refused(refusal) = item else { panic!("{item:?}") };
     assert!(refusal.retry && refusal.message.contains("now in epoch 2"), "{refusal:?}");

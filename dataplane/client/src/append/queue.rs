@@ -18,7 +18,7 @@ pub(crate) struct UnackedAppend {
     result: oneshot::Sender<AppendResult>,
     deadline: Instant,
     /// Whether it was in flight when an earlier connection ended, and so may have been written.
-    uncertain: bool,
+    may_be_written: bool,
     // The permits hold the session's capacity until the append completes.
     _permits: [OwnedSemaphorePermit; 2],
 }
@@ -30,14 +30,14 @@ impl UnackedAppend {
         deadline: Instant,
         permits: [OwnedSemaphorePermit; 2],
     ) -> Self {
-        Self { request, result, deadline, uncertain: false, _permits: permits }
+        Self { request, result, deadline, may_be_written: false, _permits: permits }
     }
 
     /// Completes the append. `NO_EFFECT` only describes the last attempt, so the effect becomes
-    /// `UNKNOWN` if an earlier attempt may have been written.
+    /// `UNKNOWN_OUTCOME` if an earlier attempt may have been written.
     fn complete(self, result: AppendResult) {
         let result = result.map_err(|refusal| {
-            let effect = if self.uncertain { Effect::Unknown } else { refusal.effect() };
+            let effect = if self.may_be_written { Effect::Unknown } else { refusal.effect() };
             let refusal = Refusal { effect: effect.into(), ..refusal };
             refusal.for_append(self.request.producer.is_some())
         });
@@ -57,16 +57,16 @@ pub(crate) struct AppendQueue {
     /// order.
     resend: VecDeque<UnackedAppend>,
     /// The streams in `resend`. Their appends are also resent after `SESSION_BROKEN`.
-    retrying: HashSet<String>,
+    retrying_streams: HashSet<String>,
     /// Streams with a failed append. The session sends nothing more to them.
-    broken: HashSet<String>,
+    broken_streams: HashSet<String>,
     /// A lower bound on the deadlines of `entries`, set by the latest successful append.
-    extended: Option<Instant>,
+    deadline_min: Option<Instant>,
 }
 
 impl AppendQueue {
     pub(crate) fn push(&mut self, entry: UnackedAppend) {
-        if self.broken.contains(&entry.request.stream) {
+        if self.broken_streams.contains(&entry.request.stream) {
             entry.complete(Err(session_broken()));
         } else {
             self.entries.push_back(entry);
@@ -91,12 +91,12 @@ impl AppendQueue {
     /// Returns the deadline of the first append. Refused appends are ignored: they wait for the
     /// in-flight appends, whose effect would become unknown if the connection were closed.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.entries.front().map(|entry| later(entry.deadline, self.extended))
+        self.entries.front().map(|entry| effective_deadline(entry.deadline, self.deadline_min))
     }
 
     /// Extends the deadline of all appends that were not refused to at least `until`.
     pub(crate) fn extend_deadlines(&mut self, until: Instant) {
-        self.extended = Some(until);
+        self.deadline_min = Some(until);
     }
 
     /// Returns the next append, if it may be sent now. In-flight producer appends are limited to
@@ -126,15 +126,15 @@ impl AppendQueue {
         match result {
             Ok(appended) => entry.complete(Ok(appended)),
             Err(refusal) if self.is_retryable(&entry, &refusal) => {
-                self.retrying.insert(entry.request.stream.clone());
+                self.retrying_streams.insert(entry.request.stream.clone());
                 let maybe_written = refusal.effect() != Effect::NoEffect;
                 self.resend.push_back(UnackedAppend {
-                    uncertain: entry.uncertain || maybe_written,
+                    may_be_written: entry.may_be_written || maybe_written,
                     ..entry
                 });
             }
             Err(refusal) => {
-                self.broken.insert(entry.request.stream.clone());
+                self.broken_streams.insert(entry.request.stream.clone());
                 entry.complete(Err(refusal));
                 self.drop_unsent_of_broken_streams();
             }
@@ -155,7 +155,7 @@ impl AppendQueue {
             | Reason::Dropped
             // A new connection is a new session for the Writer, which uses the current revision.
             | Reason::StaleRevision => true,
-            Reason::SessionBroken => self.retrying.contains(&entry.request.stream),
+            Reason::SessionBroken => self.retrying_streams.contains(&entry.request.stream),
             Reason::Unspecified
             | Reason::Invalid
             | Reason::NotFound
@@ -188,29 +188,29 @@ impl AppendQueue {
     /// Handles the end of a connection. The Writer may still write the first `taken` in-flight
     /// appends, but not the others. Appends that do not fail here are resent in their original
     /// order.
-    pub(crate) fn disconnected(&mut self, taken: usize, now: Instant, cause: &Refusal) {
+    pub(crate) fn handle_disconnect(&mut self, taken: usize, now: Instant, cause: &Refusal) {
         let resend = std::mem::take(&mut self.resend);
         let taken = resend.len() + taken.min(self.sent);
         let refused = resend.len();
         let entries = resend.into_iter().chain(std::mem::take(&mut self.entries));
         let mut kept = VecDeque::new();
         for (index, mut entry) in entries.enumerate() {
-            let extended = self.extended.filter(|_| index >= refused);
+            let extended = self.deadline_min.filter(|_| index >= refused);
             let interrupted = (refused..taken).contains(&index);
-            entry.uncertain |= interrupted;
+            entry.may_be_written |= interrupted;
             let stream = &entry.request.stream;
-            if self.broken.contains(stream) {
+            if self.broken_streams.contains(stream) {
                 entry.complete(Err(session_broken()));
             } else if interrupted && entry.request.producer.is_none() {
-                self.broken.insert(stream.clone());
+                self.broken_streams.insert(stream.clone());
                 let cause = &cause.message;
                 let message = format!(
                     "connection lost while the append was in flight ({cause}); check the end of \
                      the stream to see whether it was written"
                 );
                 entry.complete(Err(Refusal::unknown(Reason::Unavailable, message)));
-            } else if later(entry.deadline, extended) <= now {
-                self.broken.insert(stream.clone());
+            } else if effective_deadline(entry.deadline, extended) <= now {
+                self.broken_streams.insert(stream.clone());
                 let message = format!("append timed out: {}", cause.message);
                 entry.complete(Err(Refusal::new(cause.reason(), message)));
             } else {
@@ -220,11 +220,11 @@ impl AppendQueue {
         self.entries = kept;
         self.sent = 0;
         self.sent_with_producer = 0;
-        self.retrying.clear();
+        self.retrying_streams.clear();
     }
 }
 
-fn later(deadline: Instant, extended: Option<Instant>) -> Instant {
+fn effective_deadline(deadline: Instant, extended: Option<Instant>) -> Instant {
     extended.map_or(deadline, |extended| deadline.max(extended))
 }
 
@@ -244,16 +244,16 @@ mod tests {
 
     use super::*;
 
-    type Caller = oneshot::Receiver<AppendResult>;
+    type ResultReceiver = oneshot::Receiver<AppendResult>;
 
     /// Creates a queue of appends. Those with an upper-case stream name have a producer.
-    fn queue_of(streams: &[&str]) -> (AppendQueue, Vec<Caller>) {
+    fn queue_of(streams: &[&str]) -> (AppendQueue, Vec<ResultReceiver>) {
         let mut queue = AppendQueue::default();
         let callers = streams.iter().map(|stream| push(&mut queue, stream)).collect();
         (queue, callers)
     }
 
-    fn push(queue: &mut AppendQueue, stream: &str) -> Caller {
+    fn push(queue: &mut AppendQueue, stream: &str) -> ResultReceiver {
         let (result, callers) = oneshot::channel();
         let producer = stream.starts_with(char::is_uppercase).then_some(pb::Producer {
             id: 1,
@@ -282,7 +282,7 @@ mod tests {
     }
 
     /// Returns the reason and effect of each failed append, and `None` for the others.
-    fn failures(callers: &mut [Caller]) -> Vec<Option<(Reason, Effect)>> {
+    fn failures(callers: &mut [ResultReceiver]) -> Vec<Option<(Reason, Effect)>> {
         callers
             .iter_mut()
             .map(|callers| {
@@ -296,8 +296,9 @@ mod tests {
         assert!(queue.handle_response(Err(Refusal::new(reason, "test"))));
     }
 
-    const BROKEN: Option<(Reason, Effect)> = Some((Reason::SessionBroken, Effect::NoEffect));
-    const UNKNOWN: Option<(Reason, Effect)> = Some((Reason::Unavailable, Effect::Unknown));
+    const SESSION_BROKEN: Option<(Reason, Effect)> =
+        Some((Reason::SessionBroken, Effect::NoEffect));
+    const UNKNOWN_OUTCOME: Option<(Reason, Effect)> = Some((Reason::Unavailable, Effect::Unknown));
 
     fn wal_full() -> Refusal {
         Refusal::new(Reason::WalFull, "test")
@@ -317,8 +318,8 @@ mod tests {
     async fn disconnect_fails_only_sent_appends_without_producer() {
         let (mut queue, mut callers) = queue_of(&["a", "B", "c", "d"]);
         send_all(&mut queue);
-        queue.disconnected(3, Instant::now(), &wal_full());
-        assert_eq!(failures(&mut callers), [UNKNOWN, None, UNKNOWN, None]);
+        queue.handle_disconnect(3, Instant::now(), &wal_full());
+        assert_eq!(failures(&mut callers), [UNKNOWN_OUTCOME, None, UNKNOWN_OUTCOME, None]);
         assert_eq!(queue.next_to_send().unwrap().stream, "b");
         assert_eq!(send_all(&mut queue), 2);
     }
@@ -327,17 +328,17 @@ mod tests {
     async fn lost_append_breaks_its_stream() {
         let (mut queue, mut callers) = queue_of(&["a", "a", "A", "b"]);
         queue.mark_sent();
-        queue.disconnected(1, Instant::now(), &wal_full());
-        assert_eq!(failures(&mut callers), [UNKNOWN, BROKEN, BROKEN, None]);
+        queue.handle_disconnect(1, Instant::now(), &wal_full());
+        assert_eq!(failures(&mut callers), [UNKNOWN_OUTCOME, SESSION_BROKEN, SESSION_BROKEN, None]);
         let mut later = [push(&mut queue, "a"), push(&mut queue, "b")];
-        assert_eq!(failures(&mut later), [BROKEN, None]);
+        assert_eq!(failures(&mut later), [SESSION_BROKEN, None]);
     }
 
     #[tokio::test]
     async fn uncertain_append_never_reports_no_effect() {
         let (mut queue, mut callers) = queue_of(&["A", "A"]);
         send_all(&mut queue);
-        queue.disconnected(2, Instant::now(), &wal_full());
+        queue.handle_disconnect(2, Instant::now(), &wal_full());
         send_all(&mut queue);
         refuse(&mut queue, Reason::Fenced);
         refuse(&mut queue, Reason::SessionBroken);
@@ -361,7 +362,7 @@ mod tests {
         assert!(queue.handle_response(Ok(pb::Appended::default())));
         refuse(&mut queue, Reason::SessionBroken);
         assert_eq!(queue.sent(), 0);
-        queue.disconnected(0, Instant::now(), &wal_full());
+        queue.handle_disconnect(0, Instant::now(), &wal_full());
         assert_eq!(send_all(&mut queue), 3);
         assert_eq!(failures(&mut callers), [None, None, None, None]);
     }
@@ -374,7 +375,7 @@ mod tests {
         refuse(&mut queue, Reason::WrongOffset);
         refuse(&mut queue, Reason::SessionBroken);
         let wrong = Some((Reason::WrongOffset, Effect::NoEffect));
-        assert_eq!(failures(&mut callers), [wrong, BROKEN, BROKEN, None]);
+        assert_eq!(failures(&mut callers), [wrong, SESSION_BROKEN, SESSION_BROKEN, None]);
         assert!(!queue.needs_new_connection());
         assert_eq!(queue.next_to_send().unwrap().stream, "b");
     }
@@ -384,12 +385,15 @@ mod tests {
         let (mut queue, mut callers) = queue_of(&["A", "b", "A"]);
         let later = queue.deadline().unwrap();
         queue.mark_sent();
-        queue.disconnected(1, later - Duration::from_millis(1), &wal_full());
+        queue.handle_disconnect(1, later - Duration::from_millis(1), &wal_full());
         assert_eq!(failures(&mut callers), [None, None, None]);
-        queue.disconnected(0, later + Duration::from_millis(100), &wal_full());
+        queue.handle_disconnect(0, later + Duration::from_millis(100), &wal_full());
         // The timeout reports the reason that kept the append from being written.
         let full = |effect| Some((Reason::WalFull, effect));
-        assert_eq!(failures(&mut callers), [full(Effect::Unknown), full(Effect::NoEffect), BROKEN]);
+        assert_eq!(
+            failures(&mut callers),
+            [full(Effect::Unknown), full(Effect::NoEffect), SESSION_BROKEN]
+        );
         assert!(queue.is_empty());
     }
 
@@ -411,7 +415,7 @@ mod tests {
         assert_eq!(queue.deadline(), Some(extended));
         refuse(&mut queue, Reason::WalFull);
         assert_eq!(queue.deadline(), Some(extended), "another append is in flight");
-        queue.disconnected(0, first + Duration::from_secs(1), &wal_full());
+        queue.handle_disconnect(0, first + Duration::from_secs(1), &wal_full());
         assert_eq!(failures(&mut callers), [Some((Reason::WalFull, Effect::NoEffect)), None]);
         assert_eq!(queue.deadline(), Some(extended));
     }

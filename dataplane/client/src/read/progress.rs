@@ -7,7 +7,7 @@ use crate::read::options::{Options, Start};
 
 /// A violation of the read protocol by the Writer or a chunk. The offending item is discarded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Violation {
+pub(crate) enum ReadProtocolViolation {
     #[error("read continued at offset {got} instead of {expected}")]
     NotContiguous { expected: Offset, got: Offset },
     #[error("read started in stream {expected} but continued in stream {got}")]
@@ -27,7 +27,7 @@ pub(crate) enum Violation {
 pub(crate) struct ReadProgress {
     options: Options,
     /// The position of the next batch. It is unset until the Writer has sent the start position.
-    reached: Option<Position>,
+    position: Option<Position>,
     /// The remainder of `max_records` and `max_bytes`, or `None` if unlimited.
     records_left: Option<u64>,
     bytes_left: Option<u64>,
@@ -47,7 +47,7 @@ impl ReadProgress {
     pub(crate) fn new(options: Options) -> Self {
         let limit = |max: u64| (max > 0).then_some(max);
         Self {
-            reached: None,
+            position: None,
             records_left: limit(options.max_records),
             bytes_left: limit(options.max_bytes),
             delivered: false,
@@ -60,8 +60,8 @@ impl ReadProgress {
     }
 
     /// Returns the position of the next batch.
-    pub(crate) fn reached(&self) -> Option<Position> {
-        self.reached
+    pub(crate) fn position(&self) -> Option<Position> {
+        self.position
     }
 
     /// Returns whether the read has a record or byte limit.
@@ -81,17 +81,17 @@ impl ReadProgress {
     /// Builds the request that resumes the read.
     pub(crate) fn request(&self) -> ReadRequest {
         let options = &self.options;
-        let start = match (self.reached, options.start) {
+        let start = match (self.position, options.start) {
             (Some(reached), _) => read_request::Start::Offset(reached.offset.get()),
             (None, Start::Offset(offset)) => read_request::Start::Offset(offset.get()),
             (None, Start::TimeMs(time_ms)) => read_request::Start::TimeMs(time_ms),
             (None, Start::LastRecords(records)) => read_request::Start::LastRecords(records),
         };
-        let stream_id = self.reached.map(|reached| reached.stream_id).or(options.stream_id);
+        let stream_id = self.position.map(|reached| reached.stream_id).or(options.stream_id);
         ReadRequest {
             stream: options.stream.to_string(),
             stream_id: stream_id.map(pyramid_protocol::StreamId::get),
-            epoch: self.reached.map(|reached| reached.epoch).or(options.epoch),
+            epoch: self.position.map(|reached| reached.epoch).or(options.epoch),
             start: Some(start),
             follow: options.follow,
             want_locations: options.fetcher.is_some(),
@@ -102,16 +102,20 @@ impl ReadProgress {
     }
 
     /// Validates and records the start position that the Writer sent.
-    pub(crate) fn started(&mut self, start: pb::ReadStart) -> Result<Position, Violation> {
-        let position = Position::try_from(start.position.ok_or(Violation::NotStarted)?)?;
-        let stream_id = self.reached.map(|reached| reached.stream_id).or(self.options.stream_id);
+    pub(crate) fn handle_start(
+        &mut self,
+        start: pb::ReadStart,
+    ) -> Result<Position, ReadProtocolViolation> {
+        let position =
+            Position::try_from(start.position.ok_or(ReadProtocolViolation::NotStarted)?)?;
+        let stream_id = self.position.map(|reached| reached.stream_id).or(self.options.stream_id);
         if let Some(expected) = stream_id
             && expected != position.stream_id
         {
             let (expected, got) = (expected.get(), position.stream_id.get());
-            return Err(Violation::OtherStream { expected, got });
+            return Err(ReadProtocolViolation::OtherStream { expected, got });
         }
-        let offset = match (self.reached, self.options.start) {
+        let offset = match (self.position, self.options.start) {
             (Some(reached), _) => Some(reached.offset),
             (None, Start::Offset(offset)) => Some(offset),
             (None, Start::TimeMs(_) | Start::LastRecords(_)) => None,
@@ -119,9 +123,9 @@ impl ReadProgress {
         if let Some(expected) = offset
             && expected != position.offset
         {
-            return Err(Violation::NotContiguous { expected, got: position.offset });
+            return Err(ReadProtocolViolation::NotContiguous { expected, got: position.offset });
         }
-        self.reached = Some(position);
+        self.position = Some(position);
         Ok(position)
     }
 
@@ -131,18 +135,18 @@ impl ReadProgress {
     }
 
     /// Checks that the read is at `offset`.
-    pub(crate) fn expect(&self, offset: Offset) -> Result<(), Violation> {
-        let reached = self.reached.ok_or(Violation::NotStarted)?;
+    pub(crate) fn check_offset(&self, offset: Offset) -> Result<(), ReadProtocolViolation> {
+        let reached = self.position.ok_or(ReadProtocolViolation::NotStarted)?;
         if reached.offset == offset {
             Ok(())
         } else {
-            Err(Violation::NotContiguous { expected: reached.offset, got: offset })
+            Err(ReadProtocolViolation::NotContiguous { expected: reached.offset, got: offset })
         }
     }
 
     /// Verifies the offset and checksum of the next batch, and advances past it.
-    pub(crate) fn admit(&mut self, batch: Batch) -> Result<BatchVerdict, Violation> {
-        self.expect(batch.base_offset)?;
+    pub(crate) fn admit(&mut self, batch: Batch) -> Result<BatchVerdict, ReadProtocolViolation> {
+        self.check_offset(batch.base_offset)?;
         batch.verify()?;
         let records = u64::from(batch.record_count);
         let bytes = u64::try_from(batch.encoded_len()).unwrap_or(u64::MAX);
@@ -156,7 +160,7 @@ impl ReadProgress {
         self.delivered = true;
         self.records_left = self.records_left.map(|left| left.saturating_sub(records));
         self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(bytes));
-        if let Some(reached) = &mut self.reached {
+        if let Some(reached) = &mut self.position {
             reached.offset = batch.next_offset();
         }
         Ok(BatchVerdict::Batch(batch))
@@ -188,22 +192,22 @@ mod tests {
         Batch::new(Offset::new(base), 1, &records)
     }
 
-    fn started(options: Options) -> ReadProgress {
+    fn started_read(options: Options) -> ReadProgress {
         let mut progress = ReadProgress::new(options);
-        progress.started(start(7, 2, 10)).unwrap();
+        progress.handle_start(start(7, 2, 10)).unwrap();
         progress
     }
 
     #[test]
     fn batches_must_be_contiguous() {
-        let mut progress = started(options());
+        let mut progress = started_read(options());
         assert_eq!(progress.admit(batch(10, 3)), Ok(BatchVerdict::Batch(batch(10, 3))));
         for wrong in [10, 12, 14] {
             let expected = Offset::new(13);
             let got = Offset::new(wrong);
             assert_eq!(
                 progress.admit(batch(wrong, 1)),
-                Err(Violation::NotContiguous { expected, got })
+                Err(ReadProtocolViolation::NotContiguous { expected, got })
             );
         }
         assert_eq!(progress.admit(batch(13, 1)), Ok(BatchVerdict::Batch(batch(13, 1))));
@@ -215,57 +219,62 @@ mod tests {
         let request = progress.request();
         assert_eq!((request.stream_id, request.epoch), (Some(7), Some(2)));
         assert_eq!(request.start, Some(read_request::Start::Offset(10)));
-        progress.started(start(7, 3, 10)).unwrap();
+        progress.handle_start(start(7, 3, 10)).unwrap();
         progress.admit(batch(10, 5)).unwrap();
         let request = progress.request();
         assert_eq!((request.stream_id, request.epoch), (Some(7), Some(3)));
         assert_eq!(request.start, Some(read_request::Start::Offset(15)));
-        let elsewhere =
-            Err(Violation::NotContiguous { expected: Offset::new(15), got: Offset::new(16) });
-        assert_eq!(progress.started(start(7, 3, 16)), elsewhere);
+        let elsewhere = Err(ReadProtocolViolation::NotContiguous {
+            expected: Offset::new(15),
+            got: Offset::new(16),
+        });
+        assert_eq!(progress.handle_start(start(7, 3, 16)), elsewhere);
     }
 
     #[test]
     fn different_stream_id_is_a_violation() {
         let mut progress = ReadProgress::new(options());
-        let other = Err(Violation::OtherStream { expected: 7, got: 8 });
-        assert_eq!(progress.started(start(8, 2, 10)), other);
+        let other = Err(ReadProtocolViolation::OtherStream { expected: 7, got: 8 });
+        assert_eq!(progress.handle_start(start(8, 2, 10)), other);
         let unpinned = Options { stream_id: None, ..options() };
         let mut progress = ReadProgress::new(unpinned);
-        assert!(progress.started(start(8, 2, 10)).is_ok());
-        let other = Err(Violation::OtherStream { expected: 8, got: 7 });
-        assert_eq!(progress.started(start(7, 2, 10)), other);
+        assert!(progress.handle_start(start(8, 2, 10)).is_ok());
+        let other = Err(ReadProtocolViolation::OtherStream { expected: 8, got: 7 });
+        assert_eq!(progress.handle_start(start(7, 2, 10)), other);
     }
 
     #[test]
     fn start_position_must_come_first() {
         let mut progress = ReadProgress::new(options());
-        assert_eq!(progress.admit(batch(10, 1)), Err(Violation::NotStarted));
-        assert_eq!(progress.started(pb::ReadStart::default()), Err(Violation::NotStarted));
+        assert_eq!(progress.admit(batch(10, 1)), Err(ReadProtocolViolation::NotStarted));
+        assert_eq!(
+            progress.handle_start(pb::ReadStart::default()),
+            Err(ReadProtocolViolation::NotStarted)
+        );
     }
 
     #[test]
     fn corrupt_batch_is_not_admitted() {
-        let mut progress = started(options());
+        let mut progress = started_read(options());
         let damaged = Batch { records_crc32c: batch(10, 1).records_crc32c ^ 1, ..batch(10, 1) };
-        assert!(matches!(progress.admit(damaged), Err(Violation::Batch(_))));
+        assert!(matches!(progress.admit(damaged), Err(ReadProtocolViolation::Batch(_))));
         assert_eq!(progress.admit(batch(10, 1)), Ok(BatchVerdict::Batch(batch(10, 1))));
     }
 
     #[test]
     fn limits_admit_one_batch_then_whole_batches() {
-        let mut progress = started(Options { max_records: 4, ..options() });
+        let mut progress = started_read(Options { max_records: 4, ..options() });
         assert!(matches!(progress.admit(batch(10, 3)), Ok(BatchVerdict::Batch(_))));
         assert_eq!(progress.request().max_records, 1);
         assert_eq!(progress.admit(batch(13, 2)), Ok(BatchVerdict::OverLimit));
         assert!(progress.is_done());
 
-        let mut progress = started(Options { max_records: 4, ..options() });
+        let mut progress = started_read(Options { max_records: 4, ..options() });
         assert!(matches!(progress.admit(batch(10, 9)), Ok(BatchVerdict::Batch(_))));
         assert!(progress.is_done());
 
         let max_bytes = u64::try_from(batch(10, 1).encoded_len()).unwrap();
-        let mut progress = started(Options { max_bytes: 2 * max_bytes, ..options() });
+        let mut progress = started_read(Options { max_bytes: 2 * max_bytes, ..options() });
         assert!(matches!(progress.admit(batch(10, 1)), Ok(BatchVerdict::Batch(_))));
         assert!(!progress.is_done());
         assert!(matches!(progress.admit(batch(11, 1)), Ok(BatchVerdict::Batch(_))));

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::fake_writer::{FakeWriter, request};
 
 /// The number of 1 MB appends that exceeds the HTTP/2 window of an unread call.
-const FILLING: usize = 8;
+const WINDOW_FILLING_APPENDS: usize = 8;
 
 /// Opens in-memory connections, so that a paused clock only advances while no data is in flight.
 struct PipeConnect(mpsc::Sender<DuplexStream>);
@@ -41,7 +41,7 @@ impl Accept for PipeAccept {
 }
 
 /// Starts an in-memory Writer with these streams and returns it with a client.
-pub(crate) fn in_memory(streams: &[&str]) -> (FakeWriter, Client) {
+pub(crate) fn start_in_memory(streams: &[&str]) -> (FakeWriter, Client) {
     let (sender, pipes) = mpsc::channel(1);
     let accept = PipeAccept(Mutex::new(pipes));
     let address = "127.0.0.1:1".parse().unwrap();
@@ -55,13 +55,13 @@ pub(crate) fn in_memory(streams: &[&str]) -> (FakeWriter, Client) {
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_call_does_not_write_unsent_appends() {
-    let (writer, client) = in_memory(&["large", "late", "patient"]);
+    let (writer, client) = start_in_memory(&["large", "late", "patient"]);
     writer.change(|state| state.stalled_sessions = 1);
     let options = Options { in_flight_bytes_max: 64 << 20, ..Options::default() };
     let session = AppendSession::new(client, options);
     let large = "x".repeat(1_000_000);
     let (mut filling, mut patient) = (Vec::new(), Vec::new());
-    for _ in 0..FILLING {
+    for _ in 0..WINDOW_FILLING_APPENDS {
         filling.push(session.append(request("large", &large)).await);
     }
     let late = session.append(request("late", "never")).await;
@@ -71,7 +71,7 @@ async fn abandoned_call_does_not_write_unsent_appends() {
         patient.push(session.append(request("patient", value)).await);
     }
     // More data follows, so the Writer must read these appends before the call ends.
-    for _ in 0..FILLING {
+    for _ in 0..WINDOW_FILLING_APPENDS {
         filling.push(session.append(request("large", &large)).await);
     }
 
@@ -83,7 +83,10 @@ async fn abandoned_call_does_not_write_unsent_appends() {
     let filling = join_all(filling).await;
     let effects = filling.into_iter().map(|answer| answer.unwrap_err().effect());
     let maybe_written = effects.filter(|effect| *effect == Effect::Unknown).count();
-    assert!((1..FILLING).contains(&maybe_written), "{maybe_written} of {FILLING} filled the call");
+    assert!(
+        (1..WINDOW_FILLING_APPENDS).contains(&maybe_written),
+        "{maybe_written} of {WINDOW_FILLING_APPENDS} filled the call"
+    );
 
     writer.change(|state| state.stalled_sessions = 0);
     writer.wait_for("the first call ends", |state| state.ended_sessions == 1).await;

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use pyramid_client::append::{AppendResult, AppendSession, Options};
 use pyramid_protocol::pb::v1::{Effect, Reason};
 
-use crate::abandoned_call::in_memory;
+use crate::abandoned_call::start_in_memory;
 use crate::fake_writer::{FakeWriter, refusal, request};
 use crate::{append_options, client};
 
@@ -27,7 +27,7 @@ fn offsets(results: &[AppendResult]) -> Vec<u64> {
     results.iter().map(|result| result.as_ref().unwrap().first_offset.unwrap()).collect()
 }
 
-fn refused(result: &AppendResult) -> (Reason, Effect) {
+fn reason_and_effect(result: &AppendResult) -> (Reason, Effect) {
     let refusal = result.as_ref().unwrap_err();
     (refusal.reason(), refusal.effect())
 }
@@ -51,11 +51,11 @@ async fn interrupted_append_without_producer_is_not_resent() {
     writer.change(|state| state.lose_response_after = Some(1));
     let session = session(&writer);
     let results = append_all(&session, &[("a", "lost response")]).await;
-    assert_eq!(refused(&results[0]), (Reason::Unavailable, Effect::Unknown));
+    assert_eq!(reason_and_effect(&results[0]), (Reason::Unavailable, Effect::Unknown));
     assert!(!results[0].as_ref().unwrap_err().retry);
     // Sessions have no gaps, so later appends to this stream are refused.
     let results = append_all(&session, &[("a", "after"), ("b", "other stream")]).await;
-    assert_eq!(refused(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(reason_and_effect(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
     assert_eq!(offsets(&results[1..]), [0]);
     assert_eq!(writer.values("a"), ["lost response"]);
     assert_eq!(writer.values("b"), ["other stream"]);
@@ -109,8 +109,8 @@ async fn unsent_append_times_out_without_effect() {
     let session = AppendSession::new(client(&writer), options);
     writer.stop().await;
     let results = append_all(&session, &[("a", "1"), ("a", "2")]).await;
-    assert_eq!(refused(&results[0]), (Reason::Unavailable, Effect::NoEffect));
-    assert_eq!(refused(&results[1]).1, Effect::NoEffect);
+    assert_eq!(reason_and_effect(&results[0]), (Reason::Unavailable, Effect::NoEffect));
+    assert_eq!(reason_and_effect(&results[1]).1, Effect::NoEffect);
 }
 
 #[tokio::test]
@@ -142,13 +142,13 @@ async fn refusal_blocks_later_appends_to_the_stream() {
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::Closed)));
     let session = session(&writer);
     let results = append_all(&session, &[("a", "1"), ("a", "2"), ("b", "3")]).await;
-    assert_eq!(refused(&results[0]), (Reason::Closed, Effect::NoEffect));
-    assert_eq!(refused(&results[1]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(reason_and_effect(&results[0]), (Reason::Closed, Effect::NoEffect));
+    assert_eq!(reason_and_effect(&results[1]), (Reason::SessionBroken, Effect::NoEffect));
     assert_eq!(offsets(&results[2..]), [0]);
     // The stream stays broken after a reconnect.
     writer.network.break_connections();
     let results = append_all(&session, &[("a", "4")]).await;
-    assert_eq!(refused(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
+    assert_eq!(reason_and_effect(&results[0]), (Reason::SessionBroken, Effect::NoEffect));
     assert_eq!(writer.values("a"), Vec::<String>::new());
 }
 
@@ -166,7 +166,7 @@ async fn session_finds_the_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_link_does_not_time_out_queued_appends() {
-    let (writer, client) = in_memory(&["a"]);
+    let (writer, client) = start_in_memory(&["a"]);
     writer.change(|state| state.append_delay = Duration::from_secs(20));
     let session = AppendSession::new(client, Options::default());
     let results = append_all(&session, &[("a", "1"), ("a", "2"), ("a", "3"), ("a", "4")]).await;
@@ -176,7 +176,7 @@ async fn slow_link_does_not_time_out_queued_appends() {
 
 #[tokio::test(start_paused = true)]
 async fn late_refusal_does_not_abort_later_appends() {
-    let (writer, client) = in_memory(&["a", "b"]);
+    let (writer, client) = start_in_memory(&["a", "b"]);
     writer.change(|state| state.append_delay = Duration::from_secs(14));
     let session = AppendSession::new(client, Options::default());
     let mut first = Vec::new();
@@ -188,6 +188,6 @@ async fn late_refusal_does_not_abort_later_appends() {
     // The next response arrives after 42 s, but the append timeout is 30 s.
     writer.change(|state| state.refuse_appends.push_back(refusal(Reason::ResourceExhausted)));
     let results = join_all(last).await;
-    assert_eq!(refused(&results[0]), (Reason::ResourceExhausted, Effect::NoEffect));
+    assert_eq!(reason_and_effect(&results[0]), (Reason::ResourceExhausted, Effect::NoEffect));
     assert_eq!(offsets(&results[1..]), [0]);
 }

@@ -10,7 +10,7 @@ use pyramid_client::{Reader, read};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use tokio::time::timeout;
 
-use crate::abandoned_call::in_memory;
+use crate::abandoned_call::start_in_memory;
 use crate::fake_writer::{FakeWriter, refusal};
 use crate::{client, client_of, stream};
 
@@ -49,7 +49,7 @@ async fn leader_from_a_redirect_is_remembered() {
     let client = client(&follower);
     client.get_stream(get("a")).await.unwrap();
     follower.stop().await;
-    client.writer().failed(&refusal(Reason::Unavailable));
+    client.writer().report_failure(&refusal(Reason::Unavailable));
     assert_ne!(client.writer().address(), leader.address.to_string());
     client.get_stream(get("a")).await.unwrap();
 }
@@ -70,7 +70,7 @@ async fn stale_redirects_cause_no_busy_loop() {
 
 #[tokio::test(start_paused = true)]
 async fn single_replica_is_never_checked() {
-    let (writer, client) = in_memory(&["a"]);
+    let (writer, client) = start_in_memory(&["a"]);
     let mut watch = Box::pin(watch(client, &[stream("a")]));
     watch.next().await.unwrap().unwrap();
     assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err());

@@ -36,19 +36,19 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 
 /// A handle for breaking all connections of one server.
 #[derive(Clone, Default)]
-pub(crate) struct Network(Arc<Mutex<CancellationToken>>);
+pub(crate) struct ConnectionBreaker(Arc<Mutex<CancellationToken>>);
 
-impl Network {
+impl ConnectionBreaker {
     /// Breaks the open connections. New ones are still accepted.
     pub(crate) fn break_connections(&self) {
         std::mem::take(&mut *self.0.lock().unwrap()).cancel();
     }
 }
 
-/// A listener whose connections are broken by [`Network::break_connections`].
+/// A listener whose connections are broken by [`ConnectionBreaker::break_connections`].
 pub(crate) struct KillableAccept<A> {
     pub(crate) inner: A,
-    pub(crate) network: Network,
+    pub(crate) network: ConnectionBreaker,
 }
 
 #[tonic::async_trait]
@@ -63,7 +63,7 @@ impl<A: Accept> Accept for KillableAccept<A> {
 
 pub(crate) struct FakeWriter {
     pub(crate) address: SocketAddr,
-    pub(crate) network: Network,
+    pub(crate) network: ConnectionBreaker,
     pub(crate) store: Arc<MemoryStore>,
     shared: Arc<SharedState>,
     names: ObjectNames,
@@ -76,7 +76,7 @@ pub(crate) struct FakeWriter {
 pub(crate) struct SharedState<S = FakeWriterState> {
     state: Mutex<S>,
     pub(crate) changed: watch::Sender<u64>,
-    pub(crate) network: Network,
+    pub(crate) network: ConnectionBreaker,
 }
 
 impl<S> SharedState<S> {
@@ -154,7 +154,7 @@ pub(crate) struct FakeStream {
     pub(crate) batches: Vec<Batch>,
     pub(crate) chunks: Vec<pb::ChunkLocation>,
     /// Pairs of epoch and safe offset. Positions of older epochs are valid up to that offset.
-    pub(crate) safe: Vec<(u32, u64)>,
+    pub(crate) safe_offsets: Vec<(u32, u64)>,
     pub(crate) producers: HashMap<u64, FakeProducer>,
     digest: [u8; chunk::DIGEST_LEN],
     key: StreamKey,
@@ -174,7 +174,7 @@ impl FakeStream {
         self.batches.last().map_or(0, |batch| batch.next_offset().get())
     }
 
-    pub(crate) fn shipped(&self) -> u64 {
+    pub(crate) fn shipped_offset(&self) -> u64 {
         self.chunks.last().map_or(0, |chunk| chunk.next_offset)
     }
 
@@ -305,7 +305,7 @@ impl FakeWriter {
                 first: 0,
                 batches: vec![],
                 chunks: vec![],
-                safe: vec![],
+                safe_offsets: vec![],
                 producers: HashMap::new(),
                 digest: chunk::DIGEST_START,
                 key,
@@ -340,7 +340,7 @@ impl FakeWriter {
             let live: Vec<_> = stream
                 .batches
                 .iter()
-                .filter(|batch| batch.base_offset.get() >= stream.shipped())
+                .filter(|batch| batch.base_offset.get() >= stream.shipped_offset())
                 .cloned()
                 .collect();
             let identity = ChunkIdentity {
@@ -377,13 +377,13 @@ impl FakeWriter {
     }
 
     /// Simulates a recovery with data loss: only the batches below `safe` survive, in a new epoch.
-    pub(crate) fn lose(&self, name: &str, safe: u64) {
+    pub(crate) fn simulate_data_loss(&self, name: &str, safe: u64) {
         self.change(|state| {
             let stream = state.streams.get_mut(name).unwrap();
             stream.batches.retain(|batch| batch.next_offset().get() <= safe);
             assert_eq!(stream.next(), safe, "`safe` must be a batch boundary");
             stream.epoch += 1;
-            stream.safe.push((stream.epoch, safe));
+            stream.safe_offsets.push((stream.epoch, safe));
         });
         self.network.break_connections();
     }

@@ -37,7 +37,7 @@ fn numbered_records(batches: &Batches) -> impl Iterator<Item = (u64, String)> {
 }
 
 /// Reads at least `count` records and returns them with their offsets.
-async fn take(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
+async fn read_records(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
     let mut taken = Vec::new();
     while taken.len() < count {
         if let ReadEvent::Batches(batches) = next(reader).await.unwrap().unwrap() {
@@ -48,7 +48,7 @@ async fn take(reader: &mut Reader, count: usize) -> Vec<(u64, String)> {
 }
 
 /// Reads to the end and returns the error, if any.
-async fn to_end(reader: &mut Reader) -> Option<Error> {
+async fn read_to_end(reader: &mut Reader) -> Option<Error> {
     while let Some(item) = next(reader).await {
         if let Err(error) = item {
             assert!(next(reader).await.is_none(), "an error must be the last item");
@@ -58,19 +58,19 @@ async fn to_end(reader: &mut Reader) -> Option<Error> {
     None
 }
 
-fn numbered(writer: &FakeWriter, from: u64) -> Vec<(u64, String)> {
+fn expected_records(writer: &FakeWriter, from: u64) -> Vec<(u64, String)> {
     let from = usize::try_from(from).unwrap();
     (0..).zip(writer.values("a")).skip(from).collect()
 }
 
 /// Asserts that the reader returns all records from offset `from` on.
 async fn assert_reads_from(reader: &mut Reader, writer: &FakeWriter, from: u64) {
-    let expected = numbered(writer, from);
-    assert_eq!(take(reader, expected.len()).await, expected, "from {from}");
+    let expected = expected_records(writer, from);
+    assert_eq!(read_records(reader, expected.len()).await, expected, "from {from}");
 }
 
 /// Starts a Writer with `chunks` chunks of four three-record batches, plus two live batches.
-async fn filled(chunks: u64) -> FakeWriter {
+async fn writer_with_chunks(chunks: u64) -> FakeWriter {
     let writer = FakeWriter::with_streams(&["a"]).await;
     for chunk in 0..chunks {
         for batch in 0..4 {
@@ -87,61 +87,61 @@ async fn filled(chunks: u64) -> FakeWriter {
 #[tokio::test]
 async fn read_switches_from_chunks_to_live_records() {
     // This is more chunks than one call returns.
-    let writer = filled(20).await;
+    let writer = writer_with_chunks(20).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
     assert_reads_from(&mut reader, &writer, 0).await;
     writer.append("a", &["appended later"]);
-    assert_eq!(take(&mut reader, 1).await, [(243, "appended later".to_owned())]);
+    assert_eq!(read_records(&mut reader, 1).await, [(243, "appended later".to_owned())]);
     assert_eq!(writer.inspect(|state| (state.locations, state.reads)), (20, 2));
 }
 
 #[tokio::test]
 async fn lagging_live_read_switches_to_chunks() {
-    let writer = filled(1).await;
+    let writer = writer_with_chunks(1).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
-    take(&mut reader, 15).await;
+    read_records(&mut reader, 15).await;
     // While the reader is not polled, its unread records are shipped.
     for n in 0..100 {
         writer.append("a", &[n.to_string()]);
     }
     writer.ship("a").await;
     writer.append("a", &["end"]);
-    assert_eq!(take(&mut reader, 101).await, numbered(&writer, 15));
+    assert_eq!(read_records(&mut reader, 101).await, expected_records(&writer, 15));
 }
 
 #[tokio::test]
 async fn read_can_start_inside_a_batch() {
-    let writer = filled(2).await;
+    let writer = writer_with_chunks(2).await;
     for start in [0, 1, 2, 3, 4, 11, 12, 13, 23, 24, 25, 26] {
         let mut reader = reader(
             &writer,
             Options { start: Start::Offset(Offset::new(start)), ..options(&writer) },
         );
         assert_reads_from(&mut reader, &writer, start).await;
-        assert_eq!(to_end(&mut reader).await, None);
+        assert_eq!(read_to_end(&mut reader).await, None);
     }
 }
 
 #[tokio::test]
 async fn writer_reads_chunks_for_a_reader_without_a_fetcher() {
-    let writer = filled(2).await;
+    let writer = writer_with_chunks(2).await;
     let mut reader = reader(&writer, Options { fetcher: None, ..options(&writer) });
     assert_reads_from(&mut reader, &writer, 0).await;
-    assert_eq!(to_end(&mut reader).await, None);
+    assert_eq!(read_to_end(&mut reader).await, None);
     assert_eq!(writer.inspect(|state| state.locations), 0);
 }
 
 #[tokio::test]
 async fn reader_falls_back_to_the_writer_for_chunks() {
-    let writer = filled(2).await;
+    let writer = writer_with_chunks(2).await;
     let opens_nothing = Options { fetcher: Some(Fetcher::new()), ..options(&writer) };
     let mut strict =
         reader(&writer, Options { give_up_after: Some(Duration::ZERO), ..opens_nothing.clone() });
-    assert!(matches!(to_end(&mut strict).await, Some(Error::NoAnswer { .. })));
+    assert!(matches!(read_to_end(&mut strict).await, Some(Error::NoAnswer { .. })));
     let before = writer.inspect(|state| state.locations);
     let mut reader = reader(&writer, Options { falls_back: true, ..opens_nothing });
     assert_reads_from(&mut reader, &writer, 0).await;
-    assert_eq!(to_end(&mut reader).await, None);
+    assert_eq!(read_to_end(&mut reader).await, None);
     // The reader received the locations of one call and requested no more.
     let reported = writer.inspect(|state| state.locations) - before;
     assert!((1..=2).contains(&reported), "{reported}");
@@ -149,7 +149,7 @@ async fn reader_falls_back_to_the_writer_for_chunks() {
 
 #[tokio::test]
 async fn reader_that_can_open_chunks_does_not_fall_back() {
-    let writer = filled(3).await;
+    let writer = writer_with_chunks(3).await;
     let mut reader = reader(&writer, Options { falls_back: true, ..options(&writer) });
     assert_reads_from(&mut reader, &writer, 0).await;
     assert_eq!(writer.inspect(|state| state.locations), 3);
@@ -157,23 +157,23 @@ async fn reader_that_can_open_chunks_does_not_fall_back() {
 
 #[tokio::test]
 async fn broken_connection_leaves_no_gap_and_repeats_nothing() {
-    let writer = filled(3).await;
+    let writer = writer_with_chunks(3).await;
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
     let mut taken = Vec::new();
     for n in 0..30 {
-        taken.extend(take(&mut reader, 1).await);
+        taken.extend(read_records(&mut reader, 1).await);
         writer.network.break_connections();
         writer.append("a", &[format!("{n}")]);
     }
     let left = writer.values("a").len() - taken.len();
-    taken.extend(take(&mut reader, left).await);
-    assert_eq!(taken, numbered(&writer, 0));
+    taken.extend(read_records(&mut reader, left).await);
+    assert_eq!(taken, expected_records(&writer, 0));
     assert!(writer.inspect(|state| state.reads) > 3, "connections must have broken");
 }
 
 #[tokio::test]
 async fn read_can_start_at_a_time_or_near_the_end() {
-    let writer = filled(1).await;
+    let writer = writer_with_chunks(1).await;
     for (start, offset) in [
         (Start::LastRecords(2), 13),
         (Start::LastRecords(100), 0),
@@ -191,18 +191,18 @@ async fn read_can_start_at_a_time_or_near_the_end() {
 
 #[tokio::test]
 async fn read_with_limits_ends_between_two_batches() {
-    let writer = filled(2).await;
+    let writer = writer_with_chunks(2).await;
     // A limited read returns at least one batch, then only whole batches.
     for (max_records, taken) in [(1, 3), (3, 3), (5, 3), (6, 6), (23, 21), (24, 24), (27, 27)] {
         let mut reader = reader(&writer, Options { max_records, ..options(&writer) });
-        assert_eq!(take(&mut reader, taken).await, numbered(&writer, 0)[..taken]);
-        assert_eq!(to_end(&mut reader).await, None, "at most {max_records}");
+        assert_eq!(read_records(&mut reader, taken).await, expected_records(&writer, 0)[..taken]);
+        assert_eq!(read_to_end(&mut reader).await, None, "at most {max_records}");
     }
 }
 
 #[tokio::test]
 async fn refused_read_ends_with_the_reason() {
-    let writer = filled(1).await;
+    let writer = writer_with_chunks(1).await;
     writer.trim("a", 5);
     let id = StreamId::new(writer.inspect(|state| state.streams["a"].id)).unwrap();
     let other = StreamId::new(99).unwrap();
@@ -220,12 +220,12 @@ async fn refused_read_ends_with_the_reason() {
         (at(other, 1, 5), Reason::StreamRecreated),
         (Options::new(stream("b"), Start::Offset(Offset::START)), Reason::NotFound),
     ] {
-        let error = to_end(&mut reader(&writer, options)).await;
+        let error = read_to_end(&mut reader(&writer, options)).await;
         let Some(Error::Refused(refusal)) = error else { panic!("{reason:?}: {error:?}") };
         assert_eq!(refusal.reason(), reason);
     }
     let mut inside = reader(&writer, at(id, 1, 5));
-    assert_eq!(take(&mut inside, 10).await, numbered(&writer, 5));
+    assert_eq!(read_records(&mut inside, 10).await, expected_records(&writer, 5));
 }
 
 #[tokio::test]
@@ -235,11 +235,11 @@ async fn reader_above_the_safe_offset_of_its_epoch_stops() {
         writer.append("a", &[n.to_string()]);
     }
     let mut reader = reader(&writer, Options { follow: true, ..options(&writer) });
-    take(&mut reader, 4).await;
-    writer.lose("a", 2);
+    read_records(&mut reader, 4).await;
+    writer.simulate_data_loss("a", 2);
     writer.append("a", &["another 2"]);
     writer.append("a", &["another 3"]);
-    let Some(Error::Refused(refusal)) = to_end(&mut reader).await else {
+    let Some(Error::Refused(refusal)) = read_to_end(&mut reader).await else {
         panic!("the reader continued in a different epoch");
     };
     assert_eq!(refusal.reason(), Reason::EpochChanged);
@@ -255,18 +255,18 @@ async fn reader_below_the_safe_offset_enters_the_new_epoch() {
         &writer,
         Options { epoch: Some(1), start: Start::Offset(Offset::new(2)), ..options(&writer) },
     );
-    writer.lose("a", 2);
+    writer.simulate_data_loss("a", 2);
     writer.append("a", &["another 2"]);
     let Some(Ok(ReadEvent::Started { position, .. })) = next(&mut reader).await else {
         panic!("the read did not start");
     };
     assert_eq!((position.epoch, position.offset.get()), (2, 2));
-    assert_eq!(take(&mut reader, 1).await, [(2, "another 2".to_owned())]);
+    assert_eq!(read_records(&mut reader, 1).await, [(2, "another 2".to_owned())]);
 }
 
 #[tokio::test]
 async fn corrupt_chunk_is_detected_and_not_returned() {
-    let writer = filled(1).await;
+    let writer = writer_with_chunks(1).await;
     let (key, good) = writer.store.objects().into_iter().next().unwrap();
     let mut bad = good.to_vec();
     *bad.last_mut().unwrap() ^= 1;
@@ -284,11 +284,11 @@ async fn corrupt_chunk_is_detected_and_not_returned() {
 
 #[tokio::test]
 async fn expired_location_is_refreshed() {
-    let writer = filled(3).await;
-    let all = numbered(&writer, 0);
+    let writer = writer_with_chunks(3).await;
+    let all = expected_records(&writer, 0);
     // Expire the location of the second chunk, which was issued at the start of the read.
     let mut reader = reader(&writer, options(&writer));
-    let mut taken = take(&mut reader, 1).await;
+    let mut taken = read_records(&mut reader, 1).await;
     writer.store.fail_next(StoreOperation::Get, Fault::Expire);
     while taken.len() < all.len() {
         match next(&mut reader).await.unwrap().unwrap() {
@@ -303,7 +303,7 @@ async fn expired_location_is_refreshed() {
 
 #[tokio::test]
 async fn refused_new_location_is_retried_with_backoff() {
-    let writer = filled(1).await;
+    let writer = writer_with_chunks(1).await;
     for _ in 0..2 {
         writer.store.fail_next(StoreOperation::Get, Fault::Expire);
     }
@@ -324,7 +324,7 @@ async fn refused_new_location_is_retried_with_backoff() {
 
 #[tokio::test]
 async fn transient_refusals_are_retried() {
-    let writer = filled(1).await;
+    let writer = writer_with_chunks(1).await;
     writer.change(|state| {
         state.refuse_reads.push_back(refusal(Reason::Unavailable));
         state.refuse_reads.push_back(Refusal::new(Reason::ResourceExhausted, "test"));
@@ -335,7 +335,7 @@ async fn transient_refusals_are_retried() {
 
 #[tokio::test]
 async fn readers_hold_no_more_than_their_budget() {
-    let writer = filled(4).await;
+    let writer = writer_with_chunks(4).await;
     let budget = ByteBudget::new(4_000);
     let mut reader = reader(&writer, Options { budget: budget.clone(), ..options(&writer) });
     let mut held = Vec::new();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_crds::condition::ConditionStatus::{False, True};
 use pyramid_crds::condition::{reasons, types};
-use pyramid_crds::subscription::{StreamLag, WORST_STREAMS_MAX};
+use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 
 use crate::controllers::status::DesiredCondition;
@@ -79,7 +79,7 @@ fn worst_streams(worst: &BTreeMap<&str, StreamReport<'_>>) -> Vec<StreamLag> {
     let mut streams: Vec<(&str, &StreamReport<'_>)> =
         worst.iter().map(|(name, report)| (*name, report)).collect();
     streams.sort_by_key(|(_, entry)| std::cmp::Reverse(rank(entry)));
-    let shown = streams.into_iter().take(WORST_STREAMS_MAX).filter_map(|(full, report)| {
+    let shown = streams.into_iter().take(STATUS_STREAMS_MAX).filter_map(|(full, report)| {
         let (namespace, name) = full.split_once('/')?;
         Some(StreamLag {
             name: name.to_owned(),

@@ -41,7 +41,7 @@ fn info(name: &str, stream: &FakeStream) -> pb::StreamInfo {
         epoch: stream.epoch,
         first_offset: stream.first,
         next_offset: stream.next(),
-        shipped_offset: stream.shipped(),
+        shipped_offset: stream.shipped_offset(),
         ..pb::StreamInfo::default()
     }
 }
@@ -401,7 +401,7 @@ impl ReadCall {
         if self.request.max_records > 0 && self.records >= self.request.max_records {
             return Ok(ReadStep::Ended);
         }
-        if self.request.want_locations && cursor < stream.shipped() {
+        if self.request.want_locations && cursor < stream.shipped_offset() {
             if self.live || self.locations == LOCATIONS_PER_READ_MAX {
                 return Ok(ReadStep::End(Item::Moved(pb::Moved { offset: cursor })));
             }
@@ -455,7 +455,7 @@ fn start_offset(request: &pb::ReadRequest, stream: &FakeStream) -> Result<u64, R
         None => return Err(refusal(Reason::Invalid)),
     };
     if let Some(epoch) = request.epoch {
-        let newer = stream.safe.iter().filter(|(recorded, _)| *recorded > epoch);
+        let newer = stream.safe_offsets.iter().filter(|(recorded, _)| *recorded > epoch);
         if let Some(safe) = newer.map(|(_, safe)| *safe).min().filter(|safe| *safe < cursor) {
             return Err(refusal(Reason::EpochChanged).with_detail(Detail::SafeOffset(safe)));
         }
