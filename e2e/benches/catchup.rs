@@ -48,14 +48,14 @@ const RECORD_BYTES: usize = 1024;
 const RECORDS_PER_APPEND: usize = 1000;
 
 /// The number of distinct appends, enough that no chunk contains one twice.
-const DIFFERENT: usize = 64;
+const DISTINCT_APPENDS: usize = 64;
 
 /// The bytes that one read transferred, and its duration.
 #[derive(Clone, Copy)]
 struct ReadMeasurement {
     record_bytes: u64,
     stored_bytes: u64,
-    took: Duration,
+    elapsed: Duration,
 }
 
 struct BenchEnv {
@@ -87,24 +87,28 @@ async fn main() -> anyhow::Result<()> {
     let (mut plain, mut caught_up) = (Vec::new(), Vec::new());
     for _ in 0..RUNS {
         let urls = locations(&mut world.calls).await?;
-        let of_plain = plain_reads(&urls).await?;
-        let (record_bytes, took) = catch_up(&world.address).await?;
+        let of_plain = measure_downloads(&urls).await?;
+        let (record_bytes, took) = measure_catch_up(&world.address).await?;
         plain.push(ReadMeasurement { record_bytes, ..of_plain });
-        caught_up.push(ReadMeasurement { record_bytes, stored_bytes: of_plain.stored_bytes, took });
+        caught_up.push(ReadMeasurement {
+            record_bytes,
+            stored_bytes: of_plain.stored_bytes,
+            elapsed: took,
+        });
     }
     println!("{RECORD_BYTES} B records; median of {RUNS} runs alternating; MB/s");
     println!("{:<36} {:>10} {:>10}", "", "records", "stored");
     for (name, runs) in [("sequential plain reads", plain), ("catch-up", caught_up)] {
-        let (records, stored) = rates(runs);
+        let (records, stored) = median_rates(runs);
         println!("{name:<36} {records:>10.0} {stored:>10.0}");
     }
     Ok(())
 }
 
 /// Returns the MB/s of the median run, in record bytes and in stored bytes.
-fn rates(mut runs: Vec<ReadMeasurement>) -> (f64, f64) {
-    runs.sort_by_key(|run| run.took);
-    let ReadMeasurement { record_bytes, stored_bytes, took } = runs[runs.len() / 2];
+fn median_rates(mut runs: Vec<ReadMeasurement>) -> (f64, f64) {
+    runs.sort_by_key(|run| run.elapsed);
+    let ReadMeasurement { record_bytes, stored_bytes, elapsed: took } = runs[runs.len() / 2];
     let rate = |bytes: u64| bytes as f64 / took.as_secs_f64() / 1e6;
     (rate(record_bytes), rate(stored_bytes))
 }
@@ -114,7 +118,7 @@ async fn bootstrap() -> anyhow::Result<BenchEnv> {
     let bucket = server.new_bucket().await?;
     let dir = TestDir::new()?;
     let credentials = dir.join("credentials");
-    Credentials::admin().write_into(&credentials)?;
+    Credentials::admin().write_files(&credentials)?;
     let flags = [
         ["--object-store", &format!("s3://{bucket}")],
         ["--s3-endpoint", &server.http()],
@@ -133,7 +137,7 @@ async fn bootstrap() -> anyhow::Result<BenchEnv> {
 }
 
 /// Generates realistic records, with repeated field names and random numbers.
-fn appends() -> anyhow::Result<Vec<Bytes>> {
+fn generate_appends() -> anyhow::Result<Vec<Bytes>> {
     let mut rng = StdRng::seed_from_u64(17);
     let mut record = || {
         let mut text = String::with_capacity(RECORD_BYTES + 64);
@@ -144,7 +148,7 @@ fn appends() -> anyhow::Result<Vec<Bytes>> {
         text.truncate(RECORD_BYTES);
         pb::Record { value: text.into(), headers: vec![] }
     };
-    (0..DIFFERENT)
+    (0..DISTINCT_APPENDS)
         .map(|_| {
             let records: Vec<_> = (0..RECORDS_PER_APPEND).map(|_| record()).collect();
             Ok(Records::encode(&records)?.bytes().clone())
@@ -156,7 +160,7 @@ async fn append_history(world: &BenchEnv) -> anyhow::Result<()> {
     let client = Client::new(ClientOptions::tcp(vec![world.address.clone()]))?;
     let options = SessionOptions { in_flight_max: 16, ..Default::default() };
     let session = AppendSession::new(client, options);
-    let appends = appends()?;
+    let appends = generate_appends()?;
     let mut pending = FuturesUnordered::new();
     let count = HISTORY_BYTES / (RECORD_BYTES * RECORDS_PER_APPEND);
     for records in appends.iter().cycle().take(count) {
@@ -204,7 +208,7 @@ async fn locations(
     }
 }
 
-async fn plain_reads(urls: &[String]) -> anyhow::Result<ReadMeasurement> {
+async fn measure_downloads(urls: &[String]) -> anyhow::Result<ReadMeasurement> {
     let client: HttpClient<HttpConnector, Empty<Bytes>> =
         HttpClient::builder(TokioExecutor::new()).build_http();
     let start = Instant::now();
@@ -217,11 +221,11 @@ async fn plain_reads(urls: &[String]) -> anyhow::Result<ReadMeasurement> {
             stored_bytes += u64::try_from(frame?.data_ref().map_or(0, Bytes::len))?;
         }
     }
-    Ok(ReadMeasurement { record_bytes: 0, stored_bytes, took: start.elapsed() })
+    Ok(ReadMeasurement { record_bytes: 0, stored_bytes, elapsed: start.elapsed() })
 }
 
 /// Reads the history and returns the size of its values and the elapsed time.
-async fn catch_up(address: &str) -> anyhow::Result<(u64, Duration)> {
+async fn measure_catch_up(address: &str) -> anyhow::Result<(u64, Duration)> {
     let client = Client::new(ClientOptions::tcp(vec![address.to_owned()]))?;
     let mut options = Options::new("history".parse()?, Start::Offset(Offset::new(0)));
     let settings = HttpSettings { ca_file: None, allows_plain_http: true };

@@ -31,13 +31,13 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 const GB: u64 = 1_000_000_000;
-const STOPS: [u64; 4] = [GB, 2 * GB, 5 * GB, 10 * GB];
+const HISTORY_SIZES: [u64; 4] = [GB, 2 * GB, 5 * GB, 10 * GB];
 
 /// The number of streams, each with its own producer.
 const STREAMS: u64 = 4;
 
 /// The number of records per append.
-const RECORDS: u64 = 250;
+const RECORDS_PER_APPEND: u64 = 250;
 
 /// A WAL budget that the whole history exceeds several times.
 const WAL_BYTES_MAX: &str = "2000000000";
@@ -48,14 +48,14 @@ async fn main() -> anyhow::Result<()> {
     let spec = plain_writer::spec(&dir, &["--wal-bytes-max", WAL_BYTES_MAX])?;
     let mut writer = spec.start().await?;
     let mut admin = plain_writer::bootstrap(&writer).await?;
-    plain_writer::put_streams(&mut admin, (0..STREAMS).map(name)).await?;
+    plain_writer::put_streams(&mut admin, (0..STREAMS).map(stream_name)).await?;
     println!("{} WAL budget, {STREAMS} streams", format_megabytes(WAL_BYTES_MAX.parse()?));
     println!(
         "{:>9} {:>9} {:>9} {:>12} {:>9} {:>13} {:>13}",
         "history", "rate", "log", "checkpoints", "memory", "after kill", "after stop"
     );
     let (mut appended, mut sequence) = (0, 0);
-    for stop in STOPS {
+    for stop in HISTORY_SIZES {
         let (before, start) = (appended, Instant::now());
         while appended < stop {
             appended += append(&writer, (stop - appended).min(GB / 4), sequence).await?;
@@ -64,11 +64,11 @@ async fn main() -> anyhow::Result<()> {
         let rate = (appended - before) as f64 / start.elapsed().as_secs_f64() / 1e6;
         let memory = writer.memory_bytes("VmRSS")?;
         let (log, checkpoints) =
-            (size(&dir.join("data/wal"))?, size(&dir.join("data/checkpoint"))?);
+            (dir_size(&dir.join("data/wal"))?, dir_size(&dir.join("data/checkpoint"))?);
         let after_kill;
-        (writer, after_kill) = restarted(&spec, writer, true).await?;
+        (writer, after_kill) = measure_restart(&spec, writer, true).await?;
         let after_stop;
-        (writer, after_stop) = restarted(&spec, writer, false).await?;
+        (writer, after_stop) = measure_restart(&spec, writer, false).await?;
         println!(
             "{:>9} {:>9} {:>9} {:>12} {:>9} {:>13} {:>13}",
             format_megabytes(appended),
@@ -91,7 +91,7 @@ async fn main() -> anyhow::Result<()> {
     verify(&dir).await
 }
 
-fn name(number: u64) -> String {
+fn stream_name(number: u64) -> String {
     format!("history-{number}")
 }
 
@@ -118,12 +118,12 @@ async fn produce(client: Client, stream: u64, sequence: u64, bytes: u64) -> anyh
         AppendSession::new(client, SessionOptions { in_flight_max: 16, ..Default::default() });
     let (mut appended, mut number, mut pending) = (0, sequence << 32, Vec::new());
     while appended < bytes {
-        let records: Vec<pb::Record> = (number..number + RECORDS).map(record).collect();
-        number += RECORDS;
+        let records: Vec<pb::Record> = (number..number + RECORDS_PER_APPEND).map(record).collect();
+        number += RECORDS_PER_APPEND;
         let records = Records::encode(&records)?;
         appended += u64::try_from(records.bytes().len())?;
         let request = pb::AppendRequest {
-            stream: name(stream),
+            stream: stream_name(stream),
             records: records.bytes().clone(),
             ..Default::default()
         };
@@ -151,7 +151,7 @@ fn record(number: u64) -> pb::Record {
 }
 
 /// Restarts the Writer and returns it with the time that it needed to become ready.
-async fn restarted(
+async fn measure_restart(
     spec: &ProcessSpec,
     writer: Process,
     kills: bool,
@@ -166,7 +166,7 @@ async fn restarted(
     Ok((spec.start().await?, start.elapsed()))
 }
 
-fn size(dir: &Path) -> anyhow::Result<u64> {
+fn dir_size(dir: &Path) -> anyhow::Result<u64> {
     let files = std::fs::read_dir(dir)?;
     // A file may be removed during the listing.
     let sizes = files.map(|file| Ok(file?.metadata().map_or(0, |file| file.len())));

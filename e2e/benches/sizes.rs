@@ -30,7 +30,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 /// The record sizes in bytes.
-const SIZES: [usize; 5] = [100, 1_000, 10_000, 100_000, 1_000_000];
+const RECORD_SIZES: [usize; 5] = [100, 1_000, 10_000, 100_000, 1_000_000];
 
 /// The size of an append. Larger records are sent one at a time.
 const APPEND_BYTES: usize = 100_000;
@@ -39,31 +39,31 @@ const PRODUCERS: usize = 4;
 
 /// The size of the pool that records are sliced from. It exceeds a chunk, so repeats do not improve
 /// compression.
-const LETTERS: usize = 32 << 20;
+const POOL_BYTES: usize = 32 << 20;
 
 /// The number of appends in flight per producer.
 const IN_FLIGHT: usize = 8;
 
-const SECONDS: Duration = Duration::from_secs(5);
+const RUN_DURATION: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     // An alphabet of 16 letters compresses to half.
     let mut random = StdRng::seed_from_u64(0);
-    let letters = (0..LETTERS).map(|_| b'a' + random.random::<u8>() % 16);
+    let letters = (0..POOL_BYTES).map(|_| b'a' + random.random::<u8>() % 16);
     let letters = Bytes::from_iter(letters);
     println!("{:>10} {:>12} {:>10}", "record", "records", "rate");
-    for size in SIZES {
+    for size in RECORD_SIZES {
         // Each size gets a new Writer, so that no uploads from the previous size are in flight.
         let dir = TestDir::new()?;
         let writer = plain_writer::spec(&dir, &[])?.start().await?;
         let mut admin = plain_writer::bootstrap(&writer).await?;
-        plain_writer::put_streams(&mut admin, (0..PRODUCERS).map(name)).await?;
+        plain_writer::put_streams(&mut admin, (0..PRODUCERS).map(stream_name)).await?;
         let mut producers = JoinSet::new();
         let start = Instant::now();
         for number in 0..PRODUCERS {
             let client = Client::new(Options::tcp(vec![writer.value("writer")?.to_owned()]))?;
-            producers.spawn(produce(client, number, letters.clone(), size, start + SECONDS));
+            producers.spawn(produce(client, number, letters.clone(), size, start + RUN_DURATION));
         }
         let mut records = 0;
         while let Some(produced) = producers.join_next().await {
@@ -80,7 +80,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn name(producer: usize) -> String {
+fn stream_name(producer: usize) -> String {
     format!("sizes-{producer}")
 }
 
@@ -96,17 +96,18 @@ async fn produce(
     let options = SessionOptions { in_flight_max: IN_FLIGHT, ..Default::default() };
     let session = AppendSession::new(client, options);
     let (mut acknowledged, mut pending) = (0, VecDeque::new());
-    let mut next = number * LETTERS / PRODUCERS;
+    let mut next = number * POOL_BYTES / PRODUCERS;
     loop {
         if Instant::now() < end {
-            next = if next + count * size > LETTERS { 0 } else { next };
+            next = if next + count * size > POOL_BYTES { 0 } else { next };
             let values = (next..).step_by(size).take(count);
             let records: Vec<_> = values
                 .map(|at| pb::Record { value: letters.slice(at..at + size), headers: vec![] })
                 .collect();
             next += count * size;
             let records = Records::encode(&records)?.bytes().clone();
-            let request = pb::AppendRequest { stream: name(number), records, ..Default::default() };
+            let request =
+                pb::AppendRequest { stream: stream_name(number), records, ..Default::default() };
             pending.push_back(session.append(request).await);
             if pending.len() < IN_FLIGHT {
                 continue;

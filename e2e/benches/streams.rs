@@ -25,15 +25,15 @@ use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
 
-const COUNTS: [usize; 6] = [1, 10, 100, 1_000, 10_000, 100_000];
+const STREAM_COUNTS: [usize; 6] = [1, 10, 100, 1_000, 10_000, 100_000];
 
 /// The number of streams per declaration call and per append session.
-const TOGETHER: usize = 1_000;
+const STREAMS_PER_BATCH: usize = 1_000;
 
 const RECORD_BYTES: usize = 1024;
 
 /// The number of sequential appends whose latency is measured.
-const TIMED: usize = 500;
+const LATENCY_SAMPLES: usize = 500;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -47,21 +47,21 @@ async fn main() -> anyhow::Result<()> {
         "streams", "created", "memory", "restart", "p50", "p99"
     );
     let mut there = 0;
-    for count in COUNTS {
+    for count in STREAM_COUNTS {
         let start = Instant::now();
-        for first in (there..count).step_by(TOGETHER) {
-            let names = (first..count.min(first + TOGETHER)).map(name);
+        for first in (there..count).step_by(STREAMS_PER_BATCH) {
+            let names = (first..count.min(first + STREAMS_PER_BATCH)).map(stream_name);
             plain_writer::put_streams(&mut admin, names).await?;
         }
         let created = (count - there) as f64 / start.elapsed().as_secs_f64();
-        for first in (there..count).step_by(TOGETHER) {
-            append_to_each(&writer, first..count.min(first + TOGETHER)).await?;
+        for first in (there..count).step_by(STREAMS_PER_BATCH) {
+            append_to_each(&writer, first..count.min(first + STREAMS_PER_BATCH)).await?;
         }
         there = count;
         let memory = writer.memory_bytes("VmRSS")?;
-        let mut latencies = one_after_the_other(&writer, count).await?;
+        let mut latencies = measure_sequential_appends(&writer, count).await?;
         latencies.sort_unstable();
-        let (p50, p99) = (latencies[TIMED / 2], latencies[TIMED * 99 / 100]);
+        let (p50, p99) = (latencies[LATENCY_SAMPLES / 2], latencies[LATENCY_SAMPLES * 99 / 100]);
 
         writer.kill().await?;
         let start = Instant::now();
@@ -73,29 +73,29 @@ async fn main() -> anyhow::Result<()> {
         println!(
             "{count:>8} {created:>10.0}/s {:>7} MB {:>7.0} ms {:>7.2} ms {:>7.2} ms",
             memory / 1_000_000,
-            ms(restart),
-            ms(p50),
-            ms(p99),
+            to_millis(restart),
+            to_millis(p50),
+            to_millis(p99),
         );
         let figures = json!({
             "streams": count,
             "created_per_second": created,
             "memory_bytes": memory,
             "memory_bytes_when_empty": empty,
-            "restart_ms": ms(restart),
-            "append_p50_ms": ms(p50),
-            "append_p99_ms": ms(p99),
+            "restart_ms": to_millis(restart),
+            "append_p50_ms": to_millis(p50),
+            "append_p99_ms": to_millis(p99),
         });
         println!("{figures}");
     }
     writer.kill().await
 }
 
-fn name(number: usize) -> String {
+fn stream_name(number: usize) -> String {
     format!("idle-{number}")
 }
 
-fn ms(time: Duration) -> f64 {
+fn to_millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
@@ -107,7 +107,7 @@ fn session(writer: &Process) -> anyhow::Result<AppendSession> {
 fn request(stream: usize) -> anyhow::Result<pb::AppendRequest> {
     let record = pb::Record { value: vec![b'x'; RECORD_BYTES].into(), headers: vec![] };
     let records = Records::encode(&[record])?.bytes().clone();
-    Ok(pb::AppendRequest { stream: name(stream), records, ..Default::default() })
+    Ok(pb::AppendRequest { stream: stream_name(stream), records, ..Default::default() })
 }
 
 async fn append_to_each(writer: &Process, streams: std::ops::Range<usize>) -> anyhow::Result<()> {
@@ -123,10 +123,13 @@ async fn append_to_each(writer: &Process, streams: std::ops::Range<usize>) -> an
 }
 
 /// Measures sequential appends that are spread over all streams.
-async fn one_after_the_other(writer: &Process, streams: usize) -> anyhow::Result<Vec<Duration>> {
+async fn measure_sequential_appends(
+    writer: &Process,
+    streams: usize,
+) -> anyhow::Result<Vec<Duration>> {
     let session = session(writer)?;
     let mut latencies = Vec::new();
-    for number in 0..TIMED {
+    for number in 0..LATENCY_SAMPLES {
         let request = request(number * 7919 % streams)?;
         let start = Instant::now();
         let response = session.append(request).await.await;

@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 
 use crate::history::{Fault, HistoryEvent, HistoryLine, Phase};
 
-pub use loss::Loss;
+pub use loss::AllowedLoss;
 pub use operations::MalformedHistory;
 use operations::{FinalLogs, Operations};
 pub use report::{MinActivity, Report, Rule, RunStats, Violation};
@@ -86,5 +86,5 @@ fn check_activity(minimum: &MinActivity, report: &mut Report) {
         let actual = counts.faults.get(fault).copied().unwrap_or(0);
         need(format!("confirmed faults {fault:?}"), actual, *minimum);
     }
-    report.too_quiet = quiet;
+    report.activity_shortfalls = quiet;
 }

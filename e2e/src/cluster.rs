@@ -51,13 +51,13 @@ pub use self::s3::{BUCKET, ENDPOINT, S3};
 use self::tools::Tools;
 use self::unit::Process;
 use crate::metrics;
-use crate::process::{CommandOutput, DEADLINE, log_line, output_of, run, stdout_of};
+use crate::process::{CommandOutput, DEADLINE, capture_output, capture_stdout, log_line, run};
 use crate::seaweed::Credentials;
 
 /// The objects that every cluster starts with.
-const BASE: &str = include_str!("../cluster/manifests/base.yaml");
+const BASE_MANIFESTS: &str = include_str!("../cluster/manifests/base.yaml");
 /// The manifest template for one local volume of a node.
-const VOLUME: &str = include_str!("../cluster/manifests/volume.yaml");
+const VOLUME_TEMPLATE: &str = include_str!("../cluster/manifests/volume.yaml");
 
 /// A handle to a cluster.
 #[derive(Debug)]
@@ -127,15 +127,15 @@ impl Cluster {
         if !state.exists() {
             return Ok(());
         }
-        let layout = Layout::of(state)?;
+        let layout = Layout::from_state_dir(state)?;
         if !layout.is_marked() {
             return Ok(());
         }
-        for unit in unit::recorded(&layout)? {
+        for unit in unit::started_units(&layout)? {
             unit::stop(&layout, &unit).await?;
         }
         for namespace in host::namespaces(&layout) {
-            unit::kill_all_in(&namespace).await?;
+            unit::kill_namespace_processes(&namespace).await?;
         }
         host::remove_network(&layout).await?;
         for number in 1..=NODES {
@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     /// Waits until the parent process closes standard input, then tears the cluster down.
-    pub async fn keep(state: &Path) -> anyhow::Result<()> {
+    pub async fn run_cleanup_process(state: &Path) -> anyhow::Result<()> {
         let dir = tokio::task::spawn_blocking(host::wait_for_parent).await??;
         if let Some(dir) = dir {
             Self::new(state)?.collect(&dir).await?;
@@ -156,7 +156,7 @@ impl Cluster {
 
     fn new(state: &Path) -> anyhow::Result<Self> {
         let tools = Tools::find()?;
-        Ok(Self { layout: Layout::of(state)?, tools, cleanup: None })
+        Ok(Self { layout: Layout::from_state_dir(state)?, tools, cleanup: None })
     }
 
     /// Returns whether startup completed and all units are still running.
@@ -166,7 +166,7 @@ impl Cluster {
     }
 
     fn units(&self) -> Vec<String> {
-        let mut units = vec![control_plane::UNIT.to_owned(), s3::UNIT.to_owned()];
+        let mut units = vec![control_plane::UNIT_NAME.to_owned(), s3::UNIT_NAME.to_owned()];
         units.extend((1..=NODES).map(node_name));
         units
     }
@@ -186,7 +186,7 @@ impl Cluster {
         Self::down(self.layout.state()).await?;
         // The directory was removed with the previous cluster, which may have used other IP
         // families.
-        self.layout = Layout::of(self.layout.state())?;
+        self.layout = Layout::from_state_dir(self.layout.state())?;
         let layout = &self.layout;
         layout.mark()?;
         host::save_sysctls(layout)?;
@@ -215,25 +215,29 @@ impl Cluster {
             Ok(self.ready_nodes().await? == usize::from(NODES))
         })
         .await?;
-        let dns = format!("{}:{}", self.layout.plane_for_host(), control_plane::DNS_READY_PORT);
+        let dns = format!(
+            "{}:{}",
+            self.layout.control_plane_host_address(),
+            control_plane::DNS_READY_PORT
+        );
         self.wait_for("DNS is ready", DEADLINE, async || {
-            Ok(metrics::page(&dns, "/ready").await? == "OK")
+            Ok(metrics::fetch_page(&dns, "/ready").await? == "OK")
         })
         .await
     }
 
     fn manifests(&self) -> String {
         let Credentials { access_key, secret_key } = Credentials::admin();
-        let plane = self.layout.first_family().plane();
-        let mut manifests = BASE
+        let plane = self.layout.primary_family().control_plane();
+        let mut manifests = BASE_MANIFESTS
             .replace("{plane}", &plane.to_string())
             .replace("{address_type}", if plane.is_ipv4() { "IPv4" } else { "IPv6" })
             .replace("{access_key}", &access_key)
             .replace("{secret_key}", &secret_key);
         for number in 1..=NODES {
-            for volume in 1..=node::VOLUMES {
+            for volume in 1..=node::VOLUMES_PER_NODE {
                 let path = node::volume_path(&self.layout, number, volume);
-                manifests += &VOLUME
+                manifests += &VOLUME_TEMPLATE
                     .replace("{node}", &node_name(number))
                     .replace("{volume}", &volume.to_string())
                     .replace("{path}", &path.display().to_string());
@@ -278,13 +282,13 @@ impl Cluster {
     }
 
     /// Returns the node with this name.
-    pub fn node_named(&self, name: &str) -> anyhow::Result<Node<'_>> {
+    pub fn node_by_name(&self, name: &str) -> anyhow::Result<Node<'_>> {
         let number = (1..=NODES).find(|number| node_name(*number) == name);
         self.node(number.with_context(|| format!("node {name} not found"))?)
     }
 
     /// Returns all logged calls, oldest first. Fails if the start of the log was rotated away.
-    pub fn calls(&self) -> anyhow::Result<Vec<ApiCall>> {
+    pub fn api_calls(&self) -> anyhow::Result<Vec<ApiCall>> {
         audit::read_calls(&self.layout)
     }
 
@@ -320,7 +324,7 @@ impl Cluster {
 
     /// Returns a shell command that exports the environment for kubectl, helm and the object store.
     #[must_use]
-    pub fn shell_line(&self) -> String {
+    pub fn export_command(&self) -> String {
         let (config, tools) = (self.kubeconfig(), self.tools.dir());
         let Credentials { access_key, secret_key } = Credentials::admin();
         format!(
@@ -342,7 +346,7 @@ impl Cluster {
 
     /// Runs `kubectl` as the administrator and returns its standard output.
     pub async fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        stdout_of(self.kubectl_command().args(arguments), None).await
+        capture_stdout(self.kubectl_command().args(arguments), None).await
     }
 
     /// Runs `kubectl` and returns its output, even if it exits with an error.
@@ -351,19 +355,20 @@ impl Cluster {
         arguments: &[&str],
         input: Option<&str>,
     ) -> anyhow::Result<CommandOutput> {
-        output_of(self.kubectl_command().args(arguments), input).await
+        capture_output(self.kubectl_command().args(arguments), input).await
     }
 
     /// Runs `kubectl` with `-o json` and parses its output.
     pub async fn kubectl_json(&self, arguments: &[&str]) -> anyhow::Result<Value> {
         let text =
-            stdout_of(self.kubectl_command().args(arguments).args(["-o", "json"]), None).await?;
+            capture_stdout(self.kubectl_command().args(arguments).args(["-o", "json"]), None)
+                .await?;
         serde_json::from_str(&text).with_context(|| format!("kubectl printed {text:?}"))
     }
 
     /// Runs `kubectl apply` on these YAML documents.
     pub async fn apply(&self, yaml: &str) -> anyhow::Result<String> {
-        stdout_of(self.kubectl_command().args(["apply", "-f", "-"]), Some(yaml)).await
+        capture_stdout(self.kubectl_command().args(["apply", "-f", "-"]), Some(yaml)).await
     }
 
     /// Runs `helm` and returns its standard output.
@@ -372,17 +377,17 @@ impl Cluster {
         for (name, dir) in [("CACHE", "cache"), ("CONFIG", "config"), ("DATA", "data")] {
             helm.env(format!("HELM_{name}_HOME"), self.layout.path("helm").join(dir));
         }
-        stdout_of(helm.args(arguments), None).await
+        capture_stdout(helm.args(arguments), None).await
     }
 
-    /// Runs a bash script in the checkout with the environment of [`Self::shell_line`], and returns
+    /// Runs a bash script in the checkout with the environment of [`Self::export_command`], and returns
     /// its standard output.
     pub async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let mut shell = Command::new("bash");
-        let script = format!("set -euo pipefail\n{}\n{lines}", self.shell_line());
+        let script = format!("set -euo pipefail\n{}\n{lines}", self.export_command());
         shell.args(["-c", &script]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         without_proxies(&mut shell);
-        stdout_of(&mut shell, None).await
+        capture_stdout(&mut shell, None).await
     }
 
     /// Polls `condition` until it returns true. Errors are retried too, because many requests fail
@@ -484,7 +489,7 @@ impl Cluster {
         for group in unit::cgroup_dirs(&containers(&found))? {
             // The sandbox process is in no container, but it shares their network namespace.
             if let Some(process) = unit::cgroup_processes(&group)?.first() {
-                return unit::kill_network_of(*process)
+                return unit::kill_pod_processes(*process)
                     .with_context(|| format!("kill {namespace}/{pod}"));
             }
         }
@@ -567,12 +572,12 @@ impl Node<'_> {
     }
 
     /// Partitions the node from everything except its own Pods.
-    pub async fn cut(&self) -> anyhow::Result<()> {
+    pub async fn partition(&self) -> anyhow::Result<()> {
         host::set_link(&self.cluster.layout, self.number, false).await
     }
 
-    /// Reconnects the node after [`Self::cut`].
-    pub async fn join(&self) -> anyhow::Result<()> {
+    /// Reconnects the node after [`Self::partition`].
+    pub async fn reconnect(&self) -> anyhow::Result<()> {
         host::set_link(&self.cluster.layout, self.number, true).await
     }
 
@@ -591,14 +596,14 @@ impl Node<'_> {
 }
 
 /// Shell commands that create the namespace and the Secret that the chart needs.
-pub const PREPARE: &str = r#"
+pub const PREPARE_SCRIPT: &str = r#"
 kubectl create namespace pyramid-system
 kubectl --namespace pyramid-system create secret generic bucket \
   --from-literal=accessKeyId="$S3_ACCESS_KEY" --from-literal=secretAccessKey="$S3_SECRET_KEY"
 "#;
 
 /// The shell command that installs the chart as the quickstart does. More flags can be appended.
-pub const INSTALL: &str = r#"
+pub const INSTALL_COMMAND: &str = r#"
 helm install pyramid helm/pyramid --namespace pyramid-system --wait --timeout 600s \
   --set defaultWriter.spec.objectStorage.bucket="$S3_BUCKET" \
   --set defaultWriter.spec.objectStorage.endpoint="$S3_ENDPOINT" \

@@ -34,7 +34,7 @@ use crate::process::free_port;
 
 /// How long a request is held by [`Fault::HoldBefore`] and [`Fault::HoldAfter`] before its
 /// connection is reset, unless the client gives up sooner.
-const HOLD: Duration = Duration::from_millis(200);
+const HOLD_DURATION: Duration = Duration::from_millis(200);
 
 /// The kind of an S3 request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,11 +67,11 @@ pub enum Fault {
     /// Forwards the request, withholds the response, and then resets the connection.
     HoldAfter,
     /// Sends the full `Content-Length` and half of the response body, then resets the connection.
-    CutBody,
+    TruncateBody,
     /// Flips one bit of the response body.
-    FlipResponse,
+    CorruptResponse,
     /// Flips one bit of the request body.
-    FlipPut,
+    CorruptRequest,
     /// Sends the response body slowly.
     SlowBody,
     /// Responds with 403, as for an expired URL.
@@ -93,9 +93,9 @@ impl Fault {
         Self::Reset,
         Self::HoldBefore,
         Self::HoldAfter,
-        Self::CutBody,
-        Self::FlipResponse,
-        Self::FlipPut,
+        Self::TruncateBody,
+        Self::CorruptResponse,
+        Self::CorruptRequest,
         Self::SlowBody,
         Self::Expired,
         Self::Conflict,
@@ -104,7 +104,7 @@ impl Fault {
 
     /// Returns whether the fault applies to this kind of request.
     #[must_use]
-    pub fn fits(self, call: S3Operation, conditional: bool) -> bool {
+    pub fn applies_to(self, call: S3Operation, conditional: bool) -> bool {
         let read = matches!(call, S3Operation::Get | S3Operation::Presigned);
         match self {
             Self::InternalError
@@ -114,8 +114,8 @@ impl Fault {
             | Self::Reset
             | Self::HoldBefore
             | Self::HoldAfter => true,
-            Self::CutBody | Self::FlipResponse | Self::SlowBody => read,
-            Self::FlipPut => call == S3Operation::Put,
+            Self::TruncateBody | Self::CorruptResponse | Self::SlowBody => read,
+            Self::CorruptRequest => call == S3Operation::Put,
             Self::Expired => call == S3Operation::Presigned,
             Self::Conflict | Self::FailedAfterSuccess => call == S3Operation::Put && conditional,
         }
@@ -201,7 +201,7 @@ impl FaultProxy {
     }
 
     /// Waits until a request is held.
-    pub async fn held(&self) {
+    pub async fn wait_until_held(&self) {
         // The sender lives as long as the plan, so the wait cannot fail.
         drop(self.plan.held.subscribe().wait_for(|held| *held).await);
     }
@@ -288,7 +288,7 @@ struct HoldRule {
 }
 
 impl HoldRule {
-    fn fits(&self, call: S3Operation, path: &str) -> bool {
+    fn matches(&self, call: S3Operation, path: &str) -> bool {
         self.call.is_none_or(|held| held == call) && (self.path)(path)
     }
 }
@@ -298,7 +298,7 @@ impl HoldRule {
 enum ProxyAction {
     Forward,
     Fault(Fault),
-    Held(HoldPoint),
+    Hold(HoldPoint),
 }
 
 impl FaultPlan {
@@ -319,10 +319,10 @@ impl FaultPlan {
     fn decide(&self, call: S3Operation, path: &str, conditional: bool) -> ProxyAction {
         let mut inner = self.inner.lock();
         inner.traffic.entry(call).or_default().requests += 1;
-        if let Some(hold) = inner.hold.as_mut().filter(|hold| hold.fits(call, path)) {
+        if let Some(hold) = inner.hold.as_mut().filter(|hold| hold.matches(call, path)) {
             hold.number = hold.number.saturating_sub(1);
             if hold.number == 0 {
-                return ProxyAction::Held(hold.side);
+                return ProxyAction::Hold(hold.side);
             }
         }
         let planned = inner.next.get_mut(&call).and_then(VecDeque::pop_front);
@@ -332,8 +332,12 @@ impl FaultPlan {
         if inner.rng.random_range(0..1000) >= inner.per_mille {
             return ProxyAction::Forward;
         }
-        let fitting: Vec<Fault> =
-            inner.faults.iter().copied().filter(|fault| fault.fits(call, conditional)).collect();
+        let fitting: Vec<Fault> = inner
+            .faults
+            .iter()
+            .copied()
+            .filter(|fault| fault.applies_to(call, conditional))
+            .collect();
         if fitting.is_empty() {
             return ProxyAction::Forward;
         }
@@ -346,22 +350,22 @@ impl FaultPlan {
         self.inner.lock().rng.random_range(0..bound.max(1))
     }
 
-    fn injected(&self, fault: Fault) {
+    fn record_injected(&self, fault: Fault) {
         *self.inner.lock().injected.entry(fault).or_default() += 1;
     }
 
-    fn to_server(&self, call: S3Operation, bytes: usize) {
+    fn count_request_bytes(&self, call: S3Operation, bytes: usize) {
         self.inner.lock().traffic.entry(call).or_default().to_server += bytes as u64;
     }
 
-    fn to_client(&self, call: S3Operation, bytes: usize) {
+    fn count_response_bytes(&self, call: S3Operation, bytes: usize) {
         self.inner.lock().traffic.entry(call).or_default().to_client += bytes as u64;
     }
 }
 
-/// A slow body is sent in [`PIECES`] pieces with this delay before each.
-const PIECE_WAIT: Duration = Duration::from_millis(50);
-const PIECES: usize = 10;
+/// A slow body is sent in [`SLOW_FRAME_COUNT`] pieces with this delay before each.
+const SLOW_FRAME_DELAY: Duration = Duration::from_millis(50);
+const SLOW_FRAME_COUNT: usize = 10;
 
 /// The result of a request. An error, here or in the body, resets the connection.
 type HttpResult = Result<Response<BoxBody<Bytes, io::Error>>, io::Error>;
@@ -429,13 +433,13 @@ impl Forwarder {
                 let (head, body) = self.send_upstream(buffered).await?.into_parts();
                 let plan = Arc::clone(&self.plan);
                 let body = body.map_err(io::Error::other).map_frame(move |frame| {
-                    plan.to_client(call, frame.data_ref().map_or(0, Bytes::len));
+                    plan.count_response_bytes(call, frame.data_ref().map_or(0, Bytes::len));
                     frame
                 });
                 Ok(Response::from_parts(head, body.boxed()))
             }
             ProxyAction::Fault(fault) => self.fail(fault, buffered).await,
-            ProxyAction::Held(side) => {
+            ProxyAction::Hold(side) => {
                 if side == HoldPoint::After {
                     self.send_upstream(buffered)
                         .await?
@@ -471,54 +475,54 @@ impl Forwarder {
             }
             Fault::Reset => Err(reset()),
             Fault::HoldBefore => {
-                self.plan.injected(fault);
-                sleep(HOLD).await;
+                self.plan.record_injected(fault);
+                sleep(HOLD_DURATION).await;
                 return Err(reset());
             }
             Fault::HoldAfter => {
                 self.send_and_buffer(buffered).await?;
-                self.plan.injected(fault);
-                sleep(HOLD).await;
+                self.plan.record_injected(fault);
+                sleep(HOLD_DURATION).await;
                 return Err(reset());
             }
             Fault::FailedAfterSuccess => {
                 let (head, body) = self.send_and_buffer(buffered).await?;
                 // A genuine failure of the put is passed through.
                 if !head.status.is_success() {
-                    return Ok(Response::from_parts(head, full(body)));
+                    return Ok(Response::from_parts(head, full_body(body)));
                 }
                 Ok(error_response(StatusCode::PRECONDITION_FAILED, "PreconditionFailed"))
             }
-            Fault::FlipPut => {
-                let body = self.flip(&buffered.body);
+            Fault::CorruptRequest => {
+                let body = self.flip_bit(&buffered.body);
                 let (head, body) =
                     self.send_and_buffer(BufferedRequest { body, ..buffered }).await?;
-                Ok(Response::from_parts(head, full(body)))
+                Ok(Response::from_parts(head, full_body(body)))
             }
-            Fault::TruncateBody | Fault::FlipResponse | Fault::SlowBody => {
+            Fault::TruncateBody | Fault::CorruptResponse | Fault::SlowBody => {
                 let (head, body) = self.send_and_buffer(buffered).await?;
                 // Errors and empty bodies are passed through.
                 if !head.status.is_success() || body.is_empty() {
-                    return Ok(Response::from_parts(head, full(body)));
+                    return Ok(Response::from_parts(head, full_body(body)));
                 }
                 Ok(Response::from_parts(head, self.corrupt(fault, &body)))
             }
         };
-        self.plan.injected(fault);
+        self.plan.record_injected(fault);
         if let Ok(response) = &response {
             let len = hyper::body::Body::size_hint(response.body()).exact().unwrap_or(0);
-            self.plan.to_client(call, usize::try_from(len).unwrap_or(usize::MAX));
+            self.plan.count_response_bytes(call, usize::try_from(len).unwrap_or(usize::MAX));
         }
         response
     }
 
     fn corrupt(&self, fault: Fault, body: &Bytes) -> BoxBody<Bytes, io::Error> {
-        if fault == Fault::FlipResponse {
-            full(self.flip(body))
+        if fault == Fault::CorruptResponse {
+            full_body(self.flip_bit(body))
         } else if fault == Fault::SlowBody {
-            slow(body)
+            slow_body(body)
         } else {
-            cut(body)
+            truncated_body(body)
         }
     }
 
@@ -536,7 +540,7 @@ impl Forwarder {
         buffered: BufferedRequest,
     ) -> Result<Response<Incoming>, io::Error> {
         let BufferedRequest { call, method, path, headers, body } = buffered;
-        self.plan.to_server(call, body.len());
+        self.plan.count_request_bytes(call, body.len());
         let uri: Uri = format!("http://{}{path}", self.server).parse().map_err(io::Error::other)?;
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method;
@@ -545,7 +549,7 @@ impl Forwarder {
         self.client.request(request).await.map_err(io::Error::other)
     }
 
-    fn flip(&self, body: &Bytes) -> Bytes {
+    fn flip_bit(&self, body: &Bytes) -> Bytes {
         let mut flipped = body.to_vec();
         if let Some(byte) = flipped.get_mut(self.plan.random_index(body.len())) {
             *byte ^= 1;
@@ -579,7 +583,7 @@ fn reset() -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }
 
-fn full(body: Bytes) -> BoxBody<Bytes, io::Error> {
+fn full_body(body: Bytes) -> BoxBody<Bytes, io::Error> {
     Full::new(body).map_err(|never: Infallible| match never {}).boxed()
 }
 
@@ -589,26 +593,26 @@ fn error_response(status: StatusCode, code: &str) -> Response<BoxBody<Bytes, io:
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
          <Error><Code>{code}</Code><Message>Injected by the fault proxy.</Message></Error>"
     );
-    let mut response = Response::new(full(text.into()));
+    let mut response = Response::new(full_body(text.into()));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/xml"));
     response
 }
 
 /// Sends half of the body and then fails. The headers keep the full `Content-Length`.
-fn cut(body: &Bytes) -> BoxBody<Bytes, io::Error> {
+fn truncated_body(body: &Bytes) -> BoxBody<Bytes, io::Error> {
     let half = body.slice(..body.len() / 2);
     let frames = futures::stream::iter([Ok(Frame::data(half)), Err(reset())]);
     BodyExt::boxed(StreamBody::new(frames))
 }
 
-fn slow(body: &Bytes) -> BoxBody<Bytes, io::Error> {
-    let len = body.len().div_ceil(PIECES).max(1);
+fn slow_body(body: &Bytes) -> BoxBody<Bytes, io::Error> {
+    let len = body.len().div_ceil(SLOW_FRAME_COUNT).max(1);
     let frames = futures::stream::unfold(body.clone(), move |mut rest| async move {
         if rest.is_empty() {
             return None;
         }
-        sleep(PIECE_WAIT).await;
+        sleep(SLOW_FRAME_DELAY).await;
         let piece = rest.split_to(len.min(rest.len()));
         Some((Ok(Frame::data(piece)), rest))
     });

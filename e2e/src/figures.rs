@@ -20,9 +20,9 @@ use crate::probe::latency::{Percentiles, ProducerStats};
 use crate::process::log_line;
 
 /// The namespace of the operator.
-const SYSTEM: &str = "pyramid-system";
+const SYSTEM_NAMESPACE: &str = "pyramid-system";
 /// The label selector of the operator's Pods.
-const OPERATOR: &str = "app.kubernetes.io/name=pyramid-operator";
+const OPERATOR_SELECTOR: &str = "app.kubernetes.io/name=pyramid-operator";
 
 /// The parameters of a measurement run.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ impl Figure {
         Self { what: what.into(), value, unit, bound: None }
     }
 
-    fn at_most(self, bound: f64) -> Self {
+    fn with_limit(self, bound: f64) -> Self {
         Self { bound: Some(bound), ..self }
     }
 
@@ -121,47 +121,48 @@ async fn pods(
 }
 
 /// The namespace with the quickstart's application.
-const SHOP: &str = "figures-shop";
+const SHOP_NAMESPACE: &str = "figures-shop";
 /// How long to wait for fresh memory statistics, which the kubelet samples every ten seconds.
-const SETTLE: Duration = Duration::from_secs(30);
+const MEMORY_SETTLE_TIME: Duration = Duration::from_secs(30);
 /// A chunk is sealed this long after its first record.
 const CHUNK_AGE: Duration = Duration::from_secs(600);
 /// The minimum interval between updates of a Stream's size: `waits.statsSeconds` in the chart.
 const STATS_PERIOD: Duration = Duration::from_secs(30);
 /// The API server proxy path to the default Writer's metrics.
-const WRITER: &str = "/api/v1/namespaces/pyramid-system/pods/default-writer-0:7403/proxy/metrics";
+const WRITER_METRICS_PATH: &str =
+    "/api/v1/namespaces/pyramid-system/pods/default-writer-0:7403/proxy/metrics";
 
 /// Deploys the quickstart's application, which produces and stores ten orders per second.
 async fn deploy_shop(cluster: &Cluster) -> anyhow::Result<()> {
     cluster
         .shell(&format!(
-            "kubectl create namespace {SHOP}
+            "kubectl create namespace {SHOP_NAMESPACE}
             cd docs/examples/kubernetes
-            kubectl -n {SHOP} apply -f stream.yaml -f subscription.yaml
-            kubectl -n {SHOP} wait --timeout=120s --for=condition=Ready \
+            kubectl -n {SHOP_NAMESPACE} apply -f stream.yaml -f subscription.yaml
+            kubectl -n {SHOP_NAMESPACE} wait --timeout=120s --for=condition=Ready \
               streams.pyramid.dev/orders subscriptions.pyramid.dev/orders-projector
-            kubectl -n {SHOP} apply -f consumer.yaml -f producer.yaml
-            kubectl -n {SHOP} rollout status --timeout=120s deployment/orders-projector
-            kubectl -n {SHOP} rollout status --timeout=120s deployment/orders-producer"
+            kubectl -n {SHOP_NAMESPACE} apply -f consumer.yaml -f producer.yaml
+            kubectl -n {SHOP_NAMESPACE} rollout status --timeout=120s deployment/orders-projector
+            kubectl -n {SHOP_NAMESPACE} rollout status --timeout=120s deployment/orders-producer"
         ))
         .await
         .map(drop)
 }
 
 async fn delete_shop(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.kubectl(&["delete", "namespace", SHOP, "--timeout=180s"]).await.map(drop)
+    cluster.kubectl(&["delete", "namespace", SHOP_NAMESPACE, "--timeout=180s"]).await.map(drop)
 }
 
 /// Deletes the producer, after which the cluster is idle.
 async fn delete_producer(cluster: &Cluster) -> anyhow::Result<()> {
-    let delete = ["delete", "deployment", "orders-producer", "-n", SHOP, "--wait=true"];
+    let delete = ["delete", "deployment", "orders-producer", "-n", SHOP_NAMESPACE, "--wait=true"];
     cluster.kubectl(&delete).await.map(drop)
 }
 
 /// Returns the size in bytes that the status of the shop's Stream reports.
-async fn size(cluster: &Cluster) -> anyhow::Result<u64> {
+async fn stream_size(cluster: &Cluster) -> anyhow::Result<u64> {
     let path = "jsonpath={.status.sizeBytes}";
-    let size = ["get", "streams.pyramid.dev/orders", "-n", SHOP, "-o", path];
+    let size = ["get", "streams.pyramid.dev/orders", "-n", SHOP_NAMESPACE, "-o", path];
     Ok(cluster.kubectl(&size).await?.parse()?)
 }
 
@@ -170,15 +171,18 @@ async fn size(cluster: &Cluster) -> anyhow::Result<u64> {
 /// is gone.
 async fn wait_until_shipped(cluster: &Cluster) -> anyhow::Result<()> {
     let are_shipped = async || {
-        let page = cluster.kubectl(&["get", "--raw", WRITER]).await?;
-        let live = metrics::samples(&page).find(|one| one.name == "pyramid_writer_live_bytes");
+        let page = cluster.kubectl(&["get", "--raw", WRITER_METRICS_PATH]).await?;
+        let live =
+            metrics::parse_samples(&page).find(|one| one.name == "pyramid_writer_live_bytes");
         Ok(live.context("pyramid_writer_live_bytes is missing")?.value < 1.0)
     };
-    cluster.wait_for("all records are in chunks", CHUNK_AGE + SETTLE, are_shipped).await?;
+    cluster
+        .wait_for("all records are in chunks", CHUNK_AGE + MEMORY_SETTLE_TIME, are_shipped)
+        .await?;
     let mut before = None;
     let mut since = Instant::now();
     let is_stable = async || {
-        let now = Some(size(cluster).await?);
+        let now = Some(stream_size(cluster).await?);
         if now != before {
             (before, since) = (now, Instant::now());
         }
@@ -197,16 +201,24 @@ async fn measure_memory(
     with: &str,
     with_pushers: bool,
 ) -> anyhow::Result<Vec<Figure>> {
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(MEMORY_SETTLE_TIME).await;
     let mut figures = Vec::new();
     let mut add = |what: &str, value, bound| {
         let what = format!("{what} with {with}: working set");
-        figures.push(Figure::new(what, value, "MiB").at_most(bound));
+        figures.push(Figure::new(what, value, "MiB").with_limit(bound));
     };
-    add("operator", max_working_set(cluster, SYSTEM, OPERATOR, "operator").await?, 64.0);
+    add(
+        "operator",
+        max_working_set(cluster, SYSTEM_NAMESPACE, OPERATOR_SELECTOR, "operator").await?,
+        64.0,
+    );
     if with_pushers {
         let shop = "app in (orders-projector,orders-producer)";
-        add("pusher", max_working_set(cluster, SHOP, shop, "pyramid-pusher").await?, 32.0);
+        add(
+            "pusher",
+            max_working_set(cluster, SHOP_NAMESPACE, shop, "pyramid-pusher").await?,
+            32.0,
+        );
     }
     Ok(figures)
 }
@@ -224,7 +236,7 @@ async fn max_working_set(
     for node in nodes {
         let page = format!("/api/v1/nodes/{node}/proxy/metrics/resource");
         let page = cluster.kubectl(&["get", "--raw", &page]).await?;
-        let of_these = metrics::samples(&page).filter(|sample| {
+        let of_these = metrics::parse_samples(&page).filter(|sample| {
             sample.name == "container_memory_working_set_bytes"
                 && sample.label("namespace") == Some(namespace)
                 && sample.label("container") == Some(container)
@@ -242,18 +254,18 @@ async fn max_working_set(
 }
 
 /// A cumulative histogram of the webhook's latency: upper bounds in seconds and their counts.
-type Buckets = Vec<(f64, f64)>;
+type HistogramBuckets = Vec<(f64, f64)>;
 
 /// Measures injection latency with dry-run Pods, alternating with and without an annotation.
 async fn measure_injection(cluster: &Cluster, trials: u32) -> anyhow::Result<Vec<Figure>> {
     let before = buckets(cluster).await?;
     let (mut with, mut without) = (Vec::new(), Vec::new());
     for _ in 0..trials {
-        with.push(create(cluster, "pyramid.dev/append: orders").await?);
-        without.push(create(cluster, "example.com/append: orders").await?);
+        with.push(time_create(cluster, "pyramid.dev/append: orders").await?);
+        without.push(time_create(cluster, "example.com/append: orders").await?);
     }
     let after = buckets(cluster).await?;
-    let during: Buckets = after
+    let during: HistogramBuckets = after
         .iter()
         .map(|(bound, count)| {
             let earlier = before.iter().find(|(same, _)| same == bound).map_or(0.0, |(_, it)| *it);
@@ -267,9 +279,9 @@ async fn measure_injection(cluster: &Cluster, trials: u32) -> anyhow::Result<Vec
     Ok(vec![
         // A histogram only yields an upper bound for a quantile.
         Figure::new("injection in the webhook, p50, at most", quantile(&during, 0.5)?, "ms")
-            .at_most(10.0),
+            .with_limit(10.0),
         Figure::new("injection in the webhook, p99, at most", quantile(&during, 0.99)?, "ms")
-            .at_most(10.0),
+            .with_limit(10.0),
         Figure::new("kubectl create of a Pod with a pusher, p50", ms(with.p50_us), "ms"),
         Figure::new("kubectl create of a Pod with a pusher, p99", ms(with.p99_us), "ms"),
         Figure::new("kubectl create of another Pod, p50", ms(without.p50_us), "ms"),
@@ -278,29 +290,30 @@ async fn measure_injection(cluster: &Cluster, trials: u32) -> anyhow::Result<Vec
 }
 
 fn percentiles(times: Vec<Duration>) -> anyhow::Result<Percentiles> {
-    Percentiles::of(times).context("no Pod was created")
+    Percentiles::from_samples(times).context("no Pod was created")
 }
 
 /// Times one run of `kubectl create`.
-async fn create(cluster: &Cluster, annotation: &str) -> anyhow::Result<Duration> {
+async fn time_create(cluster: &Cluster, annotation: &str) -> anyhow::Result<Duration> {
     let pod = format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: trial, annotations: {{{annotation}}}}}\n\
          spec: {{containers: [{{name: a, image: a}}]}}\n"
     );
     let start = Instant::now();
-    let create = ["create", "-n", SHOP, "--dry-run=server", "--validate=false", "-f", "-"];
+    let create =
+        ["create", "-n", SHOP_NAMESPACE, "--dry-run=server", "--validate=false", "-f", "-"];
     let output = cluster.try_kubectl(&create, Some(&pod)).await?;
     ensure!(output.success, "{}", output.stderr);
     Ok(start.elapsed())
 }
 
 /// Returns the latency histogram, summed over all operators.
-async fn buckets(cluster: &Cluster) -> anyhow::Result<Buckets> {
-    let mut buckets = Buckets::new();
-    for (pod, _) in pods(cluster, SYSTEM, OPERATOR).await? {
-        let page = format!("/api/v1/namespaces/{SYSTEM}/pods/{pod}:8444/proxy/metrics");
+async fn buckets(cluster: &Cluster) -> anyhow::Result<HistogramBuckets> {
+    let mut buckets = HistogramBuckets::new();
+    for (pod, _) in pods(cluster, SYSTEM_NAMESPACE, OPERATOR_SELECTOR).await? {
+        let page = format!("/api/v1/namespaces/{SYSTEM_NAMESPACE}/pods/{pod}:8444/proxy/metrics");
         let page = cluster.kubectl(&["get", "--raw", &page]).await?;
-        for sample in metrics::samples(&page) {
+        for sample in metrics::parse_samples(&page) {
             if sample.name != "pyramid_injection_seconds_bucket" {
                 continue;
             }
@@ -317,7 +330,7 @@ async fn buckets(cluster: &Cluster) -> anyhow::Result<Buckets> {
 }
 
 /// Returns the bound in milliseconds of the first bucket that contains this quantile.
-fn quantile(buckets: &Buckets, share: f64) -> anyhow::Result<f64> {
+fn quantile(buckets: &HistogramBuckets, share: f64) -> anyhow::Result<f64> {
     let total = buckets.last().context("no buckets")?.1;
     let bound = buckets.iter().find(|(_, count)| *count >= total * share);
     Ok(bound.context("no bucket contains the quantile")?.0 * 1e3)
@@ -325,11 +338,11 @@ fn quantile(buckets: &Buckets, share: f64) -> anyhow::Result<f64> {
 
 const NAMESPACE: &str = "figures-delivery";
 /// The number of appends per second.
-const RATE: usize = 1000;
+const APPEND_RATE: usize = 1000;
 /// The time allowed for both Pods to start, in addition to the appends.
-const START: Duration = Duration::from_secs(180);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 /// The Stream, the Subscription and the consumer, with the security context of the examples.
-const PODS: &str = "
+const CONSUMER_MANIFESTS: &str = "
 apiVersion: pyramid.dev/v1alpha1
 kind: Stream
 metadata: {name: latency}
@@ -354,7 +367,7 @@ spec:
       image: {probe}
       args: [latency-consume, --count, \"{count}\"]
 ";
-const PRODUCER: &str = "
+const PRODUCER_MANIFEST: &str = "
 apiVersion: v1
 kind: Pod
 metadata:
@@ -377,17 +390,17 @@ spec:
 
 /// Measures the latency from an append in one Pod to its push in a Pod on another node.
 async fn measure_delivery(cluster: &Cluster, settings: &Settings) -> anyhow::Result<Vec<Figure>> {
-    let count = settings.seconds * RATE;
+    let count = settings.seconds * APPEND_RATE;
     cluster.kubectl(&["create", "namespace", NAMESPACE]).await?;
-    apply(cluster, PODS, &settings.probe, count).await?;
+    apply(cluster, CONSUMER_MANIFESTS, &settings.probe, count).await?;
     let wait = ["wait", "-n", NAMESPACE, "--timeout=120s", "--for=condition=Ready"];
     let ready =
         ["streams.pyramid.dev/latency", "subscriptions.pyramid.dev/latency", "pod/consumer"];
     cluster.kubectl(&[&wait[..], &ready[..]].concat()).await?;
-    apply(cluster, PRODUCER, &settings.probe, count).await?;
-    let within = START + Duration::from_secs(settings.seconds.try_into()?);
+    apply(cluster, PRODUCER_MANIFEST, &settings.probe, count).await?;
+    let within = STARTUP_TIMEOUT + Duration::from_secs(settings.seconds.try_into()?);
     let produced: ProducerStats = probe_results(cluster, "producer", within).await?;
-    let pushed: Percentiles = probe_results(cluster, "consumer", START).await?;
+    let pushed: Percentiles = probe_results(cluster, "consumer", STARTUP_TIMEOUT).await?;
     cluster.kubectl(&["delete", "namespace", NAMESPACE, "--timeout=180s"]).await?;
     let mut figures = vec![Figure::new("appends sent", produced.rate, "1/s")];
     for (what, percentiles) in [
@@ -407,7 +420,7 @@ async fn measure_delivery(cluster: &Cluster, settings: &Settings) -> anyhow::Res
 async fn apply(cluster: &Cluster, yaml: &str, probe: &str, count: usize) -> anyhow::Result<()> {
     let yaml = yaml
         .replace("{probe}", probe)
-        .replace("{rate}", &RATE.to_string())
+        .replace("{rate}", &APPEND_RATE.to_string())
         .replace("{count}", &count.to_string());
     let output = cluster.try_kubectl(&["apply", "-n", NAMESPACE, "-f", "-"], Some(&yaml)).await?;
     anyhow::ensure!(output.success, "{}", output.stderr);
@@ -450,10 +463,10 @@ async fn apply_streams(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Fi
     let start = Instant::now();
     cluster.apply(&yaml).await?;
     let applied = start.elapsed();
-    let all_are_ready = async || Ok(ready(cluster).await? == count);
+    let all_are_ready = async || Ok(count_ready_streams(cluster).await? == count);
     cluster.wait_for("all Streams are Ready", STREAMS_TIMEOUT, all_are_ready).await?;
     let took = start.elapsed();
-    let all_have_statistics = async || Ok(with_statistics(cluster).await? == count);
+    let all_have_statistics = async || Ok(count_streams_with_stats(cluster).await? == count);
     cluster.wait_for("all Streams report statistics", STREAMS_TIMEOUT, all_have_statistics).await?;
     let with_statistics = start.elapsed();
     Ok(vec![
@@ -463,7 +476,7 @@ async fn apply_streams(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Fi
             took.as_secs_f64(),
             "s",
         )
-        .at_most(60.0),
+        .with_limit(60.0),
         // The operator updates the statistics of at most ten objects per second.
         Figure::new(
             format!("{count} Streams: until all show a next offset"),
@@ -473,7 +486,7 @@ async fn apply_streams(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Fi
     ])
 }
 
-async fn with_statistics(cluster: &Cluster) -> anyhow::Result<usize> {
+async fn count_streams_with_stats(cluster: &Cluster) -> anyhow::Result<usize> {
     let path = "jsonpath={.items[*].status.nextOffset}";
     let numbers = cluster
         .kubectl(&["get", "streams.pyramid.dev", "-n", STREAMS_NAMESPACE, "-o", path])
@@ -481,7 +494,7 @@ async fn with_statistics(cluster: &Cluster) -> anyhow::Result<usize> {
     Ok(numbers.split_whitespace().count())
 }
 
-async fn ready(cluster: &Cluster) -> anyhow::Result<usize> {
+async fn count_ready_streams(cluster: &Cluster) -> anyhow::Result<usize> {
     let path = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}";
     let states = cluster
         .kubectl(&["get", "streams.pyramid.dev", "-n", STREAMS_NAMESPACE, "-o", path])
@@ -506,16 +519,16 @@ async fn delete_streams(cluster: &Cluster) -> anyhow::Result<Vec<Figure>> {
 }
 
 /// The time to wait for status updates that earlier measurements caused.
-const IDLE_SETTLE: Duration = Duration::from_secs(60);
+const IDLE_SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Counts the operator's API calls on an idle cluster by kind, and how many of them are writes.
 async fn measure_idle(cluster: &Cluster, idle: Duration) -> anyhow::Result<Vec<Figure>> {
-    tokio::time::sleep(IDLE_SETTLE).await;
-    let start = cluster.calls()?.into_iter().next_back().map(|call| call.time);
+    tokio::time::sleep(IDLE_SETTLE_TIME).await;
+    let start = cluster.api_calls()?.into_iter().next_back().map(|call| call.time);
     tokio::time::sleep(idle).await;
     let mut counts = BTreeMap::<String, f64>::new();
     let mut writes = 0.0;
-    for call in cluster.calls()?.into_iter().filter(|call| Some(&call.time) > start.as_ref()) {
+    for call in cluster.api_calls()?.into_iter().filter(|call| Some(&call.time) > start.as_ref()) {
         if call.is_write() {
             writes += 1.0;
         }
@@ -527,7 +540,7 @@ async fn measure_idle(cluster: &Cluster, idle: Duration) -> anyhow::Result<Vec<F
         .map(|(what, count)| Figure::new(format!("{seconds} s idle: {what}"), count, "calls"))
         .collect();
     let what = format!("{seconds} s idle: writes other than leases");
-    figures.push(Figure::new(what, writes, "calls").at_most(0.0));
+    figures.push(Figure::new(what, writes, "calls").with_limit(0.0));
     Ok(figures)
 }
 
@@ -538,7 +551,7 @@ mod tests {
 
     #[test]
     fn figure_above_its_limit_is_marked() {
-        let figure = |value| Figure::new("a", value, "ms").at_most(10.0).to_string();
+        let figure = |value| Figure::new("a", value, "ms").with_limit(10.0).to_string();
         assert!(!figure(10.0).ends_with("ABOVE"));
         assert!(figure(10.1).ends_with("at most 10: ABOVE"));
     }

@@ -226,20 +226,20 @@ const NUMBER_BYTES: usize = 8;
 const VALUE_BYTES_MAX: usize = 64 << 10;
 
 /// A filler starts at one of `2^PLACE_BITS` offsets in [`NOISE`].
-const PLACE_BITS: u32 = 22;
+const NOISE_OFFSET_BITS: u32 = 22;
 
 /// 2^64 divided by the golden ratio, whose multiples are evenly distributed.
-const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
+const GOLDEN_RATIO_64: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// The incompressible bytes that all fillers are sliced from. They are generated once, because a
 /// debug build is slow at generating bytes but fast at comparing them.
 static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let noise_bytes = (1_usize << PLACE_BITS) + VALUE_BYTES_MAX;
+    let noise_bytes = (1_usize << NOISE_OFFSET_BITS) + VALUE_BYTES_MAX;
     let mut noise = Vec::with_capacity(noise_bytes);
     let mut state = 0_u64;
     while noise.len() < noise_bytes {
         // This is one step of SplitMix64.
-        state = state.wrapping_add(GOLDEN);
+        state = state.wrapping_add(GOLDEN_RATIO_64);
         let mut word = state;
         word = (word ^ (word >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         word = (word ^ (word >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -251,7 +251,7 @@ static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// Returns the filler of a record, or `None` if it would be too long. Similar numbers map to
 /// distant offsets.
 fn filler(number: u64, filler_bytes: usize) -> Option<&'static [u8]> {
-    let index = number.wrapping_mul(GOLDEN) >> (u64::BITS - PLACE_BITS);
+    let index = number.wrapping_mul(GOLDEN_RATIO_64) >> (u64::BITS - NOISE_OFFSET_BITS);
     NOISE.get(usize::try_from(index).ok()?..)?.get(..filler_bytes)
 }
 
@@ -317,11 +317,17 @@ impl Recorder {
 
     /// Records the definite failure of an operation.
     pub fn fail(&self, process: &str, op: u64, reason: impl Into<String>) {
-        self.refused(process, op, reason, None);
+        self.fail_append(process, op, reason, None);
     }
 
     /// Records the definite failure of an append, with the next offset if that was the reason.
-    pub fn refused(&self, process: &str, op: u64, reason: impl Into<String>, next: Option<u64>) {
+    pub fn fail_append(
+        &self,
+        process: &str,
+        op: u64,
+        reason: impl Into<String>,
+        next: Option<u64>,
+    ) {
         self.record(process, |_| (HistoryEvent::Fail { op, reason: reason.into(), next }, ()));
     }
 

@@ -107,7 +107,7 @@ pub struct Appender {
     load: Arc<LoadGenerator>,
     rng: StdRng,
     /// The unsent and unacknowledged appends, in sequence order.
-    items: VecDeque<PendingAppend>,
+    pending: VecDeque<PendingAppend>,
     /// The producer id and epoch.
     producer: Option<(u64, u32)>,
     next_sequence: u64,
@@ -117,7 +117,7 @@ pub struct Appender {
     /// Whether the replica of the current session has failed or does not lead.
     needs_other_replica: bool,
     /// The next offset and epoch that a conditional appender observed last.
-    end: Option<(u64, u32)>,
+    last_tail: Option<(u64, u32)>,
 }
 
 impl Appender {
@@ -137,13 +137,13 @@ impl Appender {
             kind,
             load: Arc::clone(load),
             rng: StdRng::seed_from_u64(seed),
-            items: VecDeque::new(),
+            pending: VecDeque::new(),
             producer: None,
             next_sequence: 0,
             may_be_fenced: false,
             sessions: 0,
             needs_other_replica: false,
-            end: None,
+            last_tail: None,
         }
     }
 
@@ -157,7 +157,7 @@ impl Appender {
         let mut delay = RETRY_DELAY;
         loop {
             let started = Instant::now();
-            if self.load.stop.is_cancelled() && (!self.is_producer() || self.items.is_empty()) {
+            if self.load.stop.is_cancelled() && (!self.is_producer() || self.pending.is_empty()) {
                 return Ok(());
             }
             let client = Client::new(self.endpoint.service, channels.current());
@@ -196,14 +196,14 @@ impl Appender {
         let mut broken = false;
         let result = loop {
             while !broken && sent < self.kind.window() {
-                if sent == self.items.len() {
+                if sent == self.pending.len() {
                     // Block on the allowance only if no response is outstanding.
-                    match self.next_item(attempts.is_empty()).await {
-                        Some(item) => self.items.push_back(item),
+                    match self.next_append(attempts.is_empty()).await {
+                        Some(item) => self.pending.push_back(item),
                         None => break,
                     }
                 }
-                let Some(item) = self.items.get(sent).cloned() else { break };
+                let Some(item) = self.pending.get(sent).cloned() else { break };
                 let request = self.request(&item);
                 attempts.push_back(AppendAttempt { op: self.invoke(&item), numbers: item.numbers });
                 sent += 1;
@@ -220,7 +220,7 @@ impl Appender {
             };
             match self.handle_response(&attempt, response)? {
                 SessionStep::Remove => {
-                    self.items.retain(|item| item.numbers != attempt.numbers);
+                    self.pending.retain(|item| item.numbers != attempt.numbers);
                     sent -= 1;
                 }
                 SessionStep::Break => broken = true,
@@ -230,7 +230,7 @@ impl Appender {
             self.load.recorder.unknown(&self.name, *op, "the session broke");
         }
         if self.kind == AppenderKind::Plain {
-            self.items.clear();
+            self.pending.clear();
         }
         result
     }
@@ -248,8 +248,8 @@ impl Appender {
             }
             AppenderKind::Conditional => {
                 // An append with an unknown outcome is retried at the same offset.
-                if self.items.is_empty() {
-                    self.end = Some(self.tail(client).await?);
+                if self.pending.is_empty() {
+                    self.last_tail = Some(self.tail(client).await?);
                 }
                 Ok(())
             }
@@ -261,7 +261,7 @@ impl Appender {
         let (stream, name) = (self.stream.clone(), self.name.clone());
         // A producer that has sent before resumes its sequence, so that a Writer that has forgotten
         // it does not restart at 0.
-        let first = self.items.front().map_or(self.next_sequence, |item| item.sequence);
+        let first = self.pending.front().map_or(self.next_sequence, |item| item.sequence);
         let resume_sequence = self.producer.map(|_| first);
         let op = recorder.invoke(
             &self.name,
@@ -284,11 +284,11 @@ impl Appender {
                 self.may_be_fenced = false;
                 // Drop the appends that were written without a response. The history counts them as
                 // unknown and found.
-                let pending = self.items.len();
-                self.items.retain(|item| item.sequence >= next_sequence);
-                let written = (pending - self.items.len()) as u64;
+                let pending = self.pending.len();
+                self.pending.retain(|item| item.sequence >= next_sequence);
+                let written = (pending - self.pending.len()) as u64;
                 self.load.responses_lost.fetch_add(written, Ordering::Relaxed);
-                let first = self.items.front().map_or(next_sequence, |item| item.sequence);
+                let first = self.pending.front().map_or(next_sequence, |item| item.sequence);
                 ensure!(
                     first == next_sequence,
                     ProtocolViolation(format!(
@@ -296,7 +296,7 @@ impl Appender {
                     ))
                 );
                 self.next_sequence =
-                    self.items.back().map_or(next_sequence, PendingAppend::next_sequence);
+                    self.pending.back().map_or(next_sequence, PendingAppend::next_sequence);
                 Ok(())
             }
             lost => {
@@ -327,7 +327,7 @@ impl Appender {
     }
 
     /// Returns the next append to send, or `None` if nothing may be sent now.
-    async fn next_item(&mut self, wait: bool) -> Option<PendingAppend> {
+    async fn next_append(&mut self, wait: bool) -> Option<PendingAppend> {
         let stop = self.load.stop.clone();
         if stop.is_cancelled() {
             return None;
@@ -338,20 +338,20 @@ impl Appender {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return None,
-                permit = load.allowance.acquire_many(records_max) => permit.ok()?,
+                permit = load.record_permits.acquire_many(records_max) => permit.ok()?,
             }
         } else {
-            load.allowance.try_acquire_many(records_max).ok()?
+            load.record_permits.try_acquire_many(records_max).ok()?
         };
         permit.forget();
-        let item = self.generate_item(self.end);
+        let item = self.generate_append(self.last_tail);
         // Return the unused permits.
         let used = u32::try_from(item.numbers.len()).unwrap_or(records_max);
-        load.allowance.add_permits((records_max - used) as usize);
+        load.record_permits.add_permits((records_max - used) as usize);
         Some(item)
     }
 
-    fn generate_item(&mut self, expected: Option<(u64, u32)>) -> PendingAppend {
+    fn generate_append(&mut self, expected: Option<(u64, u32)>) -> PendingAppend {
         let count = u64::from(self.rng.random_range(1..=self.load.sizes.records_max));
         let (numbers, records) = self.load.generate(count, &mut self.rng);
         let sequence = self.next_sequence;
@@ -399,7 +399,7 @@ impl Appender {
                 first_offset, next_offset, epoch, duplicate, ..
             }) => {
                 if self.kind == AppenderKind::Conditional {
-                    self.end = next_offset.map(|next| (next, epoch));
+                    self.last_tail = next_offset.map(|next| (next, epoch));
                 }
                 let outcome =
                     OperationResult::Appended { first: first_offset, next: next_offset, duplicate };
@@ -409,11 +409,11 @@ impl Appender {
                 self.load.acknowledged.send_modify(|acknowledged| *acknowledged += records);
                 Ok(SessionStep::Remove)
             }
-            Answer::Refused(refusal) => self.refused(attempt, &refusal),
+            Answer::Refused(refusal) => self.handle_refusal(attempt, &refusal),
         }
     }
 
-    fn refused(
+    fn handle_refusal(
         &mut self,
         attempt: &AppendAttempt,
         refusal: &Refusal,
@@ -425,7 +425,7 @@ impl Appender {
             _ => None,
         };
         match refusal.effect() {
-            Effect::NoEffect => recorder.refused(&self.name, attempt.op, reason.clone(), next),
+            Effect::NoEffect => recorder.fail_append(&self.name, attempt.op, reason.clone(), next),
             Effect::Unknown => recorder.unknown(&self.name, attempt.op, reason.clone()),
             Effect::Unspecified => {
                 anyhow::bail!(ProtocolViolation(format!("refusal has no effect field: {reason}")))
@@ -437,14 +437,14 @@ impl Appender {
                 next.is_some(),
                 ProtocolViolation(format!("refusal has no next offset: {reason}"))
             );
-            self.items.clear();
+            self.pending.clear();
             return Ok(SessionStep::Break);
         }
         if refusal.reason() == Reason::WalFull {
             let remedies = ["free space on the volume", "raise --wal-bytes-max"];
             let helps = refusal.retry && remedies.iter().any(|it| refusal.message.contains(it));
             ensure!(helps, ProtocolViolation(format!("refusal suggests no remedy: {reason}")));
-            self.load.refused.send_modify(|refused| *refused += 1);
+            self.load.wal_full_refusals.send_modify(|refused| *refused += 1);
         }
         self.needs_other_replica |=
             matches!(refusal.reason(), Reason::NotLeader | Reason::Unavailable);
@@ -598,14 +598,14 @@ pub struct LoadGenerator {
     /// The next unused record number.
     next_number: AtomicU64,
     /// The number of records that may still be sent. It keeps the history small enough to check.
-    pub allowance: Semaphore,
+    pub record_permits: Semaphore,
     /// The number of acknowledged records.
     pub acknowledged: watch::Sender<u64>,
     /// The number of producer appends that were written but lost their response. They are detected
     /// when the producer retries or is initialized again.
     pub responses_lost: AtomicU64,
     /// The number of appends that were refused because the WAL was full.
-    pub refused: watch::Sender<u64>,
+    pub wal_full_refusals: watch::Sender<u64>,
     pub stop: CancellationToken,
 }
 
@@ -617,10 +617,10 @@ impl LoadGenerator {
             recorder,
             sizes,
             next_number: AtomicU64::new(1),
-            allowance: Semaphore::new(0),
+            record_permits: Semaphore::new(0),
             acknowledged: watch::Sender::new(0),
             responses_lost: AtomicU64::new(0),
-            refused: watch::Sender::new(0),
+            wal_full_refusals: watch::Sender::new(0),
             stop: CancellationToken::new(),
         })
     }
@@ -653,9 +653,9 @@ impl LoadGenerator {
         let reached = async {
             while timeout(STALL_TIMEOUT, acknowledged.wait_for(|now| *now >= mark)).await.is_err() {
                 // If permits are left, the appenders are merely slow.
-                if self.allowance.available_permits() < append_max {
+                if self.record_permits.available_permits() < append_max {
                     let missing = mark.saturating_sub(*self.acknowledged.borrow());
-                    self.allowance.add_permits(usize::try_from(missing)?.max(append_max));
+                    self.record_permits.add_permits(usize::try_from(missing)?.max(append_max));
                 }
             }
             anyhow::Ok(())

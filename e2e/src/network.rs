@@ -12,16 +12,16 @@ use std::process::Stdio;
 use anyhow::{Context, ensure};
 use tokio::process::Command;
 
-use crate::process::{ProcessSpec, stdout_of};
+use crate::process::{ProcessSpec, capture_stdout};
 
 /// The address at which the hosts reach the test.
 pub const TEST_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 254);
 
 /// A file that exists only inside the namespaces of [`isolate`].
-const MARKER: &str = "/run/netns/.isolated";
+const MARKER_FILE: &str = "/run/netns/.isolated";
 
 /// Hides the machine's named namespaces, creates the marker `$0`, and runs the other arguments.
-const ENTER: &str = r#"
+const ENTER_SCRIPT: &str = r#"
 mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns && : >"$0" && exec "$@"
 "#;
 
@@ -31,14 +31,14 @@ const UNUSED_MAC: &str = "02:00:00:00:00:ff";
 /// Returns `true` inside a private network. Otherwise runs the calling test again inside a new one,
 /// and returns `false` once it has passed there. This requires root.
 pub async fn isolate() -> anyhow::Result<bool> {
-    if std::fs::exists(MARKER)? {
+    if std::fs::exists(MARKER_FILE)? {
         create().await.context("create a network (on Debian: apt-get install iproute2)")?;
         return Ok(true);
     }
     // The test harness names the thread after the test.
     let test = std::thread::current().name().context("the thread has no name")?.to_owned();
     let output = Command::new("unshare")
-        .args(["--net", "--mount", "--propagation", "slave", "sh", "-c", ENTER, MARKER])
+        .args(["--net", "--mount", "--propagation", "slave", "sh", "-c", ENTER_SCRIPT, MARKER_FILE])
         .arg(std::env::current_exe()?)
         .args(["--exact", &test, "--nocapture", "--color=never"])
         .stdout(Stdio::piped())
@@ -143,5 +143,5 @@ pub(crate) async fn batch(namespace: Option<&str>, lines: &str) -> anyhow::Resul
     if let Some(namespace) = namespace {
         ip.args(["-n", namespace]);
     }
-    stdout_of(ip.args(["-batch", "-"]), Some(lines)).await.map(drop)
+    capture_stdout(ip.args(["-batch", "-"]), Some(lines)).await.map(drop)
 }

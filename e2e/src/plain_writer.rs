@@ -10,16 +10,20 @@ use tonic::transport::Channel;
 use crate::process::{Process, ProcessSpec, TestDir, release_program};
 
 /// The id of the cluster that [`bootstrap`] creates.
-pub const CLUSTER: [u8; 16] = [9; 16];
+pub const CLUSTER_ID: [u8; 16] = [9; 16];
 
 /// Describes a Writer that stores its data in a test directory. Objects go there too, unless
 /// `flags` names an object store.
 pub fn spec(dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
-    spec_of(release_program("pyramid-writer")?, dir, flags)
+    spec_for_binary(release_program("pyramid-writer")?, dir, flags)
 }
 
 /// Works like [`spec`], but for another build of the Writer.
-pub fn spec_of(program: PathBuf, dir: &TestDir, flags: &[&str]) -> anyhow::Result<ProcessSpec> {
+pub fn spec_for_binary(
+    program: PathBuf,
+    dir: &TestDir,
+    flags: &[&str],
+) -> anyhow::Result<ProcessSpec> {
     let path = |name: &str| dir.join(name).display().to_string();
     let kek = pyramid_storage::Keks::generate("kek-1", &SystemEntropy);
     std::fs::write(dir.join("kek"), kek.as_bytes())?;
@@ -46,7 +50,7 @@ pub async fn bootstrap(writer: &Process) -> anyhow::Result<AdminClient<Channel>>
     let mut admin = AdminClient::connect(format!("http://{}", writer.value("admin")?)).await?;
     admin
         .bootstrap(pb::BootstrapRequest {
-            cluster_id: CLUSTER.to_vec().into(),
+            cluster_id: CLUSTER_ID.to_vec().into(),
             replicas: Vec::new(),
         })
         .await?;
@@ -65,7 +69,7 @@ pub async fn put_streams(
         rights: None,
         expected: None,
     });
-    let (cluster_id, streams) = (CLUSTER.to_vec().into(), streams.collect());
+    let (cluster_id, streams) = (CLUSTER_ID.to_vec().into(), streams.collect());
     admin.put_streams(pb::PutStreamsRequest { cluster_id, streams }).await?;
     Ok(())
 }

@@ -81,7 +81,7 @@ pub enum ProbeOutcome {
 }
 
 impl ProbeOutcome {
-    fn refused(refusal: &Refusal) -> Self {
+    fn from_refusal(refusal: &Refusal) -> Self {
         let (reason, message) = (refusal.reason().as_str_name(), &refusal.message);
         Self::Refused(json!({"reason": reason, "message": message}))
     }
@@ -144,9 +144,9 @@ impl IssueArgs {
         let response = IssuerClient::new(channel).issue(IssueRequest { token, csr_pem }).await;
         let response = match response {
             Ok(response) => response.into_inner(),
-            Err(status) => return Ok(ProbeOutcome::refused(&Refusal::from_status(&status))),
+            Err(status) => return Ok(ProbeOutcome::from_refusal(&Refusal::from_status(&status))),
         };
-        let granted = fields(&response.certificate_pem)?;
+        let granted = certificate_fields(&response.certificate_pem)?;
         if let Some(dir) = self.into {
             let issued = IssuedCertificate {
                 key_pem: key.serialize_pem(),
@@ -172,7 +172,7 @@ impl IssueArgs {
 }
 
 /// Extracts the certificate fields that a malicious request might try to influence.
-fn fields(certificate_pem: &str) -> anyhow::Result<Value> {
+fn certificate_fields(certificate_pem: &str) -> anyhow::Result<Value> {
     let (rest, pem) = parse_x509_pem(certificate_pem.as_bytes())?;
     ensure!(rest.trim_ascii().is_empty(), "expected a single certificate");
     let leaf = pem.parse_x509()?;
@@ -241,7 +241,7 @@ impl CallArgs {
             timeout(WRITER_TIMEOUT, async { session.append(request).await.await }).await?;
         Ok(match response {
             Ok(appended) => ProbeOutcome::Done(json!({"offset": appended.first_offset})),
-            Err(refusal) => ProbeOutcome::refused(&refusal),
+            Err(refusal) => ProbeOutcome::from_refusal(&refusal),
         })
     }
 
@@ -261,7 +261,9 @@ impl CallArgs {
                 Ok(
                     ReadEvent::Started { .. } | ReadEvent::CaughtUp(_) | ReadEvent::Interrupted(_),
                 ) => {}
-                Err(read::Error::Refused(refusal)) => return Ok(ProbeOutcome::refused(&refusal)),
+                Err(read::Error::Refused(refusal)) => {
+                    return Ok(ProbeOutcome::from_refusal(&refusal));
+                }
                 Err(error @ read::Error::NoAnswer { .. }) => return Err(error.into()),
             }
         }
@@ -283,7 +285,7 @@ impl CallArgs {
             Ok(response) => response
                 .and_then(|response| response.message)
                 .context("attach response is empty")?,
-            Err(status) => return Ok(ProbeOutcome::refused(&Refusal::from_status(&status))),
+            Err(status) => return Ok(ProbeOutcome::from_refusal(&Refusal::from_status(&status))),
         };
         Ok(match message {
             FromWriter::Assignment(assignment) => {
@@ -291,7 +293,7 @@ impl CallArgs {
                     assignment.streams.into_iter().map(|stream| stream.stream).collect();
                 ProbeOutcome::Done(json!({"streams": names}))
             }
-            FromWriter::Refused(refusal) => ProbeOutcome::refused(&refusal),
+            FromWriter::Refused(refusal) => ProbeOutcome::from_refusal(&refusal),
         })
     }
 }
@@ -299,7 +301,7 @@ impl CallArgs {
 /// The timeout for requests to the webhook.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(40);
 /// The address of the webhook in a default installation.
-const ADDRESS: &str = "pyramid-operator.pyramid-system.svc:443";
+const WEBHOOK_ADDRESS: &str = "pyramid-operator.pyramid-system.svc:443";
 
 /// Returns a connector without a client certificate.
 fn connect(
@@ -319,7 +321,7 @@ pub struct PostArgs {
     #[command(flatten)]
     bootstrap_dir: BootstrapDir,
     /// Address of the webhook, as host:port.
-    #[arg(long, default_value = ADDRESS)]
+    #[arg(long, default_value = WEBHOOK_ADDRESS)]
     address: String,
     /// Request path.
     #[arg(long, default_value = "/inject")]
@@ -370,7 +372,7 @@ pub struct FloodArgs {
     #[command(flatten)]
     bootstrap_dir: BootstrapDir,
     /// Address of the webhook, as host:port.
-    #[arg(long, default_value = ADDRESS)]
+    #[arg(long, default_value = WEBHOOK_ADDRESS)]
     address: String,
     /// Requests to open per second, each on its own connection.
     #[arg(long, default_value_t = 200)]

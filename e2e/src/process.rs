@@ -71,7 +71,7 @@ pub fn log_line(text: &str) {
 
 /// Returns the path of a binary that was built together with this test.
 pub fn program(name: &str) -> anyhow::Result<PathBuf> {
-    let program = ancestor_of_test(PROFILE_ABOVE_TEST)?.join(name);
+    let program = test_binary_ancestor(PROFILE_DIR_DEPTH)?.join(name);
     ensure!(program.is_file(), "{} not found; build it with `make build`", program.display());
     Ok(program)
 }
@@ -79,12 +79,12 @@ pub fn program(name: &str) -> anyhow::Result<PathBuf> {
 /// Returns the path of a static, optimised release binary, as used by benchmarks.
 pub fn release_program(name: &str) -> anyhow::Result<PathBuf> {
     let platform = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
-    let program = ancestor_of_test(TARGET_ABOVE_TEST)?.join(platform).join("dist").join(name);
+    let program = test_binary_ancestor(TARGET_DIR_DEPTH)?.join(platform).join("dist").join(name);
     ensure!(program.is_file(), "{} not found; build it with `make programs`", program.display());
     Ok(program)
 }
 
-fn ancestor_of_test(levels: usize) -> anyhow::Result<PathBuf> {
+fn test_binary_ancestor(levels: usize) -> anyhow::Result<PathBuf> {
     let test = std::env::current_exe().context("locate the test executable")?;
     Ok(test.ancestors().nth(levels).context("locate the target directory")?.to_owned())
 }
@@ -95,22 +95,22 @@ fn ancestor_of_test(levels: usize) -> anyhow::Result<PathBuf> {
 pub fn free_port() -> anyhow::Result<u16> {
     use std::sync::atomic::{AtomicU16, Ordering};
 
-    const FIRST: u16 = 20_000;
-    const COUNT: u16 = 10_000;
+    const FIRST_PORT: u16 = 20_000;
+    const PORT_COUNT: u16 = 10_000;
     /// The distance between the starting ports of two processes. Few run at the same time.
-    const STRIDE: u32 = 97;
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
+    const PORT_STRIDE: u32 = 97;
+    static ALLOCATED_PORTS: AtomicU16 = AtomicU16::new(0);
 
-    let start = std::process::id().wrapping_mul(STRIDE);
-    for _ in 0..COUNT {
-        let step = u32::from(TAKEN.fetch_add(1, Ordering::Relaxed));
-        let offset = start.wrapping_add(step) % u32::from(COUNT);
-        let port = FIRST + u16::try_from(offset).context("port offset exceeds u16")?;
+    let start = std::process::id().wrapping_mul(PORT_STRIDE);
+    for _ in 0..PORT_COUNT {
+        let step = u32::from(ALLOCATED_PORTS.fetch_add(1, Ordering::Relaxed));
+        let offset = start.wrapping_add(step) % u32::from(PORT_COUNT);
+        let port = FIRST_PORT + u16::try_from(offset).context("port offset exceeds u16")?;
         if TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok() {
             return Ok(port);
         }
     }
-    bail!("no free port at or above {FIRST}")
+    bail!("no free port at or above {FIRST_PORT}")
 }
 
 /// Describes how to start a program, so that it can be restarted.
@@ -127,8 +127,8 @@ pub struct ProcessSpec {
 }
 
 /// Test executables are in `<target>/<profile>/deps`.
-const PROFILE_ABOVE_TEST: usize = 2;
-const TARGET_ABOVE_TEST: usize = 3;
+const PROFILE_DIR_DEPTH: usize = 2;
+const TARGET_DIR_DEPTH: usize = 3;
 
 /// Returns the last few kilobytes of a log file, for error messages.
 pub(crate) fn log_tail(path: &Path) -> String {
@@ -321,9 +321,9 @@ pub async fn wait_until(
     within: Duration,
     mut condition: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
-    const PERIOD: Duration = Duration::from_millis(50);
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let polling = async {
-        let mut ticks = interval(PERIOD);
+        let mut ticks = interval(POLL_INTERVAL);
         // A slow poll must not cause a burst of further polls.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -343,18 +343,18 @@ pub(crate) async fn run<A: AsRef<OsStr>>(
 ) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(arguments);
-    stdout_of(&mut command, None).await
+    capture_stdout(&mut command, None).await
 }
 
 /// Runs a command with optional standard input and returns its standard output.
 ///
 /// # Errors
 /// Fails if the command cannot start or is unsuccessful. The error includes its output.
-pub async fn stdout_of(command: &mut Command, input: Option<&str>) -> anyhow::Result<String> {
-    let output = run_to_end(command, input).await?;
+pub async fn capture_stdout(command: &mut Command, input: Option<&str>) -> anyhow::Result<String> {
+    let output = run_to_completion(command, input).await?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
-        let line = line(command);
+        let line = format_command(command);
         let error = String::from_utf8_lossy(&output.stderr);
         bail!("{line}: {}\n{}{}", output.status, text.trim_end(), error.trim_end());
     }
@@ -370,16 +370,16 @@ pub struct CommandOutput {
 }
 
 /// Runs a command with optional standard input and returns its result, even if it is unsuccessful.
-pub async fn output_of(
+pub async fn capture_output(
     command: &mut Command,
     input: Option<&str>,
 ) -> anyhow::Result<CommandOutput> {
-    let Output { status, stdout, stderr } = run_to_end(command, input).await?;
+    let Output { status, stdout, stderr } = run_to_completion(command, input).await?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ok(CommandOutput { success: status.success(), stdout: text(&stdout), stderr: text(&stderr) })
 }
 
-async fn run_to_end(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
+async fn run_to_completion(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
     let start = format!("start {}", command.as_std().get_program().display());
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let Some(input) = input else {
@@ -396,7 +396,7 @@ async fn run_to_end(command: &mut Command, input: Option<&str>) -> anyhow::Resul
     Ok(output?)
 }
 
-fn line(command: &Command) -> String {
+fn format_command(command: &Command) -> String {
     let command = command.as_std();
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
@@ -510,7 +510,7 @@ mod tests {
     async fn command_output_is_returned_or_reported() {
         let script = "cat; echo done; exit $0";
         let run_script = async |code: &str| {
-            stdout_of(Command::new("sh").args(["-c", script, code]), Some("word ")).await
+            capture_stdout(Command::new("sh").args(["-c", script, code]), Some("word ")).await
         };
         assert_eq!(run_script("0").await.unwrap(), "word done\n");
         let error = run_script("3").await.unwrap_err().to_string();

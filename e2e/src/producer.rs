@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::history::{Invocation, OperationResult};
 use crate::load::{LoadGenerator, PROGRESS_TIMEOUT};
 
-const NAME: &str = "steady-producer";
+const PRODUCER_NAME: &str = "steady-producer";
 
 /// The default delay between appends.
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -32,7 +32,7 @@ const IN_FLIGHT_MAX: usize = 8;
 pub struct SteadyProducer {
     interval: Duration,
     timeout: Duration,
-    progress: Mutex<Progress>,
+    progress: Mutex<ProducerProgress>,
 }
 
 impl Default for SteadyProducer {
@@ -42,9 +42,9 @@ impl Default for SteadyProducer {
 }
 
 #[derive(Debug, Default)]
-struct Progress {
+struct ProducerProgress {
     /// When the newest acknowledged append was sent, and when it was acknowledged.
-    newest: Option<(Instant, Instant)>,
+    last_acknowledged: Option<(Instant, Instant)>,
     longest_pause: Duration,
 }
 
@@ -72,7 +72,8 @@ impl SteadyProducer {
             ..append::Options::default()
         };
         let mut producer =
-            Producer::open(&client, stream.parse()?, NAME, ResumeState::New, options).await?;
+            Producer::open(&client, stream.parse()?, PRODUCER_NAME, ResumeState::New, options)
+                .await?;
         let (sender, mut in_flight) = mpsc::channel(IN_FLIGHT_MAX);
         let send = async {
             let (sender, mut rng) = (sender, StdRng::seed_from_u64(seed));
@@ -85,7 +86,7 @@ impl SteadyProducer {
                     expected: None,
                     producer: None,
                 };
-                let (op, sent_at) = (load.recorder.invoke(NAME, call), Instant::now());
+                let (op, sent_at) = (load.recorder.invoke(PRODUCER_NAME, call), Instant::now());
                 sender.send((op, sent_at, producer.append(&records).await)).await?;
                 sleep(self.interval).await;
             }
@@ -96,19 +97,23 @@ impl SteadyProducer {
             while let Some((op, sent_at, pending)) = in_flight.recv().await {
                 let appended = pending.await.map_err(|refusal| anyhow!("{refusal:?}"))?;
                 let Appended { first_offset: first, next_offset: next, duplicate, .. } = appended;
-                load.recorder.ok(NAME, op, OperationResult::Appended { first, next, duplicate });
+                load.recorder.ok(
+                    PRODUCER_NAME,
+                    op,
+                    OperationResult::Appended { first, next, duplicate },
+                );
                 ensure!(first > previous, "offset {first:?} follows offset {previous:?}");
                 previous = first;
                 self.record_acknowledgement(sent_at);
             }
             Ok(())
         };
-        tokio::try_join!(send, receive).map(drop).context(NAME)
+        tokio::try_join!(send, receive).map(drop).context(PRODUCER_NAME)
     }
 
     fn record_acknowledgement(&self, sent_at: Instant) {
         let (mut progress, now) = (self.progress.lock(), Instant::now());
-        if let Some((_, before)) = progress.newest.replace((sent_at, now)) {
+        if let Some((_, before)) = progress.last_acknowledged.replace((sent_at, now)) {
             progress.longest_pause = progress.longest_pause.max(now - before);
         }
     }
@@ -116,7 +121,7 @@ impl SteadyProducer {
     /// Returns whether an append that was sent after `instant` has been acknowledged.
     #[must_use]
     pub fn has_appended_since(&self, instant: Instant) -> bool {
-        self.progress.lock().newest.is_some_and(|(sent_at, _)| sent_at > instant)
+        self.progress.lock().last_acknowledged.is_some_and(|(sent_at, _)| sent_at > instant)
     }
 
     /// Returns the longest time between two acknowledgements since the previous call.

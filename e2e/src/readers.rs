@@ -88,7 +88,7 @@ impl SourceStream {
             let mut writer = WriterClient::new(channels.current());
             let responses = writer.read(self.request(next_offset, true)).await;
             if let Ok(responses) = responses {
-                self.follow_one(&name, responses.into_inner(), &mut next_offset).await?;
+                self.follow_call(&name, responses.into_inner(), &mut next_offset).await?;
             }
             channels.advance();
             sleep(RETRY_DELAY).await;
@@ -96,7 +96,7 @@ impl SourceStream {
     }
 
     /// Consumes one read call until it fails.
-    async fn follow_one(
+    async fn follow_call(
         &self,
         name: &str,
         mut responses: Streaming<ReadResponse>,
@@ -113,19 +113,19 @@ impl SourceStream {
                     return Ok(());
                 }
             };
-            if self.reader_config.store_is_faulty && is_damage(&item) {
+            if self.reader_config.store_is_faulty && is_corruption(&item) {
                 self.recorder.fail(name, op, "a chunk is damaged");
                 return Ok(());
             }
             let (pieces, caught_up) = decode_item(item)?;
-            *next_offset = pieces.last().map_or(*next_offset, next_of);
+            *next_offset = pieces.last().map_or(*next_offset, run_end_offset);
             self.recorder.ok(name, op, OperationResult::Read { pieces, caught_up });
         }
     }
 
     /// Queries the tail of the stream in a loop. It stays with a replica for as long as that
     /// responds, which exposes a former leader that serves stale reads.
-    pub async fn watch_end(self) -> anyhow::Result<()> {
+    pub async fn poll_tail(self) -> anyhow::Result<()> {
         let name = format!("watcher-{}", self.stream);
         let mut channels = self.reader_config.writer.open_all()?;
         loop {
@@ -173,7 +173,7 @@ impl SourceStream {
             match item? {
                 ReadEvent::Batches(batches) => {
                     for batch in &batches.batches {
-                        pieces.push(piece(batch)?);
+                        pieces.push(decode_run(batch)?);
                     }
                 }
                 ReadEvent::CaughtUp(end) => return Ok((pieces, end.get())),
@@ -189,11 +189,11 @@ impl SourceStream {
         let name = "history-reader";
         let op = self.recorder.invoke(name, self.call(ReadPath::Chunks, 0, 0, false));
         let (mut reader, mut pieces) = (self.chunk_reader(0)?, Vec::new());
-        while pieces.last().map_or(0, next_of) < end {
+        while pieces.last().map_or(0, run_end_offset) < end {
             let item = timeout(PROGRESS_TIMEOUT, reader.next()).await.context("read history")?;
             if let ReadEvent::Batches(batches) = item.context("the read ended early")?? {
                 for batch in &batches.batches {
-                    pieces.push(piece(batch)?);
+                    pieces.push(decode_run(batch)?);
                 }
             }
         }
@@ -214,7 +214,7 @@ impl SourceStream {
     }
 
     /// Records the final read of the whole stream, after all appends have stopped.
-    pub async fn complete(&self, path: ReadPath) -> anyhow::Result<()> {
+    pub async fn read_final(&self, path: ReadPath) -> anyhow::Result<()> {
         self.read_all(path, true).await
     }
 
@@ -256,7 +256,7 @@ impl SourceStream {
     ) -> anyhow::Result<(Vec<RecordRun>, u64)> {
         let (mut channels, mut all) = (endpoint.open_all()?, Vec::new());
         loop {
-            let next_offset = all.last().map_or(0, next_of);
+            let next_offset = all.last().map_or(0, run_end_offset);
             let before = all.len();
             let responses = read(channels.current(), self.request(next_offset, false)).await;
             match read_call(responses, &mut all).await {
@@ -293,7 +293,7 @@ fn is_retryable(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(|status| Refusal::from_status(status).retry)
 }
 
-fn is_damage(item: &read_response::Item) -> bool {
+fn is_corruption(item: &read_response::Item) -> bool {
     matches!(item, read_response::Item::Refused(refusal) if refusal.reason() == Reason::Damaged)
 }
 
@@ -302,7 +302,8 @@ fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<RecordRun>, Opt
     match item {
         read_response::Item::Start(_) | read_response::Item::Moved(_) => Ok((vec![], None)),
         read_response::Item::Batches(batches) => {
-            let pieces = batches.batches.into_iter().map(|batch| piece(&Batch::decode(batch)?));
+            let pieces =
+                batches.batches.into_iter().map(|batch| decode_run(&Batch::decode(batch)?));
             Ok((pieces.collect::<anyhow::Result<_>>()?, None))
         }
         read_response::Item::CaughtUp(caught_up) => Ok((vec![], Some(caught_up.next_offset))),
@@ -317,7 +318,7 @@ fn decode_item(item: read_response::Item) -> anyhow::Result<(Vec<RecordRun>, Opt
 }
 
 /// Verifies a batch and extracts its record numbers.
-pub fn piece(batch: &Batch) -> anyhow::Result<RecordRun> {
+pub fn decode_run(batch: &Batch) -> anyhow::Result<RecordRun> {
     batch.verify()?;
     let first = batch.base_offset.get();
     let records = batch
@@ -330,6 +331,6 @@ pub fn piece(batch: &Batch) -> anyhow::Result<RecordRun> {
     Ok(RecordRun { first, records })
 }
 
-fn next_of(piece: &RecordRun) -> u64 {
+fn run_end_offset(piece: &RecordRun) -> u64 {
     piece.first + piece.records.len() as u64
 }

@@ -35,7 +35,7 @@ use crate::process::{DEADLINE, free_port, log_tail, wait_until};
 /// The supervisor script. `$1` is the server's directory, `$2` lists its ports, and the rest is its
 /// command line. The input line `kill` stops the server, and the end of input also removes the
 /// directory and the sockets that the server always creates in `/tmp`.
-const SUPERVISOR: &str = r#"
+const SUPERVISOR_SCRIPT: &str = r#"
 dir=$1 ports=$2
 shift 2
 "$@" >>"$dir/log" 2>&1 </dev/null &
@@ -59,13 +59,13 @@ struct Ports {
 }
 
 impl Ports {
-    fn free() -> anyhow::Result<Self> {
+    fn allocate() -> anyhow::Result<Self> {
         let pair = || Ok::<_, anyhow::Error>([free_port()?, free_port()?]);
         let (master, volume, filer, s3) = (pair()?, pair()?, pair()?, pair()?);
         Ok(Self { master, volume, filer, s3, https: free_port()? })
     }
 
-    fn words(&self) -> String {
+    fn to_port_list(&self) -> String {
         let ports = [self.master, self.volume, self.filer, self.s3].concat();
         ports.iter().map(u16::to_string).collect::<Vec<_>>().join(" ")
     }
@@ -94,7 +94,7 @@ impl Seaweed {
         std::fs::create_dir(dir.join("data"))?;
         std::fs::write(dir.join("identities.json"), identities())?;
         write_certificates(&dir)?;
-        let ports = Ports::free()?;
+        let ports = Ports::allocate()?;
         let server = Self { dir, ports, buckets: AtomicU32::new(0), supervisor: Mutex::new(None) };
         server.restart().await?;
         Ok(server)
@@ -102,8 +102,8 @@ impl Seaweed {
 
     /// Returns the server that all tests of this binary share. Tests must not kill it.
     pub async fn shared() -> anyhow::Result<&'static Self> {
-        static SHARED: OnceCell<Seaweed> = OnceCell::const_new();
-        SHARED.get_or_try_init(Self::start).await
+        static SHARED_SERVER: OnceCell<Seaweed> = OnceCell::const_new();
+        SHARED_SERVER.get_or_try_init(Self::start).await
     }
 
     /// Restarts the server after [`Self::kill`], with the same directory and ports.
@@ -111,13 +111,13 @@ impl Seaweed {
         let supervisor = self.spawn()?;
         *self.supervisor.lock() = Some(supervisor);
         let serving = wait_until("SeaweedFS is ready", DEADLINE, async || {
-            Ok(self.create_bucket("ready").await.is_ok() && self.accepts_writes().await)
+            Ok(self.create_bucket("ready").await.is_ok() && self.probe_write().await)
         });
         serving.await.with_context(|| log_tail(&self.dir.join("log")))
     }
 
     /// Tests a write and a read. The server knows buckets before its volumes are ready.
-    async fn accepts_writes(&self) -> bool {
+    async fn probe_write(&self) -> bool {
         let object = |method| Request::new(method, "/ready/content".to_owned());
         let content = Bytes::from_static(b"content");
         let put = self.send(object(Method::PUT).body(content.clone())).await;
@@ -146,9 +146,9 @@ impl Seaweed {
         // By default, puts fail once less than 1% of the disk is free, which may be gigabytes.
         set("volume.minFreeSpace", "100MiB".into());
         let mut shell = Command::new("/bin/sh")
-            .args(["-c", SUPERVISOR, "supervisor"])
+            .args(["-c", SUPERVISOR_SCRIPT, "supervisor"])
             .arg(&self.dir)
-            .arg(self.ports.words())
+            .arg(self.ports.to_port_list())
             .arg(program()?)
             .args(arguments)
             .stdin(Stdio::piped())
@@ -311,7 +311,7 @@ pub(crate) fn identities() -> String {
     let identities = [
         identity("admin", Credentials::admin(), &["Admin", "Read", "List", "Tagging", "Write"]),
         identity("reader", Credentials::reader(), &["Read", "List"]),
-        identity("stranger", Credentials::stranger(), &["Read:another-bucket"]),
+        identity("stranger", Credentials::unprivileged(), &["Read:another-bucket"]),
     ];
     serde_json::json!({ "identities": identities }).to_string()
 }

@@ -22,7 +22,7 @@ use crate::process::{ProcessSpec, log_line, run};
 
 /// The script that holds the namespace open. At the end of input, it kills all processes in the
 /// namespace and unmounts `$1`, which releases the loop device.
-const SUPERVISOR: &str = r#"
+const SUPERVISOR_SCRIPT: &str = r#"
 trap '' INT TERM
 echo ready
 while read -r line; do :; done
@@ -40,18 +40,18 @@ done
 "#;
 
 /// Issues `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on a directory's file system.
-const CUT: &str = "import fcntl, os, struct, sys\n\
+const SHUTDOWN_IOCTL_SCRIPT: &str = "import fcntl, os, struct, sys\n\
                    place = os.open(sys.argv[1], os.O_RDONLY)\n\
                    fcntl.ioctl(place, 0x8004587D, struct.pack('I', 2))\n";
 
 /// A file that is written but not synced before a cut. If it survives, the cut lost nothing.
-const UNSYNCED: &str = "unsynced";
+const UNSYNCED_FILE: &str = "unsynced";
 
 /// The file that fills the disk.
-const BALLAST: &str = "ballast";
+const BALLAST_FILE: &str = "ballast";
 
 /// The write sizes that fill the disk, decreasing until no byte is left.
-const PIECES: [usize; 3] = [1 << 20, 4 << 10, 1];
+const FILL_WRITE_SIZES: [usize; 3] = [1 << 20, 4 << 10, 1];
 
 /// A mounted disk. Dropping it unmounts the disk and kills all processes that use it.
 #[derive(Debug)]
@@ -73,12 +73,20 @@ impl Volume {
         std::fs::create_dir(mount_point)?;
         // No blocks are reserved for root, because the programs under test run as root.
         let flags = ["-q", "-F", "-b", "4096", "-m", "0"].map(str::to_owned);
-        run("mkfs.ext4", &[&flags[..], &[text(image)]].concat())
+        run("mkfs.ext4", &[&flags[..], &[path_string(image)]].concat())
             .await
             .context("create a file system (on Debian: apt-get install e2fsprogs)")?;
         let mut supervisor = Command::new("unshare")
             // Unmounts propagate from the host into the namespace, but mounts do not leak out.
-            .args(["--mount", "--propagation", "slave", "sh", "-c", SUPERVISOR, "supervisor"])
+            .args([
+                "--mount",
+                "--propagation",
+                "slave",
+                "sh",
+                "-c",
+                SUPERVISOR_SCRIPT,
+                "supervisor",
+            ])
             .arg(mount_point)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -102,7 +110,7 @@ impl Volume {
     /// Wraps a program so that it runs in the disk's mount namespace.
     #[must_use]
     pub fn spec(&self, spec: ProcessSpec) -> ProcessSpec {
-        let mut arguments = vec![self.namespace(), text(&spec.program)];
+        let mut arguments = vec![self.namespace(), path_string(&spec.program)];
         arguments.extend(spec.arguments);
         ProcessSpec { program: "nsenter".into(), arguments, ..spec }
     }
@@ -117,19 +125,20 @@ impl Volume {
 
     /// Cuts the power. Processes that use the disk must be paused before and killed afterwards.
     pub async fn cut_power(&self) -> anyhow::Result<()> {
-        std::fs::write(self.join(UNSYNCED), UNSYNCED)?;
-        let script = ["-S", "-E", "-c", CUT].map(str::to_owned);
-        run("python3", &[&script[..], &[text(&self.join(""))]].concat()).await?;
+        std::fs::write(self.join(UNSYNCED_FILE), UNSYNCED_FILE)?;
+        let script = ["-S", "-E", "-c", SHUTDOWN_IOCTL_SCRIPT].map(str::to_owned);
+        run("python3", &[&script[..], &[path_string(&self.join(""))]].concat()).await?;
         Ok(())
     }
 
     /// Remounts the disk and returns whether unsynced data was lost.
     pub async fn restore_power(&self) -> anyhow::Result<bool> {
-        self.inside(&["umount", &text(&self.mount_point)]).await?;
+        self.run_in_namespace(&["umount", &path_string(&self.mount_point)]).await?;
         self.mount().await?;
-        let unsynced = self.join(UNSYNCED);
+        let unsynced = self.join(UNSYNCED_FILE);
         // An unrelated sync may have persisted the directory entry without the content.
-        let is_lost = std::fs::read(&unsynced).map_or(true, |found| found != UNSYNCED.as_bytes());
+        let is_lost =
+            std::fs::read(&unsynced).map_or(true, |found| found != UNSYNCED_FILE.as_bytes());
         if unsynced.exists() {
             std::fs::remove_file(unsynced)?;
         }
@@ -138,8 +147,9 @@ impl Volume {
 
     /// Fills the disk to the last byte.
     pub fn fill(&self) -> anyhow::Result<()> {
-        let mut ballast = OpenOptions::new().create(true).append(true).open(self.join(BALLAST))?;
-        for piece in PIECES {
+        let mut ballast =
+            OpenOptions::new().create(true).append(true).open(self.join(BALLAST_FILE))?;
+        for piece in FILL_WRITE_SIZES {
             let zeros = vec![0; piece];
             loop {
                 match ballast.write(&zeros) {
@@ -154,15 +164,22 @@ impl Volume {
 
     /// Frees the space that [`Self::fill`] used.
     pub fn free_space(&self) -> anyhow::Result<()> {
-        std::fs::remove_file(self.join(BALLAST)).context("remove the ballast file")
+        std::fs::remove_file(self.join(BALLAST_FILE)).context("remove the ballast file")
     }
 
     async fn mount(&self) -> anyhow::Result<()> {
         // The loop device is released when the file system is unmounted.
-        self.inside(&["mount", "-o", "loop", &text(&self.image), &text(&self.mount_point)]).await
+        self.run_in_namespace(&[
+            "mount",
+            "-o",
+            "loop",
+            &path_string(&self.image),
+            &path_string(&self.mount_point),
+        ])
+        .await
     }
 
-    async fn inside(&self, command: &[&str]) -> anyhow::Result<()> {
+    async fn run_in_namespace(&self, command: &[&str]) -> anyhow::Result<()> {
         run("nsenter", &[&[self.namespace().as_str()], command].concat()).await?;
         Ok(())
     }
@@ -183,7 +200,7 @@ impl Drop for Volume {
     }
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
 
@@ -195,13 +212,13 @@ mod tests {
     use crate::load::PROGRESS_TIMEOUT;
     use crate::process::{TestDir, wait_until};
 
-    const BYTES: u64 = 32 << 20;
+    const DISK_BYTES: u64 = 32 << 20;
 
     /// Half the length of the test file in bytes.
-    const HALF: usize = 4096;
+    const HALF_FILE_BYTES: usize = 4096;
 
     async fn volume(dir: &TestDir) -> Volume {
-        Volume::new(&dir.join("image"), &dir.join("disk"), BYTES).await.unwrap()
+        Volume::new(&dir.join("image"), &dir.join("disk"), DISK_BYTES).await.unwrap()
     }
 
     /// Returns whether a loop device is attached to this image.
@@ -219,14 +236,14 @@ mod tests {
         let volume = volume(&dir).await;
         let log = volume.join("log");
         let mut file = File::create(&log).unwrap();
-        file.write_all(&[0; 2 * HALF]).unwrap();
+        file.write_all(&[0; 2 * HALF_FILE_BYTES]).unwrap();
         file.sync_all().unwrap();
         drop(file);
         for round in 1..=3 {
             let file = OpenOptions::new().write(true).open(&log).unwrap();
-            file.write_all_at(&[round; HALF], 0).unwrap();
+            file.write_all_at(&[round; HALF_FILE_BYTES], 0).unwrap();
             file.sync_data().unwrap();
-            file.write_all_at(&[round; HALF], 4096).unwrap();
+            file.write_all_at(&[round; HALF_FILE_BYTES], 4096).unwrap();
             drop(file);
             volume.cut_power().await.unwrap();
             assert!(
@@ -235,7 +252,11 @@ mod tests {
             );
             assert!(volume.restore_power().await.unwrap(), "unsynced data survived the cut");
             let found = std::fs::read(&log).unwrap();
-            assert_eq!(found, [[round; HALF], [0; HALF]].concat(), "round {round}");
+            assert_eq!(
+                found,
+                [[round; HALF_FILE_BYTES], [0; HALF_FILE_BYTES]].concat(),
+                "round {round}"
+            );
         }
     }
 
@@ -258,7 +279,7 @@ mod tests {
         let spec = ProcessSpec {
             name: "user".into(),
             program: "/bin/sh".into(),
-            arguments: vec!["-c".into(), script.into(), text(&dir.join("disk"))],
+            arguments: vec!["-c".into(), script.into(), path_string(&dir.join("disk"))],
             ready: "ready".into(),
             log: dir.join("user.log"),
         };

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::metrics::Metrics;
 use crate::pki::CaSecretData;
 use crate::settings::Settings;
-use crate::writer_client::Writers;
+use crate::writer_client::WriterPool;
 
 /// The clients and settings that all controllers share.
 pub(crate) struct Context {
@@ -20,7 +20,7 @@ pub(crate) struct Context {
     pub(crate) namespace: String,
     /// The CA and the trust bundle, updated whenever the CA Secret changes.
     pub(crate) trust: watch::Receiver<Arc<CaSecretData>>,
-    pub(crate) writers: Writers,
+    pub(crate) writers: WriterPool,
     pub(crate) recorder: Recorder,
     pub(crate) metrics: Metrics,
 }
@@ -79,13 +79,14 @@ mod tests {
         pub(crate) fn for_tests(client: kube::Client, settings: Settings) -> Self {
             let life = Duration::from_secs(1 << 20);
             let authority = Authority::generate("test.local", life, &SystemClock).unwrap();
-            let (_trusts, trust) = watch::channel(Arc::new(CaSecretData::of(authority)));
+            let (_trusts, trust) =
+                watch::channel(Arc::new(CaSecretData::from_authority(authority)));
             Self {
                 client: client.clone(),
                 settings,
                 namespace: "pyramid-system".to_owned(),
                 trust,
-                writers: Writers::plain(Arc::new(RefusingConnector)),
+                writers: WriterPool::plain(Arc::new(RefusingConnector)),
                 recorder: Recorder::new(client, Reporter::from("test")),
                 metrics: Metrics::default(),
             }

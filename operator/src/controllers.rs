@@ -2,8 +2,8 @@
 
 mod bootstrap;
 mod cache;
+mod reconcile_loop;
 mod resolve;
-mod shell;
 mod stats;
 mod status;
 mod stream;

@@ -16,9 +16,9 @@ use tower::ServiceExt as _;
 
 use crate::metrics::Metrics;
 use crate::settings::PusherSettings;
-use crate::webhook::inject::Template;
+use crate::webhook::inject::PusherTemplate;
 use crate::webhook::review::{HandlerState, router};
-use crate::webhook::subscriptions::{SubscriptionAccess, Subscriptions};
+use crate::webhook::subscriptions::{SubscriptionAccess, SubscriptionLookup};
 
 /// A fuzz target. It accepts arbitrary bytes and panics if an invariant is violated.
 pub type FuzzTarget = fn(&[u8]);
@@ -42,7 +42,7 @@ const ANNOTATIONS: [&str; 9] = [
 /// A cache that contains only the Subscription `orders`.
 struct FakeSubscriptions;
 
-impl Subscriptions for FakeSubscriptions {
+impl SubscriptionLookup for FakeSubscriptions {
     fn access(&self, _namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         match (name, account) {
             ("orders", "default") => SubscriptionAccess::Allowed,
@@ -60,8 +60,11 @@ static WEBHOOK: LazyLock<(Runtime, Router)> = LazyLock::new(|| {
         resources: ResourceRequirements::default(),
         image_pull_secrets: vec!["registry".to_owned()],
     };
-    let state =
-        HandlerState::new(Template::new("0.1.0", pusher), FakeSubscriptions, Metrics::default());
+    let state = HandlerState::new(
+        PusherTemplate::new("0.1.0", pusher),
+        FakeSubscriptions,
+        Metrics::default(),
+    );
     let runtime = Builder::new_current_thread().enable_time().build();
     (runtime.expect("the runtime should start"), router(state))
 });

@@ -30,7 +30,7 @@ use pyramid_protocol::text::error_chain;
 use tokio::time::timeout;
 
 /// The field manager for everything that the operator applies, except the fields named below.
-pub(crate) const MANAGER: &str = "pyramid-operator";
+pub(crate) const FIELD_MANAGER: &str = "pyramid-operator";
 /// The field manager that owns only `spec.writerRef` of Streams.
 pub(crate) const BIND_MANAGER: &str = "pyramid-operator-bind";
 /// The field manager that owns only the webhook's `caBundle`.
@@ -44,7 +44,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// take 300 KiB. Decoding expands a page by at most a factor of ten.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// The factor by which the limit shrinks after an oversized page.
-const PAGE_DIVISOR: u32 = 10;
+const PAGE_SHRINK_FACTOR: u32 = 10;
 /// The prefix of the query parameter that sets the page size.
 const LIMIT_PARAMETER: &str = "limit=";
 
@@ -112,7 +112,7 @@ async fn list(
         match Limited::new(body, bytes_max).collect().await {
             Ok(body) => return Ok(Response::from_parts(head, Body::from(body.to_bytes()))),
             Err(error) if error.is::<LengthLimitError>() => {
-                page_len = (page_len / PAGE_DIVISOR).max(1);
+                page_len = (page_len / PAGE_SHRINK_FACTOR).max(1);
             }
             Err(error) => return Err(kube::Error::Service(error)),
         }
@@ -312,7 +312,7 @@ mod tests {
     }
 
     /// Returns an object in which every tenant-controlled field is large.
-    fn sent() -> ConfigMap {
+    fn oversized_object() -> ConfigMap {
         let many = |value: &str| -> Value {
             (10..100).map(|number| (format!("team-{number}"), json!(value))).collect()
         };
@@ -339,8 +339,8 @@ mod tests {
         .unwrap()
     }
 
-    fn stripped(strip: fn(&mut ConfigMap)) -> Value {
-        let mut object = sent();
+    fn apply_strip(strip: fn(&mut ConfigMap)) -> Value {
+        let mut object = oversized_object();
         strip(&mut object);
         serde_json::to_value(object).unwrap()
     }
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn stripping_keeps_identity_and_content() {
-        assert_eq!(stripped(strip_metadata), expected_minimal());
+        assert_eq!(apply_strip(strip_metadata), expected_minimal());
     }
 
     #[test]
@@ -377,13 +377,13 @@ mod tests {
         let labels = (10..10 + LABELS_MAX).map(|number| (format!("team-{number}"), json!("shop")));
         expected["metadata"]["labels"] = labels.collect();
         expected["metadata"]["annotations"] = json!({annotation::FORCE_DELETE: "true"});
-        assert_eq!(stripped(strip_stream), expected);
+        assert_eq!(apply_strip(strip_stream), expected);
     }
 
     #[test]
     fn writer_keeps_annotations_that_affect_streams() {
         let mut expected = expected_minimal();
         expected["metadata"]["annotations"] = json!({annotation::PURGE_STREAMS: "true"});
-        assert_eq!(stripped(strip_writer), expected);
+        assert_eq!(apply_strip(strip_writer), expected);
     }
 }

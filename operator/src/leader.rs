@@ -23,10 +23,10 @@ use pyramid_protocol::{Clock, OperatorTerm};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::{MANAGER, error_message};
+use crate::kubernetes::{FIELD_MANAGER, error_message};
 
 /// The name of the Lease object.
-pub const LEASE: &str = "pyramid-operator";
+pub const LEASE_NAME: &str = "pyramid-operator";
 /// How many times the lease is polled or renewed per lease duration.
 const POLLS_PER_LEASE: u32 = 7;
 /// One renewal attempt may take at most this fraction of the renewal deadline.
@@ -38,16 +38,16 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 pub enum LeadershipLost {
     /// Another replica holds the lease.
-    #[error("{holder:?} holds the lease {LEASE}")]
+    #[error("{holder:?} holds the lease {LEASE_NAME}")]
     Taken {
         /// The identity of the new holder.
         holder: String,
     },
     /// The Lease was deleted; another candidate will recreate it.
-    #[error("the lease {LEASE} was deleted")]
+    #[error("the lease {LEASE_NAME} was deleted")]
     Deleted,
     /// The renewal deadline has passed, so another replica may acquire the lease at any moment.
-    #[error("the lease {LEASE} was not renewed for {} s: {cause}", .after.as_secs())]
+    #[error("the lease {LEASE_NAME} was not renewed for {} s: {cause}", .after.as_secs())]
     Expired {
         /// The time since the last successful renewal.
         after: Duration,
@@ -71,9 +71,9 @@ pub struct ElectionCandidate {
 /// A held lease. Dropping it does not release the lease, which then expires on its own.
 pub struct Leadership {
     candidate: ElectionCandidate,
-    held: Lease,
+    lease: Lease,
     /// When the last successful renewal request was sent.
-    renewed: Instant,
+    renewed_at: Instant,
 }
 
 impl ElectionCandidate {
@@ -86,18 +86,18 @@ impl ElectionCandidate {
         let mut observation = None;
         loop {
             let started = Instant::now();
-            match timeout(self.duration, self.attempt(&mut observation)).await {
+            match timeout(self.duration, self.try_acquire(&mut observation)).await {
                 Ok(Ok(Some(held))) => {
-                    return Some(Leadership { candidate: self, held, renewed: started });
+                    return Some(Leadership { candidate: self, lease: held, renewed_at: started });
                 }
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(
-                        "reading lease {LEASE} failed, retrying: {}",
+                        "reading lease {LEASE_NAME} failed, retrying: {}",
                         error_message(&error)
                     );
                 }
-                Err(_elapsed) => tracing::warn!("reading lease {LEASE} timed out, retrying"),
+                Err(_elapsed) => tracing::warn!("reading lease {LEASE_NAME} timed out, retrying"),
             }
             tokio::select! {
                 biased;
@@ -108,11 +108,11 @@ impl ElectionCandidate {
     }
 
     /// Reads the lease and acquires it if it is free.
-    async fn attempt(
+    async fn try_acquire(
         &self,
         observation: &mut Option<LeaseObservation>,
     ) -> Result<Option<Lease>, kube::Error> {
-        let lease = self.leases.get_opt(LEASE).await?;
+        let lease = self.leases.get_opt(LEASE_NAME).await?;
         let version = lease.as_ref().and_then(|lease| lease.metadata.resource_version.clone());
         let before = observation.take();
         let since = match &before {
@@ -126,16 +126,19 @@ impl ElectionCandidate {
         *observation = Some(LeaseObservation { version, since, last });
         let taken = match (decision, lease) {
             (ElectionAction::Wait, _) => return Ok(None),
-            (ElectionAction::Take { transitions }, Some(lease)) => {
+            (ElectionAction::Acquire { transitions }, Some(lease)) => {
                 let spec = self.spec(transitions, None);
                 let lease = Lease { spec: Some(spec), ..lease };
-                self.leases.replace(LEASE, &PostParams::default(), &lease).await
+                self.leases.replace(LEASE_NAME, &PostParams::default(), &lease).await
             }
-            (ElectionAction::Take { transitions }, None) => {
-                let metadata = ObjectMeta { name: Some(LEASE.to_owned()), ..ObjectMeta::default() };
+            (ElectionAction::Acquire { transitions }, None) => {
+                let metadata =
+                    ObjectMeta { name: Some(LEASE_NAME.to_owned()), ..ObjectMeta::default() };
                 let lease = Lease { metadata, spec: Some(self.spec(transitions, None)) };
-                let params =
-                    PostParams { field_manager: Some(MANAGER.to_owned()), ..PostParams::default() };
+                let params = PostParams {
+                    field_manager: Some(FIELD_MANAGER.to_owned()),
+                    ..PostParams::default()
+                };
                 self.leases.create(&params, &lease).await
             }
         };
@@ -173,13 +176,13 @@ impl ElectionCandidate {
 impl Leadership {
     /// Returns the number of times that the lease has been acquired.
     pub fn transitions(&self) -> u32 {
-        let transitions = self.held.spec.as_ref().and_then(|spec| spec.lease_transitions);
+        let transitions = self.lease.spec.as_ref().and_then(|spec| spec.lease_transitions);
         u32::try_from(transitions.unwrap_or(0)).unwrap_or(0)
     }
 
     /// Returns the fencing token, which is higher than that of every previous leader.
     pub fn term(&self) -> OperatorTerm {
-        let created = self.held.metadata.creation_timestamp.as_ref();
+        let created = self.lease.metadata.creation_timestamp.as_ref();
         let created_s = created.map_or(0, |time| time.0.as_second());
         OperatorTerm::from_lease(u32::try_from(created_s).unwrap_or(0), self.transitions())
     }
@@ -190,22 +193,24 @@ impl Leadership {
         let mut last = None;
         loop {
             sleep(
-                self.candidate.poll_interval().min(deadline.saturating_sub(self.renewed.elapsed())),
+                self.candidate
+                    .poll_interval()
+                    .min(deadline.saturating_sub(self.renewed_at.elapsed())),
             )
             .await;
-            let remaining = deadline.saturating_sub(self.renewed.elapsed());
+            let remaining = deadline.saturating_sub(self.renewed_at.elapsed());
             if remaining.is_zero() {
                 let no_response = || "the API server is not responding".to_owned();
                 let cause = last.unwrap_or_else(no_response);
-                return LeadershipLost::Expired { after: self.renewed.elapsed(), cause };
+                return LeadershipLost::Expired { after: self.renewed_at.elapsed(), cause };
             }
             let started = Instant::now();
             // The client's own retries outlast the lease, and a lost request would hang forever.
             // The timeout leaves time for another attempt.
             match timeout(remaining.min(deadline / ATTEMPTS_PER_DEADLINE), self.renew()).await {
                 Ok(Ok(RenewOutcome::Held(lease))) => {
-                    self.held = *lease;
-                    self.renewed = started;
+                    self.lease = *lease;
+                    self.renewed_at = started;
                     last = None;
                 }
                 Ok(Ok(RenewOutcome::Taken { holder })) => return LeadershipLost::Taken { holder },
@@ -214,7 +219,7 @@ impl Leadership {
                 }
                 Ok(Err(error)) => {
                     let cause = error_message(&error);
-                    tracing::warn!("renewing lease {LEASE} failed, retrying: {cause}");
+                    tracing::warn!("renewing lease {LEASE_NAME} failed, retrying: {cause}");
                     last = Some(cause);
                 }
                 Err(_elapsed) => {}
@@ -224,25 +229,25 @@ impl Leadership {
 
     async fn renew(&self) -> Result<RenewOutcome, kube::Error> {
         let ElectionCandidate { leases, identity, .. } = &self.candidate;
-        let renewed = self.with_spec(&self.held);
-        match leases.replace(LEASE, &PostParams::default(), &renewed).await {
+        let renewed = self.with_spec(&self.lease);
+        match leases.replace(LEASE_NAME, &PostParams::default(), &renewed).await {
             Ok(lease) => return Ok(RenewOutcome::Held(Box::new(lease))),
             Err(kube::Error::Api(status)) if status.is_conflict() => {}
             Err(error) => return Err(error),
         }
         // Either another client modified the lease, or the response to our last write was lost.
-        let current = leases.get(LEASE).await?;
+        let current = leases.get(LEASE_NAME).await?;
         let holder = current.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
         if holder.as_deref() != Some(identity) {
             return Ok(RenewOutcome::Taken { holder: holder.unwrap_or_default() });
         }
         let renewed = self.with_spec(&current);
-        let lease = leases.replace(LEASE, &PostParams::default(), &renewed).await?;
+        let lease = leases.replace(LEASE_NAME, &PostParams::default(), &renewed).await?;
         Ok(RenewOutcome::Held(Box::new(lease)))
     }
 
     fn with_spec(&self, lease: &Lease) -> Lease {
-        let held = self.held.spec.as_ref();
+        let held = self.lease.spec.as_ref();
         let transitions = held.and_then(|spec| spec.lease_transitions).unwrap_or(0);
         let acquired = held.and_then(|spec| spec.acquire_time.clone());
         Lease { spec: Some(self.candidate.spec(transitions, acquired)), ..lease.clone() }
@@ -251,23 +256,23 @@ impl Leadership {
     /// Releases the lease so that the next leader does not have to wait for it to expire. Call this
     /// only after all leader tasks have stopped.
     pub async fn release(self) {
-        let mut lease = self.with_spec(&self.held);
+        let mut lease = self.with_spec(&self.lease);
         if let Some(spec) = &mut lease.spec {
             spec.holder_identity = None;
             spec.acquire_time = None;
         }
         let params = PostParams::default();
-        let released = self.candidate.leases.replace(LEASE, &params, &lease);
+        let released = self.candidate.leases.replace(LEASE_NAME, &params, &lease);
         match timeout(RELEASE_TIMEOUT, released).await {
-            Ok(Ok(_)) => tracing::info!("released lease {LEASE}"),
+            Ok(Ok(_)) => tracing::info!("released lease {LEASE_NAME}"),
             Ok(Err(error)) => {
                 tracing::warn!(
-                    "releasing lease {LEASE} failed, leaving it to expire: {}",
+                    "releasing lease {LEASE_NAME} failed, leaving it to expire: {}",
                     error_message(&error)
                 );
             }
             Err(_elapsed) => {
-                tracing::warn!("releasing lease {LEASE} timed out, leaving it to expire");
+                tracing::warn!("releasing lease {LEASE_NAME} timed out, leaving it to expire");
             }
         }
     }
@@ -293,13 +298,13 @@ enum ElectionAction {
     /// Another replica holds the lease.
     Wait,
     /// Acquire the lease with this transition count.
-    Take { transitions: i32 },
+    Acquire { transitions: i32 },
 }
 
 /// Decides whether to acquire a lease that has been observed `unchanged` for the given time.
 fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> ElectionAction {
     let Some(spec) = lease.and_then(|lease| lease.spec.as_ref()) else {
-        return ElectionAction::Take { transitions: 1 };
+        return ElectionAction::Acquire { transitions: 1 };
     };
     let LeaseSpec { holder_identity, lease_duration_seconds, lease_transitions, .. } = spec;
     let holder = holder_identity.as_deref().unwrap_or_default();
@@ -309,7 +314,7 @@ fn decide(lease: Option<&Lease>, identity: &str, unchanged: Duration) -> Electio
     let is_free =
         holder.is_empty() || holder == identity || unchanged >= Duration::from_secs(duration);
     if is_free {
-        ElectionAction::Take { transitions: lease_transitions.unwrap_or(0).saturating_add(1) }
+        ElectionAction::Acquire { transitions: lease_transitions.unwrap_or(0).saturating_add(1) }
     } else {
         ElectionAction::Wait
     }
@@ -331,14 +336,14 @@ mod tests {
 
     /// The lease duration, chosen so that every fraction that the election uses is a whole number
     /// of seconds.
-    const DURATION: Duration = Duration::from_secs(63);
+    const LEASE_DURATION: Duration = Duration::from_secs(63);
     const POLL_INTERVAL: Duration = Duration::from_secs(9);
     /// A leader that fails to renew for this long loses the lease.
     const DEADLINE_SECONDS: u64 = 42;
     /// A wait that is long enough for a candidate to take over a lease that is not renewed.
-    const LONG: Duration = Duration::from_secs(130);
+    const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(130);
 
-    const FORBIDDEN: &str = "leases.coordination.k8s.io \"pyramid-operator\" is forbidden";
+    const FORBIDDEN_MESSAGE: &str = "leases.coordination.k8s.io \"pyramid-operator\" is forbidden";
 
     /// A fake API server that stores at most one Lease.
     #[derive(Clone, Default)]
@@ -406,7 +411,7 @@ mod tests {
         #[default]
         None,
         /// No request gets a response.
-        Silence,
+        Unresponsive,
         /// Every request is refused.
         Forbidden,
         /// The next write does not reach the server.
@@ -434,7 +439,7 @@ mod tests {
         fn next_fault(&self, is_write: bool) -> Fault {
             let mut fault = self.fault.lock().unwrap();
             match *fault {
-                Fault::None | Fault::Silence | Fault::Forbidden => *fault,
+                Fault::None | Fault::Unresponsive | Fault::Forbidden => *fault,
                 Fault::LostWrite | Fault::LostResponse if is_write => std::mem::take(&mut *fault),
                 Fault::LostWrite | Fault::LostResponse => Fault::None,
             }
@@ -449,9 +454,9 @@ mod tests {
                 if bytes.is_empty() { None } else { Some(serde_json::from_slice(&bytes)?) };
             let (code, response) = match self.next_fault(written.is_some()) {
                 Fault::None => self.server.response(written),
-                Fault::Silence | Fault::LostWrite => pending().await,
+                Fault::Unresponsive | Fault::LostWrite => pending().await,
                 Fault::Forbidden => {
-                    (403, json!({"reason": "Forbidden", "code": 403, "message": FORBIDDEN}))
+                    (403, json!({"reason": "Forbidden", "code": 403, "message": FORBIDDEN_MESSAGE}))
                 }
                 Fault::LostResponse => {
                     self.server.response(written);
@@ -471,7 +476,7 @@ mod tests {
             ElectionCandidate {
                 leases: Api::namespaced(client, "pyramid-system"),
                 identity: identity.to_owned(),
-                duration: DURATION,
+                duration: LEASE_DURATION,
                 clock: Arc::new(SystemClock),
             }
         }
@@ -497,7 +502,7 @@ mod tests {
     }
 
     /// Asserts that the leader holds the lease for the given time.
-    async fn assert_holds(leadership: &mut Leadership, time: Duration) {
+    async fn assert_keeps_lease(leadership: &mut Leadership, time: Duration) {
         let lost = timeout(time, leadership.renew_until_lost()).await;
         assert!(lost.is_err(), "lost: {}", lost.unwrap());
     }
@@ -510,14 +515,14 @@ mod tests {
         for transitions in 1..=3 {
             let identity = leader.candidate.identity.clone();
             assert_eq!(server.holder(), (identity, transitions));
-            assert_holds(&mut leader, LONG).await;
+            assert_keeps_lease(&mut leader, TAKEOVER_TIMEOUT).await;
             assert!(waiting.try_join_next().is_none(), "two leaders at the same time");
             if transitions < 3 {
                 let stopped = Instant::now();
                 let successor = next(&mut waiting).await;
                 // The last renewal and the last poll each happened up to one period earlier.
                 let waited = stopped.elapsed();
-                let expected = DURATION - POLL_INTERVAL..=DURATION + 2 * POLL_INTERVAL;
+                let expected = LEASE_DURATION - POLL_INTERVAL..=LEASE_DURATION + 2 * POLL_INTERVAL;
                 assert!(expected.contains(&waited), "{waited:?}");
                 assert!(successor.term() > leader.term());
                 leader = successor;
@@ -531,8 +536,8 @@ mod tests {
         let connection = Connection::new(&server);
         let mut first = connection.acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
-        assert_holds(&mut first, LONG).await;
-        connection.set_fault(Fault::Silence);
+        assert_keeps_lease(&mut first, TAKEOVER_TIMEOUT).await;
+        connection.set_fault(Fault::Unresponsive);
         let lost = first.renew_until_lost().await;
         let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
         assert_eq!(after.as_secs(), DEADLINE_SECONDS);
@@ -554,11 +559,11 @@ mod tests {
     async fn leader_without_permission_stops_with_the_cause() {
         let connection = Connection::new(&LeaseServer::default());
         let mut leadership = connection.acquire("a").await;
-        assert_holds(&mut leadership, LONG).await;
+        assert_keeps_lease(&mut leadership, TAKEOVER_TIMEOUT).await;
         connection.set_fault(Fault::Forbidden);
         let lost = leadership.renew_until_lost().await;
         let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
-        assert_eq!((after.as_secs(), cause.as_str()), (DEADLINE_SECONDS, FORBIDDEN));
+        assert_eq!((after.as_secs(), cause.as_str()), (DEADLINE_SECONDS, FORBIDDEN_MESSAGE));
     }
 
     #[tokio::test(start_paused = true)]
@@ -568,7 +573,7 @@ mod tests {
         let mut leadership = connection.acquire("a").await;
         for fault in [Fault::LostWrite, Fault::LostResponse] {
             connection.set_fault(fault);
-            assert_holds(&mut leadership, LONG).await;
+            assert_keeps_lease(&mut leadership, TAKEOVER_TIMEOUT).await;
             assert_eq!(connection.next_fault(true), Fault::None, "{fault:?} was not triggered");
             assert_eq!(server.holder(), ("a".to_owned(), 1));
         }
@@ -591,7 +596,7 @@ mod tests {
         let mut leadership = Connection::new(&server).acquire("a").await;
         let labels = Some([("changed".to_owned(), "by-hand".to_owned())].into());
         server.change(|lease| lease.metadata.labels.clone_from(&labels));
-        assert_holds(&mut leadership, LONG).await;
+        assert_keeps_lease(&mut leadership, TAKEOVER_TIMEOUT).await;
         assert_eq!(server.lease().unwrap().metadata.labels, labels);
         assert_eq!(server.holder(), ("a".to_owned(), 1));
 
@@ -606,7 +611,7 @@ mod tests {
         let server = LeaseServer::default();
         let mut first = Connection::new(&server).acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
-        assert_holds(&mut first, LONG).await;
+        assert_keeps_lease(&mut first, TAKEOVER_TIMEOUT).await;
         let deleted = Instant::now();
         server.delete();
         let lost = first.renew_until_lost().await;
@@ -614,7 +619,10 @@ mod tests {
         assert_eq!(deleted.elapsed().as_secs(), POLL_INTERVAL.as_secs());
         let second = next(&mut waiting).await;
         let waited = deleted.elapsed();
-        assert!((DURATION..=DURATION + 2 * POLL_INTERVAL).contains(&waited), "{waited:?}");
+        assert!(
+            (LEASE_DURATION..=LEASE_DURATION + 2 * POLL_INTERVAL).contains(&waited),
+            "{waited:?}"
+        );
         assert_eq!(server.holder(), ("b".to_owned(), 2));
         assert!(second.term() > first.term(), "Writers would still accept the old leader");
     }
@@ -641,7 +649,7 @@ mod tests {
         let stopped = shutdown.clone();
         let mut waiting = JoinSet::new();
         waiting.spawn(async move { candidate.acquire(&stopped).await.is_some() });
-        assert_holds(&mut first, LONG).await;
+        assert_keeps_lease(&mut first, TAKEOVER_TIMEOUT).await;
         assert!(waiting.try_join_next().is_none());
         shutdown.cancel();
         assert!(!waiting.join_next().await.unwrap().unwrap());
@@ -664,7 +672,7 @@ mod tests {
         let at = |ms| decide(Some(&held), "me", Duration::from_millis(ms));
         assert_eq!(at(0), ElectionAction::Wait);
         assert_eq!(at(14_999), ElectionAction::Wait);
-        assert_eq!(at(15_000), ElectionAction::Take { transitions: 5 });
+        assert_eq!(at(15_000), ElectionAction::Acquire { transitions: 5 });
     }
 
     #[test]
@@ -679,7 +687,7 @@ mod tests {
             (Some(lease(None, Some(i32::MAX))), i32::MAX),
         ] {
             let decision = decide(free.as_ref(), "me", Duration::ZERO);
-            assert_eq!(decision, ElectionAction::Take { transitions }, "{free:?}");
+            assert_eq!(decision, ElectionAction::Acquire { transitions }, "{free:?}");
         }
         assert_eq!(
             decide(Some(&lease(Some("m"), Some(4))), "me", Duration::ZERO),

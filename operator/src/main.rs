@@ -76,14 +76,14 @@ fn main() -> ExitCode {
         logs: logs::Args { log, log_format },
     } = Args::parse();
     if let Err(error) = logs::init(&log, log_format) {
-        return fail(&error);
+        return report_error(&error);
     }
     // Panics are only logged, so that one bad Pod cannot take down the webhook.
     logs::log_panics();
     if let Some(Command::SelfTest(test)) = command {
         return match runtime() {
             Ok(runtime) => runtime.block_on(async { exit_code(test.run().await) }),
-            Err(error) => fail(&error),
+            Err(error) => report_error(&error),
         };
     }
     let (Some(settings), Some(namespace), Some(pod)) = (settings, namespace, pod) else {
@@ -94,7 +94,7 @@ fn main() -> ExitCode {
         Config { settings, namespace, pod, webhook_listen, issuer_listen, ops_listen, identity };
     match runtime() {
         Ok(runtime) => runtime.block_on(supervise(config)),
-        Err(error) => fail(&error),
+        Err(error) => report_error(&error),
     }
 }
 
@@ -108,7 +108,7 @@ async fn supervise(config: Config) -> ExitCode {
     open_files::raise_limit();
     let mut terminate = match signal(SignalKind::terminate()) {
         Ok(terminate) => terminate,
-        Err(error) => return fail(&error),
+        Err(error) => return report_error(&error),
     };
     let shutdown = CancellationToken::new();
     let running = run(config, shutdown.clone());
@@ -132,12 +132,12 @@ async fn supervise(config: Config) -> ExitCode {
 fn exit_code(outcome: Result<(), impl Error + 'static>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
+        Err(error) => report_error(&error),
     }
 }
 
 /// Prints the error and its sources on one line.
-fn fail(error: &(dyn Error + 'static)) -> ExitCode {
+fn report_error(error: &(dyn Error + 'static)) -> ExitCode {
     drop(writeln!(std::io::stderr(), "pyramid-operator: {}", error_chain(error)));
     ExitCode::FAILURE
 }

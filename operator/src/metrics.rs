@@ -79,7 +79,7 @@ label_enum! {
 }
 
 impl Outcome {
-    fn of(is_ok: bool) -> Self {
+    fn from_success(is_ok: bool) -> Self {
         if is_ok { Self::Ok } else { Self::Error }
     }
 }
@@ -189,14 +189,14 @@ pub struct Metrics {
 
 impl Metrics {
     /// Records a completed reconcile.
-    pub(crate) fn reconciled(&self, controller: Controller, is_ok: bool, latency: Duration) {
-        self.reconciles.inc((controller, Outcome::of(is_ok)));
+    pub(crate) fn record_reconcile(&self, controller: Controller, is_ok: bool, latency: Duration) {
+        self.reconciles.inc((controller, Outcome::from_success(is_ok)));
         self.reconcile_latency.observe(controller, latency);
     }
 
     /// Records a completed call to a Writer.
-    pub(crate) fn admin_called(&self, call: AdminCall, is_ok: bool, latency: Duration) {
-        self.admin_calls.observe((call, Outcome::of(is_ok)), latency);
+    pub(crate) fn record_admin_call(&self, call: AdminCall, is_ok: bool, latency: Duration) {
+        self.admin_calls.observe((call, Outcome::from_success(is_ok)), latency);
     }
 
     /// Records whether this replica is the leader. A follower exports no object metrics.
@@ -323,9 +323,9 @@ mod tests {
     #[test]
     fn events_are_exported_under_their_names() {
         let metrics = Metrics::default();
-        metrics.reconciled(Controller::Stream, true, Duration::from_millis(3));
-        metrics.reconciled(Controller::Stream, false, Duration::from_millis(3));
-        metrics.admin_called(AdminCall::PutStreams, false, Duration::from_millis(3));
+        metrics.record_reconcile(Controller::Stream, true, Duration::from_millis(3));
+        metrics.record_reconcile(Controller::Stream, false, Duration::from_millis(3));
+        metrics.record_admin_call(AdminCall::PutStreams, false, Duration::from_millis(3));
         metrics.issuer_requests.inc(IssueOutcome::Pod);
         metrics.injections.inc(ReviewOutcome::Port);
         metrics.injection_latency.observe(Duration::from_millis(2));

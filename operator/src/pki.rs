@@ -17,7 +17,9 @@ use pyramid_tls::authority::{IssuedCertificate, LeafUsage, RecognizedLeaf, Reque
 use pyramid_tls::{Validity, bundle};
 
 pub use self::authority::CaSecretData;
-use self::authority::{BUNDLE, CERTIFICATE, KEY, TLS_TYPE, WRITER_SECRET_SUFFIX};
+use self::authority::{
+    BUNDLE_FILE, CERTIFICATE_FILE, PRIVATE_KEY_FILE, TLS_TYPE, WRITER_SECRET_SUFFIX,
+};
 use crate::settings::Settings;
 
 /// An error while issuing a Writer's certificate.
@@ -101,7 +103,7 @@ pub(crate) fn writer_secret(
         labels: Some([(label::MANAGED_BY.to_owned(), label::OPERATOR.to_owned())].into()),
         ..ObjectMeta::default()
     };
-    let data = [(KEY, key_pem), (CERTIFICATE, chain_pem), (BUNDLE, bundle)];
+    let data = [(PRIVATE_KEY_FILE, key_pem), (CERTIFICATE_FILE, chain_pem), (BUNDLE_FILE, bundle)];
     Ok(Some(Secret {
         metadata,
         type_: Some(TLS_TYPE.to_owned()),
@@ -118,7 +120,8 @@ fn reusable_pair<'a>(
     dns_names: &[String],
     clock: &dyn Clock,
 ) -> Option<(&'a ByteString, &'a ByteString)> {
-    let (key, chain) = (value(secret, KEY)?, value(secret, CERTIFICATE)?);
+    let (key, chain) =
+        (secret_value(secret, PRIVATE_KEY_FILE)?, secret_value(secret, CERTIFICATE_FILE)?);
     let leaf = trust.authority.recognize(&key.0, &chain.0, clock)?;
     let matches_writer = leaf.identity == *identity && leaf.dns_names == dns_names;
     let RecognizedLeaf { not_before_ms, not_after_ms, .. } = leaf;
@@ -129,12 +132,13 @@ fn reusable_pair<'a>(
 
 /// Returns whether the Secret trusts exactly these roots.
 fn has_bundle(secret: &Secret, bundle_pem: &str) -> bool {
-    let stored = value(secret, BUNDLE).and_then(|stored| std::str::from_utf8(&stored.0).ok());
+    let stored =
+        secret_value(secret, BUNDLE_FILE).and_then(|stored| std::str::from_utf8(&stored.0).ok());
     let digest = |pem| bundle::digest(pem).ok();
     stored.and_then(digest).is_some_and(|stored| Some(stored) == digest(bundle_pem))
 }
 
-fn value<'a>(secret: &'a Secret, key: &str) -> Option<&'a ByteString> {
+fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a ByteString> {
     secret.data.as_ref()?.get(key)
 }
 
@@ -149,12 +153,12 @@ mod tests {
     pub(super) const DAY: Duration = Duration::from_secs(86_400);
     /// The current time in tests, 2026-08-01T00:00:00Z.
     pub(super) const NOW_MS: u64 = 1_785_542_400_000;
-    const WRITER: WriterKey<'_> = WriterKey { namespace: "shop", name: "main" };
+    const WRITER_KEY: WriterKey<'_> = WriterKey { namespace: "shop", name: "main" };
 
     pub(super) struct TestClock(AtomicU64);
 
     impl TestClock {
-        pub(super) fn now() -> Self {
+        pub(super) fn new() -> Self {
             Self(AtomicU64::new(NOW_MS))
         }
 
@@ -176,11 +180,11 @@ mod tests {
     }
 
     fn trust(clock: &TestClock) -> CaSecretData {
-        CaSecretData::of(Authority::generate("test.local", 100 * DAY, clock).unwrap())
+        CaSecretData::from_authority(Authority::generate("test.local", 100 * DAY, clock).unwrap())
     }
 
     fn next(trust: &CaSecretData, clock: &TestClock, existing: Option<&Secret>) -> Option<Secret> {
-        writer_secret(trust, &settings(), WRITER, existing, clock).unwrap()
+        writer_secret(trust, &settings(), WRITER_KEY, existing, clock).unwrap()
     }
 
     fn stored_secret(trust: &CaSecretData, clock: &TestClock) -> Secret {
@@ -190,13 +194,13 @@ mod tests {
     }
 
     fn leaf(trust: &CaSecretData, clock: &TestClock, secret: &Secret) -> RecognizedLeaf {
-        let pem = |key| &value(secret, key).unwrap().0;
-        trust.authority.recognize(pem(KEY), pem(CERTIFICATE), clock).unwrap()
+        let pem = |key| &secret_value(secret, key).unwrap().0;
+        trust.authority.recognize(pem(PRIVATE_KEY_FILE), pem(CERTIFICATE_FILE), clock).unwrap()
     }
 
     #[test]
     fn certificate_names_the_writer_and_its_hosts() {
-        let clock = TestClock::now();
+        let clock = TestClock::new();
         let trust = trust(&clock);
         let secret = next(&trust, &clock, None).unwrap();
         let expected = RecognizedLeaf {
@@ -213,7 +217,7 @@ mod tests {
             not_after_ms: NOW_MS + 3_000_000,
         };
         assert_eq!(leaf(&trust, &clock, &secret), expected);
-        assert_eq!(value(&secret, BUNDLE).unwrap().0, trust.bundle_pem.as_bytes());
+        assert_eq!(secret_value(&secret, BUNDLE_FILE).unwrap().0, trust.bundle_pem.as_bytes());
         let metadata = ObjectMeta {
             name: Some("main-writer-tls".to_owned()),
             namespace: Some("shop".to_owned()),
@@ -229,21 +233,24 @@ mod tests {
 
     #[test]
     fn certificate_is_renewed_at_half_its_lifetime() {
-        let clock = TestClock::now();
+        let clock = TestClock::new();
         let trust = trust(&clock);
         let secret = stored_secret(&trust, &clock);
         clock.set_seconds(1499);
         assert_eq!(next(&trust, &clock, Some(&secret)), None);
         clock.set_seconds(1500);
         let renewed = next(&trust, &clock, Some(&secret)).unwrap();
-        assert_ne!(value(&renewed, KEY), value(&secret, KEY));
+        assert_ne!(
+            secret_value(&renewed, PRIVATE_KEY_FILE),
+            secret_value(&secret, PRIVATE_KEY_FILE)
+        );
         assert_eq!(renewed.metadata.uid.as_deref(), Some("uid-1"));
         assert_eq!(next(&trust, &clock, Some(&renewed)), None);
     }
 
     #[test]
     fn not_yet_valid_certificate_is_renewed_once() {
-        let clock = TestClock::now();
+        let clock = TestClock::new();
         clock.set_seconds(8 * 3600);
         // The clock was also ahead when the CA was created.
         let trust = trust(&clock);
@@ -255,22 +262,22 @@ mod tests {
 
     #[test]
     fn bundle_change_keeps_the_leaf() {
-        let clock = TestClock::now();
+        let clock = TestClock::new();
         let mut trust = trust(&clock);
         let secret = stored_secret(&trust, &clock);
         let other = Authority::generate("test.local", DAY, &clock).unwrap();
         trust.bundle_pem = bundle::join(&[&trust.bundle_pem, other.bundle_pem()]).unwrap();
         let updated = next(&trust, &clock, Some(&secret)).unwrap();
-        assert_eq!(value(&updated, BUNDLE).unwrap().0, trust.bundle_pem.as_bytes());
-        for same in [KEY, CERTIFICATE] {
-            assert_eq!(value(&updated, same), value(&secret, same), "{same}");
+        assert_eq!(secret_value(&updated, BUNDLE_FILE).unwrap().0, trust.bundle_pem.as_bytes());
+        for same in [PRIVATE_KEY_FILE, CERTIFICATE_FILE] {
+            assert_eq!(secret_value(&updated, same), secret_value(&secret, same), "{same}");
         }
         assert_eq!(next(&trust, &clock, Some(&updated)), None);
     }
 
     #[test]
     fn leaf_from_another_root_is_replaced() {
-        let clock = TestClock::now();
+        let clock = TestClock::new();
         let (old, new) = (trust(&clock), trust(&clock));
         let secret = stored_secret(&old, &clock);
         let both = bundle::join(&[&old.bundle_pem, &new.bundle_pem]).unwrap();
@@ -279,17 +286,20 @@ mod tests {
         let published = next(&old, &clock, Some(&secret)).unwrap();
         assert_eq!(next(&old, &clock, Some(&published)), None);
         let switched = next(&new, &clock, Some(&published)).unwrap();
-        assert_ne!(value(&switched, KEY), value(&published, KEY));
+        assert_ne!(
+            secret_value(&switched, PRIVATE_KEY_FILE),
+            secret_value(&published, PRIVATE_KEY_FILE)
+        );
         assert_eq!(leaf(&new, &clock, &switched).not_after_ms, NOW_MS + 3_000_000);
     }
 
     #[test]
     fn damaged_secret_is_repaired() {
-        let clock = TestClock::now();
+        let clock = TestClock::new();
         let trust = trust(&clock);
         let secret = stored_secret(&trust, &clock);
         assert_eq!(next(&trust, &clock, Some(&secret)), None);
-        for key in [KEY, CERTIFICATE, BUNDLE] {
+        for key in [PRIVATE_KEY_FILE, CERTIFICATE_FILE, BUNDLE_FILE] {
             for change in [None, Some(ByteString(b"damaged".to_vec()))] {
                 let mut changed = secret.clone();
                 let data = changed.data.as_mut().unwrap();
@@ -305,18 +315,19 @@ mod tests {
 
     #[test]
     fn certificate_of_another_writer_is_replaced() {
-        let clock = TestClock::now();
+        let clock = TestClock::new();
         let trust = trust(&clock);
         let secret = stored_secret(&trust, &clock);
-        for other in
-            [WriterKey { name: "other", ..WRITER }, WriterKey { namespace: "other", ..WRITER }]
-        {
+        for other in [
+            WriterKey { name: "other", ..WRITER_KEY },
+            WriterKey { namespace: "other", ..WRITER_KEY },
+        ] {
             let result = writer_secret(&trust, &settings(), other, Some(&secret), &clock).unwrap();
             assert!(result.is_some(), "{other:?}");
         }
         let elsewhere = Settings { cluster_domain: "corp.example".to_owned(), ..settings() };
         assert!(
-            writer_secret(&trust, &elsewhere, WRITER, Some(&secret), &clock).unwrap().is_some()
+            writer_secret(&trust, &elsewhere, WRITER_KEY, Some(&secret), &clock).unwrap().is_some()
         );
     }
 }

@@ -34,7 +34,7 @@ use crate::checks::audit;
 use crate::context::Context;
 use crate::controllers;
 use crate::kubernetes;
-use crate::kubernetes::MANAGER;
+use crate::kubernetes::FIELD_MANAGER;
 use crate::leader::{ElectionCandidate, Leadership};
 use crate::metrics::Metrics;
 use crate::pki::CaSecretData;
@@ -42,13 +42,13 @@ use crate::pki::issuer::{self, AccessCache, Issuer};
 use crate::pki::{authority, identity};
 use crate::settings::{self, Settings};
 use crate::webhook::ca_bundle::{self, BundleReadyFlag};
-use crate::webhook::inject::Template;
+use crate::webhook::inject::PusherTemplate;
 use crate::webhook::{self, review, subscriptions};
-use crate::writer_client::Writers;
+use crate::writer_client::WriterPool;
 
 /// How long the webhook and the issuer keep serving after shutdown starts, so that the API server
 /// and Pods have time to stop routing requests to this replica.
-const LAME_DUCK: Duration = Duration::from_secs(3);
+const LAME_DUCK_PERIOD: Duration = Duration::from_secs(3);
 /// The delay between attempts to reach the API server during startup.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -125,17 +125,19 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
     let client = kubernetes::connect().await.map_err(Error::Client)?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let trust = Box::pin(trust(&client, &config, &settings, &*clock, &shutdown));
+    let trust = Box::pin(load_ca(&client, &config, &settings, &*clock, &shutdown));
     let Some(trust) = serve_probes_during(&config, trust).await? else {
         return Ok(());
     };
-    let location = identity::Location { directory: &config.identity, namespace: &config.namespace };
+    let location =
+        identity::IdentityLocation { directory: &config.identity, namespace: &config.namespace };
     let tls = identity::open(location, &trust, &settings, Arc::clone(&clock))
         .map_err(|error| Error::Identity(error_chain(&error)))?;
     let (sender, trust) = watch::channel(Arc::new(trust));
-    let reporter = Reporter { controller: MANAGER.to_owned(), instance: Some(config.pod.clone()) };
+    let reporter =
+        Reporter { controller: FIELD_MANAGER.to_owned(), instance: Some(config.pod.clone()) };
     let metrics = Metrics::default();
-    let writers = Writers::new(&tls, &settings.cluster_domain, metrics.clone());
+    let writers = WriterPool::new(&tls, &settings.cluster_domain, metrics.clone());
     let context = Arc::new(Context {
         client: client.clone(),
         settings,
@@ -145,7 +147,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         recorder: Recorder::new(client, reporter),
         metrics,
     });
-    let stop = Shutdown { all: shutdown, serving: CancellationToken::new() };
+    let stop = ShutdownTokens { all: shutdown, serving: CancellationToken::new() };
     let mut tasks = JoinSet::new();
     let subscriptions = serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
     spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
@@ -156,13 +158,13 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         duration: Duration::from_secs(context.settings.waits.lease_seconds.into()),
         clock,
     };
-    tasks.spawn(lead(candidate, context, subscriptions, stop.all.clone()));
+    tasks.spawn(run_as_leader(candidate, context, subscriptions, stop.all.clone()));
     supervise(tasks, &stop).await
 }
 
 /// The two stages of shutdown.
 #[derive(Clone)]
-struct Shutdown {
+struct ShutdownTokens {
     /// Stops everything that does not serve requests.
     all: CancellationToken,
     /// Stops the webhook, the issuer and the health endpoint.
@@ -170,7 +172,7 @@ struct Shutdown {
 }
 
 /// Waits until a task exits unexpectedly, or until all tasks have exited after a shutdown.
-async fn supervise(mut tasks: JoinSet<TaskResult>, stop: &Shutdown) -> Result<(), Error> {
+async fn supervise(mut tasks: JoinSet<TaskResult>, stop: &ShutdownTokens) -> Result<(), Error> {
     loop {
         let result = tokio::select! {
             biased;
@@ -190,9 +192,9 @@ async fn supervise(mut tasks: JoinSet<TaskResult>, stop: &Shutdown) -> Result<()
     }
 }
 
-async fn lame_duck(stop: &Shutdown) {
+async fn lame_duck(stop: &ShutdownTokens) {
     stop.all.cancelled().await;
-    sleep(LAME_DUCK).await;
+    sleep(LAME_DUCK_PERIOD).await;
 }
 
 /// Serves probes until `start` completes. Startup may wait hours for the API server, and the
@@ -212,7 +214,7 @@ async fn serve_probes_during<T>(
 }
 
 /// Loads the CA, retrying while the API server is unavailable. Returns `None` on shutdown.
-async fn trust(
+async fn load_ca(
     client: &Client,
     config: &Config,
     settings: &Settings,
@@ -253,14 +255,14 @@ async fn serve(
     context: &Arc<Context>,
     tls: &Tls,
     clock: &Arc<dyn Clock>,
-    stop: &Shutdown,
+    stop: &ShutdownTokens,
 ) -> Result<SubscriptionStore, Error> {
     let stopped = || stop.serving.clone();
     let metrics = &context.metrics;
     let (subscriptions, watching) = subscriptions::watch(context.client.clone());
     spawn(tasks, "Subscription cache", stopped().run_until_cancelled_owned(watching));
 
-    let template = Template::new(env!("CARGO_PKG_VERSION"), context.settings.pusher.clone());
+    let template = PusherTemplate::new(env!("CARGO_PKG_VERSION"), context.settings.pusher.clone());
     let router =
         review::router(review::HandlerState::new(template, subscriptions.clone(), metrics.clone()));
     let listener = tls.accept_anonymous(bind(config.webhook_listen).await?, Protocols::Http);
@@ -281,13 +283,13 @@ async fn serve(
     tasks.spawn(async move { serving.await.map(|()| "issuer").map_err(Error::Issuer) });
 
     let bundle = BundleReadyFlag::default();
-    let filling = ca_bundle::fill(Arc::clone(context), bundle.clone(), stop.all.clone());
+    let filling = ca_bundle::fill_missing(Arc::clone(context), bundle.clone(), stop.all.clone());
     spawn(tasks, "initial CA bundle", filling);
 
     let trust = context.trust.clone();
     let registry = metrics.registry(tls, move || trust.borrow().authority.not_after_ms());
     let probes = Arc::new(ProbeState::new(access, bundle, stop.all.clone()));
-    let beating = probes.pulse.clone().run_heartbeat();
+    let beating = probes.heartbeat.clone().run_heartbeat();
     spawn(tasks, "heartbeat", stopped().run_until_cancelled_owned(beating));
     let listener = bind(config.ops_listen).await?.for_probes();
     spawn(tasks, "health and metrics", ops::serve(listener, probes, registry, stopped()));
@@ -309,7 +311,7 @@ fn spawn_certificate_tasks(
     sender: watch::Sender<Arc<CaSecretData>>,
     tls: Tls,
     clock: &Arc<dyn Clock>,
-    stop: &Shutdown,
+    stop: &ShutdownTokens,
 ) {
     let Context { client, settings, namespace, trust, .. } = &**context;
     let (namespace, settings, stopped) =
@@ -327,7 +329,7 @@ struct ProbeState {
     access: AccessCache,
     bundle: BundleReadyFlag,
     shutdown: CancellationToken,
-    pulse: HeartbeatCounter,
+    heartbeat: HeartbeatCounter,
     monitor: StallMonitor,
 }
 
@@ -335,7 +337,7 @@ impl ProbeState {
     fn new(access: AccessCache, bundle: BundleReadyFlag, shutdown: CancellationToken) -> Self {
         let pulse = HeartbeatCounter::default();
         let monitor = StallMonitor::new(pulse.beats());
-        Self { access, bundle, shutdown, pulse, monitor }
+        Self { access, bundle, shutdown, heartbeat: pulse, monitor }
     }
 }
 
@@ -345,7 +347,7 @@ impl Health for ProbeState {
     }
 
     fn alive(&self) -> ProbeResult {
-        check_progress("the runtime", self.monitor.stalled_for(self.pulse.beats()))
+        check_progress("the runtime", self.monitor.stalled_for(self.heartbeat.beats()))
     }
 
     fn ready(&self) -> ProbeResult {
@@ -409,7 +411,7 @@ async fn audit(
 
 /// Acquires the lease and runs the controllers. The lease is released only after they have stopped.
 /// If the lease is lost, the process exits and takes them with it.
-async fn lead(
+async fn run_as_leader(
     candidate: ElectionCandidate,
     context: Arc<Context>,
     subscriptions: SubscriptionStore,
@@ -419,11 +421,11 @@ async fn lead(
         return Ok("leader");
     };
     let (term, transitions) = (leadership.term(), leadership.transitions());
-    context.writers.lead(term);
+    context.writers.set_term(term);
     context.metrics.set_leader(true);
     tracing::info!(transitions, %term, "acquired leadership");
     let stop = CancellationToken::new();
-    let mut controllers = controllers(&context, &stop);
+    let mut controllers = spawn_controllers(&context, &stop);
     let auditing = audit(Arc::clone(&context), subscriptions, stop.clone());
     controllers.spawn(async move {
         auditing.await;
@@ -433,7 +435,7 @@ async fn lead(
         biased;
         lost = leadership.renew_until_lost() => Err(Error::LeaseLost(error_chain(&lost))),
         () = shutdown.cancelled() => Ok("leader"),
-        error = first_exit(&mut controllers) => Err(error),
+        error = wait_for_first_exit(&mut controllers) => Err(error),
     };
     context.metrics.set_leader(false);
     if result.is_ok() {
@@ -445,7 +447,7 @@ async fn lead(
 }
 
 /// Waits for the first controller to exit, which is always an error.
-async fn first_exit(controllers: &mut JoinSet<&'static str>) -> Error {
+async fn wait_for_first_exit(controllers: &mut JoinSet<&'static str>) -> Error {
     match controllers.join_next().await {
         Some(Ok(task)) => Error::TaskExited { task },
         Some(Err(panicked)) => Error::Panicked(panicked),
@@ -453,7 +455,7 @@ async fn first_exit(controllers: &mut JoinSet<&'static str>) -> Error {
     }
 }
 
-fn controllers(context: &Arc<Context>, stop: &CancellationToken) -> JoinSet<&'static str> {
+fn spawn_controllers(context: &Arc<Context>, stop: &CancellationToken) -> JoinSet<&'static str> {
     let mut tasks = controllers::spawn(context, stop);
     let bundle = ca_bundle::run(Arc::clone(context), stop.clone());
     tasks.spawn(async move {
@@ -489,8 +491,8 @@ mod tests {
 
     use super::*;
 
-    fn stop() -> Shutdown {
-        Shutdown { all: CancellationToken::new(), serving: CancellationToken::new() }
+    fn stop() -> ShutdownTokens {
+        ShutdownTokens { all: CancellationToken::new(), serving: CancellationToken::new() }
     }
 
     /// Supervises `task` next to one that never exits, and returns the resulting error text.
@@ -528,7 +530,7 @@ mod tests {
         let started = Instant::now();
         stop.all.cancel();
         supervise(tasks, &stop).await.unwrap();
-        assert!(started.elapsed() >= LAME_DUCK, "{:?}", started.elapsed());
+        assert!(started.elapsed() >= LAME_DUCK_PERIOD, "{:?}", started.elapsed());
     }
 
     #[tokio::test]
@@ -537,7 +539,7 @@ mod tests {
         let bundle = BundleReadyFlag::default();
         let empty = ProbeState::new(AccessCache::unsynced(), bundle.clone(), shutdown.clone());
         assert!(empty.ready().unwrap_err().starts_with("Streams and Subscriptions"));
-        let access = AccessCache::filled(Vec::new(), Vec::new());
+        let access = AccessCache::with_objects(Vec::new(), Vec::new());
         let filled = ProbeState::new(access, bundle.clone(), shutdown.clone());
         assert!(filled.ready().unwrap_err().starts_with("the webhook has no CA bundle"));
         bundle.set();
@@ -553,7 +555,7 @@ mod tests {
             let mut controllers = JoinSet::new();
             controllers.spawn(pending());
             controllers.spawn(async move { task() });
-            error_chain(&first_exit(&mut controllers).await)
+            error_chain(&wait_for_first_exit(&mut controllers).await)
         };
         assert_eq!(exit_error(|| "writers").await, "task writers exited unexpectedly");
         let text = exit_error(|| panic!("injected panic")).await;

@@ -124,7 +124,7 @@ impl Default for PkiSettings {
 
 impl PkiSettings {
     /// Returns an error for the first lifetime that is below its minimum.
-    fn too_short(self) -> Option<Error> {
+    fn check_lifetimes(self) -> Option<Error> {
         [
             ("rootLifetimeSeconds", self.root_lifetime_seconds, ROOT_LIFETIME_SECONDS_MIN),
             ("writerLifetimeSeconds", self.writer_lifetime_seconds, LIFETIME_SECONDS_MIN),
@@ -266,12 +266,12 @@ impl Settings {
             .map_err(|source| Error::Read { path: path.to_owned(), source })?;
         let settings: Self = serde_saphyr::from_str(&text)
             .map_err(|source| Error::Parse { path: path.to_owned(), source: source.into() })?;
-        settings.pki.too_short().map_or(Ok(settings), Err)
+        settings.pki.check_lifetimes().map_or(Ok(settings), Err)
     }
 
     /// Returns whether Writers may run in `namespace`.
     #[must_use]
-    pub fn enables(&self, namespace: &str) -> bool {
+    pub fn allows_writers_in(&self, namespace: &str) -> bool {
         self.writer_namespaces.iter().any(|name| name == "*" || name == namespace)
     }
 }
@@ -291,7 +291,7 @@ mod tests {
         Settings::read(file.path())
     }
 
-    const MINIMAL: &str = "
+    const MINIMAL_YAML: &str = "
 writerImage: writer:1
 writerNamespaces: [pyramid-system]
 pusher:
@@ -339,7 +339,7 @@ pusher:
                 chunk_url_seconds: 300,
             },
         };
-        assert_eq!(read(MINIMAL).unwrap(), expected);
+        assert_eq!(read(MINIMAL_YAML).unwrap(), expected);
     }
 
     #[test]
@@ -417,10 +417,11 @@ waits:
 
     #[test]
     fn sections_can_be_set_partially() {
-        let settings = read(&format!("{MINIMAL}waits: {{leaseSeconds: 3}}\npki: {{}}\n")).unwrap();
+        let settings =
+            read(&format!("{MINIMAL_YAML}waits: {{leaseSeconds: 3}}\npki: {{}}\n")).unwrap();
         let expected = Settings {
             waits: TimingSettings { lease_seconds: 3, ..TimingSettings::default() },
-            ..read(MINIMAL).unwrap()
+            ..read(MINIMAL_YAML).unwrap()
         };
         assert_eq!(settings, expected);
     }
@@ -433,17 +434,17 @@ waits:
             "pki: {life: 3}",
             "defaultWriter: {created: true}",
         ] {
-            let error = read(&format!("{MINIMAL}{line}\n")).unwrap_err();
+            let error = read(&format!("{MINIMAL_YAML}{line}\n")).unwrap_err();
             assert!(matches!(error, Error::Parse { .. }), "{line}: {error}");
         }
-        assert!(read(&format!("{MINIMAL}waits: {{leaseSeconds: 3}}\n")).is_ok());
+        assert!(read(&format!("{MINIMAL_YAML}waits: {{leaseSeconds: 3}}\n")).is_ok());
     }
 
     #[test]
     fn too_short_lifetime_is_an_error() {
         let root_margin = u64::from(ROOT_LIFETIME_SECONDS_MIN - LIFETIME_SECONDS_MIN);
         assert_eq!(root_margin, pyramid_tls::authority::ROOT_EXPIRY_MARGIN.as_secs());
-        let with = |life: &str| read(&format!("{MINIMAL}pki: {{{life}}}\n"));
+        let with = |life: &str| read(&format!("{MINIMAL_YAML}pki: {{{life}}}\n"));
         for (name, min) in [
             ("rootLifetimeSeconds", ROOT_LIFETIME_SECONDS_MIN),
             ("writerLifetimeSeconds", LIFETIME_SECONDS_MIN),
@@ -465,8 +466,8 @@ waits:
             "writerNamespaces: [pyramid-system]\n",
             "  image: pusher:1\n",
         ] {
-            let rest = MINIMAL.replace(part, "");
-            assert_ne!(rest, MINIMAL, "{part}");
+            let rest = MINIMAL_YAML.replace(part, "");
+            assert_ne!(rest, MINIMAL_YAML, "{part}");
             assert!(matches!(read(&rest), Err(Error::Parse { .. })), "{part}");
         }
         let missing = Settings::read(Path::new("/nonexistent/settings.yaml"));
@@ -475,10 +476,10 @@ waits:
 
     #[test]
     fn namespace_is_enabled_by_name_or_wildcard() {
-        let named = read(MINIMAL).unwrap();
-        assert!(named.enables("pyramid-system"));
-        assert!(!named.enables("shop"));
+        let named = read(MINIMAL_YAML).unwrap();
+        assert!(named.allows_writers_in("pyramid-system"));
+        assert!(!named.allows_writers_in("shop"));
         let all = Settings { writer_namespaces: vec!["*".to_owned()], ..named };
-        assert!(all.enables("shop"));
+        assert!(all.allows_writers_in("shop"));
     }
 }

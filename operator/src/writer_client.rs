@@ -46,15 +46,15 @@ const OBJECTS_MAX: usize = 200_000;
 
 /// A pool of connections to Writer replicas. Clones share the pool.
 #[derive(Clone)]
-pub(crate) struct Writers {
-    shared: Arc<WritersInner>,
+pub(crate) struct WriterPool {
+    shared: Arc<WriterPoolInner>,
 }
 
-struct WritersInner {
+struct WriterPoolInner {
     dial: Dialer,
     cluster_domain: String,
     metrics: Metrics,
-    term: Term,
+    term: TermInterceptor,
     /// One connection per `host:port`, opened on first use and reopened after a failure.
     channels: Mutex<HashMap<String, Channel>>,
 }
@@ -62,9 +62,9 @@ struct WritersInner {
 /// An interceptor that attaches the operator's term to calls. The term is 0 until this replica
 /// leads.
 #[derive(Clone, Debug, Default)]
-struct Term(Arc<AtomicU64>);
+struct TermInterceptor(Arc<AtomicU64>);
 
-impl Interceptor for Term {
+impl Interceptor for TermInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let term = OperatorTerm::new(self.0.load(Ordering::Acquire));
         if term != OperatorTerm::default() {
@@ -87,8 +87,8 @@ enum Dialer {
 /// A cheap, short-lived handle for calling one replica.
 #[derive(Clone)]
 pub(crate) struct Replica {
-    writers: Writers,
-    calls: AdminClient<InterceptedService<Channel, Term>>,
+    writers: WriterPool,
+    client: AdminClient<InterceptedService<Channel, TermInterceptor>>,
     address: String,
 }
 
@@ -100,32 +100,32 @@ pub(crate) struct PutStreamOutcome {
     pub(crate) created: bool,
 }
 
-impl fmt::Debug for Writers {
+impl fmt::Debug for WriterPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Writers").finish_non_exhaustive()
     }
 }
 
-impl Writers {
+impl WriterPool {
     /// Creates a pool that authenticates with `tls` and resolves names under `cluster_domain`.
     pub(crate) fn new(tls: &Tls, cluster_domain: &str, metrics: Metrics) -> Self {
-        Self::of(Dialer::Tls(tls.clone()), cluster_domain, metrics)
+        Self::with_dialer(Dialer::Tls(tls.clone()), cluster_domain, metrics)
     }
 
     /// Creates a pool that uses `connect` without authentication.
     #[cfg(test)]
     pub(crate) fn plain(connect: Arc<dyn Connect>) -> Self {
-        Self::of(Dialer::Plain(connect), "k8s.test", Metrics::default())
+        Self::with_dialer(Dialer::Plain(connect), "k8s.test", Metrics::default())
     }
 
-    fn of(dial: Dialer, cluster_domain: &str, metrics: Metrics) -> Self {
-        let (term, channels) = (Term::default(), Mutex::default());
+    fn with_dialer(dial: Dialer, cluster_domain: &str, metrics: Metrics) -> Self {
+        let (term, channels) = (TermInterceptor::default(), Mutex::default());
         let cluster_domain = cluster_domain.to_owned();
-        Self { shared: Arc::new(WritersInner { dial, cluster_domain, metrics, term, channels }) }
+        Self { shared: Arc::new(WriterPoolInner { dial, cluster_domain, metrics, term, channels }) }
     }
 
     /// Attaches `term` to all later calls. The process calls this when it becomes the leader.
-    pub(crate) fn lead(&self, term: OperatorTerm) {
+    pub(crate) fn set_term(&self, term: OperatorTerm) {
         self.shared.term.0.store(term.get(), Ordering::Release);
     }
 
@@ -156,11 +156,11 @@ impl Writers {
         let calls = AdminClient::with_interceptor(channel, self.shared.term.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(Replica { writers: self.clone(), calls, address })
+        Ok(Replica { writers: self.clone(), client: calls, address })
     }
 
     /// Closes the connections to a deleted Writer.
-    pub(crate) fn forget(&self, namespace: &str, writer: &str) {
+    pub(crate) fn close_connections(&self, namespace: &str, writer: &str) {
         let end = format!(".{}", self.peers_host(namespace, writer));
         self.shared.channels.lock().retain(|address, _| {
             address.rsplit_once(':').is_none_or(|(host, _port)| !host.ends_with(&end))
@@ -359,8 +359,8 @@ impl Replica {
         first.ok_or_else(|| AdminError::internal("the Writer closed WatchStats without a response"))
     }
 
-    fn rpc(&self) -> AdminClient<InterceptedService<Channel, Term>> {
-        self.calls.clone()
+    fn rpc(&self) -> AdminClient<InterceptedService<Channel, TermInterceptor>> {
+        self.client.clone()
     }
 
     async fn call<T>(
@@ -370,7 +370,7 @@ impl Replica {
     ) -> Result<T, AdminError> {
         let start = Instant::now();
         let result = self.send(response).await;
-        self.writers.shared.metrics.admin_called(call, result.is_ok(), start.elapsed());
+        self.writers.shared.metrics.record_admin_call(call, result.is_ok(), start.elapsed());
         result
     }
 

@@ -43,13 +43,13 @@ pub(crate) enum Error {
 
 /// A client for one application. Clones share the connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Application {
-    calls: ConsumerClient<Channel>,
+pub(crate) struct ApplicationClient {
+    client: ConsumerClient<Channel>,
     address: Arc<str>,
     disconnects: watch::Receiver<u64>,
 }
 
-impl Application {
+impl ApplicationClient {
     /// Creates a client for `address` that connects on the first push.
     /// Fails if the address is not a valid `host:port`.
     pub(crate) fn new(
@@ -74,7 +74,7 @@ impl Application {
         });
         let calls = ConsumerClient::new(endpoint.connect_with_connector_lazy(connector))
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(Self { calls, address, disconnects })
+        Ok(Self { client: calls, address, disconnects })
     }
 
     /// Returns a counter of lost connections. After each loss, the application may be a new process
@@ -90,7 +90,7 @@ impl Application {
         request: pb::PushRequest,
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
-        let mut calls = self.calls.clone();
+        let mut calls = self.client.clone();
         match timeout(deadline, calls.push(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if is_transport_error(&status) => Err(Error::Unreachable {

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::metrics::Metrics;
 use crate::status::StatusBoard;
 
-const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// The time the Writer has to send the first assignment.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which the trust bundle is checked for changes.
@@ -56,7 +56,7 @@ pub(crate) struct ReceivedAssignment {
 }
 
 /// The reason why an `Attach` call ended.
-enum AttachEnd {
+enum AttachOutcome {
     /// The pusher is detaching.
     Stopped,
     /// The trust bundle in the hello message is out of date.
@@ -68,19 +68,19 @@ enum AttachEnd {
 impl Attachment {
     /// Attaches and reattaches until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut retry = Retry::new(RETRY);
+        let mut retry = Retry::new(RETRY_BACKOFF);
         let mut last_error = String::new();
         loop {
             let writer = self.client.writer();
             let end = tokio::select! {
                 biased;
                 end = self.attach(writer.grpc_client(), &mut retry, &stop) => end,
-                refusal = writer.wait_until_unresponsive() => AttachEnd::Refused(refusal),
+                refusal = writer.wait_until_unresponsive() => AttachOutcome::Refused(refusal),
             };
             let refusal = match end {
-                AttachEnd::Stopped => return,
-                AttachEnd::Outdated => continue,
-                AttachEnd::Refused(refusal) => refusal,
+                AttachOutcome::Stopped => return,
+                AttachOutcome::Outdated => continue,
+                AttachOutcome::Refused(refusal) => refusal,
             };
             let is_first_failure = !retry.has_backed_off();
             let Some(wait) = retry.record_failure(&writer, &refusal) else { continue };
@@ -88,7 +88,7 @@ impl Attachment {
             self.metrics.attach_failures.inc();
             if matches!(refusal.reason(), Reason::NotFound | Reason::Denied) {
                 // The subscription was deleted, or this pod has lost its permission.
-                self.assign(pb::Assignment::default());
+                self.publish_assignment(pb::Assignment::default());
             }
             // Warn only once per error, because it may persist until the permission is restored.
             let is_new_error = is_first_failure || last_error != refusal.message;
@@ -121,9 +121,9 @@ impl Attachment {
         mut calls: pb::writer_client::WriterClient<tonic::transport::Channel>,
         retry: &mut Retry,
         stop: &CancellationToken,
-    ) -> AttachEnd {
+    ) -> AttachOutcome {
         let (requests, outgoing) = mpsc::channel(REQUESTS_LEN_MAX);
-        let bundle = self.bundle();
+        let bundle = self.bundle_digest();
         let hello = pb::AttachHello {
             subscription: self.subscription.to_string(),
             pod: self.pod.clone(),
@@ -139,16 +139,16 @@ impl Attachment {
         };
         let opened = tokio::select! {
             biased;
-            () = stop.cancelled() => return AttachEnd::Stopped,
+            () = stop.cancelled() => return AttachOutcome::Stopped,
             opened = timeout(OPEN_TIMEOUT, opening) => opened,
         };
         let (first, mut messages) = match opened {
             Ok(Ok(opened)) => opened,
-            Ok(Err(status)) => return AttachEnd::Refused(Refusal::from_status(&status)),
-            Err(_elapsed) => return AttachEnd::Refused(lost("request timed out")),
+            Ok(Err(status)) => return AttachOutcome::Refused(Refusal::from_status(&status)),
+            Err(_elapsed) => return AttachOutcome::Refused(connection_lost("request timed out")),
         };
         if let Err(refusal) = self.handle_message(first) {
-            return AttachEnd::Refused(refusal);
+            return AttachOutcome::Refused(refusal);
         }
         retry.reset();
         let _attached = self.board.attach(&self.subscription);
@@ -164,13 +164,13 @@ impl Attachment {
                 () = stop.cancelled() => {
                     self.report(&requests, 0);
                     drop(requests);
-                    leave(&mut messages).await;
-                    return AttachEnd::Stopped;
+                    detach(&mut messages).await;
+                    return AttachOutcome::Stopped;
                 }
                 message = messages.message() => {
                     let message = message.map_err(|status| Refusal::from_status(&status));
                     if let Err(refusal) = message.and_then(|message| self.handle_message(message)) {
-                        return AttachEnd::Refused(refusal);
+                        return AttachOutcome::Refused(refusal);
                     }
                     // Report even if the streams are idle. The Writer renews leases based on the
                     // pusher's last message, and grants none to a standby that does not report.
@@ -180,14 +180,14 @@ impl Attachment {
                     }
                 }
                 _ = full_reports.tick() => reported = self.report(&requests, 0).unwrap_or(0),
-                _ = bundle_checks.tick(), if self.tls.is_some() => if self.bundle() != bundle {
+                _ = bundle_checks.tick(), if self.tls.is_some() => if self.bundle_digest() != bundle {
                     drop(requests);
-                    leave(&mut messages).await;
-                    return AttachEnd::Outdated;
+                    detach(&mut messages).await;
+                    return AttachOutcome::Outdated;
                 },
                 // A delayed report loses no change, because the next one includes everything after
                 // `version`.
-                () = changed(&mut changes, report_at) => {
+                () = wait_for_change(&mut changes, report_at) => {
                     reported = self.report(&requests, reported).unwrap_or(0);
                     report_at = Instant::now() + REPORT_INTERVAL_MIN;
                 }
@@ -197,11 +197,11 @@ impl Attachment {
 
     /// Returns the digest of the trust bundle. A CA rotation only proceeds once all pushers have
     /// reported that they trust the new CA.
-    fn bundle(&self) -> String {
+    fn bundle_digest(&self) -> String {
         self.tls.as_ref().map_or_else(String::new, |tls| tls.status().bundle_sha256)
     }
 
-    fn assign(&self, assignment: pb::Assignment) {
+    fn publish_assignment(&self, assignment: pb::Assignment) {
         let before = self.assignment.borrow().as_ref().map_or(0, |before| before.number);
         let number = before + 1;
         // Record the number first, so that an older applied assignment is not mistaken for this
@@ -219,15 +219,15 @@ impl Attachment {
     /// Handles a message from the Writer.
     fn handle_message(&self, message: Option<pb::AttachResponse>) -> Result<(), Refusal> {
         match message
-            .ok_or_else(|| lost("the Writer closed the subscription's connection"))?
+            .ok_or_else(|| connection_lost("the Writer closed the subscription's connection"))?
             .message
         {
             Some(Response::Assignment(assignment)) => {
-                self.assign(assignment);
+                self.publish_assignment(assignment);
                 Ok(())
             }
             Some(Response::Refused(refusal)) => Err(refusal),
-            None => Err(lost("the Writer sent an empty response")),
+            None => Err(connection_lost("the Writer sent an empty response")),
         }
     }
 
@@ -240,13 +240,13 @@ impl Attachment {
 }
 
 /// Waits for the Writer to acknowledge the half-close, so that it reassigns the leases immediately.
-async fn leave(messages: &mut tonic::Streaming<pb::AttachResponse>) {
+async fn detach(messages: &mut tonic::Streaming<pb::AttachResponse>) {
     let ended = async { while let Ok(Some(_)) = messages.message().await {} };
     // An unreachable Writer lets the leases expire instead.
     drop(timeout(DETACH_TIMEOUT, ended).await);
 }
 
-async fn changed(changes: &mut watch::Receiver<u64>, not_before: Instant) {
+async fn wait_for_change(changes: &mut watch::Receiver<u64>, not_before: Instant) {
     sleep_until(not_before).await;
     // The status board outlives this task.
     if changes.changed().await.is_err() {
@@ -258,6 +258,6 @@ fn send(requests: &mpsc::Sender<pb::AttachRequest>, message: Request) -> bool {
     requests.try_send(pb::AttachRequest { message: Some(message) }).is_ok()
 }
 
-fn lost(message: &str) -> Refusal {
+fn connection_lost(message: &str) -> Refusal {
     Refusal::unknown(Reason::Unavailable, message)
 }

@@ -10,9 +10,9 @@ use pyramid_protocol::limits::NAME_BYTES_MAX;
 use crate::health::Readiness;
 
 /// The default number of concurrent pushes to one application.
-pub const PUSHES_MAX: usize = 32;
+pub const DEFAULT_PUSHES_MAX: usize = 32;
 /// The largest value of `--pushes-max`.
-const PUSHES_LIMIT: usize = 65_536;
+const PUSHES_MAX_LIMIT: usize = 65_536;
 /// The maximum number of subscriptions per pod.
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
 
@@ -24,7 +24,7 @@ pub(crate) const APPEND_PORT: u16 = 7410;
 /// Parses a port, returning `DEFAULT` for a URL. Kubernetes also sets `…_PORT` variables: a Service
 /// named `pyramid-app` causes `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in every pod of its namespace.
 /// Such a value is not meant as a setting.
-pub(crate) fn port_or<const DEFAULT: u16>(text: &str) -> Result<u16, ParseIntError> {
+pub(crate) fn parse_port_or_default<const DEFAULT: u16>(text: &str) -> Result<u16, ParseIntError> {
     if text.contains("://") { Ok(DEFAULT) } else { text.parse() }
 }
 
@@ -54,7 +54,7 @@ pub struct Args {
 
     /// Port on 127.0.0.1 where the application serves pyramid.v1.Consumer.
     #[arg(long, env = "PYRAMID_APP_PORT", default_value_t = APP_PORT, value_name = "PORT",
-          value_parser = port_or::<APP_PORT>)]
+          value_parser = parse_port_or_default::<APP_PORT>)]
     app_port: u16,
 
     /// Name that identifies this pusher within its subscriptions.
@@ -105,7 +105,7 @@ pub struct Args {
     push_timeout_ms: u32,
 
     /// Maximum number of concurrent pushes to one application, across streams (1 to 65536).
-    #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = PUSHES_MAX, value_name = "N")]
+    #[arg(long, env = "PYRAMID_PUSHES_MAX", default_value_t = DEFAULT_PUSHES_MAX, value_name = "N")]
     pushes_max: usize,
 }
 
@@ -188,7 +188,7 @@ pub enum Error {
     #[error("too many subscriptions: {given}, but the limit per pod is {SUBSCRIPTIONS_MAX}")]
     TooMany { given: usize },
     /// The push concurrency is out of range.
-    #[error("--pushes-max {given}: must be between 1 and {PUSHES_LIMIT}")]
+    #[error("--pushes-max {given}: must be between 1 and {PUSHES_MAX_LIMIT}")]
     Pushes { given: usize },
 }
 
@@ -200,12 +200,12 @@ impl TryFrom<Args> for Config {
         if texts.len() > SUBSCRIPTIONS_MAX {
             return Err(Error::TooMany { given: texts.len() });
         }
-        if !(1..=PUSHES_LIMIT).contains(&pushes_max) {
+        if !(1..=PUSHES_MAX_LIMIT).contains(&pushes_max) {
             return Err(Error::Pushes { given: pushes_max });
         }
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
-            let subscription = subscription(&text, app_port)
+            let subscription = parse_subscription(&text, app_port)
                 .ok_or_else(|| Error::Subscription { text: text.clone() })?;
             if subscriptions.iter().any(|other| other.name == subscription.name) {
                 return Err(Error::Duplicate { name: subscription.name });
@@ -230,7 +230,7 @@ impl TryFrom<Args> for Config {
     }
 }
 
-fn subscription(text: &str, app_port: u16) -> Option<Subscription> {
+fn parse_subscription(text: &str, app_port: u16) -> Option<Subscription> {
     let (name, port) = match text.rsplit_once('=') {
         Some((name, port)) => (name, port.parse().ok()?),
         None => (text, app_port),
@@ -273,7 +273,7 @@ mod tests {
             tls: None,
             object_store_ca: None,
             object_store_http: false,
-            pushes_max: PUSHES_MAX,
+            pushes_max: DEFAULT_PUSHES_MAX,
             timing: Timing::DEFAULT,
         };
         assert_eq!(config("x,y=z=7"), Ok(expected));
@@ -312,10 +312,10 @@ mod tests {
             let flags = ["pusher", "--writer", "a:1", "--subscriptions", "x", &flag];
             Config::try_from(Command::try_parse_from(flags).unwrap().args).map(|it| it.pushes_max)
         };
-        for given in [1, PUSHES_LIMIT] {
+        for given in [1, PUSHES_MAX_LIMIT] {
             assert_eq!(pushes_max(given), Ok(given));
         }
-        for given in [0, PUSHES_LIMIT + 1] {
+        for given in [0, PUSHES_MAX_LIMIT + 1] {
             assert_eq!(pushes_max(given), Err(Error::Pushes { given }));
         }
     }

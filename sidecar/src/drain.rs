@@ -15,12 +15,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{APPEND_PORT, port_or};
+use crate::config::{APPEND_PORT, parse_port_or_default};
 
 /// The part of the pod's grace period that is reserved for shutting down after the drain.
-const AFTER_DRAIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_RESERVE: Duration = Duration::from_secs(5);
 /// The minimum time that a drain waits for an in-flight push.
-const DRAIN_MIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The time that an in-flight push gets when the pusher stops without a drain.
 const FINAL_PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time allowed for detaching from the subscriptions.
@@ -29,16 +29,16 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns how long a drain waits for an in-flight push, given the pod's grace period. The push's
 /// own deadline may expire sooner.
 pub(crate) fn drain_timeout(grace: Duration) -> Duration {
-    grace.saturating_sub(AFTER_DRAIN).max(DRAIN_MIN)
+    grace.saturating_sub(SHUTDOWN_RESERVE).max(DRAIN_TIMEOUT_MIN)
 }
 
 /// Coordinates the drain of one pusher. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Drain {
     requested: CancellationToken,
-    pushing: CancellationToken,
+    stop_pushes: CancellationToken,
     /// The number of subscriptions that are still running.
-    left: Arc<watch::Sender<usize>>,
+    active_subscriptions: Arc<watch::Sender<usize>>,
     wait: Duration,
 }
 
@@ -47,15 +47,15 @@ impl Drain {
     pub(crate) fn new(stop: &CancellationToken, subscriptions: usize, wait: Duration) -> Self {
         Self {
             requested: CancellationToken::new(),
-            pushing: stop.child_token(),
-            left: Arc::new(watch::Sender::new(subscriptions)),
+            stop_pushes: stop.child_token(),
+            active_subscriptions: Arc::new(watch::Sender::new(subscriptions)),
             wait,
         }
     }
 
     /// Returns the token that is cancelled when no new push may start.
-    pub(crate) fn pushing(&self) -> &CancellationToken {
-        &self.pushing
+    pub(crate) fn stop_token(&self) -> &CancellationToken {
+        &self.stop_pushes
     }
 
     /// Returns how long to wait for an in-flight push after stopping.
@@ -64,8 +64,8 @@ impl Drain {
     }
 
     /// Records that a subscription has finished.
-    pub(crate) fn ended(&self) {
-        self.left.send_modify(|left| *left = left.saturating_sub(1));
+    pub(crate) fn subscription_finished(&self) {
+        self.active_subscriptions.send_modify(|left| *left = left.saturating_sub(1));
     }
 
     /// Stops all pushes and waits until all subscriptions have finished.
@@ -75,8 +75,8 @@ impl Drain {
     /// If the future is dropped, the drain continues in the background.
     pub(crate) async fn drain(&self) {
         self.requested.cancel();
-        self.pushing.cancel();
-        let mut left = self.left.subscribe();
+        self.stop_pushes.cancel();
+        let mut left = self.active_subscriptions.subscribe();
         // This cannot fail, because `self` owns the sender.
         drop(left.wait_for(|left| *left == 0).await);
     }
@@ -88,7 +88,7 @@ impl Drain {
 pub struct Args {
     /// Port of the pusher's Local service on 127.0.0.1.
     #[arg(long, env = "PYRAMID_APPEND_PORT", default_value_t = APPEND_PORT,
-          value_parser = port_or::<APPEND_PORT>)]
+          value_parser = parse_port_or_default::<APPEND_PORT>)]
     append_port: u16,
 
     /// Termination grace period of the pod, in seconds.
@@ -147,10 +147,10 @@ mod tests {
         assert_eq!(drain.final_push_timeout(), FINAL_PUSH_TIMEOUT);
         let (one, start) = (drain.clone(), tokio::time::Instant::now());
         let ends = async {
-            one.pushing().cancelled().await;
+            one.stop_token().cancelled().await;
             for _ in 0..2 {
                 tokio::time::sleep(SECOND).await;
-                one.ended();
+                one.subscription_finished();
             }
         };
         tokio::join!(drain.drain(), ends);
@@ -164,7 +164,7 @@ mod tests {
         let stop = CancellationToken::new();
         let drain = Drain::new(&stop, 1, 25 * SECOND);
         stop.cancel();
-        assert!(drain.pushing().is_cancelled());
+        assert!(drain.stop_token().is_cancelled());
         assert_eq!(drain.final_push_timeout(), FINAL_PUSH_TIMEOUT);
     }
 }

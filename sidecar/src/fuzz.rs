@@ -20,16 +20,16 @@ pub const TARGETS: [(&str, FuzzTarget); 1] = [("answer", answer)];
 /// application reported or returns an error.
 fn answer(mut bytes: &[u8]) {
     let rest = &mut bytes;
-    let (has_base, base) = (!number(rest).is_multiple_of(4), position(rest));
-    let records = if has_base { number(rest) } else { 0 };
+    let (has_base, base) = (!take_number(rest).is_multiple_of(4), take_position(rest));
+    let records = if has_base { take_number(rest) } else { 0 };
     let Ok(base) = pyramid_protocol::Position::try_from(base) else { return };
     let Some(end) = base.offset.advance(records) else { return };
     let next = pyramid_protocol::Position { offset: end, ..base };
     let pushed = PushSummary { base: has_base.then_some(base), next, records };
-    let named = position(rest);
-    let is_there = !number(rest).is_multiple_of(4);
+    let named = take_position(rest);
+    let is_there = !take_number(rest).is_multiple_of(4);
     let (stored, offset) = (is_there.then_some(named), named.offset);
-    let answer = match number(rest) % 5 {
+    let answer = match take_number(rest) % 5 {
         0 => None,
         1 => Some(Answer::Accepted(Accepted { next: stored })),
         2 => Some(Answer::WrongOffset(WrongOffset { stored })),
@@ -66,7 +66,7 @@ fn answer(mut bytes: &[u8]) {
 }
 
 /// Consumes a number. Most are small, so that two of them are often equal.
-fn number(rest: &mut &[u8]) -> u64 {
+fn take_number(rest: &mut &[u8]) -> u64 {
     match rest.try_get_u8().unwrap_or(0) {
         255 => u64::MAX,
         254 => rest.try_get_u64_le().unwrap_or(0),
@@ -74,9 +74,9 @@ fn number(rest: &mut &[u8]) -> u64 {
     }
 }
 
-fn position(rest: &mut &[u8]) -> Position {
-    let (stream_id, epoch) = (number(rest), u32::from(rest.try_get_u8().unwrap_or(0)));
-    Position { stream_id, epoch, offset: number(rest) }
+fn take_position(rest: &mut &[u8]) -> Position {
+    let (stream_id, epoch) = (take_number(rest), u32::from(rest.try_get_u8().unwrap_or(0)));
+    Position { stream_id, epoch, offset: take_number(rest) }
 }
 
 pyramid_protocol::fuzz_corpus_test!();

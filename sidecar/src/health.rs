@@ -15,14 +15,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::routes::Routes;
 use crate::source::StreamEnd;
-use crate::status::{LinkStatus, StatusBoard};
+use crate::status::{AttachmentStatus, StatusBoard};
 
 /// The time for which a lost attachment is tolerated, to cover an election or a Writer restart.
-const ATTACH_LOSS_MAX: Duration = Duration::from_secs(10);
+const DETACHED_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// An application has caught up when it reaches an offset that was the end of the stream within
 /// this time. Requiring zero lag would mean that a busy stream never catches up.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
+const CAUGHT_UP_WINDOW: Duration = Duration::from_secs(10);
 
 /// The condition under which a pusher's pod reports ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -41,7 +41,7 @@ pub enum Readiness {
 pub(crate) fn has_caught_up(accepted: Offset, stream_end: Option<StreamEnd>, now: Instant) -> bool {
     stream_end.is_some_and(|stream_end| {
         accepted >= stream_end.end
-            && now.saturating_duration_since(stream_end.at) <= CAUGHT_UP_WITHIN
+            && now.saturating_duration_since(stream_end.at) <= CAUGHT_UP_WINDOW
     })
 }
 
@@ -50,17 +50,17 @@ pub(crate) fn has_caught_up(accepted: Offset, stream_end: Option<StreamEnd>, now
 struct HealthInputs {
     serving: bool,
     stopping: bool,
-    links: Vec<LinkStatus>,
+    links: Vec<AttachmentStatus>,
     /// The reason why no Writer is known yet.
     waiting_for: Option<String>,
     /// The number of streams that have never caught up.
-    lagging: usize,
+    lagging_streams: usize,
     streams: usize,
     /// Whether all streams have been caught up at some point.
     was_caught_up: bool,
 }
 
-fn ready(readiness: Readiness, inputs: &HealthInputs) -> ProbeResult {
+fn check_ready(readiness: Readiness, inputs: &HealthInputs) -> ProbeResult {
     if inputs.stopping {
         return Err("shutting down".to_owned());
     }
@@ -69,15 +69,16 @@ fn ready(readiness: Readiness, inputs: &HealthInputs) -> ProbeResult {
     }
     match readiness {
         Readiness::Local => Ok(()),
-        Readiness::Connected => connected(inputs),
-        Readiness::CaughtUp => connected(inputs).and_then(|()| caught_up(inputs)),
+        Readiness::Connected => check_connected(inputs),
+        Readiness::CaughtUp => check_connected(inputs).and_then(|()| check_caught_up(inputs)),
     }
 }
 
-fn connected(inputs: &HealthInputs) -> ProbeResult {
+fn check_connected(inputs: &HealthInputs) -> ProbeResult {
     let links = &inputs.links;
-    let is_lost =
-        |link: &&LinkStatus| link.lost_for.is_none_or(|lost_for| lost_for > ATTACH_LOSS_MAX);
+    let is_lost = |link: &&AttachmentStatus| {
+        link.detached_for.is_none_or(|lost_for| lost_for > DETACHED_GRACE_PERIOD)
+    };
     match links.iter().filter(is_lost).count() {
         0 => Ok(()),
         lost => {
@@ -88,19 +89,22 @@ fn connected(inputs: &HealthInputs) -> ProbeResult {
     }
 }
 
-fn caught_up(inputs: &HealthInputs) -> ProbeResult {
+fn check_caught_up(inputs: &HealthInputs) -> ProbeResult {
     if inputs.was_caught_up || all_caught_up(inputs) {
         return Ok(());
     }
-    match inputs.links.iter().filter(|link| !link.knows_streams).count() {
-        0 => Err(format!("{} of {} streams have not caught up", inputs.lagging, inputs.streams)),
+    match inputs.links.iter().filter(|link| !link.is_synced).count() {
+        0 => Err(format!(
+            "{} of {} streams have not caught up",
+            inputs.lagging_streams, inputs.streams
+        )),
         unknown => Err(format!("{unknown} subscriptions have not received their assignment yet")),
     }
 }
 
 /// Returns whether all assignments are known and every stream has caught up once.
 fn all_caught_up(inputs: &HealthInputs) -> bool {
-    inputs.lagging == 0 && inputs.links.iter().all(|link| link.knows_streams)
+    inputs.lagging_streams == 0 && inputs.links.iter().all(|link| link.is_synced)
 }
 
 /// Collects the inputs to the health checks.
@@ -152,13 +156,13 @@ impl HealthSampler {
     }
 
     fn snapshot(&self) -> HealthInputs {
-        let (streams, lagging) = self.board.lagging();
+        let (streams, lagging) = self.board.count_lagging();
         let mut inputs = HealthInputs {
             serving: self.serving.load(Ordering::Acquire),
             stopping: self.stop.is_cancelled(),
             links: self.board.links(),
             waiting_for: self.routes.borrow().waiting_for().map(str::to_owned),
-            lagging,
+            lagging_streams: lagging,
             streams,
             was_caught_up: self.was_caught_up.load(Ordering::Acquire),
         };
@@ -186,7 +190,7 @@ impl Health for HealthSampler {
     }
 
     fn ready(&self) -> ProbeResult {
-        ready(self.readiness, &self.snapshot())
+        check_ready(self.readiness, &self.snapshot())
     }
 }
 
@@ -195,39 +199,43 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const ALL: [Readiness; 3] = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
+    const ALL_MODES: [Readiness; 3] = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
 
-    const ATTACHED: LinkStatus = LinkStatus { lost_for: Some(Duration::ZERO), knows_streams: true };
+    const ATTACHED: AttachmentStatus =
+        AttachmentStatus { detached_for: Some(Duration::ZERO), is_synced: true };
 
-    fn lost(lost_for: Option<Duration>) -> LinkStatus {
-        LinkStatus { lost_for, knows_streams: false }
+    fn detached_link(lost_for: Option<Duration>) -> AttachmentStatus {
+        AttachmentStatus { detached_for: lost_for, is_synced: false }
     }
 
     /// Returns the state of a pusher with two subscriptions whose streams have all caught up.
-    fn healthy() -> HealthInputs {
+    fn healthy_inputs() -> HealthInputs {
         HealthInputs {
             serving: true,
             stopping: false,
             links: vec![ATTACHED, ATTACHED],
             waiting_for: None,
-            lagging: 0,
+            lagging_streams: 0,
             streams: 3,
             was_caught_up: false,
         }
     }
 
     fn ready_by_mode(inputs: &HealthInputs) -> [bool; 3] {
-        ALL.map(|readiness| ready(readiness, inputs).is_ok())
+        ALL_MODES.map(|readiness| check_ready(readiness, inputs).is_ok())
     }
 
     #[test]
     fn each_readiness_mode_is_stricter_than_the_last() {
         let table = [
-            (healthy(), [true, true, true]),
-            (HealthInputs { serving: false, ..healthy() }, [false, false, false]),
-            (HealthInputs { stopping: true, ..healthy() }, [false, false, false]),
-            (HealthInputs { links: vec![ATTACHED, lost(None)], ..healthy() }, [true, false, false]),
-            (HealthInputs { lagging: 1, ..healthy() }, [true, true, false]),
+            (healthy_inputs(), [true, true, true]),
+            (HealthInputs { serving: false, ..healthy_inputs() }, [false, false, false]),
+            (HealthInputs { stopping: true, ..healthy_inputs() }, [false, false, false]),
+            (
+                HealthInputs { links: vec![ATTACHED, detached_link(None)], ..healthy_inputs() },
+                [true, false, false],
+            ),
+            (HealthInputs { lagging_streams: 1, ..healthy_inputs() }, [true, true, false]),
         ];
         for (inputs, expected) in table {
             assert_eq!(ready_by_mode(&inputs), expected, "{inputs:?}");
@@ -237,30 +245,36 @@ mod tests {
     #[test]
     fn lost_attachment_is_tolerated_for_ten_seconds() {
         let check = |lost_for| {
-            connected(&HealthInputs { links: vec![ATTACHED, lost(lost_for)], ..healthy() })
+            check_connected(&HealthInputs {
+                links: vec![ATTACHED, detached_link(lost_for)],
+                ..healthy_inputs()
+            })
         };
-        assert_eq!(check(Some(ATTACH_LOSS_MAX)), Ok(()));
+        assert_eq!(check(Some(DETACHED_GRACE_PERIOD)), Ok(()));
         let expected = Err("1 of 2 subscriptions are not attached".to_owned());
-        assert_eq!(check(Some(ATTACH_LOSS_MAX + SECOND)), expected);
+        assert_eq!(check(Some(DETACHED_GRACE_PERIOD + SECOND)), expected);
         assert_eq!(check(None), expected);
     }
 
     #[test]
     fn unassigned_subscription_has_not_caught_up() {
-        let inputs =
-            HealthInputs { links: vec![ATTACHED, lost(Some(SECOND))], streams: 0, ..healthy() };
+        let inputs = HealthInputs {
+            links: vec![ATTACHED, detached_link(Some(SECOND))],
+            streams: 0,
+            ..healthy_inputs()
+        };
         let expected = Err("1 subscriptions have not received their assignment yet".to_owned());
-        assert_eq!(ready(Readiness::CaughtUp, &inputs), expected);
+        assert_eq!(check_ready(Readiness::CaughtUp, &inputs), expected);
     }
 
     #[test]
     fn caught_up_is_sticky_while_connected() {
-        let lagging = HealthInputs { lagging: 2, ..healthy() };
+        let lagging = HealthInputs { lagging_streams: 2, ..healthy_inputs() };
         let expected = Err("2 of 3 streams have not caught up".to_owned());
-        assert_eq!(ready(Readiness::CaughtUp, &lagging), expected);
+        assert_eq!(check_ready(Readiness::CaughtUp, &lagging), expected);
         let was = HealthInputs { was_caught_up: true, ..lagging };
-        assert_eq!(ready(Readiness::CaughtUp, &was), Ok(()));
-        let lost = HealthInputs { links: vec![ATTACHED, lost(None)], ..was };
+        assert_eq!(check_ready(Readiness::CaughtUp, &was), Ok(()));
+        let lost = HealthInputs { links: vec![ATTACHED, detached_link(None)], ..was };
         assert_eq!(ready_by_mode(&lost), [true, false, false]);
     }
 
@@ -270,8 +284,8 @@ mod tests {
         let caught_up = |accepted, after| {
             has_caught_up(Offset::new(accepted), Some(stream_end), stream_end.at + after)
         };
-        assert!(caught_up(5, CAUGHT_UP_WITHIN));
-        assert!(!caught_up(5, CAUGHT_UP_WITHIN + SECOND));
+        assert!(caught_up(5, CAUGHT_UP_WINDOW));
+        assert!(!caught_up(5, CAUGHT_UP_WINDOW + SECOND));
         assert!(!caught_up(4, Duration::ZERO));
         assert!(caught_up(6, Duration::ZERO));
         assert!(!has_caught_up(Offset::new(5), None, stream_end.at), "the end is not known yet");

@@ -52,7 +52,7 @@ impl Lease {
 }
 
 /// Waits until the lease is lost or its sender is dropped. This function is cancel safe.
-pub(crate) async fn lost(lease: &mut watch::Receiver<Lease>) {
+pub(crate) async fn wait_until_lost(lease: &mut watch::Receiver<Lease>) {
     loop {
         let now = *lease.borrow_and_update();
         let end = match now {
@@ -69,7 +69,7 @@ pub(crate) async fn lost(lease: &mut watch::Receiver<Lease>) {
 }
 
 /// Waits until the lease is held or its sender is dropped. This function is cancel safe.
-pub(crate) async fn gained(lease: &mut watch::Receiver<Lease>) {
+pub(crate) async fn wait_until_held(lease: &mut watch::Receiver<Lease>) {
     while !lease.borrow_and_update().is_held() {
         if lease.changed().await.is_err() {
             return;
@@ -85,7 +85,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn assigned(leased: bool) -> pb::AssignedStream {
+    fn assigned_stream(leased: bool) -> pb::AssignedStream {
         pb::AssignedStream { leased, lease_ms: 4_000, ..pb::AssignedStream::default() }
     }
 
@@ -98,14 +98,14 @@ mod tests {
             (DeliveryMode::Exclusive, false, Lease::Absent),
             (DeliveryMode::Exclusive, true, Lease::Until(now + 3 * SECOND)),
         ] {
-            assert_eq!(Lease::from_assignment(mode, &assigned(leased), now), lease);
+            assert_eq!(Lease::from_assignment(mode, &assigned_stream(leased), now), lease);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn lease_ends_a_quarter_early() {
         let lease =
-            Lease::from_assignment(DeliveryMode::Exclusive, &assigned(true), Instant::now());
+            Lease::from_assignment(DeliveryMode::Exclusive, &assigned_stream(true), Instant::now());
         advance(3 * SECOND - Duration::from_millis(1)).await;
         assert!(lease.is_held());
         advance(Duration::from_millis(1)).await;
@@ -116,17 +116,17 @@ mod tests {
     async fn lease_that_is_renewed_is_not_lost() {
         let (sender, mut lease) = watch::channel(Lease::Until(Instant::now() + 3 * SECOND));
         for _ in 0..5 {
-            assert!(timeout(SECOND, lost(&mut lease)).await.is_err());
+            assert!(timeout(SECOND, wait_until_lost(&mut lease)).await.is_err());
             sender.send_replace(Lease::Until(Instant::now() + 3 * SECOND));
         }
         let start = Instant::now();
-        lost(&mut lease).await;
+        wait_until_lost(&mut lease).await;
         assert_eq!(start.elapsed(), 3 * SECOND);
-        assert!(timeout(SECOND, gained(&mut lease)).await.is_err());
+        assert!(timeout(SECOND, wait_until_held(&mut lease)).await.is_err());
         sender.send_replace(Lease::Until(Instant::now() + SECOND));
-        gained(&mut lease).await;
+        wait_until_held(&mut lease).await;
         sender.send_replace(Lease::Absent);
-        lost(&mut lease).await;
+        wait_until_lost(&mut lease).await;
         assert_eq!(start.elapsed(), 4 * SECOND);
     }
 }

@@ -33,15 +33,15 @@ use crate::routes::{Routes, Upstream};
 use crate::status::{PushStatus as StreamStatus, StatusBoard};
 
 /// The maximum timeout for `WaitApplied`.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_APPLIED_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The time that in-flight calls get to finish at shutdown.
-const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time without a connection to the Writer after which a read fails.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The implementation of the `Local` service.
 #[derive(Clone, Debug)]
-pub(crate) struct Service {
+pub(crate) struct LocalService {
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
     /// The memory budget shared by all local reads.
     pub(crate) memory: ByteBudget,
@@ -49,7 +49,7 @@ pub(crate) struct Service {
     pub(crate) drain: Drain,
 }
 
-impl Service {
+impl LocalService {
     /// Returns the qualified name of a stream and its Writer.
     fn route(&self, stream: &str) -> Result<(String, Arc<Upstream>), Refusal> {
         let routes = self.routes.borrow();
@@ -61,7 +61,7 @@ impl Service {
 
 /// Serves the application until `stop` is cancelled.
 pub(crate) async fn serve(
-    service: Service,
+    service: LocalService,
     address: SocketAddr,
     accept: impl Accept,
     stop: CancellationToken,
@@ -73,8 +73,8 @@ pub(crate) async fn serve(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (health, health_service) = health_reporter();
-    health.set_serving::<LocalServer<Service>>().await;
-    health.set_serving::<WriterServer<Service>>().await;
+    health.set_serving::<LocalServer<LocalService>>().await;
+    health.set_serving::<WriterServer<LocalService>>().await;
     // Reflection is safe here: only the application can connect, and the .proto files are public.
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(LOCAL_DESCRIPTORS)
@@ -89,7 +89,7 @@ pub(crate) async fn serve(
         .serve_with_incoming_shutdown(net::incoming(accept), stop.clone().cancelled_owned());
     let last_calls = async {
         stop.cancelled().await;
-        tokio::time::sleep(LAST_CALLS_TIMEOUT).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
     };
     tokio::select! {
         served = serving => served.map_err(|source| Error::Serve { address, source }),
@@ -101,7 +101,7 @@ pub(crate) async fn serve(
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl Local for Service {
+impl Local for LocalService {
     type AppendStream = ResponseStream<pb::AppendResponse>;
     type ReadStream = ResponseStream<pb::ReadResponse>;
 
@@ -109,7 +109,7 @@ impl Local for Service {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        let (sessions, requests) = (Sessions::new(self.clone()), request.into_inner());
+        let (sessions, requests) = (AppendSessions::new(self.clone()), request.into_inner());
         // Requests enter the sessions one at a time, and responses leave in the same order.
         let pending = stream::unfold((sessions, requests), |(mut sessions, mut requests)| async {
             let pending = match requests.message().await {
@@ -133,7 +133,7 @@ impl Local for Service {
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
         let result = upstream.client.init_producer(request).await;
-        result.map(Response::new).map_err(|error| for_application(error.into_refusal()).into())
+        result.map(Response::new).map_err(|error| strip_redirect(error.into_refusal()).into())
     }
 
     async fn get_stream(
@@ -144,7 +144,7 @@ impl Local for Service {
         let (name, upstream) = self.route(&request.stream)?;
         request.stream = name;
         let result = upstream.client.get_stream(request).await;
-        result.map(Response::new).map_err(|error| for_application(error.into_refusal()).into())
+        result.map(Response::new).map_err(|error| strip_redirect(error.into_refusal()).into())
     }
 
     async fn read(
@@ -164,14 +164,15 @@ impl Local for Service {
         request: Request<pb::WaitAppliedRequest>,
     ) -> Result<Response<pb::WaitAppliedResponse>, Status> {
         let pb::WaitAppliedRequest { stream, position, timeout_ms } = request.into_inner();
-        let position = position.ok_or_else(|| invalid("position is required"))?;
-        let position = Position::try_from(position).map_err(|error| invalid(&error.to_string()))?;
+        let position = position.ok_or_else(|| invalid_argument("position is required"))?;
+        let position =
+            Position::try_from(position).map_err(|error| invalid_argument(&error.to_string()))?;
         let wait = Duration::from_millis(timeout_ms.into());
-        if wait > WAIT_MAX {
-            return Err(invalid("timeout_ms must be at most 60000"));
+        if wait > WAIT_APPLIED_TIMEOUT_MAX {
+            return Err(invalid_argument("timeout_ms must be at most 60000"));
         }
         let stream = self.routes.borrow().qualified_name(&stream);
-        let accepted = self.applied(&stream, position, Instant::now() + wait).await?;
+        let accepted = self.wait_until_applied(&stream, position, Instant::now() + wait).await?;
         Ok(Response::new(pb::WaitAppliedResponse { accepted: Some(accepted.into()) }))
     }
 
@@ -192,7 +193,7 @@ impl Local for Service {
     }
 }
 
-impl Service {
+impl LocalService {
     fn read_options(
         &self,
         request: pb::ReadRequest,
@@ -210,9 +211,10 @@ impl Service {
             max_bytes,
             min_next_offset,
         } = request;
-        let stream: StreamName = stream
-            .parse()
-            .map_err(|error: pyramid_protocol::stream_name::Error| invalid(&error.to_string()))?;
+        let stream: StreamName =
+            stream.parse().map_err(|error: pyramid_protocol::stream_name::Error| {
+                invalid_argument(&error.to_string())
+            })?;
         let start = match start {
             Some(Start::Offset(offset)) => read::Start::Offset(Offset::new(offset)),
             Some(Start::TimeMs(time_ms)) => read::Start::TimeMs(time_ms),
@@ -221,7 +223,7 @@ impl Service {
             None => read::Start::LastRecords(u64::MAX),
         };
         let stream_id = match stream_id.map(StreamId::new) {
-            Some(None) => return Err(invalid("stream_id must be between 1 and 2^53 - 1")),
+            Some(None) => return Err(invalid_argument("stream_id must be between 1 and 2^53 - 1")),
             Some(id) => id,
             None => None,
         };
@@ -234,14 +236,14 @@ impl Service {
             min_next_offset: min_next_offset.map(Offset::new),
             fetcher: upstream.fetcher.clone(),
             budget: self.memory.clone(),
-            give_up_after: Some(GIVE_UP_AFTER),
+            give_up_after: Some(DISCONNECT_TIMEOUT),
             ..read::Options::new(stream, start)
         })
     }
 
     /// Waits until every subscription of this pusher that includes the stream has reached
     /// `position`.
-    async fn applied(
+    async fn wait_until_applied(
         &self,
         stream: &str,
         position: Position,
@@ -256,13 +258,13 @@ impl Service {
                 return Err(Refusal::new(Reason::NotFound, message).into());
             }
             let applied: Option<Vec<Position>> =
-                statuses.iter().map(|status| at_least(status, position)).collect();
+                statuses.iter().map(|status| position_if_reached(status, position)).collect();
             let least = applied.into_iter().flatten().min_by_key(|applied| applied.offset);
             if let Some(least) = least {
                 return Ok(least);
             }
             if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
-                let what = statuses.iter().map(describe).collect::<Vec<_>>().join("; ");
+                let what = statuses.iter().map(describe_status).collect::<Vec<_>>().join("; ");
                 return Err(Status::deadline_exceeded(format!(
                     "position {position} has not been reached yet: {what}"
                 )));
@@ -271,7 +273,7 @@ impl Service {
     }
 }
 
-fn at_least(status: &StreamStatus, position: Position) -> Option<Position> {
+fn position_if_reached(status: &StreamStatus, position: Position) -> Option<Position> {
     status.accepted.filter(|accepted| {
         accepted.stream_id == position.stream_id
             && accepted.epoch >= position.epoch
@@ -279,7 +281,7 @@ fn at_least(status: &StreamStatus, position: Position) -> Option<Position> {
     })
 }
 
-fn describe(status: &StreamStatus) -> String {
+fn describe_status(status: &StreamStatus) -> String {
     let at = match status.accepted {
         Some(accepted) => accepted.to_string(),
         None => "position unknown".to_owned(),
@@ -338,28 +340,28 @@ fn read_response(item: PbItem) -> Result<pb::ReadResponse, Status> {
 }
 
 /// Hides a redirect from the application, which must retry at the pusher.
-fn for_application(refusal: Refusal) -> Refusal {
+fn strip_redirect(refusal: Refusal) -> Refusal {
     if refusal.reason() != Reason::NotLeader {
         return refusal;
     }
     Refusal { reason: Reason::Unavailable.into(), detail: None, ..refusal }
 }
 
-fn invalid(message: &str) -> Status {
+fn invalid_argument(message: &str) -> Status {
     Refusal::new(Reason::Invalid, message).into()
 }
 
 /// The maximum number of unknown streams in one call. Exceeding it terminates the call.
-const REFUSED_MAX: usize = 1_000;
+const UNKNOWN_STREAMS_MAX: usize = 1_000;
 
 /// The append sessions behind one `Append` call, one per Writer.
-struct Sessions {
-    service: Service,
+struct AppendSessions {
+    service: LocalService,
     /// The sessions, keyed by Writer name.
-    open: BTreeMap<Arc<str>, Arc<AppendSession>>,
+    by_writer: BTreeMap<Arc<str>, Arc<AppendSession>>,
     /// Streams that were refused as unknown. Sessions have no gaps, so later appends to them are
     /// also refused until the application starts a new call.
-    refused: BTreeSet<String>,
+    refused_streams: BTreeSet<String>,
 }
 
 /// An append whose response has not been sent yet.
@@ -372,9 +374,9 @@ enum PendingAppend {
     Refused(Refusal),
 }
 
-impl Sessions {
-    fn new(service: Service) -> Self {
-        Self { service, open: BTreeMap::new(), refused: BTreeSet::new() }
+impl AppendSessions {
+    fn new(service: LocalService) -> Self {
+        Self { service, by_writer: BTreeMap::new(), refused_streams: BTreeSet::new() }
     }
 
     /// Queues an append once its session has capacity. Fails if the call has used too many unknown
@@ -384,12 +386,12 @@ impl Sessions {
             Ok(route) => route,
             Err(refusal) => return self.refuse(request.stream, refusal),
         };
-        if self.refused.contains(&request.stream) {
+        if self.refused_streams.contains(&request.stream) {
             let message = "an earlier append to this stream was refused; start a new session";
             return Ok(PendingAppend::Refused(Refusal::new(Reason::SessionBroken, message)));
         }
         request.stream = name;
-        let session = self.open.entry(Arc::clone(&upstream.writer)).or_insert_with(|| {
+        let session = self.by_writer.entry(Arc::clone(&upstream.writer)).or_insert_with(|| {
             let client = upstream.client.clone();
             Arc::new(AppendSession::new(client, append::Options::default()))
         });
@@ -398,10 +400,12 @@ impl Sessions {
     }
 
     fn refuse(&mut self, stream: String, refusal: Refusal) -> Result<PendingAppend, Status> {
-        if self.refused.len() >= REFUSED_MAX && !self.refused.contains(&stream) {
+        if self.refused_streams.len() >= UNKNOWN_STREAMS_MAX
+            && !self.refused_streams.contains(&stream)
+        {
             return Err(refusal.into());
         }
-        self.refused.insert(stream);
+        self.refused_streams.insert(stream);
         Ok(PendingAppend::Refused(refusal))
     }
 }
@@ -411,7 +415,7 @@ impl PendingAppend {
         let answer = match self {
             Self::Sent { pending, _session } => match pending.await {
                 Ok(appended) => Answer::Appended(appended),
-                Err(refusal) => Answer::Refused(for_application(refusal)),
+                Err(refusal) => Answer::Refused(strip_redirect(refusal)),
             },
             Self::Refused(refusal) => Answer::Refused(refusal),
         };
@@ -422,7 +426,7 @@ impl PendingAppend {
 /// Serves the same calls as `pyramid.v1.Writer`, so that a Writer client such as the CLI can be
 /// pointed at the pusher in its pod.
 #[tonic::async_trait]
-impl Writer for Service {
+impl Writer for LocalService {
     type AppendStream = ResponseStream<pb::AppendResponse>;
     type ReadStream = ResponseStream<pb::ReadResponse>;
     type WatchStream = ResponseStream<pb::WatchResponse>;

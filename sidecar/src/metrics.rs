@@ -137,7 +137,7 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// Records that batches were read.
-    pub(crate) fn read(&self, origin: BatchOrigin, bytes: usize) {
+    pub(crate) fn record_read(&self, origin: BatchOrigin, bytes: usize) {
         let from = match origin {
             BatchOrigin::Writer => ReadSource::Writer,
             BatchOrigin::Chunk => ReadSource::Chunk,
@@ -146,7 +146,7 @@ impl Metrics {
     }
 
     /// Records that a push was sent.
-    pub(crate) fn pushed(&self, records: u64, bytes: usize) {
+    pub(crate) fn record_push(&self, records: u64, bytes: usize) {
         self.pushed_records.inc_by(records);
         self.pushed_bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
@@ -174,7 +174,7 @@ impl Metrics {
     pub(crate) fn registry(&self, board: StatusBoard, certificate: WatchCertificate) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
         self.register(&mut registry);
-        register(&mut registry, BoardCollector(board));
+        register(&mut registry, StatusCollector(board));
         register_certificate(&mut registry, certificate);
         registry
     }
@@ -232,13 +232,14 @@ impl Metrics {
 }
 
 /// Collects the gauges from the status board at scrape time.
-struct BoardCollector(StatusBoard);
+struct StatusCollector(StatusBoard);
 
-impl Collector for BoardCollector {
+impl Collector for StatusCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         scrape.info("build", "Build information", &[("version", env!("CARGO_PKG_VERSION"))])?;
         let links = self.0.links();
-        let attached = links.iter().filter(|link| link.lost_for.is_some_and(|lost| lost.is_zero()));
+        let attached =
+            links.iter().filter(|link| link.detached_for.is_some_and(|lost| lost.is_zero()));
         scrape.gauge(
             "subscriptions",
             None,
@@ -251,12 +252,12 @@ impl Collector for BoardCollector {
             "Number of this pusher's subscriptions that are attached to the Writer",
             attached.count(),
         )?;
-        self.streams(scrape)
+        self.encode_streams(scrape)
     }
 }
 
-impl BoardCollector {
-    fn streams(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
+impl StatusCollector {
+    fn encode_streams(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let streams = self.0.all();
         let mut states: BTreeMap<&str, u64> =
             PushState::ALL.iter().map(|state| (state.text(), 0)).collect();
@@ -309,7 +310,7 @@ impl BoardCollector {
                     ("stream", key.stream.as_str()),
                     (PushFailure::NAME, failed.reason),
                 ];
-                (labels, failed.first.get())
+                (labels, failed.first_offset.get())
             }),
         )?;
         scrape.gauge(

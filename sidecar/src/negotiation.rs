@@ -213,8 +213,8 @@ pub(crate) fn next_step(
     answer: Option<Answer>,
 ) -> Result<PushAction, ProtocolViolation> {
     match answer.ok_or(ProtocolViolation::Empty)? {
-        Answer::Accepted(pb::Accepted { next }) => accepted(pushed, next),
-        Answer::WrongOffset(pb::WrongOffset { stored }) => wrong_offset(pushed, stored),
+        Answer::Accepted(pb::Accepted { next }) => handle_accepted(pushed, next),
+        Answer::WrongOffset(pb::WrongOffset { stored }) => handle_wrong_offset(pushed, stored),
         Answer::NotReady(pb::NotReady { retry_after_ms: 0 }) => Ok(PushAction::Wait(None)),
         Answer::NotReady(pb::NotReady { retry_after_ms }) => {
             Ok(PushAction::Wait(Some(Duration::from_millis(retry_after_ms.into()))))
@@ -235,7 +235,7 @@ pub(crate) fn next_step(
     }
 }
 
-fn accepted(
+fn handle_accepted(
     pushed: &PushSummary,
     accepted: Option<pb::Position>,
 ) -> Result<PushAction, ProtocolViolation> {
@@ -262,7 +262,7 @@ fn accepted(
     }
 }
 
-fn wrong_offset(
+fn handle_wrong_offset(
     pushed: &PushSummary,
     stored: Option<pb::Position>,
 ) -> Result<PushAction, ProtocolViolation> {
@@ -401,22 +401,22 @@ mod tests {
     use super::*;
 
     fn position_at(offset: u64) -> Position {
-        in_epoch(1, offset)
+        position_in_epoch(1, offset)
     }
 
-    fn in_epoch(epoch: u32, offset: u64) -> Position {
+    fn position_in_epoch(epoch: u32, offset: u64) -> Position {
         Position { stream_id: StreamId::new(7).unwrap(), epoch, offset: Offset::new(offset) }
     }
 
-    fn in_stream(stream_id: u64, offset: u64) -> Position {
+    fn position_in_stream(stream_id: u64, offset: u64) -> Position {
         Position { stream_id: StreamId::new(stream_id).unwrap(), ..position_at(offset) }
     }
 
     /// The number of records in [`push`], which starts at offset 10.
-    const RECORDS: u64 = 4;
+    const PUSH_RECORDS: u64 = 4;
 
     fn push() -> PushSummary {
-        PushSummary { base: Some(position_at(10)), next: position_at(14), records: RECORDS }
+        PushSummary { base: Some(position_at(10)), next: position_at(14), records: PUSH_RECORDS }
     }
 
     fn position_check() -> PushSummary {
@@ -427,7 +427,7 @@ mod tests {
         PushSummary { base: None, next: position_at(10), records: 0 }
     }
 
-    fn accepted(next: Position) -> Option<Answer> {
+    fn accepted_response(next: Position) -> Option<Answer> {
         Some(Answer::Accepted(Accepted { next: Some(next.into()) }))
     }
 
@@ -435,11 +435,14 @@ mod tests {
         Some(Answer::WrongOffset(WrongOffset { stored: stored.map(pb::Position::from) }))
     }
 
-    fn rejected(offset: u64) -> Option<Answer> {
+    fn rejected_response(offset: u64) -> Option<Answer> {
         Some(Answer::Rejected(Rejected { offset, reason: "poison".to_owned() }))
     }
 
-    fn outside(pushed: &PushSummary, accepted: Position) -> Result<PushAction, ProtocolViolation> {
+    fn accepted_outside_error(
+        pushed: &PushSummary,
+        accepted: Position,
+    ) -> Result<PushAction, ProtocolViolation> {
         Err(ProtocolViolation::AcceptedOutside { accepted, next: pushed.next })
     }
 
@@ -448,44 +451,61 @@ mod tests {
         let push = push();
         for offset in 11..=14 {
             assert_eq!(
-                next_step(&push, accepted(position_at(offset))),
+                next_step(&push, accepted_response(position_at(offset))),
                 Ok(PushAction::Accepted(position_at(offset)))
             );
         }
-        assert_eq!(next_step(&push, accepted(position_at(10))), Ok(PushAction::AcceptedNothing));
-        for wrong in
-            [position_at(9), position_at(15), in_epoch(2, 12), in_epoch(0, 12), in_stream(8, 12)]
-        {
-            assert_eq!(next_step(&push, accepted(wrong)), outside(&push, wrong), "{wrong}");
+        assert_eq!(
+            next_step(&push, accepted_response(position_at(10))),
+            Ok(PushAction::AcceptedNothing)
+        );
+        for wrong in [
+            position_at(9),
+            position_at(15),
+            position_in_epoch(2, 12),
+            position_in_epoch(0, 12),
+            position_in_stream(8, 12),
+        ] {
+            assert_eq!(
+                next_step(&push, accepted_response(wrong)),
+                accepted_outside_error(&push, wrong),
+                "{wrong}"
+            );
         }
     }
 
     #[test]
     fn accepted_position_must_be_in_the_new_epoch() {
-        let push = PushSummary { next: in_epoch(2, 14), ..push() };
+        let push = PushSummary { next: position_in_epoch(2, 14), ..push() };
         for offset in 10..=14 {
-            let next = in_epoch(2, offset);
-            assert_eq!(next_step(&push, accepted(next)), Ok(PushAction::Accepted(next)));
+            let next = position_in_epoch(2, offset);
+            assert_eq!(next_step(&push, accepted_response(next)), Ok(PushAction::Accepted(next)));
         }
         // A position in the old epoch would attribute the records to the wrong history.
-        assert_eq!(next_step(&push, accepted(position_at(12))), outside(&push, position_at(12)));
-        assert_eq!(next_step(&push, accepted(position_at(10))), Ok(PushAction::AcceptedNothing));
+        assert_eq!(
+            next_step(&push, accepted_response(position_at(12))),
+            accepted_outside_error(&push, position_at(12))
+        );
+        assert_eq!(
+            next_step(&push, accepted_response(position_at(10))),
+            Ok(PushAction::AcceptedNothing)
+        );
     }
 
     #[test]
     fn position_check_must_return_the_same_offset() {
         assert_eq!(
-            next_step(&position_check(), accepted(position_at(10))),
+            next_step(&position_check(), accepted_response(position_at(10))),
             Ok(PushAction::Accepted(position_at(10)))
         );
-        let raised = PushSummary { next: in_epoch(2, 10), ..position_check() };
-        for key in [position_at(10), in_epoch(2, 10)] {
-            assert_eq!(next_step(&raised, accepted(key)), Ok(PushAction::Accepted(key)));
+        let raised = PushSummary { next: position_in_epoch(2, 10), ..position_check() };
+        for key in [position_at(10), position_in_epoch(2, 10)] {
+            assert_eq!(next_step(&raised, accepted_response(key)), Ok(PushAction::Accepted(key)));
         }
-        for wrong in [position_at(9), position_at(11), in_epoch(2, 10)] {
+        for wrong in [position_at(9), position_at(11), position_in_epoch(2, 10)] {
             assert_eq!(
-                next_step(&position_check(), accepted(wrong)),
-                outside(&position_check(), wrong)
+                next_step(&position_check(), accepted_response(wrong)),
+                accepted_outside_error(&position_check(), wrong)
             );
         }
     }
@@ -493,11 +513,16 @@ mod tests {
     #[test]
     fn first_push_is_accepted_exactly() {
         assert_eq!(
-            next_step(&first_push(), accepted(position_at(10))),
+            next_step(&first_push(), accepted_response(position_at(10))),
             Ok(PushAction::Accepted(position_at(10)))
         );
-        for wrong in [position_at(9), position_at(11), in_epoch(2, 10), in_stream(8, 10)] {
-            assert_eq!(next_step(&first_push(), accepted(wrong)), outside(&first_push(), wrong));
+        for wrong in
+            [position_at(9), position_at(11), position_in_epoch(2, 10), position_in_stream(8, 10)]
+        {
+            assert_eq!(
+                next_step(&first_push(), accepted_response(wrong)),
+                accepted_outside_error(&first_push(), wrong)
+            );
         }
     }
 
@@ -508,8 +533,8 @@ mod tests {
             position_at(9),
             position_at(11),
             position_at(99),
-            in_epoch(2, 10),
-            in_stream(8, 10),
+            position_in_epoch(2, 10),
+            position_in_stream(8, 10),
         ] {
             assert_eq!(
                 next_step(&push(), wrong_position(Some(stored))),
@@ -558,11 +583,11 @@ mod tests {
     #[test]
     fn only_a_pushed_record_can_be_rejected() {
         let halt = HaltReason::Rejected { offset: Offset::new(10), reason: "poison".to_owned() };
-        assert_eq!(next_step(&push(), rejected(10)), Ok(PushAction::Halt(halt)));
+        assert_eq!(next_step(&push(), rejected_response(10)), Ok(PushAction::Halt(halt)));
         // The records before it are not accepted yet.
         for offset in 11..14 {
             let step = PushAction::PushBefore(Offset::new(offset));
-            assert_eq!(next_step(&push(), rejected(offset)), Ok(step));
+            assert_eq!(next_step(&push(), rejected_response(offset)), Ok(step));
         }
         for (pushed, offset) in [
             (push(), 9),
@@ -572,7 +597,7 @@ mod tests {
             (first_push(), 10),
         ] {
             let violation = Err(ProtocolViolation::RejectedOutside { offset: Offset::new(offset) });
-            assert_eq!(next_step(&pushed, rejected(offset)), violation, "{pushed:?}");
+            assert_eq!(next_step(&pushed, rejected_response(offset)), violation, "{pushed:?}");
         }
     }
 
@@ -613,9 +638,9 @@ mod tests {
 
     #[test]
     fn first_position_follows_start_from() {
-        assert_eq!(first_position(StartFrom::Earliest, stream()), in_epoch(2, 5));
-        assert_eq!(first_position(StartFrom::Unspecified, stream()), in_epoch(2, 5));
-        assert_eq!(first_position(StartFrom::Latest, stream()), in_epoch(2, 20));
+        assert_eq!(first_position(StartFrom::Earliest, stream()), position_in_epoch(2, 5));
+        assert_eq!(first_position(StartFrom::Unspecified, stream()), position_in_epoch(2, 5));
+        assert_eq!(first_position(StartFrom::Latest, stream()), position_in_epoch(2, 20));
     }
 
     #[test]
@@ -654,21 +679,24 @@ mod tests {
 
     #[test]
     fn leader_confirms_replaced_and_ahead_halts() {
-        let replaced = in_stream(8, 10);
+        let replaced = position_in_stream(8, 10);
         for (stored, halt) in [
-            (in_epoch(2, 20), None),
+            (position_in_epoch(2, 20), None),
             (
-                in_epoch(2, 21),
-                Some(HaltReason::AheadOfStream { stored: in_epoch(2, 21), next: Offset::new(20) }),
+                position_in_epoch(2, 21),
+                Some(HaltReason::AheadOfStream {
+                    stored: position_in_epoch(2, 21),
+                    next: Offset::new(20),
+                }),
             ),
             // The next read checks the position against the safe offset.
-            (in_epoch(1, 20), None),
+            (position_in_epoch(1, 20), None),
             (
-                in_epoch(1, 21),
-                Some(HaltReason::EpochChanged { stored: in_epoch(1, 21), safe: None }),
+                position_in_epoch(1, 21),
+                Some(HaltReason::EpochChanged { stored: position_in_epoch(1, 21), safe: None }),
             ),
             // The leader does not know this epoch yet.
-            (in_epoch(3, 21), None),
+            (position_in_epoch(3, 21), None),
             (
                 replaced,
                 Some(HaltReason::StreamReplaced { stored: replaced, now: stream().stream_id }),

@@ -30,10 +30,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::bootstrap::ConfigState;
 pub use self::config::{Config, Timing};
-use self::identity::Identity;
+use self::identity::CertificateManager;
 use crate::error::Error;
-use crate::pusher::{ListenAddresses, Ports, PusherParts, certificate, listen, serve};
-use crate::routes::{Delivery, Routes, Upstream};
+use crate::pusher::{ListenAddresses, Ports, PusherParts, certificate_metrics, listen, serve};
+use crate::routes::{DeliveryRoute, Routes, Upstream};
 
 /// The dependencies of a pusher in a pod, which tests can replace.
 #[derive(Clone)]
@@ -88,8 +88,8 @@ pub async fn run(
     let (updates_sender, updates) = watch::channel(ConfigState::Err(absent.clone()));
     let (tls_sender, tls) = watch::channel(None);
     let (routes_sender, routes) =
-        watch::channel(Arc::new(Routes::waiting(&config.namespace, absent)));
-    let identity = Identity {
+        watch::channel(Arc::new(Routes::unresolved(&config.namespace, absent)));
+    let identity = CertificateManager {
         directory: config.identity.clone(),
         token: config.token.clone(),
         bundle: config.bootstrap.join(TRUST_BUNDLE_KEY),
@@ -98,17 +98,17 @@ pub async fn run(
         entropy: Arc::clone(&environment.entropy),
         timing: config.pod_timing,
     };
-    let upstreams = upstreams(&config, &environment.connect, &environment.entropy);
+    let upstreams = upstream_pool(&config, &environment.connect, &environment.entropy);
     let mut tasks: JoinSet<Result<(), Error>> = JoinSet::new();
     let poll = config.pod_timing.poll;
     let watching = bootstrap::watch(config.bootstrap, poll, updates_sender);
     let issuing = identity.run(updates.clone(), tls_sender);
     let renewing = reload_certificates(tls.clone(), config.pod_timing, stop.clone());
     let routing = update_routes(upstreams, updates, tls.clone(), routes_sender);
-    tasks.spawn(until(stop.clone(), watching));
-    tasks.spawn(until(stop.clone(), issuing));
-    tasks.spawn(until(stop.clone(), renewing));
-    tasks.spawn(until(stop.clone(), routing));
+    tasks.spawn(run_until_stopped(stop.clone(), watching));
+    tasks.spawn(run_until_stopped(stop.clone(), issuing));
+    tasks.spawn(run_until_stopped(stop.clone(), renewing));
+    tasks.spawn(run_until_stopped(stop.clone(), routing));
     let qualified_name = |name: &String| qualified_name(&config.namespace, name).into();
     let parts = PusherParts {
         routes,
@@ -125,11 +125,15 @@ pub async fn run(
     serve(parts, ports, ready, shutdown).await
 }
 
-fn upstreams(config: &Config, connect: &Arc<dyn Connect>, entropy: &Arc<dyn Entropy>) -> Upstreams {
+fn upstream_pool(
+    config: &Config,
+    connect: &Arc<dyn Connect>,
+    entropy: &Arc<dyn Entropy>,
+) -> UpstreamPool {
     let namespace = &config.namespace;
     let subscription = |name: &String| (name.clone(), qualified_name(namespace, name).into());
     let is_not_wildcard = |stream: &&String| stream.as_str() != "*";
-    Upstreams {
+    UpstreamPool {
         namespace: namespace.clone(),
         subscriptions: config.subscriptions.iter().map(subscription).collect(),
         append: config
@@ -142,8 +146,8 @@ fn upstreams(config: &Config, connect: &Arc<dyn Connect>, entropy: &Arc<dyn Entr
         connect: Arc::clone(connect),
         entropy: Arc::clone(entropy),
         call_timeout: config.timing.call_timeout,
-        open: BTreeMap::new(),
-        missing: BTreeSet::new(),
+        by_writer: BTreeMap::new(),
+        logged_missing: BTreeSet::new(),
     }
 }
 
@@ -153,7 +157,10 @@ fn qualified_name(namespace: &str, name: &str) -> String {
 }
 
 /// Runs a task until `stop`, so that a pending call cannot delay the shutdown.
-async fn until(stop: CancellationToken, task: impl Future<Output = ()>) -> Result<(), Error> {
+async fn run_until_stopped(
+    stop: CancellationToken,
+    task: impl Future<Output = ()>,
+) -> Result<(), Error> {
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
@@ -179,7 +186,7 @@ async fn reload_certificates(
 
 /// Rebuilds the routes whenever the configuration or the certificate changes.
 async fn update_routes(
-    mut upstreams: Upstreams,
+    mut upstreams: UpstreamPool,
     mut updates: watch::Receiver<ConfigState>,
     mut tls: watch::Receiver<Option<Tls>>,
     routes: watch::Sender<Arc<Routes>>,
@@ -188,10 +195,10 @@ async fn update_routes(
         let (loaded, certificate) =
             (updates.borrow_and_update().clone(), tls.borrow_and_update().clone());
         let made = match (loaded, certificate) {
-            (Err(reason), _) => Routes::waiting(&upstreams.namespace, reason),
+            (Err(reason), _) => Routes::unresolved(&upstreams.namespace, reason),
             (Ok(_), None) => {
                 let reason = "no certificate has been issued yet".to_owned();
-                Routes::waiting(&upstreams.namespace, reason)
+                Routes::unresolved(&upstreams.namespace, reason)
             }
             (Ok(loaded), Some(tls)) => upstreams.routes(&loaded.bootstrap, &tls),
         };
@@ -204,7 +211,7 @@ async fn update_routes(
 }
 
 /// Builds routes from the bootstrap configuration, reusing the clients of unchanged Writers.
-struct Upstreams {
+struct UpstreamPool {
     namespace: String,
     /// The pod's subscriptions, as pairs of bare and qualified name.
     subscriptions: Vec<(String, Arc<str>)>,
@@ -216,12 +223,12 @@ struct Upstreams {
     call_timeout: Duration,
     /// The clients by Writer name. A Writer that leaves the configuration is kept, because open
     /// calls still use it and it may return.
-    open: BTreeMap<String, (WriterAddress, Arc<Upstream>)>,
+    by_writer: BTreeMap<String, (WriterAddress, Arc<Upstream>)>,
     /// The subscriptions and streams that have been logged as missing.
-    missing: BTreeSet<String>,
+    logged_missing: BTreeSet<String>,
 }
 
-impl Upstreams {
+impl UpstreamPool {
     /// Builds the routes for this configuration.
     fn routes(&mut self, bootstrap: &Bootstrap, tls: &Tls) -> Routes {
         for (name, address) in &bootstrap.writers {
@@ -240,7 +247,7 @@ impl Upstreams {
             };
             let port = self.app_port.unwrap_or(key.port);
             let application = format!("127.0.0.1:{port}");
-            deliveries.insert(Arc::clone(qualified_name), Delivery { upstream, application });
+            deliveries.insert(Arc::clone(qualified_name), DeliveryRoute { upstream, application });
         }
         let upstream = |(stream, writer): (&String, &String)| {
             Some((stream.clone(), self.upstream(bootstrap, writer)?))
@@ -250,19 +257,19 @@ impl Upstreams {
         for stream in self.append.iter().filter(is_missing) {
             missing.insert(format!("stream {stream}"));
         }
-        for what in missing.difference(&self.missing) {
+        for what in missing.difference(&self.logged_missing) {
             tracing::warn!("{what} is not in the bootstrap configuration yet; waiting for it");
         }
-        for what in self.missing.difference(&missing) {
+        for what in self.logged_missing.difference(&missing) {
             tracing::info!("{what} is now available");
         }
-        self.missing = missing;
+        self.logged_missing = missing;
         Routes::for_namespace(&self.namespace, deliveries, upstreams)
     }
 
     fn upstream(&self, bootstrap: &Bootstrap, writer: &str) -> Option<Arc<Upstream>> {
         let is_named = bootstrap.writers.contains_key(writer);
-        self.open.get(writer).filter(|_| is_named).map(|(_, upstream)| Arc::clone(upstream))
+        self.by_writer.get(writer).filter(|_| is_named).map(|(_, upstream)| Arc::clone(upstream))
     }
 
     /// Creates or updates the client for a Writer.
@@ -273,10 +280,10 @@ impl Upstreams {
         trust_domain: &str,
         tls: &Tls,
     ) -> anyhow::Result<()> {
-        if self.open.get(name).is_some_and(|(loaded, _)| loaded == address) {
+        if self.by_writer.get(name).is_some_and(|(loaded, _)| loaded == address) {
             return Ok(());
         }
-        let client = match self.open.get(name) {
+        let client = match self.by_writer.get(name) {
             Some((_, upstream)) => {
                 upstream.client.set_addresses(&address.replicas)?;
                 upstream.client.clone()
@@ -285,7 +292,7 @@ impl Upstreams {
         };
         let store =
             |address: &WriterAddress| (address.object_store_ca.clone(), address.object_store_http);
-        let same = self.open.get(name).filter(|(loaded, _)| store(loaded) == store(address));
+        let same = self.by_writer.get(name).filter(|(loaded, _)| store(loaded) == store(address));
         let upstream = match same {
             Some((_, upstream)) => Arc::clone(upstream),
             None => Arc::new(Upstream {
@@ -295,7 +302,7 @@ impl Upstreams {
                 tls: Some(tls.clone()),
             }),
         };
-        self.open.insert(name.to_owned(), (address.clone(), upstream));
+        self.by_writer.insert(name.to_owned(), (address.clone(), upstream));
         Ok(())
     }
 

@@ -1,5 +1,5 @@
 //! Adaptive push sizing: [`PushSize`] limits the records and time of a stream's next push, and
-//! [`InFlight`] limits the bytes of all pushes together.
+//! [`InFlightBytes`] limits the bytes of all pushes together.
 //!
 //! The size starts small and doubles with each accepted push, like TCP's slow start. A failed push
 //! is never repeated unchanged: the next one has half as many records, down to one. An application
@@ -15,7 +15,7 @@ use pyramid_protocol::limits::PUSH_BYTES_MAX;
 
 /// The record limit of a stream's first push. An application that needs 100 ms per record accepts
 /// it within the default timeout, and a fast one gets 32,768 records with its eighth push.
-const FIRST_RECORDS_MAX: u64 = 256;
+const INITIAL_RECORDS_MAX: u64 = 256;
 
 /// The maximum timeout for a single-record push, unless the subscription allows more.
 const SINGLE_RECORD_TIMEOUT_MAX: Duration = Duration::from_secs(300);
@@ -32,22 +32,22 @@ pub(crate) struct PushSize {
     /// The number of timeouts of single-record pushes.
     timeouts: u32,
     /// The size of the last push that timed out, or `u64::MAX` if that size may be tried again.
-    timed_out: u64,
+    timed_out_size: u64,
     /// The number of slow pushes accepted since that timeout.
     slow_pushes: u32,
     /// The last rejected record that was not the first in its push.
-    rejected: Option<Offset>,
+    rejected_offset: Option<Offset>,
 }
 
 impl PushSize {
     /// Returns the size for a stream's first push.
     pub(crate) const fn new() -> Self {
         Self {
-            records_max: FIRST_RECORDS_MAX,
+            records_max: INITIAL_RECORDS_MAX,
             timeouts: 0,
-            timed_out: u64::MAX,
+            timed_out_size: u64::MAX,
             slow_pushes: 0,
-            rejected: None,
+            rejected_offset: None,
         }
     }
 
@@ -55,7 +55,7 @@ impl PushSize {
     ///
     /// A push stops before a rejected record, and that record is then pushed alone.
     pub(crate) fn records_max(&self, first: Offset) -> u64 {
-        match self.rejected {
+        match self.rejected_offset {
             Some(rejected) if first <= rejected => {
                 let before = rejected.get().saturating_sub(first.get());
                 self.records_max.min(before.max(1))
@@ -81,7 +81,7 @@ impl PushSize {
     /// The next push may be twice as large. After a quick push, it stays within the timeout even if
     /// its duration doubles. A slow push may be dominated by a fixed cost, so it grows the size
     /// too, unless the doubled size has timed out before.
-    pub(crate) fn accepted(&mut self, records: u64, took: Duration, timeout: Duration) {
+    pub(crate) fn record_accepted(&mut self, records: u64, took: Duration, timeout: Duration) {
         if took > timeout {
             // Only a single record can get this much time.
             return;
@@ -92,23 +92,23 @@ impl PushSize {
         } else {
             self.slow_pushes += 1;
         }
-        if records >= self.timed_out || self.slow_pushes >= SLOW_PUSHES_MAX {
-            (self.timed_out, self.slow_pushes) = (u64::MAX, 0);
+        if records >= self.timed_out_size || self.slow_pushes >= SLOW_PUSHES_MAX {
+            (self.timed_out_size, self.slow_pushes) = (u64::MAX, 0);
         }
         let doubled = records.saturating_mul(2);
-        if is_quick || doubled < self.timed_out {
+        if is_quick || doubled < self.timed_out_size {
             self.records_max = self.records_max.max(doubled);
         }
     }
 
     /// Records a failed push. A push without records has no effect.
-    pub(crate) fn failed(&mut self, records: u64, is_timeout: bool) {
+    pub(crate) fn record_failure(&mut self, records: u64, is_timeout: bool) {
         if records == 0 {
             return;
         }
         self.records_max = (records / 2).max(1);
         if is_timeout {
-            (self.timed_out, self.slow_pushes) = (records, 0);
+            (self.timed_out_size, self.slow_pushes) = (records, 0);
             if records == 1 {
                 self.timeouts = self.timeouts.saturating_add(1);
             }
@@ -120,9 +120,9 @@ impl PushSize {
     ///
     /// The application may report any bad record, so there can be earlier ones. Halving the size
     /// finds the first one in a few pushes.
-    pub(crate) fn rejected(&mut self, records: u64, offset: Offset) {
-        self.failed(records, false);
-        self.rejected = Some(offset);
+    pub(crate) fn record_rejection(&mut self, records: u64, offset: Offset) {
+        self.record_failure(records, false);
+        self.rejected_offset = Some(offset);
     }
 }
 
@@ -136,16 +136,16 @@ const PUSH_BYTES_MIN: usize = 64 << 10;
 /// No push ever waits for another one. An application that hangs on a large push only makes the
 /// following pushes smaller.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct InFlight(Arc<AtomicUsize>);
+pub(crate) struct InFlightBytes(Arc<AtomicUsize>);
 
 /// Accounts for one in-flight push until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlightGuard {
-    in_flight: InFlight,
+    in_flight: InFlightBytes,
     bytes: usize,
 }
 
-impl InFlight {
+impl InFlightBytes {
     /// Returns the size limit for the next push.
     pub(crate) fn push_bytes_max(&self) -> usize {
         push_bytes_max(self.0.load(Ordering::Relaxed))
@@ -179,7 +179,7 @@ mod tests {
     ///
     /// `application` receives the first offset and the record count. It returns its processing time
     /// and whether it accepts the records.
-    fn deliver(
+    fn simulate_delivery(
         mut size: PushSize,
         application: impl Fn(u64, u64) -> (Duration, bool),
         pushes: usize,
@@ -194,10 +194,10 @@ mod tests {
             let (took, accepts) = application(at, records);
             spent += took.min(timeout);
             if accepts && took <= timeout {
-                size.accepted(records, took, TIMEOUT);
+                size.record_accepted(records, took, TIMEOUT);
                 at += records;
             } else {
-                size.failed(records, took > timeout);
+                size.record_failure(records, took > timeout);
             }
         }
         (size, at, spent)
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn slow_application_gets_all_records_with_few_timeouts() {
         let slow = |_first: u64, records: u64| (Duration::from_millis(10 * records), true);
-        let (_size, at, spent) = deliver(PushSize::new(), slow, 30);
+        let (_size, at, spent) = simulate_delivery(PushSize::new(), slow, 30);
         assert_eq!(at, 20_000);
         // The work takes 200 s, and it takes one timeout to find the right size.
         assert_eq!(spent, Duration::from_secs(200) + TIMEOUT);
@@ -215,14 +215,14 @@ mod tests {
     #[test]
     fn slow_application_accepts_its_first_push() {
         let slow = |_first: u64, records: u64| (Duration::from_millis(100 * records), true);
-        let (_size, at, spent) = deliver(PushSize::new(), slow, 1);
+        let (_size, at, spent) = simulate_delivery(PushSize::new(), slow, 1);
         assert_eq!((at, spent), (256, Duration::from_millis(25_600)));
     }
 
     #[test]
     fn fast_application_gets_large_pushes_after_a_few() {
         let fast = |_first: u64, _records: u64| (Duration::ZERO, true);
-        let (_size, at, _spent) = deliver(PushSize::new(), fast, 7);
+        let (_size, at, _spent) = simulate_delivery(PushSize::new(), fast, 7);
         assert_eq!(at, 20_000);
     }
 
@@ -232,9 +232,9 @@ mod tests {
             let fails = |first: u64, records: u64| {
                 (Duration::ZERO, !(first..first + records).contains(&poison))
             };
-            let (mut size, at, _spent) = deliver(PushSize::new(), fails, 200);
+            let (mut size, at, _spent) = simulate_delivery(PushSize::new(), fails, 200);
             assert_eq!((at, size.records_max(Offset::new(at))), (poison, 1));
-            size.accepted(1, Duration::ZERO, TIMEOUT);
+            size.record_accepted(1, Duration::ZERO, TIMEOUT);
             assert_eq!(size.records_max(Offset::new(at + 1)), 2);
         }
     }
@@ -245,10 +245,10 @@ mod tests {
         for is_timeout in [false, true] {
             let took = if is_timeout { Duration::MAX } else { Duration::ZERO };
             let outage = |_first: u64, _records: u64| (took, false);
-            let (size, at, _spent) = deliver(PushSize::new(), outage, 20);
+            let (size, at, _spent) = simulate_delivery(PushSize::new(), outage, 20);
             assert_eq!((at, size.records_max(Offset::START)), (0, 1));
             // Doubling from 1 needs at least 15 pushes.
-            let (_size, at, _spent) = deliver(size, costly, 15);
+            let (_size, at, _spent) = simulate_delivery(size, costly, 15);
             assert_eq!(at, 20_000, "{is_timeout}");
         }
     }
@@ -256,12 +256,12 @@ mod tests {
     #[test]
     fn size_that_timed_out_is_tried_again_after_16_slow_pushes() {
         let mut size = PushSize::new();
-        size.failed(8, true);
+        size.record_failure(8, true);
         let mut sizes = Vec::new();
         for _ in 0..=SLOW_PUSHES_MAX {
             let records = size.records_max(Offset::START);
             sizes.push(records);
-            size.accepted(records, TIMEOUT, TIMEOUT);
+            size.record_accepted(records, TIMEOUT, TIMEOUT);
         }
         assert_eq!(sizes, [&[4; 16][..], &[8]].concat());
         // The size that timed out was accepted, so it grows further.
@@ -271,42 +271,42 @@ mod tests {
     #[test]
     fn size_doubles_after_quick_pushes() {
         let mut size = PushSize::new();
-        size.failed(9, true);
+        size.record_failure(9, true);
         let mut sizes = Vec::new();
         for took in [TIMEOUT / 2, TIMEOUT / 2 + Duration::from_nanos(1), Duration::ZERO] {
             let records = size.records_max(Offset::START);
             sizes.push(records);
-            size.accepted(records, took, TIMEOUT);
+            size.record_accepted(records, took, TIMEOUT);
         }
         assert_eq!((sizes, size.records_max(Offset::START)), (vec![4, 8, 8], 16));
         // A push may be below the limit because no more records are available.
-        size.accepted(1, Duration::ZERO, TIMEOUT);
+        size.record_accepted(1, Duration::ZERO, TIMEOUT);
         assert_eq!(size.records_max(Offset::START), 16);
     }
 
     #[test]
     fn single_record_gets_more_time_after_each_timeout() {
         let mut size = PushSize::new();
-        size.failed(1, false);
+        size.record_failure(1, false);
         let mut seconds = Vec::new();
         for _ in 0..6 {
             seconds.push(size.timeout(1, TIMEOUT).as_secs());
-            size.failed(1, true);
+            size.record_failure(1, true);
         }
         assert_eq!(seconds, [30, 60, 120, 240, 300, 300]);
         let hour = Duration::from_secs(3600);
         assert_eq!((size.timeout(1, hour), size.timeout(0, TIMEOUT)), (hour, TIMEOUT));
         // The next record may take just as long.
-        size.accepted(1, 4 * TIMEOUT, TIMEOUT);
+        size.record_accepted(1, 4 * TIMEOUT, TIMEOUT);
         assert_eq!((size.timeout(1, TIMEOUT), size.records_max(Offset::START)), (10 * TIMEOUT, 1));
-        size.accepted(1, Duration::ZERO, TIMEOUT);
+        size.record_accepted(1, Duration::ZERO, TIMEOUT);
         assert_eq!((size.timeout(1, TIMEOUT), size.records_max(Offset::START)), (TIMEOUT, 2));
     }
 
     #[test]
     fn rejected_record_is_pushed_alone_after_those_before_it() {
         let mut size = PushSize::new();
-        size.rejected(40, Offset::new(17));
+        size.record_rejection(40, Offset::new(17));
         let records_max = |first| size.records_max(Offset::new(first));
         assert_eq!([10, 16, 17, 18].map(records_max), [7, 1, 1, 20]);
     }
@@ -322,10 +322,10 @@ mod tests {
                 // one.
                 let last = at + records - 1;
                 if last < first_bad {
-                    size.accepted(records, Duration::ZERO, TIMEOUT);
+                    size.record_accepted(records, Duration::ZERO, TIMEOUT);
                     at += records;
                 } else if last > at {
-                    size.rejected(records, Offset::new(last));
+                    size.record_rejection(records, Offset::new(last));
                 } else {
                     break;
                 }
@@ -338,13 +338,13 @@ mod tests {
     #[test]
     fn failed_position_check_keeps_the_size() {
         let mut size = PushSize::new();
-        size.failed(0, true);
+        size.record_failure(0, true);
         assert_eq!(size, PushSize::new());
     }
 
     #[test]
     fn pushes_shrink_before_exceeding_the_limit() {
-        let in_flight = InFlight::default();
+        let in_flight = InFlightBytes::default();
         assert_eq!(in_flight.push_bytes_max(), PUSH_BYTES_MAX);
         let mut sent = Vec::new();
         let mut bytes = 0;

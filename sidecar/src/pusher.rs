@@ -26,19 +26,19 @@ use crate::error::Error;
 use crate::health::{HealthSampler, Readiness};
 use crate::local;
 use crate::metrics::Metrics;
-use crate::push_size::{IN_FLIGHT_BYTES_MAX, InFlight};
-use crate::routes::{Delivery, Routes, Upstream};
+use crate::push_size::{IN_FLIGHT_BYTES_MAX, InFlightBytes};
+use crate::routes::{DeliveryRoute, Routes, Upstream};
 use crate::status::StatusBoard;
 use crate::subscription::SubscriptionTask;
 
 /// The part of the pusher's memory that is set aside for connection windows and for chunk frames
 /// that are decoded ahead of a reader.
-const UNCOUNTED_BYTES: usize = 20 << 20;
+const OVERHEAD_BYTES: usize = 20 << 20;
 /// The read-ahead memory reserved for streams that hold nothing, across all subscriptions.
 const RESERVE_BYTES: usize = 8 << 20;
 /// The remaining read-ahead memory, which all streams share.
 const READ_AHEAD_BYTES: usize =
-    PUSHER_BYTES_MAX - UNCOUNTED_BYTES - IN_FLIGHT_BYTES_MAX - RESERVE_BYTES;
+    PUSHER_BYTES_MAX - OVERHEAD_BYTES - IN_FLIGHT_BYTES_MAX - RESERVE_BYTES;
 /// The maximum number of open chunks across all subscriptions. Each subscription gets at least one.
 const CHUNKS_MAX: usize = 12;
 
@@ -61,13 +61,13 @@ pub struct Environment {
 #[derive(Default)]
 pub struct Ports {
     /// The listener for the `Local` service, or `None` to disable it.
-    pub local: Option<Port>,
+    pub local: Option<BoundListener>,
     /// The listener for health checks and metrics, or `None` to disable them.
-    pub ops: Option<Port>,
+    pub ops: Option<BoundListener>,
 }
 
 /// A listener and its address.
-pub type Port = (SocketAddr, Box<dyn Accept>);
+pub type BoundListener = (SocketAddr, Box<dyn Accept>);
 
 impl fmt::Debug for Environment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -145,7 +145,7 @@ impl Ports {
 pub(crate) async fn listen(
     address: Option<SocketAddr>,
     clients: fn(TcpAccept) -> TcpAccept,
-) -> Result<Option<Port>, Error> {
+) -> Result<Option<BoundListener>, Error> {
     let Some(address) = address else { return Ok(None) };
     let listen = |source| Error::Listen { address, source };
     let accept = TcpAccept::bind(address).await.map_err(listen)?;
@@ -178,9 +178,9 @@ pub async fn run_with(
         let name: Arc<str> = subscription.name.into();
         names.push(Arc::clone(&name));
         let upstream = Arc::clone(&upstream);
-        deliveries.push((name, Delivery { upstream, application: subscription.application }));
+        deliveries.push((name, DeliveryRoute { upstream, application: subscription.application }));
     }
-    let (_fixed, routes) = watch::channel(Arc::new(Routes::fixed(upstream, deliveries)));
+    let (_fixed, routes) = watch::channel(Arc::new(Routes::single_writer(upstream, deliveries)));
     let mut parts = PusherParts {
         routes,
         subscriptions: names,
@@ -243,14 +243,14 @@ pub(crate) async fn serve(
         readiness,
         board.clone(),
         routes.clone(),
-        drain.pushing().clone(),
+        drain.stop_token().clone(),
     ));
     let registry = metrics.registry(board.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
-    let budget = ByteBudget::new(bytes(READ_AHEAD_BYTES));
+    let budget = ByteBudget::new(saturating_u32(READ_AHEAD_BYTES));
     // The extra partition is for the readers of the local service.
     let memory = partition_factory(&budget, subscriptions.len() + 1);
-    let in_flight = InFlight::default();
+    let in_flight = InFlightBytes::default();
     for name in subscriptions {
         let task = SubscriptionTask {
             name,
@@ -276,7 +276,7 @@ pub(crate) async fn serve(
         });
     }
     let local = local.map(|(address, accept)| {
-        let service = local::Service { routes, memory: memory(), board, drain };
+        let service = local::LocalService { routes, memory: memory(), board, drain };
         tasks.spawn(local::serve(service, address, accept, stop.clone()));
         address
     });
@@ -299,7 +299,7 @@ pub(crate) async fn serve(
 /// Starts serving health checks and metrics. They are served until the returned tasks are dropped,
 /// which happens after everything else has stopped.
 fn serve_ops(
-    ops: Option<Port>,
+    ops: Option<BoundListener>,
     vitals: &Arc<HealthSampler>,
     registry: Registry,
 ) -> (JoinSet<()>, Option<SocketAddr>) {
@@ -314,7 +314,7 @@ fn serve_ops(
 }
 
 /// Returns the metrics for the current certificate.
-pub(crate) fn certificate(tls: &Tls) -> Certificate {
+pub(crate) fn certificate_metrics(tls: &Tls) -> Certificate {
     let TlsStatus { not_after_ms, reloads, reload_failures, .. } = tls.status();
     Certificate { not_after_ms, reloads, reload_failures }
 }
@@ -324,9 +324,9 @@ fn partition_factory(budget: &ByteBudget, parts: usize) -> impl Fn() -> ByteBudg
     let reserve = RESERVE_BYTES.checked_div(parts).unwrap_or(RESERVE_BYTES);
     let chunks_max = CHUNKS_MAX.checked_div(parts).unwrap_or(CHUNKS_MAX);
     let budget = budget.clone();
-    move || budget.partition(bytes(reserve), chunks_max)
+    move || budget.partition(saturating_u32(reserve), chunks_max)
 }
 
-fn bytes(bytes: usize) -> u32 {
+fn saturating_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }

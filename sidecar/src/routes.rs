@@ -23,13 +23,13 @@ pub(crate) struct Upstream {
 
 /// The Writer and the application of a subscription.
 #[derive(Clone, Debug)]
-pub(crate) struct Delivery {
+pub(crate) struct DeliveryRoute {
     pub(crate) upstream: Arc<Upstream>,
     /// The application's `host:port`.
     pub(crate) application: String,
 }
 
-impl PartialEq for Delivery {
+impl PartialEq for DeliveryRoute {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.upstream, &other.upstream) && self.application == other.application
     }
@@ -38,7 +38,7 @@ impl PartialEq for Delivery {
 /// A snapshot of all known routes.
 #[derive(Clone, Debug)]
 pub(crate) struct Routes {
-    deliveries: BTreeMap<Arc<str>, Delivery>,
+    deliveries: BTreeMap<Arc<str>, DeliveryRoute>,
     streams: StreamRoutes,
     /// The reason why there are no routes yet. It is one line and contains no object names.
     waiting_for: Option<String>,
@@ -54,9 +54,9 @@ enum StreamRoutes {
 
 impl Routes {
     /// Creates static routes to a single Writer.
-    pub(crate) fn fixed(
+    pub(crate) fn single_writer(
         upstream: Arc<Upstream>,
-        deliveries: impl IntoIterator<Item = (Arc<str>, Delivery)>,
+        deliveries: impl IntoIterator<Item = (Arc<str>, DeliveryRoute)>,
     ) -> Self {
         Self {
             deliveries: deliveries.into_iter().collect(),
@@ -66,7 +66,7 @@ impl Routes {
     }
 
     /// Creates empty routes for a namespace whose configuration is not available yet.
-    pub(crate) fn waiting(namespace: &str, waiting_for: String) -> Self {
+    pub(crate) fn unresolved(namespace: &str, waiting_for: String) -> Self {
         let streams =
             StreamRoutes::Namespace { namespace: namespace.to_owned(), upstreams: BTreeMap::new() };
         Self { deliveries: BTreeMap::new(), streams, waiting_for: Some(waiting_for) }
@@ -76,7 +76,7 @@ impl Routes {
     /// `upstreams` as [`find_stream`] expects.
     pub(crate) fn for_namespace(
         namespace: &str,
-        deliveries: BTreeMap<Arc<str>, Delivery>,
+        deliveries: BTreeMap<Arc<str>, DeliveryRoute>,
         upstreams: BTreeMap<String, Arc<Upstream>>,
     ) -> Self {
         let streams = StreamRoutes::Namespace { namespace: namespace.to_owned(), upstreams };
@@ -84,7 +84,7 @@ impl Routes {
     }
 
     /// Returns the route of a subscription, if it is known.
-    pub(crate) fn delivery(&self, subscription: &str) -> Option<&Delivery> {
+    pub(crate) fn delivery(&self, subscription: &str) -> Option<&DeliveryRoute> {
         self.deliveries.get(subscription)
     }
 

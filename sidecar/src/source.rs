@@ -37,9 +37,9 @@ pub(crate) struct StreamSource {
     is_live: bool,
     metrics: Metrics,
     /// The error that terminated the read.
-    end: Option<read::Error>,
+    error: Option<read::Error>,
     /// The reason why the Writer is currently unreachable.
-    interrupted: Option<String>,
+    interruption: Option<String>,
 }
 
 /// The end of a stream and the time at which it was observed.
@@ -97,8 +97,8 @@ impl StreamSource {
             stream_end: None,
             is_live: false,
             metrics: read_context.metrics.clone(),
-            end: None,
-            interrupted: None,
+            error: None,
+            interruption: None,
         }
     }
 
@@ -106,7 +106,7 @@ impl StreamSource {
     pub(crate) async fn fill(&mut self) {
         match self.reader.next().await {
             Some(Ok(ReadEvent::Started { position, first_offset: _, next_offset, is_stale })) => {
-                self.interrupted = None;
+                self.interruption = None;
                 // All buffered records precede a position that is valid in this epoch.
                 self.position.epoch = position.epoch;
                 self.is_live = false;
@@ -118,22 +118,22 @@ impl StreamSource {
             }
             Some(Ok(ReadEvent::Batches(batches))) => {
                 if let Err(error) = self.buffer(batches) {
-                    self.end = Some(read::Error::NoAnswer { last: error.to_string() });
+                    self.error = Some(read::Error::NoAnswer { last: error.to_string() });
                 }
             }
-            Some(Ok(ReadEvent::CaughtUp(next))) => self.caught_up(next),
+            Some(Ok(ReadEvent::CaughtUp(next))) => self.handle_caught_up(next),
             Some(Ok(ReadEvent::Interrupted(message))) => {
                 self.metrics.read_failures.inc();
                 self.is_live = false;
-                self.interrupted = Some(message);
+                self.interruption = Some(message);
             }
             Some(Err(error)) => {
                 self.metrics.read_failures.inc();
-                self.end = Some(error);
+                self.error = Some(error);
             }
             None => {
                 let last = "the read from the Writer ended unexpectedly".to_owned();
-                self.end.get_or_insert(read::Error::NoAnswer { last });
+                self.error.get_or_insert(read::Error::NoAnswer { last });
             }
         }
     }
@@ -144,7 +144,7 @@ impl StreamSource {
         self.stream_end = Some(StreamEnd { end, at: Instant::now() });
     }
 
-    fn caught_up(&mut self, end: Offset) {
+    fn handle_caught_up(&mut self, end: Offset) {
         self.is_live = true;
         self.observe_end(end);
     }
@@ -152,7 +152,7 @@ impl StreamSource {
     /// Returns the last known end of the stream, or `None` before the Writer has reported one.
     /// While the read is live and the buffer is empty, the end is the current position.
     pub(crate) fn end_of_stream(&self) -> Option<StreamEnd> {
-        if self.is_live && self.buffered.is_empty() && self.interrupted.is_none() {
+        if self.is_live && self.buffered.is_empty() && self.interruption.is_none() {
             return Some(StreamEnd { end: self.position.offset, at: Instant::now() });
         }
         self.stream_end
@@ -161,7 +161,7 @@ impl StreamSource {
     fn buffer(&mut self, batches: Batches) -> Result<(), batch::Error> {
         let Batches { batches, mut permit, origin } = batches;
         let bytes = batches.iter().map(Batch::encoded_len).sum();
-        self.metrics.read(origin, bytes);
+        self.metrics.record_read(origin, bytes);
         for batch in batches {
             // Copy once here, so that pushes and retries need no copy and a small batch does not
             // pin a whole frame in memory.
@@ -177,7 +177,7 @@ impl StreamSource {
 
     /// Buffers the items that are available without waiting, up to a full push.
     pub(crate) fn fill_available(&mut self) {
-        while self.wants_more() && !self.is_full() {
+        while self.can_read_more() && !self.is_full() {
             if self.fill().now_or_never().is_none() {
                 return;
             }
@@ -185,9 +185,9 @@ impl StreamSource {
     }
 
     /// Returns whether the buffer has capacity and the read is still running.
-    pub(crate) fn wants_more(&self) -> bool {
+    pub(crate) fn can_read_more(&self) -> bool {
         let max = if self.budget.is_half_free() { READ_AHEAD_BYTES } else { PUSH_BYTES_MAX };
-        self.buffered_bytes < max && self.end.is_none()
+        self.buffered_bytes < max && self.error.is_none()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -199,12 +199,12 @@ impl StreamSource {
         self.buffered_bytes >= PUSH_BYTES_MAX
     }
 
-    pub(crate) fn end(&self) -> Option<&read::Error> {
-        self.end.as_ref()
+    pub(crate) fn error(&self) -> Option<&read::Error> {
+        self.error.as_ref()
     }
 
-    pub(crate) fn interrupted(&self) -> Option<&str> {
-        self.interrupted.as_deref()
+    pub(crate) fn interruption(&self) -> Option<&str> {
+        self.interruption.as_deref()
     }
 
     /// Returns the start of the next push, in the stream's current epoch.
@@ -219,7 +219,7 @@ impl StreamSource {
     /// Returns the batches for the next push: at least one, then whole batches up to `bytes_max`.
     /// The last batch is shortened to stay within `records_max`.
     /// Fails if a batch that must be shortened was corrupted in memory.
-    pub(crate) fn load(
+    pub(crate) fn next_push(
         &self,
         bytes_max: usize,
         records_max: u64,
@@ -332,7 +332,7 @@ mod tests {
             (two, vec![10, 12], 14),
             (usize::MAX, vec![10, 12, 14], 16),
         ] {
-            let load = source.load(bytes_max, u64::MAX).unwrap();
+            let load = source.next_push(bytes_max, u64::MAX).unwrap();
             assert_eq!(offsets(&load), base_offsets, "at most {bytes_max}");
             assert_eq!((load.records, load.next), (next - 10, position_at(next)));
         }
@@ -344,7 +344,7 @@ mod tests {
         for (records_max, counts) in
             [(1, vec![1]), (2, vec![2]), (3, vec![2, 1]), (5, vec![2, 3]), (6, vec![2, 3])]
         {
-            let load = source.load(usize::MAX, records_max).unwrap();
+            let load = source.next_push(usize::MAX, records_max).unwrap();
             let batches = load.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap());
             let batches: Vec<Batch> = batches.collect();
             assert!(batches.iter().all(|batch| batch.verify().is_ok()));
@@ -358,9 +358,9 @@ mod tests {
     async fn accepted_batches_are_released() {
         let (mut source, budget) = source(vec![batch(10, 2, 100), batch(12, 2, 100)]).await;
         assert_eq!(source.advance(position_at(12)), Ok(true));
-        assert_eq!(offsets(&source.load(usize::MAX, u64::MAX).unwrap()), [12]);
+        assert_eq!(offsets(&source.next_push(usize::MAX, u64::MAX).unwrap()), [12]);
         assert_eq!(source.advance(position_at(13)), Ok(true));
-        let load = source.load(usize::MAX, u64::MAX).unwrap();
+        let load = source.next_push(usize::MAX, u64::MAX).unwrap();
         assert_eq!((offsets(&load), load.records, load.next), (vec![13], 1, position_at(14)));
         Batch::decode(load.batches[0].clone()).unwrap().verify().unwrap();
         assert_eq!(source.advance(position_at(14)), Ok(true));
@@ -380,33 +380,33 @@ mod tests {
             assert_eq!(source.advance(stored), Ok(false), "{stored}");
         }
         assert_eq!(source.advance(position_at(10)), Ok(true));
-        assert_eq!(source.load(usize::MAX, u64::MAX).unwrap().next, position_at(14));
+        assert_eq!(source.next_push(usize::MAX, u64::MAX).unwrap().next, position_at(14));
     }
 
-    fn large(base: u64) -> Batch {
+    fn large_batch(base: u64) -> Batch {
         batch(base, 2, APPEND_BYTES_MAX - 100)
     }
 
-    async fn more(base: u64, budget: &ByteBudget) -> Batches {
+    async fn next_batches(base: u64, budget: &ByteBudget) -> Batches {
         let permit = budget.share().acquire(1).await;
-        Batches { batches: vec![large(base)], permit, origin: BatchOrigin::Writer }
+        Batches { batches: vec![large_batch(base)], permit, origin: BatchOrigin::Writer }
     }
 
     #[tokio::test]
     async fn read_ahead_shrinks_under_memory_pressure() {
-        let (mut source, budget) = source(vec![large(10)]).await;
-        assert!(source.wants_more());
+        let (mut source, budget) = source(vec![large_batch(10)]).await;
+        assert!(source.can_read_more());
         let held = budget.share().acquire(40 << 20).await;
-        assert!(source.wants_more(), "one push is always read");
-        source.buffer(more(12, &budget).await).unwrap();
-        assert!(!source.wants_more());
+        assert!(source.can_read_more(), "one push is always read");
+        source.buffer(next_batches(12, &budget).await).unwrap();
+        assert!(!source.can_read_more());
         drop(held);
-        assert!(source.wants_more());
+        assert!(source.can_read_more());
         for base in [14, 16, 18] {
-            assert!(source.wants_more(), "{base}");
-            source.buffer(more(base, &budget).await).unwrap();
+            assert!(source.can_read_more(), "{base}");
+            source.buffer(next_batches(base, &budget).await).unwrap();
         }
-        assert!(!source.wants_more());
+        assert!(!source.can_read_more());
     }
 
     #[tokio::test(start_paused = true)]
@@ -421,7 +421,7 @@ mod tests {
         // The buffer is empty, but the Writer has not reported that the read has caught up.
         source.advance(position_at(12)).unwrap();
         assert_eq!(source.end_of_stream(), stream_end(20, started));
-        source.caught_up(Offset::new(12));
+        source.handle_caught_up(Offset::new(12));
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(source.end_of_stream(), stream_end(12, Instant::now()));
     }

@@ -35,14 +35,14 @@ pub(crate) struct PushStatus {
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
     /// The board's version at the last change.
-    changed: u64,
+    version: u64,
 }
 
 /// A push with records that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FailedPush {
     /// The offset of its first record.
-    pub(crate) first: Offset,
+    pub(crate) first_offset: Offset,
     /// The metric label of the `PushFailure` or `PushOutcome`.
     pub(crate) reason: &'static str,
     /// The error, prefixed with the offsets of the records.
@@ -53,7 +53,7 @@ impl FailedPush {
     /// Combines this failure with a later `error`. The later error does not mention the records,
     /// but they may be its cause: an application that crashes on a record is unreachable
     /// afterwards.
-    pub(crate) fn followed_by(&self, error: &str) -> String {
+    pub(crate) fn chain_error(&self, error: &str) -> String {
         if self.error.ends_with(error) {
             self.error.clone()
         } else {
@@ -104,7 +104,7 @@ impl StatusBoard {
         // Update the version under the lock, so that a reader that sees it also sees the change.
         self.0.version.send_modify(|version| {
             *version += 1;
-            status.changed = *version;
+            status.version = *version;
         });
         true
     }
@@ -125,7 +125,7 @@ impl StatusBoard {
         let statuses = self.0.statuses.lock();
         let reports = statuses
             .iter()
-            .filter(|(key, status)| &*key.subscription == subscription && status.changed > version)
+            .filter(|(key, status)| &*key.subscription == subscription && status.version > version)
             .map(|(key, status)| report(key, status))
             .collect();
         (reports, *self.0.version.borrow())
@@ -177,14 +177,14 @@ impl StatusBoard {
     /// Records that a subscription received its assignment with this sequence number.
     pub(crate) fn assignment_received(&self, subscription: &str, number: u64) {
         if let Some(link) = self.0.links.get(subscription) {
-            link.received.store(number, Ordering::Release);
+            link.received_sequence.store(number, Ordering::Release);
         }
     }
 
     /// Records that the assignment was applied, so all its streams are on the board.
     pub(crate) fn assignment_applied(&self, subscription: &str, number: u64) {
         if let Some(link) = self.0.links.get(subscription) {
-            link.applied.store(number, Ordering::Release);
+            link.applied_sequence.store(number, Ordering::Release);
         }
     }
 
@@ -207,13 +207,13 @@ impl StatusBoard {
     }
 
     /// Returns the attachment state of each subscription, for the readiness check.
-    pub(crate) fn links(&self) -> Vec<LinkStatus> {
+    pub(crate) fn links(&self) -> Vec<AttachmentStatus> {
         let links = self.0.links.values().map(|link| {
             let attached = link.attached.load(Ordering::Acquire);
-            let applied = link.applied.load(Ordering::Acquire);
-            LinkStatus {
-                lost_for: link.last.outage_duration(attached),
-                knows_streams: attached && applied == link.received.load(Ordering::Acquire),
+            let applied = link.applied_sequence.load(Ordering::Acquire);
+            AttachmentStatus {
+                detached_for: link.last.outage_duration(attached),
+                is_synced: attached && applied == link.received_sequence.load(Ordering::Acquire),
             }
         });
         links.collect()
@@ -221,7 +221,7 @@ impl StatusBoard {
 
     /// Returns the number of streams, and the number that have never caught up. A stream on standby
     /// counts as caught up, because standing by is a healthy state.
-    pub(crate) fn lagging(&self) -> (usize, usize) {
+    pub(crate) fn count_lagging(&self) -> (usize, usize) {
         let statuses = self.0.statuses.lock();
         let caught_up = self.0.caught_up.lock();
         let is_lagging = |(key, status): &(&StreamKey, &PushStatus)| {
@@ -257,18 +257,18 @@ struct AttachmentState {
     attached: AtomicBool,
     last: OutageTimer,
     /// The sequence numbers of the last received and the last applied assignment.
-    received: AtomicU64,
-    applied: AtomicU64,
+    received_sequence: AtomicU64,
+    applied_sequence: AtomicU64,
     was_assigned: AtomicBool,
 }
 
 /// A snapshot of a subscription's attachment state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LinkStatus {
+pub(crate) struct AttachmentStatus {
     /// The time since the attachment was lost: zero while attached, `None` if it never was.
-    pub(crate) lost_for: Option<Duration>,
+    pub(crate) detached_for: Option<Duration>,
     /// Whether the subscription is attached and all its streams are on the board.
-    pub(crate) knows_streams: bool,
+    pub(crate) is_synced: bool,
 }
 
 /// The guard returned by [`StatusBoard::attach`].
@@ -330,14 +330,14 @@ mod tests {
     fn later_error_is_appended_to_the_push_error() {
         let error = "record at offset 7: connection reset".to_owned();
         let failed = FailedPush {
-            first: Offset::new(7),
+            first_offset: Offset::new(7),
             reason: "record at offset 7: connection reset",
             error,
         };
         let both = "record at offset 7: connection reset; since then: connection refused";
-        assert_eq!(failed.followed_by("connection refused"), both);
+        assert_eq!(failed.chain_error("connection refused"), both);
         for same in ["connection reset", &failed.error] {
-            assert_eq!(failed.followed_by(same), failed.error);
+            assert_eq!(failed.chain_error(same), failed.error);
         }
     }
 }

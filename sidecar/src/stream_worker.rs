@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::application::{self, Application};
+use crate::application::{self, ApplicationClient};
 use crate::config::Timing;
 use crate::drain::Drain;
 use crate::health::has_caught_up;
@@ -24,7 +24,7 @@ use crate::negotiation::{
     HaltReason, PushAction, PushSummary, RefusalAction, StreamView, check_against_leader,
     classify_refused_read,
 };
-use crate::push_size::{InFlight, PushSize};
+use crate::push_size::{InFlightBytes, PushSize};
 use crate::source::{PushContent, ReadContext, StreamSource};
 use crate::status::{FailedPush, StatusBoard, StreamKey};
 
@@ -36,7 +36,7 @@ const WAIT_WITH_READ_AHEAD_MAX: Duration = Duration::from_secs(1);
 
 /// The settings of a stream, from its assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub(crate) struct StreamSettings {
     /// The id of the stream that currently has the name. A change only wakes the worker.
     pub(crate) stream_id: u64,
     pub(crate) start_from: StartFrom,
@@ -51,7 +51,7 @@ pub(crate) struct WorkerContext {
     pub(crate) board: StatusBoard,
     /// Limits the concurrent pushes to one application.
     pub(crate) push_slots: Arc<Semaphore>,
-    pub(crate) in_flight: InFlight,
+    pub(crate) in_flight: InFlightBytes,
     pub(crate) timing: Timing,
     pub(crate) drain: Drain,
 }
@@ -60,14 +60,14 @@ pub(crate) struct WorkerContext {
 pub(crate) struct StreamWorker {
     shared: WorkerContext,
     key: StreamKey,
-    application: Application,
-    settings: watch::Receiver<Settings>,
+    application: ApplicationClient,
+    settings: watch::Receiver<StreamSettings>,
     lease: watch::Receiver<Lease>,
     disconnects: watch::Receiver<u64>,
     stop: CancellationToken,
 
     /// The position that the application last reported. If `None`, a first push queries it.
-    stored: Option<Position>,
+    stored_position: Option<Position>,
     /// Whether the application's position must be checked before more records are pushed.
     needs_check: bool,
     /// The reason why the stream is halted, if it is.
@@ -95,8 +95,8 @@ impl StreamWorker {
     pub(crate) fn new(
         shared: WorkerContext,
         key: StreamKey,
-        application: Application,
-        settings: watch::Receiver<Settings>,
+        application: ApplicationClient,
+        settings: watch::Receiver<StreamSettings>,
         lease: watch::Receiver<Lease>,
         stop: CancellationToken,
     ) -> Self {
@@ -108,7 +108,7 @@ impl StreamWorker {
             settings,
             lease,
             stop,
-            stored: None,
+            stored_position: None,
             needs_check: true,
             halt: None,
             source: None,
@@ -134,14 +134,14 @@ impl StreamWorker {
             return self.pause(None).await;
         }
         if !self.has_lease() {
-            return self.stand_by().await;
+            return self.wait_for_lease().await;
         }
         self.handle_lost_connection();
         // Check the position even while reads fail, so that a lost database is always detected.
         if self.halt.is_none() && self.last_push.elapsed() >= self.shared.timing.idle_check {
             self.needs_check = true;
         }
-        match self.stored {
+        match self.stored_position {
             None => self.first_push().await,
             Some(stored) if self.needs_check => self.check_position(stored).await,
             Some(_) if self.halt.is_some() => self.wait_while_halted().await,
@@ -204,15 +204,15 @@ impl StreamWorker {
                 Some(StreamSource::open(&self.shared.read_context, &self.key.stream, stored));
         }
         let Some(source) = &mut self.source else { return Ok(()) };
-        if let Some(error) = source.end().cloned() {
-            return self.read_ended(stored, error).await;
+        if let Some(error) = source.error().cloned() {
+            return self.handle_read_error(stored, error).await;
         }
         if source.is_empty() {
             return self.wait_for_records().await;
         }
         source.fill_available();
         let bytes_max = self.shared.in_flight.push_bytes_max();
-        match source.load(bytes_max, self.size.records_max(stored.offset)) {
+        match source.next_push(bytes_max, self.size.records_max(stored.offset)) {
             Ok(load) => self.push(Some(stored), load).await.map(drop),
             Err(error) => {
                 self.source = None;
@@ -232,7 +232,7 @@ impl StreamWorker {
                 self.disconnects.mark_changed();
             },
             changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
-            () = lease::lost(&mut self.lease) => {}
+            () = lease::wait_until_lost(&mut self.lease) => {}
             () = sleep_until(check_at) => {}
         }
         self.needs_check = true;
@@ -241,12 +241,12 @@ impl StreamWorker {
 
     async fn wait_for_records(&mut self) -> Result<(), WorkerStopped> {
         let Some(source) = &self.source else { return Ok(()) };
-        let interrupted = source.interrupted().map(str::to_owned);
+        let interrupted = source.interruption().map(str::to_owned);
         // Until the Writer has responded, the source only knows its own position.
         if let Some(end) = source.end_of_stream() {
             self.set_stream_next(end.end);
         }
-        self.note_catching_up();
+        self.update_caught_up();
         match interrupted {
             None => self.report_progress(PushState::Waiting),
             Some(message) => self.report_retrying(&format!("retrying read: {message}")),
@@ -259,7 +259,7 @@ impl StreamWorker {
             () = source.fill() => {}
             changed = self.disconnects.changed() => self.needs_check |= changed.is_ok(),
             changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped)?,
-            () = lease::lost(&mut self.lease) => {}
+            () = lease::wait_until_lost(&mut self.lease) => {}
             () = sleep_until(check_at) => self.needs_check = true,
         }
         Ok(())
@@ -302,7 +302,7 @@ impl StreamWorker {
             let answer = self.application.push(request, deadline);
             tokio::pin!(answer);
             loop {
-                let source = self.source.as_mut().filter(|source| source.wants_more());
+                let source = self.source.as_mut().filter(|source| source.can_read_more());
                 tokio::select! {
                     biased;
                     answer = &mut answer => break Some(answer),
@@ -320,7 +320,7 @@ impl StreamWorker {
         drop(slot);
         self.last_push = Instant::now();
         let Some(answer) = answer else { return Err(WorkerStopped) };
-        self.shared.read_context.metrics.pushed(pushed.records, bytes);
+        self.shared.read_context.metrics.record_push(pushed.records, bytes);
         match answer {
             Ok(response) => {
                 self.handle_response(&pushed, started_at.elapsed(), response.answer).await
@@ -333,8 +333,8 @@ impl StreamWorker {
                     // Retries may take a long time, so release the memory for other streams.
                     self.source = None;
                 }
-                self.size.failed(pushed.records, is_timeout);
-                self.push_failed(&pushed, reason.text(), &error.to_string()).await
+                self.size.record_failure(pushed.records, is_timeout);
+                self.handle_push_failure(&pushed, reason.text(), &error.to_string()).await
             }
         }
     }
@@ -362,16 +362,20 @@ impl StreamWorker {
             Ok(step) => step,
             Err(violation) => {
                 tracing::error!(stream = %self.key.stream, subscription = &*self.key.subscription, "{violation}");
-                self.size.failed(pushed.records, false);
+                self.size.record_failure(pushed.records, false);
                 return self
-                    .push_failed(pushed, PushOutcome::Invalid.text(), &violation.to_string())
+                    .handle_push_failure(
+                        pushed,
+                        PushOutcome::Invalid.text(),
+                        &violation.to_string(),
+                    )
                     .await;
             }
         };
         self.needs_check = false;
         match step {
             PushAction::Accepted(position) => {
-                self.accepted(pushed, took, position);
+                self.handle_accepted(pushed, took, position);
                 Ok(PushResult::At(position))
             }
             PushAction::Resume(position) => {
@@ -382,7 +386,7 @@ impl StreamWorker {
                 self.halt = None;
                 self.failed_push = None;
                 self.resume_at(position);
-                let wait = self.delays.resumed(self.shared.read_context.client.entropy());
+                let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
                 self.pause(Some(wait)).await?;
                 Ok(PushResult::At(position))
             }
@@ -393,29 +397,29 @@ impl StreamWorker {
                 );
                 self.halt = None;
                 self.failed_push = None;
-                self.stored = None;
+                self.stored_position = None;
                 self.source = None;
                 self.shared.board.update(&self.key, |status| status.accepted = None);
-                let wait = self.delays.resumed(self.shared.read_context.client.entropy());
+                let wait = self.delays.after_resume(self.shared.read_context.client.entropy());
                 self.pause(Some(wait)).await?;
                 Ok(PushResult::Failed)
             }
             PushAction::AcceptedNothing => {
                 let message = "the application accepted none of the records; it should return NotReady if \
                  it cannot process them now";
-                self.size.failed(pushed.records, false);
-                self.push_failed(pushed, PushOutcome::Invalid.text(), message).await
+                self.size.record_failure(pushed.records, false);
+                self.handle_push_failure(pushed, PushOutcome::Invalid.text(), message).await
             }
             PushAction::Wait(advised) => {
                 // `NotReady` is unrelated to the records, so the push size stays the same.
                 let message = "the application is not ready";
-                let error = self.remember_failure(pushed, PushOutcome::NotReady.text(), message);
+                let error = self.record_failure(pushed, PushOutcome::NotReady.text(), message);
                 let wait =
-                    self.delays.not_ready(advised, self.shared.read_context.client.entropy());
+                    self.delays.after_not_ready(advised, self.shared.read_context.client.entropy());
                 self.retry_after(wait, error).await
             }
             PushAction::PushBefore(rejected) => {
-                self.size.rejected(pushed.records, rejected);
+                self.size.record_rejection(pushed.records, rejected);
                 Ok(PushResult::Failed)
             }
             PushAction::Halt(halt) => {
@@ -425,11 +429,11 @@ impl StreamWorker {
         }
     }
 
-    fn accepted(&mut self, pushed: &PushSummary, took: Duration, position: Position) {
+    fn handle_accepted(&mut self, pushed: &PushSummary, took: Duration, position: Position) {
         let base = pushed.base.map_or(position.offset, |base| base.offset);
         let records = position.offset.get().saturating_sub(base.get());
         if records > 0 {
-            self.size.accepted(records, took, self.settings.borrow().push_timeout);
+            self.size.record_accepted(records, took, self.settings.borrow().push_timeout);
             self.failed_push = None;
         }
         // A successful position check does not mean that the failed records would succeed.
@@ -440,13 +444,13 @@ impl StreamWorker {
     }
 
     fn resume_at(&mut self, position: Position) {
-        self.stored = Some(position);
+        self.stored_position = Some(position);
         let kept = match &mut self.source {
             Some(source) => source.advance(position),
             None => Ok(true),
         };
         match kept {
-            Ok(true) => self.note_catching_up(),
+            Ok(true) => self.update_caught_up(),
             Ok(false) => self.source = None,
             Err(error) => {
                 tracing::error!(stream = %self.key.stream, "discarding the read-ahead buffer: {error}");
@@ -481,18 +485,18 @@ impl StreamWorker {
     }
 
     /// Records a failed push and backs off before the retry.
-    async fn push_failed(
+    async fn handle_push_failure(
         &mut self,
         pushed: &PushSummary,
         reason: &'static str,
         error: &str,
     ) -> Result<PushResult, WorkerStopped> {
-        let error = self.remember_failure(pushed, reason, error);
+        let error = self.record_failure(pushed, reason, error);
         self.back_off(error).await
     }
 
     /// Remembers a failed push if it had records. Returns the error, prefixed with their offsets.
-    fn remember_failure(
+    fn record_failure(
         &mut self,
         pushed: &PushSummary,
         reason: &'static str,
@@ -500,14 +504,14 @@ impl StreamWorker {
     ) -> String {
         let error = pushed.describe(error);
         if pushed.records > 0 {
-            let failed = FailedPush { first: pushed.first(), reason, error: error.clone() };
+            let failed = FailedPush { first_offset: pushed.first(), reason, error: error.clone() };
             self.failed_push = Some(failed);
         }
         error
     }
 
     async fn back_off(&mut self, message: String) -> Result<PushResult, WorkerStopped> {
-        let wait = self.delays.failed(self.shared.read_context.client.entropy());
+        let wait = self.delays.after_failure(self.shared.read_context.client.entropy());
         self.retry_after(wait, message).await
     }
 
@@ -539,7 +543,7 @@ impl StreamWorker {
             biased;
             () = self.stop.cancelled() => Err(WorkerStopped),
             changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped),
-            () = lease::lost(&mut self.lease), if until.is_some() => Ok(()),
+            () = lease::wait_until_lost(&mut self.lease), if until.is_some() => Ok(()),
             () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Ok(()),
         }
     }
@@ -555,7 +559,7 @@ impl StreamWorker {
 
     fn report_retrying(&self, error: &str) {
         let message = match &self.failed_push {
-            Some(failed) => failed.followed_by(error),
+            Some(failed) => failed.chain_error(error),
             None => error.to_owned(),
         };
         if self.set_state(PushState::Retrying, message.clone()) {
@@ -591,15 +595,15 @@ impl StreamWorker {
     }
 
     /// Marks the stream as caught up if the application has reached its end.
-    fn note_catching_up(&self) {
-        let Some((stored, source)) = self.stored.zip(self.source.as_ref()) else { return };
+    fn update_caught_up(&self) {
+        let Some((stored, source)) = self.stored_position.zip(self.source.as_ref()) else { return };
         if has_caught_up(stored.offset, source.end_of_stream(), Instant::now()) {
             self.shared.board.mark_caught_up(&self.key);
         }
     }
 
     /// Handles the error that terminated the source.
-    async fn read_ended(
+    async fn handle_read_error(
         &mut self,
         stored: Position,
         error: read::Error,
@@ -657,8 +661,8 @@ impl StreamWorker {
 
     /// Waits for the lease. The known position is discarded, because the active pusher advances it
     /// if both share a database.
-    async fn stand_by(&mut self) -> Result<(), WorkerStopped> {
-        self.stored = None;
+    async fn wait_for_lease(&mut self) -> Result<(), WorkerStopped> {
+        self.stored_position = None;
         self.halt = None;
         self.source = None;
         // Keep the push size: the lease may return soon, with the application as slow as before.
@@ -674,7 +678,7 @@ impl StreamWorker {
             biased;
             () = self.stop.cancelled() => Err(WorkerStopped),
             changed = self.settings.changed() => changed.map_err(|_gone| WorkerStopped),
-            () = lease::gained(&mut self.lease) => Ok(()),
+            () = lease::wait_until_held(&mut self.lease) => Ok(()),
         }
     }
 }
@@ -688,11 +692,11 @@ async fn fill(source: Option<&mut StreamSource>) {
 }
 
 /// The initial backoff after a failed push.
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The maximum delay that an application may request, so that a unit mistake cannot stall a stream
 /// for days.
-const ADVISED_MAX: Duration = Duration::from_secs(60);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// The number of consecutive position corrections that are followed without a delay. A restored
 /// database causes one, and a shared database causes a few.
 const IMMEDIATE_RESUMES_MAX: u32 = 3;
@@ -706,22 +710,22 @@ struct RetryDelays {
 
 impl RetryDelays {
     const fn new() -> Self {
-        Self { failures: Backoff::new(RETRY_FIRST, RETRY_MAX), resumes: 0 }
+        Self { failures: Backoff::new(BACKOFF_MIN, BACKOFF_MAX), resumes: 0 }
     }
 
     /// Returns the delay after a failure.
-    fn failed(&mut self, entropy: &dyn Entropy) -> Duration {
+    fn after_failure(&mut self, entropy: &dyn Entropy) -> Duration {
         self.failures.next_jittered(entropy)
     }
 
     /// Returns the delay after `NotReady`: the application's suggestion (capped), or the backoff.
-    fn not_ready(&mut self, advised: Option<Duration>, entropy: &dyn Entropy) -> Duration {
+    fn after_not_ready(&mut self, advised: Option<Duration>, entropy: &dyn Entropy) -> Duration {
         let own = self.failures.next_jittered(entropy);
-        advised.map_or(own, |advised| advised.min(ADVISED_MAX))
+        advised.map_or(own, |advised| advised.min(RETRY_AFTER_MAX))
     }
 
     /// Returns the delay after a position correction. The first few corrections have none.
-    fn resumed(&mut self, entropy: &dyn Entropy) -> Duration {
+    fn after_resume(&mut self, entropy: &dyn Entropy) -> Duration {
         self.resumes = self.resumes.saturating_add(1);
         if self.resumes <= IMMEDIATE_RESUMES_MAX {
             Duration::ZERO
@@ -751,13 +755,13 @@ mod tests {
     fn backoff_grows_up_to_a_limit() {
         let entropy = SeededEntropy::new(3);
         let mut delays = RetryDelays::new();
-        let first = delays.failed(&entropy);
-        assert!(RETRY_FIRST / 2 <= first && first <= RETRY_FIRST, "{first:?}");
+        let first = delays.after_failure(&entropy);
+        assert!(BACKOFF_MIN / 2 <= first && first <= BACKOFF_MIN, "{first:?}");
         for _ in 0..20 {
-            delays.failed(&entropy);
+            delays.after_failure(&entropy);
         }
-        let long = delays.failed(&entropy);
-        assert!(RETRY_MAX / 2 <= long && long <= RETRY_MAX, "{long:?}");
+        let long = delays.after_failure(&entropy);
+        assert!(BACKOFF_MAX / 2 <= long && long <= BACKOFF_MAX, "{long:?}");
         delays.reset();
         assert_eq!(delays, RetryDelays::new());
     }
@@ -768,12 +772,12 @@ mod tests {
         let mut delays = RetryDelays::new();
         for (advised, waited) in [
             (Duration::from_millis(1), Duration::from_millis(1)),
-            (ADVISED_MAX, ADVISED_MAX),
-            (ADVISED_MAX + Duration::from_millis(1), ADVISED_MAX),
+            (RETRY_AFTER_MAX, RETRY_AFTER_MAX),
+            (RETRY_AFTER_MAX + Duration::from_millis(1), RETRY_AFTER_MAX),
         ] {
-            assert_eq!(delays.not_ready(Some(advised), &entropy), waited);
+            assert_eq!(delays.after_not_ready(Some(advised), &entropy), waited);
         }
-        assert!(delays.not_ready(None, &entropy) > Duration::ZERO);
+        assert!(delays.after_not_ready(None, &entropy) > Duration::ZERO);
     }
 
     #[test]
@@ -781,8 +785,8 @@ mod tests {
         let entropy = SeededEntropy::new(3);
         let mut delays = RetryDelays::new();
         for _ in 0..IMMEDIATE_RESUMES_MAX {
-            assert_eq!(delays.resumed(&entropy), Duration::ZERO);
+            assert_eq!(delays.after_resume(&entropy), Duration::ZERO);
         }
-        assert!(delays.resumed(&entropy) > Duration::ZERO);
+        assert!(delays.after_resume(&entropy) > Duration::ZERO);
     }
 }

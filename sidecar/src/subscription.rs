@@ -13,18 +13,18 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use crate::application::Application;
+use crate::application::ApplicationClient;
 use crate::attachment::{Attachment, ReceivedAssignment};
 use crate::config::Timing;
 use crate::drain::Drain;
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::metrics::Metrics;
-use crate::push_size::InFlight;
-use crate::routes::{Delivery, Routes};
+use crate::push_size::InFlightBytes;
+use crate::routes::{DeliveryRoute, Routes};
 use crate::source::ReadContext;
 use crate::status::{StatusBoard, StreamKey};
-use crate::stream_worker::{Settings, StreamWorker, WorkerContext};
+use crate::stream_worker::{StreamSettings, StreamWorker, WorkerContext};
 
 /// Keeps one subscription attached and pushes its streams.
 pub(crate) struct SubscriptionTask {
@@ -38,7 +38,7 @@ pub(crate) struct SubscriptionTask {
     pub(crate) metrics: Metrics,
     pub(crate) memory: ByteBudget,
     pub(crate) push_slots: Arc<Semaphore>,
-    pub(crate) in_flight: InFlight,
+    pub(crate) in_flight: InFlightBytes,
     pub(crate) timing: Timing,
     pub(crate) drain: Drain,
 }
@@ -47,7 +47,7 @@ impl SubscriptionTask {
     /// Runs until pushes stop. Waits for a route, and restarts whenever the route changes.
     /// Returns [`Error::Application`] or [`Error::Task`].
     pub(crate) async fn run(mut self) -> Result<(), Error> {
-        let stop = self.drain.pushing().clone();
+        let stop = self.drain.stop_token().clone();
         while !stop.is_cancelled() {
             let delivery = self.routes.borrow_and_update().delivery(&self.name).cloned();
             if let Some(delivery) = delivery {
@@ -60,12 +60,16 @@ impl SubscriptionTask {
                 changed = self.routes.changed() => if changed.is_err() { break },
             }
         }
-        self.drain.ended();
+        self.drain.subscription_finished();
         Ok(())
     }
 
     /// Delivers until pushes stop or the route changes.
-    async fn follow(&mut self, delivery: &Delivery, stop: &CancellationToken) -> Result<(), Error> {
+    async fn follow(
+        &mut self,
+        delivery: &DeliveryRoute,
+        stop: &CancellationToken,
+    ) -> Result<(), Error> {
         let route_stop = stop.child_token();
         let serving = self.serve(delivery, route_stop.clone())?;
         let Self { name, routes, .. } = self;
@@ -90,11 +94,11 @@ impl SubscriptionTask {
 
     fn serve(
         &self,
-        delivery: &Delivery,
+        delivery: &DeliveryRoute,
         stop: CancellationToken,
     ) -> Result<impl Future<Output = Result<(), Error>> + Send + use<>, Error> {
-        let Delivery { upstream, application } = delivery;
-        let application = Application::new(Arc::clone(&self.connect), application)
+        let DeliveryRoute { upstream, application } = delivery;
+        let application = ApplicationClient::new(Arc::clone(&self.connect), application)
             .map_err(|_invalid| Error::Application { address: application.clone() })?;
         let (assignment, assigned) = watch::channel(None);
         let attachment = Attachment {
@@ -120,7 +124,7 @@ impl SubscriptionTask {
             drain: self.drain.clone(),
         };
         let (board, name) = (self.board.clone(), Arc::clone(&self.name));
-        let workers = Workers::new(shared, Arc::clone(&self.name), application);
+        let workers = WorkerSet::new(shared, Arc::clone(&self.name), application);
         Ok(async move {
             // Detach only after the pushes have finished, so that the leases are held until then.
             let leave = CancellationToken::new();
@@ -137,25 +141,25 @@ impl SubscriptionTask {
 }
 
 /// The workers of one subscription.
-pub(crate) struct Workers {
+pub(crate) struct WorkerSet {
     shared: WorkerContext,
     subscription: Arc<str>,
-    application: Application,
+    application: ApplicationClient,
     running: BTreeMap<StreamName, RunningWorker>,
     tasks: JoinSet<StreamName>,
 }
 
 struct RunningWorker {
-    settings: watch::Sender<Settings>,
+    settings: watch::Sender<StreamSettings>,
     lease: watch::Sender<Lease>,
     stop: CancellationToken,
 }
 
-impl Workers {
+impl WorkerSet {
     pub(crate) fn new(
         shared: WorkerContext,
         subscription: Arc<str>,
-        application: Application,
+        application: ApplicationClient,
     ) -> Self {
         Self { shared, subscription, application, running: BTreeMap::new(), tasks: JoinSet::new() }
     }
@@ -177,7 +181,7 @@ impl Workers {
                 biased;
                 () = stop.cancelled() => break,
                 changed = assigned.changed() => if changed.is_err() { break },
-                Some(ended) = self.tasks.join_next() => self.ended(ended)?,
+                Some(ended) = self.tasks.join_next() => self.handle_exit(ended)?,
             }
         }
         // The streams stay on the board, so that the final report includes their positions.
@@ -188,7 +192,7 @@ impl Workers {
     }
 
     /// Removes an exited worker. If its stream was reassigned, the next reconciliation restarts it.
-    fn ended(&mut self, ended: Result<StreamName, JoinError>) -> Result<(), Error> {
+    fn handle_exit(&mut self, ended: Result<StreamName, JoinError>) -> Result<(), Error> {
         let stream = ended.map_err(Error::Task)?;
         self.running.remove(&stream);
         self.shared.board.remove(&self.key(&stream));
@@ -215,7 +219,7 @@ impl Workers {
                 );
                 continue;
             };
-            let settings = assigned.stream_id.map(|stream_id| Settings {
+            let settings = assigned.stream_id.map(|stream_id| StreamSettings {
                 stream_id,
                 start_from,
                 paused: assignment.paused,
@@ -257,7 +261,7 @@ impl Workers {
     fn start(
         &mut self,
         stream: StreamName,
-        settings: Settings,
+        settings: StreamSettings,
         lease: Lease,
         stop: &CancellationToken,
     ) {

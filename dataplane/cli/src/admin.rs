@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The identity with which the CLI appends and reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum CallerIdentity {
     /// The connection has no TLS, so the Writer checks no permissions.
     Anonymous,
     /// The default user of `pyramid dev`.
@@ -38,7 +38,7 @@ pub(crate) struct Admin {
     replicas: ReplicaClients,
     /// The 16-byte cluster id, which is empty until the replica is bootstrapped.
     pub(crate) cluster_id: Bytes,
-    caller: Caller,
+    caller: CallerIdentity,
 }
 
 /// The result of creating or updating a stream.
@@ -63,7 +63,10 @@ fn is_failover(refusal: &Refusal) -> bool {
 
 impl Admin {
     /// Finds the leader and fetches the cluster id.
-    pub(crate) async fn open(replicas: ReplicaClients, caller: Caller) -> anyhow::Result<Self> {
+    pub(crate) async fn open(
+        replicas: ReplicaClients,
+        caller: CallerIdentity,
+    ) -> anyhow::Result<Self> {
         let (rpc, info) = replicas.leader().await?;
         Ok(Self { rpc, replicas, cluster_id: info.cluster_id, caller })
     }
@@ -108,15 +111,15 @@ impl Admin {
         self.leader_info().await.map(|_| true)
     }
 
-    pub(crate) fn caller(&self) -> &Caller {
+    pub(crate) fn caller(&self) -> &CallerIdentity {
         &self.caller
     }
 
     /// Resolves an identity argument. Short names are only valid with `pyramid dev`.
     pub(crate) fn resolve_identity(&self, name: &IdentityArg) -> anyhow::Result<SpiffeId> {
         match &self.caller {
-            Caller::Dev { user } => name.resolve(Some(user.trust_domain())),
-            Caller::Certificate { .. } | Caller::Anonymous => name.resolve(None),
+            CallerIdentity::Dev { user } => name.resolve(Some(user.trust_domain())),
+            CallerIdentity::Certificate { .. } | CallerIdentity::Anonymous => name.resolve(None),
         }
     }
 
@@ -320,17 +323,17 @@ pub(crate) fn subscription_request(
 /// read to the pusher, whose identity its applications share.
 pub(crate) fn grant_to_creator(
     rights: &mut pb::StreamRights,
-    caller: &Caller,
+    caller: &CallerIdentity,
 ) -> anyhow::Result<()> {
     match caller {
         // Without TLS there are no identities, and everything is allowed.
-        Caller::Anonymous => {}
-        Caller::Certificate { user } => grant_all(rights, user),
-        Caller::Dev { user } => {
+        CallerIdentity::Anonymous => {}
+        CallerIdentity::Certificate { user } => grant_all(rights, user),
+        CallerIdentity::Dev { user } => {
             grant_all(rights, user);
             let pusher = [certificates::pusher(user.trust_domain())?.as_str().to_owned()];
-            add(&mut rights.appenders, &pusher);
-            add(&mut rights.readers, &pusher);
+            add_identities(&mut rights.appenders, &pusher);
+            add_identities(&mut rights.readers, &pusher);
         }
     }
     Ok(())
@@ -340,11 +343,11 @@ pub(crate) fn grant_to_creator(
 pub(crate) fn grant_all(rights: &mut pb::StreamRights, identity: &SpiffeId) {
     let all = [identity.as_str().to_owned()];
     let pb::StreamRights { appenders, readers, managers } = rights;
-    [appenders, readers, managers].into_iter().for_each(|list| add(list, &all));
+    [appenders, readers, managers].into_iter().for_each(|list| add_identities(list, &all));
 }
 
 /// Adds the identities that are not in the list yet.
-pub(crate) fn add(list: &mut Vec<String>, identities: &[String]) {
+pub(crate) fn add_identities(list: &mut Vec<String>, identities: &[String]) {
     for identity in identities {
         if !list.contains(identity) {
             list.push(identity.clone());

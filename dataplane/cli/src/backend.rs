@@ -9,7 +9,7 @@ use pyramid_protocol::StreamName;
 
 use crate::admin::Admin;
 use crate::cluster;
-use crate::connection::{Args, WriterTarget, managed_by_operator};
+use crate::connection::{Args, WriterTarget, managed_by_operator_error};
 
 /// The flags that select a Writer or a cluster.
 #[derive(Clone, Debug, clap::Args)]
@@ -56,13 +56,13 @@ impl BackendArgs {
     }
 
     /// Returns the Writer of a stream and the name of the stream on that Writer.
-    pub(crate) async fn target_of(
+    pub(crate) async fn resolve_stream(
         self,
         name: StreamName,
     ) -> anyhow::Result<(WriterTarget, StreamName)> {
         match self.resolve()? {
             Backend::Writer(target) => Ok((*target, name)),
-            Backend::Cluster(cluster) => cluster.open().await?.target_of(&name).await,
+            Backend::Cluster(cluster) => cluster.open().await?.resolve_stream(&name).await,
         }
     }
 
@@ -70,7 +70,7 @@ impl BackendArgs {
     pub(crate) async fn admin(self) -> anyhow::Result<Admin> {
         match self.resolve()? {
             Backend::Writer(target) => target.admin().await,
-            Backend::Cluster(_) => Err(managed_by_operator()),
+            Backend::Cluster(_) => Err(managed_by_operator_error()),
         }
     }
 }

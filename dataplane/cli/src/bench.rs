@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::harness::{
-    AppendStats, BenchResult, Latency, StopCondition, TempStream, Throughput, Workload,
+    AppendStats, BenchResult, LatencySummary, StopCondition, TempStream, Throughput, Workload,
 };
 use crate::connection::{self, AccessMethod, ChunkArgs, WriterTarget};
 use crate::output::{Output, ProgressIndicator, pluralize, print_notice};
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let mut temp = TempStream::create(&target, seal_manually).await?;
     let result = tokio::select! {
         biased;
-        () = interrupt.requested() => Err(InterruptedError.into()),
+        () = interrupt.wait() => Err(InterruptedError.into()),
         result = measure(command, &target, &mut temp) => result,
     };
     let removed = temp.remove().await;
@@ -154,7 +154,7 @@ struct AppendArgs {
 }
 
 /// The report omits pauses between acknowledgements that are shorter than this.
-const NOTABLE_PAUSE: Duration = Duration::from_millis(100);
+const REPORTED_PAUSE_MIN: Duration = Duration::from_millis(100);
 
 async fn run_append(
     args: AppendArgs,
@@ -191,12 +191,12 @@ async fn run_append(
 
     let written = u64::try_from(appended.latencies.len())?;
     let rate = Throughput::new(written * u64::from(records), load.record_bytes, appended.elapsed);
-    let latency = Latency::of(std::mem::take(&mut appended.latencies));
+    let latency = LatencySummary::from_samples(std::mem::take(&mut appended.latencies));
     let mut text = format!("{}: {rate}", pluralize(written, "append"));
     if let Some(latency) = latency {
         text.push_str(&format!("\nlatency: {latency}"));
     }
-    text.push_str(&disruptions(&appended, args.idempotent));
+    text.push_str(&format_disruptions(&appended, args.idempotent));
     let json = json!({
         "producers": producers,
         "records_per_append": records,
@@ -205,7 +205,7 @@ async fn run_append(
         "seconds": appended.elapsed.as_secs_f64(),
         "appends": written,
         "rate": rate.to_json(),
-        "latency_ms": latency.map(Latency::to_json),
+        "latency_ms": latency.map(LatencySummary::to_json),
         "longest_pause_ms": millis(appended.longest_pause),
         "refusals": appended.refusals,
     });
@@ -213,9 +213,9 @@ async fn run_append(
 }
 
 /// Returns the report lines about pauses and refusals, each with a leading newline.
-fn disruptions(appended: &AppendStats, is_idempotent: bool) -> String {
+fn format_disruptions(appended: &AppendStats, is_idempotent: bool) -> String {
     let mut text = String::new();
-    if appended.longest_pause > NOTABLE_PAUSE {
+    if appended.longest_pause > REPORTED_PAUSE_MIN {
         let pause_ms = millis(appended.longest_pause);
         text.push_str(&format!("\nlongest pause between acknowledgements: {pause_ms} ms"));
     }

@@ -18,9 +18,9 @@ use crate::dev_dir::{DATA_DIR, DevDir};
 use crate::output::{Output, format_time};
 
 /// The default certificate lifetime.
-const DAYS: u32 = 90;
+const DEFAULT_VALIDITY_DAYS: u32 = 90;
 /// The maximum certificate lifetime, ten years.
-const DAYS_MAX: i64 = 3652;
+const VALIDITY_DAYS_MAX: i64 = 3652;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -74,8 +74,8 @@ pub(crate) struct IssueArgs {
     out: PathBuf,
 
     /// Validity period in days.
-    #[arg(long, value_name = "DAYS", default_value_t = DAYS,
-        value_parser = clap::value_parser!(u32).range(1..=DAYS_MAX))]
+    #[arg(long, value_name = "DAYS", default_value_t = DEFAULT_VALIDITY_DAYS,
+        value_parser = clap::value_parser!(u32).range(1..=VALIDITY_DAYS_MAX))]
     days: u32,
 
     /// DNS name or IP address to include in a server certificate. Can be repeated.

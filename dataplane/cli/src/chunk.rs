@@ -11,7 +11,7 @@ use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
 
-use crate::output::{Format, Output, bytes, format_time, pluralize};
+use crate::output::{Format, Output, format_bytes, format_time, pluralize};
 use crate::stream::read::print_record;
 
 #[derive(Debug, Subcommand)]
@@ -183,12 +183,12 @@ fn to_text(outline: &ChunkOutline) -> String {
         ("stream id", header.stream_id.to_string()),
         ("epoch", header.epoch.to_string()),
         ("offsets", format!("{} to {} (exclusive)", header.base_offset, header.next_offset)),
-        ("appended", span(header.first_time_ms, header.last_time_ms)),
+        ("appended", format_time_range(header.first_time_ms, header.last_time_ms)),
         ("batches", header.batch_count.to_string()),
         ("intent", format!("{}, generation {}", header.intent, header.generation)),
-        ("content", format!("zstd, {} uncompressed", bytes(header.plain_bytes))),
+        ("content", format!("zstd, {} uncompressed", format_bytes(header.plain_bytes))),
         ("cipher", "AES-256-CBC with keyed BLAKE3".to_owned()),
-        ("length", format!("{}, including a {head_len} B head", bytes(header.total_len))),
+        ("length", format!("{}, including a {head_len} B head", format_bytes(header.total_len))),
         ("frames", frames.len().to_string()),
     ];
     let mut lines: Vec<_> = rows.iter().map(|(name, value)| format!("{name:<11}{value}")).collect();
@@ -197,7 +197,7 @@ fn to_text(outline: &ChunkOutline) -> String {
             "  from offset {}: {}, {} uncompressed, bytes {} to {}",
             frame.first_offset,
             pluralize(frame.batch_count.into(), "batch"),
-            bytes(frame.plain_len.into()),
+            format_bytes(frame.plain_len.into()),
             frame.range.start,
             frame.range.end
         )
@@ -205,7 +205,7 @@ fn to_text(outline: &ChunkOutline) -> String {
     lines.join("\n")
 }
 
-fn span(first_ms: u64, last_ms: u64) -> String {
+fn format_time_range(first_ms: u64, last_ms: u64) -> String {
     format!("{} to {}", format_time(first_ms), format_time(last_ms))
 }
 

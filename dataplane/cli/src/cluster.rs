@@ -40,19 +40,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 #[group(skip)]
 pub(crate) struct Args {
     /// Path of the kubeconfig file. Default: KUBECONFIG, or ~/.kube/config.
-    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HELP_HEADING)]
     kubeconfig: Option<PathBuf>,
 
     /// Kubeconfig context to use. Default: the current context.
-    #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
+    #[arg(long, global = true, value_name = "NAME", help_heading = HELP_HEADING)]
     context: Option<String>,
 
     /// Namespace of the streams and the service account. Default: the context's namespace.
-    #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
+    #[arg(long, global = true, value_name = "NAME", help_heading = HELP_HEADING)]
     namespace: Option<String>,
 
     /// Service account to use for appends and reads. Default: the account named `default`.
-    #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
+    #[arg(long, global = true, value_name = "NAME", help_heading = HELP_HEADING)]
     service_account: Option<String>,
 
     /// Directory in which certificates are cached until they expire. Default: ~/.cache.
@@ -62,7 +62,7 @@ pub(crate) struct Args {
     cache_home: Option<PathBuf>,
 }
 
-const HEADING: &str = "Kubernetes options";
+const HELP_HEADING: &str = "Kubernetes options";
 /// The service account that exists in every namespace. The `pyramid-use` role covers only this one.
 const DEFAULT_ACCOUNT: &str = "default";
 
@@ -80,7 +80,7 @@ pub(crate) struct Cluster {
 }
 
 /// The contents of a namespace's bootstrap ConfigMap.
-pub(crate) struct Discovery {
+pub(crate) struct DiscoveryConfig {
     bundle_pem: String,
     pub(crate) bootstrap: Bootstrap,
 }
@@ -185,7 +185,7 @@ fn is_not_found(error: &KubeconfigError) -> bool {
 impl Cluster {
     /// Returns an untyped API for a large kind of which the CLI reads only a field or two. The
     /// typed deserializer of a Pod would add considerably to the binary size.
-    pub(crate) fn untyped<K>(&self, namespace: &str) -> Api<DynamicObject>
+    pub(crate) fn untyped_api<K>(&self, namespace: &str) -> Api<DynamicObject>
     where
         K: Resource<DynamicType = ()>,
     {
@@ -198,11 +198,13 @@ impl Cluster {
     }
 
     /// Reads the bootstrap ConfigMap. Returns `None` if the namespace uses no streams.
-    pub(crate) async fn discovery(&self) -> anyhow::Result<Option<Discovery>> {
+    pub(crate) async fn discovery(&self) -> anyhow::Result<Option<DiscoveryConfig>> {
         let maps = Api::<ConfigMap>::namespaced(self.client.clone(), &self.namespace);
         let map = match maps.get_opt(CONFIG_MAP).await {
             Ok(map) => map,
-            Err(error) => return Err(explain(self, &error, &Role::USE, &self.namespace).await),
+            Err(error) => {
+                return Err(explain_api_error(self, &error, &Role::USE, &self.namespace).await);
+            }
         };
         let Some(mut data) = map.and_then(|map| map.data) else { return Ok(None) };
         let mut take = |key: &str| {
@@ -213,7 +215,7 @@ impl Cluster {
         let (bundle_pem, bootstrap) = (take(TRUST_BUNDLE_KEY)?, take(BOOTSTRAP_KEY)?);
         let bootstrap = Bootstrap::from_json(&bootstrap)
             .with_context(|| format!("parse ConfigMap {CONFIG_MAP} in {}", self.namespace))?;
-        Ok(Some(Discovery { bundle_pem, bootstrap }))
+        Ok(Some(DiscoveryConfig { bundle_pem, bootstrap }))
     }
 }
 
@@ -254,7 +256,7 @@ const fn access_rule(verb: &'static str, resource: &'static str) -> AccessRule {
     AccessRule { verb, group: "", resource, subresource: "", name: "" }
 }
 
-const fn on_streams(verb: &'static str) -> AccessRule {
+const fn stream_access_rule(verb: &'static str) -> AccessRule {
     AccessRule { group: pyramid_crds::GROUP, ..access_rule(verb, "streams") }
 }
 
@@ -287,13 +289,17 @@ impl Role {
     pub(crate) const VIEW: Self = Self {
         cluster_role: "pyramid-view",
         purpose: "list streams",
-        access_rules: &[on_streams("get"), on_streams("list")],
+        access_rules: &[stream_access_rule("get"), stream_access_rule("list")],
     };
     /// Allows changing the Pyramid objects of the namespace.
     pub(crate) const EDIT: Self = Self {
         cluster_role: "pyramid-edit",
         purpose: "create, update and delete streams",
-        access_rules: &[on_streams("create"), on_streams("patch"), on_streams("delete")],
+        access_rules: &[
+            stream_access_rule("create"),
+            stream_access_rule("patch"),
+            stream_access_rule("delete"),
+        ],
     };
 
     /// Returns the `kubectl` command that grants this role to `user`. `account` is the service
@@ -359,7 +365,7 @@ pub(crate) async fn user(cluster: &Cluster) -> Option<String> {
 }
 
 /// Converts an API error into a message that includes a fix, such as the role to grant.
-pub(crate) async fn explain(
+pub(crate) async fn explain_api_error(
     cluster: &Cluster,
     error: &kube::Error,
     role: &Role,
@@ -369,7 +375,7 @@ pub(crate) async fn explain(
         return anyhow!(
             "Pyramid is not installed in this cluster; install it with `{}`, choose another \
              cluster with --context, or pass --data-dir to use `pyramid dev`",
-            install(SYSTEM_NAMESPACE)
+            install_command(SYSTEM_NAMESPACE)
         );
     }
     let text = api_error_text(cluster, error);
@@ -391,7 +397,7 @@ pub(crate) async fn explain(
 }
 
 /// Returns the command that installs the Helm chart.
-pub(crate) fn install(system: &str) -> String {
+pub(crate) fn install_command(system: &str) -> String {
     format!(
         "helm install pyramid helm/pyramid --namespace {system} --create-namespace --set \
          image.repository=REGISTRY/pyramid-operator --set \
@@ -412,11 +418,11 @@ pub(crate) fn api_error_text(cluster: &Cluster, error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
         return status.message.clone();
     }
-    unreachable_text(&cluster.server, error)
+    unreachable_message(&cluster.server, error)
 }
 
 /// Includes the server address, because users may not realize that a kubeconfig is in use.
-fn unreachable_text(server: &str, error: &kube::Error) -> String {
+fn unreachable_message(server: &str, error: &kube::Error) -> String {
     // The text of a `Service` error adds nothing to that of its source.
     let cause = if let kube::Error::Service(source) = error {
         error_chain(&**source)
@@ -447,7 +453,7 @@ mod tests {
         let error = kube::Error::Service(Box::new(refused));
         let expected =
             "cannot reach the API server https://10.0.0.1:6443 (context old): connection refused";
-        assert_eq!(unreachable_text("https://10.0.0.1:6443 (context old)", &error), expected);
+        assert_eq!(unreachable_message("https://10.0.0.1:6443 (context old)", &error), expected);
     }
 
     #[test]

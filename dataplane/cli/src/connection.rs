@@ -27,16 +27,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use crate::admin::replicas::ReplicaClients;
-use crate::admin::{Admin, Caller};
+use crate::admin::{Admin, CallerIdentity};
 use crate::dev_dir::certificates::CertificateDirs;
 use crate::dev_dir::{self, DATA_DIR, DevInfo};
 use crate::output::shell_quote;
 
-const WRITER: &str = "127.0.0.1:7400";
-const ADMIN: &str = "127.0.0.1:7402";
-const PUSHER: &str = "http://127.0.0.1:7410";
+const DEFAULT_WRITER_ADDRESS: &str = "127.0.0.1:7400";
+const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7402";
+const DEFAULT_PUSHER_URL: &str = "http://127.0.0.1:7410";
 
-const HEADING: &str = "Connection options";
+const HELP_HEADING: &str = "Connection options";
 
 /// The flags that select a Writer.
 #[derive(Clone, Debug, clap::Args)]
@@ -52,29 +52,29 @@ pub(crate) struct Args {
         env = "PYRAMID_WRITER",
         value_delimiter = ',',
         value_name = "ADDRESS",
-        help_heading = HEADING
+        help_heading = HELP_HEADING
     )]
     writer: Vec<String>,
 
     /// Comma-separated host:port addresses of the replicas' Admin services. Required with --writer
     /// to create or remove streams and to change permissions.
     #[arg(long, global = true, env = "PYRAMID_ADMIN", value_delimiter = ',',
-          value_name = "ADDRESS", help_heading = HEADING)]
+          value_name = "ADDRESS", help_heading = HELP_HEADING)]
     admin: Option<Vec<String>>,
 
     /// Directory with the client certificate (tls.key, tls.crt and ca.crt), or the tls directory of
     /// `pyramid dev`. Required with --writer, unless the Writer serves plaintext on localhost.
-    #[arg(long, global = true, env = "PYRAMID_TLS", value_name = "DIR", help_heading = HEADING)]
+    #[arg(long, global = true, env = "PYRAMID_TLS", value_name = "DIR", help_heading = HELP_HEADING)]
     tls: Option<PathBuf>,
 
     /// Data directory of a running `pyramid dev`. Default: ./.pyramid.
     #[arg(long, global = true, env = "PYRAMID_DATA_DIR", value_name = "DIR",
-          help_heading = HEADING)]
+          help_heading = HELP_HEADING)]
     pub(crate) data_dir: Option<PathBuf>,
 
     /// URL of the pusher that handles appends and reads inside a Kubernetes pod.
     #[arg(long, global = true, env = "PYRAMID_APPEND_ENDPOINT", value_name = "URL",
-          help_heading = HEADING)]
+          help_heading = HELP_HEADING)]
     pusher: Option<String>,
 
     /// The API server address, which Kubernetes sets in every container. For an init container, it
@@ -163,7 +163,9 @@ impl Args {
         if !self.writer.is_empty() || self.data_dir.is_some() {
             return None;
         }
-        self.pusher.as_deref().or_else(|| self.is_pod_without_target().then_some(PUSHER))
+        self.pusher
+            .as_deref()
+            .or_else(|| self.is_pod_without_target().then_some(DEFAULT_PUSHER_URL))
     }
 
     fn is_pod_without_target(&self) -> bool {
@@ -176,7 +178,7 @@ impl Args {
             && self.data_dir.is_none()
             && self.admin.is_none()
             && self.tls.is_none()
-            && matches!(running(Path::new(DATA_DIR), false), Ok(None))
+            && matches!(find_running_dev(Path::new(DATA_DIR), false), Ok(None))
     }
 
     /// Resolves the flags to a Writer.
@@ -187,13 +189,14 @@ impl Args {
         let Self { writer, admin, tls, data_dir, pusher: _, kubernetes: _ } = self;
         let tls = tls.as_deref().map(Credentials::find);
         if !writer.is_empty() {
-            let is_default = writer.iter().all(|address| address == WRITER);
-            let admin = admin.or_else(|| is_default.then(|| vec![ADMIN.to_owned()]));
+            let is_default = writer.iter().all(|address| address == DEFAULT_WRITER_ADDRESS);
+            let admin =
+                admin.or_else(|| is_default.then(|| vec![DEFAULT_ADMIN_ADDRESS.to_owned()]));
             return Ok(WriterTarget { admin, tls, ..WriterTarget::plain(writer) });
         }
         let is_named = data_dir.is_some();
         let data_dir = data_dir.unwrap_or_else(|| DATA_DIR.into());
-        Ok(match running(&data_dir, is_named)? {
+        Ok(match find_running_dev(&data_dir, is_named)? {
             Some(dev) => {
                 let (writers, admins) = dev.addresses();
                 WriterTarget {
@@ -204,9 +207,9 @@ impl Args {
                 }
             }
             None => WriterTarget {
-                admin: admin.or_else(|| Some(vec![ADMIN.to_owned()])),
+                admin: admin.or_else(|| Some(vec![DEFAULT_ADMIN_ADDRESS.to_owned()])),
                 tls,
-                ..WriterTarget::plain(vec![WRITER.to_owned()])
+                ..WriterTarget::plain(vec![DEFAULT_WRITER_ADDRESS.to_owned()])
             },
         })
     }
@@ -306,9 +309,9 @@ impl WriterTarget {
     }
 
     /// Returns the Admin clients after checking that a replica is reachable and accepts the caller.
-    pub(crate) async fn replica_clients(&self) -> anyhow::Result<(ReplicaClients, Caller)> {
+    pub(crate) async fn replica_clients(&self) -> anyhow::Result<(ReplicaClients, CallerIdentity)> {
         if self.access != AccessMethod::Direct {
-            return Err(managed_by_operator());
+            return Err(managed_by_operator_error());
         }
         let admin = self.admin.as_ref().context(
             "the address of the Admin service is unknown; pass --admin together with --writer",
@@ -328,9 +331,9 @@ impl WriterTarget {
             hint_start_dev(error, more)
         })?;
         let caller = match (caller, &self.dev) {
-            (Some(user), Some(_)) => Caller::Dev { user },
-            (Some(user), None) => Caller::Certificate { user },
-            (None, _) => Caller::Anonymous,
+            (Some(user), Some(_)) => CallerIdentity::Dev { user },
+            (Some(user), None) => CallerIdentity::Certificate { user },
+            (None, _) => CallerIdentity::Anonymous,
         };
         Ok((ReplicaClients::new(&connect, admin)?, caller))
     }
@@ -388,7 +391,7 @@ impl WriterTarget {
 
 /// Adds a hint on how to start a Writer if nothing is listening.
 fn hint_start_dev(error: anyhow::Error, more: &str) -> anyhow::Error {
-    if error.is::<NotListening>() {
+    if error.is::<NotListeningError>() {
         return anyhow!("{error}; start a local Writer with `pyramid dev`{more}");
     }
     error
@@ -396,7 +399,7 @@ fn hint_start_dev(error: anyhow::Error, more: &str) -> anyhow::Error {
 
 /// Adds a hint on how to get a pusher if nothing is listening.
 fn hint_missing_pusher(error: &anyhow::Error) -> anyhow::Error {
-    let hint = if error.is::<NotListening>() {
+    let hint = if error.is::<NotListeningError>() {
         "; add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod (init \
          containers must run after the pusher)"
     } else {
@@ -435,7 +438,7 @@ fn plain_connector(addresses: &[String]) -> anyhow::Result<Arc<dyn Connect>> {
 ///
 /// The `dev.json` of a killed process is not trusted, because another Writer may have taken its
 /// ports.
-fn running(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<DevInfo>> {
+fn find_running_dev(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<DevInfo>> {
     let name = data_dir.display();
     if data_dir.is_file() {
         bail!("--data-dir {name} is not a directory");
@@ -471,16 +474,16 @@ const PROBE_STAGGER: Duration = Duration::from_millis(100);
 /// The HTTP/2 client preface, followed by an empty SETTINGS frame (RFC 9113, 3.4 and 6.5).
 const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// The length of an HTTP/2 frame header in bytes.
-const FRAME_HEAD_LEN: usize = 9;
+const FRAME_HEADER_LEN: usize = 9;
 const FRAME_TYPE_INDEX: usize = 3;
 /// The frame type of SETTINGS.
-const SETTINGS: u8 = 4;
+const SETTINGS_FRAME_TYPE: u8 = 4;
 /// The first byte of a TLS alert (RFC 8446, 5.1).
 const TLS_ALERT: u8 = 21;
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot connect to {address}: {source}")]
-struct NotListening {
+struct NotListeningError {
     address: String,
     source: io::Error,
 }
@@ -514,16 +517,16 @@ async fn probe(connect: &dyn Connect, address: &str, is_secure: bool) -> anyhow:
             Ok(_accepted) if is_secure => return Ok(()),
             Ok(io) => io,
             Err(source) if is_os_error(&source) => {
-                return Err(NotListening { address: address.to_owned(), source }.into());
+                return Err(NotListeningError { address: address.to_owned(), source }.into());
             }
             // The error already includes its source in its text.
             Err(error) => bail!("{address}: {error}"),
         };
         match exchange_prefaces(&mut io).await {
-            Ok(head) if head.get(FRAME_TYPE_INDEX) == Some(&SETTINGS) => Ok(()),
-            Ok([TLS_ALERT, ..]) => Err(tls_required(address)),
+            Ok(head) if head.get(FRAME_TYPE_INDEX) == Some(&SETTINGS_FRAME_TYPE) => Ok(()),
+            Ok([TLS_ALERT, ..]) => Err(tls_required_error(address)),
             // A TLS server may close the connection without sending an alert.
-            Err(error) if is_disconnect(&error) => Err(tls_required(address)),
+            Err(error) if is_disconnect(&error) => Err(tls_required_error(address)),
             Ok(_) => bail!("the server at {address} is not a Writer; check the port"),
             Err(error) => bail!("{address}: {error}"),
         }
@@ -538,8 +541,8 @@ async fn probe(connect: &dyn Connect, address: &str, is_secure: bool) -> anyhow:
 }
 
 /// Sends the preface and returns the first bytes of the response.
-async fn exchange_prefaces(io: &mut BoxIo) -> io::Result<[u8; FRAME_HEAD_LEN]> {
-    let mut head = [0; FRAME_HEAD_LEN];
+async fn exchange_prefaces(io: &mut BoxIo) -> io::Result<[u8; FRAME_HEADER_LEN]> {
+    let mut head = [0; FRAME_HEADER_LEN];
     io.write_all(CLIENT_PREFACE).await?;
     io.flush().await?;
     let mut len = 0;
@@ -554,7 +557,7 @@ async fn exchange_prefaces(io: &mut BoxIo) -> io::Result<[u8; FRAME_HEAD_LEN]> {
     Ok(head)
 }
 
-fn tls_required(address: &str) -> anyhow::Error {
+fn tls_required_error(address: &str) -> anyhow::Error {
     anyhow!(
         "{address} requires TLS; pass --tls with a directory that contains tls.key, tls.crt and \
          ca.crt, or --data-dir for `pyramid dev`"
@@ -638,7 +641,7 @@ pub(crate) fn explain_missing(stream: &StreamName) -> anyhow::Error {
 }
 
 /// Returns the error for Admin commands on a cluster.
-pub(crate) fn managed_by_operator() -> anyhow::Error {
+pub(crate) fn managed_by_operator_error() -> anyhow::Error {
     anyhow!(
         "on a Kubernetes cluster, streams, subscriptions and permissions are managed as objects; \
          use `kubectl get streams`, `kubectl get psub -o wide` or `kubectl edit stream`"
@@ -815,7 +818,7 @@ mod tests {
         for named in [
             Args { admin: Some(vec!["127.0.0.1:1".to_owned()]), ..args(true) },
             Args { tls: Some(PathBuf::from("tls")), ..args(true) },
-            Args { writer: vec![WRITER.to_owned()], ..args(true) },
+            Args { writer: vec![DEFAULT_WRITER_ADDRESS.to_owned()], ..args(true) },
         ] {
             assert_eq!(target(named), writer);
         }

@@ -45,15 +45,15 @@ use tokio_util::sync::CancellationToken;
 use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
 use crate::admin::{
-    Admin, Caller, PutOutcome, create_request, grant_to_creator, status_error,
+    Admin, CallerIdentity, PutOutcome, create_request, grant_to_creator, status_error,
     subscription_request, update_request,
 };
 use crate::dev_dir::certificates::{self, CertificateDirs, Certificates};
 use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
-use crate::dev_dir::store::{self, Store};
+use crate::dev_dir::store::{self, SelectedStore};
 use crate::dev_dir::{self, DATA_DIR, DevDir, DevInfo};
 use crate::output::{Output, OutputClosed, print_notice, shell_quote};
-use crate::signals::{INTERRUPTED, Signals};
+use crate::signals::{EXIT_INTERRUPTED, SignalListener};
 
 /// The maximum number of concurrent pushes across all streams.
 const PUSHES_MAX: usize = 64;
@@ -64,7 +64,7 @@ const PUSHER_MEMORY_BYTES: u64 = PUSHER_BYTES_MAX as u64;
 /// A notice is printed if shutdown takes longer than this.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-const STOPPED: &str = "stopped; all acknowledged records are on disk";
+const STOPPED_MESSAGE: &str = "stopped; all acknowledged records are on disk";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -267,15 +267,15 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     }
     reject_duplicates(&args.subscribe)?;
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
-    let mut signals = Signals::listen()?;
+    let mut signals = SignalListener::listen()?;
     let dir = DevDir::open(&args.data_dir).await?;
     let listen =
         ListenAddresses { writer: args.listen, admin: args.admin_listen, ops: args.ops_listen };
-    let replicas = layout::choose(&dir.path, args.replicas, listen)?;
+    let replicas = layout::plan_replicas(&dir.path, args.replicas, listen)?;
     let mut served_on = vec![listen.writer, listen.admin];
     served_on.extend(replicas.iter().map(|replica| replica.writer));
     let certificates = Certificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
-    let store = Store::choose(args.store.clone(), &dir, args.claim.take_over)?;
+    let store = SelectedStore::choose(args.store.clone(), &dir, args.claim.take_over)?;
     let count = u8::try_from(replicas.len())?;
     let config = args.config(&dir.path, &store.url, replicas.first().map(|it| (it, count)))?;
     config.object_store.warning().iter().for_each(|warning| print_notice(warning));
@@ -294,7 +294,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let outcome = tokio::select! {
         biased;
         () = signals.next() => Ok(()),
-        exited = ComponentTasks::exited(&mut components.writer, "the Writer") => exited,
+        exited = ComponentTasks::wait_for_exit(&mut components.writer, "the Writer") => exited,
         outcome = async {
             if served.await.is_err() {
                 // The Writer has exited, and the branch above returns its error.
@@ -316,7 +316,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 /// Stops all components. A second signal exits the process without waiting for them.
 async fn finish(
     components: &mut ComponentTasks,
-    signals: &mut Signals,
+    signals: &mut SignalListener,
     outcome: anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut stopped = pin!(components.stop());
@@ -327,12 +327,12 @@ async fn finish(
             stopped = &mut stopped => {
                 // A component failure also fails the startup, so it is reported as the cause.
                 stopped.and(outcome)?;
-                print_notice(STOPPED);
+                print_notice(STOPPED_MESSAGE);
                 return Ok(());
             }
             () = signals.next() => {
                 print_notice("exiting immediately; no acknowledged records are lost");
-                std::process::exit(INTERRUPTED.into());
+                std::process::exit(EXIT_INTERRUPTED.into());
             }
             () = sleep_until(notice_at), if !notice_printed => {
                 notice_printed = true;
@@ -365,7 +365,7 @@ fn reject_duplicates(subscribe: &[SubscribeArg]) -> anyhow::Result<()> {
 }
 
 /// A Writer that is ready to be started.
-enum Writer {
+enum WriterMode {
     InProcess(Box<(Config, Environment)>),
     Children(Supervisor),
 }
@@ -374,7 +374,7 @@ enum Writer {
 struct StartupContext<'a> {
     args: &'a Args,
     dir: &'a DevDir,
-    store: Store,
+    store: SelectedStore,
     /// The object store, formatted for display.
     label: String,
     identities: Identities,
@@ -384,7 +384,7 @@ struct StartupContext<'a> {
 
 impl StartupContext<'_> {
     /// Prepares the Writer and probes its object store. Also returns its first replica's addresses.
-    async fn open_writer(&self, config: Config) -> anyhow::Result<(Writer, Addresses)> {
+    async fn open_writer(&self, config: Config) -> anyhow::Result<(WriterMode, Addresses)> {
         let Self { args, dir, store, label, identities, replicas } = self;
         let Some(&ReplicaInfo { writer, admin, raft, ops, .. }) = replicas.first() else {
             let ops = Some(args.ops_listen);
@@ -392,7 +392,7 @@ impl StartupContext<'_> {
             let (environment, addresses) =
                 opened.map_err(|error| hint_port_in_use(error.into()))?;
             store.probe(&*environment.store, label).await?;
-            return Ok((Writer::InProcess(Box::new((config, environment))), addresses));
+            return Ok((WriterMode::InProcess(Box::new((config, environment))), addresses));
         };
         let objects = config.object_store.open().await;
         store.probe(&*objects.with_context(|| format!("--object-store {label}"))?, label).await?;
@@ -405,7 +405,7 @@ impl StartupContext<'_> {
             log_format: args.log_format,
         };
         let addresses = Addresses { writer, admin, ops: Some(ops), raft: Some(raft) };
-        Ok((Writer::Children(supervisor), addresses))
+        Ok((WriterMode::Children(supervisor), addresses))
     }
 
     /// Provisions the serving Writer, starts the pusher, and prints the addresses.
@@ -418,9 +418,10 @@ impl StartupContext<'_> {
     ) -> anyhow::Result<()> {
         let Self { args, dir, store, label, identities, replicas } = self;
         let Identities { trust_domain, operator, .. } = identities;
-        let (writer, admin) = (reachable(addresses.writer), reachable(addresses.admin));
+        let (writer, admin) =
+            (connectable_address(addresses.writer), connectable_address(addresses.admin));
         let (writers, admins) = dev_dir::addresses(writer, admin, replicas);
-        let caller = Caller::Dev { user: certificates::user(trust_domain)? };
+        let caller = CallerIdentity::Dev { user: certificates::user(trust_domain)? };
         let client = Admin::open(ReplicaClients::new(operator, &admins)?, caller).await?;
         let provisioned = provision(client, dir, trust_domain, &args.subscribe).await?;
         let config = self.pusher_config(writers.clone());
@@ -433,7 +434,7 @@ impl StartupContext<'_> {
         let (local, pusher_ops) = match serves.await {
             Ok(ready) => (ready.local.context("the pusher has no local listener")?, ready.ops),
             // The pusher has exited, so return its error.
-            Err(_closed) => return ComponentTasks::exited(pusher, "the pusher").await,
+            Err(_closed) => return ComponentTasks::wait_for_exit(pusher, "the pusher").await,
         };
         let running = DevInfo {
             pid: std::process::id(),
@@ -525,7 +526,7 @@ fn hint_port_in_use(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Replaces a wildcard listen address with the loopback address.
-fn reachable(address: SocketAddr) -> SocketAddr {
+fn connectable_address(address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         SocketAddr::from((Ipv4Addr::LOCALHOST, address.port()))
     } else {
@@ -546,7 +547,10 @@ struct ComponentTasks {
 
 impl ComponentTasks {
     /// Waits until the component exits on its own, which is always an error.
-    async fn exited(part: &mut JoinSet<anyhow::Result<()>>, name: &str) -> anyhow::Result<()> {
+    async fn wait_for_exit(
+        part: &mut JoinSet<anyhow::Result<()>>,
+        name: &str,
+    ) -> anyhow::Result<()> {
         match part.join_next().await {
             Some(Ok(Ok(()))) => Err(anyhow!("{name} stopped unexpectedly")),
             Some(Ok(Err(error))) => Err(error),
@@ -557,13 +561,13 @@ impl ComponentTasks {
     }
 
     /// Starts the Writer. The receiver completes once it serves, or fails if it exits first.
-    fn start_writer(&mut self, writer: Writer) -> oneshot::Receiver<()> {
+    fn start_writer(&mut self, writer: WriterMode) -> oneshot::Receiver<()> {
         let (serving, served) = oneshot::channel();
         let stop = self.stop_writer.clone();
         self.writer.spawn(async move {
             let (config, environment) = match writer {
-                Writer::InProcess(opened) => *opened,
-                Writer::Children(supervisor) => return supervisor.run(serving, stop).await,
+                WriterMode::InProcess(opened) => *opened,
+                WriterMode::Children(supervisor) => return supervisor.run(serving, stop).await,
             };
             // The receiver is gone if startup was interrupted.
             let serving = move || {
@@ -575,12 +579,12 @@ impl ComponentTasks {
     }
 
     /// Waits for a signal. Fails if the Writer or the pusher exits first.
-    async fn serve(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
+    async fn serve(&mut self, signals: &mut SignalListener) -> anyhow::Result<()> {
         tokio::select! {
             biased;
             () = signals.next() => Ok(()),
-            exited = Self::exited(&mut self.writer, "the Writer") => exited,
-            exited = Self::exited(&mut self.pusher, "the pusher") => exited,
+            exited = Self::wait_for_exit(&mut self.writer, "the Writer") => exited,
+            exited = Self::wait_for_exit(&mut self.pusher, "the pusher") => exited,
         }
     }
 
@@ -802,7 +806,7 @@ mod tests {
             ("10.0.0.1:1", "10.0.0.1:1"),
         ];
         for (address, expected) in cases {
-            assert_eq!(reachable(address.parse().unwrap()).to_string(), expected);
+            assert_eq!(connectable_address(address.parse().unwrap()).to_string(), expected);
         }
     }
 }

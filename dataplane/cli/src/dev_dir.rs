@@ -39,21 +39,21 @@ pub(crate) const DATA_DIR: &str = ".pyramid";
 /// The id of the key that is created on the first start.
 const KEK_ID: &str = "dev-1";
 
-const LOCK: &str = "dev.lock";
+const LOCK_FILE: &str = "dev.lock";
 /// The Writer's identity file. If it exists, the directory may contain streams.
-const IDENTITY: &str = "identity";
-pub(crate) const GRANTS_PENDING: &str = "rights-due";
+const IDENTITY_FILE: &str = "identity";
+pub(crate) const GRANTS_PENDING_FILE: &str = "rights-due";
 /// How long to wait for the lock. The OS releases the lock of a killed process with a short delay,
 /// and other commands hold it briefly to check whether an instance is running.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A dev directory contains at least one of these, however early its first start crashed.
-const MARKER_FILES: [&str; 3] = [LOCK, IDENTITY, "kek"];
+const MARKER_FILES: [&str; 3] = [LOCK_FILE, IDENTITY_FILE, "kek"];
 /// An entry that the file system creates in an otherwise empty mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 /// The maximum number of unrelated files that an error message lists.
-const LISTED_MAX: usize = 3;
+const LISTED_FILES_MAX: usize = 3;
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl DevDir {
         create_key(&path, &kek_file)?;
         create_directory(&objects, 0o700)
             .with_context(|| format!("--data-dir {}", path.display()))?;
-        let grants_pending = path.join(GRANTS_PENDING);
+        let grants_pending = path.join(GRANTS_PENDING_FILE);
         Ok(Self { path, kek_file, objects, grants_pending, _lock: lock })
     }
 }
@@ -104,7 +104,7 @@ pub(crate) async fn lock(path: &Path) -> anyhow::Result<LockedDir> {
     create_directory(path, 0o700).with_context(at)?;
     let path = path.canonicalize().with_context(at)?;
     ensure_no_other_files(&path)?;
-    let lock = path.join(LOCK);
+    let lock = path.join(LOCK_FILE);
     let lock = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -118,7 +118,7 @@ pub(crate) async fn lock(path: &Path) -> anyhow::Result<LockedDir> {
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                 sleep(LOCK_RETRY_INTERVAL).await;
             }
-            Err(TryLockError::WouldBlock) => bail!(in_use(&path)),
+            Err(TryLockError::WouldBlock) => bail!(in_use_message(&path)),
             Err(TryLockError::Error(error)) => return Err(error).with_context(at),
         }
     }
@@ -126,7 +126,7 @@ pub(crate) async fn lock(path: &Path) -> anyhow::Result<LockedDir> {
 
 /// Returns whether `pyramid dev` is running in the directory.
 pub(crate) fn is_locked(path: &Path) -> anyhow::Result<bool> {
-    let path = path.join(LOCK);
+    let path = path.join(LOCK_FILE);
     let at = || format!("open {}", path.display());
     let lock = match File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
@@ -142,7 +142,7 @@ pub(crate) fn is_locked(path: &Path) -> anyhow::Result<bool> {
 
 /// Returns whether `pyramid dev` has ever run in the directory.
 pub(crate) fn is_dev_dir(path: &Path) -> bool {
-    path.join(LOCK).exists()
+    path.join(LOCK_FILE).exists()
 }
 
 /// Returns the path of the key file.
@@ -152,7 +152,7 @@ pub(crate) fn kek_file(path: &Path) -> PathBuf {
 
 /// Returns whether any replica in the directory has a log, so that streams may exist.
 pub(crate) fn has_log(path: &Path) -> bool {
-    path.join(IDENTITY).exists() || layout::any_has_log(path)
+    path.join(IDENTITY_FILE).exists() || layout::any_has_log(path)
 }
 
 /// Refuses to use a directory that contains unrelated files.
@@ -172,8 +172,8 @@ fn ensure_no_other_files(path: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     names.sort();
-    let more = if names.len() > LISTED_MAX { ", …" } else { "" };
-    names.truncate(LISTED_MAX);
+    let more = if names.len() > LISTED_FILES_MAX { ", …" } else { "" };
+    names.truncate(LISTED_FILES_MAX);
     bail!(
         "--data-dir {} contains unrelated files ({}{more}); choose an empty or new directory",
         path.display(),
@@ -181,7 +181,7 @@ fn ensure_no_other_files(path: &Path) -> anyhow::Result<()> {
     )
 }
 
-fn in_use(path: &Path) -> String {
+fn in_use_message(path: &Path) -> String {
     let by = match DevInfo::read(path) {
         Ok(Some(running)) => format!("process {} at {}", running.pid, running.writer),
         // The other process is starting or stopping.

@@ -14,10 +14,11 @@ use pyramid_protocol::bootstrap::CONFIG_MAP;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cluster::connect::{AccountNotAllowed, try_issuer};
-use crate::cluster::streams::{self, reason};
+use crate::cluster::connect::{AccountNotAllowed, check_issuer};
+use crate::cluster::streams::{self, format_condition};
 use crate::cluster::{
-    self, Cluster, Discovery, Role, SYSTEM_NAMESPACE, api_error_text, install, is_missing_crd, user,
+    self, Cluster, DiscoveryConfig, Role, SYSTEM_NAMESPACE, api_error_text, install_command,
+    is_missing_crd, user,
 };
 use crate::output::{Format, Output, ignore_closed};
 
@@ -82,7 +83,7 @@ impl Finding {
 
 /// Runs all checks and prints each result as soon as it is available. Fails if any check fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let checker = Checker::new(args.cluster.open().await?).await?;
+    let checker = InstallChecker::new(args.cluster.open().await?).await?;
     let mut failed = 0;
     let mut report = |findings: Vec<Finding>| -> anyhow::Result<()> {
         for finding in findings {
@@ -94,17 +95,17 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
         ignore_closed(output.flush())
     };
-    let crds = checker.crds().await?;
+    let crds = checker.check_crds().await?;
     let is_installed = crds.state != CheckStatus::Failed;
     report(vec![crds])?;
     if is_installed {
-        report(vec![checker.operator().await])?;
-        report(vec![checker.webhook().await])?;
-        report(checker.rbac().await?)?;
-        report(vec![checker.issuer().await])?;
-        report(checker.writers().await)?;
-        report(checker.streams().await)?;
-        report(checker.subscriptions().await)?;
+        report(vec![checker.check_operator().await])?;
+        report(vec![checker.check_webhook().await])?;
+        report(checker.check_rbac().await?)?;
+        report(vec![checker.check_issuer().await])?;
+        report(checker.check_writers().await)?;
+        report(checker.check_streams().await)?;
+        report(checker.check_subscriptions().await)?;
     }
     if failed > 0 {
         bail!("{failed} of the checks failed; see above");
@@ -113,30 +114,30 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 }
 
 /// The name of the operator's Deployment, which is also the name label of its Pods.
-const OPERATOR: &str = "pyramid-operator";
+const OPERATOR_DEPLOYMENT: &str = "pyramid-operator";
 /// The name of the container that the webhook injects.
-const PUSHER: &str = "pyramid-pusher";
+const PUSHER_CONTAINER: &str = "pyramid-pusher";
 /// The webhook name, as it appears in API server errors.
-const WEBHOOK: &str = "inject.pyramid.dev";
+const WEBHOOK_NAME: &str = "inject.pyramid.dev";
 /// The name of the MutatingWebhookConfiguration.
-const INJECTOR: &str = "pyramid-sidecar-injector";
+const WEBHOOK_CONFIGURATION: &str = "pyramid-sidecar-injector";
 /// The admission policy that rejects annotated Pods if the webhook was not called.
-const POLICY: &str = "pyramid-pusher-present";
+const ADMISSION_POLICY: &str = "pyramid-pusher-present";
 /// The conditions that are true on a healthy Writer.
 const WRITER_CONDITIONS: [&str; 3] =
     [types::READY, types::STORAGE_READY, types::OBJECT_STORAGE_READY];
 
-struct Checker {
+struct InstallChecker {
     cluster: Cluster,
     /// The bootstrap configuration, or `None` if the namespace has no stream yet.
-    discovery: Option<Discovery>,
+    discovery: Option<DiscoveryConfig>,
     /// The error from reading the bootstrap ConfigMap, if any.
     discovery_error: Option<String>,
     /// The namespace of the operator.
-    system: String,
+    system_namespace: String,
 }
 
-impl Checker {
+impl InstallChecker {
     /// Reads the bootstrap ConfigMap and locates the operator's namespace.
     async fn new(cluster: Cluster) -> anyhow::Result<Self> {
         let (discovery, discovery_error) = match cluster.discovery().await {
@@ -149,12 +150,12 @@ impl Checker {
             Some(namespace) => namespace.to_owned(),
             None => find_operator(&cluster).await.unwrap_or_else(|| SYSTEM_NAMESPACE.to_owned()),
         };
-        Ok(Self { cluster, discovery, discovery_error, system })
+        Ok(Self { cluster, discovery, discovery_error, system_namespace: system })
     }
 
     /// Checks that the CRDs are installed, which needs no permissions.
-    async fn crds(&self) -> anyhow::Result<Finding> {
-        const CHECK: &str = "crds";
+    async fn check_crds(&self) -> anyhow::Result<Finding> {
+        const CHECK_NAME: &str = "crds";
         let group = format!("{}/{}", pyramid_crds::GROUP, pyramid_crds::VERSION);
         let served = match self.cluster.client.list_api_group_resources(&group).await {
             Ok(list) => list.resources.into_iter().map(|kind| kind.name).collect(),
@@ -166,29 +167,34 @@ impl Checker {
             .filter(|kind| !served.contains(*kind))
             .collect();
         Ok(match missing[..] {
-            [] => Finding::ok(CHECK, "the Writer, Stream and Subscription CRDs are installed"),
+            [] => Finding::ok(CHECK_NAME, "the Writer, Stream and Subscription CRDs are installed"),
             [_, _, _] => {
                 let message = "Pyramid is not installed in this cluster";
-                Finding::failed(CHECK, message, install(&self.system))
+                Finding::failed(CHECK_NAME, message, install_command(&self.system_namespace))
             }
             _ => {
                 let message = format!("missing CRDs: {}", missing.join(", "));
-                Finding::failed(CHECK, message, upgrade(&self.system, "crds.install=true"))
+                Finding::failed(
+                    CHECK_NAME,
+                    message,
+                    upgrade_command(&self.system_namespace, "crds.install=true"),
+                )
             }
         })
     }
 
-    async fn operator(&self) -> Finding {
-        const CHECK: &str = "operator";
-        let system = &self.system;
+    async fn check_operator(&self) -> Finding {
+        const CHECK_NAME: &str = "operator";
+        let system = &self.system_namespace;
         let deployments = self.cluster.untyped::<Deployment>(system);
-        let deployment = match deployments.get_opt(OPERATOR).await {
+        let deployment = match deployments.get_opt(OPERATOR_DEPLOYMENT).await {
             Ok(Some(deployment)) => deployment,
             Ok(None) => {
-                let message = format!("Deployment {OPERATOR} not found in namespace {system}");
-                return Finding::failed(CHECK, message, install(system));
+                let message =
+                    format!("Deployment {OPERATOR_DEPLOYMENT} not found in namespace {system}");
+                return Finding::failed(CHECK_NAME, message, install_command(system));
             }
-            Err(error) => return self.skipped(CHECK, &error),
+            Err(error) => return self.skipped_finding(CHECK_NAME, &error),
         };
         let number = |path| deployment.data.pointer(path).and_then(Value::as_u64);
         let available = number("/status/availableReplicas").unwrap_or(0);
@@ -196,71 +202,74 @@ impl Checker {
         match (available, wanted) {
             (0, 0) => {
                 let scale = format!(
-                    "kubectl scale deployment/{OPERATOR} --namespace {system} --replicas=2"
+                    "kubectl scale deployment/{OPERATOR_DEPLOYMENT} --namespace {system} --replicas=2"
                 );
-                Finding::failed(CHECK, "the operator is scaled to zero replicas", scale)
+                Finding::failed(CHECK_NAME, "the operator is scaled to zero replicas", scale)
             }
             (0, _) => {
                 let describe = format!(
                     "kubectl describe pods --namespace {system} --selector \
-                     app.kubernetes.io/name={OPERATOR}"
+                     app.kubernetes.io/name={OPERATOR_DEPLOYMENT}"
                 );
-                Finding::failed(CHECK, format!("0 of {wanted} replicas are ready"), describe)
+                Finding::failed(CHECK_NAME, format!("0 of {wanted} replicas are ready"), describe)
             }
             _ => {
                 let message = format!("{available} of {wanted} replicas are ready in {system}");
-                Finding::ok(CHECK, message)
+                Finding::ok(CHECK_NAME, message)
             }
         }
     }
 
     /// Creates a Pod in dry-run mode, which exercises the webhook and the admission policy.
-    async fn webhook(&self) -> Finding {
-        const CHECK: &str = "webhook";
+    async fn check_webhook(&self) -> Finding {
+        const CHECK_NAME: &str = "webhook";
         let namespace = &self.cluster.namespace;
         let pods = self.cluster.untyped::<Pod>(namespace);
         let params = PostParams { dry_run: true, ..PostParams::default() };
         match pods.create(&params, &dry_run_pod()).await {
             Ok(pod) if has_pusher(&pod) => {
-                Finding::ok(CHECK, format!("pushers are injected in namespace {namespace}"))
+                Finding::ok(CHECK_NAME, format!("pushers are injected in namespace {namespace}"))
             }
             Ok(_) if self.is_webhook_missing().await => Finding::failed(
-                CHECK,
+                CHECK_NAME,
                 "pushers are not injected: the MutatingWebhookConfiguration is missing",
-                upgrade(&self.system, "injector.enabled=true"),
+                upgrade_command(&self.system_namespace, "injector.enabled=true"),
             ),
             Ok(_) => Finding::info(
-                CHECK,
+                CHECK_NAME,
                 format!(
                     "pushers are not injected in namespace {namespace}: it is the operator's \
                      namespace, it is excluded by a label or the chart values, or the operator did \
                      not respond and injector.failurePolicy admits Pods anyway"
                 ),
             ),
-            Err(kube::Error::Api(status)) if status.message.contains(POLICY) => Finding::failed(
-                CHECK,
-                "the API server does not call the webhook",
-                upgrade(&self.system, "injector.enabled=true"),
-            ),
+            Err(kube::Error::Api(status)) if status.message.contains(ADMISSION_POLICY) => {
+                Finding::failed(
+                    CHECK_NAME,
+                    "the API server does not call the webhook",
+                    upgrade_command(&self.system_namespace, "injector.enabled=true"),
+                )
+            }
             // Errors from quotas, other policies or RBAC are unrelated to the webhook.
-            Err(error) if !api_error_text(&self.cluster, &error).contains(WEBHOOK) => {
-                self.skipped(CHECK, &error)
+            Err(error) if !api_error_text(&self.cluster, &error).contains(WEBHOOK_NAME) => {
+                self.skipped_finding(CHECK_NAME, &error)
             }
             Err(error) => {
-                let system = &self.system;
-                let restart =
-                    format!("kubectl rollout restart deployment/{OPERATOR} --namespace {system}");
+                let system = &self.system_namespace;
+                let restart = format!(
+                    "kubectl rollout restart deployment/{OPERATOR_DEPLOYMENT} --namespace {system}"
+                );
                 let message = format!(
                     "Pods that request a pusher are rejected: {}",
                     api_error_text(&self.cluster, &error)
                 );
-                Finding::failed(CHECK, message, restart)
+                Finding::failed(CHECK_NAME, message, restart)
             }
         }
     }
 
     /// Returns the finding for a check that an API error prevented from running.
-    fn skipped(&self, check: &'static str, error: &kube::Error) -> Finding {
+    fn skipped_finding(&self, check: &'static str, error: &kube::Error) -> Finding {
         Finding::info(check, format!("skipped: {}", api_error_text(&self.cluster, error)))
     }
 
@@ -268,18 +277,19 @@ impl Checker {
     async fn is_webhook_missing(&self) -> bool {
         let kind = ApiResource::erase::<MutatingWebhookConfiguration>(&());
         let api = Api::<DynamicObject>::all_with(self.cluster.client.clone(), &kind);
-        matches!(api.get_opt(INJECTOR).await, Ok(None))
+        matches!(api.get_opt(WEBHOOK_CONFIGURATION).await, Ok(None))
     }
 
     /// Checks that the caller has all roles that the CLI needs.
-    async fn rbac(&self) -> anyhow::Result<Vec<Finding>> {
-        const CHECK: &str = "rbac";
+    async fn check_rbac(&self) -> anyhow::Result<Vec<Finding>> {
+        const CHECK_NAME: &str = "rbac";
         let own = self.cluster.namespace.as_str();
         let mut wanted = vec![(Role::VIEW, own), (Role::EDIT, own), (Role::USE, own)];
         let writers =
             self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys());
         let namespaces = writers.filter_map(|writer| Some(writer.split_once('/')?.0));
-        let namespaces: BTreeSet<&str> = namespaces.chain([self.system.as_str()]).collect();
+        let namespaces: BTreeSet<&str> =
+            namespaces.chain([self.system_namespace.as_str()]).collect();
         wanted.extend(namespaces.into_iter().map(|namespace| (Role::CONNECT, namespace)));
         let user = user(&self.cluster).await.unwrap_or_else(|| "USER".to_owned());
         let mut findings = Vec::new();
@@ -290,7 +300,7 @@ impl Checker {
             {
                 let message = format!("{user} cannot {} in namespace {namespace}", role.purpose);
                 let mut finding = Finding::failed(
-                    CHECK,
+                    CHECK_NAME,
                     message,
                     role.grant_command(namespace, &user, &self.cluster.account),
                 );
@@ -302,54 +312,59 @@ impl Checker {
             }
         }
         if findings.is_empty() {
-            findings.push(Finding::ok(CHECK, format!("{user} has all required permissions")));
+            findings.push(Finding::ok(CHECK_NAME, format!("{user} has all required permissions")));
         }
         Ok(findings)
     }
 
     /// Checks the issuer by requesting a certificate.
-    async fn issuer(&self) -> Finding {
-        const CHECK: &str = "issuer";
+    async fn check_issuer(&self) -> Finding {
+        const CHECK_NAME: &str = "issuer";
         let namespace = &self.cluster.namespace;
         if let Some(cause) = &self.discovery_error {
             if matches!(Role::USE.is_granted(&self.cluster, namespace).await, Ok(false)) {
-                return Finding::info(CHECK, "skipped: required permissions are missing");
+                return Finding::info(CHECK_NAME, "skipped: required permissions are missing");
             }
             let show =
                 format!("kubectl get configmap {CONFIG_MAP} --namespace {namespace} -o yaml");
-            return Finding::failed(CHECK, format!("skipped: {cause}"), show);
+            return Finding::failed(CHECK_NAME, format!("skipped: {cause}"), show);
         }
         let Some(discovery) = &self.discovery else {
-            return Finding::info(CHECK, format!("skipped: namespace {namespace} has no streams"));
+            return Finding::info(
+                CHECK_NAME,
+                format!("skipped: namespace {namespace} has no streams"),
+            );
         };
-        match try_issuer(&self.cluster, discovery).await {
-            Ok(()) => Finding::ok(CHECK, "certificates are issued"),
+        match check_issuer(&self.cluster, discovery).await {
+            Ok(()) => Finding::ok(CHECK_NAME, "certificates are issued"),
             Err(error) if error.is::<AccountNotAllowed>() => Finding::info(
-                CHECK,
+                CHECK_NAME,
                 format!("the issuer is reachable, but refused a certificate: {error}"),
             ),
             Err(error) => {
-                let logs =
-                    format!("kubectl logs deployment/{OPERATOR} --namespace {}", self.system);
-                Finding::failed(CHECK, format!("{error:#}"), logs)
+                let logs = format!(
+                    "kubectl logs deployment/{OPERATOR_DEPLOYMENT} --namespace {}",
+                    self.system_namespace
+                );
+                Finding::failed(CHECK_NAME, format!("{error:#}"), logs)
             }
         }
     }
 
     /// Checks the default Writer and the Writers of this namespace's streams.
-    async fn writers(&self) -> Vec<Finding> {
-        let default = format!("{}/{}", self.system, writer::DEFAULT_NAME);
+    async fn check_writers(&self) -> Vec<Finding> {
+        let default = format!("{}/{}", self.system_namespace, writer::DEFAULT_NAME);
         let used =
             self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys().cloned());
         let mut findings = Vec::new();
         for name in used.chain([default]).collect::<BTreeSet<String>>() {
-            findings.extend(self.writer(&name).await);
+            findings.extend(self.check_writer(&name).await);
         }
         findings
     }
 
-    async fn writer(&self, full_name: &str) -> Vec<Finding> {
-        const CHECK: &str = "writer";
+    async fn check_writer(&self, full_name: &str) -> Vec<Finding> {
+        const CHECK_NAME: &str = "writer";
         let (namespace, name) = full_name.split_once('/').unwrap_or_default();
         let api = Api::<Writer>::namespaced(self.cluster.client.clone(), namespace);
         let found = match api.get_opt(name).await {
@@ -358,12 +373,12 @@ impl Checker {
                 let message = format!(
                     "{full_name} does not exist yet; the operator creates it with the first stream"
                 );
-                return vec![Finding::info(CHECK, message)];
+                return vec![Finding::info(CHECK_NAME, message)];
             }
             Err(error) => {
                 let message =
                     format!("skipped {full_name}: {}", api_error_text(&self.cluster, &error));
-                return vec![Finding::info(CHECK, message)];
+                return vec![Finding::info(CHECK_NAME, message)];
             }
         };
         let status = found.status.as_ref();
@@ -374,40 +389,44 @@ impl Checker {
             if condition.status == "True" {
                 continue;
             }
-            let message =
-                format!("{full_name}: {kind} is {}, {}", condition.status, reason(condition));
+            let message = format!(
+                "{full_name}: {kind} is {}, {}",
+                condition.status,
+                format_condition(condition)
+            );
             let enabled = self.writer_namespaces().await;
-            let fix = writer_fix(&found, &condition.reason, &self.system, &enabled);
-            findings.push(Finding::failed(CHECK, message, fix));
+            let fix = writer_fix(&found, &condition.reason, &self.system_namespace, &enabled);
+            findings.push(Finding::failed(CHECK_NAME, message, fix));
         }
         if !findings.is_empty() {
             return findings;
         }
-        vec![match self.reach(full_name).await {
+        vec![match self.check_connectivity(full_name).await {
             Ok(true) => Finding::ok(
-                CHECK,
+                CHECK_NAME,
                 format!("{full_name} is reachable, and its volume and bucket are ready"),
             ),
             Ok(false) => {
-                Finding::ok(CHECK, format!("the volume and bucket of {full_name} are ready"))
+                Finding::ok(CHECK_NAME, format!("the volume and bucket of {full_name} are ready"))
             }
             Err(error) => {
                 let logs = format!("kubectl logs {name}-writer-0 --namespace {namespace}");
-                Finding::failed(CHECK, format!("{full_name} is unreachable: {error:#}"), logs)
+                Finding::failed(CHECK_NAME, format!("{full_name} is unreachable: {error:#}"), logs)
             }
         }]
     }
 
     /// Returns the namespaces in which Writers may run, or nothing if the settings are unreadable.
     async fn writer_namespaces(&self) -> Vec<String> {
-        let maps = Api::<ConfigMap>::namespaced(self.cluster.client.clone(), &self.system);
-        let data = maps.get_opt(OPERATOR).await.ok().flatten().and_then(|map| map.data);
+        let maps =
+            Api::<ConfigMap>::namespaced(self.cluster.client.clone(), &self.system_namespace);
+        let data = maps.get_opt(OPERATOR_DEPLOYMENT).await.ok().flatten().and_then(|map| map.data);
         let settings = data.and_then(|mut data| data.remove("settings.yaml")).unwrap_or_default();
         writer_namespaces(&settings)
     }
 
     /// Connects to a Writer. Returns `false` if this namespace does not use it.
-    async fn reach(&self, writer: &str) -> anyhow::Result<bool> {
+    async fn check_connectivity(&self, writer: &str) -> anyhow::Result<bool> {
         let Some(discovery) = &self.discovery else { return Ok(false) };
         let Some(address) = discovery.bootstrap.writers.get(writer) else { return Ok(false) };
         match self.cluster.target(discovery, address).await {
@@ -418,39 +437,39 @@ impl Checker {
     }
 
     /// Checks that the streams of the namespace are ready.
-    async fn streams(&self) -> Vec<Finding> {
-        const CHECK: &str = "streams";
+    async fn check_streams(&self) -> Vec<Finding> {
+        const CHECK_NAME: &str = "streams";
         let namespace = &self.cluster.namespace;
         let found = match streams::list(&self.cluster, namespace).await {
             Ok(found) => found,
-            Err(error) => return vec![Finding::info(CHECK, format!("skipped: {error:#}"))],
+            Err(error) => return vec![Finding::info(CHECK_NAME, format!("skipped: {error:#}"))],
         };
         let mut findings = Vec::new();
         for stream in &found {
-            let streams::StreamReadiness::NotReady(cause) = streams::state(stream) else {
+            let streams::StreamReadiness::NotReady(cause) = streams::readiness(stream) else {
                 continue;
             };
             let name = stream.metadata.name.as_deref().unwrap_or_default();
             let reason = cause.split(':').next().unwrap_or_default();
-            let fix = stream_fix(namespace, name, reason, &self.system);
+            let fix = stream_fix(namespace, name, reason, &self.system_namespace);
             let message = format!("{namespace}/{name} is not ready: {cause}");
-            findings.push(Finding::failed(CHECK, message, fix));
+            findings.push(Finding::failed(CHECK_NAME, message, fix));
         }
         if findings.is_empty() {
             let message = format!("{} in namespace {namespace}, all ready", found.len());
-            findings.push(Finding::ok(CHECK, message));
+            findings.push(Finding::ok(CHECK_NAME, message));
         }
         findings
     }
 
     /// Checks the subscriptions of the namespace. Reports nothing if there are none.
-    async fn subscriptions(&self) -> Vec<Finding> {
-        const CHECK: &str = "subscriptions";
+    async fn check_subscriptions(&self) -> Vec<Finding> {
+        const CHECK_NAME: &str = "subscriptions";
         let namespace = &self.cluster.namespace;
         let api = Api::<Subscription>::namespaced(self.cluster.client.clone(), namespace);
         let found = match api.list(&ListParams::default()).await {
             Ok(found) => found.items,
-            Err(error) => return vec![self.skipped(CHECK, &error)],
+            Err(error) => return vec![self.skipped_finding(CHECK_NAME, &error)],
         };
         let mut findings = Vec::new();
         for subscription in &found {
@@ -458,13 +477,13 @@ impl Checker {
             let ready = find(conditions, types::READY).filter(|ready| ready.status == "False");
             let Some(ready) = ready else { continue };
             let name = subscription.metadata.name.as_deref().unwrap_or_default();
-            let message = format!("{namespace}/{name} is not ready: {}", reason(ready));
+            let message = format!("{namespace}/{name} is not ready: {}", format_condition(ready));
             let fix = format!("kubectl describe psub {name} --namespace {namespace}");
-            findings.push(Finding::failed(CHECK, message, fix));
+            findings.push(Finding::failed(CHECK_NAME, message, fix));
         }
         if findings.is_empty() && !found.is_empty() {
             let message = format!("{} in namespace {namespace}, none failing", found.len());
-            findings.push(Finding::ok(CHECK, message));
+            findings.push(Finding::ok(CHECK_NAME, message));
         }
         findings
     }
@@ -473,7 +492,8 @@ impl Checker {
 /// Returns the operator's namespace, if the caller may list Deployments cluster-wide.
 async fn find_operator(cluster: &Cluster) -> Option<String> {
     let api = Api::<Deployment>::all(cluster.client.clone());
-    let params = ListParams::default().labels(&format!("app.kubernetes.io/name={OPERATOR}"));
+    let params =
+        ListParams::default().labels(&format!("app.kubernetes.io/name={OPERATOR_DEPLOYMENT}"));
     api.list_metadata(&params).await.ok()?.items.into_iter().next()?.metadata.namespace
 }
 
@@ -487,11 +507,11 @@ fn has_pusher(pod: &DynamicObject) -> bool {
     containers
         .into_iter()
         .flatten()
-        .any(|container| container.get("name").is_some_and(|name| name == PUSHER))
+        .any(|container| container.get("name").is_some_and(|name| name == PUSHER_CONTAINER))
 }
 
 /// Returns the command that changes a single chart value.
-fn upgrade(system: &str, value: &str) -> String {
+fn upgrade_command(system: &str, value: &str) -> String {
     format!(
         "helm upgrade pyramid helm/pyramid --namespace {system} --reset-then-reuse-values --set \
          {value}"
@@ -523,7 +543,7 @@ fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -
         (reasons::NAMESPACE_NOT_ENABLED, _) if !enabled.is_empty() => {
             // `--set` replaces the whole list.
             let all = [enabled, &[namespace]].concat().join(",");
-            upgrade(system, &format!("'writerNamespaces={{{all}}}'"))
+            upgrade_command(system, &format!("'writerNamespaces={{{all}}}'"))
         }
         (reasons::VOLUMES_PENDING | reasons::EXPANSION_UNSUPPORTED, _) => {
             format!("kubectl describe pvc data-{name}-writer-0 --namespace {namespace}")
@@ -539,9 +559,9 @@ fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -
 fn stream_fix(namespace: &str, name: &str, reason: &str, system: &str) -> String {
     match reason {
         reasons::NO_OBJECT_STORAGE => {
-            upgrade(system, "defaultWriter.spec.objectStorage.bucket=BUCKET")
+            upgrade_command(system, "defaultWriter.spec.objectStorage.bucket=BUCKET")
         }
-        reasons::NO_DEFAULT_WRITER => upgrade(system, "defaultWriter.create=true"),
+        reasons::NO_DEFAULT_WRITER => upgrade_command(system, "defaultWriter.create=true"),
         _ => format!("kubectl describe pstr {name} --namespace {namespace}"),
     }
 }

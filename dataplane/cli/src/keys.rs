@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::Admin;
 use crate::connection;
-use crate::output::{Output, print_notice, table};
+use crate::output::{Output, format_table, print_notice};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait before printing the reason for a delay. The Writer reloads its key file within
@@ -82,12 +82,12 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
 }
 
 async fn status(connection: connection::Args, output: &mut Output) -> anyhow::Result<()> {
-    let keys = keys(&mut connection.target()?.admin().await?).await?;
+    let keys = fetch_keys(&mut connection.target()?.admin().await?).await?;
     let row = |key: &pb::KekInfo| {
-        vec![key.id.clone(), key.stream_count.to_string(), state_of(key, &keys).to_owned()]
+        vec![key.id.clone(), key.stream_count.to_string(), key_state(key, &keys).to_owned()]
     };
     let rows: Vec<_> = keys.iter().map(row).collect();
-    let lines = table(1, &["KEY", "STREAMS", "STATE"], &rows);
+    let lines = format_table(1, &["KEY", "STREAMS", "STATE"], &rows);
     output.print_all(lines, keys.iter().map(|key| to_json(key, &keys)))
 }
 
@@ -113,7 +113,7 @@ async fn rotate(
     let start = Instant::now();
     let mut last_notice = String::new();
     loop {
-        let keys = keys(&mut admin).await.with_context(|| {
+        let keys = fetch_keys(&mut admin).await.with_context(|| {
             format!("added key {id} to {path}; track the rotation with `pyramid keys status`")
         })?;
         let pending = pending_step(&id, &keys);
@@ -137,7 +137,7 @@ async fn rotate(
 async fn check_file(kek_file: &Path, admin: &mut Admin) -> anyhow::Result<()> {
     let deadline = Instant::now() + NOTICE_DELAY;
     loop {
-        let (file, loaded) = (Keks::load(kek_file)?, keys(admin).await?);
+        let (file, loaded) = (Keks::load(kek_file)?, fetch_keys(admin).await?);
         let (file, loaded): (Vec<_>, Vec<_>) =
             (file.ids().collect(), loaded.iter().map(|key| key.id.as_str()).collect());
         if file == loaded {
@@ -179,13 +179,13 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     })
 }
 
-async fn keys(admin: &mut Admin) -> anyhow::Result<Vec<pb::KekInfo>> {
+async fn fetch_keys(admin: &mut Admin) -> anyhow::Result<Vec<pb::KekInfo>> {
     let info = admin.leader_info().await?;
     ensure!(!info.keks.is_empty(), "this version of the Writer does not report its keys");
     Ok(info.keks)
 }
 
-fn state_of(key: &pb::KekInfo, all: &[pb::KekInfo]) -> &'static str {
+fn key_state(key: &pb::KekInfo, all: &[pb::KekInfo]) -> &'static str {
     if all.last() == Some(key) {
         "active"
     } else if key.unused {
@@ -196,7 +196,7 @@ fn state_of(key: &pb::KekInfo, all: &[pb::KekInfo]) -> &'static str {
 }
 
 fn to_json(key: &pb::KekInfo, all: &[pb::KekInfo]) -> Value {
-    json!({ "key": key.id, "stream_count": key.stream_count, "state": state_of(key, all) })
+    json!({ "key": key.id, "stream_count": key.stream_count, "state": key_state(key, all) })
 }
 
 /// Appends a random key to the file and returns its id. The update is atomic and preserves the
@@ -224,7 +224,7 @@ fn add_key(path: &Path) -> anyhow::Result<String> {
     text.push_str(line);
     text.push('\n');
     let new = path.with_extension(format!("new-{:016x}", SystemEntropy.u64()));
-    let written = write_like(path, &new, &text).and_then(|()| fs::rename(&new, path));
+    let written = write_with_ownership(path, &new, &text).and_then(|()| fs::rename(&new, path));
     if written.is_err() {
         // A leftover file is harmless, because its key has never been used.
         _ = fs::remove_file(&new);
@@ -242,7 +242,7 @@ fn new_id() -> String {
 }
 
 /// Writes `new` with the same owner and permissions as `old`.
-fn write_like(old: &Path, new: &Path, text: &str) -> io::Result<()> {
+fn write_with_ownership(old: &Path, new: &Path, text: &str) -> io::Result<()> {
     let original = fs::metadata(old)?;
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)?;
     let has_same_owner =

@@ -40,7 +40,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::output::{Format, Output, OutputClosed};
-use crate::signals::{INTERRUPTED, InterruptedError};
+use crate::signals::{EXIT_INTERRUPTED, InterruptedError};
 
 /// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]
@@ -119,7 +119,7 @@ fn main() -> ExitCode {
     let mut output = Output::new(output);
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&error.into()),
+        Err(error) => return report_error(&error.into()),
     };
     let result = runtime.block_on(async {
         let result = match command {
@@ -145,16 +145,16 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => ExitCode::from(code),
         Err(error) if error.is::<OutputClosed>() => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
+        Err(error) => report_error(&error),
     }
 }
 
 /// Prints the error and its causes on one line, and returns the exit code.
-fn fail(error: &anyhow::Error) -> ExitCode {
+fn report_error(error: &anyhow::Error) -> ExitCode {
     // A failure to write to standard error cannot be reported.
     drop(writeln!(std::io::stderr(), "error: {error:#}"));
     if error.is::<InterruptedError>() {
-        return ExitCode::from(INTERRUPTED);
+        return ExitCode::from(EXIT_INTERRUPTED);
     }
     let writer_error = error.downcast_ref::<pyramid_writer::replica::Error>();
     ExitCode::from(

@@ -35,7 +35,7 @@ impl Args {
 pub(crate) enum Cluster {}
 
 impl Cluster {
-    pub(crate) async fn target_of(
+    pub(crate) async fn resolve_stream(
         &self,
         _: &StreamName,
     ) -> anyhow::Result<(WriterTarget, StreamName)> {

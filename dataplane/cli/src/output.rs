@@ -54,7 +54,7 @@ impl Output {
     }
 
     /// Completes when the reader closes the output pipe.
-    pub(crate) fn closed(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn wait_until_closed(&self) -> impl Future<Output = ()> + use<> {
         let pipe = self.stdout.get_ref().as_fd().try_clone_to_owned();
         async move {
             // Regular files cannot be polled, but they are never closed by a reader either.
@@ -69,7 +69,7 @@ impl Output {
     pub(crate) fn line(&mut self, line: impl AsRef<[u8]>) -> anyhow::Result<()> {
         let written =
             self.stdout.write_all(line.as_ref()).and_then(|()| self.stdout.write_all(b"\n"));
-        written.map_err(closed)
+        written.map_err(map_write_error)
     }
 
     /// Writes one JSON object on its own line.
@@ -96,11 +96,11 @@ impl Output {
     }
 
     pub(crate) fn flush(&mut self) -> anyhow::Result<()> {
-        self.stdout.flush().map_err(closed)
+        self.stdout.flush().map_err(map_write_error)
     }
 }
 
-fn closed(error: io::Error) -> anyhow::Error {
+fn map_write_error(error: io::Error) -> anyhow::Error {
     if error.kind() == ErrorKind::BrokenPipe { OutputClosed.into() } else { error.into() }
 }
 
@@ -133,7 +133,11 @@ pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8
 }
 
 /// Formats a table. The first `text_columns` columns are left-aligned, and the rest right-aligned.
-pub(crate) fn table(text_columns: usize, heading: &[&str], rows: &[Vec<String>]) -> Vec<String> {
+pub(crate) fn format_table(
+    text_columns: usize,
+    heading: &[&str],
+    rows: &[Vec<String>],
+) -> Vec<String> {
     let heading: Vec<String> = heading.iter().map(|&title| title.to_owned()).collect();
     let lines = || std::iter::once(&heading).chain(rows);
     let width = |column: usize| {
@@ -163,7 +167,7 @@ pub(crate) fn pluralize(count: u64, noun: &str) -> String {
 }
 
 /// Truncates the text to `chars_max` characters, ending with `…` if it was longer.
-pub(crate) fn shortened(text: &str, chars_max: usize) -> String {
+pub(crate) fn truncate_with_ellipsis(text: &str, chars_max: usize) -> String {
     if text.chars().count() <= chars_max {
         return text.to_owned();
     }
@@ -171,9 +175,9 @@ pub(crate) fn shortened(text: &str, chars_max: usize) -> String {
 }
 
 /// Formats a size in binary units: `1.5 MiB`.
-pub(crate) fn bytes(len: u64) -> String {
-    const UNITS: [(&str, u32); 3] = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    for (unit, shift) in UNITS {
+pub(crate) fn format_bytes(len: u64) -> String {
+    const SIZE_UNITS: [(&str, u32); 3] = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    for (unit, shift) in SIZE_UNITS {
         if len >> shift > 0 {
             // Round down to tenths, using integer arithmetic.
             let tenths = (u128::from(len) * 10) >> shift;
@@ -275,11 +279,11 @@ fn style(template: &str) -> ProgressStyle {
 }
 
 /// The range of current Unix timestamps in seconds. As milliseconds, they would be dates in 1970.
-const LIKELY_SECONDS: RangeInclusive<u64> = 1_000_000_000..=9_999_999_999;
+const UNIX_SECONDS_RANGE: RangeInclusive<u64> = 1_000_000_000..=9_999_999_999;
 
 /// The smallest number that is taken for a timestamp in a finer unit. As milliseconds, it would be
 /// millennia in the future.
-const LIKELY_MICROS_MIN: u64 = 100_000_000_000_000;
+const UNIX_MICROS_MIN: u64 = 100_000_000_000_000;
 
 /// Formats milliseconds since the Unix epoch as RFC 3339: `2026-11-24T18:30:00.250Z`.
 pub(crate) fn format_time(time_ms: u64) -> String {
@@ -291,11 +295,11 @@ pub(crate) fn format_time(time_ms: u64) -> String {
 /// Parses an RFC 3339 time, or a number of milliseconds since the Unix epoch.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     if let Ok(time_ms) = text.parse() {
-        return if LIKELY_SECONDS.contains(&time_ms) {
+        return if UNIX_SECONDS_RANGE.contains(&time_ms) {
             Err(format!(
                 "the timestamp looks like seconds, but milliseconds are expected; use {text}000"
             ))
-        } else if time_ms >= LIKELY_MICROS_MIN {
+        } else if time_ms >= UNIX_MICROS_MIN {
             Err("the timestamp looks like microseconds or nanoseconds; use milliseconds".to_owned())
         } else {
             Ok(time_ms)
@@ -345,7 +349,7 @@ mod tests {
             (u64::MAX, "17179869183.9 GiB"),
         ];
         for (len, text) in cases {
-            assert_eq!(bytes(len), text, "{len}");
+            assert_eq!(format_bytes(len), text, "{len}");
         }
     }
 
@@ -360,15 +364,18 @@ mod tests {
 
     #[test]
     fn only_long_text_is_shortened() {
-        assert_eq!(shortened("tée☕", 4), "tée☕");
-        assert_eq!(shortened("tée☕s", 4), "tée…");
+        assert_eq!(truncate_with_ellipsis("tée☕", 4), "tée☕");
+        assert_eq!(truncate_with_ellipsis("tée☕s", 4), "tée…");
     }
 
     #[test]
     fn columns_are_as_wide_as_their_longest_cell() {
         let rows =
             [vec!["a".to_owned(), "1000".to_owned()], vec!["long".to_owned(), "2".to_owned()]];
-        assert_eq!(table(1, &["NAME", "N"], &rows), ["NAME     N", "a     1000", "long     2"]);
+        assert_eq!(
+            format_table(1, &["NAME", "N"], &rows),
+            ["NAME     N", "a     1000", "long     2"]
+        );
     }
 
     #[test]

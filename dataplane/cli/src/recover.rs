@@ -21,12 +21,14 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::dev_dir::{self, DATA_DIR, store};
-use crate::output::{self, Output, format_time, ignore_closed, pluralize, shell_quote, table};
+use crate::output::{
+    self, Output, format_table, format_time, ignore_closed, pluralize, shell_quote,
+};
 use crate::signals::{InterruptedError, ShutdownSignal};
 use crate::verify;
 
 /// The exit code for objects that are missing from the object store.
-const INCOMPLETE: u8 = 1;
+const EXIT_INCOMPLETE: u8 = 1;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -94,7 +96,7 @@ pub(crate) struct Args {
 /// recovered.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let (object_store, objects) =
-        store::or_recorded(&args.data_dir, args.object_store, args.objects)?;
+        store::merge_recorded_flags(&args.data_dir, args.object_store, args.objects)?;
     let args = Args { object_store, objects, ..args };
     let url = match &args.object_store {
         Some(url) => url.clone(),
@@ -143,7 +145,7 @@ impl RecoveryJob {
             entropy: Arc::new(SystemEntropy),
             threads: Threads::Dedicated,
         };
-        Recovery::open(source, self.options, progress).await.map_err(explain)
+        Recovery::open(source, self.options, progress).await.map_err(explain_error)
     }
 
     async fn plan(
@@ -155,16 +157,16 @@ impl RecoveryJob {
         let read_from = Arc::clone(&store);
         let (recovery, report, expected) = with_progress(|progress| async move {
             let recovery = self.open(read_from, progress).await?;
-            let (report, expected) = recovery.plan().await.map_err(explain)?;
+            let (report, expected) = recovery.plan().await.map_err(explain_error)?;
             Ok((recovery, report, expected))
         })
         .await?;
         ignore_closed(print_report(&report, &self.names, None, output))?;
-        let code = if report.is_complete() { 0 } else { INCOMPLETE };
+        let code = if report.is_complete() { 0 } else { EXIT_INCOMPLETE };
         if !should_verify {
             return Ok(code);
         }
-        let now = async { recovery.plan().await.map(|(_, now)| now).map_err(explain) };
+        let now = async { recovery.plan().await.map(|(_, now)| now).map_err(explain_error) };
         let verified =
             verify::verify_recovery(store, &self.names, &self.keks, expected, now, output);
         Ok(code.max(verified.await?))
@@ -197,10 +199,10 @@ impl RecoveryJob {
             }
             store::record(path, args.object_store.as_deref(), &args.objects)?;
             // Streams that are in no snapshot are recovered without permissions.
-            dev_dir::write(&path.join(dev_dir::GRANTS_PENDING), b"")?;
+            dev_dir::write(&path.join(dev_dir::GRANTS_PENDING_FILE), b"")?;
             let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
             let wal = wal::Config::new(bytes_max, 0);
-            recovery.run(&mut directory, &wal).await.map_err(explain)
+            recovery.run(&mut directory, &wal).await.map_err(explain_error)
         })
         .await
     }
@@ -220,7 +222,7 @@ where
     loop {
         tokio::select! {
             biased;
-            () = interrupt.requested() => return Err(InterruptedError.into()),
+            () = interrupt.wait() => return Err(InterruptedError.into()),
             done = &mut work => return done,
             Ok(()) = changes.changed() => {
                 let RecoveryProgress { phase, done, total } = *changes.borrow_and_update();
@@ -233,7 +235,7 @@ where
     }
 }
 
-fn explain(error: Error) -> anyhow::Error {
+fn explain_error(error: Error) -> anyhow::Error {
     if error.is_store_failure() {
         return anyhow::Error::from(error).context(verify::StoreUnavailableError);
     }
@@ -318,12 +320,12 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
             ]
         })
         .collect();
-    let mut lines = table(2, &["STREAM", "NEWEST RECORD", "FIRST", "NEXT"], &rows);
+    let mut lines = format_table(2, &["STREAM", "NEWEST RECORD", "FIRST", "NEXT"], &rows);
     lines.push(String::new());
     for stream in &report.streams {
         lines.extend(stream.losses().iter().map(|loss| format!("{}: {loss}", stream.name)));
     }
-    lines.extend(report.lost_streams.iter().map(lost));
+    lines.extend(report.lost_streams.iter().map(describe_loss));
     for snapshot in &report.unreadable_snapshots {
         lines.push(format!("fell back to an older snapshot: {}", snapshot.reason));
     }
@@ -340,7 +342,7 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
     lines
 }
 
-fn lost(stream: &LostStream) -> String {
+fn describe_loss(stream: &LostStream) -> String {
     let name = stream.name.clone().unwrap_or_else(|| format!("stream id {}", stream.stream_id));
     format!(
         "{name} is lost: the stream key is missing or the stream was deleted; the stream's objects \

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::admin::replicas::VoterAddresses;
 use crate::admin::status_error;
 use crate::connection::{self, WriterTarget};
-use crate::output::{Output, table};
+use crate::output::{Output, format_table};
 
 /// The conventional port of the Raft service.
 const RAFT_PORT: u16 = 7401;
@@ -169,7 +169,7 @@ async fn transfer(
 async fn list(target: &WriterTarget, output: &mut Output) -> anyhow::Result<()> {
     let (clients, _) = target.replica_clients().await?;
     let (mut members, mut notes) = (Vec::new(), Vec::new());
-    for (address, info) in clients.addresses().zip(clients.infos().await) {
+    for (address, info) in clients.addresses().zip(clients.fetch_statuses().await) {
         match info {
             Ok(info) if info.data_state() == DataState::Member => members.push(info),
             Ok(_) => notes.push(format!("{address} is empty: it is new, or has lost its volume")),
@@ -192,7 +192,7 @@ async fn list(target: &WriterTarget, output: &mut Output) -> anyhow::Result<()> 
     let has_pids = replicas.iter().any(|replica| replica.pid.is_some());
     let heading: Vec<_> = heading.into_iter().filter(|name| has_pids || *name != "PID").collect();
     let rows: Vec<_> = replicas.iter().map(ReplicaStatus::cells).collect();
-    output.print_all(table(3, &heading, &rows).into_iter().chain(notes), &replicas)
+    output.print_all(format_table(3, &heading, &rows).into_iter().chain(notes), &replicas)
 }
 
 /// One line of `pyramid replica list`. Scripts depend on the field names.

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 /// The exit code of a command that was interrupted by a signal.
-pub(crate) const INTERRUPTED: u8 = 130;
+pub(crate) const EXIT_INTERRUPTED: u8 = 130;
 
 /// A signal arrived before the command completed.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -14,14 +14,14 @@ pub(crate) const INTERRUPTED: u8 = 130;
 pub(crate) struct InterruptedError;
 
 /// A listener for SIGINT and SIGTERM.
-pub(crate) struct Signals {
+pub(crate) struct SignalListener {
     interrupt: Signal,
     terminate: Signal,
     /// Whether a signal has already arrived.
     pub(crate) received: bool,
 }
 
-impl Signals {
+impl SignalListener {
     pub(crate) fn listen() -> anyhow::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt()).context("install the SIGINT handler")?,
@@ -49,7 +49,7 @@ pub(crate) struct ShutdownSignal {
 
 impl ShutdownSignal {
     pub(crate) fn listen() -> anyhow::Result<Self> {
-        let mut signals = Signals::listen()?;
+        let mut signals = SignalListener::listen()?;
         let requested = CancellationToken::new();
         let mut listener = JoinSet::new();
         let request = requested.clone();
@@ -57,13 +57,13 @@ impl ShutdownSignal {
             signals.next().await;
             request.cancel();
             signals.next().await;
-            std::process::exit(INTERRUPTED.into());
+            std::process::exit(EXIT_INTERRUPTED.into());
         });
         Ok(Self { requested, _listener: listener })
     }
 
     /// Waits for the first signal, or returns immediately if it has already arrived.
-    pub(crate) async fn requested(&self) {
+    pub(crate) async fn wait(&self) {
         self.requested.cancelled().await;
     }
 }

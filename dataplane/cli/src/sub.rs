@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::backend::{Backend, BackendArgs};
 use crate::connection::WriterTarget;
-use crate::output::{Output, pluralize, table};
+use crate::output::{Output, format_table, pluralize};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -81,12 +81,12 @@ async fn list_from_writer(target: &WriterTarget) -> anyhow::Result<Vec<Subscript
 /// A subscription and its attached pushers.
 pub(crate) struct Subscription {
     name: String,
-    pushers: Vec<Pusher>,
+    pushers: Vec<PusherStatus>,
     /// A message about the subscription as a whole.
     message: String,
 }
 
-struct Pusher {
+struct PusherStatus {
     pod: String,
     /// The pusher's version. It is `None` on a cluster, where the status does not include it.
     version: Option<String>,
@@ -114,7 +114,7 @@ impl Subscription {
     fn new(name: String, attached: &[pb::AttachedPusher]) -> Self {
         let pushers = attached.iter().filter_map(|pusher| {
             let hello = pusher.hello.as_ref().filter(|hello| hello.subscription == name)?;
-            Some(Pusher {
+            Some(PusherStatus {
                 pod: hello.pod.clone(),
                 version: Some(hello.version.clone()),
                 positions: pusher.streams.iter().filter_map(StreamProgress::new).collect(),
@@ -148,7 +148,7 @@ impl Subscription {
         if self.pushers.is_empty() || !self.message.is_empty() {
             rows.push((row("-", "-", dashes()), self.message.clone()));
         }
-        for Pusher { pod, positions, .. } in &self.pushers {
+        for PusherStatus { pod, positions, .. } in &self.pushers {
             if positions.is_empty() {
                 rows.push((row(pod, "-", dashes()), "no streams yet".to_owned()));
             }
@@ -227,7 +227,7 @@ fn to_text(subscriptions: &[Subscription]) -> Vec<String> {
     let rows = subscriptions.iter().flat_map(Subscription::rows);
     let (cells, details_column): (Vec<_>, Vec<_>) = rows.unzip();
     let details_column = std::iter::once(String::new()).chain(details_column);
-    let lines = table(4, &heading, &cells).into_iter().zip(details_column);
+    let lines = format_table(4, &heading, &cells).into_iter().zip(details_column);
     lines.map(|(line, details)| format!("{line}  {details}").trim_end().to_owned()).collect()
 }
 
@@ -248,9 +248,9 @@ mod objects {
     use pyramid_crds::condition::{find, types};
     use pyramid_crds::subscription::SubscriptionStatus;
 
-    use super::{Pusher, StreamProgress, Subscription};
-    use crate::cluster::streams::reason;
-    use crate::cluster::{Cluster, Role, explain};
+    use super::{PusherStatus, StreamProgress, Subscription};
+    use crate::cluster::streams::format_condition;
+    use crate::cluster::{Cluster, Role, explain_api_error};
     use crate::output::print_notice;
 
     impl Cluster {
@@ -260,7 +260,9 @@ mod objects {
             let api = Api::<pyramid_crds::Subscription>::namespaced(self.client.clone(), namespace);
             let found = match api.list(&ListParams::default()).await {
                 Ok(found) => found.items,
-                Err(error) => return Err(explain(self, &error, &Role::VIEW, namespace).await),
+                Err(error) => {
+                    return Err(explain_api_error(self, &error, &Role::VIEW, namespace).await);
+                }
             };
             if found.is_empty() {
                 print_notice(&format!("no subscriptions found in namespace {namespace}"));
@@ -291,7 +293,7 @@ mod objects {
             Self {
                 name: object.metadata.name.clone().unwrap_or_default(),
                 pushers: pushers
-                    .map(|(pod, positions)| Pusher { pod, version: None, positions })
+                    .map(|(pod, positions)| PusherStatus { pod, version: None, positions })
                     .collect(),
                 message,
             }
@@ -308,7 +310,7 @@ mod objects {
             Some(failing) if stream_messages.any(|message| failing.message.ends_with(message)) => {
                 String::new()
             }
-            Some(failing) => reason(failing),
+            Some(failing) => format_condition(failing),
             None if ready.is_none() => {
                 "the operator has not reconciled the Subscription yet".to_owned()
             }

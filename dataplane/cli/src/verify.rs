@@ -28,14 +28,14 @@ use tokio::time::{sleep, timeout};
 use crate::connection;
 use crate::dev_dir::{self, store};
 use crate::output::{
-    Output, ProgressIndicator, bytes, ignore_closed, pluralize, print_notice, table,
+    Output, ProgressIndicator, format_bytes, format_table, ignore_closed, pluralize, print_notice,
 };
 use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// The exit code for damaged or missing objects, and for other failures.
-const FAILED: u8 = 1;
+const EXIT_FAILED: u8 = 1;
 /// The exit code for an object store that could not be read completely (`EX_IOERR`).
-const UNREADABLE: u8 = 74;
+const EXIT_UNREADABLE: u8 = 74;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -89,7 +89,7 @@ pub(crate) struct StoreUnavailableError;
 
 /// Returns the exit code for a failed command.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
-    if error.is::<StoreUnavailableError>() { UNREADABLE } else { FAILED }
+    if error.is::<StoreUnavailableError>() { EXIT_UNREADABLE } else { EXIT_FAILED }
 }
 
 /// The objects to verify and their keys.
@@ -134,7 +134,7 @@ pub(crate) async fn open(
     let store = store.map_err(anyhow::Error::from).context(StoreUnavailableError)?;
     let cluster = match cluster {
         Some(cluster) => cluster,
-        None => only_cluster(Arc::clone(&store), prefix, settings).await?,
+        None => find_sole_cluster(Arc::clone(&store), prefix, settings).await?,
     };
     let names = ObjectNames::new(prefix, cluster).context("--object-prefix")?;
     Ok((store, names))
@@ -180,9 +180,9 @@ fn report_exit_code(report: &Report) -> u8 {
     if report.is_clean() {
         0
     } else if report.findings.iter().all(|finding| is_unreadable(&finding.kind)) {
-        UNREADABLE
+        EXIT_UNREADABLE
     } else {
-        FAILED
+        EXIT_FAILED
     }
 }
 
@@ -193,7 +193,7 @@ fn verify_target(
     connection: connection::Args,
 ) -> anyhow::Result<VerifyTarget> {
     let data_dir = connection.data_dir().to_owned();
-    let (object_store, objects) = store::or_recorded(&data_dir, object_store, objects)?;
+    let (object_store, objects) = store::merge_recorded_flags(&data_dir, object_store, objects)?;
     let url = match object_store {
         Some(url) => url,
         None => format!("file:{}", objects_dir(&data_dir)?.display()),
@@ -219,12 +219,12 @@ pub(crate) fn objects_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(objects)
 }
 
-async fn only_cluster(
+async fn find_sole_cluster(
     store: Arc<dyn ObjectStore>,
     prefix: &str,
     settings: &StoreSettings,
 ) -> anyhow::Result<ClusterId> {
-    let found = verify::clusters(store, prefix).await.map_err(explain)?;
+    let found = verify::clusters(store, prefix).await.map_err(explain_error)?;
     let with_file = || found.iter().filter(|cluster| cluster.has_cluster_file);
     let location = if prefix.is_empty() {
         settings.to_string()
@@ -271,9 +271,9 @@ async fn verify_all(
     let interrupt = ShutdownSignal::listen()?;
     tokio::select! {
         biased;
-        () = interrupt.requested() => Err(InterruptedError.into()),
+        () = interrupt.wait() => Err(InterruptedError.into()),
         verified = verify::verify(store, names, keks, &options, &mut on_progress) => {
-            verified.map_err(explain)
+            verified.map_err(explain_error)
         }
     }
 }
@@ -295,7 +295,7 @@ async fn stored_bytes(
     }
 }
 
-fn explain(error: verify::Error) -> anyhow::Error {
+fn explain_error(error: verify::Error) -> anyhow::Error {
     match error {
         verify::Error::Store(_) | verify::Error::Aborted { .. } => {
             anyhow::Error::from(error).context(StoreUnavailableError)
@@ -433,8 +433,8 @@ async fn read_locations(
         };
         match item {
             Some(Item::Chunk(location)) => {
-                let head = head(&location, info, cluster_id)?;
-                if !follows(heads.last(), from, &head) {
+                let head = referenced_chunk(&location, info, cluster_id)?;
+                if !is_contiguous(heads.last(), from, &head) {
                     let expected = heads.last().map_or(from, |last| last.next_offset.get());
                     bail!(
                         "the Writer returned a chunk of {} from {} to {}, but offset {expected} \
@@ -458,7 +458,7 @@ async fn read_locations(
 
 /// Returns whether `head` continues the sequence. Without this check, a bad chunk would be
 /// requested forever.
-fn follows(last: Option<&ReferencedChunk>, from: u64, head: &ReferencedChunk) -> bool {
+fn is_contiguous(last: Option<&ReferencedChunk>, from: u64, head: &ReferencedChunk) -> bool {
     let (base, next) = (head.base_offset.get(), head.next_offset.get());
     match last {
         Some(last) => base == last.next_offset.get() && base < next,
@@ -467,7 +467,7 @@ fn follows(last: Option<&ReferencedChunk>, from: u64, head: &ReferencedChunk) ->
     }
 }
 
-fn head(
+fn referenced_chunk(
     location: &pb::ChunkLocation,
     info: &pb::StreamInfo,
     cluster_id: ClusterId,
@@ -492,10 +492,10 @@ fn head(
 }
 
 /// The suffix for streams that the Writer does not list.
-const NOT_LISTED: &str = " (not listed)";
+const UNLISTED_SUFFIX: &str = " (not listed)";
 
 /// The maximum number of findings, and of notes, in text output. JSON output has no such limit.
-const SHOWN_MAX: usize = 100;
+const PRINTED_FINDINGS_MAX: usize = 100;
 
 /// Prints the report. `listed` holds the Writer's streams, if a Writer was queried.
 fn print_report(
@@ -514,7 +514,7 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
             let name = stream.name.clone();
             let mut name = name.unwrap_or_else(|| format!("id {}", stream.stream_id));
             if listed.is_some_and(|listed| !listed.contains(&stream.stream_id)) {
-                name.push_str(NOT_LISTED);
+                name.push_str(UNLISTED_SUFFIX);
             }
             vec![
                 name,
@@ -522,14 +522,14 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
                 stream.next_offset.to_string(),
                 stream.chunks.to_string(),
                 stream.records.to_string(),
-                bytes(stream.stored_bytes),
-                bytes(stream.plain_bytes),
+                format_bytes(stream.stored_bytes),
+                format_bytes(stream.plain_bytes),
             ]
         })
         .collect();
     let heading = ["STREAM", "FIRST", "NEXT", "CHUNKS", "RECORDS", "STORED", "UNCOMPRESSED"];
-    let mut lines = table(1, &heading, &rows);
-    if rows.iter().flatten().any(|cell| cell.ends_with(NOT_LISTED)) {
+    let mut lines = format_table(1, &heading, &rows);
+    if rows.iter().flatten().any(|cell| cell.ends_with(UNLISTED_SUFFIX)) {
         lines.push(
             "not listed: the stream was removed and its objects will be deleted soon, or this \
              identity has no access to the stream"
@@ -537,12 +537,12 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
         );
     }
     lines.push(String::new());
-    for finding in report.findings.iter().take(SHOWN_MAX) {
+    for finding in report.findings.iter().take(PRINTED_FINDINGS_MAX) {
         lines.push(format!("{}: {}", finding.kind.as_str(), describe_finding(finding)));
         lines.push(format!("  {}", advice(&finding.kind)));
     }
     lines.extend(overflow_line(report.finding_count, "finding"));
-    for note in report.notes.iter().take(SHOWN_MAX) {
+    for note in report.notes.iter().take(PRINTED_FINDINGS_MAX) {
         lines.push(format!("note: {}", note_text(note)));
     }
     lines.extend(overflow_line(report.note_count, "note"));
@@ -550,7 +550,11 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
         lines.push(String::new());
     }
     let objects = pluralize(report.objects, "object");
-    lines.push(format!("{objects}, {}, in cluster {}", bytes(report.bytes), report.cluster_id));
+    lines.push(format!(
+        "{objects}, {}, in cluster {}",
+        format_bytes(report.bytes),
+        report.cluster_id
+    ));
     lines.push(match (report.is_clean(), listed.is_some()) {
         (true, true) => {
             "clean: all objects are intact, and every chunk that the Writer references exists"
@@ -567,7 +571,9 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
 }
 
 fn overflow_line(count: u64, noun: &str) -> Option<String> {
-    let hidden = count.checked_sub(u64::try_from(SHOWN_MAX).ok()?).filter(|hidden| *hidden > 0)?;
+    let hidden = count
+        .checked_sub(u64::try_from(PRINTED_FINDINGS_MAX).ok()?)
+        .filter(|hidden| *hidden > 0)?;
     Some(format!(
         "and {}; use --output json to see all",
         pluralize(hidden, &format!("more {noun}"))
@@ -576,10 +582,10 @@ fn overflow_line(count: u64, noun: &str) -> Option<String> {
 
 /// Formats the stream, offsets and object of a finding.
 fn describe_finding(finding: &Finding) -> String {
-    describe(finding.stream.as_ref(), finding.offsets, finding.object.as_deref())
+    describe_location(finding.stream.as_ref(), finding.offsets, finding.object.as_deref())
 }
 
-fn describe(
+fn describe_location(
     stream: Option<&StreamLabel>,
     offsets: Option<OffsetSpan>,
     object: Option<&str>,
@@ -655,7 +661,7 @@ fn advice(kind: &FindingKind) -> String {
 
 fn note_text(note: &Note) -> String {
     let Note { kind, object, stream, offsets } = note;
-    let location = describe(stream.as_ref(), *offsets, object.as_deref());
+    let location = describe_location(stream.as_ref(), *offsets, object.as_deref());
     match kind {
         NoteKind::Extra => format!("{location}: intact, but not needed"),
         NoteKind::BadExtra { problem } => {
@@ -750,19 +756,19 @@ mod tests {
     #[test]
     fn next_chunk_must_be_contiguous_and_non_empty() {
         let last = chunk(3, 7);
-        assert!(follows(Some(&last), 3, &chunk(7, 8)));
+        assert!(is_contiguous(Some(&last), 3, &chunk(7, 8)));
         for (base, next) in [(7, 7), (7, 6), (6, 8), (8, 9), (3, 7)] {
-            assert!(!follows(Some(&last), 3, &chunk(base, next)), "{base} to {next}");
+            assert!(!is_contiguous(Some(&last), 3, &chunk(base, next)), "{base} to {next}");
         }
     }
 
     #[test]
     fn first_chunk_must_contain_the_start_offset() {
         for (base, next) in [(5, 6), (0, 6), (5, 9)] {
-            assert!(follows(None, 5, &chunk(base, next)), "{base} to {next}");
+            assert!(is_contiguous(None, 5, &chunk(base, next)), "{base} to {next}");
         }
         for (base, next) in [(0, 5), (5, 5), (6, 9), (6, 5)] {
-            assert!(!follows(None, 5, &chunk(base, next)), "{base} to {next}");
+            assert!(!is_contiguous(None, 5, &chunk(base, next)), "{base} to {next}");
         }
     }
 }

@@ -13,10 +13,10 @@ type FuzzTarget = fn(&[u8]);
 
 static TARGET: LazyLock<FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var_os("PYRAMID_FUZZ").unwrap_or_default();
-    let found = all().find(|(target, _)| *target == name);
+    let found = all_targets().find(|(target, _)| *target == name);
     found.map_or_else(
         || {
-            let names: Vec<&str> = all().map(|(name, _)| name).collect();
+            let names: Vec<&str> = all_targets().map(|(name, _)| name).collect();
             log_line(&format!("PYRAMID_FUZZ must be one of: {}", names.join(" ")));
             exit(2)
         },
@@ -24,7 +24,7 @@ static TARGET: LazyLock<FuzzTarget> = LazyLock::new(|| {
     )
 });
 
-fn all() -> impl Iterator<Item = (&'static str, FuzzTarget)> {
+fn all_targets() -> impl Iterator<Item = (&'static str, FuzzTarget)> {
     pyramid_protocol::fuzz::TARGETS
         .into_iter()
         .chain(pyramid_tls::fuzz::TARGETS)

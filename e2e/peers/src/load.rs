@@ -16,13 +16,13 @@ use tokio::time::Instant;
 /// The maximum number of appends in flight during a fixed-rate load.
 const IN_FLIGHT_MAX: usize = 4096;
 /// Records repeat after this many bytes, which is too far apart for compression to notice.
-const DIFFERENT_BYTES: usize = 4 << 20;
+const UNIQUE_BYTES: usize = 4 << 20;
 
 /// The history is read repeatedly for this long.
-const READ: Duration = Duration::from_secs(1);
+const READ_DURATION: Duration = Duration::from_secs(1);
 
 /// The number of streams that are created concurrently.
-const CREATED_AT_ONCE: usize = 128;
+const CREATE_CONCURRENCY: usize = 128;
 
 /// Resolves when the records are as durable as the peer makes them.
 pub(crate) type AckFuture = BoxFuture<'static, anyhow::Result<()>>;
@@ -69,7 +69,7 @@ impl AppendArgs {
     pub(crate) async fn run(self, peer: impl Peer) -> anyhow::Result<Value> {
         let stream = create(&peer).await?;
         let count = if self.seconds == 0 { 1 } else { usize::MAX };
-        let appends = different(self.records, self.record_bytes, count);
+        let appends = distinct_appends(self.records, self.record_bytes, count);
         let mut producers = JoinSet::new();
         let begin = Instant::now();
         let end = begin + Duration::from_secs(self.seconds);
@@ -143,8 +143,8 @@ impl PushArgs {
             }
             anyhow::Ok(times)
         });
-        let record = different(1, self.record_bytes, 1).remove(0);
-        let mut calls = calls(count, due);
+        let record = distinct_appends(1, self.record_bytes, 1).remove(0);
+        let mut calls = schedule_ticks(count, due);
         let mut acknowledged = Vec::new();
         let mut pending = FuturesUnordered::new();
         loop {
@@ -164,7 +164,10 @@ impl PushArgs {
 }
 
 /// Signals when each record is due. It uses a thread because tokio's timers have a 1 ms resolution.
-fn calls(count: u64, due: impl Fn(u64) -> Instant + Send + 'static) -> mpsc::Receiver<Instant> {
+fn schedule_ticks(
+    count: u64,
+    due: impl Fn(u64) -> Instant + Send + 'static,
+) -> mpsc::Receiver<Instant> {
     let (sender, calls) = mpsc::channel(IN_FLIGHT_MAX);
     std::thread::spawn(move || {
         for time in (0..count).map(due) {
@@ -192,11 +195,11 @@ pub(crate) struct ReadArgs {
 
 impl ReadArgs {
     pub(crate) async fn run(self, peer: impl Peer) -> anyhow::Result<Value> {
-        const RECORDS: usize = 500;
+        const RECORDS_PER_APPEND: usize = 500;
         let stream = create(&peer).await?;
         let mut producer = peer.producer(&stream).await?;
-        let appends = different(RECORDS, self.record_bytes, usize::MAX);
-        let count = (self.megabytes * 1_000_000).div_ceil(RECORDS * self.record_bytes);
+        let appends = distinct_appends(RECORDS_PER_APPEND, self.record_bytes, usize::MAX);
+        let count = (self.megabytes * 1_000_000).div_ceil(RECORDS_PER_APPEND * self.record_bytes);
         let mut pending = FuturesUnordered::new();
         for records in appends.iter().cycle().take(count) {
             pending.push(producer.append(records.clone()).await?);
@@ -209,10 +212,10 @@ impl ReadArgs {
         let begin = Instant::now();
         let again_and_again = async || {
             let mut read = 0;
-            while begin.elapsed() < READ {
+            while begin.elapsed() < READ_DURATION {
                 let consumed = peer.consume(&stream).await?;
                 // Readers share all cores.
-                read += tokio::spawn(read_all(consumed, count * RECORDS)).await??;
+                read += tokio::spawn(read_all(consumed, count * RECORDS_PER_APPEND)).await??;
             }
             anyhow::Ok(read)
         };
@@ -245,7 +248,7 @@ impl CreateArgs {
         let names = (0..self.streams).map(|number| format!("idle-{number:08}"));
         let begin = Instant::now();
         let created = futures::stream::iter(names).map(async |name| peer.create(&name).await);
-        created.buffer_unordered(CREATED_AT_ONCE).try_collect::<()>().await?;
+        created.buffer_unordered(CREATE_CONCURRENCY).try_collect::<()>().await?;
         Ok(json!({ "created_per_second": self.streams as f64 / begin.elapsed().as_secs_f64() }))
     }
 }
@@ -258,8 +261,8 @@ async fn create(peer: &impl Peer) -> anyhow::Result<String> {
 }
 
 /// Generates appends from an alphabet of 16 letters, so that they compress to half their size.
-fn different(records: usize, record_bytes: usize, most: usize) -> Vec<Vec<Bytes>> {
-    let count = (DIFFERENT_BYTES / (records * record_bytes)).clamp(1, 4096).min(most);
+fn distinct_appends(records: usize, record_bytes: usize, most: usize) -> Vec<Vec<Bytes>> {
+    let count = (UNIQUE_BYTES / (records * record_bytes)).clamp(1, 4096).min(most);
     let record = || -> Bytes {
         std::iter::repeat_with(|| b'a' + (rand::random::<u8>() & 15)).take(record_bytes).collect()
     };

@@ -20,7 +20,7 @@ usage: pyramid-cluster COMMAND [--state DIRECTORY]
 The state directory holds all files of a cluster. It defaults to .cluster in the checkout.";
 
 /// The default state directory.
-const STATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.cluster");
+const DEFAULT_STATE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.cluster");
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -37,18 +37,18 @@ async fn run() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
     let command = arguments.next().context(USAGE)?;
     let state = match (arguments.next().as_deref(), arguments.next(), arguments.next()) {
-        (None, None, None) => PathBuf::from(STATE),
+        (None, None, None) => PathBuf::from(DEFAULT_STATE_DIR),
         (Some("--state"), Some(state), None) => PathBuf::from(state),
         _ => bail!(USAGE),
     };
     match command.as_str() {
         "up" => {
             let cluster = Cluster::up(&state).await?;
-            print(&cluster.shell_line())
+            print(&cluster.export_command())
         }
         "run" => {
             let cluster = Cluster::start(&state).await?;
-            print(&cluster.shell_line())?;
+            print(&cluster.export_command())?;
             std::future::pending().await
         }
         "down" => Cluster::down(&state).await,
@@ -58,9 +58,9 @@ async fn run() -> anyhow::Result<()> {
                 print(&format!("{unit:<15}{}", if runs { "running" } else { "stopped" }))?;
             }
             print(&cluster.kubectl(&["get", "nodes", "-o", "wide"]).await?)?;
-            print(&cluster.shell_line())
+            print(&cluster.export_command())
         }
-        "keep" => Cluster::keep(&state).await,
+        "keep" => Cluster::run_cleanup_process(&state).await,
         _ => bail!(USAGE),
     }
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
-use pyramid_e2e::cluster::{Cluster, INSTALL, PREPARE};
+use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
 use pyramid_e2e::figures::{self, Settings};
 use pyramid_e2e::process::{TestDir, log_line};
 
@@ -60,7 +60,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Some(state) => Cluster::open(state)?,
         None => {
             let cluster = Cluster::start(&dir.join("cluster")).await?;
-            cluster.shell(&format!("{PREPARE}{INSTALL}")).await?;
+            cluster.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND}")).await?;
             cluster
         }
     };

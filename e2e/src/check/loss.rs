@@ -1,7 +1,7 @@
 //! Adjusts a history for a recovery with data loss.
 //!
 //! Records that were not shipped are lost with the volume, and new records reuse their offsets.
-//! [`Loss::forget`] rewrites the history as if no response had mentioned them. The usual rules
+//! [`AllowedLoss::remove_lost_records`] rewrites the history as if no response had mentioned them. The usual rules
 //! apply to the result, so nothing else may be missing.
 
 use std::collections::{BTreeMap, HashMap};
@@ -10,18 +10,18 @@ use crate::history::{HistoryEvent, HistoryLine, Invocation, OperationResult, Rec
 
 /// The records that a recovery is allowed to lose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Loss {
+pub struct AllowedLoss {
     /// The number of history lines before the recovery. Operations that started in these lines may
     /// have observed lost records.
     pub lines: usize,
     /// The offset at which the recovery truncated each stream.
-    pub cuts: BTreeMap<String, u64>,
+    pub truncation_offsets: BTreeMap<String, u64>,
 }
 
-impl Loss {
+impl AllowedLoss {
     /// Returns the history without the lost records.
     #[must_use]
-    pub fn forget(&self, lines: &[HistoryLine]) -> Vec<HistoryLine> {
+    pub fn remove_lost_records(&self, lines: &[HistoryLine]) -> Vec<HistoryLine> {
         // This maps each operation that started before the recovery to the truncation offset of its
         // stream.
         let mut cuts: HashMap<u64, u64> = HashMap::new();
@@ -29,7 +29,8 @@ impl Loss {
             let mut line = line.clone();
             line.event = match line.event {
                 HistoryEvent::Invoke { op, call } if index < self.lines => {
-                    let cut = stream_of(&call).and_then(|stream| self.cuts.get(stream));
+                    let cut =
+                        target_stream(&call).and_then(|stream| self.truncation_offsets.get(stream));
                     cuts.extend(cut.map(|cut| (op, *cut)));
                     let call = match cut {
                         Some(cut) => truncate_call(call, *cut),
@@ -55,7 +56,7 @@ impl Loss {
     }
 }
 
-fn stream_of(call: &Invocation) -> Option<&str> {
+fn target_stream(call: &Invocation) -> Option<&str> {
     match call {
         Invocation::Append { stream, .. }
         | Invocation::Read { stream, .. }
@@ -93,7 +94,7 @@ fn truncate_outcome(op: u64, result: OperationResult, cut: u64) -> HistoryEvent 
             return HistoryEvent::Unknown { op, reason: "lost by a recovery".to_owned() };
         }
         OperationResult::Read { pieces, caught_up } => OperationResult::Read {
-            pieces: pieces.into_iter().filter_map(|piece| truncate_piece(piece, cut)).collect(),
+            pieces: pieces.into_iter().filter_map(|piece| truncate_run(piece, cut)).collect(),
             caught_up: caught_up.filter(|end| *end <= cut),
         },
         OperationResult::Accepted { next } => OperationResult::Accepted { next: next.min(cut) },
@@ -110,7 +111,7 @@ fn truncate_outcome(op: u64, result: OperationResult, cut: u64) -> HistoryEvent 
 }
 
 /// Returns the records of a run that precede the truncation offset.
-fn truncate_piece(mut piece: RecordRun, cut: u64) -> Option<RecordRun> {
+fn truncate_run(mut piece: RecordRun, cut: u64) -> Option<RecordRun> {
     let count = cut.checked_sub(piece.first).filter(|count| *count > 0)?;
     piece.records.truncate(usize::try_from(count).unwrap_or(usize::MAX));
     Some(piece)

@@ -41,9 +41,9 @@ pub(super) struct Operation<'h> {
     pub op: u64,
     pub process: &'h str,
     pub call: &'h Invocation,
-    pub invoked: usize,
+    pub invoked_at: usize,
     /// The line of the completion, or `usize::MAX` if the operation never completed.
-    pub ended: usize,
+    pub completed_at: usize,
     pub end: Completion<'h>,
 }
 
@@ -70,17 +70,17 @@ impl<'h> Append<'h> {
         })
     }
 
-    pub(super) fn acknowledged(&self) -> bool {
+    pub(super) fn is_acknowledged(&self) -> bool {
         self.acknowledgements().next().is_some()
     }
 
-    pub(super) fn refused(&self) -> bool {
+    pub(super) fn is_refused(&self) -> bool {
         self.attempts.iter().all(|attempt| matches!(attempt.end, Completion::Fail { .. }))
     }
 
     /// Returns the line of the first attempt.
     pub(super) fn first_invoked(&self) -> usize {
-        self.attempts.iter().map(|attempt| attempt.invoked).min().unwrap_or(usize::MAX)
+        self.attempts.iter().map(|attempt| attempt.invoked_at).min().unwrap_or(usize::MAX)
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -100,22 +100,22 @@ pub(super) struct Operations<'h> {
 
 impl<'h> Operations<'h> {
     pub(super) fn collect(lines: &'h [HistoryLine]) -> Result<Self, MalformedHistory> {
-        let mut operations = Self { all: pair(lines)?, ..Self::default() };
+        let mut operations = Self { all: pair_operations(lines)?, ..Self::default() };
         for operation in operations.all.clone() {
-            operations.group(operation)?;
+            operations.group_append(operation)?;
         }
         Ok(operations)
     }
 
     /// Returns the append that a record belongs to.
-    pub(super) fn owner_of(&self, record: u64) -> Option<&Append<'h>> {
+    pub(super) fn find_append(&self, record: u64) -> Option<&Append<'h>> {
         self.appends.get(*self.owner.get(&record)?)
     }
 
-    fn group(&mut self, operation: Operation<'h>) -> Result<(), MalformedHistory> {
+    fn group_append(&mut self, operation: Operation<'h>) -> Result<(), MalformedHistory> {
         let Invocation::Append { stream, records, .. } = operation.call else { return Ok(()) };
         let Some(first) = records.first() else {
-            return Err(MalformedHistory::EmptyAppend { line: operation.invoked });
+            return Err(MalformedHistory::EmptyAppend { line: operation.invoked_at });
         };
         if let Some(append) = self.owner.get(first).and_then(|index| self.appends.get_mut(*index)) {
             if append.stream != stream || append.records != records.as_slice() {
@@ -134,7 +134,7 @@ impl<'h> Operations<'h> {
     }
 }
 
-fn pair(lines: &[HistoryLine]) -> Result<Vec<Operation<'_>>, MalformedHistory> {
+fn pair_operations(lines: &[HistoryLine]) -> Result<Vec<Operation<'_>>, MalformedHistory> {
     let mut all: Vec<Operation<'_>> = Vec::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
     let mut known: HashMap<u64, usize> = HashMap::new();
@@ -151,7 +151,14 @@ fn pair(lines: &[HistoryLine]) -> Result<Vec<Operation<'_>>, MalformedHistory> {
                 }
                 open.insert(*op, all.len());
                 let (end, ended) = (Completion::Unknown, usize::MAX);
-                all.push(Operation { op: *op, process, call, invoked: line, ended, end });
+                all.push(Operation {
+                    op: *op,
+                    process,
+                    call,
+                    invoked_at: line,
+                    completed_at: ended,
+                    end,
+                });
                 continue;
             }
             HistoryEvent::Ok { op, result } => (*op, Completion::Ok(result)),
@@ -168,7 +175,7 @@ fn pair(lines: &[HistoryLine]) -> Result<Vec<Operation<'_>>, MalformedHistory> {
             return Err(MalformedHistory::WrongResult { line, op });
         }
         operation.end = end;
-        operation.ended = line;
+        operation.completed_at = line;
     }
     Ok(all)
 }
@@ -237,7 +244,7 @@ impl<'h> FinalLogs<'h> {
             let records = concatenate(stream, pieces, report);
             let end = records.len() as u64;
             if *caught_up != Some(end) {
-                report.violate(
+                report.add_violation(
                     Rule::Complete,
                     stream,
                     format!("read via {path:?} returned {end} records and ended at {caught_up:?}"),
@@ -250,7 +257,7 @@ impl<'h> FinalLogs<'h> {
                 }
                 Some(log) if log.records != records => {
                     let differs = log.records.iter().zip(&records).take_while(|(a, b)| a == b);
-                    report.violate(
+                    report.add_violation(
                         Rule::Complete,
                         stream,
                         format!(
@@ -266,14 +273,14 @@ impl<'h> FinalLogs<'h> {
         }
         for append in &operations.appends {
             if !logs.0.contains_key(append.stream) {
-                report.violate(Rule::Complete, append.stream, "stream has no complete read");
+                report.add_violation(Rule::Complete, append.stream, "stream has no complete read");
                 logs.0.insert(append.stream, FinalLog::default());
             }
         }
         logs
     }
 
-    pub(super) fn of(&self, stream: &str) -> Option<&FinalLog> {
+    pub(super) fn get(&self, stream: &str) -> Option<&FinalLog> {
         self.0.get(stream)
     }
 }
@@ -284,7 +291,7 @@ fn concatenate(stream: &str, pieces: &[RecordRun], report: &mut Report) -> Vec<u
     for piece in pieces {
         let next = records.len() as u64;
         if piece.first != next {
-            report.violate(
+            report.add_violation(
                 Rule::Complete,
                 stream,
                 format!("expected offset {next}, got {}", piece.first),

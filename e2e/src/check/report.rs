@@ -78,7 +78,7 @@ pub struct RunStats {
     /// The records that are in the log, but not at their acknowledged offset.
     pub reordered: u64,
     /// The records in the log that were never sent or were definitely refused.
-    pub invented: u64,
+    pub phantom: u64,
     /// The records in the final logs.
     pub logged: u64,
     /// The records returned by all reads, including the final ones.
@@ -106,22 +106,22 @@ pub struct RunStats {
 pub struct Report {
     pub counts: RunStats,
     /// The shortfalls against [`MinActivity`]. The list is empty if the run was active enough.
-    pub too_quiet: Vec<String>,
+    pub activity_shortfalls: Vec<String>,
     /// The first violations of each rule.
     pub violations: Vec<Violation>,
     /// The total number of violations of each rule.
-    pub violated: BTreeMap<Rule, u64>,
+    pub violation_counts: BTreeMap<Rule, u64>,
 }
 
 impl Report {
     /// Returns the report as an error if a rule was violated or the run had too little activity.
     pub fn verdict(self) -> Result<Self, Box<Self>> {
-        let passes = self.violated.is_empty() && self.too_quiet.is_empty();
+        let passes = self.violation_counts.is_empty() && self.activity_shortfalls.is_empty();
         if passes { Ok(self) } else { Err(Box::new(self)) }
     }
 
-    pub(super) fn violate(&mut self, rule: Rule, stream: &str, detail: impl Into<String>) {
-        let count = self.violated.entry(rule).or_default();
+    pub(super) fn add_violation(&mut self, rule: Rule, stream: &str, detail: impl Into<String>) {
+        let count = self.violation_counts.entry(rule).or_default();
         *count += 1;
         if *count <= REPORTED_PER_RULE_MAX as u64 {
             self.violations.push(Violation {
@@ -152,7 +152,7 @@ impl fmt::Display for Report {
         writeln!(
             f,
             "log      {} lost, {} duplicated, {} reordered, {} invented",
-            counts.lost, counts.duplicated, counts.reordered, counts.invented
+            counts.lost, counts.duplicated, counts.reordered, counts.phantom
         )?;
         writeln!(
             f,
@@ -162,10 +162,10 @@ impl fmt::Display for Report {
             counts.effects_duplicated,
             counts.effects_reordered
         )?;
-        for quiet in &self.too_quiet {
+        for quiet in &self.activity_shortfalls {
             writeln!(f, "TOO QUIET: {quiet}")?;
         }
-        for (rule, count) in &self.violated {
+        for (rule, count) in &self.violation_counts {
             writeln!(f, "VIOLATED: {rule}, {count} times")?;
         }
         for Violation { rule, stream, detail } in &self.violations {

@@ -13,9 +13,9 @@ pub(super) fn check_appends(
     report: &mut Report,
 ) {
     for append in &operations.appends {
-        let Some(log) = logs.of(append.stream) else { continue };
-        count(append, log, report);
-        acknowledged(append, log, report);
+        let Some(log) = logs.get(append.stream) else { continue };
+        count_append(append, log, report);
+        check_acknowledged(append, log, report);
         check_contiguous(append, log, report);
     }
     for (stream, log) in &logs.0 {
@@ -23,14 +23,14 @@ pub(super) fn check_appends(
     }
 }
 
-fn count(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
+fn count_append(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
     let counts = &mut report.counts;
     if append.attempts.len() > 1 {
         counts.retried += append.len();
     }
-    if append.acknowledged() {
+    if append.is_acknowledged() {
         counts.acknowledged += append.len();
-    } else if append.refused() {
+    } else if append.is_refused() {
         counts.refused += append.len();
     } else {
         for record in append.records {
@@ -45,15 +45,15 @@ fn count(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
 
 /// C2: each acknowledged append is in the log at its acknowledged offset.
 /// [`check_no_extra_records`] detects duplicates.
-fn acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
-    if !append.acknowledged() {
+fn check_acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
+    if !append.is_acknowledged() {
         return;
     }
     for record in append.records {
         if log.offsets_of(*record).is_empty() {
             report.counts.lost += 1;
             let position = append.acknowledgements().find_map(|(_, first, _, _)| first);
-            report.violate(
+            report.add_violation(
                 Rule::Acknowledged,
                 append.stream,
                 format!(
@@ -68,12 +68,12 @@ fn acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
         let (Some(first), Some(next)) = (first, next) else {
             if !duplicate || first.is_some() || next.is_some() {
                 let detail = format!("operation {}: an offset is missing", attempt.op);
-                report.violate(Rule::Acknowledged, append.stream, detail);
+                report.add_violation(Rule::Acknowledged, append.stream, detail);
             }
             continue;
         };
         if first.checked_add(append.len()) != Some(next) {
-            report.violate(
+            report.add_violation(
                 Rule::Acknowledged,
                 append.stream,
                 format!(
@@ -87,7 +87,7 @@ fn acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
             let offsets = log.offsets_of(*record);
             if !offsets.is_empty() && !offsets.contains(&offset) {
                 report.counts.reordered += 1;
-                report.violate(
+                report.add_violation(
                     Rule::Acknowledged,
                     append.stream,
                     format!("record {record} was acknowledged at {offset} and is at {offsets:?}"),
@@ -105,12 +105,12 @@ fn check_no_extra_records(
     report: &mut Report,
 ) {
     for (offset, record) in (0_u64..).zip(&log.records) {
-        let detail = match operations.owner_of(*record) {
+        let detail = match operations.find_append(*record) {
             None => format!("record {record} at {offset} was never sent"),
             Some(append) if append.stream != stream => {
                 format!("record {record} at {offset} was sent to stream {}", append.stream)
             }
-            Some(append) if append.refused() => {
+            Some(append) if append.is_refused() => {
                 format!("record {record} at {offset} was refused")
             }
             Some(_) => {
@@ -118,13 +118,13 @@ fn check_no_extra_records(
                 if offsets.first() != Some(&offset) {
                     report.counts.duplicated += 1;
                     let detail = format!("record {record} is at {offsets:?}");
-                    report.violate(Rule::NoExtraRecords, stream, detail);
+                    report.add_violation(Rule::NoExtraRecords, stream, detail);
                 }
                 continue;
             }
         };
-        report.counts.invented += 1;
-        report.violate(Rule::NoExtraRecords, stream, detail);
+        report.counts.phantom += 1;
+        report.add_violation(Rule::NoExtraRecords, stream, detail);
     }
 }
 
@@ -134,7 +134,7 @@ fn check_contiguous(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
     let Some(first) = found.min() else { return };
     let actual = log.slice(*first, append.records.len());
     if actual != append.records {
-        report.violate(
+        report.add_violation(
             Rule::Batch,
             append.stream,
             format!("expected {:?} at offset {first}, found {actual:?}", append.records),
@@ -166,7 +166,7 @@ fn check_read(
     let mut expected_next = *from;
     for piece in pieces {
         if piece.first != expected_next {
-            report.violate(
+            report.add_violation(
                 Rule::Prefix,
                 stream,
                 format!(
@@ -178,10 +178,10 @@ fn check_read(
         expected_next = piece.first.saturating_add(piece.records.len() as u64);
         report.counts.read += piece.records.len() as u64;
         let actual =
-            logs.of(stream).map_or(&[][..], |log| log.slice(piece.first, piece.records.len()));
+            logs.get(stream).map_or(&[][..], |log| log.slice(piece.first, piece.records.len()));
         if actual != piece.records {
             let same = actual.iter().zip(&piece.records).take_while(|(a, b)| a == b).count() as u64;
-            report.violate(
+            report.add_violation(
                 Rule::Prefix,
                 stream,
                 format!(
@@ -192,9 +192,9 @@ fn check_read(
             );
         }
         for record in &piece.records {
-            let sent = operations.owner_of(*record).map_or(0, |append| append.first_invoked());
-            if sent > operation.ended {
-                report.violate(
+            let sent = operations.find_append(*record).map_or(0, |append| append.first_invoked());
+            if sent > operation.completed_at {
+                report.add_violation(
                     Rule::Prefix,
                     stream,
                     format!(
@@ -208,7 +208,7 @@ fn check_read(
     if let Some(caught_up) = caught_up
         && *caught_up != expected_next
     {
-        report.violate(
+        report.add_violation(
             Rule::Prefix,
             stream,
             format!(
@@ -246,9 +246,9 @@ struct LinearizationPoint {
 struct PositionedOperation {
     op: u64,
     position: LinearizationPoint,
-    invoked: usize,
+    invoked_at: usize,
     /// The line of the response, or `usize::MAX` if no response confirms the effect.
-    responded: usize,
+    responded_at: usize,
 }
 
 /// C6: appends, conditional appends and tail queries are linearizable.
@@ -264,25 +264,25 @@ pub(super) fn check_real_time(
 ) {
     let mut streams: BTreeMap<&str, Vec<PositionedOperation>> = BTreeMap::new();
     for append in &operations.appends {
-        let Some(log) = logs.of(append.stream) else { continue };
+        let Some(log) = logs.get(append.stream) else { continue };
         if let Some(positioned) = position_of_append(append, log, report) {
             streams.entry(append.stream).or_default().push(positioned);
         }
     }
     for operation in &operations.all {
         let Some((stream, end)) = observed_tail(operation) else { continue };
-        let Some(log) = logs.of(stream) else { continue };
+        let Some(log) = logs.get(stream) else { continue };
         report.counts.tails_observed += 1;
-        if let Some(wrong) = why_impossible(operation, end, log, operations) {
+        if let Some(wrong) = explain_impossible_tail(operation, end, log, operations) {
             let detail = format!("operation {} observed tail {end}, {wrong}", operation.op);
-            report.violate(Rule::RealTime, stream, detail);
+            report.add_violation(Rule::RealTime, stream, detail);
             continue;
         }
         streams.entry(stream).or_default().push(PositionedOperation {
             op: operation.op,
             position: LinearizationPoint { end, is_observer: true },
-            invoked: operation.invoked,
-            responded: operation.ended,
+            invoked_at: operation.invoked_at,
+            responded_at: operation.completed_at,
         });
     }
     for (stream, positioned) in streams {
@@ -297,7 +297,7 @@ fn position_of_append(
     report: &mut Report,
 ) -> Option<PositionedOperation> {
     let first = *log.offsets_of(*append.records.first()?).first()?;
-    if append.refused() {
+    if append.is_refused() {
         return None;
     }
     // The attempt that was not acknowledged as a duplicate wrote the records. Without such an
@@ -307,28 +307,28 @@ fn position_of_append(
     let can_have_written = |attempt: &&Operation<'_>| {
         !matches!(attempt.end, Completion::Fail { .. })
             && writer.is_none_or(|writer| writer == attempt.op)
-            && expected(attempt).is_none_or(|expected| expected == first)
+            && expected_offset(attempt).is_none_or(|expected| expected == first)
     };
     let Some(attempt) = append.attempts.iter().find(can_have_written) else {
         let ops: Vec<u64> = append.attempts.iter().map(|attempt| attempt.op).collect();
         let detail = format!("operations {ops:?}: written at {first}, not at the expected offset");
-        report.violate(Rule::RealTime, append.stream, detail);
+        report.add_violation(Rule::RealTime, append.stream, detail);
         return None;
     };
-    let responses = append.acknowledgements().map(|(attempt, ..)| attempt.ended);
+    let responses = append.acknowledgements().map(|(attempt, ..)| attempt.completed_at);
     Some(PositionedOperation {
         op: attempt.op,
         position: LinearizationPoint {
             end: first.saturating_add(append.len()),
             is_observer: false,
         },
-        invoked: attempt.invoked,
-        responded: responses.min().unwrap_or(usize::MAX),
+        invoked_at: attempt.invoked_at,
+        responded_at: responses.min().unwrap_or(usize::MAX),
     })
 }
 
 /// Returns the next offset that a conditional append expects.
-fn expected(operation: &Operation<'_>) -> Option<u64> {
+fn expected_offset(operation: &Operation<'_>) -> Option<u64> {
     let Invocation::Append { expected, .. } = operation.call else { return None };
     *expected
 }
@@ -345,13 +345,13 @@ fn observed_tail<'h>(operation: &Operation<'h>) -> Option<(&'h str, u64)> {
 }
 
 /// Explains why this tail could never have been observed. A tail of 0 is always possible.
-fn why_impossible(
+fn explain_impossible_tail(
     operation: &Operation<'_>,
     end: u64,
     log: &FinalLog,
     operations: &Operations<'_>,
 ) -> Option<&'static str> {
-    if expected(operation) == Some(end) {
+    if expected_offset(operation) == Some(end) {
         return Some("which it had expected");
     }
     match log.slice(end.checked_sub(1)?, 2) {
@@ -365,13 +365,14 @@ fn why_impossible(
 
 /// Checks that no operation is ordered before one that completed before it was invoked.
 fn check_order(stream: &str, mut positioned: Vec<PositionedOperation>, report: &mut Report) {
-    positioned.sort_by_key(|one| one.invoked);
+    positioned.sort_by_key(|one| one.invoked_at);
     let mut responded: Vec<&PositionedOperation> = positioned.iter().collect();
-    responded.sort_by_key(|one| one.responded);
+    responded.sort_by_key(|one| one.responded_at);
     let mut responded = responded.into_iter().peekable();
     let mut last: Option<&PositionedOperation> = None;
     for one in &positioned {
-        while let Some(earlier) = responded.next_if(|earlier| earlier.responded < one.invoked) {
+        while let Some(earlier) = responded.next_if(|earlier| earlier.responded_at < one.invoked_at)
+        {
             if last.is_none_or(|last| last.position < earlier.position) {
                 last = Some(earlier);
             }
@@ -381,7 +382,7 @@ fn check_order(stream: &str, mut positioned: Vec<PositionedOperation>, report: &
         {
             let detail =
                 format!("{}, but before it was invoked {}", one.describe(), last.describe());
-            report.violate(Rule::RealTime, stream, detail);
+            report.add_violation(Rule::RealTime, stream, detail);
         }
     }
 }
@@ -398,7 +399,7 @@ impl PositionedOperation {
 struct LengthObservation<'h> {
     operation: Operation<'h>,
     /// A lower bound on the length of the stream.
-    reach: u64,
+    length_min: u64,
     /// The tail that the response reports, if any. A new append is written at the tail, so its
     /// first offset must not be below anything observed earlier.
     end: Option<u64>,
@@ -418,8 +419,8 @@ pub(super) fn check_sessions(operations: &Operations<'_>, report: &mut Report) {
         else {
             continue;
         };
-        if let Some((reach, end)) = observed(operation.call, result) {
-            let observations = LengthObservation { operation: *operation, reach, end };
+        if let Some((reach, end)) = observed_length(operation.call, result) {
+            let observations = LengthObservation { operation: *operation, length_min: reach, end };
             sessions.entry((operation.process, *session, stream)).or_default().push(observations);
         }
     }
@@ -429,7 +430,7 @@ pub(super) fn check_sessions(operations: &Operations<'_>, report: &mut Report) {
 }
 
 /// Returns a lower bound on the stream's length, and the tail if the response reports it.
-fn observed(call: &Invocation, result: &OperationResult) -> Option<(u64, Option<u64>)> {
+fn observed_length(call: &Invocation, result: &OperationResult) -> Option<(u64, Option<u64>)> {
     match (call, result) {
         (Invocation::Append { .. }, OperationResult::Appended { first, next, duplicate }) => {
             // A duplicate reports an old offset, not the current tail.
@@ -456,17 +457,18 @@ fn check_session(
 ) {
     // `observations` is in invocation order, and `ended` supplies the bounds that apply by then.
     let mut ended: Vec<&LengthObservation<'_>> = observations.iter().collect();
-    ended.sort_by_key(|observations| observations.operation.ended);
+    ended.sort_by_key(|observations| observations.operation.completed_at);
     let mut ended = ended.into_iter().peekable();
     let mut bound = 0;
     for LengthObservation { operation, end, .. } in observations {
-        while let Some(earlier) = ended.next_if(|e| e.operation.ended < operation.invoked) {
-            bound = bound.max(earlier.reach);
+        while let Some(earlier) = ended.next_if(|e| e.operation.completed_at < operation.invoked_at)
+        {
+            bound = bound.max(earlier.length_min);
         }
         if let Some(end) = end
             && *end < bound
         {
-            report.violate(
+            report.add_violation(
                 Rule::Session,
                 stream,
                 format!(
@@ -503,7 +505,7 @@ pub(super) fn check_producers(
         }
         if named.len() > 1 {
             let detail = format!("invalid history: one append was sent as {named:?}");
-            report.violate(Rule::Producer, append.stream, detail);
+            report.add_violation(Rule::Producer, append.stream, detail);
             continue;
         }
         for (id, _) in &named {
@@ -511,7 +513,7 @@ pub(super) fn check_producers(
         }
     }
     for ((stream, id), appends) in producers {
-        if let Some(log) = logs.of(stream) {
+        if let Some(log) = logs.get(stream) {
             check_sequence_order(stream, id, &appends, log, report);
         }
     }
@@ -528,7 +530,7 @@ fn check_retry_offsets(append: &Append<'_>, report: &mut Report) {
     let offsets: BTreeSet<u64> =
         append.acknowledgements().filter_map(|(_, first, _, _)| first).collect();
     if offsets.len() > 1 {
-        report.violate(
+        report.add_violation(
             Rule::Producer,
             append.stream,
             format!("record {:?} was acknowledged at {offsets:?}", append.records.first()),
@@ -556,13 +558,13 @@ fn check_sequence_order(
         .collect();
     written.sort_by_key(|written| written.sequence);
     // Only gaps below an acknowledged append count, because any later append may be lost.
-    let acknowledged = written.iter().rposition(|written| written.append.acknowledged());
+    let acknowledged = written.iter().rposition(|written| written.append.is_acknowledged());
     let mut before: Option<&WrittenAppend<'_, '_>> = None;
     let mut expected_next = 0;
     let mut min_epoch = 0;
     for (position, now) in written.iter().enumerate() {
         if now.sequence != expected_next && Some(position) <= acknowledged {
-            report.violate(
+            report.add_violation(
                 Rule::Producer,
                 stream,
                 format!("producer {id}: expected sequence {expected_next}, found {}", now.sequence),
@@ -571,7 +573,7 @@ fn check_sequence_order(
         if let Some(before) = before
             && before.first >= now.first
         {
-            report.violate(
+            report.add_violation(
                 Rule::Producer,
                 stream,
                 format!(
@@ -582,7 +584,7 @@ fn check_sequence_order(
         }
         let newest = now.epochs.last().copied().unwrap_or(0);
         if newest < min_epoch {
-            report.violate(
+            report.add_violation(
                 Rule::Producer,
                 stream,
                 format!(
@@ -613,7 +615,7 @@ fn check_fencing(operations: &Operations<'_>, report: &mut Report) {
             },
         };
         let since = known.entry(epoch).or_insert(usize::MAX);
-        *since = operation.ended.min(*since);
+        *since = operation.completed_at.min(*since);
     }
     // Replace each entry with the earliest line at which this or any newer epoch was known.
     let mut newest: Option<(u64, usize)> = None;
@@ -630,8 +632,8 @@ fn check_fencing(operations: &Operations<'_>, report: &mut Report) {
             let Some(producer) = producer_of(attempt) else { continue };
             let newer = (producer.id, producer.epoch.saturating_add(1))..=(producer.id, u32::MAX);
             let Some((_, since)) = known.range(newer).next() else { continue };
-            if !duplicate && *since < attempt.invoked {
-                report.violate(
+            if !duplicate && *since < attempt.invoked_at {
+                report.add_violation(
                     Rule::Producer,
                     append.stream,
                     format!(
@@ -655,7 +657,7 @@ pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, re
     // This map holds the position that each application stored last.
     let mut stored: BTreeMap<(&str, &str, &str), u64> = BTreeMap::new();
     let mut ended: Vec<_> = operations.all.iter().collect();
-    ended.sort_by_key(|operation| operation.ended);
+    ended.sort_by_key(|operation| operation.completed_at);
     for operation in ended {
         let (
             Invocation::Push { subscription, stream, base, next, records },
@@ -671,20 +673,20 @@ pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, re
         let op = operation.op;
         if base.is_some() && before != *base {
             let detail = format!("operation {op}: base {base:?} was accepted at {before:?}");
-            report.violate(Rule::Push, stream, detail);
+            report.add_violation(Rule::Push, stream, detail);
         }
         if start.checked_add(records.len() as u64) != Some(*next) {
             let detail = format!("operation {op}: {} records for {start} to {next}", records.len());
-            report.violate(Rule::Push, stream, detail);
+            report.add_violation(Rule::Push, stream, detail);
         }
         if *accepted < start || *accepted > *next {
             let detail =
                 format!("operation {op}: accepted offset {accepted} is outside {start} to {next}");
-            report.violate(Rule::Push, stream, detail);
+            report.add_violation(Rule::Push, stream, detail);
         }
-        if logs.of(stream).map_or(&[][..], |log| log.slice(start, records.len())) != records {
+        if logs.get(stream).map_or(&[][..], |log| log.slice(start, records.len())) != records {
             let detail = format!("operation {op}: records pushed at {start} are not in the log");
-            report.violate(Rule::Push, stream, detail);
+            report.add_violation(Rule::Push, stream, detail);
         }
     }
 }
@@ -704,7 +706,7 @@ pub(super) fn check_effects(
         else {
             continue;
         };
-        let log = logs.of(stream).unwrap_or(&none);
+        let log = logs.get(stream).unwrap_or(&none);
         if *complete {
             report.counts.effects += rows.len() as u64;
         }
@@ -714,7 +716,7 @@ pub(super) fn check_effects(
                 "{application} finished at {position:?}, but the log ends at {}",
                 log.len()
             );
-            report.violate(Rule::Effects, stream, detail);
+            report.add_violation(Rule::Effects, stream, detail);
         }
     }
 }
@@ -731,24 +733,24 @@ fn check_table(
     let position = position.unwrap_or(0);
     if position > log.len() {
         let detail = format!("{application} stored {position}, the log ends at {}", log.len());
-        report.violate(Rule::Effects, stream, detail);
+        report.add_violation(Rule::Effects, stream, detail);
     }
     let mut records = BTreeSet::new();
     for (offset, record) in rows {
         if !records.insert(*record) {
             report.counts.effects_duplicated += 1;
             let detail = format!("{application} has record {record} twice, again at {offset}");
-            report.violate(Rule::Effects, stream, detail);
+            report.add_violation(Rule::Effects, stream, detail);
         } else if log.slice(*offset, 1) != [*record] {
             report.counts.effects_reordered += 1;
             let offsets = log.offsets_of(*record);
             let detail =
                 format!("{application} has record {record} at {offset}, the log at {offsets:?}");
-            report.violate(Rule::Effects, stream, detail);
+            report.add_violation(Rule::Effects, stream, detail);
         }
         if *offset >= position {
             let detail = format!("{application} has a row at {offset} and stored {position}");
-            report.violate(Rule::Effects, stream, detail);
+            report.add_violation(Rule::Effects, stream, detail);
         }
     }
     let expected_next = log.slice(0, usize::try_from(position).unwrap_or(usize::MAX));
@@ -756,7 +758,7 @@ fn check_table(
         if !records.contains(record) {
             report.counts.effects_lost += 1;
             let detail = format!("{application} lacks record {record} of offset {offset}");
-            report.violate(Rule::Effects, stream, detail);
+            report.add_violation(Rule::Effects, stream, detail);
         }
     }
 }

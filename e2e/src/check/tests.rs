@@ -9,7 +9,7 @@ mod random;
 use std::collections::BTreeMap;
 
 use super::{MinActivity, Report, Rule, check};
-use crate::check::{Loss, MalformedHistory};
+use crate::check::{AllowedLoss, MalformedHistory};
 use crate::history::{
     Fault, HistoryEvent, HistoryLine, Invocation, OperationResult, Phase, Producer, ReadPath,
     RecordRun,
@@ -50,18 +50,18 @@ impl History {
 
     /// Adds an append that is acknowledged at offset `first`.
     fn append(self, records: &[u64], first: u64) -> Self {
-        self.operation("producer", append(records), appended(records, first))
+        self.operation("producer", append(records), append_result(records, first))
     }
 
     /// Adds an append that is definitely refused.
-    fn refused(mut self, records: &[u64]) -> Self {
+    fn refused_append(mut self, records: &[u64]) -> Self {
         let op = self.invoke("producer", append(records));
         self.line("producer", HistoryEvent::Fail { op, reason: "FENCED".into(), next: None });
         self
     }
 
     /// Adds an append whose outcome is unknown.
-    fn unknown(mut self, records: &[u64]) -> Self {
+    fn unknown_append(mut self, records: &[u64]) -> Self {
         let op = self.invoke("producer", append(records));
         self.line("producer", HistoryEvent::Unknown { op, reason: "cut off".into() });
         self
@@ -78,12 +78,12 @@ impl History {
     }
 
     /// Adds the complete read at the end of the run.
-    fn complete(self, records: &[u64]) -> Self {
-        self.complete_by(ReadPath::Writer, records)
+    fn final_read(self, records: &[u64]) -> Self {
+        self.final_read_by(ReadPath::Writer, records)
     }
 
     /// Adds a complete read. Each read path has its own session.
-    fn complete_by(self, path: ReadPath, records: &[u64]) -> Self {
+    fn final_read_by(self, path: ReadPath, records: &[u64]) -> Self {
         let session = 1 + path as u64;
         let call =
             Invocation::Read { stream: STREAM.into(), session, from: 0, path, complete: true };
@@ -99,8 +99,8 @@ impl History {
     }
 
     /// Returns the number of violations per rule.
-    fn violated(&self) -> BTreeMap<Rule, u64> {
-        self.report().violated
+    fn violation_counts(&self) -> BTreeMap<Rule, u64> {
+        self.report().violation_counts
     }
 }
 
@@ -113,7 +113,7 @@ fn append_with(records: &[u64], producer: Option<Producer>) -> Invocation {
     Invocation::Append { stream: STREAM.into(), session: 0, records, expected: None, producer }
 }
 
-fn appended(records: &[u64], first: u64) -> OperationResult {
+fn append_result(records: &[u64], first: u64) -> OperationResult {
     let next = Some(first + records.len() as u64);
     OperationResult::Appended { first: Some(first), next, duplicate: false }
 }
@@ -124,11 +124,11 @@ fn read(from: u64, complete: bool) -> Invocation {
 }
 
 /// Expects exactly one violation of `rule` and none of any other.
-fn only(rule: Rule) -> BTreeMap<Rule, u64> {
+fn single_violation(rule: Rule) -> BTreeMap<Rule, u64> {
     BTreeMap::from([(rule, 1)])
 }
 
-fn none() -> BTreeMap<Rule, u64> {
+fn no_violations() -> BTreeMap<Rule, u64> {
     BTreeMap::new()
 }
 
@@ -139,8 +139,8 @@ fn two_appends() -> History {
 
 #[test]
 fn acknowledged_appends_at_their_offsets_pass() {
-    let report = two_appends().complete(&[10, 11, 12, 13]).report();
-    assert_eq!(report.violated, none());
+    let report = two_appends().final_read(&[10, 11, 12, 13]).report();
+    assert_eq!(report.violation_counts, no_violations());
     assert_eq!((report.counts.acknowledged, report.counts.logged), (4, 4));
     assert_eq!((report.counts.lost, report.counts.duplicated, report.counts.reordered), (0, 0, 0));
 }
@@ -156,8 +156,8 @@ fn lost_and_reordered_records_are_detected() {
         // The first append was acknowledged before the second one was sent.
         (&[12, 13, 10, 11], &[(Acknowledged, 4), (RealTime, 1)], 0, 4),
     ] {
-        let report = two_appends().complete(log).report();
-        assert_eq!(Vec::from_iter(report.violated), violated, "{log:?}");
+        let report = two_appends().final_read(log).report();
+        assert_eq!(Vec::from_iter(report.violation_counts), violated, "{log:?}");
         assert_eq!((report.counts.lost, report.counts.reordered), (lost, reordered), "{log:?}");
     }
 }
@@ -166,15 +166,24 @@ fn lost_and_reordered_records_are_detected() {
 fn acknowledgement_of_wrong_length_is_detected() {
     let outcome = OperationResult::Appended { first: Some(0), next: Some(1), duplicate: false };
     let history = History::default().operation("producer", append(&[10, 11]), outcome);
-    assert_eq!(history.complete(&[10, 11]).violated(), only(Rule::Acknowledged));
+    assert_eq!(
+        history.final_read(&[10, 11]).violation_counts(),
+        single_violation(Rule::Acknowledged)
+    );
 }
 
 #[test]
 fn only_duplicates_may_omit_offsets() {
-    for (duplicate, violated) in [(true, none()), (false, only(Rule::Acknowledged))] {
+    for (duplicate, violated) in
+        [(true, no_violations()), (false, single_violation(Rule::Acknowledged))]
+    {
         let outcome = OperationResult::Appended { first: None, next: None, duplicate };
         let history = History::default().operation("producer", append(&[10]), outcome);
-        assert_eq!(history.complete(&[10]).violated(), violated, "duplicate: {duplicate}");
+        assert_eq!(
+            history.final_read(&[10]).violation_counts(),
+            violated,
+            "duplicate: {duplicate}"
+        );
     }
 }
 
@@ -182,21 +191,21 @@ fn only_duplicates_may_omit_offsets() {
 fn lost_duplicate_without_offsets_is_detected() {
     let outcome = OperationResult::Appended { first: None, next: None, duplicate: true };
     let history = History::default().operation("producer", append(&[10]), outcome);
-    assert_eq!(history.complete(&[]).violated(), only(Rule::Acknowledged));
+    assert_eq!(history.final_read(&[]).violation_counts(), single_violation(Rule::Acknowledged));
 }
 
 #[test]
 fn duplicated_append_is_detected() {
-    let report = two_appends().complete(&[10, 11, 12, 13, 12, 13]).report();
-    assert_eq!(report.violated, BTreeMap::from([(Rule::NoExtraRecords, 2)]));
+    let report = two_appends().final_read(&[10, 11, 12, 13, 12, 13]).report();
+    assert_eq!(report.violation_counts, BTreeMap::from([(Rule::NoExtraRecords, 2)]));
     assert_eq!(report.counts.duplicated, 2);
 }
 
 #[test]
 fn record_that_was_never_sent_is_detected() {
-    let report = two_appends().complete(&[10, 11, 12, 13, 99]).report();
-    assert_eq!(report.violated, only(Rule::NoExtraRecords));
-    assert_eq!(report.counts.invented, 1);
+    let report = two_appends().final_read(&[10, 11, 12, 13, 99]).report();
+    assert_eq!(report.violation_counts, single_violation(Rule::NoExtraRecords));
+    assert_eq!(report.counts.phantom, 1);
 }
 
 #[test]
@@ -216,31 +225,37 @@ fn record_of_another_stream_is_detected() {
         caught_up: Some(1),
     };
     let history = two_appends()
-        .operation("producer", call, appended(&[99], 0))
+        .operation("producer", call, append_result(&[99], 0))
         .operation("checker", others, all);
-    assert_eq!(history.clone().complete(&[10, 11, 12, 13]).violated(), none());
-    assert_eq!(history.complete(&[10, 11, 12, 13, 99]).violated(), only(Rule::NoExtraRecords));
+    assert_eq!(history.clone().final_read(&[10, 11, 12, 13]).violation_counts(), no_violations());
+    assert_eq!(
+        history.final_read(&[10, 11, 12, 13, 99]).violation_counts(),
+        single_violation(Rule::NoExtraRecords)
+    );
 }
 
 #[test]
 fn refused_append_must_not_be_in_the_log() {
-    let history = History::default().append(&[10], 0).refused(&[11]);
-    let report = history.clone().complete(&[10]).report();
-    assert_eq!((report.violated, report.counts.refused), (none(), 1));
-    let report = history.complete(&[10, 11]).report();
-    assert_eq!(report.violated, only(Rule::NoExtraRecords));
-    assert_eq!(report.counts.invented, 1);
+    let history = History::default().append(&[10], 0).refused_append(&[11]);
+    let report = history.clone().final_read(&[10]).report();
+    assert_eq!((report.violation_counts, report.counts.refused), (no_violations(), 1));
+    let report = history.final_read(&[10, 11]).report();
+    assert_eq!(report.violation_counts, single_violation(Rule::NoExtraRecords));
+    assert_eq!(report.counts.phantom, 1);
 }
 
 #[test]
 fn append_without_response_appears_at_most_once() {
-    let history = History::default().append(&[10], 0).unknown(&[11]);
-    let report = history.clone().complete(&[10]).report();
-    assert_eq!((report.violated, report.counts.unknown_not_found), (none(), 1));
-    let report = history.clone().complete(&[10, 11]).report();
-    assert_eq!((report.violated, report.counts.unknown_found), (none(), 1));
-    let report = history.complete(&[10, 11, 11]).report();
-    assert_eq!((report.violated, report.counts.duplicated), (only(Rule::NoExtraRecords), 1));
+    let history = History::default().append(&[10], 0).unknown_append(&[11]);
+    let report = history.clone().final_read(&[10]).report();
+    assert_eq!((report.violation_counts, report.counts.unknown_not_found), (no_violations(), 1));
+    let report = history.clone().final_read(&[10, 11]).report();
+    assert_eq!((report.violation_counts, report.counts.unknown_found), (no_violations(), 1));
+    let report = history.final_read(&[10, 11, 11]).report();
+    assert_eq!(
+        (report.violation_counts, report.counts.duplicated),
+        (single_violation(Rule::NoExtraRecords), 1)
+    );
 }
 
 #[test]
@@ -248,40 +263,48 @@ fn pending_append_has_unknown_outcome() {
     let mut history = History::default().append(&[10], 0);
     history.invoke("producer", append(&[11]));
     for log in [&[10][..], &[10, 11]] {
-        assert_eq!(history.clone().complete(log).violated(), none(), "{log:?}");
+        assert_eq!(history.clone().final_read(log).violation_counts(), no_violations(), "{log:?}");
     }
 }
 
 #[test]
 fn refused_retry_leaves_first_attempt_unknown() {
-    let history = History::default().unknown(&[10]).refused(&[10]);
+    let history = History::default().unknown_append(&[10]).refused_append(&[10]);
     for log in [&[10][..], &[]] {
-        let report = history.clone().complete(log).report();
-        assert_eq!((report.violated, report.counts.retried), (none(), 1), "{log:?}");
+        let report = history.clone().final_read(log).report();
+        assert_eq!(
+            (report.violation_counts, report.counts.retried),
+            (no_violations(), 1),
+            "{log:?}"
+        );
     }
 }
 
 #[test]
 fn partially_written_append_is_detected() {
-    let history = History::default().append(&[9], 0).unknown(&[10, 11, 12]);
-    assert_eq!(history.clone().complete(&[9, 10, 11, 12]).violated(), none());
+    let history = History::default().append(&[9], 0).unknown_append(&[10, 11, 12]);
+    assert_eq!(history.clone().final_read(&[9, 10, 11, 12]).violation_counts(), no_violations());
     for torn in [&[9, 10, 11][..], &[9, 11, 12], &[9, 10, 12]] {
-        assert_eq!(history.clone().complete(torn).violated(), only(Rule::Batch), "{torn:?}");
+        assert_eq!(
+            history.clone().final_read(torn).violation_counts(),
+            single_violation(Rule::Batch),
+            "{torn:?}"
+        );
     }
 }
 
 #[test]
 fn interleaved_appends_are_detected() {
-    let history = History::default().unknown(&[10, 11]).unknown(&[12, 13]);
-    assert_eq!(history.clone().complete(&[12, 13, 10, 11]).violated(), none());
-    let mixed = history.complete(&[10, 12, 11, 13]);
-    assert_eq!(mixed.violated(), BTreeMap::from([(Rule::Batch, 2)]));
+    let history = History::default().unknown_append(&[10, 11]).unknown_append(&[12, 13]);
+    assert_eq!(history.clone().final_read(&[12, 13, 10, 11]).violation_counts(), no_violations());
+    let mixed = history.final_read(&[10, 12, 11, 13]);
+    assert_eq!(mixed.violation_counts(), BTreeMap::from([(Rule::Batch, 2)]));
 }
 
 #[test]
 fn reordering_within_an_append_is_detected() {
-    let history = History::default().unknown(&[10, 11]);
-    assert_eq!(history.complete(&[11, 10]).violated(), only(Rule::Batch));
+    let history = History::default().unknown_append(&[10, 11]);
+    assert_eq!(history.final_read(&[11, 10]).violation_counts(), single_violation(Rule::Batch));
 }
 
 #[test]
@@ -297,7 +320,7 @@ fn malformed_history_is_rejected() {
     );
 
     let mut unmatched = History::default();
-    unmatched.succeed(7, appended(&[1], 0));
+    unmatched.succeed(7, append_result(&[1], 0));
     assert_eq!(
         check(&unmatched.lines, minimum),
         Err(MalformedHistory::UnmatchedCompletion { line: 0, op: 7 })
@@ -329,7 +352,7 @@ fn three_records() -> History {
     History::default().append(&[10, 11], 0).append(&[12], 2)
 }
 
-const LOG: [u64; 3] = [10, 11, 12];
+const FINAL_LOG: [u64; 3] = [10, 11, 12];
 
 fn complete_read(
     pieces: &[(u64, &[u64])],
@@ -345,53 +368,65 @@ fn complete_read(
 #[test]
 fn complete_read_in_pieces_passes() {
     let (call, whole) = complete_read(&[(0, &[10, 11]), (2, &[12])], Some(3));
-    assert_eq!(three_records().operation("checker", call, whole).violated(), none());
+    assert_eq!(
+        three_records().operation("checker", call, whole).violation_counts(),
+        no_violations()
+    );
 }
 
 #[test]
 fn all_read_paths_must_return_the_same_log() {
-    let history = three_records().complete(&LOG);
+    let history = three_records().final_read(&FINAL_LOG);
     for path in [ReadPath::Chunks, ReadPath::Pusher] {
-        assert_eq!(history.clone().complete_by(path, &LOG).violated(), none(), "{path:?}");
+        assert_eq!(
+            history.clone().final_read_by(path, &FINAL_LOG).violation_counts(),
+            no_violations(),
+            "{path:?}"
+        );
         // A different record also violates C4, because a complete read is a read too.
-        let other = history.clone().complete_by(path, &[10, 11, 13]);
+        let other = history.clone().final_read_by(path, &[10, 11, 13]);
         let both = BTreeMap::from([(Rule::Complete, 1), (Rule::Prefix, 1)]);
-        assert_eq!(other.violated(), both, "{path:?}");
-        let short = history.clone().complete_by(path, &LOG[..2]);
-        assert_eq!(short.violated(), only(Rule::Complete), "{path:?}");
+        assert_eq!(other.violation_counts(), both, "{path:?}");
+        let short = history.clone().final_read_by(path, &FINAL_LOG[..2]);
+        assert_eq!(short.violation_counts(), single_violation(Rule::Complete), "{path:?}");
     }
 }
 
 #[test]
 fn gap_in_complete_read_is_detected() {
     let (call, gap) = complete_read(&[(0, &[10]), (2, &[12])], Some(3));
-    let violated = three_records().complete(&LOG).operation("checker", call, gap).violated();
+    let violated =
+        three_records().final_read(&FINAL_LOG).operation("checker", call, gap).violation_counts();
     // C1 reports the gap, the inconsistent end and the differing logs. C4 reports the gap.
     assert_eq!(violated, BTreeMap::from([(Rule::Complete, 3), (Rule::Prefix, 1)]));
 }
 
 #[test]
 fn incomplete_final_read_is_detected() {
-    for (caught_up, prefix) in [(None, none()), (Some(4), only(Rule::Prefix))] {
-        let (call, outcome) = complete_read(&[(0, &LOG)], caught_up);
+    for (caught_up, prefix) in [(None, no_violations()), (Some(4), single_violation(Rule::Prefix))]
+    {
+        let (call, outcome) = complete_read(&[(0, &FINAL_LOG)], caught_up);
         let mut expected = prefix;
         expected.insert(Rule::Complete, 1);
-        assert_eq!(three_records().operation("checker", call, outcome).violated(), expected);
+        assert_eq!(
+            three_records().operation("checker", call, outcome).violation_counts(),
+            expected
+        );
     }
 }
 
 #[test]
 fn stream_without_complete_read_is_detected() {
-    let report = History::default().unknown(&[10]).report();
-    assert_eq!(report.violated, only(Rule::Complete));
+    let report = History::default().unknown_append(&[10]).report();
+    assert_eq!(report.violation_counts, single_violation(Rule::Complete));
 }
 
 #[test]
 fn slices_of_the_log_pass() {
     for (from, to) in [(0, 0), (0, 1), (0, 3), (1, 3), (2, 3), (3, 3)] {
-        let records = &LOG[from..to];
-        let report = three_records().read(from as u64, records).complete(&LOG).report();
-        assert_eq!(report.violated, none(), "{from} to {to}");
+        let records = &FINAL_LOG[from..to];
+        let report = three_records().read(from as u64, records).final_read(&FINAL_LOG).report();
+        assert_eq!(report.violation_counts, no_violations(), "{from} to {to}");
         assert_eq!(report.counts.read, (to - from) as u64 + 3);
     }
 }
@@ -400,8 +435,12 @@ fn slices_of_the_log_pass() {
 fn read_that_diverges_from_the_log_is_detected() {
     // The reads have a wrong order, a wrong record, an extra record and a missing record.
     for stale in [&[11, 10][..], &[10, 99], &[10, 11, 12, 13], &[10, 12]] {
-        let violated = three_records().unknown(&[13]).read(0, stale).complete(&LOG).violated();
-        assert_eq!(violated, only(Rule::Prefix), "{stale:?}");
+        let violated = three_records()
+            .unknown_append(&[13])
+            .read(0, stale)
+            .final_read(&FINAL_LOG)
+            .violation_counts();
+        assert_eq!(violated, single_violation(Rule::Prefix), "{stale:?}");
     }
 }
 
@@ -414,44 +453,50 @@ fn read_that_skips_or_repeats_offsets_is_detected() {
         ]
     };
     for (first, second, expected) in [
-        (0, 1, none()),
-        (0, 2, only(Rule::Prefix)),
-        (1, 2, only(Rule::Prefix)),
-        (0, 0, only(Rule::Prefix)),
+        (0, 1, no_violations()),
+        (0, 2, single_violation(Rule::Prefix)),
+        (1, 2, single_violation(Rule::Prefix)),
+        (0, 0, single_violation(Rule::Prefix)),
     ] {
         let outcome = OperationResult::Read { pieces: pieces(first, second), caught_up: None };
-        let history = three_records().operation("reader", read(0, false), outcome).complete(&LOG);
-        assert_eq!(history.violated(), expected, "{first}, {second}");
+        let history =
+            three_records().operation("reader", read(0, false), outcome).final_read(&FINAL_LOG);
+        assert_eq!(history.violation_counts(), expected, "{first}, {second}");
     }
 }
 
 #[test]
 fn record_read_before_it_was_sent_is_detected() {
-    let history = History::default().read(0, &[10]).append(&[10], 0).complete(&[10]);
-    assert_eq!(history.violated(), only(Rule::Prefix));
+    let history = History::default().read(0, &[10]).append(&[10], 0).final_read(&[10]);
+    assert_eq!(history.violation_counts(), single_violation(Rule::Prefix));
 
     // A read may observe an append that is still in flight.
     let mut history = History::default();
     let op = history.invoke("producer", append(&[10]));
     let mut history = history.read(0, &[10]);
-    history.succeed(op, appended(&[10], 0));
-    assert_eq!(history.complete(&[10]).violated(), none());
+    history.succeed(op, append_result(&[10], 0));
+    assert_eq!(history.final_read(&[10]).violation_counts(), no_violations());
 }
 
 #[test]
 fn read_that_reports_wrong_end_is_detected() {
-    for (caught_up, expected) in [(3, none()), (2, only(Rule::Prefix)), (4, only(Rule::Prefix))] {
+    for (caught_up, expected) in [
+        (3, no_violations()),
+        (2, single_violation(Rule::Prefix)),
+        (4, single_violation(Rule::Prefix)),
+    ] {
         let outcome = OperationResult::Read {
             pieces: vec![RecordRun { first: 1, records: vec![11, 12] }],
             caught_up: Some(caught_up),
         };
-        let history = three_records().operation("reader", read(1, false), outcome).complete(&LOG);
-        assert_eq!(history.violated(), expected, "caught up at {caught_up}");
+        let history =
+            three_records().operation("reader", read(1, false), outcome).final_read(&FINAL_LOG);
+        assert_eq!(history.violation_counts(), expected, "caught up at {caught_up}");
     }
 }
 
 /// Builds a correct history with the given amount of activity.
-fn run(records: u64, chunks: u64, faults: &[Fault]) -> History {
+fn active_history(records: u64, chunks: u64, faults: &[Fault]) -> History {
     let log: Vec<u64> = (0..records).collect();
     let mut history = History::default();
     for (id, fault) in (0_u64..).zip(faults) {
@@ -460,7 +505,7 @@ fn run(records: u64, chunks: u64, faults: &[Fault]) -> History {
         }
     }
     let call = Invocation::Chunks { stream: STREAM.into() };
-    history.append(&log, 0).complete(&log).operation(
+    history.append(&log, 0).final_read(&log).operation(
         "checker",
         call,
         OperationResult::Chunks { count: chunks },
@@ -475,7 +520,7 @@ fn verdict(history: &History) -> Result<Report, Box<Report>> {
 
 #[test]
 fn run_with_minimum_activity_passes() {
-    let report = verdict(&run(10_000, 10, &Fault::KILLS)).unwrap();
+    let report = verdict(&active_history(10_000, 10, &Fault::KILLS)).unwrap();
     assert_eq!(report.counts.acknowledged, 10_000);
     assert_eq!(report.counts.sealed_chunks, 10);
     assert_eq!(report.counts.faults, Fault::KILLS.map(|fault| (fault, 1)).into());
@@ -489,32 +534,47 @@ fn run_below_minimum_activity_fails() {
         faults
     };
     let runs = [
-        (run(9_999, 10, &Fault::KILLS), "9999 acknowledged records, expected at least 10000"),
-        (run(10_000, 9, &Fault::KILLS), "9 sealed chunks, expected at least 10"),
-        (run(10_000, 10, &without(0)), "0 confirmed faults KillWriter, expected at least 1"),
-        (run(10_000, 10, &without(1)), "0 confirmed faults KillPusher, expected at least 1"),
-        (run(10_000, 10, &without(2)), "0 confirmed faults KillApplication, expected at least 1"),
+        (
+            active_history(9_999, 10, &Fault::KILLS),
+            "9999 acknowledged records, expected at least 10000",
+        ),
+        (active_history(10_000, 9, &Fault::KILLS), "9 sealed chunks, expected at least 10"),
+        (
+            active_history(10_000, 10, &without(0)),
+            "0 confirmed faults KillWriter, expected at least 1",
+        ),
+        (
+            active_history(10_000, 10, &without(1)),
+            "0 confirmed faults KillPusher, expected at least 1",
+        ),
+        (
+            active_history(10_000, 10, &without(2)),
+            "0 confirmed faults KillApplication, expected at least 1",
+        ),
     ];
     for (history, quiet) in runs {
         let report = verdict(&history).unwrap_err();
-        assert_eq!((report.too_quiet, report.violated), (vec![quiet.to_owned()], none()));
+        assert_eq!(
+            (report.activity_shortfalls, report.violation_counts),
+            (vec![quiet.to_owned()], no_violations())
+        );
     }
 }
 
 #[test]
 fn unconfirmed_fault_does_not_count() {
-    let mut history = run(10_000, 10, &Fault::KILLS);
+    let mut history = active_history(10_000, 10, &Fault::KILLS);
     for line in &mut history.lines {
         if let HistoryEvent::Fault { fault: Fault::KillPusher, phase, .. } = &mut line.event {
             *phase = Phase::Begin;
         }
     }
-    assert_eq!(verdict(&history).unwrap_err().too_quiet.len(), 1);
+    assert_eq!(verdict(&history).unwrap_err().activity_shortfalls.len(), 1);
 }
 
 #[test]
 fn fault_confirmed_twice_counts_once() {
-    let mut history = run(1, 0, &[Fault::KillWriter]);
+    let mut history = active_history(1, 0, &[Fault::KillWriter]);
     let phase = Phase::Confirmed;
     history.line("faults", HistoryEvent::Fault { id: 0, fault: Fault::KillWriter, phase });
     assert_eq!(history.report().counts.faults, BTreeMap::from([(Fault::KillWriter, 1)]));
@@ -523,20 +583,24 @@ fn fault_confirmed_twice_counts_once() {
 #[test]
 fn latest_chunk_count_is_used() {
     let call = Invocation::Chunks { stream: STREAM.into() };
-    let history = run(1, 3, &[]).operation("checker", call, OperationResult::Chunks { count: 5 });
+    let history =
+        active_history(1, 3, &[]).operation("checker", call, OperationResult::Chunks { count: 5 });
     assert_eq!(history.report().counts.sealed_chunks, 5);
 }
 
 #[test]
 fn active_run_with_violation_fails() {
-    let history = run(10_000, 10, &Fault::KILLS).read(0, &[1]);
+    let history = active_history(10_000, 10, &Fault::KILLS).read(0, &[1]);
     let report = verdict(&history).unwrap_err();
-    assert_eq!((report.too_quiet.len(), report.violated), (0, only(Rule::Prefix)));
+    assert_eq!(
+        (report.activity_shortfalls.len(), report.violation_counts),
+        (0, single_violation(Rule::Prefix))
+    );
 }
 
 #[test]
 fn report_names_the_violated_rule() {
-    let text = run(3, 0, &[]).read(0, &[2]).report().to_string();
+    let text = active_history(3, 0, &[]).read(0, &[2]).report().to_string();
     assert!(text.contains("VIOLATED: C4 prefix, 1 times"), "{text}");
     assert!(text.contains("  C4 prefix, stream orders: operation 3: "), "{text}");
 }
@@ -544,8 +608,8 @@ fn report_names_the_violated_rule() {
 #[test]
 fn only_first_violations_are_reported_in_full() {
     let log: Vec<u64> = (0..100).collect();
-    let report = History::default().append(&log, 0).complete(&[]).report();
-    assert_eq!(report.violated, BTreeMap::from([(Rule::Acknowledged, 100)]));
+    let report = History::default().append(&log, 0).final_read(&[]).report();
+    assert_eq!(report.violation_counts, BTreeMap::from([(Rule::Acknowledged, 100)]));
     assert_eq!((report.violations.len(), report.counts.lost), (10, 100));
 }
 
@@ -565,37 +629,43 @@ fn first_push(history: History) -> History {
 }
 
 /// Builds three appends that are read and pushed, and a recovery that truncates at `cut`.
-fn recovered(cut: u64) -> (History, Loss) {
+fn recovered_history(cut: u64) -> (History, AllowedLoss) {
     let history = History::default().append(&[1, 2], 0).append(&[3], 2).append(&[4], 3);
     let history = first_push(history.read(0, &[1, 2, 3]).read(3, &[4]));
     let history = push(push(history, 0, &[1, 2]), 2, &[3, 4]);
-    let loss =
-        Loss { lines: history.lines.len(), cuts: BTreeMap::from([(STREAM.to_owned(), cut)]) };
+    let loss = AllowedLoss {
+        lines: history.lines.len(),
+        truncation_offsets: BTreeMap::from([(STREAM.to_owned(), cut)]),
+    };
     (history, loss)
 }
 
-fn forget(history: &History, loss: &Loss) -> History {
-    History { lines: loss.forget(&history.lines), ..*history }
+fn apply_loss(history: &History, loss: &AllowedLoss) -> History {
+    History { lines: loss.remove_lost_records(&history.lines), ..*history }
 }
 
 #[test]
 fn records_after_the_cut_may_be_lost() {
-    let (history, loss) = recovered(2);
-    let history = push(history.append(&[5], 2), 2, &[5]).read(0, &[1, 2, 5]).complete(&[1, 2, 5]);
-    assert_ne!(history.violated(), none());
-    assert_eq!(forget(&history, &loss).violated(), none());
+    let (history, loss) = recovered_history(2);
+    let history = push(history.append(&[5], 2), 2, &[5]).read(0, &[1, 2, 5]).final_read(&[1, 2, 5]);
+    assert_ne!(history.violation_counts(), no_violations());
+    assert_eq!(apply_loss(&history, &loss).violation_counts(), no_violations());
 }
 
 #[test]
 fn records_before_the_cut_must_survive() {
-    let (history, loss) = recovered(3);
-    let history = forget(&history.complete(&[1, 2]), &loss);
-    assert!(history.violated().contains_key(&Rule::Acknowledged), "{:?}", history.violated());
+    let (history, loss) = recovered_history(3);
+    let history = apply_loss(&history.final_read(&[1, 2]), &loss);
+    assert!(
+        history.violation_counts().contains_key(&Rule::Acknowledged),
+        "{:?}",
+        history.violation_counts()
+    );
 }
 
 #[test]
 fn records_appended_after_recovery_must_survive() {
-    let (history, loss) = recovered(2);
-    let history = forget(&history.append(&[5], 2).complete(&[1, 2]), &loss);
-    assert_eq!(history.violated(), only(Rule::Acknowledged));
+    let (history, loss) = recovered_history(2);
+    let history = apply_loss(&history.append(&[5], 2).final_read(&[1, 2]), &loss);
+    assert_eq!(history.violation_counts(), single_violation(Rule::Acknowledged));
 }

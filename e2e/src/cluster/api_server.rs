@@ -19,16 +19,18 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 
 use crate::cluster::certificates::Ca;
-use crate::cluster::control_plane::{ACCOUNT_ISSUER, EtcdPorts, api_server_flags, etcd, flags};
+use crate::cluster::control_plane::{
+    ACCOUNT_ISSUER, EtcdPorts, api_server_flags, etcd_args, flags,
+};
 use crate::cluster::tools::api_server_programs;
-use crate::cluster::unit::{Process, quoted};
+use crate::cluster::unit::{Process, shell_quote};
 use crate::process::{DEADLINE, free_port, log_tail, wait_until};
 
 /// The Service address range. Nothing is reachable at these addresses.
-const SERVICES: &str = "10.96.0.0/16";
+const SERVICE_CIDR: &str = "10.96.0.0/16";
 
 /// The length in bytes of each of the two integers in an ECDSA signature.
-const HALF_LEN: usize = 32;
+const SIGNATURE_INTEGER_LEN: usize = 32;
 
 /// An API server that runs until this process exits.
 #[derive(Debug)]
@@ -48,8 +50,8 @@ impl ApiServer {
     /// # Errors
     /// Fails if a binary is missing or exits during startup. The error includes the logs.
     pub async fn shared() -> anyhow::Result<&'static Self> {
-        static SHARED: OnceCell<ApiServer> = OnceCell::const_new();
-        SHARED.get_or_try_init(Self::start).await
+        static SHARED_SERVER: OnceCell<ApiServer> = OnceCell::const_new();
+        SHARED_SERVER.get_or_try_init(Self::start).await
     }
 
     async fn start() -> anyhow::Result<Self> {
@@ -80,7 +82,7 @@ impl ApiServer {
     async fn wait_until_listening(&self, output: ChildStdout) -> anyhow::Result<()> {
         let mut ids = String::new();
         BufReader::new(output).read_line(&mut ids)?;
-        let processes = ids.split_whitespace().map(|id| Ok(Process::now(id.parse()?)));
+        let processes = ids.split_whitespace().map(|id| Ok(Process::from_pid(id.parse()?)));
         let processes: Vec<Option<Process>> = processes.collect::<anyhow::Result<_>>()?;
         ensure!(processes.len() == 2, "expected two process ids from the shell, got {ids:?}");
         let listening = wait_until("the API server listens", DEADLINE, async || {
@@ -89,7 +91,7 @@ impl ApiServer {
             Ok(TcpStream::connect(self.address).await.is_ok())
         });
         let listening = listening.await;
-        listening.with_context(|| format!("{}{}", self.tail("etcd"), self.tail("api")))
+        listening.with_context(|| format!("{}{}", self.log_tail("etcd"), self.log_tail("api")))
     }
 
     /// Returns the path of the administrator's kubeconfig.
@@ -115,7 +117,7 @@ impl ApiServer {
     }
 
     /// Returns the end of the named process's log.
-    fn tail(&self, name: &str) -> String {
+    fn log_tail(&self, name: &str) -> String {
         format!("--- {name}\n{}", log_tail(&self.dir.join(format!("{name}.log"))))
     }
 }
@@ -126,23 +128,23 @@ fn script(dir: &Path, programs: &[PathBuf; 2], port: u16) -> anyhow::Result<Stri
     let mut api = api_server_flags(&dir.join("pki"), ports, port);
     api.extend(flags(&[
         ("bind-address", Ipv4Addr::LOCALHOST.to_string()),
-        ("service-cluster-ip-range", SERVICES.into()),
+        ("service-cluster-ip-range", SERVICE_CIDR.into()),
         // The default reconciler would publish a loopback endpoint, which is not allowed.
         ("endpoint-reconciler-type", "none".into()),
         ("authorization-mode", "RBAC".into()),
     ]));
     let mut script = String::new();
-    let all = [("etcd", etcd(&dir.join("etcd"), ports)), ("api", api)];
+    let all = [("etcd", etcd_args(&dir.join("etcd"), ports)), ("api", api)];
     for ((name, arguments), program) in all.into_iter().zip(programs) {
-        let log = quoted(&dir.join(format!("{name}.log")).display().to_string());
-        script += &quoted(&program.display().to_string());
+        let log = shell_quote(&dir.join(format!("{name}.log")).display().to_string());
+        script += &shell_quote(&program.display().to_string());
         for argument in &arguments {
             script.push(' ');
-            script.push_str(&quoted(argument));
+            script.push_str(&shell_quote(argument));
         }
         script += &format!(" >{log} 2>&1 </dev/null &\n{name}=$!\n");
     }
-    let dir = quoted(&dir.display().to_string());
+    let dir = shell_quote(&dir.display().to_string());
     script += &format!(
         "echo $etcd $api\nexec >/dev/null\nread -r _\nkill -9 $etcd $api\nwait\nrm -rf {dir}\n"
     );
@@ -150,23 +152,24 @@ fn script(dir: &Path, programs: &[PathBuf; 2], port: u16) -> anyhow::Result<Stri
 }
 
 /// Converts a DER-encoded ECDSA signature into the two fixed-length integers that a JWT uses.
-fn signature_integers(der: &[u8]) -> anyhow::Result<[[u8; HALF_LEN]; 2]> {
+fn signature_integers(der: &[u8]) -> anyhow::Result<[[u8; SIGNATURE_INTEGER_LEN]; 2]> {
     let [0x30, _len, numbers @ ..] = der else { bail!("signature is not a DER sequence") };
-    let (first, rest) = number(numbers)?;
-    let (second, rest) = number(rest)?;
+    let (first, rest) = parse_der_integer(numbers)?;
+    let (second, rest) = parse_der_integer(rest)?;
     ensure!(rest.is_empty(), "signature has trailing bytes");
     Ok([first, second])
 }
 
-fn number(der: &[u8]) -> anyhow::Result<([u8; HALF_LEN], &[u8])> {
+fn parse_der_integer(der: &[u8]) -> anyhow::Result<([u8; SIGNATURE_INTEGER_LEN], &[u8])> {
     let [0x02, len, rest @ ..] = der else { bail!("expected a DER integer") };
     let (digits, rest) =
         rest.split_at_checked(usize::from(*len)).context("truncated DER integer")?;
     // DER may add a sign byte, and it omits leading zeros.
     let zeros = digits.iter().take_while(|digit| **digit == 0).count();
     let digits = digits.get(zeros..).unwrap_or_default();
-    let mut padded = [0; HALF_LEN];
-    let place = HALF_LEN.checked_sub(digits.len()).and_then(|start| padded.get_mut(start..));
+    let mut padded = [0; SIGNATURE_INTEGER_LEN];
+    let place =
+        SIGNATURE_INTEGER_LEN.checked_sub(digits.len()).and_then(|start| padded.get_mut(start..));
     place.context("integer is longer than 32 bytes")?.copy_from_slice(digits);
     Ok((padded, rest))
 }
@@ -178,8 +181,8 @@ mod tests {
     #[test]
     fn der_signature_is_converted_to_padded_integers() {
         let padded = |end: &[u8]| {
-            let mut number = [0; HALF_LEN];
-            number[HALF_LEN - end.len()..].copy_from_slice(end);
+            let mut number = [0; SIGNATURE_INTEGER_LEN];
+            number[SIGNATURE_INTEGER_LEN - end.len()..].copy_from_slice(end);
             number
         };
         let der = [0x30, 7, 0x02, 2, 0, 0x80, 0x02, 1, 5];

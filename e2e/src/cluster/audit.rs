@@ -12,7 +12,7 @@ use serde::Deserialize;
 use crate::cluster::layout::Layout;
 
 /// The audit policy of the API server.
-pub(super) const POLICY: &str = "\
+pub(super) const AUDIT_POLICY: &str = "\
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
@@ -23,7 +23,7 @@ rules:
 ";
 
 /// The size in MiB at which the audit log is rotated. One call takes less than a kilobyte.
-pub(super) const FILE_SIZE: u32 = 64;
+pub(super) const FILE_SIZE_MIB: u32 = 64;
 /// The number of rotated files to keep. Reading fails once older files may have been deleted.
 pub(super) const FILES_MAX: usize = 4;
 

@@ -17,17 +17,17 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
 
     let server = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"];
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let plane_for_host = IpAddr::V4(layout.plane_for_host());
+    let plane_for_host = IpAddr::V4(layout.control_plane_host_address());
     let mut addresses = vec![loopback, plane_for_host];
     for family in layout.families() {
-        addresses.extend([family.plane(), family.kubernetes_service()]);
+        addresses.extend([family.control_plane(), family.kubernetes_service()]);
     }
     ca.issue("apiserver", "kube-apiserver", "", &server, &addresses)?;
     ca.issue("apiserver-kubelet", "apiserver-kubelet", "system:masters", &[], &[])?;
 
     ca.create_account_key()?;
 
-    let plane = layout.first_family().plane();
+    let plane = layout.primary_family().control_plane();
     for (file, name, group, server) in [
         ("admin", "admin", "system:masters", plane_for_host),
         ("controllers", "system:kube-controller-manager", "", loopback),

@@ -8,10 +8,10 @@ use crate::cluster::tools::Tools;
 use crate::cluster::unit::{Unit, UnitProgram};
 
 /// The name of the unit.
-pub(super) const UNIT: &str = "control-plane";
+pub(super) const UNIT_NAME: &str = "control-plane";
 
 /// A node without heartbeats becomes not ready after this time. The default is 50 s.
-const NODE_GRACE: &str = "12s";
+const NODE_GRACE_PERIOD: &str = "12s";
 
 /// The port on which CoreDNS serves `/ready` once it has loaded all Services.
 pub(super) const DNS_READY_PORT: u16 = 8181;
@@ -35,23 +35,23 @@ pub(super) const ACCOUNT_ISSUER: &str = "https://kubernetes.default.svc.cluster.
 /// Writes the configuration files and returns the unit.
 pub(super) fn unit(layout: &Layout, tools: &Tools) -> anyhow::Result<Unit> {
     std::fs::write(layout.path("Corefile"), corefile(layout))?;
-    std::fs::write(layout.path(AUDIT_POLICY_FILE), audit::POLICY)?;
+    std::fs::write(layout.path(AUDIT_POLICY_FILE), audit::AUDIT_POLICY)?;
     let part = |name, arguments| UnitProgram { name, program: tools.program(name), arguments };
     Ok(Unit {
-        name: UNIT.to_owned(),
-        network: layout.plane_namespace(),
+        name: UNIT_NAME.to_owned(),
+        network: layout.control_plane_namespace(),
         setup: String::new(),
-        parts: vec![
-            part("etcd", etcd(&layout.path("etcd"), ETCD_PORTS)),
-            part("kube-apiserver", api_server(layout)),
-            part("kube-controller-manager", controllers(layout)),
-            part("kube-scheduler", scheduler(layout)),
-            part("coredns", vec![format!("-conf={}", text(&layout.path("Corefile")))]),
+        programs: vec![
+            part("etcd", etcd_args(&layout.path("etcd"), ETCD_PORTS)),
+            part("kube-apiserver", api_server_args(layout)),
+            part("kube-controller-manager", controller_manager_args(layout)),
+            part("kube-scheduler", scheduler_args(layout)),
+            part("coredns", vec![format!("-conf={}", path_string(&layout.path("Corefile")))]),
         ],
     })
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
 
@@ -60,11 +60,11 @@ pub(super) fn flags(flags: &[(&str, String)]) -> Vec<String> {
 }
 
 /// Returns the arguments of an etcd that listens on loopback.
-pub(super) fn etcd(data: &Path, ports: EtcdPorts) -> Vec<String> {
+pub(super) fn etcd_args(data: &Path, ports: EtcdPorts) -> Vec<String> {
     let EtcdPorts { client, peer } = ports;
-    let (client, peer) = (loopback(client), loopback(peer));
+    let (client, peer) = (loopback_url(client), loopback_url(peer));
     flags(&[
-        ("data-dir", text(data)),
+        ("data-dir", path_string(data)),
         // Test data does not need to survive a power failure.
         ("unsafe-no-fsync", "true".into()),
         ("listen-client-urls", client.clone()),
@@ -76,15 +76,15 @@ pub(super) fn etcd(data: &Path, ports: EtcdPorts) -> Vec<String> {
     ])
 }
 
-fn loopback(port: u16) -> String {
+fn loopback_url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
 /// Returns the arguments that the cluster's API server and the standalone one have in common.
 pub(super) fn api_server_flags(pki: &Path, etcd: EtcdPorts, port: u16) -> Vec<String> {
-    let pki = |file: &str| text(&pki.join(file));
+    let pki = |file: &str| path_string(&pki.join(file));
     flags(&[
-        ("etcd-servers", loopback(etcd.client)),
+        ("etcd-servers", loopback_url(etcd.client)),
         ("secure-port", port.to_string()),
         ("client-ca-file", pki("ca.crt")),
         ("tls-cert-file", pki("apiserver.crt")),
@@ -95,10 +95,10 @@ pub(super) fn api_server_flags(pki: &Path, etcd: EtcdPorts, port: u16) -> Vec<St
     ])
 }
 
-fn api_server(layout: &Layout) -> Vec<String> {
-    let pki = |file: &str| text(&layout.pki(file));
+fn api_server_args(layout: &Layout) -> Vec<String> {
+    let pki = |file: &str| path_string(&layout.pki(file));
     let own = flags(&[
-        ("advertise-address", layout.first_family().plane().to_string()),
+        ("advertise-address", layout.primary_family().control_plane().to_string()),
         ("service-cluster-ip-range", layout.list(IpFamily::services)),
         ("kubelet-certificate-authority", pki("ca.crt")),
         ("kubelet-client-certificate", pki("apiserver-kubelet.crt")),
@@ -111,32 +111,32 @@ fn api_server(layout: &Layout) -> Vec<String> {
         ("allow-privileged", "true".into()),
         // The control plane runs no kube-proxy, so it calls webhooks at their Pod addresses.
         ("enable-aggregator-routing", "true".into()),
-        ("audit-policy-file", text(&layout.path(AUDIT_POLICY_FILE))),
-        ("audit-log-path", text(&audit::file(layout))),
-        ("audit-log-maxsize", audit::FILE_SIZE.to_string()),
+        ("audit-policy-file", path_string(&layout.path(AUDIT_POLICY_FILE))),
+        ("audit-log-path", path_string(&audit::file(layout))),
+        ("audit-log-maxsize", audit::FILE_SIZE_MIB.to_string()),
         ("audit-log-maxbackup", audit::FILES_MAX.to_string()),
     ]);
     [api_server_flags(&layout.path("pki"), ETCD_PORTS, API_PORT), own].concat()
 }
 
-fn controllers(layout: &Layout) -> Vec<String> {
-    let config = text(&layout.kubeconfig("controllers"));
+fn controller_manager_args(layout: &Layout) -> Vec<String> {
+    let config = path_string(&layout.kubeconfig("controllers"));
     flags(&[
         ("kubeconfig", config.clone()),
         ("authentication-kubeconfig", config.clone()),
         ("authorization-kubeconfig", config),
         ("use-service-account-credentials", "true".into()),
-        ("service-account-private-key-file", text(&layout.pki("accounts.key"))),
-        ("root-ca-file", text(&layout.pki("ca.crt"))),
-        ("cluster-signing-cert-file", text(&layout.pki("ca.crt"))),
-        ("cluster-signing-key-file", text(&layout.pki("ca.key"))),
-        ("node-monitor-grace-period", NODE_GRACE.into()),
+        ("service-account-private-key-file", path_string(&layout.pki("accounts.key"))),
+        ("root-ca-file", path_string(&layout.pki("ca.crt"))),
+        ("cluster-signing-cert-file", path_string(&layout.pki("ca.crt"))),
+        ("cluster-signing-key-file", path_string(&layout.pki("ca.key"))),
+        ("node-monitor-grace-period", NODE_GRACE_PERIOD.into()),
         ("leader-elect", "false".into()),
     ])
 }
 
-fn scheduler(layout: &Layout) -> Vec<String> {
-    let config = text(&layout.kubeconfig("scheduler"));
+fn scheduler_args(layout: &Layout) -> Vec<String> {
+    let config = path_string(&layout.kubeconfig("scheduler"));
     flags(&[
         ("kubeconfig", config.clone()),
         ("authentication-kubeconfig", config.clone()),
@@ -146,7 +146,7 @@ fn scheduler(layout: &Layout) -> Vec<String> {
 }
 
 fn corefile(layout: &Layout) -> String {
-    let config = text(&layout.kubeconfig("coredns"));
+    let config = path_string(&layout.kubeconfig("coredns"));
     format!(
         ".:53 {{\n\
          \x20   errors\n\

@@ -19,13 +19,13 @@ use crate::process::{log_line, run};
 
 /// Creates the network namespaces, links and routes.
 pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {
-    let mut namespaces = format!("netns add {}\n", layout.plane_namespace());
+    let mut namespaces = format!("netns add {}\n", layout.control_plane_namespace());
     for node in 1..=NODES {
         writeln!(namespaces, "netns add {}", layout.node_namespace(node))?;
     }
     batch(None, &namespaces).await?;
 
-    let plane = layout.plane_namespace();
+    let plane = layout.control_plane_namespace();
     let (host, link) = (layout.host(), layout.host_link());
     let on_host = format!(
         "link add {link} type veth peer name host netns {plane}\n\
@@ -33,10 +33,10 @@ pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {
          link set {link} up\n"
     );
     batch(None, &on_host).await?;
-    batch(Some(&plane), &on_plane(layout)?).await?;
+    batch(Some(&plane), &control_plane_ip_commands(layout)?).await?;
     for node in 1..=NODES {
         let namespace = layout.node_namespace(node);
-        batch(Some(&namespace), &on_node(layout, node)?).await?;
+        batch(Some(&namespace), &node_ip_commands(layout, node)?).await?;
         let forward = ["net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1"];
         let set = ["netns", "exec", &namespace, "sysctl", "-q", "-w"];
         run("ip", &[&set[..], &forward].concat()).await?;
@@ -44,22 +44,22 @@ pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn on_plane(layout: &Layout) -> anyhow::Result<String> {
+fn control_plane_ip_commands(layout: &Layout) -> anyhow::Result<String> {
     let mut lines = format!(
         "link set lo up\n\
          link add bridge type bridge\n\
          link set bridge up\n\
          addr add {}/30 dev host\n\
          link set host up\n",
-        layout.plane_for_host()
+        layout.control_plane_host_address()
     );
     for family in layout.families() {
-        writeln!(lines, "addr add {} dev bridge", with_prefix(family.plane()))?;
+        writeln!(lines, "addr add {} dev bridge", with_prefix(family.control_plane()))?;
     }
     for node in 1..=NODES {
         let namespace = layout.node_namespace(node);
-        writeln!(lines, "link add {} type veth peer name eth0 netns {namespace}", link(node))?;
-        writeln!(lines, "link set {} master bridge up", link(node))?;
+        writeln!(lines, "link add {} type veth peer name eth0 netns {namespace}", link_name(node))?;
+        writeln!(lines, "link set {} master bridge up", link_name(node))?;
         for family in layout.families() {
             writeln!(lines, "route add {} via {}", family.pods(node), family.node(node))?;
         }
@@ -67,7 +67,7 @@ fn on_plane(layout: &Layout) -> anyhow::Result<String> {
     Ok(lines)
 }
 
-fn on_node(layout: &Layout, node: u8) -> anyhow::Result<String> {
+fn node_ip_commands(layout: &Layout, node: u8) -> anyhow::Result<String> {
     let mut lines = "link set lo up\nlink set eth0 up\n".to_owned();
     for family in layout.families() {
         writeln!(lines, "addr add {} dev eth0", with_prefix(family.node(node)))?;
@@ -75,7 +75,7 @@ fn on_node(layout: &Layout, node: u8) -> anyhow::Result<String> {
             writeln!(lines, "route add {} via {}", family.pods(other), family.node(other))?;
         }
         // Processes on a node need a route to Services before kube-proxy rewrites the address.
-        writeln!(lines, "route add {} via {}", family.services(), family.plane())?;
+        writeln!(lines, "route add {} via {}", family.services(), family.control_plane())?;
     }
     Ok(lines)
 }
@@ -90,15 +90,15 @@ fn with_prefix(address: IpAddr) -> String {
 }
 
 /// Returns the name of the bridge's end of the link to a node.
-fn link(node: u8) -> String {
+fn link_name(node: u8) -> String {
     format!("node-{node}")
 }
 
 /// Brings the link to a node up or down.
 pub(super) async fn set_link(layout: &Layout, node: u8, up: bool) -> anyhow::Result<()> {
     let state = if up { "up" } else { "down" };
-    let line = format!("link set {} {state}\n", link(node));
-    batch(Some(&layout.plane_namespace()), &line).await
+    let line = format!("link set {} {state}\n", link_name(node));
+    batch(Some(&layout.control_plane_namespace()), &line).await
 }
 
 /// Removes the network, even if it was only partly created.
@@ -118,11 +118,11 @@ pub(super) async fn remove_network(layout: &Layout) -> anyhow::Result<()> {
 /// Returns the names of all network namespaces.
 pub(super) fn namespaces(layout: &Layout) -> Vec<String> {
     let nodes = (1..=NODES).map(|node| layout.node_namespace(node));
-    std::iter::once(layout.plane_namespace()).chain(nodes).collect()
+    std::iter::once(layout.control_plane_namespace()).chain(nodes).collect()
 }
 
 /// The sysctls that a kubelet changes at startup and does not restore.
-const SET_BY_KUBELET: [&str; 6] = [
+const KUBELET_SYSCTLS: [&str; 6] = [
     "vm/overcommit_memory",
     "vm/panic_on_oom",
     "kernel/panic",
@@ -131,7 +131,7 @@ const SET_BY_KUBELET: [&str; 6] = [
     "kernel/keys/root_maxbytes",
 ];
 
-fn saved(layout: &Layout, name: &str) -> PathBuf {
+fn sysctl_backup_path(layout: &Layout, name: &str) -> PathBuf {
     layout.path("tunables").join(name.replace('/', "."))
 }
 
@@ -142,17 +142,20 @@ fn sysctl_path(name: &str) -> PathBuf {
 /// Saves the current values of the sysctls in the state directory.
 pub(super) fn save_sysctls(layout: &Layout) -> anyhow::Result<()> {
     std::fs::create_dir_all(layout.path("tunables"))?;
-    for name in SET_BY_KUBELET {
-        std::fs::write(saved(layout, name), std::fs::read_to_string(sysctl_path(name))?)?;
+    for name in KUBELET_SYSCTLS {
+        std::fs::write(
+            sysctl_backup_path(layout, name),
+            std::fs::read_to_string(sysctl_path(name))?,
+        )?;
     }
     Ok(())
 }
 
 /// Restores the saved values of the sysctls.
 pub(super) fn restore_sysctls(layout: &Layout) -> anyhow::Result<()> {
-    for name in SET_BY_KUBELET {
+    for name in KUBELET_SYSCTLS {
         // If the value was never saved, startup failed before any kubelet ran.
-        let Ok(value) = std::fs::read_to_string(saved(layout, name)) else { continue };
+        let Ok(value) = std::fs::read_to_string(sysctl_backup_path(layout, name)) else { continue };
         if std::fs::read_to_string(sysctl_path(name))? != value {
             std::fs::write(sysctl_path(name), value).with_context(|| format!("set {name}"))?;
         }

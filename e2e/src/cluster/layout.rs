@@ -11,14 +11,14 @@ use sha2::{Digest, Sha256};
 pub const NODES: u8 = 3;
 
 /// The marker file of a completed startup. An interrupted startup is never resumed.
-const STARTED: &str = "served";
+const STARTED_MARKER: &str = "served";
 
 /// The maximum length of the state directory's path in bytes. The directory contains Unix sockets,
 /// whose paths are limited to 107 bytes.
-const STATE_LEN_MAX: usize = 64;
+const STATE_PATH_LEN_MAX: usize = 64;
 
 /// The marker file of a state directory. A directory without it is never removed.
-const MARK: &str = "pyramid-cluster";
+const CLUSTER_MARKER: &str = "pyramid-cluster";
 
 /// The content of the marker file for an IPv6-only cluster.
 const IPV6_ONLY: &str = "IPv6 only";
@@ -33,7 +33,7 @@ pub(super) const API_PORT: u16 = 6443;
 pub(super) struct Layout {
     state: PathBuf,
     /// The second byte of IPv4 addresses, and the third group of IPv6 addresses.
-    net: u8,
+    network_id: u8,
     /// Whether nodes, Pods and Services have no IPv4 addresses.
     ipv6_only: bool,
     /// The prefix of host-wide names: network namespaces and links.
@@ -42,7 +42,7 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Derives the layout from a state directory, which is created if necessary.
-    pub(super) fn of(state: &Path) -> anyhow::Result<Self> {
+    pub(super) fn from_state_dir(state: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(state).with_context(|| format!("create {}", state.display()))?;
         let state = state.canonicalize()?;
         ensure!(
@@ -52,8 +52,8 @@ impl Layout {
             PRIVATE_DIRS.join(", ")
         );
         ensure!(
-            state.as_os_str().len() <= STATE_LEN_MAX,
-            "{} is longer than {STATE_LEN_MAX} bytes; use a directory with a shorter path",
+            state.as_os_str().len() <= STATE_PATH_LEN_MAX,
+            "{} is longer than {STATE_PATH_LEN_MAX} bytes; use a directory with a shorter path",
             state.display()
         );
         let [first, second, ..]: [u8; 32] =
@@ -61,16 +61,21 @@ impl Layout {
         // Avoid the low end of 10.0.0.0/8, which home and office networks use.
         let net = 64 + first % 128;
         // An existing cluster keeps its IP families.
-        let ipv6_only = match std::fs::read_to_string(state.join(MARK)) {
+        let ipv6_only = match std::fs::read_to_string(state.join(CLUSTER_MARKER)) {
             Ok(mark) => mark == IPV6_ONLY,
             Err(_) => is_ipv6_only_requested(),
         };
-        Ok(Self { state, net, ipv6_only, prefix: format!("pyr{first:02x}{second:02x}") })
+        Ok(Self {
+            state,
+            network_id: net,
+            ipv6_only,
+            prefix: format!("pyr{first:02x}{second:02x}"),
+        })
     }
 
     /// Returns whether a cluster was started here and has not been torn down.
     pub(super) fn is_marked(&self) -> bool {
-        self.path(MARK).is_file()
+        self.path(CLUSTER_MARKER).is_file()
     }
 
     /// Claims the directory for a cluster by writing the marker file.
@@ -82,17 +87,17 @@ impl Layout {
             self.state.display()
         );
         let families = if self.ipv6_only { IPV6_ONLY } else { "IPv4 and IPv6" };
-        Ok(std::fs::write(self.path(MARK), families)?)
+        Ok(std::fs::write(self.path(CLUSTER_MARKER), families)?)
     }
 
     /// Returns whether startup completed.
     pub(super) fn is_started(&self) -> bool {
-        self.path(STARTED).is_file()
+        self.path(STARTED_MARKER).is_file()
     }
 
     /// Records that startup completed.
     pub(super) fn mark_started(&self) -> anyhow::Result<()> {
-        Ok(std::fs::write(self.path(STARTED), "")?)
+        Ok(std::fs::write(self.path(STARTED_MARKER), "")?)
     }
 
     /// Removes the directory and its contents.
@@ -101,7 +106,7 @@ impl Layout {
         // The marker is removed last, so that a failed removal can be retried.
         for entry in std::fs::read_dir(&self.state)? {
             let entry = entry?;
-            if entry.file_name() == MARK {
+            if entry.file_name() == CLUSTER_MARKER {
                 continue;
             }
             let removed = if entry.file_type()?.is_dir() {
@@ -111,7 +116,7 @@ impl Layout {
             };
             removed.with_context(|| format!("remove {}", entry.path().display()))?;
         }
-        std::fs::remove_file(self.path(MARK))?;
+        std::fs::remove_file(self.path(CLUSTER_MARKER))?;
         Ok(std::fs::remove_dir(&self.state)?)
     }
 
@@ -144,7 +149,7 @@ impl Layout {
     }
 
     /// Returns the network namespace of the control plane.
-    pub(super) fn plane_namespace(&self) -> String {
+    pub(super) fn control_plane_namespace(&self) -> String {
         format!("{}-plane", self.prefix)
     }
 
@@ -159,14 +164,18 @@ impl Layout {
     }
 
     /// Returns the default IP family of Services, which is also the primary one of nodes and Pods.
-    pub(super) fn first_family(&self) -> IpFamily {
-        if self.ipv6_only { IpFamily::Ipv6(self.net) } else { IpFamily::Ipv4(self.net) }
+    pub(super) fn primary_family(&self) -> IpFamily {
+        if self.ipv6_only {
+            IpFamily::Ipv6(self.network_id)
+        } else {
+            IpFamily::Ipv4(self.network_id)
+        }
     }
 
     /// Returns the IP families of the cluster, primary first.
     pub(super) fn families(&self) -> Vec<IpFamily> {
-        let second = (!self.ipv6_only).then_some(IpFamily::Ipv6(self.net));
-        std::iter::once(self.first_family()).chain(second).collect()
+        let second = (!self.ipv6_only).then_some(IpFamily::Ipv6(self.network_id));
+        std::iter::once(self.primary_family()).chain(second).collect()
     }
 
     /// Formats a comma-separated flag value with one element per IP family.
@@ -177,12 +186,12 @@ impl Layout {
 
     /// Returns the host's address on the link to the control plane. That link always uses IPv4.
     pub(super) fn host(&self) -> Ipv4Addr {
-        Ipv4Addr::new(10, self.net, 255, 1)
+        Ipv4Addr::new(10, self.network_id, 255, 1)
     }
 
     /// Returns the control plane's address as seen from the host.
-    pub(super) fn plane_for_host(&self) -> Ipv4Addr {
-        Ipv4Addr::new(10, self.net, 255, 2)
+    pub(super) fn control_plane_host_address(&self) -> Ipv4Addr {
+        Ipv4Addr::new(10, self.network_id, 255, 2)
     }
 }
 
@@ -208,7 +217,7 @@ pub(super) enum IpFamily {
 }
 
 /// The subnet of Services.
-const SERVICES: u8 = 192;
+const SERVICE_SUBNET: u8 = 192;
 
 impl IpFamily {
     fn address(self, subnet: u8, host: u8) -> IpAddr {
@@ -244,7 +253,7 @@ impl IpFamily {
     }
 
     /// Returns the control plane's address as seen from nodes and Pods.
-    pub(super) fn plane(self) -> IpAddr {
+    pub(super) fn control_plane(self) -> IpAddr {
         self.address(0, 1)
     }
 
@@ -260,12 +269,12 @@ impl IpFamily {
 
     /// Returns the Service range. The API server accepts at most 20 host bits.
     pub(super) fn services(self) -> String {
-        self.range(SERVICES, 20, 112)
+        self.range(SERVICE_SUBNET, 20, 112)
     }
 
     /// Returns the address of the `kubernetes` Service, which is the first in the range.
     pub(super) fn kubernetes_service(self) -> IpAddr {
-        self.address(SERVICES, 1)
+        self.address(SERVICE_SUBNET, 1)
     }
 }
 
@@ -278,9 +287,9 @@ mod tests {
     fn layout_is_derived_from_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         let (one, two) = (dir.path().join("one"), dir.path().join("two"));
-        let layout = Layout::of(&one).unwrap();
-        assert_eq!(layout, Layout::of(&dir.path().join("./one")).unwrap());
-        assert_ne!(layout.host_link(), Layout::of(&two).unwrap().host_link());
+        let layout = Layout::from_state_dir(&one).unwrap();
+        assert_eq!(layout, Layout::from_state_dir(&dir.path().join("./one")).unwrap());
+        assert_ne!(layout.host_link(), Layout::from_state_dir(&two).unwrap().host_link());
         // Interface names are limited to 15 characters.
         assert!(layout.host_link().len() <= 15, "{}", layout.host_link());
     }
@@ -288,21 +297,21 @@ mod tests {
     #[test]
     fn existing_cluster_keeps_its_ip_families() {
         let dir = tempfile::tempdir().unwrap();
-        let dual_stack = Layout { ipv6_only: false, ..Layout::of(dir.path()).unwrap() };
+        let dual_stack = Layout { ipv6_only: false, ..Layout::from_state_dir(dir.path()).unwrap() };
         let ipv6_only = Layout { ipv6_only: true, ..dual_stack.clone() };
-        let net = dual_stack.net;
+        let net = dual_stack.network_id;
         assert_eq!(dual_stack.families(), [IpFamily::Ipv4(net), IpFamily::Ipv6(net)]);
         assert_eq!(ipv6_only.families(), [IpFamily::Ipv6(net)]);
         for layout in [dual_stack, ipv6_only] {
             layout.mark().unwrap();
-            assert_eq!(Layout::of(dir.path()).unwrap(), layout);
+            assert_eq!(Layout::from_state_dir(dir.path()).unwrap(), layout);
         }
     }
 
     #[test]
     fn unrelated_directory_is_never_claimed_or_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::of(&dir.path().join("state")).unwrap();
+        let layout = Layout::from_state_dir(&dir.path().join("state")).unwrap();
         std::fs::write(layout.path("file"), "").unwrap();
         assert!(layout.mark().is_err());
         assert!(layout.remove().is_err());
@@ -317,14 +326,14 @@ mod tests {
 
     #[test]
     fn directory_hidden_by_node_mounts_is_rejected() {
-        let error = Layout::of(Path::new("/var/lib")).unwrap_err().to_string();
+        let error = Layout::from_state_dir(Path::new("/var/lib")).unwrap_err().to_string();
         assert!(error.starts_with("/var/lib cannot hold a cluster"), "{error}");
     }
 
     #[test]
     fn both_families_have_the_same_subnets() {
         let addresses = |family: IpFamily| {
-            let nodes = [family.plane(), family.node(2), family.kubernetes_service()];
+            let nodes = [family.control_plane(), family.node(2), family.kubernetes_service()];
             let ranges = [family.cluster(), family.pods(2), family.services()];
             (nodes.map(|address| address.to_string()), ranges)
         };

@@ -7,21 +7,21 @@ use serde_json::json;
 use crate::cluster::certificates::write_json;
 use crate::cluster::layout::{IpFamily, Layout, PRIVATE_DIRS, node_name};
 use crate::cluster::tools::Tools;
-use crate::cluster::unit::{Unit, UnitProgram, quoted};
+use crate::cluster::unit::{Unit, UnitProgram, shell_quote};
 
 /// The number of `PersistentVolume`s per node. Spare ones replace volumes that a claim has lost.
-pub(super) const VOLUMES: u8 = 12;
+pub(super) const VOLUMES_PER_NODE: u8 = 12;
 
 /// The sandbox image, as tagged by `e2e/cluster/images.sh`.
-const PAUSE: &str = "localhost/pause:1";
+const PAUSE_IMAGE: &str = "localhost/pause:1";
 
 /// The containerd socket as seen from inside the node.
-const SOCKET: &str = "/run/containerd/containerd.sock";
+const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// Writes the configuration files and returns the unit.
 pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result<Unit> {
     let dir = layout.node(number);
-    for volume in 1..=VOLUMES {
+    for volume in 1..=VOLUMES_PER_NODE {
         std::fs::create_dir_all(volume_path(layout, number, volume))?;
     }
     // On a real node, `/run` is in memory and does not survive a restart.
@@ -33,23 +33,23 @@ pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result
     for replaced in PRIVATE_DIRS {
         let own = dir.join(replaced.trim_start_matches('/').replace('/', "-"));
         std::fs::create_dir_all(&own)?;
-        setup += &format!("mount --bind {} {replaced}\n", quoted(&own.display().to_string()));
+        setup += &format!("mount --bind {} {replaced}\n", shell_quote(&own.display().to_string()));
     }
     std::fs::create_dir(memory.join("lock"))?;
     let file = |name: &str| dir.join(name);
     std::fs::create_dir_all(file("net.d"))?;
     write_json(&file("net.d/10-pods.conflist"), &pod_network(layout, number))?;
     std::fs::write(file("resolv.conf"), "")?;
-    write_json(&file("kubelet.json"), &kubelet(layout, number))?;
-    write_json(&file("proxy.json"), &proxy(layout, number))?;
-    std::fs::write(file("containerd.toml"), containerd(layout, tools, number))?;
+    write_json(&file("kubelet.json"), &kubelet_config(layout, number))?;
+    write_json(&file("proxy.json"), &kube_proxy_config(layout, number))?;
+    std::fs::write(file("containerd.toml"), containerd_config(layout, tools, number))?;
     let flag = |name: &str, value: String| format!("--{name}={value}");
     let text = |path: PathBuf| path.display().to_string();
     Ok(Unit {
         name: node_name(number),
         network: layout.node_namespace(number),
         setup,
-        parts: vec![
+        programs: vec![
             UnitProgram {
                 name: "containerd",
                 program: "containerd".into(),
@@ -81,7 +81,7 @@ pub(super) fn volume_path(layout: &Layout, node: u8, volume: u8) -> PathBuf {
 
 /// Returns the path of a node's containerd socket as seen from the host.
 pub(super) fn socket(layout: &Layout, number: u8) -> PathBuf {
-    layout.node(number).join(SOCKET.trim_start_matches('/'))
+    layout.node(number).join(CONTAINERD_SOCKET.trim_start_matches('/'))
 }
 
 /// Returns the ids of the containers that a node has started and not removed.
@@ -121,7 +121,7 @@ fn pod_network(layout: &Layout, number: u8) -> serde_json::Value {
     })
 }
 
-fn kubelet(layout: &Layout, number: u8) -> serde_json::Value {
+fn kubelet_config(layout: &Layout, number: u8) -> serde_json::Value {
     let name = node_name(number);
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -134,9 +134,9 @@ fn kubelet(layout: &Layout, number: u8) -> serde_json::Value {
         "authorization": { "mode": "Webhook" },
         "tlsCertFile": layout.pki(&format!("{name}.crt")),
         "tlsPrivateKeyFile": layout.pki(&format!("{name}.key")),
-        "containerRuntimeEndpoint": format!("unix://{SOCKET}"),
+        "containerRuntimeEndpoint": format!("unix://{CONTAINERD_SOCKET}"),
         "clusterDomain": "cluster.local",
-        "clusterDNS": [layout.first_family().plane()],
+        "clusterDNS": [layout.primary_family().control_plane()],
         // Pods must not inherit the host's search domains.
         "resolvConf": layout.node(number).join("resolv.conf"),
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
@@ -165,7 +165,7 @@ fn kubelet(layout: &Layout, number: u8) -> serde_json::Value {
     })
 }
 
-fn proxy(layout: &Layout, number: u8) -> serde_json::Value {
+fn kube_proxy_config(layout: &Layout, number: u8) -> serde_json::Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
@@ -182,16 +182,16 @@ fn proxy(layout: &Layout, number: u8) -> serde_json::Value {
     })
 }
 
-fn containerd(layout: &Layout, tools: &Tools, number: u8) -> String {
+fn containerd_config(layout: &Layout, tools: &Tools, number: u8) -> String {
     let plugins = tools.plugins().display();
     let network = layout.node(number).join("net.d");
     let network = network.display();
     format!(
         "version = 2\n\
          [grpc]\n\
-         address = \"{SOCKET}\"\n\
+         address = \"{CONTAINERD_SOCKET}\"\n\
          [plugins.\"io.containerd.grpc.v1.cri\"]\n\
-         sandbox_image = \"{PAUSE}\"\n\
+         sandbox_image = \"{PAUSE_IMAGE}\"\n\
          restrict_oom_score_adj = true\n\
          [plugins.\"io.containerd.grpc.v1.cri\".cni]\n\
          bin_dir = \"{plugins}\"\n\

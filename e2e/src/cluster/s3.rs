@@ -9,13 +9,13 @@ use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
 use crate::cluster::layout::Layout;
-use crate::cluster::unit::{self, Unit, UnitProgram, quoted};
+use crate::cluster::unit::{self, Unit, UnitProgram, shell_quote};
 use crate::process::{DEADLINE, wait_until};
 use crate::seaweed::signed::Request;
 use crate::seaweed::{self, Credentials, REGION};
 
 /// The name of the unit.
-pub(super) const UNIT: &str = "s3";
+pub(super) const UNIT_NAME: &str = "s3";
 
 /// The S3 port, for both Pods and the host.
 const PORT: u16 = 8333;
@@ -34,7 +34,7 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
     std::fs::write(dir.join("identities.json"), seaweed::identities())?;
     // The server creates sockets with fixed names in /tmp, so it gets a private one. The state
     // directory may be below /tmp and is mounted elsewhere first.
-    let word = |path: &std::path::Path| quoted(&path.display().to_string());
+    let word = |path: &std::path::Path| shell_quote(&path.display().to_string());
     let setup = format!(
         "mount -t tmpfs own /run\n\
          mkdir /run/state\n\
@@ -48,7 +48,7 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
     );
     let mut arguments = seaweed::common_arguments();
     arguments.extend([
-        format!("-ip={}", layout.first_family().plane()),
+        format!("-ip={}", layout.primary_family().control_plane()),
         // With this address, Go programs also listen on all IPv6 addresses.
         "-ip.bind=0.0.0.0".to_owned(),
         "-dir=/run/state/data".to_owned(),
@@ -56,10 +56,10 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
         "-s3.config=/run/state/identities.json".to_owned(),
     ]);
     Ok(Unit {
-        name: UNIT.to_owned(),
-        network: layout.plane_namespace(),
+        name: UNIT_NAME.to_owned(),
+        network: layout.control_plane_namespace(),
         setup,
-        parts: vec![UnitProgram { name: "weed", program: "/run/weed".into(), arguments }],
+        programs: vec![UnitProgram { name: "weed", program: "/run/weed".into(), arguments }],
     })
 }
 
@@ -72,20 +72,20 @@ pub struct S3<'a> {
 impl S3<'_> {
     /// Kills the server with SIGKILL. Stored objects are kept.
     pub async fn stop(&self) -> anyhow::Result<()> {
-        unit::stop(self.layout, UNIT).await
+        unit::stop(self.layout, UNIT_NAME).await
     }
 
     /// Starts the server and waits until the bucket accepts writes.
     pub async fn start(&self) -> anyhow::Result<()> {
         let layout = self.layout;
-        if !unit::is_running(layout, UNIT) {
+        if !unit::is_running(layout, UNIT_NAME) {
             unit(layout)?.start(layout).await?;
         }
-        wait_until("SeaweedFS is ready", DEADLINE, async || Ok(self.accepts_writes().await)).await
+        wait_until("SeaweedFS is ready", DEADLINE, async || Ok(self.probe_write().await)).await
     }
 
     /// Creates the bucket and tests a write. The server knows buckets before its volumes are ready.
-    async fn accepts_writes(&self) -> bool {
+    async fn probe_write(&self) -> bool {
         let send = async |method, path: String| {
             let request = Request::new(method, path).body(bytes::Bytes::from_static(b"content"));
             request
@@ -105,13 +105,13 @@ impl S3<'_> {
     /// Returns the server's address as seen from the host.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        (self.layout.plane_for_host(), PORT).into()
+        (self.layout.control_plane_host_address(), PORT).into()
     }
 
     /// Opens the bucket from the host.
     pub async fn open(&self) -> anyhow::Result<Arc<dyn ObjectStore>> {
         let credentials = self.layout.path("s3-credentials");
-        Credentials::admin().write_into(&credentials)?;
+        Credentials::admin().write_files(&credentials)?;
         let options = S3Options {
             endpoint: Some(format!("http://{}", self.address())),
             region: Some(REGION.to_owned()),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 
 /// The binaries that are built from Go modules and linked into `.tools`.
-const BUILT: [&str; 9] = [
+const BUILT_TOOLS: [&str; 9] = [
     "etcd",
     "kube-apiserver",
     "kube-controller-manager",
@@ -19,7 +19,7 @@ const BUILT: [&str; 9] = [
 ];
 
 /// The binaries that come from the distribution, with their Debian packages.
-const INSTALLED: [(&str, &str); 9] = [
+const SYSTEM_TOOLS: [(&str, &str); 9] = [
     ("containerd", "containerd"),
     ("ctr", "containerd"),
     ("runc", "runc"),
@@ -52,7 +52,7 @@ impl Tools {
         let checkout = checkout()?;
         let plugins = PLUGIN_DIRS.iter().map(PathBuf::from);
         let plugins = plugins.into_iter().find(|dir| dir.join("bridge").is_file());
-        let mut packages: Vec<&str> = INSTALLED
+        let mut packages: Vec<&str> = SYSTEM_TOOLS
             .iter()
             .filter(|(program, _)| !is_installed(program))
             .map(|(_, package)| *package)
@@ -70,7 +70,7 @@ impl Tools {
             checkout: checkout.to_owned(),
             plugins: plugins.context("CNI plugins not found")?,
         };
-        ensure_built(&tools.dir(), &BUILT, "`make cluster-tools`")?;
+        ensure_built(&tools.dir(), &BUILT_TOOLS, "`make cluster-tools`")?;
         Ok(tools)
     }
 

@@ -24,13 +24,13 @@ use crate::process::{DEADLINE, wait_until};
 
 /// Records the process identity in `$1`, then runs script `$3` in network namespace `$2`. The
 /// record is written first, so every unit that exists can be found.
-const ENTER: &str = r#"
+const ENTER_SCRIPT: &str = r#"
 cat /proc/$$/stat >"$1.part" && mv "$1.part" "$1" &&
 exec nsenter --net="$2" unshare --mount --pid --fork --kill-child --mount-proc sh "$3"
 "#;
 
 /// The start of a unit's script. The shell also reaps orphaned processes while it waits.
-const PRELUDE: &str = r#"set -eu
+const SCRIPT_PRELUDE: &str = r#"set -eu
 part() {
     log=$1
     shift
@@ -44,7 +44,7 @@ part() {
 "#;
 
 /// The file descriptors that a POSIX shell can redirect, which limits the parts of a unit.
-const LOG_FILES: std::ops::RangeInclusive<u8> = 3..=9;
+const LOG_DESCRIPTORS: std::ops::RangeInclusive<u8> = 3..=9;
 
 /// One program of a unit.
 #[derive(Clone, Debug)]
@@ -61,13 +61,13 @@ pub(super) struct Unit {
     pub(super) network: String,
     /// Shell commands that run first, in the unit's mount namespace.
     pub(super) setup: String,
-    pub(super) parts: Vec<UnitProgram>,
+    pub(super) programs: Vec<UnitProgram>,
 }
 
 impl Unit {
     /// Starts the unit without waiting for its programs to become ready.
     pub(super) async fn start(&self, layout: &Layout) -> anyhow::Result<()> {
-        let record = record(layout, &self.name);
+        let record = pid_file(layout, &self.name);
         let script = record.with_extension("sh");
         std::fs::create_dir_all(layout.path("units"))?;
         std::fs::create_dir_all(layout.logs())?;
@@ -75,7 +75,7 @@ impl Unit {
         let log = std::fs::File::create(layout.logs().join(format!("{}.log", self.name)))?;
         // A separate session keeps terminal signals away from the unit.
         let mut child = Command::new("setsid")
-            .args(["sh", "-c", ENTER, &self.name])
+            .args(["sh", "-c", ENTER_SCRIPT, &self.name])
             .arg(&record)
             .arg(Path::new("/run/netns").join(&self.network))
             .arg(&script)
@@ -85,25 +85,25 @@ impl Unit {
             .spawn()
             .context("start setsid")?;
         let recorded = wait_until("the unit is recorded", DEADLINE, async || {
-            Ok(Process::recorded(&record).is_some_and(|process| process.is_running())
+            Ok(Process::from_pid_file(&record).is_some_and(|process| process.is_running())
                 || child.try_wait()?.is_some())
         });
         recorded.await.with_context(|| format!("start {}", self.name))
     }
 
     fn script(&self, logs: &Path) -> String {
-        let mut script = PRELUDE.to_owned();
+        let mut script = SCRIPT_PRELUDE.to_owned();
         // Logs are opened first, because the setup may mount over their directory.
-        for (file, part) in LOG_FILES.zip(&self.parts) {
+        for (file, part) in LOG_DESCRIPTORS.zip(&self.programs) {
             let log = logs.join(format!("{}-{}.log", self.name, part.name));
-            script += &format!("exec {file}>>{}\n", quoted(&log.display().to_string()));
+            script += &format!("exec {file}>>{}\n", shell_quote(&log.display().to_string()));
         }
         script += &self.setup;
-        for (file, part) in LOG_FILES.zip(&self.parts) {
-            script += &format!("part {file} {}", quoted(&part.program.display().to_string()));
+        for (file, part) in LOG_DESCRIPTORS.zip(&self.programs) {
+            script += &format!("part {file} {}", shell_quote(&part.program.display().to_string()));
             for word in &part.arguments {
                 script.push(' ');
-                script.push_str(&quoted(word));
+                script.push_str(&shell_quote(word));
             }
             script.push('\n');
         }
@@ -113,24 +113,24 @@ impl Unit {
 }
 
 /// Quotes a string as a single shell word.
-pub(super) fn quoted(word: &str) -> String {
+pub(super) fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Returns the file that records the process of a unit.
-fn record(layout: &Layout, unit: &str) -> PathBuf {
+fn pid_file(layout: &Layout, unit: &str) -> PathBuf {
     layout.path("units").join(unit)
 }
 
 /// Returns whether the unit is running.
 pub(super) fn is_running(layout: &Layout, unit: &str) -> bool {
-    Process::recorded(&record(layout, unit)).is_some_and(|process| process.is_running())
+    Process::from_pid_file(&pid_file(layout, unit)).is_some_and(|process| process.is_running())
 }
 
 /// Kills a unit, if it is running, and waits until all of its processes have exited.
 pub(super) async fn stop(layout: &Layout, unit: &str) -> anyhow::Result<()> {
-    let record = record(layout, unit);
-    if let Some(process) = Process::recorded(&record) {
+    let record = pid_file(layout, unit);
+    if let Some(process) = Process::from_pid_file(&record) {
         wait_until("all processes of the unit have exited", DEADLINE, async || {
             if !process.is_running() {
                 return Ok(true);
@@ -139,7 +139,7 @@ pub(super) async fn stop(layout: &Layout, unit: &str) -> anyhow::Result<()> {
             // after all others.
             let first = process.children();
             for id in if first.is_empty() { vec![process.id] } else { first } {
-                signal(id)?;
+                kill_process(id)?;
             }
             Ok(false)
         })
@@ -151,7 +151,7 @@ pub(super) async fn stop(layout: &Layout, unit: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the names of all units that were started.
-pub(super) fn recorded(layout: &Layout) -> anyhow::Result<Vec<String>> {
+pub(super) fn started_units(layout: &Layout) -> anyhow::Result<Vec<String>> {
     let Ok(entries) = std::fs::read_dir(layout.path("units")) else { return Ok(Vec::new()) };
     let mut units = Vec::new();
     for entry in entries {
@@ -165,11 +165,11 @@ pub(super) fn recorded(layout: &Layout) -> anyhow::Result<Vec<String>> {
 }
 
 /// Kills all processes in a network namespace, including unrecorded ones.
-pub(super) async fn kill_all_in(network: &str) -> anyhow::Result<()> {
+pub(super) async fn kill_namespace_processes(network: &str) -> anyhow::Result<()> {
     wait_until("all processes have exited", DEADLINE, async || {
-        let processes = processes_in(network)?;
+        let processes = namespace_processes(network)?;
         for process in &processes {
-            signal(process.id)?;
+            kill_process(process.id)?;
         }
         Ok(processes.is_empty())
     })
@@ -181,32 +181,33 @@ pub(super) async fn kill_all_in(network: &str) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if the process has exited or shares the caller's network namespace.
-pub(super) fn kill_network_of(process: Process) -> anyhow::Result<()> {
-    let network = |id: &str| Network::at(&Path::new("/proc").join(id).join("ns/net"));
+pub(super) fn kill_pod_processes(process: Process) -> anyhow::Result<()> {
+    let network =
+        |id: &str| NetworkNamespace::from_path(&Path::new("/proc").join(id).join("ns/net"));
     let of_pod = network(&process.id.to_string()).context("process has exited")?;
     ensure!(Some(of_pod) != network("self"), "process is in the host network namespace");
     for process in of_pod.processes()? {
-        signal(process.id)?;
+        kill_process(process.id)?;
     }
     Ok(())
 }
 
 /// Returns the processes in a network namespace, or none if it does not exist.
-fn processes_in(network: &str) -> anyhow::Result<Vec<Process>> {
-    let network = Network::at(&Path::new("/run/netns").join(network));
-    network.map_or_else(|| Ok(Vec::new()), Network::processes)
+fn namespace_processes(network: &str) -> anyhow::Result<Vec<Process>> {
+    let network = NetworkNamespace::from_path(&Path::new("/run/netns").join(network));
+    network.map_or_else(|| Ok(Vec::new()), NetworkNamespace::processes)
 }
 
 /// The kernel's identity of a network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Network {
+struct NetworkNamespace {
     device: u64,
     inode: u64,
 }
 
-impl Network {
+impl NetworkNamespace {
     /// Returns the namespace that this file refers to.
-    fn at(path: &Path) -> Option<Self> {
+    fn from_path(path: &Path) -> Option<Self> {
         let file = std::fs::metadata(path).ok()?;
         Some(Self { device: file.dev(), inode: file.ino() })
     }
@@ -217,8 +218,8 @@ impl Network {
             let entry = entry?;
             let Ok(id) = entry.file_name().to_string_lossy().parse() else { continue };
             // A process that has exited has no namespace.
-            if Self::at(&entry.path().join("ns/net")) == Some(self) {
-                processes.extend(Process::now(id));
+            if Self::from_path(&entry.path().join("ns/net")) == Some(self) {
+                processes.extend(Process::from_pid(id));
             }
         }
         Ok(processes)
@@ -229,12 +230,12 @@ impl Network {
 pub(super) fn processes(layout: &Layout) -> anyhow::Result<Vec<Process>> {
     let mut all = Vec::new();
     for network in host::namespaces(layout) {
-        all.extend(processes_in(&network)?);
+        all.extend(namespace_processes(&network)?);
     }
     Ok(all)
 }
 
-fn signal(id: i32) -> anyhow::Result<()> {
+fn kill_process(id: i32) -> anyhow::Result<()> {
     match kill(Pid::from_raw(id), Signal::SIGKILL) {
         // ESRCH means that the process has already exited.
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
@@ -252,7 +253,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    fn recorded(record: &Path) -> Option<Self> {
+    fn from_pid_file(record: &Path) -> Option<Self> {
         Self::parse(&std::fs::read_to_string(record).ok()?)
     }
 
@@ -269,12 +270,12 @@ impl Process {
     }
 
     /// Returns the process that currently has this id.
-    pub(super) fn now(id: i32) -> Option<Self> {
+    pub(super) fn from_pid(id: i32) -> Option<Self> {
         Self::parse(&std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
     }
 
     pub(super) fn is_running(self) -> bool {
-        let now = Self::now(self.id);
+        let now = Self::from_pid(self.id);
         now.is_some_and(|now| now.start == self.start && !matches!(now.state, 'Z' | 'X'))
     }
 
@@ -286,21 +287,22 @@ impl Process {
     }
 }
 
-const ROOT: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// The parent cgroup of the containers of all nodes.
-const PARENT: &str = "k8s.io";
+const PARENT_CGROUP: &str = "k8s.io";
 
 /// Returns the possible cgroup directories of these containers, for both cgroup v1 and v2.
 pub(super) fn cgroup_dirs(containers: &[String]) -> anyhow::Result<Vec<PathBuf>> {
-    let in_hierarchy =
-        |root: &Path| containers.iter().map(|id| root.join(PARENT).join(id)).collect::<Vec<_>>();
+    let in_hierarchy = |root: &Path| {
+        containers.iter().map(|id| root.join(PARENT_CGROUP).join(id)).collect::<Vec<_>>()
+    };
     Ok(hierarchies()?.iter().flat_map(|root| in_hierarchy(root)).collect())
 }
 
 fn hierarchies() -> anyhow::Result<Vec<PathBuf>> {
-    let mut roots = vec![PathBuf::from(ROOT)];
-    for entry in std::fs::read_dir(ROOT)? {
+    let mut roots = vec![PathBuf::from(CGROUP_ROOT)];
+    for entry in std::fs::read_dir(CGROUP_ROOT)? {
         let entry = entry?;
         // Skip the symlinks that cgroup v1 has for hierarchies with two names.
         if entry.file_type()?.is_dir() {
@@ -316,7 +318,7 @@ pub(super) fn cgroup_processes(dir: &Path) -> anyhow::Result<Vec<Process>> {
     // A cgroup that is removed concurrently has no processes.
     let ids = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     let ids = ids.lines().filter_map(|id| id.parse().ok());
-    let mut found: Vec<Process> = ids.filter_map(Process::now).collect();
+    let mut found: Vec<Process> = ids.filter_map(Process::from_pid).collect();
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
@@ -334,7 +336,7 @@ pub(super) async fn remove_cgroups(containers: &[String]) -> anyhow::Result<()> 
     }
     for root in hierarchies()? {
         // The removal fails if the host has other containers in this cgroup.
-        drop(std::fs::remove_dir(root.join(PARENT)));
+        drop(std::fs::remove_dir(root.join(PARENT_CGROUP)));
     }
     Ok(())
 }
@@ -376,7 +378,7 @@ mod tests {
 
     #[test]
     fn reused_process_id_is_detected() {
-        let own = Process::now(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let own = Process::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(own.is_running());
         assert!(!Process { start: own.start + 1, ..own }.is_running());
     }
@@ -385,7 +387,7 @@ mod tests {
     fn quoted_words_reach_the_program_unchanged() {
         let word = "it's \"$HOME\" \\ `x`";
         let output = std::process::Command::new("sh")
-            .args(["-c", &format!("printf %s {}", quoted(word))])
+            .args(["-c", &format!("printf %s {}", shell_quote(word))])
             .output()
             .unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), word);

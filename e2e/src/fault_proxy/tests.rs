@@ -10,7 +10,7 @@ use crate::seaweed::signed::Request;
 use crate::seaweed::{Credentials, Seaweed};
 
 /// The object size, which exceeds a single socket read.
-const LEN: usize = 300_000;
+const OBJECT_LEN: usize = 300_000;
 
 struct ProxyFixture {
     server: &'static Seaweed,
@@ -48,19 +48,19 @@ impl ProxyFixture {
     }
 
     /// Reads an object directly from the server.
-    async fn stored(&self, name: &str) -> Option<Vec<u8>> {
+    async fn read_from_server(&self, name: &str) -> Option<Vec<u8>> {
         let get = Request::new(Method::GET, format!("{}-{name}", self.object));
         let (status, body) = self.server.send(get).await.unwrap();
         (status == StatusCode::OK).then(|| body.to_vec())
     }
 
-    fn injected(&self, fault: Fault) -> u64 {
+    fn injected_count(&self, fault: Fault) -> u64 {
         self.proxy.injected_faults().get(&fault).copied().unwrap_or(0)
     }
 }
 
 fn content() -> Bytes {
-    (0..LEN).map(|index| u8::try_from(index % 251).unwrap()).collect::<Vec<u8>>().into()
+    (0..OBJECT_LEN).map(|index| u8::try_from(index % 251).unwrap()).collect::<Vec<u8>>().into()
 }
 
 fn flipped_bits(one: &[u8], other: &[u8]) -> u32 {
@@ -73,8 +73,8 @@ async fn traffic_without_faults_is_forwarded_and_counted() {
     let world = ProxyFixture::new().await;
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
     assert_eq!(world.get().await.unwrap(), (StatusCode::OK, content().to_vec()));
-    assert_eq!(world.stored("a").await.unwrap(), content());
-    let len = u64::try_from(LEN).unwrap();
+    assert_eq!(world.read_from_server("a").await.unwrap(), content());
+    let len = u64::try_from(OBJECT_LEN).unwrap();
     let expected = BTreeMap::from([
         (S3Operation::Put, Traffic { requests: 1, to_server: len, to_client: 0 }),
         (S3Operation::Get, Traffic { requests: 1, to_server: 0, to_client: len }),
@@ -95,7 +95,11 @@ async fn error_responses_do_not_reach_the_server() {
     ] {
         world.proxy.fail_next(S3Operation::Put, fault);
         assert_eq!(world.send(world.put("a")).await.unwrap().0, status, "{fault:?}");
-        assert_eq!((world.stored("a").await, world.injected(fault)), (None, 1), "{fault:?}");
+        assert_eq!(
+            (world.read_from_server("a").await, world.injected_count(fault)),
+            (None, 1),
+            "{fault:?}"
+        );
     }
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
 }
@@ -110,7 +114,7 @@ async fn connection_is_reset_before_or_after_the_put() {
         world.proxy.fail_next(S3Operation::Put, fault);
         assert!(world.send(world.put(&name)).await.is_err(), "{name}");
         assert_eq!(
-            (world.stored(&name).await.is_some(), world.injected(fault)),
+            (world.read_from_server(&name).await.is_some(), world.injected_count(fault)),
             (stored, 1),
             "{name}"
         );
@@ -123,10 +127,10 @@ async fn successful_put_can_be_reported_as_failed() {
     world.proxy.fail_next(S3Operation::Put, Fault::FailedAfterSuccess);
     let (status, _) = world.send(world.put("a")).await.unwrap();
     assert_eq!(
-        (status, world.injected(Fault::FailedAfterSuccess)),
+        (status, world.injected_count(Fault::FailedAfterSuccess)),
         (StatusCode::PRECONDITION_FAILED, 1)
     );
-    assert_eq!(world.stored("a").await.unwrap(), content());
+    assert_eq!(world.read_from_server("a").await.unwrap(), content());
 }
 
 #[tokio::test]
@@ -134,31 +138,34 @@ async fn bodies_are_cut_flipped_and_slowed() {
     let world = ProxyFixture::new().await;
     world.proxy.fail_next(S3Operation::Get, Fault::TruncateBody);
     assert!(world.get().await.is_err());
-    world.proxy.fail_next(S3Operation::Get, Fault::FlipResponse);
+    world.proxy.fail_next(S3Operation::Get, Fault::CorruptResponse);
     assert_eq!(flipped_bits(&world.get().await.unwrap().1, &content()), 1);
     world.proxy.fail_next(S3Operation::Get, Fault::SlowBody);
     let start = tokio::time::Instant::now();
     assert_eq!(world.get().await.unwrap().1, content());
     assert!(start.elapsed() >= Duration::from_millis(450), "{:?}", start.elapsed());
-    for fault in [Fault::TruncateBody, Fault::FlipResponse, Fault::SlowBody] {
-        assert_eq!(world.injected(fault), 1, "{fault:?}");
+    for fault in [Fault::TruncateBody, Fault::CorruptResponse, Fault::SlowBody] {
+        assert_eq!(world.injected_count(fault), 1, "{fault:?}");
     }
 }
 
 #[tokio::test]
 async fn corrupted_put_is_stored_unless_checksummed() {
     let world = ProxyFixture::new().await;
-    world.proxy.fail_next(S3Operation::Put, Fault::FlipPut);
+    world.proxy.fail_next(S3Operation::Put, Fault::CorruptRequest);
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
-    assert_eq!(flipped_bits(&world.stored("a").await.unwrap(), &content()), 1);
+    assert_eq!(flipped_bits(&world.read_from_server("a").await.unwrap(), &content()), 1);
 
     // The header is the CRC-32C of the content in base64.
     let checked = || world.put("b").header("x-amz-checksum-crc32c", "bhUrcQ==");
-    world.proxy.fail_next(S3Operation::Put, Fault::FlipPut);
+    world.proxy.fail_next(S3Operation::Put, Fault::CorruptRequest);
     assert_eq!(world.send(checked()).await.unwrap().0, StatusCode::BAD_REQUEST);
-    assert_eq!((world.stored("b").await, world.injected(Fault::FlipPut)), (None, 2));
+    assert_eq!(
+        (world.read_from_server("b").await, world.injected_count(Fault::CorruptRequest)),
+        (None, 2)
+    );
     assert_eq!(world.send(checked()).await.unwrap().0, StatusCode::OK);
-    assert_eq!(world.stored("b").await.unwrap(), content());
+    assert_eq!(world.read_from_server("b").await.unwrap(), content());
 }
 
 #[tokio::test]
@@ -179,9 +186,9 @@ async fn held_request_blocks_all_later_requests() {
         assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
         tokio::select! {
             response = world.send(world.put(&name)) => panic!("{response:?}"),
-            () = world.proxy.held() => {}
+            () = world.proxy.wait_until_held() => {}
         }
-        assert_eq!(world.stored(&name).await.is_some(), stored, "{side:?}");
+        assert_eq!(world.read_from_server(&name).await.is_some(), stored, "{side:?}");
         let later = tokio::time::timeout(Duration::from_millis(100), world.get()).await;
         assert!(later.is_err(), "{later:?}");
         world.proxy.release();
@@ -198,7 +205,7 @@ async fn only_matching_requests_are_held() {
     assert_eq!(world.send(world.put("other")).await.unwrap().0, StatusCode::OK);
     tokio::select! {
         response = world.send(world.put("held")) => panic!("{response:?}"),
-        () = world.proxy.held() => {}
+        () = world.proxy.wait_until_held() => {}
     }
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
 }
@@ -210,7 +217,7 @@ async fn other_requests_proceed_while_puts_are_held() {
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
     tokio::select! {
         response = world.send(world.put("held")) => panic!("{response:?}"),
-        () = world.proxy.held() => {}
+        () = world.proxy.wait_until_held() => {}
     }
     assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
 }

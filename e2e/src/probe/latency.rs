@@ -31,11 +31,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// The time to wait for the pusher, the Writer and the Stream, which may start later.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of appends in flight.
 const IN_FLIGHT_MAX: usize = 1024;
 /// The length of a record's prefix: the send time in Unix nanoseconds and a "measured" flag.
-const HEAD_BYTES: usize = 9;
+const HEADER_BYTES: usize = 9;
 
 /// Latency percentiles in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub struct Percentiles {
 impl Percentiles {
     /// Computes the percentiles, or returns `None` if there are no samples.
     #[must_use]
-    pub fn of(mut times: Vec<Duration>) -> Option<Self> {
+    pub fn from_samples(mut times: Vec<Duration>) -> Option<Self> {
         times.sort_unstable();
         let at = |percent: usize| {
             let time = times.get(times.len().checked_sub(1)? * percent / 100)?;
@@ -94,7 +94,7 @@ pub struct ProduceArgs {
 impl ProduceArgs {
     /// Sends the appends and prints [`ProducerStats`] as one line of JSON.
     pub async fn run(self) -> anyhow::Result<()> {
-        ensure!(self.bytes >= HEAD_BYTES, "--bytes must be at least {HEAD_BYTES}");
+        ensure!(self.bytes >= HEADER_BYTES, "--bytes must be at least {HEADER_BYTES}");
         let mut local = timeout(STARTUP_TIMEOUT, self.open())
             .await
             .context("timed out waiting for the stream")?;
@@ -103,7 +103,7 @@ impl ProduceArgs {
         let responses = local.append(ReceiverStream::new(outgoing)).await?.into_inner();
         let (rate, times) =
             tokio::try_join!(self.send(requests, sent), self.receive(responses, pending))?;
-        let acknowledged = Percentiles::of(times).context("nothing was appended")?;
+        let acknowledged = Percentiles::from_samples(times).context("nothing was appended")?;
         print(&ProducerStats { acknowledged, rate })
     }
 
@@ -117,7 +117,7 @@ impl ProduceArgs {
                     return local;
                 }
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -230,21 +230,24 @@ impl ConsumerState {
         for batch in push.batches {
             for record in Batch::decode(batch)?.iter() {
                 let (_, record) = record?;
-                if let Some(sent_ns) = sent_ns(&record.value) {
+                if let Some(sent_ns) = send_time_ns(&record.value) {
                     self.times.push(Duration::from_nanos(now_ns.saturating_sub(sent_ns)));
                 }
             }
         }
         self.positions.insert(push.stream, next);
         if before < count && self.times.len() >= count {
-            print(&Percentiles::of(self.times.clone()).context("no records were received")?)?;
+            print(
+                &Percentiles::from_samples(self.times.clone())
+                    .context("no records were received")?,
+            )?;
         }
         Ok(Answer::Accepted(Accepted { next: Some(next) }))
     }
 }
 
 /// Returns the send time of a measured record.
-fn sent_ns(value: &[u8]) -> Option<u64> {
+fn send_time_ns(value: &[u8]) -> Option<u64> {
     let (sent, rest) = value.split_first_chunk()?;
     (rest.first() == Some(&1)).then(|| u64::from_be_bytes(*sent))
 }
@@ -266,18 +269,18 @@ mod tests {
     fn percentiles_are_computed_from_unsorted_samples() {
         let times = (0..=100).rev().map(Duration::from_micros).collect();
         let percentiles = Percentiles { count: 101, p50_us: 50, p99_us: 99, max_us: 100 };
-        assert_eq!(Percentiles::of(times), Some(percentiles));
+        assert_eq!(Percentiles::from_samples(times), Some(percentiles));
         let one = Percentiles { count: 1, p50_us: 7, p99_us: 7, max_us: 7 };
-        assert_eq!(Percentiles::of(vec![Duration::from_micros(7)]), Some(one));
-        assert_eq!(Percentiles::of(Vec::new()), None);
+        assert_eq!(Percentiles::from_samples(vec![Duration::from_micros(7)]), Some(one));
+        assert_eq!(Percentiles::from_samples(Vec::new()), None);
     }
 
     #[test]
     fn warm_up_records_are_not_measured() {
         let value = |counts| [&7_u64.to_be_bytes()[..], &[counts, b'x']].concat();
-        assert_eq!(sent_ns(&value(1)), Some(7));
-        assert_eq!(sent_ns(&value(0)), None);
-        assert_eq!(sent_ns(&7_u64.to_be_bytes()), None);
+        assert_eq!(send_time_ns(&value(1)), Some(7));
+        assert_eq!(send_time_ns(&value(0)), None);
+        assert_eq!(send_time_ns(&7_u64.to_be_bytes()), None);
     }
 
     #[test]

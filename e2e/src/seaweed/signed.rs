@@ -45,12 +45,12 @@ impl Credentials {
 
     /// Returns a known user without permissions on the test buckets.
     #[must_use]
-    pub fn stranger() -> Self {
+    pub fn unprivileged() -> Self {
         Self::new("pyramid-stranger", "the-stranger-stays-out")
     }
 
     /// Writes the files `accessKeyId` and `secretAccessKey`, in the layout that the Writer reads.
-    pub fn write_into(&self, dir: &Path) -> anyhow::Result<()> {
+    pub fn write_files(&self, dir: &Path) -> anyhow::Result<()> {
         std::fs::create_dir_all(dir)?;
         // Each file is replaced atomically, because the Writer may read it concurrently.
         for (name, text) in
@@ -73,14 +73,14 @@ pub struct Request {
     headers: Vec<(&'static str, String)>,
     body: Bytes,
     /// The body to send instead of the signed one.
-    sent: Option<Bytes>,
+    tampered_body: Option<Bytes>,
 }
 
 impl Request {
     /// Creates a request without a body.
     #[must_use]
     pub fn new(method: Method, path: String) -> Self {
-        Self { method, path, headers: Vec::new(), body: Bytes::new(), sent: None }
+        Self { method, path, headers: Vec::new(), body: Bytes::new(), tampered_body: None }
     }
 
     /// Adds a header. The name must be lowercase.
@@ -98,8 +98,8 @@ impl Request {
 
     /// Sends a different body than the one that is signed.
     #[must_use]
-    pub fn but_send(self, body: Bytes) -> Self {
-        Self { sent: Some(body), ..self }
+    pub fn tamper_body(self, body: Bytes) -> Self {
+        Self { tampered_body: Some(body), ..self }
     }
 
     /// Signs and sends the request, and returns the response status and body.
@@ -108,13 +108,13 @@ impl Request {
         to: SocketAddr,
         credentials: &Credentials,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
-        let request = self.signed(to, credentials)?;
+        let request = self.sign(to, credentials)?;
         let client = Client::builder(TokioExecutor::new()).build_http();
         let (head, body) = client.request(request).await?.into_parts();
         Ok((head.status, body.collect().await?.to_bytes()))
     }
 
-    fn signed(
+    fn sign(
         self,
         to: SocketAddr,
         credentials: &Credentials,
@@ -155,7 +155,7 @@ impl Request {
         for (name, value) in headers {
             request = request.header(name, value);
         }
-        Ok(request.body(Full::new(self.sent.unwrap_or(self.body)))?)
+        Ok(request.body(Full::new(self.tampered_body.unwrap_or(self.body)))?)
     }
 }
 
@@ -171,10 +171,11 @@ fn now() -> anyhow::Result<(String, String)> {
 
 fn hmac(key: &[u8], message: &[u8]) -> Vec<u8> {
     /// The SHA-256 block size in bytes.
-    const BLOCK: usize = 64;
+    const BLOCK_BYTES: usize = 64;
 
-    let mut block = if key.len() > BLOCK { Sha256::digest(key).to_vec() } else { key.to_vec() };
-    block.resize(BLOCK, 0);
+    let mut block =
+        if key.len() > BLOCK_BYTES { Sha256::digest(key).to_vec() } else { key.to_vec() };
+    block.resize(BLOCK_BYTES, 0);
     let padded = |byte: u8| block.iter().map(|of_key| of_key ^ byte).collect::<Vec<u8>>();
     let inner = Sha256::new().chain_update(padded(0x36)).chain_update(message).finalize();
     Sha256::new().chain_update(padded(0x5c)).chain_update(inner).finalize().to_vec()

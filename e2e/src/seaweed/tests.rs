@@ -37,7 +37,7 @@ async fn user_permissions_are_enforced() {
     for (user, may_get, may_put) in [
         (Credentials::admin(), true, true),
         (Credentials::reader(), true, false),
-        (Credentials::stranger(), false, false),
+        (Credentials::unprivileged(), false, false),
         (unknown, false, false),
         (wrong, false, false),
     ] {
@@ -65,11 +65,11 @@ async fn checksum_is_verified_but_signed_digest_is_not() {
     let object = format!("/{}/a", server.new_bucket().await.unwrap());
     let put = || Request::new(Method::PUT, object.clone()).body(Bytes::from_static(b"hello world"));
     let other = || Bytes::from_static(b"hellp world");
-    assert_eq!(server.send(put().but_send(other())).await.unwrap().0, StatusCode::OK);
+    assert_eq!(server.send(put().tamper_body(other())).await.unwrap().0, StatusCode::OK);
     assert_eq!(get(server, &object).await.1, other());
     // The header is the CRC-32C of the signed body.
     let checked = || put().header("x-amz-checksum-crc32c", "yZRlqg==");
-    let (status, body) = server.send(checked().but_send(other())).await.unwrap();
+    let (status, body) = server.send(checked().tamper_body(other())).await.unwrap();
     assert_eq!(status, StatusCode::BAD_REQUEST);
     assert!(String::from_utf8_lossy(&body).contains("<Code>BadDigest</Code>"), "{body:?}");
     assert_eq!(server.send(checked()).await.unwrap().0, StatusCode::OK);

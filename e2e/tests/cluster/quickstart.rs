@@ -8,7 +8,7 @@ use pyramid_e2e::process::{DEADLINE, TestDir, log_line};
 
 use crate::scenarios::shop::Shop;
 
-const PAGE: &str = include_str!("../../../docs/quickstart-kubernetes.md");
+const QUICKSTART_DOC: &str = include_str!("../../../docs/quickstart-kubernetes.md");
 
 /// The number of orders that the Job appends.
 const JOB_ORDERS: u64 = 2;
@@ -23,7 +23,7 @@ pub(crate) struct ShellBlock<'a> {
 }
 
 /// Extracts the shell blocks of a page in order.
-pub(crate) fn steps(page: &str) -> Vec<ShellBlock<'_>> {
+pub(crate) fn shell_blocks(page: &str) -> Vec<ShellBlock<'_>> {
     let mut steps = Vec::new();
     let mut heading = "";
     let mut block: Option<String> = None;
@@ -47,27 +47,27 @@ pub(crate) fn steps(page: &str) -> Vec<ShellBlock<'_>> {
 fn shell_blocks_are_extracted_with_their_headings() {
     let page = "## A\n\n```sh\none\ntwo\n```\ntext\n## B\n```text\nx\n```\n```sh\nthree\n```\n";
     let step = |heading, lines: &str| ShellBlock { heading, lines: lines.to_owned() };
-    assert_eq!(steps(page), [step("A", "one\ntwo\n"), step("B", "three\n")]);
+    assert_eq!(shell_blocks(page), [step("A", "one\ntwo\n"), step("B", "three\n")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn quickstart_commands_work_as_documented() {
     let dir = TestDir::new().unwrap();
     let cluster = Cluster::start(&dir.join("cluster")).await.unwrap();
-    follow(&cluster).await.unwrap();
+    run_quickstart(&cluster).await.unwrap();
 }
 
-async fn follow(cluster: &Cluster) -> anyhow::Result<()> {
+async fn run_quickstart(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop { cluster, namespace: "shop" };
     let mut installed = None;
     let mut complete = None;
-    for ShellBlock { heading, lines } in steps(PAGE) {
+    for ShellBlock { heading, lines } in shell_blocks(QUICKSTART_DOC) {
         if heading == "Install" {
             installed = Some(Instant::now());
         }
         if heading == "Check the result" {
             let start = installed.context("the page has no Install section before the check")?;
-            arrive(&shop, start).await?;
+            wait_for_orders(&shop, start).await?;
         }
         if heading == "Remove" {
             // Every acknowledged order must be stored once and in sequence.
@@ -82,7 +82,7 @@ async fn follow(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Waits until orders from the Job and the producer have been delivered.
-async fn arrive(shop: &Shop<'_>, start: Instant) -> anyhow::Result<()> {
+async fn wait_for_orders(shop: &Shop<'_>, start: Instant) -> anyhow::Result<()> {
     let has_arrived = async |count| Ok(shop.orders().await? >= count);
     let cluster = shop.cluster;
     cluster.wait_for("the first order", DEADLINE, async || has_arrived(1).await).await?;

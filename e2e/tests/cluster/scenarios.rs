@@ -36,33 +36,33 @@ use anyhow::ensure;
 use futures::future::LocalBoxFuture;
 use futures::stream;
 use futures::{FutureExt, StreamExt};
-use pyramid_e2e::cluster::{Cluster, INSTALL, PREPARE};
+use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
 use pyramid_e2e::process::{TestDir, log_line};
 
 /// The namespace of the Helm release.
-const SYSTEM: &str = "pyramid-system";
+const SYSTEM_NAMESPACE: &str = "pyramid-system";
 
 /// A second namespace for Writers. It must exist before the chart creates roles in it.
-const ELSEWHERE: &str = "elsewhere";
+const REMOTE_NAMESPACE: &str = "elsewhere";
 
 /// The chart values that differ from the quickstart: chunks of deleted Streams are removed soon,
 /// statistics are frequent, and certificates expire within minutes. The shortest lifetime still
 /// covers the scenarios without operators, because a Pod's certificate is renewed at least two
 /// minutes before it expires.
-const VALUES: &str = "--set waits.chunkUrlSeconds=5 --set waits.statsSeconds=5 \
+const CHART_VALUES: &str = "--set waits.chunkUrlSeconds=5 --set waits.statsSeconds=5 \
                       --set pki.writerLifetimeSeconds=420 --set pki.operatorLifetimeSeconds=360 \
                       --set pki.podLifetimeSeconds=360";
 
-/// Returns [`VALUES`] with [`ELSEWHERE`] enabled as a Writer namespace.
+/// Returns [`CHART_VALUES`] with [`REMOTE_NAMESPACE`] enabled as a Writer namespace.
 fn values() -> String {
-    format!("{VALUES} --set 'writerNamespaces[0]={ELSEWHERE}'")
+    format!("{CHART_VALUES} --set 'writerNamespaces[0]={REMOTE_NAMESPACE}'")
 }
 
 /// Returns the commands that install the chart with [`values`].
 pub(crate) fn install() -> String {
     format!(
-        "kubectl create namespace {ELSEWHERE} --dry-run=client -o yaml | kubectl apply -f -\n\
-         {INSTALL} {}\n",
+        "kubectl create namespace {REMOTE_NAMESPACE} --dry-run=client -o yaml | kubectl apply -f -\n\
+         {INSTALL_COMMAND} {}\n",
         values()
     )
 }
@@ -106,17 +106,17 @@ async fn run(scenarios: Vec<Scenario<'_>>, concurrency: usize) -> anyhow::Result
 }
 
 #[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
 fn is_selected(name: &str) -> bool {
-    let parts = variable("PYRAMID_SCENARIO");
+    let parts = env_var("PYRAMID_SCENARIO");
     parts.is_none_or(|parts| parts.split(' ').any(|part| name.contains(part)))
 }
 
 /// Returns the scenarios that can run concurrently.
-fn concurrent(cluster: &Cluster) -> Vec<Scenario<'_>> {
+fn concurrent_scenarios(cluster: &Cluster) -> Vec<Scenario<'_>> {
     scenarios!(
         cluster,
         certificates::renewal_needs_no_restart,
@@ -169,7 +169,7 @@ fn concurrent(cluster: &Cluster) -> Vec<Scenario<'_>> {
 }
 
 /// Returns the scenarios that disrupt shared components or observe the whole cluster.
-fn exclusive(cluster: &Cluster) -> Vec<Scenario<'_>> {
+fn exclusive_scenarios(cluster: &Cluster) -> Vec<Scenario<'_>> {
     scenarios!(
         cluster,
         webhook::ca_bundle_is_restored,
@@ -200,17 +200,17 @@ fn exclusive(cluster: &Cluster) -> Vec<Scenario<'_>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_duplicated_or_reordered() {
     let dir = TestDir::new().unwrap();
-    let cluster = match variable("PYRAMID_CLUSTER") {
+    let cluster = match env_var("PYRAMID_CLUSTER") {
         Some(state) => Cluster::open(Path::new(&state)).unwrap(),
         None => {
             let cluster = Cluster::start(&dir.join("cluster")).await.unwrap();
-            cluster.shell(&format!("{PREPARE}{}", install())).await.unwrap();
+            cluster.shell(&format!("{PREPARE_SCRIPT}{}", install())).await.unwrap();
             cluster
         }
     };
-    let concurrent = run(concurrent(&cluster), CONCURRENCY).await;
+    let concurrent = run(concurrent_scenarios(&cluster), CONCURRENCY).await;
     // Both groups run even if the first one failed.
-    let exclusive = run(exclusive(&cluster), 1).await;
+    let exclusive = run(exclusive_scenarios(&cluster), 1).await;
     concurrent.unwrap();
     exclusive.unwrap();
 }

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 /// A Pod with a volume that can run on any node.
-const PODS: &str = r#"
+const POD_MANIFEST: &str = r#"
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: { name: pause }
@@ -32,7 +32,7 @@ spec:
         resources: { requests: { storage: 1Gi } }
 "#;
 
-async fn pod_is(cluster: &Cluster, ready: &str) -> anyhow::Result<bool> {
+async fn pod_has_state(cluster: &Cluster, ready: &str) -> anyhow::Result<bool> {
     let path = "jsonpath={.status.conditions[?(@.type=='Ready')].status}";
     Ok(cluster.kubectl(&["get", "pod", "pause-0", "-o", path]).await? == ready)
 }
@@ -69,8 +69,8 @@ async fn cluster_is_cleaned_up_when_its_owner_is_killed() {
     assert_eq!(cluster.ready_nodes().await.unwrap(), usize::from(NODES));
     assert!(cluster.s3().list("").await.unwrap().is_empty());
 
-    cluster.apply(PODS).await.unwrap();
-    let ready = async || pod_is(&cluster, "True").await;
+    cluster.apply(POD_MANIFEST).await.unwrap();
+    let ready = async || pod_has_state(&cluster, "True").await;
     cluster.wait_for("the pod is ready", DEADLINE, ready).await.unwrap();
     let footprint = cluster.footprint().unwrap();
     // Processes start and exit while the cluster settles.

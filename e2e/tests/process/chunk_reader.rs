@@ -2,14 +2,14 @@
 //! `docs/formats.md`.
 
 use bytes::Bytes;
-use pyramid_e2e::process::{program, stdout_of};
+use pyramid_e2e::process::{capture_stdout, program};
 use pyramid_protocol::pb::v1::{Header, Record};
 use pyramid_protocol::{Entropy, SystemEntropy};
 use serde_json::{Deserializer, Value};
 use tokio::process::Command;
 
 use crate::languages::example;
-use crate::scan::files_below;
+use crate::scan::read_files_recursively;
 use crate::world::{TestEnv, TestEnvOptions};
 
 const STREAM: &str = "orders";
@@ -34,7 +34,7 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
     let reader =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/chunk-reader/read_chunk.py");
     let kek_file = world.dir.join("kek").display().to_string();
-    let stored = files_below(&world.dir.join("store"));
+    let stored = read_files_recursively(&world.dir.join("store"));
     let mut record_count = 0;
     for path in stored.keys().filter(|path| path.ends_with(".pyc")) {
         let arguments = [path.as_str(), "--kek-file", kek_file.as_str()];
@@ -42,9 +42,9 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
         of_reader.arg(reader).args(arguments);
         let mut of_command = Command::new(&pyramid);
         of_command.args(["chunk", "inspect", "--records", "--output", "json"]).args(arguments);
-        let found = printed(&mut of_reader).await.unwrap();
+        let found = run_for_json(&mut of_reader).await.unwrap();
         // `assert_eq` would print records of several hundred kilobytes.
-        assert!(found == printed(&mut of_command).await.unwrap(), "records of {path} differ");
+        assert!(found == run_for_json(&mut of_command).await.unwrap(), "records of {path} differ");
         record_count += found.len() as u64;
     }
     assert_eq!(record_count, next_offset);
@@ -73,8 +73,8 @@ async fn append(world: &TestEnv) -> anyhow::Result<()> {
 }
 
 /// Runs a command and parses its output as a sequence of JSON values.
-async fn printed(command: &mut Command) -> anyhow::Result<Vec<Value>> {
-    let output = stdout_of(command, None).await?;
+async fn run_for_json(command: &mut Command) -> anyhow::Result<Vec<Value>> {
+    let output = capture_stdout(command, None).await?;
     let values = Deserializer::from_str(&output).into_iter::<Value>();
     Ok(values.collect::<Result<_, _>>()?)
 }

@@ -25,7 +25,7 @@ use crate::run::{ORDERS, Suite, TestRun, count_from_env};
 use crate::world::{TestEnv, TestEnvOptions};
 
 /// The default number of kills per run.
-const KILLS: u32 = 5;
+const DEFAULT_KILLS: u32 = 5;
 const KILLS_VARIABLE: &str = "PYRAMID_KILLS";
 
 /// The crash points that the run cycles through, killing alternately before and after each one. A
@@ -39,14 +39,14 @@ const CRASH_POINTS: [Fault; 5] = [
 ];
 
 /// The range from which the index of the held put is drawn.
-const PUTS: RangeInclusive<u64> = 1..=5;
+const HELD_PUT_RANGE: RangeInclusive<u64> = 1..=5;
 
 /// The checkpoint directory and the extension of an unfinished checkpoint.
-const CHECKPOINTS: &str = "checkpoint";
-const UNFINISHED: &str = ".tmp";
+const CHECKPOINT_DIR: &str = "checkpoint";
+const TEMP_EXTENSION: &str = ".tmp";
 
 /// The name prefix of empty spare segments.
-const SPARE: &str = "spare";
+const SPARE_PREFIX: &str = "spare";
 
 /// The chunk age, which also determines how soon checkpoints and snapshots are due.
 const CHUNK_AGE_MS: u64 = 1_000;
@@ -58,18 +58,18 @@ const CHUNK_BYTES: u64 = 2 << 20;
 const VALUE_BYTES: Range<usize> = 4 << 10..24 << 10;
 
 /// The number of records per round of appends, and the maximum backlog of unshipped records.
-const RECORDS: usize = 400;
+const RECORDS_PER_ROUND: usize = 400;
 const UNSHIPPED_MAX: u64 = 800;
 
 /// The maximum number of rounds before the crash point must be reached: a few gigabytes.
-const PARTS_MAX: usize = 500;
+const ROUNDS_MAX: usize = 500;
 
 /// The number of extra streams, which give checkpoints some content.
-const STREAMS: usize = 1_000;
+const EXTRA_STREAMS: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_survive_every_crash_point() {
-    let kills = usize::try_from(count_from_env(KILLS_VARIABLE, KILLS)).unwrap();
+    let kills = usize::try_from(count_from_env(KILLS_VARIABLE, DEFAULT_KILLS)).unwrap();
     let crash_points = || CRASH_POINTS.into_iter().cycle().take(kills);
     let mut faults = BTreeMap::new();
     for crash_point in crash_points() {
@@ -82,7 +82,7 @@ async fn acknowledged_records_survive_every_crash_point() {
     suite.options = TestEnvOptions { has_bucket: true, flags, ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;
     let kill_all = async |run: &mut TestRun| {
-        run.world.put_streams((0..STREAMS).map(|number| format!("other-{number}"))).await?;
+        run.world.put_streams((0..EXTRA_STREAMS).map(|number| format!("other-{number}"))).await?;
         for (number, crash_point) in crash_points().enumerate() {
             let side = if number.is_multiple_of(2) { HoldPoint::Before } else { HoldPoint::After };
             let killed = kill_at(run, crash_point, side).await;
@@ -98,7 +98,7 @@ async fn acknowledged_records_survive_every_crash_point() {
 async fn kill_at(run: &mut TestRun, crash_point: Fault, side: HoldPoint) -> anyhow::Result<()> {
     let proxy = &run.world.bucket.as_ref().context("the run has no bucket")?.proxy;
     if crash_point == Fault::KillInUpload {
-        proxy.hold_call_at(S3Operation::Put, run.rng.random_range(PUTS), side);
+        proxy.hold_call_at(S3Operation::Put, run.rng.random_range(HELD_PUT_RANGE), side);
     }
     let gate = tokio::select! {
         biased;
@@ -119,9 +119,9 @@ async fn kill_at(run: &mut TestRun, crash_point: Fault, side: HoldPoint) -> anyh
 /// Appends at the pace of the uploads, because unshipped records keep the WAL from being purged.
 /// Returns once any crash point should have been reached.
 async fn keep_appending(run: &TestRun) -> anyhow::Result<()> {
-    for _ in 0..PARTS_MAX {
-        run.load.allowance.add_permits(RECORDS);
-        run.load.wait_acknowledged(RECORDS as u64 / 2).await?;
+    for _ in 0..ROUNDS_MAX {
+        run.load.record_permits.add_permits(RECORDS_PER_ROUND);
+        run.load.wait_acknowledged(RECORDS_PER_ROUND as u64 / 2).await?;
         wait_until("chunks are uploaded", PROGRESS_TIMEOUT, async || {
             let stream = run.world.stream(ORDERS).await;
             Ok(stream.is_ok_and(|info| info.next_offset - info.shipped_offset < UNSHIPPED_MAX))
@@ -138,13 +138,13 @@ async fn wait_for_crash_point(
     side: HoldPoint,
 ) -> anyhow::Result<Option<OpenGate>> {
     if crash_point == Fault::KillInUpload {
-        world.bucket.as_ref().context("the run has no bucket")?.proxy.held().await;
+        world.bucket.as_ref().context("the run has no bucket")?.proxy.wait_until_held().await;
         return Ok(None);
     }
     if crash_point == Fault::KillInPurge {
         return Ok(Some(hold_at_purge(&world.data().join("wal")).await?));
     }
-    Ok(Some(hold_at_checkpoint(&world.data().join(CHECKPOINTS), side).await?))
+    Ok(Some(hold_at_checkpoint(&world.data().join(CHECKPOINT_DIR), side).await?))
 }
 
 /// Holds the Writer before it writes a new checkpoint file, or between the rename and the directory
@@ -155,9 +155,9 @@ async fn hold_at_checkpoint(dir: &Path, side: HoldPoint) -> anyhow::Result<OpenG
     let gate = OpenGate::new(dir)?;
     let has_started = Cell::new(false);
     gate.hold(|name| {
-        let starts = name.ends_with(UNFINISHED);
+        let starts = name.ends_with(TEMP_EXTENSION);
         has_started.set(has_started.get() || starts);
-        if side == HoldPoint::Before { starts } else { has_started.get() && name == CHECKPOINTS }
+        if side == HoldPoint::Before { starts } else { has_started.get() && name == CHECKPOINT_DIR }
     })
     .await?;
     Ok(gate)
@@ -171,7 +171,7 @@ async fn hold_at_purge(log: &Path) -> anyhow::Result<OpenGate> {
         for entry in std::fs::read_dir(log)? {
             files.push(entry?.file_name());
         }
-        files.retain(|name| !name.to_string_lossy().starts_with(SPARE));
+        files.retain(|name| !name.to_string_lossy().starts_with(SPARE_PREFIX));
         let oldest = log.join(files.iter().min().context("the WAL has no segment")?);
         let gate = OpenGate::new(log)?;
         // Start over if the segment was purged before the gate was in place.

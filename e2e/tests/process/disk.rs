@@ -10,7 +10,7 @@ use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
 use crate::world::TestEnvOptions;
 
 /// The number of times that the disk is filled.
-const TIMES: u32 = 2;
+const FILL_COUNT: u32 = 2;
 
 /// A disk that holds the initial WAL segments and a few more.
 const SMALL_DISK_BYTES: u64 = 256 << 20;
@@ -22,18 +22,18 @@ const TINY_DISK_BYTES: u64 = 32 << 20;
 const VALUE_BYTES: std::ops::Range<usize> = 4 << 10..24 << 10;
 
 /// The number of records per round of appends.
-const RECORDS: usize = 400;
+const RECORDS_PER_ROUND: usize = 400;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_refuses_appends_and_recovers() {
-    let minimum = min_activity(TIMES, [Fault::FullDisk, Fault::KillWriter]);
+    let minimum = min_activity(FILL_COUNT, [Fault::FullDisk, Fault::KillWriter]);
     let mut suite = Suite::new("full disk", minimum);
     suite.options =
         TestEnvOptions { disk_bytes: Some(SMALL_DISK_BYTES), ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;
     let fill_all = async |run: &mut TestRun| {
-        for time in 0..TIMES {
-            run.under_load().await?;
+        for time in 0..FILL_COUNT {
+            run.wait_for_load().await?;
             fill(run).await.with_context(|| format!("fill {time}"))?;
             run.check_tasks()?;
         }
@@ -69,28 +69,28 @@ async fn first_start_without_space_fails_cleanly() {
 /// Keeps the disk full until appends are refused, also across a restart, and then frees it.
 async fn fill(run: &mut TestRun) -> anyhow::Result<()> {
     let fault = run.recorder.fault_start(Fault::FullDisk);
-    until_refused(run).await?;
+    fill_until_refused(run).await?;
     run.recorder.fault_confirmed(fault, Fault::FullDisk);
     read(run).await?;
     run.kill_writer(Fault::KillWriter).await?;
     read(run).await?;
-    until_refused(run).await?;
+    fill_until_refused(run).await?;
     disk(run)?.free_space()?;
-    run.load.allowance.add_permits(RECORDS);
-    run.load.wait_acknowledged(RECORDS as u64 / 2).await?;
+    run.load.record_permits.add_permits(RECORDS_PER_ROUND);
+    run.load.wait_acknowledged(RECORDS_PER_ROUND as u64 / 2).await?;
     run.recorder.fault_end(fault, Fault::FullDisk);
     Ok(())
 }
 
 /// Keeps filling the disk, including space that the Writer frees, until appends are refused.
-async fn until_refused(run: &TestRun) -> anyhow::Result<()> {
-    let before = *run.load.refused.borrow();
+async fn fill_until_refused(run: &TestRun) -> anyhow::Result<()> {
+    let before = *run.load.wal_full_refusals.borrow();
     wait_until("appends are refused", PROGRESS_TIMEOUT, async || {
         disk(run)?.fill()?;
-        if run.load.allowance.available_permits() < RECORDS {
-            run.load.allowance.add_permits(RECORDS);
+        if run.load.record_permits.available_permits() < RECORDS_PER_ROUND {
+            run.load.record_permits.add_permits(RECORDS_PER_ROUND);
         }
-        Ok(*run.load.refused.borrow() > before)
+        Ok(*run.load.wal_full_refusals.borrow() > before)
     })
     .await
 }
@@ -111,7 +111,7 @@ fn disk(run: &TestRun) -> anyhow::Result<&Volume> {
 }
 
 /// The default number of power cuts per run.
-const CUTS: u32 = 6;
+const DEFAULT_POWER_CUTS: u32 = 6;
 const CUTS_VARIABLE: &str = "PYRAMID_POWER_CUTS";
 
 const DISK_BYTES: u64 = 1 << 30;
@@ -121,7 +121,7 @@ const CHUNK_AGE_MS: u64 = 1_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_survive_power_loss() {
-    let cuts = count_from_env(CUTS_VARIABLE, CUTS);
+    let cuts = count_from_env(CUTS_VARIABLE, DEFAULT_POWER_CUTS);
     let mut suite = Suite::new("power suite", min_activity(cuts, [Fault::PowerLoss]));
     let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS)];
     suite.options =
@@ -129,8 +129,8 @@ async fn acknowledged_records_survive_power_loss() {
     let cut_all = async |run: &mut TestRun| {
         let mut number = 0;
         while run.needs_round(number, cuts)? {
-            run.under_load().await?;
-            cut(run).await.with_context(|| format!("cut {number}"))?;
+            run.wait_for_load().await?;
+            cut_power(run).await.with_context(|| format!("cut {number}"))?;
             run.check_tasks()?;
             number += 1;
         }
@@ -140,7 +140,7 @@ async fn acknowledged_records_survive_power_loss() {
 }
 
 /// Cuts the power once. The fault counts only if unsynced data was actually lost.
-async fn cut(run: &mut TestRun) -> anyhow::Result<()> {
+async fn cut_power(run: &mut TestRun) -> anyhow::Result<()> {
     let (world, recorder) = (&mut run.world, &run.recorder);
     let disk = world.disk.as_ref().context("the Writer has no private disk")?;
     let writer = world.running.writer.take().context("the Writer is not running")?;

@@ -11,7 +11,7 @@ const ROUNDS: u32 = 8;
 pub(crate) const ROUNDS_VARIABLE: &str = "PYRAMID_KILL_ROUNDS";
 
 /// The rounds in which the application restarts without its database.
-const ROUNDS_WITH_LOSS: [u32; 2] = [2, 5];
+const DATABASE_LOSS_ROUNDS: [u32; 2] = [2, 5];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_survive_sigkill() {
@@ -26,9 +26,9 @@ async fn kill_all(run: &mut TestRun, rounds: u32) -> anyhow::Result<()> {
     while run.needs_round(round, rounds)? {
         let mut faults = Fault::KILLS;
         faults.shuffle(&mut run.rng);
-        let loses = ROUNDS_WITH_LOSS.contains(&round);
+        let loses = DATABASE_LOSS_ROUNDS.contains(&round);
         for fault in faults {
-            run.under_load().await?;
+            run.wait_for_load().await?;
             kill(run, fault, loses).await.with_context(|| format!("{fault:?} in round {round}"))?;
         }
         run.check_tasks()?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use pyramid_e2e::history::Fault;
 use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::process::{
-    DEADLINE, Process, ProcessSpec, TestDir, free_port, stdout_of, wait_until,
+    DEADLINE, Process, ProcessSpec, TestDir, capture_stdout, free_port, wait_until,
 };
 use pyramid_protocol::net::{TcpConnect, channel};
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
@@ -29,10 +29,10 @@ use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
 use crate::world::{TestEnv, TestEnvOptions, application_spec};
 
 /// The default number of kills per application.
-const KILLS: u32 = 3;
+const DEFAULT_KILLS: u32 = 3;
 
 /// The kill at which the application also loses its database.
-const KILL_WITH_LOSS: u32 = 1;
+const DATABASE_LOSS_KILL: u32 = 1;
 
 /// The number of lines that a producer appends, 100 at a time. Half of them fit into a pipe.
 const LINES: usize = 2_000;
@@ -40,7 +40,7 @@ const LINES: usize = 2_000;
 /// The largest stream id, which not every language represents exactly by default.
 const STREAM_ID: u64 = (1 << 53) - 1;
 
-fn python() -> anyhow::Result<Vec<String>> {
+fn python_command() -> anyhow::Result<Vec<String>> {
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/orders-python/orders.py");
     Ok(vec![example("python/bin/python")?, program.to_owned()])
 }
@@ -58,7 +58,7 @@ pub(crate) fn example(name: &str) -> anyhow::Result<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn python_consumer_is_exactly_once_across_kills() {
-    run_and_check("orders in Python", python().unwrap()).await;
+    run_and_check("orders in Python", python_command().unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,13 +67,13 @@ async fn go_consumer_is_exactly_once_across_kills() {
 }
 
 async fn run_and_check(name: &'static str, command: Vec<String>) {
-    let kills = count_from_env(ROUNDS_VARIABLE, KILLS);
+    let kills = count_from_env(ROUNDS_VARIABLE, DEFAULT_KILLS);
     let mut suite = Suite::new(name, min_activity(kills, [Fault::KillApplication]));
     suite.options.application = Some(command);
     let kill_all = async |run: &mut TestRun| {
         for number in 0..kills {
-            run.under_load().await?;
-            kill(run, Fault::KillApplication, number == KILL_WITH_LOSS).await?;
+            run.wait_for_load().await?;
+            kill(run, Fault::KillApplication, number == DATABASE_LOSS_KILL).await?;
         }
         Ok(())
     };
@@ -82,7 +82,7 @@ async fn run_and_check(name: &'static str, command: Vec<String>) {
 
 #[tokio::test]
 async fn python_consumer_follows_the_protocol() {
-    check_with_sqlite(&python().unwrap()).await.unwrap();
+    check_with_sqlite(&python_command().unwrap()).await.unwrap();
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn go_consumer_follows_the_protocol() {
 
 #[tokio::test]
 async fn python_consumer_works_with_postgresql() {
-    check_with_postgresql(&python().unwrap()).await.unwrap();
+    check_with_postgresql(&python_command().unwrap()).await.unwrap();
 }
 
 #[tokio::test]
@@ -146,19 +146,23 @@ async fn check_responses(command: &[String], database: &Path, dir: &TestDir) -> 
         (
             "the first empty push",
             push("orders", None, &[], position_at(0)),
-            accepted(position_at(0)),
+            accepted_response(position_at(0)),
         ),
-        ("records", three.clone(), accepted(position_at(3))),
+        ("records", three.clone(), accepted_response(position_at(3))),
         ("the same records", three.clone(), here.clone()),
         ("the empty push of a new pusher", push("orders", None, &[], position_at(0)), here.clone()),
         (
             "an empty push",
             push("orders", Some(position_at(3)), &[], position_at(3)),
-            accepted(position_at(3)),
+            accepted_response(position_at(3)),
         ),
         ("another epoch", push("orders", Some(other_epoch), &[], other_epoch), here.clone()),
         ("another stream", push("orders", Some(other_stream), &[], other_stream), here.clone()),
-        ("a second name", push("returns", None, &[], position_at(5)), accepted(position_at(5))),
+        (
+            "a second name",
+            push("returns", None, &[], position_at(5)),
+            accepted_response(position_at(5)),
+        ),
     ];
     for (what, push, expected) in cases {
         let response = client.push(push).await.context(what)?.into_inner().answer;
@@ -171,7 +175,7 @@ async fn check_responses(command: &[String], database: &Path, dir: &TestDir) -> 
     let (one, two) = tokio::join!(client.push(fourth.clone()), other.push(fourth.clone()));
     let responses = [one?.into_inner().answer, two?.into_inner().answer];
     let here = wrong_offset(Some(position_at(4)));
-    let is_once = responses.contains(&Some(accepted(position_at(4))))
+    let is_once = responses.contains(&Some(accepted_response(position_at(4))))
         && responses.contains(&Some(here.clone()));
     ensure!(is_once, "two concurrent pushes: {responses:?}");
 
@@ -280,7 +284,7 @@ fn push(stream: &str, base: Option<Position>, batches: &[Bytes], next: Position)
     }
 }
 
-fn accepted(next: Position) -> Answer {
+fn accepted_response(next: Position) -> Answer {
     Answer::Accepted(Accepted { next: Some(next) })
 }
 
@@ -289,11 +293,11 @@ fn wrong_offset(stored: Option<Position>) -> Answer {
 }
 
 /// Debian installs each PostgreSQL version in its own subdirectory.
-const VERSIONS: &str = "/usr/lib/postgresql";
+const POSTGRESQL_DIR: &str = "/usr/lib/postgresql";
 
 /// The uid of the unprivileged system user, because the server refuses to run as root.
-const USER: u32 = 65_534;
-const AS_USER: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
+const POSTGRESQL_UID: u32 = 65_534;
+const DROP_PRIVILEGES: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 
 /// A PostgreSQL server with an empty database, which is killed when it is dropped.
 pub(crate) struct Postgresql {
@@ -309,15 +313,15 @@ impl Postgresql {
         let (programs, port) = (programs()?, free_port()?);
         let data = dir.join("postgresql");
         fs::create_dir(&data)?;
-        chown(&data, Some(USER), Some(USER))?;
+        chown(&data, Some(POSTGRESQL_UID), Some(POSTGRESQL_UID))?;
         // The directory belongs to root, but the server must be able to traverse it.
         fs::set_permissions(dir.join(""), Permissions::from_mode(0o711))?;
 
-        let (program, first) = AS_USER.split_first().context("the command is empty")?;
+        let (program, first) = DROP_PRIVILEGES.split_first().context("the command is empty")?;
         let mut initdb = Command::new(program);
         initdb.args(first).arg(programs.join("initdb")).current_dir("/");
         initdb.args(["--auth=trust", "--username=orders", "--no-locale", "--no-sync", "--pgdata"]);
-        stdout_of(initdb.arg(&data), None).await?;
+        capture_stdout(initdb.arg(&data), None).await?;
 
         let server = programs.join("postgres").display().to_string();
         // The server logs to standard error, but readiness is detected on standard output.
@@ -326,8 +330,11 @@ impl Postgresql {
              -c unix_socket_directories= -c log_line_prefix= 2>&1"
         );
         let data = data.display().to_string();
-        let arguments =
-            ["-c", &script, "sh"].into_iter().chain(AS_USER).chain([server.as_str(), "-D", &data]);
+        let arguments = ["-c", &script, "sh"].into_iter().chain(DROP_PRIVILEGES).chain([
+            server.as_str(),
+            "-D",
+            &data,
+        ]);
         let spec = ProcessSpec {
             name: "postgresql".to_owned(),
             program: "/bin/sh".into(),
@@ -344,13 +351,13 @@ impl Postgresql {
         let mut psql = Command::new(self.programs.join("psql"));
         psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--command", sql]);
         psql.arg(&self.url);
-        stdout_of(&mut psql, None).await
+        capture_stdout(&mut psql, None).await
     }
 }
 
 /// Returns the binary directory of an installed PostgreSQL version.
 fn programs() -> anyhow::Result<PathBuf> {
-    let versions = fs::read_dir(VERSIONS).into_iter().flatten().flatten();
+    let versions = fs::read_dir(POSTGRESQL_DIR).into_iter().flatten().flatten();
     let mut programs = versions.map(|version| version.path().join("bin"));
     let programs = programs.find(|programs| programs.join("initdb").is_file());
     programs.context("PostgreSQL is missing; on Debian: apt-get install postgresql")

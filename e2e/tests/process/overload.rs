@@ -30,7 +30,7 @@ use crate::run::{Suite, TestRun, min_activity};
 use crate::world::TestEnvOptions;
 
 /// The load as a multiple of the Writer's in-flight limit.
-const OVERLOAD: u64 = 10;
+const OVERLOAD_FACTOR: u64 = 10;
 
 /// The Writer's limits. The memory is half of what the operator gives it by default.
 const MEMORY_BYTES: u64 = 512 << 20;
@@ -50,7 +50,7 @@ const PUSHER_BYTES: u64 = 128 << 20;
 const CONNECTIONS: u64 = 40;
 
 /// The stream that is flooded and the size of each append.
-const FLOOD: &str = "flood";
+const FLOOD_STREAM: &str = "flood";
 const APPEND_BYTES: usize = 256 << 10;
 
 /// The delay before a reader retries.
@@ -71,8 +71,8 @@ async fn overload_stays_within_all_limits() {
     let flags = vec![("--memory-bytes-max", MEMORY_BYTES), ("--wal-bytes-max", WAL_BYTES)];
     suite.options = TestEnvOptions { flags, ..TestEnvOptions::default() };
     let overload = async |run: &mut TestRun| {
-        run.world.put_streams([FLOOD.to_owned()]).await?;
-        run.under_load().await?;
+        run.world.put_streams([FLOOD_STREAM.to_owned()]).await?;
+        run.wait_for_load().await?;
         overload(run).await?;
         run.check_tasks()
     };
@@ -90,12 +90,12 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
 
     let mut stalled = Vec::new();
     for _ in 0..CONNECTIONS {
-        stalled.push(run.world.client()?.read(from(0)).await?.into_inner());
+        stalled.push(run.world.client()?.read(follow_request(0)).await?.into_inner());
     }
     application.pause().await?;
     let mut peaks = ResourcePeaks::default();
     peaks.sample(ops).await?;
-    let appends = OVERLOAD * peaks.max("in_flight")? / APPEND_BYTES as u64 / CONNECTIONS;
+    let appends = OVERLOAD_FACTOR * peaks.max("in_flight")? / APPEND_BYTES as u64 / CONNECTIONS;
     let (mut flood, responses) = (JoinSet::new(), Arc::<ResponseCounts>::default());
     for _ in 0..CONNECTIONS {
         let (endpoint, responses) = (run.world.writer_endpoint(), Arc::clone(&responses));
@@ -110,9 +110,9 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
         let (open, open_max) = open_files(writer)?;
         peaks.add("open files of the Writer", open, open_max, FILES);
         peaks.add("write-ahead log on disk", disk_bytes(&log)?, WAL_BYTES, MIB);
-        if run.load.allowance.available_permits() == 0 {
+        if run.load.record_permits.available_permits() == 0 {
             // Keep the well-behaved appenders running.
-            run.load.allowance.add_permits(100);
+            run.load.record_permits.add_permits(100);
         }
         Ok(responses.accepted.load(Ordering::Relaxed) >= FLOOD_APPENDS
             && responses.refused.load(Ordering::Relaxed) >= CONNECTIONS
@@ -127,7 +127,7 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
 
     let last = stalled.pop().context("no reader is stalled")?;
     drop(stalled);
-    let flooded = run.world.stream(FLOOD).await?.next_offset;
+    let flooded = run.world.stream(FLOOD_STREAM).await?.next_offset;
     timeout(PROGRESS_TIMEOUT, catch_up(run, last, flooded))
         .await
         .context("a stalled reader did not catch up")??;
@@ -135,9 +135,9 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn from(offset: u64) -> ReadRequest {
+fn follow_request(offset: u64) -> ReadRequest {
     let start = Some(read_request::Start::Offset(offset));
-    ReadRequest { stream: FLOOD.to_owned(), start, follow: true, ..ReadRequest::default() }
+    ReadRequest { stream: FLOOD_STREAM.to_owned(), start, follow: true, ..ReadRequest::default() }
 }
 
 /// Returns the number of open files of a process and its soft limit.
@@ -172,7 +172,8 @@ async fn send_flood(
 ) -> anyhow::Result<()> {
     let record = Record { value: vec![7; APPEND_BYTES].into(), headers: vec![] };
     let records = Records::encode(&[record])?.bytes().clone();
-    let request = AppendRequest { stream: FLOOD.to_owned(), records, ..AppendRequest::default() };
+    let request =
+        AppendRequest { stream: FLOOD_STREAM.to_owned(), records, ..AppendRequest::default() };
     let mut writer = WriterClient::new(endpoint.open()?);
     loop {
         // Without cancellation, the connection would keep sending the abandoned requests.
@@ -200,7 +201,7 @@ async fn catch_up(
     end: u64,
 ) -> anyhow::Result<()> {
     let (mut responses, mut next_offset) = (Ok(responses), 0);
-    while let Err(error) = read_upto(responses, end, &mut next_offset).await {
+    while let Err(error) = read_until(responses, end, &mut next_offset).await {
         let lost = error.downcast::<Status>()?;
         ensure!(
             Refusal::from_status(&lost).retry,
@@ -208,13 +209,14 @@ async fn catch_up(
         );
         log_line(&format!("the reader resumes at {next_offset}: {}", lost.message()));
         sleep(RETRY_DELAY).await;
-        responses = run.world.client()?.read(from(next_offset)).await.map(Response::into_inner);
+        responses =
+            run.world.client()?.read(follow_request(next_offset)).await.map(Response::into_inner);
     }
     Ok(())
 }
 
 /// Consumes one read call and advances `next_offset` to the next offset.
-async fn read_upto(
+async fn read_until(
     responses: Result<Streaming<ReadResponse>, Status>,
     end: u64,
     next_offset: &mut u64,
@@ -266,9 +268,10 @@ impl ResourcePeaks {
         reason = "byte counts are non-negative integers"
     )]
     async fn sample(&mut self, ops: &str) -> anyhow::Result<()> {
-        let page = metrics::page(ops, "/metrics").await?;
-        let values: BTreeMap<&str, u64> =
-            metrics::samples(&page).map(|sample| (sample.name, sample.value as u64)).collect();
+        let page = metrics::fetch_page(ops, "/metrics").await?;
+        let values: BTreeMap<&str, u64> = metrics::parse_samples(&page)
+            .map(|sample| (sample.name, sample.value as u64))
+            .collect();
         for (name, max) in &values {
             let Some(name) = name.strip_suffix("_max_bytes") else { continue };
             let used = ["", "_used"]

@@ -68,7 +68,7 @@ const ATTEMPTS_MAX: u32 = 10;
 const DISK_BYTES: u64 = 256 << 20;
 
 /// A stream that is not in the history, for appends that fill the log or probe a replica.
-const SCRATCH: &str = "scratch";
+const SCRATCH_STREAM: &str = "scratch";
 const FILLER_BYTES: usize = 1_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +87,7 @@ async fn three_replicas_survive_every_fault() {
         ..TestEnvOptions::default()
     };
     let inject_all = async |run: &mut TestRun| {
-        let mut injector = Injector::start(run).await?;
+        let mut injector = FaultInjector::start(run).await?;
         injector.check_raft_port().await.context("call the Raft port")?;
         for round in 0..rounds {
             faults.shuffle(&mut injector.run.rng);
@@ -112,14 +112,14 @@ fn selected_faults() -> Vec<Fault> {
 }
 
 /// Injects faults into a run, and checks that a producer sees no errors.
-struct Injector<'a> {
+struct FaultInjector<'a> {
     run: &'a mut TestRun,
     producer: Arc<SteadyProducer>,
 }
 
-impl<'a> Injector<'a> {
+impl<'a> FaultInjector<'a> {
     async fn start(run: &'a mut TestRun) -> anyhow::Result<Self> {
-        run.world.put_streams([SCRATCH.to_owned()]).await?;
+        run.world.put_streams([SCRATCH_STREAM.to_owned()]).await?;
         let producer = Arc::new(SteadyProducer::default());
         let (client, load) = (run.world.retrying_client.clone(), Arc::clone(&run.load));
         run.tasks.spawn(Arc::clone(&producer).run(client, ORDERS, load, run.rng.random()));
@@ -138,7 +138,7 @@ impl<'a> Injector<'a> {
     async fn inject(&mut self, fault: Fault) -> anyhow::Result<()> {
         for _ in 0..ATTEMPTS_MAX {
             let started = Instant::now();
-            self.run.under_load().await?;
+            self.run.wait_for_load().await?;
             let leader = self.cluster().leader().await?;
             let id = self.run.recorder.fault_start(fault);
             let is_confirmed = Box::pin(self.apply(fault, leader)).await?;
@@ -146,7 +146,7 @@ impl<'a> Injector<'a> {
                 self.run.recorder.fault_confirmed(id, fault);
             }
             if fault != Fault::DamagedReplica {
-                self.cluster_mut().start_missing().await?;
+                self.cluster_mut().start_stopped_replicas().await?;
             }
             self.wait_for_append().await?;
             self.cluster().wait_caught_up().await?;
@@ -173,7 +173,7 @@ impl<'a> Injector<'a> {
         let follower = leader.others()[self.run.rng.random_range(0..2)];
         match fault {
             Fault::StopLeader => return self.stop_leader(leader).await,
-            Fault::FullDisk => return self.fill_leader(leader).await,
+            Fault::FullDisk => return self.fill_leader_disk(leader).await,
             Fault::KillWriter => {
                 self.cluster_mut().take(leader)?.kill().await?;
                 self.wait_for_failover(leader).await?;
@@ -184,16 +184,16 @@ impl<'a> Injector<'a> {
                 self.wait_for_failover(leader).await?;
                 leader.set_link(true).await?;
             }
-            Fault::OneWayLoss => self.lose_packets(leader, follower).await?,
+            Fault::OneWayLoss => self.drop_packets(leader, follower).await?,
             Fault::PowerLoss => {
                 self.cut_power(&[leader]).await?;
                 self.wait_for_failover(leader).await?;
             }
             Fault::PowerLossOfAll => self.cut_power(&Host::ALL).await?,
-            Fault::FullFollowerDisk => self.fill_follower(follower).await?,
-            Fault::StoreOutage => self.lose_store(leader).await?,
-            Fault::MajorityLost => self.lose_majority(leader).await?,
-            Fault::DamagedReplica => self.damage(leader).await?,
+            Fault::FullFollowerDisk => self.fill_follower_disk(follower).await?,
+            Fault::StoreOutage => self.fail_over_without_store(leader).await?,
+            Fault::MajorityLost => self.kill_majority(leader).await?,
+            Fault::DamagedReplica => self.corrupt_wal(leader).await?,
             _ => bail!("unknown fault"),
         }
         Ok(true)
@@ -217,17 +217,17 @@ impl<'a> Injector<'a> {
     }
 
     /// Returns how often a replica has logged this text.
-    fn count_logged(&self, host: Host, text: &str) -> anyhow::Result<usize> {
+    fn count_log_lines(&self, host: Host, text: &str) -> anyhow::Result<usize> {
         Ok(self.cluster().replica(host).log()?.matches(text).count())
     }
 
     async fn stop_leader(&mut self, leader: Host) -> anyhow::Result<bool> {
-        const TRANSFERRED: &str = "transferred leadership before shutting down";
-        let before = self.count_logged(leader, TRANSFERRED)?;
+        const TRANSFER_MESSAGE: &str = "transferred leadership before shutting down";
+        let before = self.count_log_lines(leader, TRANSFER_MESSAGE)?;
         let status = self.cluster_mut().take(leader)?.terminate(PROGRESS_TIMEOUT).await?;
         ensure!(status.success(), "{status}");
         self.wait_for_failover(leader).await?;
-        Ok(self.count_logged(leader, TRANSFERRED)? > before)
+        Ok(self.count_log_lines(leader, TRANSFER_MESSAGE)? > before)
     }
 
     /// Pauses the leader, which later resumes with open connections and a stale term.
@@ -240,7 +240,7 @@ impl<'a> Injector<'a> {
 
     /// Drops the packets from one follower to the leader, and then those from both. The leader can
     /// still send, and clients still reach it.
-    async fn lose_packets(&mut self, leader: Host, follower: Host) -> anyhow::Result<()> {
+    async fn drop_packets(&mut self, leader: Host, follower: Host) -> anyhow::Result<()> {
         follower.set_loss_to(leader, true).await?;
         let leader_id = u64::from(leader.number());
         self.cluster().replica(follower).wait_for(|info| info.leader_id != leader_id).await?;
@@ -272,10 +272,10 @@ impl<'a> Injector<'a> {
     }
 
     /// Keeps the leader's disk full until it steps down.
-    async fn fill_leader(&mut self, leader: Host) -> anyhow::Result<bool> {
-        const HANDING_OVER: &str = "handing over leadership";
-        let before = self.count_logged(leader, HANDING_OVER)?;
-        let (cluster, mut filler) = (self.cluster(), self.filler().await?);
+    async fn fill_leader_disk(&mut self, leader: Host) -> anyhow::Result<bool> {
+        const HANDOVER_MESSAGE: &str = "handing over leadership";
+        let before = self.count_log_lines(leader, HANDOVER_MESSAGE)?;
+        let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
         wait_until("another replica leads", PROGRESS_TIMEOUT, async || {
             cluster.replica(leader).disk.fill()?;
             append_filler(&mut filler).await?;
@@ -284,12 +284,12 @@ impl<'a> Injector<'a> {
         .await?;
         self.wait_for_append().await?;
         self.cluster().replica(leader).disk.free_space()?;
-        Ok(self.count_logged(leader, HANDING_OVER)? > before)
+        Ok(self.count_log_lines(leader, HANDOVER_MESSAGE)? > before)
     }
 
     /// Keeps a follower's disk full until it refuses entries.
-    async fn fill_follower(&mut self, follower: Host) -> anyhow::Result<()> {
-        let (cluster, mut filler) = (self.cluster(), self.filler().await?);
+    async fn fill_follower_disk(&mut self, follower: Host) -> anyhow::Result<()> {
+        let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
         let mut filled_index = 0;
         wait_until("the follower refuses entries", PROGRESS_TIMEOUT, async || {
             cluster.replica(follower).disk.fill()?;
@@ -308,19 +308,20 @@ impl<'a> Injector<'a> {
         self.cluster().replica(follower).disk.free_space()
     }
 
-    async fn filler(&self) -> anyhow::Result<Producer> {
+    async fn filler_producer(&self) -> anyhow::Result<Producer> {
         let options = append::Options { timeout: PROGRESS_TIMEOUT, ..append::Options::default() };
         let client = &self.run.world.retrying_client;
-        Ok(Producer::open(client, SCRATCH.parse()?, "filler", ResumeState::New, options).await?)
+        Ok(Producer::open(client, SCRATCH_STREAM.parse()?, "filler", ResumeState::New, options)
+            .await?)
     }
 
     /// Kills the leader during an outage of the object store. Its successor must accept appends
     /// without the store, and ship them afterwards.
-    async fn lose_store(&mut self, leader: Host) -> anyhow::Result<()> {
+    async fn fail_over_without_store(&mut self, leader: Host) -> anyhow::Result<()> {
         self.run.world.bucket.as_ref().unwrap().proxy.refuse_connections().await;
         self.cluster_mut().take(leader)?.kill().await?;
         self.wait_for_failover(leader).await?;
-        let (cluster, mut filler) = (self.cluster(), self.filler().await?);
+        let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
         append_filler(&mut filler).await?;
         wait_until("the leader reports the outage", PROGRESS_TIMEOUT, async || {
             Ok(!cluster.leader_among(&Host::ALL).await?.1.shipping_error.is_empty())
@@ -328,12 +329,12 @@ impl<'a> Injector<'a> {
         .await?;
         self.wait_for_append().await?;
         self.run.world.bucket.as_ref().unwrap().proxy.accept_connections().await?;
-        self.run.world.ship(SCRATCH).await.map(drop)
+        self.run.world.ship(SCRATCH_STREAM).await.map(drop)
     }
 
     /// Kills two replicas. The remaining one must refuse appends, list both in its error, and still
     /// serve history.
-    async fn lose_majority(&mut self, survivor: Host) -> anyhow::Result<()> {
+    async fn kill_majority(&mut self, survivor: Host) -> anyhow::Result<()> {
         let mut shipped = 0;
         wait_until("a chunk is shipped", PROGRESS_TIMEOUT, async || {
             shipped = self.run.world.stream(ORDERS).await?.shipped_offset;
@@ -347,7 +348,7 @@ impl<'a> Injector<'a> {
         }
         let (killed_at, mut refusal) = (Instant::now(), Refusal::default());
         let refused = wait_until("the refusal names both replicas", PROGRESS_TIMEOUT, async || {
-            refusal = self.refusal_of(survivor).await?;
+            refusal = self.expect_refusal(survivor).await?;
             ensure!(refusal.retry || refusal.effect() == Effect::Unknown, "not retryable");
             let is_named = |host: &Host| refusal.message.contains(&host.ip().to_string());
             Ok(survivor.others().iter().all(is_named) && refusal.effect() == Effect::NoEffect)
@@ -359,10 +360,11 @@ impl<'a> Injector<'a> {
     }
 
     /// Sends an append to one replica, which must not acknowledge it.
-    async fn refusal_of(&self, host: Host) -> anyhow::Result<Refusal> {
+    async fn expect_refusal(&self, host: Host) -> anyhow::Result<Refusal> {
         let channel = channel(self.run.world.identities.user(), &address(host, WRITER_PORT))?;
         let records = Records::encode(&[Record::default()])?.bytes().clone();
-        let request = AppendRequest { stream: SCRATCH.to_owned(), records, ..Default::default() };
+        let request =
+            AppendRequest { stream: SCRATCH_STREAM.to_owned(), records, ..Default::default() };
         let call = async {
             let requests = tokio_stream::iter([request]);
             WriterClient::new(channel).append(requests).await?.into_inner().message().await
@@ -375,7 +377,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Overwrites the start of each WAL segment of a replica, which must then refuse to start.
-    async fn damage(&mut self, host: Host) -> anyhow::Result<()> {
+    async fn corrupt_wal(&mut self, host: Host) -> anyhow::Result<()> {
         self.cluster_mut().take(host)?.kill().await?;
         let replica = self.cluster().replica(host);
         for entry in std::fs::read_dir(replica.wal())? {
@@ -395,12 +397,12 @@ impl<'a> Injector<'a> {
 
     /// Checks that only this Writer's identity reaches the Raft service.
     async fn check_raft_port(&self) -> anyhow::Result<()> {
-        const REFUSED: &str = "only replicas of this Writer may use the Raft port";
+        const REFUSAL_MESSAGE: &str = "only replicas of this Writer may use the Raft port";
         let identities = &self.run.world.identities;
         let callers = [
-            (Identities::connector(&identities.pusher)?, REFUSED),
-            (identities.operator(), REFUSED),
-            (Identities::connector(&identities.other_writer)?, REFUSED),
+            (Identities::connector(&identities.pusher)?, REFUSAL_MESSAGE),
+            (identities.operator(), REFUSAL_MESSAGE),
+            (Identities::connector(&identities.other_writer)?, REFUSAL_MESSAGE),
             // The Writer's identity passes, and the empty request is refused for its content.
             (Identities::connector(&identities.writer)?, "the replica belongs to another cluster"),
         ];

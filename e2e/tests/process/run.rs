@@ -12,7 +12,7 @@ use pyramid_e2e::check::{MinActivity, Report, check};
 use pyramid_e2e::history::{Fault, Invocation, OperationResult, ReadPath, Recorder, record_number};
 use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, LoadGenerator, PROGRESS_TIMEOUT};
 use pyramid_e2e::process::{log_line, wait_until};
-use pyramid_e2e::readers::{ReaderConfig, SourceStream, piece};
+use pyramid_e2e::readers::{ReaderConfig, SourceStream, decode_run};
 use pyramid_protocol::net::{TcpAccept, incoming, server};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Answer;
@@ -36,13 +36,13 @@ const STREAMS: [&str; 2] = [ORDERS, LEDGER];
 
 /// The records that may be sent per fault, and the number of acknowledgements that precede it.
 const RECORDS_PER_FAULT: usize = 1200;
-const FAULT_AFTER: Range<u64> = 50..600;
+const ACKS_BEFORE_FAULT: Range<u64> = 50..600;
 
 /// The minimum number of acknowledged records per round, which fills most of a chunk.
 const RECORDS_PER_ROUND: u64 = 500;
 
 /// The maximum number of extra rounds spent waiting for an append to lose its response.
-const MORE_ROUNDS_MAX: u32 = 40;
+const EXTRA_ROUNDS_MAX: u32 = 40;
 
 /// The configuration of a test suite.
 pub(crate) struct Suite {
@@ -95,12 +95,12 @@ impl Suite {
                 Ok(()) => log_line(&check(&run.recorder.lines(), &minimum)?.to_string()),
                 Err(error) => log_line(&format!("failed to read the remaining records: {error:#}")),
             }
-            let kept = run.keep()?;
+            let kept = run.save_history()?;
             return Err(error.context(format!("logs, data and history are kept in {kept}")));
         }
         let report = check(&run.recorder.lines(), &minimum)?;
         if report.clone().verdict().is_err() {
-            log_line(&format!("logs, data and history are kept in {}", run.keep()?));
+            log_line(&format!("logs, data and history are kept in {}", run.save_history()?));
         }
         Ok(report)
     }
@@ -129,7 +129,7 @@ pub(crate) struct TestRun {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) rng: StdRng,
     reader_config: ReaderConfig,
-    audit: Arc<Audit>,
+    audit: Arc<AuditConsumer>,
     /// The appenders, which exit when the load is stopped.
     pub(crate) tasks: JoinSet<anyhow::Result<()>>,
     /// The readers and the audit, which run until the run is dropped.
@@ -151,7 +151,7 @@ impl TestRun {
         );
         let (tasks, readers) = (JoinSet::new(), JoinSet::new());
         let mut rng = StdRng::seed_from_u64(seed);
-        let audit = Audit::new(&recorder, rng.random());
+        let audit = AuditConsumer::new(&recorder, rng.random());
         let reader_config = world.reader_config()?;
         let mut run = Self { world, load, recorder, rng, reader_config, audit, tasks, readers };
         run.readers.spawn(Arc::clone(&run.audit).serve(run.world.ports.audit));
@@ -161,7 +161,7 @@ impl TestRun {
     }
 
     /// Writes the history into the run's directory, keeps that directory and returns its path.
-    fn keep(&mut self) -> anyhow::Result<String> {
+    fn save_history(&mut self) -> anyhow::Result<String> {
         let dir = self.world.dir.keep();
         self.recorder.write(&dir.join("history.jsonl"))?;
         Ok(dir.display().to_string())
@@ -193,7 +193,7 @@ impl TestRun {
         for stream in STREAMS {
             let source = self.source(stream);
             self.readers.spawn(source.clone().follow());
-            self.readers.spawn(source.clone().watch_end());
+            self.readers.spawn(source.clone().poll_tail());
             self.readers.spawn(source.read_chunks(self.rng.random()));
         }
     }
@@ -204,17 +204,17 @@ impl TestRun {
 
     /// Waits until the application has made progress since the last fault, and returns while
     /// appends are being acknowledged.
-    pub(crate) async fn under_load(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for_load(&mut self) -> anyhow::Result<()> {
         let position = self.world.position(ORDERS).ok().flatten();
-        self.load.allowance.add_permits(RECORDS_PER_FAULT / 2);
+        self.load.record_permits.add_permits(RECORDS_PER_FAULT / 2);
         let world = &self.world;
         wait_until("the application makes progress", PROGRESS_TIMEOUT, async || {
             Ok(world.position(ORDERS).ok().flatten() > position)
         })
         .await?;
         // This comes last, so that many records are still in flight when the fault is injected.
-        self.load.allowance.add_permits(RECORDS_PER_FAULT);
-        let records = self.rng.random_range(FAULT_AFTER);
+        self.load.record_permits.add_permits(RECORDS_PER_FAULT);
+        let records = self.rng.random_range(ACKS_BEFORE_FAULT);
         self.load.wait_acknowledged(records).await
     }
 
@@ -232,7 +232,7 @@ impl TestRun {
     /// response, because otherwise no fault has hit an append in flight.
     pub(crate) fn needs_round(&self, done: u32, planned: u32) -> anyhow::Result<bool> {
         let is_enough = done >= planned && self.load.responses_lost.load(Ordering::Relaxed) > 0;
-        let has_tried = done >= planned + MORE_ROUNDS_MAX;
+        let has_tried = done >= planned + EXTRA_ROUNDS_MAX;
         ensure!(is_enough || !has_tried, "no append lost its response in {done} rounds of faults");
         Ok(!is_enough)
     }
@@ -251,11 +251,11 @@ impl TestRun {
     /// Stops the load and performs the final reads that the checker needs.
     async fn end(&mut self) -> anyhow::Result<()> {
         self.check_tasks()?;
-        self.under_load().await?;
+        self.wait_for_load().await?;
         self.stop_load().await?;
         self.wait_delivered().await?;
         self.record_effects(true)?;
-        self.read_everything().await
+        self.read_all_paths().await
     }
 
     async fn stop_load(&mut self) -> anyhow::Result<()> {
@@ -310,15 +310,15 @@ impl TestRun {
         self.tasks.shutdown().await;
         self.readers.shutdown().await;
         for stream in STREAMS {
-            self.source(stream).complete(ReadPath::Writer).await?;
+            self.source(stream).read_final(ReadPath::Writer).await?;
         }
         Ok(())
     }
 
     /// Reads every stream from the Writer's WAL, ships it, and then reads it on every path.
-    async fn read_everything(&mut self) -> anyhow::Result<()> {
+    async fn read_all_paths(&mut self) -> anyhow::Result<()> {
         for stream in STREAMS {
-            self.source(stream).complete(ReadPath::Writer).await?;
+            self.source(stream).read_final(ReadPath::Writer).await?;
         }
         for stream in STREAMS {
             let info = self.world.ship(stream).await?;
@@ -328,7 +328,7 @@ impl TestRun {
             for path in [ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher] {
                 // The pusher serves only the streams of its subscription.
                 if path != ReadPath::Pusher || stream == ORDERS {
-                    self.source(stream).complete(path).await?;
+                    self.source(stream).read_final(path).await?;
                 }
             }
         }
@@ -337,7 +337,7 @@ impl TestRun {
 }
 
 /// One in this many pushes is accepted partially, and one is deferred.
-const UNUSUAL_ONE_IN: u32 = 20;
+const IRREGULAR_PUSH_ODDS: u32 = 20;
 
 /// The retry delay that a deferred push requests.
 const RETRY_AFTER_MS: u32 = 5;
@@ -345,7 +345,7 @@ const RETRY_AFTER_MS: u32 = 5;
 /// An application inside the test that records every push and keeps its positions in memory. It
 /// occasionally accepts part of a push or defers it, as real applications may.
 #[derive(Debug)]
-pub(crate) struct Audit {
+pub(crate) struct AuditConsumer {
     recorder: Arc<Recorder>,
     inner: Mutex<AuditState>,
 }
@@ -353,16 +353,16 @@ pub(crate) struct Audit {
 #[derive(Debug)]
 struct AuditState {
     /// The stored position of each stream.
-    stored: HashMap<String, Position>,
+    positions: HashMap<String, Position>,
     rng: StdRng,
     /// The error from an invalid push, which fails the run.
     error: Option<String>,
 }
 
-impl Audit {
+impl AuditConsumer {
     pub(crate) fn new(recorder: &Arc<Recorder>, seed: u64) -> Arc<Self> {
         let rng = StdRng::seed_from_u64(seed);
-        let inner = Mutex::new(AuditState { stored: HashMap::new(), rng, error: None });
+        let inner = Mutex::new(AuditState { positions: HashMap::new(), rng, error: None });
         Arc::new(Self { recorder: Arc::clone(recorder), inner })
     }
 
@@ -382,14 +382,14 @@ impl Audit {
             "the audit received an invalid push: {:?}",
             inner.error
         );
-        Ok(inner.stored.get(stream).map(|position| position.offset))
+        Ok(inner.positions.get(stream).map(|position| position.offset))
     }
 
     fn handle_push(&self, inner: &mut AuditState, push: PushRequest) -> anyhow::Result<Answer> {
         let next = push.next.context("push has no next position")?;
         let mut records = Vec::new();
         for batch in push.batches {
-            records.extend(piece(&Batch::decode(batch)?)?.records);
+            records.extend(decode_run(&Batch::decode(batch)?)?.records);
         }
         let call = Invocation::Push {
             subscription: push.subscription,
@@ -399,13 +399,13 @@ impl Audit {
             records: records.clone(),
         };
         let op = self.recorder.invoke("audit", call);
-        let stored = inner.stored.get(&push.stream).copied();
+        let stored = inner.positions.get(&push.stream).copied();
         // A push without a base matches only while no position is stored.
         if stored != push.base {
             self.recorder.fail("audit", op, format!("stored {stored:?}"));
             return Ok(Answer::WrongOffset(WrongOffset { stored }));
         }
-        let odd = inner.rng.random_range(0..UNUSUAL_ONE_IN);
+        let odd = inner.rng.random_range(0..IRREGULAR_PUSH_ODDS);
         if odd == 0 {
             self.recorder.fail("audit", op, "not ready");
             return Ok(Answer::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
@@ -416,14 +416,14 @@ impl Audit {
             0
         };
         let accepted = Position { offset: next.offset.saturating_sub(left), ..next };
-        inner.stored.insert(push.stream, accepted);
+        inner.positions.insert(push.stream, accepted);
         self.recorder.ok("audit", op, OperationResult::Accepted { next: accepted.offset });
         Ok(Answer::Accepted(Accepted { next: Some(accepted) }))
     }
 }
 
 #[tonic::async_trait]
-impl Consumer for Audit {
+impl Consumer for AuditConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let mut inner = self.inner.lock();
         match self.handle_push(&mut inner, request.into_inner()) {

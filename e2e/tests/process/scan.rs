@@ -24,7 +24,7 @@ use crate::world::{TestEnv, TestEnvOptions};
 const STREAM: &str = "a-stream-whose-name-is-secret-too";
 
 /// The plaintext in every second record.
-const MARKER: &str = "PLAINTEXT-MARKER-OF-THE-SCAN";
+const PLAINTEXT_MARKER: &str = "PLAINTEXT-MARKER-OF-THE-SCAN";
 
 const APPENDS: usize = 60;
 const RECORDS_PER_APPEND: usize = 20;
@@ -33,10 +33,10 @@ const NOISE_BYTES: usize = 1000;
 
 /// The parts of a chunk that hold numbers derived from its content: the header before the first
 /// wrapped key, and each table row before the IV. Elsewhere, any four bytes can occur by chance.
-const HEADER_NUMBERS: std::ops::Range<usize> = 0..120;
+const HEADER_NUMERIC_FIELDS: std::ops::Range<usize> = 0..120;
 const HEADER_LEN: usize = 224;
 const ROW_LEN: usize = 80;
-const ROW_NUMBERS: usize = 32;
+const ROW_NUMERIC_FIELDS: usize = 32;
 const FRAME_COUNT: std::ops::Range<usize> = 68..72;
 const WRAPPED_CHUNK_KEY: std::ops::Range<usize> = 120..160;
 
@@ -89,11 +89,11 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 /// Returns the plaintext checksums that occur among a chunk's numbers, in either byte order.
-fn checksums_in(chunk: &[u8], checksums: &BTreeSet<u32>) -> Vec<u32> {
-    let mut numbers: Vec<&[u8]> = vec![&chunk[HEADER_NUMBERS]];
+fn find_checksums(chunk: &[u8], checksums: &BTreeSet<u32>) -> Vec<u32> {
+    let mut numbers: Vec<&[u8]> = vec![&chunk[HEADER_NUMERIC_FIELDS]];
     let frames = u32::from_le_bytes(chunk[FRAME_COUNT].try_into().unwrap()) as usize;
     for row in chunk[HEADER_LEN..].chunks(ROW_LEN).take(frames) {
-        numbers.push(&row[..ROW_NUMBERS]);
+        numbers.push(&row[..ROW_NUMERIC_FIELDS]);
     }
     numbers
         .iter()
@@ -126,12 +126,12 @@ fn stream_keys(files: &BTreeMap<String, Vec<u8>>, kek: &[u8; 32]) -> BTreeSet<[u
 }
 
 /// Reads all files below a directory, without the trailing zeros that preallocate segments.
-pub(crate) fn files_below(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+pub(crate) fn read_files_recursively(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            files.extend(files_below(&path));
+            files.extend(read_files_recursively(&path));
         } else {
             let mut bytes = std::fs::read(&path).unwrap();
             let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -149,7 +149,11 @@ fn generate_records() -> Vec<Record> {
             let mut noise = [0; NOISE_BYTES];
             SystemEntropy.fill(&mut noise);
             let value = if number % 2 == 0 {
-                format!("{MARKER} {MARKER} {MARKER} {}", SystemEntropy.u64()).into_bytes()
+                format!(
+                    "{PLAINTEXT_MARKER} {PLAINTEXT_MARKER} {PLAINTEXT_MARKER} {}",
+                    SystemEntropy.u64()
+                )
+                .into_bytes()
             } else {
                 noise.to_vec()
             };
@@ -188,10 +192,10 @@ async fn read(
 }
 
 /// Returns the plaintexts and digests to search for, and the CRC-32C checksums.
-fn needles_of(batches: &[Batch]) -> (ForbiddenPatterns, BTreeSet<u32>) {
+fn forbidden_patterns(batches: &[Batch]) -> (ForbiddenPatterns, BTreeSet<u32>) {
     let mut needles = ForbiddenPatterns::default();
     let mut checksums = BTreeSet::new();
-    needles.add_encoded("the marker", MARKER.as_bytes());
+    needles.add_encoded("the marker", PLAINTEXT_MARKER.as_bytes());
     needles.add_encoded("the name of the stream", STREAM.as_bytes());
     let mut digest = |needles: &mut ForbiddenPatterns, name: &str, bytes: &[u8]| {
         needles.add_encoded(&format!("SHA-256 of {name}"), &Sha256::digest(bytes));
@@ -204,7 +208,7 @@ fn needles_of(batches: &[Batch]) -> (ForbiddenPatterns, BTreeSet<u32>) {
             let (_, record) = record.unwrap();
             digest(&mut needles, "a value", &record.value);
             digest(&mut needles, "a record", &record.encode_to_vec());
-            if !record.value.starts_with(MARKER.as_bytes()) {
+            if !record.value.starts_with(PLAINTEXT_MARKER.as_bytes()) {
                 needles.add("a value", &record.value[..16]);
             }
         }
@@ -222,15 +226,15 @@ async fn the_object_store_reveals_nothing() {
     assert_eq!((none.len(), batches.len()), (0, APPENDS));
     world.running.writer.take().unwrap().kill().await.unwrap();
 
-    let (mut needles, checksums) = needles_of(&batches);
+    let (mut needles, checksums) = forbidden_patterns(&batches);
     // The needles must be found in the WAL. Otherwise the scan might be searching for the wrong
     // bytes.
-    let log = files_below(&world.data());
+    let log = read_files_recursively(&world.data());
     let in_log: BTreeSet<&str> = log.values().flat_map(|bytes| needles.find(bytes)).collect();
     assert!(in_log.contains("the marker") && in_log.contains("a value"), "{in_log:?}");
 
-    let stored = files_below(&world.dir.join("store"));
-    let chunks: Vec<&Vec<u8>> = with_extension(&stored, ".pyc");
+    let stored = read_files_recursively(&world.dir.join("store"));
+    let chunks: Vec<&Vec<u8>> = filter_by_extension(&stored, ".pyc");
     let content = ChunkContent { batches: batches.iter().map(Batch::encode).collect() };
     needles.add_encoded("SHA-256 of everything", &Sha256::digest(content.encode_to_vec()));
     needles.add_encoded("the KEK", &world.kek);
@@ -253,7 +257,7 @@ async fn the_object_store_reveals_nothing() {
     }
     assert_eq!(locations.len(), chunks.len());
     assert!(chunks.len() > 1, "{:?}", stored.keys());
-    assert_eq!(with_extension(&stored, ".pyk").len(), 1, "{:?}", stored.keys());
+    assert_eq!(filter_by_extension(&stored, ".pyk").len(), 1, "{:?}", stored.keys());
 
     let bytes: usize = stored.values().map(Vec::len).sum();
     for (path, object) in &stored {
@@ -261,7 +265,7 @@ async fn the_object_store_reveals_nothing() {
         assert!(needles.find(path.as_bytes()).is_empty(), "{path}");
     }
     for chunk in &chunks {
-        assert_eq!(checksums_in(chunk, &checksums), Vec::<u32>::new());
+        assert_eq!(find_checksums(chunk, &checksums), Vec::<u32>::new());
     }
     log_line(&format!(
         "scan: {} objects ({} chunks), {bytes} bytes, {} needles, 0 found",
@@ -271,7 +275,10 @@ async fn the_object_store_reveals_nothing() {
     ));
 }
 
-fn with_extension<'a>(files: &'a BTreeMap<String, Vec<u8>>, extension: &str) -> Vec<&'a Vec<u8>> {
+fn filter_by_extension<'a>(
+    files: &'a BTreeMap<String, Vec<u8>>,
+    extension: &str,
+) -> Vec<&'a Vec<u8>> {
     files.iter().filter(|(path, _)| path.ends_with(extension)).map(|(_, bytes)| bytes).collect()
 }
 
@@ -304,12 +311,12 @@ fn planted_checksum_is_found() {
     let checksums = BTreeSet::from([checksum]);
     let mut chunk = vec![0; HEADER_LEN + 2 * ROW_LEN];
     chunk[FRAME_COUNT].copy_from_slice(&2_u32.to_le_bytes());
-    assert_eq!(checksums_in(&chunk, &checksums), Vec::<u32>::new());
+    assert_eq!(find_checksums(&chunk, &checksums), Vec::<u32>::new());
     for offset in [0, 116, HEADER_LEN, HEADER_LEN + ROW_LEN + 28] {
         for bytes in [checksum.to_le_bytes(), checksum.to_be_bytes()] {
             let mut planted = chunk.clone();
             planted[offset..offset + 4].copy_from_slice(&bytes);
-            assert_eq!(checksums_in(&planted, &checksums), [checksum], "{offset}");
+            assert_eq!(find_checksums(&planted, &checksums), [checksum], "{offset}");
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::{FutureExt, StreamExt, stream};
-use pyramid_e2e::plain_writer::{self, CLUSTER};
+use pyramid_e2e::plain_writer::{self, CLUSTER_ID};
 use pyramid_e2e::process::{DEADLINE, Process, TestDir, log_line, program};
 use pyramid_protocol::Records;
 use pyramid_protocol::net::{TcpConnect, channel};
@@ -27,8 +27,8 @@ use tonic::transport::Channel;
 
 use crate::run::count_from_env;
 
-const APPENDED: &str = "appended";
-const TRIMMED: &str = "trimmed";
+const APPEND_STREAM: &str = "appended";
+const TRIM_STREAM: &str = "trimmed";
 const SUBSCRIPTION: &str = "all";
 
 /// One trim starts together with this many sequential appends.
@@ -50,27 +50,28 @@ async fn pushers_stay_attached_and_idle_during_trims() {
 async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
     // The Watch calls of 300 pushers reserve 300 MiB.
     let flags = ["--memory-bytes-max", "4294967296", "--segment-bytes", "16777216"];
-    let writer = plain_writer::spec_of(program("pyramid-writer")?, dir, &flags)?.start().await?;
+    let writer =
+        plain_writer::spec_for_binary(program("pyramid-writer")?, dir, &flags)?.start().await?;
     let mut admin = plain_writer::bootstrap(&writer).await?;
     let others = (1..count * 10 / 3).map(|number| format!("stream-{number}"));
-    let streams: Vec<String> = others.chain([TRIMMED.to_owned()]).collect();
-    let all = streams.iter().cloned().chain([APPENDED.to_owned()]);
+    let streams: Vec<String> = others.chain([TRIM_STREAM.to_owned()]).collect();
+    let all = streams.iter().cloned().chain([APPEND_STREAM.to_owned()]);
     plain_writer::put_streams(&mut admin, all).await?;
     admin.put_subscriptions(put_subscription(streams.clone())).await?;
-    let mut load = Load::start(&writer, count).await?;
-    let end = load.session.append(TRIMMED, 2 * count).await?;
+    let mut load = TrimWorkload::start(&writer, count).await?;
+    let end = load.session.append(TRIM_STREAM, 2 * count).await?;
 
     log_line(&format!("trims: {count} pushers, {} streams", streams.len()));
     load.measure("no pushers").await?;
     let mut pushers = Vec::new();
     for number in 0..count {
-        pushers.push(Pusher::attach(&writer, number, &streams, end).await?);
+        pushers.push(SimulatedPusher::attach(&writer, number, &streams, end).await?);
     }
     load.measure("pushers").await?;
 
     // The next message of each call reports this append, which shows that the trims sent no
     // messages.
-    load.session.append(TRIMMED, 1).await?;
+    load.session.append(TRIM_STREAM, 1).await?;
     for pusher in &mut pushers {
         let watched = next(&mut pusher.watch).await?.streams;
         let offsets: Vec<_> = watched.iter().map(|one| one.next.map(|at| at.offset)).collect();
@@ -87,7 +88,7 @@ fn put_subscription(streams: Vec<String>) -> pb::PutSubscriptionsRequest {
     let name = SUBSCRIPTION.to_owned();
     let object = Some(pb::ObjectRef { uid: name.clone(), ..Default::default() });
     let put = pb::PutSubscription { object, name, streams, ..Default::default() };
-    pb::PutSubscriptionsRequest { cluster_id: CLUSTER.to_vec().into(), subscriptions: vec![put] }
+    pb::PutSubscriptionsRequest { cluster_id: CLUSTER_ID.to_vec().into(), subscriptions: vec![put] }
 }
 
 fn connect(writer: &Process) -> anyhow::Result<WriterClient<Channel>> {
@@ -125,7 +126,7 @@ impl Session {
     }
 }
 
-struct Load<'a> {
+struct TrimWorkload<'a> {
     writer: &'a Process,
     client: WriterClient<Channel>,
     session: Session,
@@ -134,7 +135,7 @@ struct Load<'a> {
     first_offset: u64,
 }
 
-impl<'a> Load<'a> {
+impl<'a> TrimWorkload<'a> {
     async fn start(writer: &'a Process, rounds: u32) -> anyhow::Result<Self> {
         let mut client = connect(writer)?;
         let (requests, receiver) = mpsc::channel(1);
@@ -172,7 +173,7 @@ impl<'a> Load<'a> {
         let trim = async {
             if with_trim {
                 self.first_offset += 1;
-                let (stream, first_offset) = (TRIMMED.to_owned(), self.first_offset);
+                let (stream, first_offset) = (TRIM_STREAM.to_owned(), self.first_offset);
                 self.client.trim(pb::TrimRequest { stream, stream_id: None, first_offset }).await?;
             }
             anyhow::Ok(())
@@ -180,7 +181,7 @@ impl<'a> Load<'a> {
         let appends = async {
             for _ in 0..APPENDS_PER_TRIM {
                 let start = Instant::now();
-                self.session.append(APPENDED, 1).await?;
+                self.session.append(APPEND_STREAM, 1).await?;
                 latencies.push(start.elapsed());
             }
             anyhow::Ok(())
@@ -190,13 +191,13 @@ impl<'a> Load<'a> {
 }
 
 /// The open calls of a simulated pusher.
-struct Pusher {
+struct SimulatedPusher {
     attach: Streaming<pb::AttachResponse>,
     watch: Streaming<pb::WatchResponse>,
     read: Streaming<pb::ReadResponse>,
 }
 
-impl Pusher {
+impl SimulatedPusher {
     /// Opens the calls and consumes their initial messages. `end` is that of the trimmed stream.
     async fn attach(
         writer: &Process,
@@ -211,7 +212,7 @@ impl Pusher {
         let reports = reports.map(|()| attach_request::Message::Report(Default::default()));
         let messages = stream::iter([attach_request::Message::Hello(hello)]).chain(reports);
         let requests = messages.map(|message| pb::AttachRequest { message: Some(message) });
-        let (stream, start) = (TRIMMED.to_owned(), Some(pb::read_request::Start::Offset(end)));
+        let (stream, start) = (TRIM_STREAM.to_owned(), Some(pb::read_request::Start::Offset(end)));
         let read = pb::ReadRequest { stream, start, follow: true, ..Default::default() };
         let mut pusher = Self {
             attach: client.attach(requests).await?.into_inner(),

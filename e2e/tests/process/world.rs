@@ -34,15 +34,15 @@ use tonic::{Response, Status};
 use crate::replicas::cluster::{self, Cluster};
 
 /// The mount point of the private disk, and the Writer's data directory with or without that disk.
-const DISK: &str = "disk";
-const DATA: &str = "disk/data";
+const DISK_DIR: &str = "disk";
+const DATA_DIR: &str = "disk/data";
 
 /// The application's database file.
-const DATABASE: &str = "orders.db";
+const DATABASE_FILE: &str = "orders.db";
 
 /// The subscriptions of the application and of the in-process audit.
 const SUBSCRIPTION: &str = "till";
-const AUDIT: &str = "audit";
+const AUDIT_SUBSCRIPTION: &str = "audit";
 
 /// The options of a [`TestEnv`].
 #[derive(Clone, Debug, Default)]
@@ -165,7 +165,7 @@ impl TestEnv {
     async fn prepare(options: TestEnvOptions) -> anyhow::Result<Self> {
         let TestEnvOptions { disk_bytes, has_bucket, is_replicated, flags, application } = options;
         let dir = TestDir::new()?;
-        let ports = Ports::free()?;
+        let ports = Ports::allocate()?;
         let kek = write_kek(&dir.join("kek"))?;
         let identities = Identities::generate(&dir.join("tls"))?;
         let store = dir.join("store");
@@ -188,12 +188,12 @@ impl TestEnv {
         let mut flags: Vec<CliFlag> =
             flags.into_iter().map(|(flag, value)| (flag, value.to_string())).collect();
         flags.extend(bucket.as_ref().map_or_else(directory, Bucket::flags));
-        let mut writer = specs.writer(&dir.join(DATA), flags.clone())?;
+        let mut writer = specs.writer(&dir.join(DATA_DIR), flags.clone())?;
         let application = match application {
             Some(command) => command,
             None => vec![program("orders")?.display().to_string()],
         };
-        let database = dir.join(DATABASE);
+        let database = dir.join(DATABASE_FILE);
         let application = application_spec(&application, ports.application, &database, &dir)?;
         let retrying_client = Client::new(connection::Options {
             connect: identities.user(),
@@ -205,7 +205,7 @@ impl TestEnv {
             let bytes = disk_bytes.context("replicas need private disks")?;
             cluster = Some(Cluster::new(&specs, &flags, bytes).await?);
         } else if let Some(bytes) = disk_bytes {
-            let new = Volume::new(&dir.join("disk.img"), &dir.join(DISK), bytes).await?;
+            let new = Volume::new(&dir.join("disk.img"), &dir.join(DISK_DIR), bytes).await?;
             writer = new.spec(writer);
             disk = Some(new);
         }
@@ -218,11 +218,16 @@ impl TestEnv {
             kek,
             writer,
             pusher: specs.pusher("pusher", SUBSCRIPTION, ports.application, ports.local)?,
-            audit_pusher: specs.pusher("audit-pusher", AUDIT, ports.audit, ports.audit_local)?,
+            audit_pusher: specs.pusher(
+                "audit-pusher",
+                AUDIT_SUBSCRIPTION,
+                ports.audit,
+                ports.audit_local,
+            )?,
             application,
             writers,
             retrying_client,
-            cluster_id: random(),
+            cluster_id: random_bytes(),
             identities,
             dir,
         })
@@ -230,7 +235,7 @@ impl TestEnv {
 
     /// Returns the Writer's data directory as seen from this process.
     pub(crate) fn data(&self) -> PathBuf {
-        let shared = || self.dir.join(DATA);
+        let shared = || self.dir.join(DATA_DIR);
         self.disk.as_ref().map_or_else(shared, |disk| disk.join("data"))
     }
 
@@ -252,7 +257,7 @@ impl TestEnv {
             cluster_id: self.cluster_id.to_vec().into(),
             subscriptions: vec![
                 subscription(SUBSCRIPTION, &[stream]),
-                subscription(AUDIT, audited),
+                subscription(AUDIT_SUBSCRIPTION, audited),
             ],
         };
         let put = async |mut admin: AdminClient<_>| admin.put_subscriptions(request.clone()).await;
@@ -360,13 +365,13 @@ impl TestEnv {
     }
 
     fn database(&self) -> PathBuf {
-        self.dir.join(DATABASE)
+        self.dir.join(DATABASE_FILE)
     }
 
     /// Deletes the application's database, like a lost volume. The application must be down.
     pub(crate) fn lose_database(&self) -> anyhow::Result<()> {
         for suffix in ["", "-wal", "-shm"] {
-            let file = self.dir.join(format!("{DATABASE}{suffix}"));
+            let file = self.dir.join(format!("{DATABASE_FILE}{suffix}"));
             if file.exists() {
                 std::fs::remove_file(file)?;
             }
@@ -408,7 +413,7 @@ fn open(connect: Arc<dyn Connect>, port: u16) -> anyhow::Result<Channel> {
     Ok(channel(connect, &format!("127.0.0.1:{port}"))?)
 }
 
-fn random<const N: usize>() -> [u8; N] {
+fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     SystemEntropy.fill(&mut bytes);
     bytes
@@ -416,7 +421,7 @@ fn random<const N: usize>() -> [u8; N] {
 
 /// Writes a key file with a random key and returns that key.
 fn write_kek(path: &Path) -> anyhow::Result<[u8; 32]> {
-    let kek: [u8; 32] = random();
+    let kek: [u8; 32] = random_bytes();
     std::fs::write(path, format!("test = {}\n", hex::encode(kek)))?;
     Ok(kek)
 }
@@ -428,7 +433,7 @@ const CHUNK_BYTES: u32 = 256 << 10;
 const SEGMENT_BYTES: u32 = 16 << 20;
 
 /// Settings that make glibc's allocator return free memory, as the release allocator does.
-const ALLOCATOR: [&str; 2] = ["MALLOC_ARENA_MAX=2", "MALLOC_MMAP_THRESHOLD_=131072"];
+const ALLOCATOR_ENV: [&str; 2] = ["MALLOC_ARENA_MAX=2", "MALLOC_MMAP_THRESHOLD_=131072"];
 
 /// A command-line flag and its value.
 pub(crate) type CliFlag = (&'static str, String);
@@ -446,7 +451,7 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    pub(crate) fn free() -> anyhow::Result<Self> {
+    pub(crate) fn allocate() -> anyhow::Result<Self> {
         Ok(Self {
             writer: free_port()?,
             admin: free_port()?,
@@ -515,7 +520,7 @@ impl ProcessSpecs<'_> {
         program_name: &str,
         arguments: Vec<CliFlag>,
     ) -> anyhow::Result<ProcessSpec> {
-        let mut words: Vec<String> = ALLOCATOR.map(str::to_owned).into();
+        let mut words: Vec<String> = ALLOCATOR_ENV.map(str::to_owned).into();
         words.push(program(program_name)?.display().to_string());
         words.extend(arguments.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
         Ok(ProcessSpec {
@@ -570,7 +575,7 @@ impl Bucket {
         let server = Seaweed::shared().await?;
         let name = server.new_bucket().await?;
         let credentials = dir.join("credentials");
-        Credentials::admin().write_into(&credentials)?;
+        Credentials::admin().write_files(&credentials)?;
         let proxy = FaultProxy::start_on(ip, server.address(), 0).await?;
         Ok(Self { name, credentials: credentials.display().to_string(), proxy })
     }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::{File, checkout, nothing_wrong, root};
+use crate::{File, assert_no_problems, checkout, root};
 
 /// The end-to-end crate. Other crates may use it only as a dev-dependency.
 const E2E_CRATE: &str = "pyramid-e2e";
@@ -15,7 +15,7 @@ const E2E_CRATE: &str = "pyramid-e2e";
 const TEST_ONLY_FEATURES: [&str; 2] = ["canary", "fuzz"];
 
 /// The workspace crates that each workspace crate may depend on.
-const MAY_USE: [(&str, &[&str]); 14] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 14] = [
     ("pyramid-protocol", &[]),
     ("pyramid-cipher", &[]),
     ("pyramid-tls", &["pyramid-protocol"]),
@@ -99,7 +99,7 @@ const MAY_USE: [(&str, &[&str]); 14] = [
 ];
 
 /// The crates that may depend on each heavy package.
-const OWNERS: [(&str, &[&str]); 21] = [
+const PACKAGE_OWNERS: [(&str, &[&str]); 21] = [
     ("openraft", &["pyramid-writer"]),
     ("zstd", &["pyramid-storage"]),
     // The storage tests forge frames with invalid padding.
@@ -136,7 +136,7 @@ const OWNERS: [(&str, &[&str]); 21] = [
 ];
 
 /// Packages that must not be built: one TLS provider is enough, and both need more than a C compiler.
-const BANNED: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
+const BANNED_PACKAGES: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
 
 /// Packages that the CLI needs only with its features `s3` and `kubernetes`.
 const OPTIONAL_IN_CLI: [&str; 5] = ["aws-sdk-s3", "aws-config", "kube", "k8s-openapi", "schemars"];
@@ -163,7 +163,7 @@ const LICENCES: [&str; 8] = [
 
 /// The packages that are built in more than one version, because dependencies have not caught up.
 /// Each one costs build time, so a new entry needs a reason.
-const DUPLICATES: [&str; 18] = [
+const ALLOWED_DUPLICATES: [&str; 18] = [
     "base64",
     "bit-vec",
     "block-buffer",
@@ -191,7 +191,7 @@ fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--locked"])
         // Packages for other platforms have not been downloaded.
-        .args(["--filter-platform", &host()])
+        .args(["--filter-platform", &host_triple()])
         .current_dir(root())
         .output()
         .unwrap();
@@ -200,14 +200,14 @@ fn metadata() -> Value {
 }
 
 /// Returns the target triple of this machine.
-fn host() -> String {
+fn host_triple() -> String {
     let output = Command::new("rustc").arg("-vV").current_dir(root()).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     text.lines().find_map(|line| line.strip_prefix("host: ")).unwrap().to_owned()
 }
 
 /// Returns the manifests of the workspace members.
-fn our_manifests(metadata: &Value) -> Manifests {
+fn workspace_manifests(metadata: &Value) -> Manifests {
     let name = |value: &Value| value["name"].as_str().unwrap().to_owned();
     metadata["packages"]
         .as_array()
@@ -232,7 +232,7 @@ fn e2e_crate_dependents(metadata: &Value) -> Vec<String> {
 }
 
 /// Returns the packages that enable a test-only feature by default.
-fn with_test_only_features(metadata: &Value) -> Vec<&str> {
+fn test_feature_violations(metadata: &Value) -> Vec<&str> {
     let nodes = metadata["resolve"]["nodes"].as_array().unwrap().iter();
     let is_special = |node: &&Value| {
         let features = node["features"].as_array().unwrap();
@@ -249,7 +249,7 @@ fn resolved_packages(metadata: &Value) -> impl Iterator<Item = &Value> {
     packages.iter().filter(move |package| ids.contains(package["id"].as_str().unwrap()))
 }
 
-fn resolved(metadata: &Value) -> BTreeSet<String> {
+fn resolved_names(metadata: &Value) -> BTreeSet<String> {
     resolved_packages(metadata).map(|package| package["name"].as_str().unwrap().into()).collect()
 }
 
@@ -278,8 +278,8 @@ fn slim_cli_packages() -> BTreeSet<String> {
     lines.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
 }
 
-fn wrong_directions(manifests: &Manifests) -> Vec<String> {
-    let table: BTreeMap<&str, &[&str]> = MAY_USE.into();
+fn layering_violations(manifests: &Manifests) -> Vec<String> {
+    let table: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.into();
     let mut problems = Vec::new();
     for (package, dependencies) in manifests {
         let Some(may_use) = table.get(package.as_str()) else {
@@ -297,7 +297,7 @@ fn wrong_directions(manifests: &Manifests) -> Vec<String> {
 
 fn ownership_violations(manifests: &Manifests) -> Vec<String> {
     let mut problems = Vec::new();
-    for (heavy, owners) in OWNERS {
+    for (heavy, owners) in PACKAGE_OWNERS {
         for (package, dependencies) in manifests {
             if dependencies.contains(heavy) && !owners.contains(&package.as_str()) {
                 problems.push(format!("{package} must not use {heavy}, it belongs to {owners:?}"));
@@ -308,10 +308,10 @@ fn ownership_violations(manifests: &Manifests) -> Vec<String> {
 }
 
 fn banned_packages(resolved: &BTreeSet<String>) -> Vec<&'static str> {
-    BANNED.into_iter().filter(|name| resolved.contains(*name)).collect()
+    BANNED_PACKAGES.into_iter().filter(|name| resolved.contains(*name)).collect()
 }
 
-fn openraft_elsewhere(files: &[File]) -> Vec<String> {
+fn openraft_violations(files: &[File]) -> Vec<String> {
     files
         .iter()
         .filter(|file| file.has_extension(&["rs"]))
@@ -327,14 +327,14 @@ fn openraft_elsewhere(files: &[File]) -> Vec<String> {
 
 #[test]
 fn workspace_dependencies_follow_the_table() {
-    nothing_wrong(&wrong_directions(&our_manifests(&metadata())));
+    assert_no_problems(&layering_violations(&workspace_manifests(&metadata())));
 }
 
 #[test]
 fn e2e_crate_is_only_a_dev_dependency() {
     let metadata = metadata();
-    nothing_wrong(&e2e_crate_dependents(&metadata));
-    let manifests = our_manifests(&metadata);
+    assert_no_problems(&e2e_crate_dependents(&metadata));
+    let manifests = workspace_manifests(&metadata);
     assert!(
         manifests.values().any(|dependencies| dependencies.contains(E2E_CRATE)),
         "{E2E_CRATE} is unused"
@@ -344,7 +344,7 @@ fn e2e_crate_is_only_a_dev_dependency() {
 #[test]
 fn testing_features_are_off_by_default() {
     let metadata = metadata();
-    assert_eq!(with_test_only_features(&metadata), Vec::<&str>::new());
+    assert_eq!(test_feature_violations(&metadata), Vec::<&str>::new());
     let packages = metadata["packages"].as_array().unwrap();
     for special in TEST_ONLY_FEATURES {
         let has_it = |package: &Value| !package["features"][special].is_null();
@@ -354,25 +354,25 @@ fn testing_features_are_off_by_default() {
 
 #[test]
 fn table_lists_exactly_the_workspace_members() {
-    let manifests = our_manifests(&metadata());
+    let manifests = workspace_manifests(&metadata());
     let members: BTreeSet<&str> = manifests.keys().map(String::as_str).collect();
-    assert_eq!(members, MAY_USE.into_iter().map(|(package, _)| package).collect());
+    assert_eq!(members, ALLOWED_DEPENDENCIES.into_iter().map(|(package, _)| package).collect());
 }
 
 #[test]
 fn heavy_packages_have_one_owner() {
     let metadata = metadata();
-    nothing_wrong(&ownership_violations(&our_manifests(&metadata)));
+    assert_no_problems(&ownership_violations(&workspace_manifests(&metadata)));
     // A row for an unused package would check nothing.
-    let resolved = resolved(&metadata);
-    for (heavy, _) in OWNERS {
+    let resolved = resolved_names(&metadata);
+    for (heavy, _) in PACKAGE_OWNERS {
         assert!(resolved.contains(heavy), "{heavy} is not in the tree: drop its row");
     }
 }
 
 #[test]
 fn one_crypto_provider_is_in_the_tree() {
-    assert_eq!(banned_packages(&resolved(&metadata())), Vec::<&str>::new());
+    assert_eq!(banned_packages(&resolved_names(&metadata())), Vec::<&str>::new());
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn dependencies_have_allowed_licences() {
         .filter(|package| !package["license"].as_str().is_some_and(is_licence_allowed))
         .map(|package| format!("{} has the licence {}", package["name"], package["license"]))
         .collect();
-    nothing_wrong(&problems);
+    assert_no_problems(&problems);
 }
 
 #[test]
@@ -414,12 +414,12 @@ fn only_listed_packages_have_several_versions() {
         .map(|package| package["name"].as_str().unwrap())
         .filter(|name| !names.insert(*name))
         .collect();
-    assert_eq!(duplicates, DUPLICATES.into());
+    assert_eq!(duplicates, ALLOWED_DUPLICATES.into());
 }
 
 #[test]
 fn openraft_stays_in_its_module() {
-    nothing_wrong(&openraft_elsewhere(&checkout()));
+    assert_no_problems(&openraft_violations(&checkout()));
 }
 
 fn manifests(of: &[(&str, &[&str])]) -> Manifests {
@@ -445,7 +445,7 @@ fn wrong_direction_is_detected() {
         "pyramid-storage must not use pyramid-client",
         "pyramid-writer must not use pyramid-e2e",
     ];
-    assert_eq!(wrong_directions(&of), expected);
+    assert_eq!(layering_violations(&of), expected);
 }
 
 #[test]
@@ -466,10 +466,10 @@ fn enabled_test_only_feature_is_detected() {
         let node = json!({"id": "pyramid-protocol", "features": features});
         json!({"resolve": {"nodes": [node]}})
     };
-    assert_eq!(with_test_only_features(&with(json!(["default"]))), Vec::<&str>::new());
+    assert_eq!(test_feature_violations(&with(json!(["default"]))), Vec::<&str>::new());
     for special in TEST_ONLY_FEATURES {
         let metadata = with(json!([special, "default"]));
-        assert_eq!(with_test_only_features(&metadata), ["pyramid-protocol"]);
+        assert_eq!(test_feature_violations(&metadata), ["pyramid-protocol"]);
     }
 }
 
@@ -493,13 +493,13 @@ fn second_crypto_provider_is_detected() {
 fn openraft_outside_its_module_is_detected() {
     let with = |path: &str| [File::new(path, &["use openraft", "::Raft;"].concat())];
     assert_eq!(
-        openraft_elsewhere(&with("dataplane/writer/src/state.rs")),
+        openraft_violations(&with("dataplane/writer/src/state.rs")),
         ["dataplane/writer/src/state.rs names a type of openraft"]
     );
     assert_eq!(
-        openraft_elsewhere(&with("dataplane/writer/src/log/raft/wire.rs")),
+        openraft_violations(&with("dataplane/writer/src/log/raft/wire.rs")),
         Vec::<String>::new()
     );
     let comment = File::new("dataplane/writer/src/log/wal.rs", "// openraft's first entry.");
-    assert_eq!(openraft_elsewhere(&[comment]), Vec::<String>::new());
+    assert_eq!(openraft_violations(&[comment]), Vec::<String>::new());
 }

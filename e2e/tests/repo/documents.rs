@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::{File, checkout, nothing_wrong};
+use crate::{File, assert_no_problems, checkout};
 
 /// The extensions of source files. Files that programs write at runtime, such as JSON, are
 /// excluded.
-const SOURCES: [&str; 9] = ["go", "java", "md", "proto", "py", "rs", "sh", "toml", "ts"];
+const SOURCE_EXTENSIONS: [&str; 9] = ["go", "java", "md", "proto", "py", "rs", "sh", "toml", "ts"];
 
 /// The marker that declares the following code block to be a copy of a file.
-const MARKER: (&str, &str) = ("<!-- file: ", " -->");
+const EMBED_MARKER: (&str, &str) = ("<!-- file: ", " -->");
 
 /// Returns the relative links in documents whose targets do not exist.
 fn dead_links(files: &[File]) -> Vec<String> {
@@ -26,8 +26,8 @@ fn dead_links(files: &[File]) -> Vec<String> {
     }
     let mut problems = Vec::new();
     for file in files.iter().filter(|file| file.has_extension(&["md"])) {
-        for (number, line) in prose(file.text()) {
-            for target in targets(line) {
+        for (number, line) in prose_lines(file.text()) {
+            for target in link_targets(line) {
                 if !existing.contains(&resolve(&file.path, target)) {
                     problems.push(format!("{}:{number} links to {target}", file.path));
                 }
@@ -38,7 +38,7 @@ fn dead_links(files: &[File]) -> Vec<String> {
 }
 
 /// Returns the lines outside code blocks, numbered from 1.
-fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
+fn prose_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut in_block = false;
     (1..).zip(text.lines()).filter(move |(_, line)| {
         let fence = line.trim_start().starts_with("```");
@@ -48,7 +48,7 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Returns the relative link targets in a line, without their anchors.
-fn targets(line: &str) -> impl Iterator<Item = &str> {
+fn link_targets(line: &str) -> impl Iterator<Item = &str> {
     line.match_indices("](").filter_map(|(index, found)| {
         let rest = &line[index + found.len()..];
         let target = &rest[..rest.find(')')?];
@@ -85,7 +85,7 @@ fn unknown_files(files: &[File]) -> (usize, Vec<String>) {
     let (mut named, mut problems) = (0, Vec::new());
     for file in files.iter().filter(|file| !file.has_extension(&["md"])) {
         for (number, line) in (1..).zip(file.text().lines()) {
-            for name in named_files(line) {
+            for name in file_references(line) {
                 named += 1;
                 if !exists(name) {
                     problems.push(format!("{}:{number} names {name}", file.path));
@@ -97,7 +97,7 @@ fn unknown_files(files: &[File]) -> (usize, Vec<String>) {
 }
 
 /// Returns the source file names in a comment line. A path may start at any directory.
-fn named_files(line: &str) -> impl Iterator<Item = &str> {
+fn file_references(line: &str) -> impl Iterator<Item = &str> {
     let line = line.trim_start();
     let is_comment = line.starts_with("//") || line.starts_with("# ");
     let comment = if is_comment { line } else { "" };
@@ -106,18 +106,20 @@ fn named_files(line: &str) -> impl Iterator<Item = &str> {
     words.filter(|word| !word.starts_with("//")).filter_map(|word| {
         let name = word.rsplit("./").next()?.trim_matches('/').trim_end_matches('.');
         let extension = Path::new(name).extension()?.to_str()?;
-        SOURCES.contains(&extension).then_some(name)
+        SOURCE_EXTENSIONS.contains(&extension).then_some(name)
     })
 }
 
 /// Returns the number of embedded files, and those that differ from their source.
-fn printed_files(files: &[File]) -> (usize, Vec<String>) {
+fn stale_embedded_files(files: &[File]) -> (usize, Vec<String>) {
     let mut printed = 0;
     let mut problems = Vec::new();
     for file in files.iter().filter(|file| file.has_extension(&["md"])) {
         let mut lines = file.text().lines();
         while let Some(line) = lines.next() {
-            let marked = line.strip_prefix(MARKER.0).and_then(|rest| rest.strip_suffix(MARKER.1));
+            let marked = line
+                .strip_prefix(EMBED_MARKER.0)
+                .and_then(|rest| rest.strip_suffix(EMBED_MARKER.1));
             let Some(source) = marked else { continue };
             printed += 1;
             let block: Vec<&str> = lines
@@ -137,7 +139,7 @@ fn printed_files(files: &[File]) -> (usize, Vec<String>) {
 
 #[test]
 fn relative_links_are_valid() {
-    nothing_wrong(&dead_links(&checkout()));
+    assert_no_problems(&dead_links(&checkout()));
 }
 
 #[test]
@@ -156,7 +158,7 @@ fn dead_link_is_detected() {
 #[test]
 fn files_named_in_comments_exist() {
     let (named, problems) = unknown_files(&checkout());
-    nothing_wrong(&problems);
+    assert_no_problems(&problems);
     assert!(named > 20, "{named} files are named");
 }
 
@@ -187,9 +189,12 @@ fn unknown_file_in_comment_is_detected() {
 #[test]
 fn embedded_code_matches_its_source() {
     let files = checkout();
-    let (printed, problems) = printed_files(&files);
-    nothing_wrong(&problems);
-    assert_eq!(printed, 4, "documents print three handlers and a producer, each after {MARKER:?}");
+    let (printed, problems) = stale_embedded_files(&files);
+    assert_no_problems(&problems);
+    assert_eq!(
+        printed, 4,
+        "documents print three handlers and a producer, each after {EMBED_MARKER:?}"
+    );
 }
 
 #[test]
@@ -198,25 +203,25 @@ fn outdated_embedded_code_is_detected() {
         let text = format!("Text.\n\n<!-- file: a/b.rs -->\n```rust\n{code}```\nText.");
         [File::new("docs/x.md", &text), File::new("a/b.rs", "fn b() {\n}\n")]
     };
-    assert_eq!(printed_files(&printed("fn b() {\n}\n")), (1, vec![]));
+    assert_eq!(stale_embedded_files(&printed("fn b() {\n}\n")), (1, vec![]));
     let differs = vec!["docs/x.md: the block is not a/b.rs".to_owned()];
     for code in ["", "fn b() {\n", "fn b() {\n}\n\n", "fn c() {\n}\n"] {
-        assert_eq!(printed_files(&printed(code)), (1, differs.clone()), "{code}");
+        assert_eq!(stale_embedded_files(&printed(code)), (1, differs.clone()), "{code}");
     }
     let without_source = &printed("fn b() {\n}\n")[..1];
-    assert_eq!(printed_files(without_source), (1, differs));
+    assert_eq!(stale_embedded_files(without_source), (1, differs));
 }
 
 const ERRORS_PAGE: &str = "docs/errors.md";
 /// The file that defines the refusal reasons.
-const PROTO: &str = "dataplane/protocol/proto/pyramid/v1/types.proto";
+const REASONS_PROTO: &str = "dataplane/protocol/proto/pyramid/v1/types.proto";
 /// The placeholder for a name or number in a quoted message.
 const PLACEHOLDER: char = '…';
 /// Shorter fragments of a message would match almost anywhere.
-const PART_LEN_MIN: usize = 6;
+const FRAGMENT_LEN_MIN: usize = 6;
 
 /// Returns the quoted messages with their line numbers.
-fn quoted(document: &str) -> impl Iterator<Item = (usize, &str)> {
+fn quoted_messages(document: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(document.lines()).filter_map(|(number, line)| {
         let (message, _) = line.strip_prefix("| `")?.split_once("` |")?;
         Some((number, message))
@@ -224,7 +229,7 @@ fn quoted(document: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Returns the source lines that contain string literals, with continuation lines joined.
-fn texts(files: &[File]) -> String {
+fn string_literal_lines(files: &[File]) -> String {
     let sources = files
         .iter()
         .filter(|file| file.has_extension(&["rs"]) && file.path.contains("/src/"))
@@ -233,7 +238,7 @@ fn texts(files: &[File]) -> String {
     for file in sources {
         let (mut text, mut joined) = (String::new(), false);
         let is_comment = |line: &&str| line.trim_start().starts_with("//");
-        for line in without_tests(file.text()).lines().filter(|line| !is_comment(line)) {
+        for line in strip_tests(file.text()).lines().filter(|line| !is_comment(line)) {
             let line = if joined { line.trim_start() } else { line };
             joined = line.ends_with('\\');
             text.push_str(line.strip_suffix('\\').unwrap_or(line));
@@ -251,20 +256,20 @@ fn texts(files: &[File]) -> String {
 }
 
 /// Strips the test module from the end of a source file.
-fn without_tests(source: &str) -> &str {
+fn strip_tests(source: &str) -> &str {
     source.split_once("#[cfg(test)]\nmod tests {").map_or(source, |(program, _tests)| program)
 }
 
 /// Returns the number of quoted messages, and those that no program prints.
 fn unknown_messages(files: &[File]) -> (usize, Vec<String>) {
-    let texts = texts(files);
+    let texts = string_literal_lines(files);
     let document = files.iter().find(|file| file.path == ERRORS_PAGE).map_or("", File::text);
     let mut count = 0;
     let mut problems = Vec::new();
-    for (number, message) in quoted(document) {
+    for (number, message) in quoted_messages(document) {
         count += 1;
         let mut parts: Vec<&str> = message.split(PLACEHOLDER).map(str::trim).collect();
-        parts.retain(|part| part.len() >= PART_LEN_MIN);
+        parts.retain(|part| part.len() >= FRAGMENT_LEN_MIN);
         if parts.is_empty() || parts.iter().any(|part| !texts.contains(part)) {
             problems.push(format!("{ERRORS_PAGE}:{number}: nothing prints `{message}`"));
         }
@@ -273,9 +278,9 @@ fn unknown_messages(files: &[File]) -> (usize, Vec<String>) {
 }
 
 /// Returns the refusal reasons that the document does not mention.
-fn unexplained_reasons(files: &[File]) -> Vec<String> {
+fn undocumented_reasons(files: &[File]) -> Vec<String> {
     let text = |path| files.iter().find(|file| file.path == path).map_or("", File::text);
-    let (_, reasons) = text(PROTO).split_once("\nenum Reason {\n").unwrap_or_default();
+    let (_, reasons) = text(REASONS_PROTO).split_once("\nenum Reason {\n").unwrap_or_default();
     let (reasons, _) = reasons.split_once("\n}\n").unwrap_or_default();
     let names = reasons.lines().filter_map(|line| line.trim().split_once(" = "));
     let names = names.map(|(name, _)| name).filter(|name| *name != "REASON_UNSPECIFIED");
@@ -285,21 +290,22 @@ fn unexplained_reasons(files: &[File]) -> Vec<String> {
 
 #[test]
 fn every_refusal_reason_is_documented() {
-    nothing_wrong(&unexplained_reasons(&checkout()));
+    assert_no_problems(&undocumented_reasons(&checkout()));
 }
 
 #[test]
 fn undocumented_refusal_reason_is_detected() {
     let proto = "enum A {\n  OTHER = 1;\n}\n\nenum Reason {\n  REASON_UNSPECIFIED = 0;\n  // One.\n  \
                  GONE = 1;\n  LATE = 2;\n}\n";
-    let files = [File::new(ERRORS_PAGE, "| `it went` | `GONE` |\n"), File::new(PROTO, proto)];
-    assert_eq!(unexplained_reasons(&files), ["LATE"]);
+    let files =
+        [File::new(ERRORS_PAGE, "| `it went` | `GONE` |\n"), File::new(REASONS_PROTO, proto)];
+    assert_eq!(undocumented_reasons(&files), ["LATE"]);
 }
 
 #[test]
 fn documented_messages_exist() {
     let (count, problems) = unknown_messages(&checkout());
-    nothing_wrong(&problems);
+    assert_no_problems(&problems);
     assert!(count > 40, "{count} messages are documented");
 }
 
@@ -323,10 +329,10 @@ fn stale_documented_message_is_detected() {
 const METRICS_PAGE: &str = "docs/metrics.md";
 
 /// The suffixes of a histogram's series.
-const OF_HISTOGRAMS: [&str; 3] = ["_bucket", "_sum", "_count"];
+const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_sum", "_count"];
 
 /// Returns the words that look like metric names. Crate names have two parts, and metrics more.
-fn named(text: &str) -> impl Iterator<Item = &str> {
+fn metric_names(text: &str) -> impl Iterator<Item = &str> {
     let is_of_name = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
     let words = text.split(move |c| !is_of_name(c));
     let names = words.filter(|word| word.starts_with("pyramid_") && word.matches('_').count() > 1);
@@ -339,7 +345,7 @@ fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
     let rows = document.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
     let known: BTreeSet<&str> = rows.map(|(name, _)| name).collect();
     let is_known = |name: &str| {
-        let of_histogram = OF_HISTOGRAMS.iter().find_map(|end| name.strip_suffix(end));
+        let of_histogram = HISTOGRAM_SUFFIXES.iter().find_map(|end| name.strip_suffix(end));
         known.contains(name) || of_histogram.is_some_and(|name| known.contains(name))
     };
     let mentions_metrics = |file: &&File| {
@@ -348,7 +354,7 @@ fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
     };
     let (mut count, mut problems) = (0, Vec::new());
     for file in files.iter().filter(mentions_metrics) {
-        for name in named(file.text()) {
+        for name in metric_names(file.text()) {
             count += 1;
             if !is_known(name) {
                 problems.push(format!("{}: unknown metric {name}", file.path));
@@ -361,7 +367,7 @@ fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
 #[test]
 fn mentioned_metrics_exist() {
     let (count, problems) = unknown_metrics(&checkout());
-    nothing_wrong(&problems);
+    assert_no_problems(&problems);
     assert!(count > 100, "only {count} names were checked");
 }
 

@@ -2,33 +2,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{File, checkout, nothing_wrong};
+use crate::{File, assert_no_problems, checkout};
 
 /// The maximum length of a source file.
 const LINES_MAX: usize = 1_000;
 
-const MEASURED: [&str; 5] = ["rs", "proto", "md", "sh", "toml"];
+const LENGTH_CHECKED_EXTENSIONS: [&str; 5] = ["rs", "proto", "md", "sh", "toml"];
 
 /// File and directory names that do not describe their content.
-const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "helper", "helpers", "misc"];
+const VAGUE_NAMES: [&str; 6] = ["util", "utils", "common", "helper", "helpers", "misc"];
 
 /// Top-level directories that are specific to one machine.
 const MACHINE_DIRS: [&str; 3] = ["work", "root", "home"];
 
-fn too_long(files: &[File]) -> Vec<String> {
+fn oversized_files(files: &[File]) -> Vec<String> {
     files
         .iter()
-        .filter(|file| file.has_extension(&MEASURED))
+        .filter(|file| file.has_extension(&LENGTH_CHECKED_EXTENSIONS))
         .map(|file| (file, file.text().lines().count()))
         .filter(|(_, lines)| *lines > LINES_MAX)
         .map(|(file, lines)| format!("{} has {lines} lines, at most {LINES_MAX}", file.path))
         .collect()
 }
 
-fn empty_names(files: &[File]) -> Vec<String> {
+fn vague_names(files: &[File]) -> Vec<String> {
     let is_meaningless = |part: &str| {
         let stem = part.split('.').next().unwrap_or(part);
-        EMPTY_NAMES.contains(&stem)
+        VAGUE_NAMES.contains(&stem)
     };
     files
         .iter()
@@ -38,7 +38,7 @@ fn empty_names(files: &[File]) -> Vec<String> {
 }
 
 /// Returns the `.rs` files that no `mod` declaration includes.
-fn not_compiled(files: &[File]) -> Vec<String> {
+fn orphaned_sources(files: &[File]) -> Vec<String> {
     let sources: BTreeMap<&str, &File> = files
         .iter()
         .filter(|file| file.has_extension(&["rs"]))
@@ -46,7 +46,7 @@ fn not_compiled(files: &[File]) -> Vec<String> {
         .collect();
     let mut reached = BTreeSet::new();
     let mut to_visit: Vec<String> =
-        sources.keys().filter(|path| is_root(path)).map(|path| (*path).to_owned()).collect();
+        sources.keys().filter(|path| is_crate_root(path)).map(|path| (*path).to_owned()).collect();
     while let Some(path) = to_visit.pop() {
         let Some(file) = sources.get(path.as_str()) else { continue };
         if reached.insert(path.clone()) {
@@ -61,7 +61,7 @@ fn not_compiled(files: &[File]) -> Vec<String> {
 }
 
 /// Returns whether cargo compiles this file as a crate root.
-fn is_root(path: &str) -> bool {
+fn is_crate_root(path: &str) -> bool {
     let parts: Vec<&str> = path.split('/').collect();
     let in_source = parts.contains(&"src");
     match parts.as_slice() {
@@ -75,7 +75,7 @@ fn is_root(path: &str) -> bool {
 fn modules(path: &str, text: &str) -> Vec<String> {
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
     let stem = name.trim_end_matches(".rs");
-    let children = if is_root(path) { dir.to_owned() } else { format!("{dir}/{stem}") };
+    let children = if is_crate_root(path) { dir.to_owned() } else { format!("{dir}/{stem}") };
     let mut explicit = None;
     let mut found = Vec::new();
     for line in text.lines().map(str::trim) {
@@ -104,7 +104,7 @@ fn machine_paths(files: &[File]) -> Vec<String> {
     let mut problems = Vec::new();
     for file in files.iter().filter(|file| file.path != "Cargo.lock") {
         for (number, line) in file.text().lines().enumerate() {
-            if MACHINE_DIRS.iter().any(|dir| names_dir(line, dir)) {
+            if MACHINE_DIRS.iter().any(|dir| mentions_dir(line, dir)) {
                 problems.push(format!("{}:{} has a machine-specific path", file.path, number + 1));
             }
         }
@@ -113,7 +113,7 @@ fn machine_paths(files: &[File]) -> Vec<String> {
 }
 
 /// Returns whether a path in the line starts with this top-level directory.
-fn names_dir(line: &str, dir: &str) -> bool {
+fn mentions_dir(line: &str, dir: &str) -> bool {
     let path = format!("/{dir}/");
     line.match_indices(&path).any(|(index, _)| {
         // Ignore matches that continue a longer path, a URL or a variable.
@@ -124,36 +124,36 @@ fn names_dir(line: &str, dir: &str) -> bool {
 
 #[test]
 fn files_are_short() {
-    nothing_wrong(&too_long(&checkout()));
+    assert_no_problems(&oversized_files(&checkout()));
 }
 
 #[test]
 fn long_file_is_detected() {
     let long = |lines: usize| vec![File::new("a/b.rs", &"x\n".repeat(lines))];
-    assert_eq!(too_long(&long(1_000)), Vec::<String>::new());
-    assert_eq!(too_long(&long(1_001)), ["a/b.rs has 1001 lines, at most 1000"]);
+    assert_eq!(oversized_files(&long(1_000)), Vec::<String>::new());
+    assert_eq!(oversized_files(&long(1_001)), ["a/b.rs has 1001 lines, at most 1000"]);
 }
 
 #[test]
 fn names_are_meaningful() {
-    nothing_wrong(&empty_names(&checkout()));
+    assert_no_problems(&vague_names(&checkout()));
 }
 
 #[test]
 fn meaningless_name_is_detected() {
     let names = ["a/utils.rs", "common/src/lib.rs", "a/src/helper/x.rs", "misc.md"];
     for name in names {
-        assert_eq!(empty_names(&[File::new(name, "")]).len(), 1, "{name}");
+        assert_eq!(vague_names(&[File::new(name, "")]).len(), 1, "{name}");
     }
     let names = ["a/utility.rs", "a/commonly.rs", "a/miscible/x.rs"];
     for name in names {
-        assert_eq!(empty_names(&[File::new(name, "")]), Vec::<String>::new(), "{name}");
+        assert_eq!(vague_names(&[File::new(name, "")]), Vec::<String>::new(), "{name}");
     }
 }
 
 #[test]
 fn every_source_file_is_compiled() {
-    nothing_wrong(&not_compiled(&checkout()));
+    assert_no_problems(&orphaned_sources(&checkout()));
 }
 
 #[test]
@@ -177,12 +177,12 @@ fn uncompiled_source_file_is_detected() {
     let expected =
         ["a/src/b/d.rs", "a/src/b/tests/append.rs", "a/src/tests.rs", "a/tests/it/read.rs"]
             .map(|path| format!("{path} is not included by any mod"));
-    assert_eq!(not_compiled(&files), expected);
+    assert_eq!(orphaned_sources(&files), expected);
 }
 
 #[test]
 fn no_file_has_a_machine_specific_path() {
-    nothing_wrong(&machine_paths(&checkout()));
+    assert_no_problems(&machine_paths(&checkout()));
 }
 
 #[test]
@@ -198,16 +198,16 @@ fn machine_specific_path_is_detected() {
     }
 }
 
-const TEMPLATES: &str = "helm/pyramid/templates/";
-const LABELS: &str = "include \"pyramid.labels\"";
+const TEMPLATES_DIR: &str = "helm/pyramid/templates/";
+const LABELS_INCLUDE: &str = "include \"pyramid.labels\"";
 
 fn templates(files: &[File]) -> impl Iterator<Item = &File> {
-    files.iter().filter(|file| file.path.starts_with(TEMPLATES))
+    files.iter().filter(|file| file.path.starts_with(TEMPLATES_DIR))
 }
 
 /// Returns the roles that can create tokens for any service account. An API server token carries
 /// all permissions of its account.
-fn open_tokens(files: &[File]) -> Vec<String> {
+fn unrestricted_token_roles(files: &[File]) -> Vec<String> {
     let rules = templates(files).flat_map(|file| {
         let rules = file.text().split("\n  - apiGroups:");
         rules.map(move |rule| (&file.path, rule))
@@ -221,14 +221,14 @@ fn open_tokens(files: &[File]) -> Vec<String> {
 
 /// Returns labels that are written next to the common ones. A chart value could repeat the key, and
 /// YAML forbids duplicate keys.
-fn labels_beside_the_common_ones(files: &[File]) -> Vec<String> {
+fn conflicting_labels(files: &[File]) -> Vec<String> {
     let indentation = |line: &str| line.len() - line.trim_start().len();
     let lines = templates(files).flat_map(|file| {
         let text = file.text();
         text.lines().zip(text.lines().skip(1)).map(move |lines| (&file.path, lines))
     });
     let beside = lines.filter(|(_, (line, next))| {
-        line.contains(LABELS) && indentation(line) == indentation(next)
+        line.contains(LABELS_INCLUDE) && indentation(line) == indentation(next)
     });
     beside
         .map(|(path, (_, next))| format!("{path}: pass {} to pyramid.labelsWith", next.trim()))
@@ -237,15 +237,15 @@ fn labels_beside_the_common_ones(files: &[File]) -> Vec<String> {
 
 #[test]
 fn roles_allow_tokens_for_one_service_account() {
-    nothing_wrong(&open_tokens(&checkout()));
+    assert_no_problems(&unrestricted_token_roles(&checkout()));
     let role = |names: &str| {
         let text = format!(
             "rules:\n  - apiGroups: [\"\"]\n    resources: [\"serviceaccounts/token\"]{names}\n"
         );
         [File::new("helm/pyramid/templates/roles.yaml", &text)]
     };
-    assert_eq!(open_tokens(&role("")).len(), 1);
-    assert!(open_tokens(&role("\n    resourceNames: [\"default\"]")).is_empty());
+    assert_eq!(unrestricted_token_roles(&role("")).len(), 1);
+    assert!(unrestricted_token_roles(&role("\n    resourceNames: [\"default\"]")).is_empty());
     // The rule must cover the role that the documentation names.
     let files = checkout();
     let use_role = templates(&files).find(|file| file.text().contains("name: pyramid-use\n"));
@@ -254,9 +254,9 @@ fn roles_allow_tokens_for_one_service_account() {
 
 #[test]
 fn no_label_is_written_twice() {
-    nothing_wrong(&labels_beside_the_common_ones(&checkout()));
+    assert_no_problems(&conflicting_labels(&checkout()));
     let text = "  labels:\n    {{- include \"pyramid.labels\" . }}\n    team: shop\nspec:\n";
     let files = [File::new("helm/pyramid/templates/a.yaml", text)];
     let expected = "helm/pyramid/templates/a.yaml: pass team: shop to pyramid.labelsWith";
-    assert_eq!(labels_beside_the_common_ones(&files), [expected]);
+    assert_eq!(conflicting_labels(&files), [expected]);
 }

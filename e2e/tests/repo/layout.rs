@@ -1,6 +1,6 @@
 //! Rules for the top level of the repository and the layout of crates.
 
-use crate::{NOT_SOURCE, checkout, nothing_wrong, root};
+use crate::{IGNORED_DIRS, assert_no_problems, checkout, root};
 
 /// The entries that are allowed at the root.
 const TOP_LEVEL: [&str; 24] = [
@@ -33,7 +33,7 @@ const TOP_LEVEL: [&str; 24] = [
 ];
 
 /// The files that a checkout must have.
-const NEEDED: [&str; 14] = [
+const REQUIRED_FILES: [&str; 14] = [
     ".ci/run",
     ".gitignore",
     "CONTRIBUTING.md",
@@ -50,16 +50,16 @@ const NEEDED: [&str; 14] = [
     "docs/testing.md",
 ];
 
-fn unknown_at_the_root<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+fn unexpected_root_entries<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     names
         .into_iter()
-        .filter(|name| !TOP_LEVEL.contains(name) && !NOT_SOURCE.contains(name))
+        .filter(|name| !TOP_LEVEL.contains(name) && !IGNORED_DIRS.contains(name))
         .map(|name| format!("{name} is not allowed at the root"))
         .collect()
 }
 
-fn missing<'a>(paths: &[&'a str]) -> Vec<&'a str> {
-    NEEDED.iter().filter(|needed| !paths.contains(needed)).copied().collect()
+fn missing_files<'a>(paths: &[&'a str]) -> Vec<&'a str> {
+    REQUIRED_FILES.iter().filter(|needed| !paths.contains(needed)).copied().collect()
 }
 
 /// Returns the crates that have neither a library nor a binary root in `src`.
@@ -81,26 +81,26 @@ fn top_level_has_only_listed_entries() {
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
-    nothing_wrong(&unknown_at_the_root(names.iter().map(String::as_str)));
+    assert_no_problems(&unexpected_root_entries(names.iter().map(String::as_str)));
 }
 
 #[test]
 fn required_files_exist() {
     let files = checkout();
     let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
-    assert_eq!(missing(&paths), Vec::<&str>::new());
-    nothing_wrong(&crates_without_a_root(&paths));
+    assert_eq!(missing_files(&paths), Vec::<&str>::new());
+    assert_no_problems(&crates_without_a_root(&paths));
 }
 
 #[test]
 fn unlisted_top_level_entry_is_detected() {
-    assert_eq!(unknown_at_the_root(["docs", "target", ".git"]), Vec::<String>::new());
-    assert_eq!(unknown_at_the_root(["scripts"]), ["scripts is not allowed at the root"]);
+    assert_eq!(unexpected_root_entries(["docs", "target", ".git"]), Vec::<String>::new());
+    assert_eq!(unexpected_root_entries(["scripts"]), ["scripts is not allowed at the root"]);
 }
 
 #[test]
 fn missing_file_is_detected() {
-    assert_eq!(missing(&NEEDED[1..]), [".ci/run"]);
+    assert_eq!(missing_files(&REQUIRED_FILES[1..]), [".ci/run"]);
 }
 
 #[test]

@@ -2,23 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{File, checkout, nothing_wrong};
+use crate::{File, assert_no_problems, checkout};
 
 /// The document that lists attacks and the tests that attempt them.
-const SECURITY: &str = "docs/security.md";
+const SECURITY_DOC: &str = "docs/security.md";
 /// The document that explains condition reasons and events.
-const OPERATIONS: &str = "docs/kubernetes.md";
+const OPERATIONS_DOC: &str = "docs/kubernetes.md";
 /// The file that defines the condition reasons.
-const CONDITION: &str = "crds/src/condition.rs";
+const CONDITION_SOURCE: &str = "crds/src/condition.rs";
 /// The sources that emit events.
-const OPERATOR: &str = "operator/src/";
+const OPERATOR_SOURCES: &str = "operator/src/";
 
-fn text<'a>(files: &'a [File], path: &str) -> &'a str {
+fn file_text<'a>(files: &'a [File], path: &str) -> &'a str {
     files.iter().find(|file| file.path == path).map_or("", File::text)
 }
 
 /// Returns the spans between backticks in a line.
-fn quoted(line: &str) -> impl Iterator<Item = &str> {
+fn code_spans(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2)
 }
 
@@ -26,8 +26,8 @@ fn quoted(line: &str) -> impl Iterator<Item = &str> {
 fn quoted_tests(document: &str) -> impl Iterator<Item = (usize, &str)> {
     let is_of_path = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_:".contains(c);
     (1..).zip(document.lines()).flat_map(move |(number, line)| {
-        let names =
-            quoted(line).filter(move |name| name.contains("::") && name.chars().all(is_of_path));
+        let names = code_spans(line)
+            .filter(move |name| name.contains("::") && name.chars().all(is_of_path));
         names.map(move |name| (number, name))
     })
 }
@@ -58,20 +58,20 @@ fn unknown_tests(files: &[File]) -> (usize, Vec<String>) {
     let functions = functions(files);
     let mut count = 0;
     let mut problems = Vec::new();
-    for (number, name) in quoted_tests(text(files, SECURITY)) {
+    for (number, name) in quoted_tests(file_text(files, SECURITY_DOC)) {
         count += 1;
         let mut modules: Vec<&str> = name.split("::").collect();
         let function = modules.pop().unwrap_or_default();
         let mut files = functions.get(function).into_iter().flatten();
         if !files.any(|file| has_modules(file, &modules)) {
-            problems.push(format!("{SECURITY}:{number}: unknown test {name}"));
+            problems.push(format!("{SECURITY_DOC}:{number}: unknown test {name}"));
         }
     }
     (count, problems)
 }
 
 /// Returns the names in the first column of the table below this heading.
-fn first_cells<'a>(document: &'a str, heading: &str) -> BTreeSet<&'a str> {
+fn first_column<'a>(document: &'a str, heading: &str) -> BTreeSet<&'a str> {
     let section = document.lines().skip_while(|line| *line != heading).skip(1);
     let section = section.take_while(|line| !line.starts_with("## "));
     let rows = section.filter_map(|line| line.strip_prefix("| `"));
@@ -84,24 +84,25 @@ fn first_cells<'a>(document: &'a str, heading: &str) -> BTreeSet<&'a str> {
 
 /// Returns all condition reasons.
 fn reasons(files: &[File]) -> BTreeSet<&str> {
-    let (_, rest) = text(files, CONDITION).split_once("pub mod reasons {\n").unwrap_or_default();
+    let (_, rest) =
+        file_text(files, CONDITION_SOURCE).split_once("pub mod reasons {\n").unwrap_or_default();
     let (module, _) = rest.split_once("\n}\n").unwrap_or_default();
     let constants = module.lines().filter_map(|line| line.split_once(": &str = \""));
     constants.filter_map(|(_, value)| value.strip_suffix("\";")).collect()
 }
 
 /// Returns undocumented reasons, and documented ones that do not exist.
-fn wrong_reasons(files: &[File]) -> Vec<String> {
+fn reason_mismatches(files: &[File]) -> Vec<String> {
     let reasons = reasons(files);
-    let explained = first_cells(text(files, OPERATIONS), "## Conditions");
+    let explained = first_column(file_text(files, OPERATIONS_DOC), "## Conditions");
     let missing = reasons.difference(&explained).map(|name| format!("{name} is not explained"));
     let stale = explained.difference(&reasons).map(|name| format!("{name} is not a reason"));
-    missing.chain(stale).map(|problem| format!("{OPERATIONS}: {problem}")).collect()
+    missing.chain(stale).map(|problem| format!("{OPERATIONS_DOC}: {problem}")).collect()
 }
 
 /// Returns undocumented events, and documented ones that the operator never emits.
-fn wrong_events(files: &[File]) -> Vec<String> {
-    let sources = || files.iter().filter(|file| file.path.starts_with(OPERATOR));
+fn event_mismatches(files: &[File]) -> Vec<String> {
+    let sources = || files.iter().filter(|file| file.path.starts_with(OPERATOR_SOURCES));
     let mut sent = BTreeSet::new();
     for source in sources() {
         for kind in ["EventType::Normal, \"", "EventType::Warning, \""] {
@@ -110,7 +111,7 @@ fn wrong_events(files: &[File]) -> Vec<String> {
         }
     }
     let reasons = reasons(files);
-    let explained = first_cells(text(files, OPERATIONS), "## Events");
+    let explained = first_column(file_text(files, OPERATIONS_DOC), "## Events");
     let is_emitted = |name: &str| {
         let literal = format!("\"{name}\"");
         reasons.contains(name) || sources().any(|source| source.text().contains(&literal))
@@ -120,13 +121,13 @@ fn wrong_events(files: &[File]) -> Vec<String> {
         .iter()
         .filter(|name| !is_emitted(name))
         .map(|name| format!("{name} is not an event"));
-    missing.chain(stale).map(|problem| format!("{OPERATIONS}: {problem}")).collect()
+    missing.chain(stale).map(|problem| format!("{OPERATIONS_DOC}: {problem}")).collect()
 }
 
 #[test]
 fn quoted_tests_exist() {
     let (count, problems) = unknown_tests(&checkout());
-    nothing_wrong(&problems);
+    assert_no_problems(&problems);
     assert!(count > 100, "{count} tests are quoted");
 }
 
@@ -135,13 +136,13 @@ fn unknown_quoted_test_is_detected() {
     let files = |quote: &str| {
         let document = format!("Text `x` and `Admin`.\n\n| A1 | `{quote}`, `a.rs` |\n");
         let source = "mod holder {\n    #[test]\n    fn it_works() {}\n}\n";
-        [File::new(SECURITY, &document), File::new("a/src/issuer.rs", source)]
+        [File::new(SECURITY_DOC, &document), File::new("a/src/issuer.rs", source)]
     };
     for quote in ["issuer::it_works", "issuer::holder::it_works"] {
         assert_eq!(unknown_tests(&files(quote)), (1, vec![]), "{quote}");
     }
     for quote in ["issuer::it_work", "issuer::works", "other::it_works", "issuer::hold::it_works"] {
-        let problems = vec![format!("{SECURITY}:3: unknown test {quote}")];
+        let problems = vec![format!("{SECURITY_DOC}:3: unknown test {quote}")];
         assert_eq!(unknown_tests(&files(quote)), (1, problems), "{quote}");
     }
 }
@@ -149,38 +150,38 @@ fn unknown_quoted_test_is_detected() {
 #[test]
 fn every_condition_reason_is_documented() {
     let files = checkout();
-    nothing_wrong(&wrong_reasons(&files));
+    assert_no_problems(&reason_mismatches(&files));
     let count = reasons(&files).len();
     assert!(count > 50, "{count} reasons were found");
 }
 
 /// Builds a document with `row` in its table and a source file that defines `reason`.
-fn with_reason(row: &str, reason: &str) -> [File; 2] {
+fn files_with_reason(row: &str, reason: &str) -> [File; 2] {
     let document = format!(
         "## Other\n\n| `No` | x |\n\n## Conditions\n\n| reason | on |\n| --- | --- |\n{row}\n\n## Events\n\n| `More` | x |\n"
     );
     let source = format!(
         "pub mod types {{\n    pub const T: &str = \"Type\";\n}}\n\npub mod reasons {{\n    pub const A: &str = \"Pending\";\n    pub const B: &str = \"{reason}\";\n}}\n\nconst C: &str = \"More\";\n"
     );
-    [File::new(OPERATIONS, &document), File::new(CONDITION, &source)]
+    [File::new(OPERATIONS_DOC, &document), File::new(CONDITION_SOURCE, &source)]
 }
 
 #[test]
 fn undocumented_and_stale_reasons_are_detected() {
     let row = "| `Pending`, `Lost` | of `Other` |";
-    assert_eq!(wrong_reasons(&with_reason(row, "Lost")), Vec::<String>::new());
+    assert_eq!(reason_mismatches(&files_with_reason(row, "Lost")), Vec::<String>::new());
     let expected = ["Loss is not explained", "Lost is not a reason"];
     assert_eq!(
-        wrong_reasons(&with_reason(row, "Loss")),
-        expected.map(|problem| format!("{OPERATIONS}: {problem}"))
+        reason_mismatches(&files_with_reason(row, "Loss")),
+        expected.map(|problem| format!("{OPERATIONS_DOC}: {problem}"))
     );
 }
 
 #[test]
 fn every_event_is_documented() {
     let files = checkout();
-    nothing_wrong(&wrong_events(&files));
-    let count = first_cells(text(&files, OPERATIONS), "## Events").len();
+    assert_no_problems(&event_mismatches(&files));
+    let count = first_column(file_text(&files, OPERATIONS_DOC), "## Events").len();
     assert!(count > 15, "{count} events are explained");
 }
 
@@ -193,15 +194,15 @@ fn undocumented_and_stale_events_are_detected() {
         let document = "## Events\n\n| `Sent`, `Failed` | x |\n| `Seldom` | x |\n| `KeyLost` | x |\n\n## Other\n\n| `No` | x |\n";
         let condition = "pub mod reasons {\n    pub const A: &str = \"KeyLost\";\n}\n";
         [
-            File::new(OPERATIONS, document),
+            File::new(OPERATIONS_DOC, document),
             File::new("operator/src/a/b.rs", &source),
-            File::new(CONDITION, condition),
+            File::new(CONDITION_SOURCE, condition),
         ]
     };
-    assert_eq!(wrong_events(&files("Sent")), Vec::<String>::new());
+    assert_eq!(event_mismatches(&files("Sent")), Vec::<String>::new());
     let expected = ["New is not explained", "Sent is not an event"];
     assert_eq!(
-        wrong_events(&files("New")),
-        expected.map(|problem| format!("{OPERATIONS}: {problem}"))
+        event_mismatches(&files("New")),
+        expected.map(|problem| format!("{OPERATIONS_DOC}: {problem}"))
     );
 }

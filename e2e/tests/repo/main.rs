@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 /// The directories of build and run artifacts, which are not source.
-const NOT_SOURCE: [&str; 7] =
+const IGNORED_DIRS: [&str; 7] =
     [".git", ".tools", ".demo", ".cluster", "target", ".venv", "node_modules"];
 
 /// A file of the checkout.
@@ -70,7 +70,7 @@ fn walk(dir: &Path, prefix: &str, files: &mut Vec<File>) {
         let name = entry.file_name().into_string().unwrap();
         let path = format!("{prefix}{name}");
         if entry.file_type().unwrap().is_dir() {
-            if !NOT_SOURCE.contains(&name.as_str()) {
+            if !IGNORED_DIRS.contains(&name.as_str()) {
                 walk(&entry.path(), &format!("{path}/"), files);
             }
         } else if path != ".git" {
@@ -82,6 +82,6 @@ fn walk(dir: &Path, prefix: &str, files: &mut Vec<File>) {
 
 /// Fails with one line per problem.
 #[track_caller]
-fn nothing_wrong(problems: &[String]) {
+fn assert_no_problems(problems: &[String]) {
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }

@@ -29,10 +29,12 @@ async fn put_get_and_delete_round_trip() {
 
 #[tokio::test]
 async fn chunk_sized_object_is_read_whole_and_in_parts() {
-    const LEN: usize = 9 << 20;
-    let content: Bytes =
-        (0..LEN).map(|index| u8::try_from(index / 7 % 256).unwrap()).collect::<Vec<u8>>().into();
-    for bucket in Bucket::both().await {
+    const OBJECT_LEN: usize = 9 << 20;
+    let content: Bytes = (0..OBJECT_LEN)
+        .map(|index| u8::try_from(index / 7 % 256).unwrap())
+        .collect::<Vec<u8>>()
+        .into();
+    for bucket in Bucket::http_and_https().await {
         let store = bucket.open().await;
         store.put(&key("a"), content.clone(), Condition::Absent).await.unwrap();
         assert_eq!(whole(&*store, "a").await.unwrap(), content);
@@ -40,7 +42,7 @@ async fn chunk_sized_object_is_read_whole_and_in_parts() {
         let range = (4 << 20) - 5..(4 << 20) + 7;
         let part = store.get(&key("a"), range).await.unwrap();
         assert_eq!(part.bytes, content.slice((4 << 20) - 5..(4 << 20) + 7));
-        assert_eq!(part.total_len, u64::try_from(LEN).unwrap());
+        assert_eq!(part.total_len, u64::try_from(OBJECT_LEN).unwrap());
     }
 }
 
@@ -91,12 +93,12 @@ async fn unsorted_listing_is_an_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pagination_neither_skips_nor_repeats_keys() {
-    const COUNT: usize = LISTING_LEN_MAX + 1;
+    const OBJECT_COUNT: usize = LISTING_LEN_MAX + 1;
     let bucket = Bucket::http().await;
     let store = bucket.open().await;
     let mut expected = BTreeMap::new();
     let mut puts = JoinSet::new();
-    for number in 0..COUNT {
+    for number in 0..OBJECT_COUNT {
         let text = format!("p/{}/{number:05}.pyc", number % 7);
         expected.insert(key(&text), 1);
         // Bypass the store's client, which is slower than the server.
@@ -122,7 +124,7 @@ async fn pagination_neither_skips_nor_repeats_keys() {
 
 #[tokio::test]
 async fn location_is_a_presigned_url_with_a_range() {
-    for bucket in Bucket::both().await {
+    for bucket in Bucket::http_and_https().await {
         let store = bucket.open().await;
         let url = store.locate(&key("a/b"), 3..9, Duration::from_secs(60)).await.unwrap();
         let endpoint = bucket.options.endpoint.as_ref().unwrap();

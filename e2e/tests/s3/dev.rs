@@ -19,13 +19,13 @@ const CHUNK_BYTES: &str = "262144";
 
 /// `stream read` prints this and resumes when the Writer is unresponsive for a while, as happens on
 /// a busy machine.
-const INTERRUPTED: &str = "read interrupted, ";
+const INTERRUPTION_NOTICE: &str = "read interrupted, ";
 
 pub(crate) struct DevProcess {
     pub(crate) dir: TestDir,
     /// The flags that configure the object store.
     store: Vec<String>,
-    running: Option<Process>,
+    process: Option<Process>,
 }
 
 impl DevProcess {
@@ -43,19 +43,19 @@ impl DevProcess {
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .collect();
-        let mut dev = Self { dir, store, running: None };
+        let mut dev = Self { dir, store, process: None };
         dev.restart().await;
         dev
     }
 
     /// Starts `pyramid dev` on its existing data.
     pub(crate) async fn restart(&mut self) {
-        self.running = Some(self.spec("data").start().await.unwrap());
+        self.process = Some(self.spec("data").start().await.unwrap());
     }
 
     /// Stops `pyramid dev` gracefully.
     pub(crate) async fn stop(&mut self) {
-        let ended = self.running.take().unwrap().terminate(DEADLINE).await.unwrap();
+        let ended = self.process.take().unwrap().terminate(DEADLINE).await.unwrap();
         assert!(ended.success(), "{ended}");
     }
 
@@ -85,12 +85,12 @@ impl DevProcess {
         let output = timeout(DEADLINE, output).await.unwrap().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         let reads = arguments.starts_with(&["stream", "read"]);
-        let is_expected = |line: &str| reads && line.starts_with(INTERRUPTED);
+        let is_expected = |line: &str| reads && line.starts_with(INTERRUPTION_NOTICE);
         assert!(stderr.lines().all(is_expected), "{arguments:?}: {stderr}");
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     }
 
-    pub(crate) async fn ok(&self, arguments: &[&str]) -> String {
+    pub(crate) async fn run_ok(&self, arguments: &[&str]) -> String {
         let (code, output) = self.run(arguments).await;
         assert_eq!(code, Some(0), "{arguments:?}: {output}");
         output
@@ -113,16 +113,16 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
     let dev = DevProcess::start(&bucket).await;
     let (input, file) = (input(), dev.dir.join("input"));
     std::fs::write(&file, &input).unwrap();
-    dev.ok(&["stream", "create", "orders"]).await;
-    dev.ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
-    dev.ok(&["stream", "seal", "orders", "--wait"]).await;
+    dev.run_ok(&["stream", "create", "orders"]).await;
+    dev.run_ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
+    dev.run_ok(&["stream", "seal", "orders", "--wait"]).await;
     assert!(
-        dev.ok(&["stream", "read", "orders"]).await == input,
+        dev.run_ok(&["stream", "read", "orders"]).await == input,
         "the lines that were read differ from the input"
     );
 
     let report: Value =
-        serde_json::from_str(&dev.ok(&["verify", "--output", "json"]).await).unwrap();
+        serde_json::from_str(&dev.run_ok(&["verify", "--output", "json"]).await).unwrap();
     let stream = &report["streams"][0];
     assert_eq!(
         [&report["clean"], &report["compared_with_writer"], &stream["name"], &stream["records"]],
@@ -152,7 +152,7 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
         assert!(output.contains(&missing), "{output} lacks {missing}");
         assert!(output.ends_with("\nnot clean: 1 finding\n"), "{output}");
         store.put(gone, bytes, pyramid_storage::object_store::Condition::Absent).await.unwrap();
-        dev.ok(&["verify"]).await;
+        dev.run_ok(&["verify"]).await;
     }
 }
 
@@ -160,7 +160,7 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
 async fn copied_data_directory_refuses_to_start() {
     let bucket = Bucket::https().await;
     let mut dev = DevProcess::start(&bucket).await;
-    dev.ok(&["stream", "create", "orders"]).await;
+    dev.run_ok(&["stream", "create", "orders"]).await;
     dev.stop().await;
     let [data, copy] = ["data", "copy"].map(|name| dev.dir.join(name));
     let copied = Command::new("cp").arg("-r").args([&data, &copy]).status().await.unwrap();
@@ -173,10 +173,10 @@ async fn copied_data_directory_refuses_to_start() {
     let input: String = (0..50).map(|number| format!("order {number}\n")).collect();
     let file = dev.dir.join("input");
     std::fs::write(&file, &input).unwrap();
-    dev.ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
-    dev.ok(&["stream", "seal", "orders", "--wait"]).await;
-    assert_eq!(dev.ok(&["stream", "read", "orders"]).await, input);
-    dev.ok(&["verify"]).await;
+    dev.run_ok(&["stream", "append", "orders", "--file", file.to_str().unwrap()]).await;
+    dev.run_ok(&["stream", "seal", "orders", "--wait"]).await;
+    assert_eq!(dev.run_ok(&["stream", "read", "orders"]).await, input);
+    dev.run_ok(&["verify"]).await;
     dev.stop().await;
 }
 
@@ -184,17 +184,17 @@ async fn copied_data_directory_refuses_to_start() {
 async fn versioned_bucket_is_reported_once_and_at_removal() {
     let bucket = Bucket::https().await;
     let mut dev = DevProcess::start(&bucket).await;
-    dev.ok(&["stream", "create", "orders"]).await;
+    dev.run_ok(&["stream", "create", "orders"]).await;
     let ship_and_count_warnings = async || {
-        dev.ok(&["stream", "append", "orders", "tea"]).await;
-        dev.ok(&["stream", "seal", "orders", "--wait"]).await;
+        dev.run_ok(&["stream", "append", "orders", "tea"]).await;
+        dev.run_ok(&["stream", "seal", "orders", "--wait"]).await;
         let log = std::fs::read_to_string(dev.spec("data").log).unwrap();
         log.matches("bucket versioning is enabled").count()
     };
     assert_eq!(ship_and_count_warnings().await, 0);
     bucket.server.enable_versioning(&bucket.name).await.unwrap();
     assert_eq!([ship_and_count_warnings().await, ship_and_count_warnings().await], [1, 1]);
-    let removed = dev.ok(&["stream", "rm", "orders", "--yes"]).await;
+    let removed = dev.run_ok(&["stream", "rm", "orders", "--yes"]).await;
     assert!(removed.contains("A versioned bucket keeps old versions"), "{removed}");
     dev.stop().await;
 }

@@ -24,99 +24,104 @@ async fn try_operations(store: &dyn ObjectStore) -> [Result<(), Error>; 4] {
 }
 
 /// Opens the bucket with modified options and tries every operation.
-async fn try_with(bucket: &Bucket, change: impl FnOnce(&mut S3Options)) -> [Result<(), Error>; 4] {
+async fn try_with_options(
+    bucket: &Bucket,
+    change: impl FnOnce(&mut S3Options),
+) -> [Result<(), Error>; 4] {
     let mut options = bucket.options.clone();
     change(&mut options);
     try_operations(&*bucket.open_with(options).await).await
 }
 
 /// Stores an object, which proves that the bucket's own options work.
-async fn with_object(bucket: Bucket) -> Bucket {
+async fn store_object(bucket: Bucket) -> Bucket {
     bucket.open().await.put(&key("a"), bytes("content"), Condition::None).await.unwrap();
     bucket
 }
 
 #[track_caller]
-fn refused(result: &Result<(), Error>, expected: &[&str]) {
+fn assert_refused(result: &Result<(), Error>, expected: &[&str]) {
     let Err(error @ Error::Refused { .. }) = result else { panic!("{result:?}") };
     let text = error.to_string();
     for part in expected {
         assert!(text.contains(part), "{text:?} lacks {part:?}");
     }
-    for user in [Credentials::admin(), Credentials::reader(), Credentials::stranger()] {
+    for user in [Credentials::admin(), Credentials::reader(), Credentials::unprivileged()] {
         assert!(!text.contains(&user.secret_key), "{text:?} contains a secret");
     }
 }
 
 #[tokio::test]
 async fn untrusted_ca_is_refused() {
-    let bucket = with_object(Bucket::https().await).await;
-    let results = try_with(&bucket, |options| {
+    let bucket = store_object(Bucket::https().await).await;
+    let results = try_with_options(&bucket, |options| {
         options.ca_file = Some(bucket.server.other_ca());
     });
     for result in results.await {
-        refused(&result, &["certificate", "is signed by an untrusted CA"]);
+        assert_refused(&result, &["certificate", "is signed by an untrusted CA"]);
     }
     // The system's trust store does not trust the server either.
-    for result in try_with(&bucket, |options| options.ca_file = None).await {
-        refused(&result, &["certificate"]);
+    for result in try_with_options(&bucket, |options| options.ca_file = None).await {
+        assert_refused(&result, &["certificate"]);
     }
-    assert_eq!(try_with(&bucket, |_| {}).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
+    assert_eq!(try_with_options(&bucket, |_| {}).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
 }
 
 #[tokio::test]
 async fn wrong_or_unknown_credentials_are_refused() {
-    let bucket = with_object(Bucket::http().await).await;
+    let bucket = store_object(Bucket::http().await).await;
     let wrong = Credentials { secret_key: "wrong".to_owned(), ..Credentials::admin() };
     let unknown = Credentials { access_key: "unknown".to_owned(), ..Credentials::admin() };
     for (name, credentials) in [("wrong", wrong), ("unknown", unknown)] {
         let dir = bucket.credentials(name, &credentials);
-        let results = try_with(&bucket, |options| options.credentials_dir = Some(dir));
+        let results = try_with_options(&bucket, |options| options.credentials_dir = Some(dir));
         for result in results.await {
-            refused(&result, &["credentials"]);
+            assert_refused(&result, &["credentials"]);
         }
     }
-    assert_eq!(try_with(&bucket, |_| {}).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
+    assert_eq!(try_with_options(&bucket, |_| {}).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
 }
 
 #[tokio::test]
 async fn read_only_user_cannot_write_or_delete() {
-    let bucket = with_object(Bucket::http().await).await;
+    let bucket = store_object(Bucket::http().await).await;
     let dir = bucket.credentials("reader", &Credentials::reader());
     let [put, get, list, delete] =
-        try_with(&bucket, |options| options.credentials_dir = Some(dir)).await;
-    refused(&put, &["put a was refused", "not allowed to put in bucket", &bucket.name]);
-    refused(&delete, &["delete a was refused", &bucket.name]);
+        try_with_options(&bucket, |options| options.credentials_dir = Some(dir)).await;
+    assert_refused(&put, &["put a was refused", "not allowed to put in bucket", &bucket.name]);
+    assert_refused(&delete, &["delete a was refused", &bucket.name]);
     assert_eq!([get, list], [Ok(()), Ok(())]);
     assert_eq!(bucket.open().await.get(&key("a"), 0..10).await.unwrap().bytes, bytes("content"));
 }
 
 #[tokio::test]
 async fn user_without_permissions_is_refused() {
-    let bucket = with_object(Bucket::http().await).await;
-    let dir = bucket.credentials("stranger", &Credentials::stranger());
-    for result in try_with(&bucket, |options| options.credentials_dir = Some(dir)).await {
-        refused(&result, &["was refused", &bucket.name]);
+    let bucket = store_object(Bucket::http().await).await;
+    let dir = bucket.credentials("stranger", &Credentials::unprivileged());
+    for result in try_with_options(&bucket, |options| options.credentials_dir = Some(dir)).await {
+        assert_refused(&result, &["was refused", &bucket.name]);
     }
 }
 
 #[tokio::test]
 async fn missing_bucket_is_named_in_the_error() {
-    let mut bucket = with_object(Bucket::http().await).await;
+    let mut bucket = store_object(Bucket::http().await).await;
     bucket.name = "never-created".to_owned();
-    let [put, get, list, _] = try_with(&bucket, |_| {}).await;
+    let [put, get, list, _] = try_with_options(&bucket, |_| {}).await;
     for result in [put, get, list] {
-        refused(&result, &["never-created"]);
+        assert_refused(&result, &["never-created"]);
     }
 }
 
 #[tokio::test]
 async fn unreachable_server_is_a_retryable_error() {
     let server = Seaweed::shared().await.unwrap();
-    let bucket = with_object(Bucket::http().await).await;
+    let bucket = store_object(Bucket::http().await).await;
     let port = pyramid_e2e::process::free_port().unwrap();
     let closed_port = format!("http://127.0.0.1:{port}");
-    for result in try_with(&bucket, |options| options.endpoint = Some(closed_port.clone())).await {
+    for result in
+        try_with_options(&bucket, |options| options.endpoint = Some(closed_port.clone())).await
+    {
         let Err(error @ Error::Unavailable { .. }) = result else { panic!("{result:?}") };
         assert!(
             error.to_string().contains(&format!("connection refused by {closed_port}")),
@@ -125,7 +130,8 @@ async fn unreachable_server_is_a_retryable_error() {
     }
     // Plain HTTP on the HTTPS port fails for every operation too.
     let plain = server.https().replace("https:", "http:");
-    for result in try_with(&bucket, |options| options.endpoint = Some(plain.clone())).await {
+    for result in try_with_options(&bucket, |options| options.endpoint = Some(plain.clone())).await
+    {
         assert!(result.is_err(), "{result:?}");
     }
 }
@@ -133,10 +139,10 @@ async fn unreachable_server_is_a_retryable_error() {
 const STREAM: &str = "orders";
 
 /// The log message at startup if the store is unusable.
-const AT_START: &str = "the object store is unavailable; the write-ahead log is retained";
+const STARTUP_MESSAGE: &str = "the object store is unavailable; the write-ahead log is retained";
 
 /// The log message for each failed upload.
-const AT_UPLOAD: &str = "chunk upload failed";
+const UPLOAD_MESSAGE: &str = "chunk upload failed";
 
 async fn shipping_error(world: &TestEnv) -> anyhow::Result<String> {
     let info = world.admin()?.get_info(pb::GetInfoRequest {}).await?.into_inner();
@@ -150,7 +156,7 @@ async fn expect_shipping_error(world: &mut TestEnv, why: &str) {
     world.put_stream(STREAM, 1 << 20).await.unwrap();
     world.append(STREAM, &values(0)).await.unwrap();
     world.seal(STREAM).await.unwrap();
-    for line in [AT_START, AT_UPLOAD] {
+    for line in [STARTUP_MESSAGE, UPLOAD_MESSAGE] {
         let is_logged = |log: &str| log.lines().any(|it| it.contains(line) && it.contains(why));
         let output = wait_until(line, DEADLINE, async || Ok(is_logged(&world.log()))).await;
         output.unwrap_or_else(|error| panic!("{error:#}, with {why:?}:\n{}", world.log()));
@@ -161,18 +167,18 @@ async fn expect_shipping_error(world: &mut TestEnv, why: &str) {
     world.append(STREAM, &values(1)).await.unwrap();
     let info = world.info(STREAM).await.unwrap();
     assert_eq!((info.next_offset, info.shipped_offset, info.chunk_count), (40, 0, 0));
-    world.assert_holds(STREAM, &[values(0), values(1)].concat(), false).await.unwrap();
+    world.assert_values(STREAM, &[values(0), values(1)].concat(), false).await.unwrap();
     log_line(&format!("shipping error: {}", shipping_error(world).await.unwrap()));
 }
 
 /// Checks that after the fix, everything is shipped and readable and the error is cleared.
 async fn expect_shipped(world: &TestEnv) {
     world.seal(STREAM).await.unwrap();
-    let info = world.shipped(STREAM).await.unwrap();
+    let info = world.wait_until_shipped(STREAM).await.unwrap();
     assert_eq!((info.next_offset, info.chunk_count), (40, 2));
     let all = [values(0), values(1)].concat();
-    world.assert_holds(STREAM, &all, false).await.unwrap();
-    world.assert_holds(STREAM, &all, true).await.unwrap();
+    world.assert_values(STREAM, &all, false).await.unwrap();
+    world.assert_values(STREAM, &all, true).await.unwrap();
     let silent = async || Ok(shipping_error(world).await?.is_empty());
     wait_until("the shipping error is cleared", DEADLINE, silent).await.unwrap();
     let log = world.log();
@@ -195,8 +201,8 @@ async fn wrong_secret_can_be_fixed_without_a_restart() {
     let wrong = Credentials { secret_key: "wrong".to_owned(), ..Credentials::admin() };
     let mut world = TestEnv::prepare(Bucket::http().await, 42).await.unwrap();
     let dir = world.bucket.credentials("changing", &wrong);
-    world.set("--s3-credentials", &dir.display().to_string());
+    world.set_flag("--s3-credentials", &dir.display().to_string());
     expect_shipping_error(&mut world, "the secret key does not match the access key").await;
-    Credentials::admin().write_into(&dir).unwrap();
+    Credentials::admin().write_files(&dir).unwrap();
     expect_shipped(&world).await;
 }

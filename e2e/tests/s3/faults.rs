@@ -26,10 +26,10 @@ const RECORDS_PER_APPEND: usize = 4;
 const NOISE_BYTES: usize = 1 << 20;
 
 /// The number of chunks per stream in the test with random faults.
-const CHUNKS: u64 = 10;
+const CHUNKS_PER_STREAM: u64 = 10;
 
 /// The number of failing requests per 1,000.
-const FAILING: u32 = 300;
+const FAILURES_PER_MILLE: u32 = 300;
 
 /// Shipping a chunk takes a put, a read of its header and a read of `cluster.json`.
 const CALLS_PER_CHUNK: u64 = 3;
@@ -52,7 +52,7 @@ impl RecordingAppender {
         let mut noise = vec![0; NOISE_BYTES];
         StdRng::seed_from_u64(seed).fill(&mut noise[..]);
         let values = vec![Vec::new(); STREAMS.len()];
-        Self { calls: world.calls().unwrap(), record_bytes, noise, values }
+        Self { calls: world.writer_client().unwrap(), record_bytes, noise, values }
     }
 
     /// Appends once to each stream and stops at the first refusal.
@@ -75,9 +75,9 @@ impl RecordingAppender {
         let mut chunks = 0;
         for (stream, values) in STREAMS.iter().zip(&self.values) {
             world.seal(stream).await?;
-            chunks += world.shipped(stream).await?.chunk_count;
-            world.assert_holds(stream, values, false).await?;
-            world.assert_holds(stream, values, true).await?;
+            chunks += world.wait_until_shipped(stream).await?.chunk_count;
+            world.assert_values(stream, values, false).await?;
+            world.assert_values(stream, values, true).await?;
         }
         Ok(chunks)
     }
@@ -91,7 +91,7 @@ fn value(noise: &[u8], stream: &str, number: usize, len: usize) -> Vec<u8> {
     value
 }
 
-async fn start_world(
+async fn start_env(
     bucket: Bucket,
     seed: u64,
     chunk_bytes: u64,
@@ -105,7 +105,7 @@ async fn start_world(
 }
 
 /// Counts the Writer's requests to the bucket.
-fn requests(world: &TestEnv) -> u64 {
+fn count_requests(world: &TestEnv) -> u64 {
     let traffic = world.proxy.traffic();
     traffic
         .iter()
@@ -116,33 +116,33 @@ fn requests(world: &TestEnv) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_faults_lose_nothing_and_retries_are_bounded() {
-    let world = start_world(Bucket::http().await, 11, CHUNK_BYTES, &[]).await.unwrap();
+    let world = start_env(Bucket::http().await, 11, CHUNK_BYTES, &[]).await.unwrap();
     let mut load = RecordingAppender::new(&world, 11, RECORD_BYTES);
     // Inject each fault at least once, regardless of the random draws.
     for fault in Fault::ALL {
         for call in [S3Operation::Put, S3Operation::Get] {
-            if fault.fits(call, true) {
+            if fault.applies_to(call, true) {
                 world.proxy.fail_next(call, fault);
             }
         }
     }
-    world.proxy.fail_at_random(FAILING, &Fault::ALL);
-    for _ in 0..CHUNKS * 8 {
+    world.proxy.fail_at_random(FAILURES_PER_MILLE, &Fault::ALL);
+    for _ in 0..CHUNKS_PER_STREAM * 8 {
         load.append().await.unwrap();
     }
     for stream in STREAMS {
         world.seal(stream).await.unwrap();
-        world.shipped(stream).await.unwrap();
+        world.wait_until_shipped(stream).await.unwrap();
     }
-    let request_count = requests(&world);
+    let request_count = count_requests(&world);
     for fault in Fault::ALL {
-        if fault.fits(S3Operation::Presigned, false) {
+        if fault.applies_to(S3Operation::Presigned, false) {
             world.proxy.fail_next(S3Operation::Presigned, fault);
         }
     }
     // Readers that fetch chunks directly are exposed to the faults too.
     for (stream, values) in STREAMS.iter().zip(&load.values) {
-        world.assert_holds(stream, values, true).await.unwrap();
+        world.assert_values(stream, values, true).await.unwrap();
     }
     world.proxy.clear_random_faults();
     let chunks = load.check(&world).await.unwrap();
@@ -155,14 +155,14 @@ async fn random_faults_lose_nothing_and_retries_are_bounded() {
     log_line(&format!(
         "faulty store: {chunks} chunks in {request_count} requests, {needed} without faults; injected {injected:?}"
     ));
-    assert!(chunks >= CHUNKS * 6, "too quiet: {chunks} chunks");
+    assert!(chunks >= CHUNKS_PER_STREAM * 6, "too quiet: {chunks} chunks");
     assert!(request_count <= needed * 3, "{request_count} requests instead of {needed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shipping_resumes_after_the_store_restarts() {
-    let bucket = Bucket::on_own_server().await;
-    let world = start_world(bucket, 12, CHUNK_BYTES, &[]).await.unwrap();
+    let bucket = Bucket::on_dedicated_server().await;
+    let world = start_env(bucket, 12, CHUNK_BYTES, &[]).await.unwrap();
     let mut load = RecordingAppender::new(&world, 12, RECORD_BYTES);
     let shipped = async |minimum: u64| {
         wait_until("chunks are shipped", DEADLINE, async || {
@@ -178,14 +178,14 @@ async fn shipping_resumes_after_the_store_restarts() {
         load.append().await.unwrap();
     }
     shipped(6).await.unwrap();
-    world.proxy.fail_at_random(FAILING, &Fault::ALL);
+    world.proxy.fail_at_random(FAILURES_PER_MILLE, &Fault::ALL);
     world.bucket.server.kill().unwrap();
-    let before = requests(&world);
+    let before = count_requests(&world);
     for _ in 0..40 {
         load.append().await.unwrap();
     }
     wait_until("the Writer retries the dead store", DEADLINE, async || {
-        Ok(requests(&world) > before + 5)
+        Ok(count_requests(&world) > before + 5)
     })
     .await
     .unwrap();
@@ -202,29 +202,29 @@ async fn shipping_resumes_after_the_store_restarts() {
 #[tokio::test(flavor = "multi_thread")]
 async fn store_outage_blocks_no_append_until_wal_is_full() {
     /// The WAL budget in bytes.
-    const BUDGET: u64 = 32 << 20;
+    const WAL_BYTES_MAX: u64 = 32 << 20;
     const LARGE_CHUNK_BYTES: u64 = 512 << 10;
     /// With this record size, an append has 64 KiB.
     const LARGE_RECORD_BYTES: usize = 16 << 10;
     /// The number of appends per stream while the store is unresponsive.
     const ROUNDS: u64 = 8;
 
-    let flags = ["--wal-bytes-max", &BUDGET.to_string()];
-    let world = start_world(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags).await.unwrap();
+    let flags = ["--wal-bytes-max", &WAL_BYTES_MAX.to_string()];
+    let world = start_env(Bucket::http().await, 13, LARGE_CHUNK_BYTES, &flags).await.unwrap();
     let mut load = RecordingAppender::new(&world, 13, LARGE_RECORD_BYTES);
     load.append().await.unwrap();
 
     // First, the store accepts requests and never responds.
     world.proxy.hold_at(1, HoldPoint::Before);
     world.seal(STREAMS[0]).await.unwrap();
-    timeout(DEADLINE, world.proxy.held()).await.expect("the Writer calls the store");
-    let before = requests(&world);
+    timeout(DEADLINE, world.proxy.wait_until_held()).await.expect("the Writer calls the store");
+    let before = count_requests(&world);
     for _ in 0..ROUNDS {
         load.append().await.unwrap();
     }
     // If appends waited for the store, there would be at least one request per append.
     let appends = ROUNDS * u64::try_from(STREAMS.len()).unwrap();
-    let request_count = requests(&world) - before;
+    let request_count = count_requests(&world) - before;
     assert!(request_count < appends, "{request_count} requests during {appends} appends");
 
     // Next, the store refuses connections.
@@ -244,7 +244,7 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
     let appended = u64::try_from(appended).unwrap();
     // An append of 64 KiB takes 68 KiB in the WAL. On a slow machine, an idle block of 4 KiB
     // follows it.
-    assert!(appended > BUDGET / 2, "refused after {appended} bytes of {BUDGET}");
+    assert!(appended > WAL_BYTES_MAX / 2, "refused after {appended} bytes of {WAL_BYTES_MAX}");
 
     // Once the store is back, everything is shipped without intervention.
     world.proxy.accept_connections().await.unwrap();

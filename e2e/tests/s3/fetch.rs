@@ -13,9 +13,9 @@ use pyramid_storage::{Fetcher, ObjectStore};
 use crate::contract::{bytes, key};
 use crate::world::{Bucket, DEADLINE, fetcher};
 
-const LIFE: Duration = Duration::from_secs(3600);
+const URL_LIFETIME: Duration = Duration::from_secs(3600);
 
-async fn fetched(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, Error> {
+async fn fetch(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, Error> {
     let mut body = fetcher.open(url, range).await?;
     let mut whole = Vec::new();
     while let Some(piece) = body.next().await? {
@@ -25,23 +25,23 @@ async fn fetched(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Byte
 }
 
 /// Stores ten digits as object `a` and returns its presigned URL.
-async fn located(store: &dyn ObjectStore) -> String {
+async fn put_and_presign(store: &dyn ObjectStore) -> String {
     store.put(&key("a"), bytes("0123456789"), Condition::None).await.unwrap();
-    store.locate(&key("a"), 0..10, LIFE).await.unwrap()
+    store.locate(&key("a"), 0..10, URL_LIFETIME).await.unwrap()
 }
 
 #[tokio::test]
 async fn range_is_read_without_credentials() {
-    for bucket in Bucket::both().await {
+    for bucket in Bucket::http_and_https().await {
         let store = bucket.open().await;
         let fetcher = fetcher(bucket.options.ca_file.clone());
-        let url = located(&*store).await;
+        let url = put_and_presign(&*store).await;
         for (range, expected) in [(0..10, "0123456789"), (3..7, "3456"), (8..100, "89")] {
-            assert_eq!(fetched(&fetcher, &url, range).await, Ok(bytes(expected)), "{url}");
+            assert_eq!(fetch(&fetcher, &url, range).await, Ok(bytes(expected)), "{url}");
         }
         // Positions are relative to the URL's own range.
-        let url = store.locate(&key("a"), 4..8, LIFE).await.unwrap();
-        assert_eq!(fetched(&fetcher, &url, 1..100).await, Ok(bytes("567")));
+        let url = store.locate(&key("a"), 4..8, URL_LIFETIME).await.unwrap();
+        assert_eq!(fetch(&fetcher, &url, 1..100).await, Ok(bytes("567")));
     }
 }
 
@@ -49,43 +49,43 @@ async fn range_is_read_without_credentials() {
 async fn tampered_or_unauthorized_url_is_refused() {
     let bucket = Bucket::http().await;
     let store = bucket.open().await;
-    let url = located(&*store).await;
+    let url = put_and_presign(&*store).await;
     store.put(&key("b"), bytes("other"), Condition::None).await.unwrap();
     let reader = fetcher(None);
     let other_object = url.replacen("/a?", "/b?", 1);
     assert_ne!(other_object, url);
-    let result = fetched(&reader, &other_object, 0..10).await.unwrap_err();
+    let result = fetch(&reader, &other_object, 0..10).await.unwrap_err();
     assert!(matches!(result, Error::Expired { .. } | Error::Refused { .. }), "{result:?}");
     assert!(!result.to_string().contains("X-Amz"), "{result}");
 
-    let dir = bucket.credentials("stranger", &Credentials::stranger());
+    let dir = bucket.credentials("stranger", &Credentials::unprivileged());
     let mut options = bucket.options.clone();
     options.credentials_dir = Some(dir);
     let stranger = bucket.open_with(options).await;
-    let url_of_stranger = stranger.locate(&key("a"), 0..10, LIFE).await.unwrap();
-    let result = fetched(&reader, &url_of_stranger, 0..10).await.unwrap_err();
+    let url_of_stranger = stranger.locate(&key("a"), 0..10, URL_LIFETIME).await.unwrap();
+    let result = fetch(&reader, &url_of_stranger, 0..10).await.unwrap_err();
     assert!(matches!(result, Error::Expired { .. } | Error::Refused { .. }), "{result:?}");
-    assert_eq!(fetched(&reader, &url, 0..10).await, Ok(bytes("0123456789")));
+    assert_eq!(fetch(&reader, &url, 0..10).await, Ok(bytes("0123456789")));
 }
 
 #[tokio::test]
 async fn untrusted_ca_is_rejected() {
     let bucket = Bucket::https().await;
-    let url = located(&*bucket.open().await).await;
+    let url = put_and_presign(&*bucket.open().await).await;
     let trusting = |ca| fetcher(Some(ca));
-    let result = fetched(&trusting(bucket.server.other_ca()), &url, 0..10).await.unwrap_err();
+    let result = fetch(&trusting(bucket.server.other_ca()), &url, 0..10).await.unwrap_err();
     assert!(result.to_string().contains("certificate"), "{result}");
-    assert_eq!(fetched(&trusting(bucket.server.ca()), &url, 0..10).await, Ok(bytes("0123456789")));
+    assert_eq!(fetch(&trusting(bucket.server.ca()), &url, 0..10).await, Ok(bytes("0123456789")));
 }
 
 #[tokio::test]
 async fn expired_url_is_distinguished_from_refusal() {
     let bucket = Bucket::http().await;
     let store = bucket.open().await;
-    located(&*store).await;
+    put_and_presign(&*store).await;
     let url = store.locate(&key("a"), 0..10, Duration::from_secs(1)).await.unwrap();
     let reader = fetcher(None);
-    let expired = async || match fetched(&reader, &url, 0..10).await {
+    let expired = async || match fetch(&reader, &url, 0..10).await {
         Ok(_) => Ok(false),
         Err(Error::Expired { .. }) => Ok(true),
         Err(error) => Err(error.into()),
@@ -98,7 +98,7 @@ async fn read_faults_yield_errors_and_never_wrong_bytes() {
     let mut bucket = Bucket::http().await;
     let proxy = FaultProxy::start(bucket.server.address(), 5).await.unwrap();
     bucket.options.endpoint = Some(proxy.url());
-    let url = located(&*bucket.open().await).await;
+    let url = put_and_presign(&*bucket.open().await).await;
     let reader = fetcher(None);
     for fault in [
         Fault::InternalError,
@@ -111,15 +111,15 @@ async fn read_faults_yield_errors_and_never_wrong_bytes() {
         Fault::TruncateBody,
     ] {
         proxy.fail_next(S3Operation::Presigned, fault);
-        let result = fetched(&reader, &url, 0..10).await;
+        let result = fetch(&reader, &url, 0..10).await;
         assert!(matches!(result, Err(Error::Unavailable { .. })), "{fault:?}: {result:?}");
         assert_eq!(proxy.injected_faults().get(&fault), Some(&1), "{fault:?}");
     }
     proxy.fail_next(S3Operation::Presigned, Fault::Expired);
-    let result = fetched(&reader, &url, 0..10).await;
+    let result = fetch(&reader, &url, 0..10).await;
     assert!(matches!(result, Err(Error::Expired { .. })), "{result:?}");
     proxy.fail_next(S3Operation::Presigned, Fault::SlowBody);
-    assert_eq!(fetched(&reader, &url, 0..10).await, Ok(bytes("0123456789")));
+    assert_eq!(fetch(&reader, &url, 0..10).await, Ok(bytes("0123456789")));
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn put_faults_are_classified_by_remedy() {
     bucket.options.endpoint = Some(proxy.url());
     let store = bucket.open().await;
     for (number, fault) in (0..).zip(Fault::ALL) {
-        if !fault.fits(S3Operation::Put, true) {
+        if !fault.applies_to(S3Operation::Put, true) {
             continue;
         }
         proxy.fail_next(S3Operation::Put, fault);

@@ -9,11 +9,11 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::{ClusterId, ObjectNames, cluster_file};
 use tokio::time::timeout;
 
-use crate::world::{Bucket, CLUSTER, DEADLINE, TestEnv, values};
+use crate::world::{Bucket, CLUSTER_ID, DEADLINE, TestEnv, values};
 
 /// The requests of an upload: put the stream key, put the chunk, and read the chunk's header back.
 /// The first request of each process reads `cluster.json`.
-const CALLS: [(S3Operation, PathFilter); 3] =
+const UPLOAD_CALLS: [(S3Operation, PathFilter); 3] =
     [(S3Operation::Put, is_key), (S3Operation::Put, is_chunk), (S3Operation::Get, is_chunk)];
 
 type PathFilter = fn(&str) -> bool;
@@ -27,14 +27,14 @@ fn is_chunk(path: &str) -> bool {
 }
 
 /// Returns the keys of the chunks that the Writer references for a stream.
-async fn referenced(world: &TestEnv, stream: &str) -> anyhow::Result<Vec<String>> {
+async fn referenced_chunks(world: &TestEnv, stream: &str) -> anyhow::Result<Vec<String>> {
     let request = pb::ReadRequest {
         stream: stream.to_owned(),
         start: Some(pb::read_request::Start::Offset(0)),
         want_locations: true,
         ..Default::default()
     };
-    let mut items = world.calls()?.read(request).await?.into_inner();
+    let mut items = world.writer_client()?.read(request).await?.into_inner();
     let mut keys = Vec::new();
     while let Some(item) = items.message().await? {
         if let Some(pb::read_response::Item::Chunk(location)) = item.item {
@@ -48,14 +48,14 @@ async fn referenced(world: &TestEnv, stream: &str) -> anyhow::Result<Vec<String>
     Ok(keys)
 }
 
-async fn killed_at_every_call(side: HoldPoint) {
+async fn kill_at_every_call(side: HoldPoint) {
     let mut world = TestEnv::prepare(Bucket::http().await, 21).await.unwrap();
     let store = world.bucket.open().await;
-    let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER)).unwrap();
+    let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER_ID)).unwrap();
     // The first object of a new cluster is `cluster.json`.
     world.proxy.hold_call_at(S3Operation::Put, 1, side);
     world.start().await.unwrap();
-    timeout(DEADLINE, world.proxy.held()).await.expect("the Writer puts cluster.json");
+    timeout(DEADLINE, world.proxy.wait_until_held()).await.expect("the Writer puts cluster.json");
     let is_there = cluster_file::read(&*store, &names).await.is_ok();
     assert_eq!(is_there, side == HoldPoint::After);
     world.kill_writer().await.unwrap();
@@ -63,13 +63,15 @@ async fn killed_at_every_call(side: HoldPoint) {
     world.start_writer().await.unwrap();
 
     let mut streams = Vec::new();
-    for (round, (call, path)) in (0..).zip(CALLS) {
+    for (round, (call, path)) in (0..).zip(UPLOAD_CALLS) {
         let stream = format!("stream-{round}");
         world.put_stream(&stream, 1 << 20).await.unwrap();
         world.append(&stream, &values(round)).await.unwrap();
         world.proxy.hold_next(call, path, side);
         world.seal(&stream).await.unwrap();
-        timeout(DEADLINE, world.proxy.held()).await.expect("the upload reaches this request");
+        timeout(DEADLINE, world.proxy.wait_until_held())
+            .await
+            .expect("the upload reaches this request");
         let info = world.info(&stream).await.unwrap();
         assert_eq!((info.shipped_offset, info.chunk_count), (0, 0), "round {round}");
         world.kill_writer().await.unwrap();
@@ -79,12 +81,14 @@ async fn killed_at_every_call(side: HoldPoint) {
         // The next process is killed during its first request, which blocks its startup.
         world.proxy.hold_at(1, side);
         world.spawn_writer().unwrap();
-        timeout(DEADLINE, world.proxy.held()).await.expect("the next process calls the store");
+        timeout(DEADLINE, world.proxy.wait_until_held())
+            .await
+            .expect("the next process calls the store");
         world.kill_writer().await.unwrap();
         world.proxy.release();
         world.start_writer().await.unwrap();
-        world.shipped(&stream).await.unwrap();
-        world.assert_holds(&stream, &values(round), false).await.unwrap();
+        world.wait_until_shipped(&stream).await.unwrap();
+        world.assert_values(&stream, &values(round), false).await.unwrap();
         streams.push((round, stream));
     }
 
@@ -102,8 +106,8 @@ async fn killed_at_every_call(side: HoldPoint) {
     }
     let mut live = BTreeSet::new();
     for (round, stream) in &streams {
-        world.assert_holds(stream, &values(*round), true).await.unwrap();
-        let keys = referenced(&world, stream).await.unwrap();
+        world.assert_values(stream, &values(*round), true).await.unwrap();
+        let keys = referenced_chunks(&world, stream).await.unwrap();
         assert_eq!(keys.len(), 1, "{stream}");
         live.extend(keys);
     }
@@ -122,10 +126,10 @@ async fn killed_at_every_call(side: HoldPoint) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_before_any_request_loses_nothing() {
-    killed_at_every_call(HoldPoint::Before).await;
+    kill_at_every_call(HoldPoint::Before).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_after_any_request_loses_nothing() {
-    killed_at_every_call(HoldPoint::After).await;
+    kill_at_every_call(HoldPoint::After).await;
 }

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::world::{Bucket, CLUSTER, DEADLINE, TestEnv, append, object_ref};
+use crate::world::{Bucket, CLUSTER_ID, DEADLINE, TestEnv, append, object_ref};
 
 /// The default size of the replayed values, which [`BYTES_VARIABLE`] overrides.
 const HISTORY_BYTES: usize = 128 << 20;
@@ -40,7 +40,7 @@ const RECORDS_PER_PART: usize = 512;
 
 /// The Writer's maximum traffic during the replay, per mille of the history. It covers the
 /// handshakes and one location per 8 MiB chunk.
-const WRITER_SHARE_MAX: u64 = 1;
+const WRITER_TRAFFIC_PER_MILLE_MAX: u64 = 1;
 
 /// The size of the random pool for values. No append, which is compressed on its own, contains the
 /// same part twice.
@@ -77,7 +77,7 @@ impl Application {
         self.stored.lock().1
     }
 
-    fn take(&self, push: PushRequest) -> anyhow::Result<Answer> {
+    fn handle_push(&self, push: PushRequest) -> anyhow::Result<Answer> {
         let mut stored = self.stored.lock();
         let (position, next) = &mut *stored;
         if *position != push.base {
@@ -104,7 +104,7 @@ impl Application {
 #[tonic::async_trait]
 impl Consumer for Application {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
-        match self.take(request.into_inner()) {
+        match self.handle_push(request.into_inner()) {
             Ok(response) => Ok(Response::new(PushResponse { answer: Some(response) })),
             Err(error) => {
                 log_line(&format!("the application received an invalid push: {error:#}"));
@@ -133,7 +133,7 @@ async fn write_history(world: &TestEnv, noise: &[u8], record_count: usize) {
             response.unwrap();
         }
         world.seal("history").await.unwrap();
-        let info = world.shipped("history").await.unwrap();
+        let info = world.wait_until_shipped("history").await.unwrap();
         assert_eq!(info.next_offset, u64::try_from(part + RECORDS_PER_PART).unwrap());
     }
 }
@@ -150,7 +150,7 @@ async fn subscribe(world: &TestEnv, pusher: String) {
         ..Default::default()
     };
     let request = pb::PutSubscriptionsRequest {
-        cluster_id: CLUSTER.to_vec().into(),
+        cluster_id: CLUSTER_ID.to_vec().into(),
         subscriptions: vec![subscription],
     };
     let response = world.admin().unwrap().put_subscriptions(request).await.unwrap().into_inner();
@@ -165,9 +165,9 @@ async fn replay_bypasses_the_writer() {
     let store = CountingProxy::start(bucket.server.https_address()).await.unwrap();
     let mut world = TestEnv::prepare(bucket, 31).await.unwrap();
     let ca = world.bucket.server.ca().display().to_string();
-    world.set("--s3-endpoint", &format!("https://{}", store.address()));
-    world.set("--s3-ca", &ca);
-    world.secure().unwrap();
+    world.set_flag("--s3-endpoint", &format!("https://{}", store.address()));
+    world.set_flag("--s3-ca", &ca);
+    world.enable_tls().unwrap();
     world.start().await.unwrap();
     let identities = world.identities.clone().unwrap();
     let mut noise = vec![0; NOISE_BYTES];
@@ -223,6 +223,6 @@ async fn replay_bypasses_the_writer() {
          from the Writer, {fetched} bytes from the store"
     ));
     assert!(fetched >= history, "{fetched} bytes from the store");
-    assert!(sent * 1000 <= history * WRITER_SHARE_MAX, "the Writer sent {sent} bytes");
+    assert!(sent * 1000 <= history * WRITER_TRAFFIC_PER_MILLE_MAX, "the Writer sent {sent} bytes");
     assert!(sent > 0, "nothing went through the proxy");
 }

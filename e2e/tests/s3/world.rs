@@ -23,7 +23,7 @@ use pyramid_storage::{Fetcher, HttpSettings, Keks, ObjectStore};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-pub(crate) const CLUSTER: [u8; 16] = [9; 16];
+pub(crate) const CLUSTER_ID: [u8; 16] = [9; 16];
 
 pub(crate) struct TestEnv {
     pub(crate) bucket: Bucket,
@@ -92,7 +92,7 @@ impl TestEnv {
     }
 
     /// Sets or replaces a flag of the Writer.
-    pub(crate) fn set(&mut self, flag: &str, value: &str) {
+    pub(crate) fn set_flag(&mut self, flag: &str, value: &str) {
         let arguments = &mut self.spec.arguments;
         match arguments.iter().position(|argument| argument == flag) {
             Some(index) => value.clone_into(&mut arguments[index + 1]),
@@ -101,9 +101,9 @@ impl TestEnv {
     }
 
     /// Enables TLS and access control.
-    pub(crate) fn secure(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn enable_tls(&mut self) -> anyhow::Result<()> {
         let identities = Identities::generate(&self.dir.join("tls"))?;
-        self.set("--tls", &identities.writer.display().to_string());
+        self.set_flag("--tls", &identities.writer.display().to_string());
         self.identities = Some(identities);
         Ok(())
     }
@@ -112,7 +112,7 @@ impl TestEnv {
     pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
         self.start_writer().await?;
         let request =
-            pb::BootstrapRequest { cluster_id: CLUSTER.to_vec().into(), replicas: Vec::new() };
+            pb::BootstrapRequest { cluster_id: CLUSTER_ID.to_vec().into(), replicas: Vec::new() };
         self.admin()?.bootstrap(request).await.context("bootstrap the cluster")?;
         Ok(())
     }
@@ -147,7 +147,7 @@ impl TestEnv {
         Ok(AdminClient::new(channel(self.connect(Identities::operator), &address)?))
     }
 
-    pub(crate) fn calls(&self) -> anyhow::Result<WriterClient<Channel>> {
+    pub(crate) fn writer_client(&self) -> anyhow::Result<WriterClient<Channel>> {
         let address = format!("127.0.0.1:{}", self.writer_port);
         Ok(WriterClient::new(channel(self.connect(Identities::user), &address)?))
     }
@@ -173,7 +173,7 @@ impl TestEnv {
             expected: None,
         };
         let request =
-            pb::PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
+            pb::PutStreamsRequest { cluster_id: CLUSTER_ID.to_vec().into(), streams: vec![put] };
         // A bootstrapped Writer may not have been elected yet.
         wait_until("the stream is declared", DEADLINE, async || {
             let Ok(response) = self.admin()?.put_streams(request.clone()).await else {
@@ -193,7 +193,7 @@ impl TestEnv {
 
     /// Sends the values as one append and expects an acknowledgement.
     pub(crate) async fn append(&self, stream: &str, values: &[Vec<u8>]) -> anyhow::Result<()> {
-        let response = append_response(&mut self.calls()?, stream, values).await?;
+        let response = append_response(&mut self.writer_client()?, stream, values).await?;
         ensure!(matches!(response, Answer::Appended(_)), "{response:?}");
         Ok(())
     }
@@ -206,7 +206,7 @@ impl TestEnv {
     }
 
     /// Waits until a fully sealed stream is in the bucket.
-    pub(crate) async fn shipped(&self, stream: &str) -> anyhow::Result<pb::StreamInfo> {
+    pub(crate) async fn wait_until_shipped(&self, stream: &str) -> anyhow::Result<pb::StreamInfo> {
         let mut info = pb::StreamInfo::default();
         wait_until("all is shipped", DEADLINE, async || {
             info = self.info(stream).await?;
@@ -242,7 +242,7 @@ impl TestEnv {
     }
 
     /// Checks that [`Self::read`] returns exactly these values.
-    pub(crate) async fn assert_holds(
+    pub(crate) async fn assert_values(
         &self,
         stream: &str,
         values: &[Vec<u8>],
@@ -312,16 +312,16 @@ pub(crate) struct Bucket {
 impl Bucket {
     /// Creates a bucket that is accessed over HTTP.
     pub(crate) async fn http() -> Self {
-        Self::on(Seaweed::shared().await.unwrap()).await
+        Self::on_server(Seaweed::shared().await.unwrap()).await
     }
 
     /// Creates a bucket on a dedicated server, which the test may kill.
-    pub(crate) async fn on_own_server() -> Self {
+    pub(crate) async fn on_dedicated_server() -> Self {
         // The leaked server stops when this process exits.
-        Self::on(Box::leak(Box::new(Seaweed::start().await.unwrap()))).await
+        Self::on_server(Box::leak(Box::new(Seaweed::start().await.unwrap()))).await
     }
 
-    async fn on(server: &'static Seaweed) -> Self {
+    async fn on_server(server: &'static Seaweed) -> Self {
         let name = server.new_bucket().await.unwrap();
         let dir = TestDir::new().unwrap();
         let mut bucket = Self { server, name, options: S3Options::default(), dir };
@@ -343,14 +343,14 @@ impl Bucket {
     }
 
     /// Creates one HTTP and one HTTPS bucket.
-    pub(crate) async fn both() -> [Self; 2] {
+    pub(crate) async fn http_and_https() -> [Self; 2] {
         [Self::http().await, Self::https().await]
     }
 
     /// Writes these credentials into a directory and returns its path.
     pub(crate) fn credentials(&self, name: &str, credentials: &Credentials) -> PathBuf {
         let dir = self.dir.join(name);
-        credentials.write_into(&dir).unwrap();
+        credentials.write_files(&dir).unwrap();
         dir
     }
 

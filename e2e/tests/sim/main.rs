@@ -36,9 +36,9 @@ const PROGRESS_SEEDS: u64 = 50;
 const THREADS: usize = 2;
 
 /// The default number of seeds with a lost volume.
-const LOSSES: u64 = 8;
+const VOLUME_LOSS_SEEDS: u64 = 8;
 
-fn setting(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
@@ -82,7 +82,8 @@ impl RunTotals {
 
 /// Runs `SEEDS` seeds from `FROM`, each with the number of replicas that `replicas_of` returns.
 fn run_seeds(seeds_default: u64, replicas_of: impl Fn(u64) -> u64 + Sync) -> RunTotals {
-    let (from, seeds) = (setting("FROM").unwrap_or(1), setting("SEEDS").unwrap_or(seeds_default));
+    let (from, seeds) =
+        (env_number("FROM").unwrap_or(1), env_number("SEEDS").unwrap_or(seeds_default));
     if seeds == 1 {
         print_logs();
     }
@@ -119,15 +120,15 @@ fn run_seeds(seeds_default: u64, replicas_of: impl Fn(u64) -> u64 + Sync) -> Run
 }
 
 fn print_logs() {
-    static LOGS: Once = Once::new();
-    LOGS.call_once(|| {
+    static LOG_INIT: Once = Once::new();
+    LOG_INIT.call_once(|| {
         let filter = std::env::var_os("PYRAMID_LOG").map(|text| text.into_string().unwrap());
         logs::init(filter.as_deref().unwrap_or("info,openraft=warn"), LogFormat::Text).unwrap();
     });
 }
 
 /// Checks that the runs had enough of these faults and of the Writer's background work.
-fn assert_busy(total: &RunTotals, faults: &[Fault]) {
+fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
     let seeds = total.runs;
     for fault in faults {
         let count = total.faults.get(fault).copied().unwrap_or(0);
@@ -143,13 +144,13 @@ fn assert_busy(total: &RunTotals, faults: &[Fault]) {
 
 #[test]
 fn every_seed_upholds_all_guarantees() {
-    if setting("REPLICAS").is_some_and(|replicas| replicas != 1) {
+    if env_number("REPLICAS").is_some_and(|replicas| replicas != 1) {
         return;
     }
     let total = run_seeds(SEEDS, |_| 1);
     if total.runs >= SEEDS {
-        assert_busy(&total, &Fault::SINGLE);
-        for scenario in Scenario::SINGLE {
+        assert_coverage(&total, &Fault::SINGLE_REPLICA);
+        for scenario in Scenario::SINGLE_REPLICA {
             let count = total.scenarios.get(&scenario).copied().unwrap_or(0);
             assert!(count >= total.runs / 20, "too quiet: {scenario:?} occurred {count} times");
         }
@@ -159,22 +160,22 @@ fn every_seed_upholds_all_guarantees() {
 
 #[test]
 fn every_seed_upholds_all_guarantees_with_replicas() {
-    let replicas = setting("REPLICAS");
+    let replicas = env_number("REPLICAS");
     if replicas == Some(1) {
         return;
     }
     let by_seed = |seed: u64| if seed.is_multiple_of(4) { 5 } else { 3 };
     let total = run_seeds(REPLICATED_SEEDS, |seed| replicas.unwrap_or_else(|| by_seed(seed)));
     if total.runs >= REPLICATED_SEEDS {
-        assert_busy(&total, &Fault::REPLICATED);
+        assert_coverage(&total, &Fault::REPLICATED);
     }
 }
 
 #[test]
 fn lost_volume_loses_only_unshipped_records() {
-    let from = setting("FROM").unwrap_or(1);
+    let from = env_number("FROM").unwrap_or(1);
     let (mut total, mut gone) = (RunTotals::default(), 0);
-    for seed in from..from + setting("LOSSES").unwrap_or(LOSSES) {
+    for seed in from..from + env_number("LOSSES").unwrap_or(VOLUME_LOSS_SEEDS) {
         let run = simulate_with(seed, 1, Some(Scenario::LostVolume)).unwrap();
         gone += run.report.counts.unknown_not_found;
         total.add(&run);
@@ -184,23 +185,26 @@ fn lost_volume_loses_only_unshipped_records() {
 }
 
 /// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.
-fn seeds_of_hours() -> Range<u64> {
-    let from = setting("FROM").unwrap_or(1);
-    from..from + setting("HOURS").unwrap_or(1)
+fn long_run_seeds() -> Range<u64> {
+    let from = env_number("FROM").unwrap_or(1);
+    from..from + env_number("HOURS").unwrap_or(1)
 }
 
 #[test]
 fn object_store_has_exactly_the_referenced_objects() {
-    for seed in seeds_of_hours() {
+    for seed in long_run_seeds() {
         let stats = churn(seed).unwrap();
         log_line(&format!("churn, seed {seed}: {stats:?}"));
-        assert!(stats.gone > 20 && stats.left > 5 && stats.crashes > 2, "too quiet");
+        assert!(
+            stats.deleted_objects > 20 && stats.remaining_objects > 5 && stats.crashes > 2,
+            "too quiet"
+        );
     }
 }
 
 #[test]
 fn idle_writer_only_appends_the_time() {
-    for seed in seeds_of_hours() {
+    for seed in long_run_seeds() {
         let calls = idle_hour(seed).unwrap();
         // The Writer scans for orphans and lost snapshots hourly, and reads cluster.json every 5 s.
         let most = 2 * 4 + 12 * 73;

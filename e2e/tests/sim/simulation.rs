@@ -154,12 +154,12 @@ pub(crate) fn cold_stream(seed: u64) -> anyhow::Result<u64> {
 
 thread_local! {
     /// The text of the last panic on this thread.
-    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+    static LAST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Runs a future on a seeded runtime whose clock advances only when all tasks are waiting.
 fn run_simulated<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    remember_panics();
+    install_panic_hook();
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -168,31 +168,31 @@ fn run_simulated<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> 
     let run = async {
         tokio::select! {
             biased;
-            text = task_panic() => Err(anyhow!(text)),
+            text = wait_for_task_panic() => Err(anyhow!(text)),
             ended = run => ended,
         }
     };
     let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run)));
-    let ended = ended.unwrap_or_else(|_| Err(anyhow!(PANIC.take().unwrap_or_default())));
+    let ended = ended.unwrap_or_else(|_| Err(anyhow!(LAST_PANIC.take().unwrap_or_default())));
     ended.with_context(|| format!("seed {seed}"))
 }
 
-/// Installs a hook that stores each panic in [`PANIC`], and clears panics of earlier runs.
-fn remember_panics() {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
+/// Installs a hook that stores each panic in [`LAST_PANIC`], and clears panics of earlier runs.
+fn install_panic_hook() {
+    static HOOK_INIT: Once = Once::new();
+    HOOK_INIT.call_once(|| {
         let print = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            PANIC.set(Some(info.to_string()));
+            LAST_PANIC.set(Some(info.to_string()));
             print(info);
         }));
     });
-    PANIC.set(None);
+    LAST_PANIC.set(None);
 }
 
 /// Waits until any task panics, including a library's task that the runtime would silently drop.
 /// Tokio could shut the runtime down instead, but the tasks that it then drops may panic too, which
 /// aborts the process.
-async fn task_panic() -> String {
-    poll_fn(|_| PANIC.take().map_or(Poll::Pending, Poll::Ready)).await
+async fn wait_for_task_panic() -> String {
+    poll_fn(|_| LAST_PANIC.take().map_or(Poll::Pending, Poll::Ready)).await
 }

@@ -35,20 +35,20 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 use crate::kubernetes::watch_config;
 use crate::webhook::inject::SUBSCRIPTIONS_MAX;
-use crate::webhook::subscriptions::{SubscriptionAccess, Subscriptions};
+use crate::webhook::subscriptions::{SubscriptionAccess, SubscriptionLookup};
 
 /// The interval between audit passes.
-const PERIOD: Duration = Duration::from_secs(10);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of findings reported per pass. The rest wait for the next pass.
 const FINDINGS_MAX: usize = 20;
 /// The system namespaces that the webhook skips. It also skips the operator's namespace and the
 /// chart's `injector.excludedNamespaces`.
-const EXCLUDED: [&str; 2] = ["kube-system", "kube-node-lease"];
+const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", "kube-node-lease"];
 
 /// Runs the audit until `shutdown`. The `subscriptions` cache must already be synced.
 pub(crate) async fn run(
     context: Arc<Context>,
-    subscriptions: Arc<dyn Subscriptions>,
+    subscriptions: Arc<dyn SubscriptionLookup>,
     shutdown: CancellationToken,
 ) {
     // The gauge is reset afterwards because the next leader takes over counting.
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     context.metrics.pods_missing_sidecar.set(0);
 }
 
-async fn audit(context: &Context, subscriptions: &dyn Subscriptions) {
+async fn audit(context: &Context, subscriptions: &dyn SubscriptionLookup) {
     // A finished Pod no longer needs a pusher.
     let running = watch_config().fields("status.phase!=Succeeded,status.phase!=Failed");
     let disabled = watch_config().labels(&format!("{INJECTION}={DISABLED}"));
@@ -65,10 +65,11 @@ async fn audit(context: &Context, subscriptions: &dyn Subscriptions) {
     let api = Api::<PartialObjectMeta<Namespace>>::all(context.client.clone());
     let mut namespace_events = pin!(watcher(api, disabled).default_backoff());
     let by_chart = context.settings.excluded_namespaces.iter().map(String::as_str);
-    let excluded = EXCLUDED.into_iter().chain([context.namespace.as_str()]).chain(by_chart);
-    let mut namespaces = ExcludedNamespaces::excluding(excluded.map(str::to_owned));
-    let mut pods = Pods::default();
-    let mut period = tokio::time::interval(PERIOD);
+    let excluded =
+        SYSTEM_NAMESPACES.into_iter().chain([context.namespace.as_str()]).chain(by_chart);
+    let mut namespaces = ExcludedNamespaces::new(excluded.map(str::to_owned));
+    let mut pods = PodTracker::default();
+    let mut period = tokio::time::interval(AUDIT_INTERVAL);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -174,7 +175,7 @@ struct ExcludedNamespaces {
 
 impl ExcludedNamespaces {
     /// Excludes `always`, plus any namespace that the watch reports as disabled.
-    fn excluding(always: impl Iterator<Item = String>) -> Self {
+    fn new(always: impl Iterator<Item = String>) -> Self {
         Self { always: always.collect(), disabled: BTreeSet::new(), is_synced: false }
     }
 
@@ -201,10 +202,10 @@ impl ExcludedNamespaces {
 
 /// The Pods that request a pusher, by UID.
 #[derive(Debug, Default)]
-struct Pods {
+struct PodTracker {
     tracked: BTreeMap<String, TrackedPod>,
     /// The UIDs seen so far while a list is in progress.
-    listed: Option<BTreeSet<String>>,
+    listed_uids: Option<BTreeSet<String>>,
     is_synced: bool,
 }
 
@@ -214,19 +215,19 @@ struct TrackedPod {
     owner: Option<ObjectReference>,
     has_pusher: bool,
     subscriptions: Vec<String>,
-    since: Instant,
+    first_seen_at: Instant,
     sidecar_reported: bool,
     reported_subscriptions: BTreeSet<String>,
 }
 
-impl Pods {
+impl PodTracker {
     fn apply(&mut self, event: Event<PartialObjectMeta<Pod>>, now: Instant) {
         match event {
-            Event::Init => self.listed = Some(BTreeSet::new()),
-            Event::InitApply(pod) | Event::Apply(pod) => self.note(pod.metadata, now),
+            Event::Init => self.listed_uids = Some(BTreeSet::new()),
+            Event::InitApply(pod) | Event::Apply(pod) => self.track(pod.metadata, now),
             Event::InitDone => {
                 // Pods that were deleted while the watch was down are missing from the list.
-                if let Some(listed) = self.listed.take() {
+                if let Some(listed) = self.listed_uids.take() {
                     self.tracked.retain(|uid, _| listed.contains(uid));
                 }
                 self.is_synced = true;
@@ -247,7 +248,7 @@ impl Pods {
     fn findings(
         &mut self,
         namespaces: &ExcludedNamespaces,
-        subscriptions: &dyn Subscriptions,
+        subscriptions: &dyn SubscriptionLookup,
         now: Instant,
         count_max: usize,
     ) -> Vec<Finding> {
@@ -270,17 +271,17 @@ impl Pods {
         findings
     }
 
-    fn note(&mut self, metadata: ObjectMeta, now: Instant) {
+    fn track(&mut self, metadata: ObjectMeta, now: Instant) {
         let Some(uid) = metadata.uid.clone() else { return };
         let Some(mut tracked) = TrackedPod::read(metadata, now) else {
             self.tracked.remove(&uid);
             return;
         };
-        if let Some(listed) = &mut self.listed {
+        if let Some(listed) = &mut self.listed_uids {
             listed.insert(uid.clone());
         }
         if let Some(before) = self.tracked.remove(&uid) {
-            tracked.since = before.since;
+            tracked.first_seen_at = before.first_seen_at;
             tracked.sidecar_reported = before.sidecar_reported;
             tracked.reported_subscriptions = before.reported_subscriptions;
         }
@@ -328,7 +329,7 @@ impl TrackedPod {
             },
             has_pusher: annotations.contains_key(INJECTED_BY),
             subscriptions,
-            since: now,
+            first_seen_at: now,
             sidecar_reported: false,
             reported_subscriptions: BTreeSet::new(),
         })
@@ -346,7 +347,7 @@ impl TrackedPod {
     fn problems(
         &self,
         namespaces: &ExcludedNamespaces,
-        subscriptions: &dyn Subscriptions,
+        subscriptions: &dyn SubscriptionLookup,
         now: Instant,
     ) -> Vec<PodProblem> {
         if self.lacks_sidecar(namespaces) {
@@ -357,7 +358,7 @@ impl TrackedPod {
                 vec![PodProblem::SidecarMissing]
             };
         }
-        let is_overdue = now.saturating_duration_since(self.since) >= SUBSCRIPTION_GRACE;
+        let is_overdue = now.saturating_duration_since(self.first_seen_at) >= SUBSCRIPTION_GRACE;
         if !self.has_pusher || !is_overdue {
             return Vec::new();
         }
@@ -381,7 +382,7 @@ mod tests {
     /// A cache that contains only the Subscription `shop/orders`.
     struct FakeSubscriptions;
 
-    impl Subscriptions for FakeSubscriptions {
+    impl SubscriptionLookup for FakeSubscriptions {
         fn access(&self, namespace: &str, name: &str, _: &str) -> SubscriptionAccess {
             if (namespace, name) == ("shop", "orders") {
                 SubscriptionAccess::Allowed
@@ -391,7 +392,7 @@ mod tests {
         }
     }
 
-    const ALL: usize = 100;
+    const NO_LIMIT: usize = 100;
 
     fn metadata(uid: &str, annotations: &Value) -> Value {
         json!({ "namespace": "shop", "name": format!("pod-{uid}"), "uid": uid,
@@ -404,14 +405,14 @@ mod tests {
     }
 
     fn namespaces() -> ExcludedNamespaces {
-        let mut namespaces = ExcludedNamespaces::excluding(["kube-system".to_owned()].into_iter());
+        let mut namespaces = ExcludedNamespaces::new(["kube-system".to_owned()].into_iter());
         namespaces.apply(Event::Init);
         namespaces.apply(Event::InitDone);
         namespaces
     }
 
-    fn listed(pods: impl IntoIterator<Item = Value>, now: Instant) -> Pods {
-        let mut all = Pods::default();
+    fn synced_tracker(pods: impl IntoIterator<Item = Value>, now: Instant) -> PodTracker {
+        let mut all = PodTracker::default();
         all.apply(Event::Init, now);
         for metadata in pods {
             all.apply(Event::InitApply(pod(metadata)), now);
@@ -421,8 +422,8 @@ mod tests {
     }
 
     /// Returns the reason and note of each new finding.
-    fn report(pods: &mut Pods, now: Instant) -> Vec<String> {
-        let findings = pods.findings(&namespaces(), &FakeSubscriptions, now, ALL);
+    fn report(pods: &mut PodTracker, now: Instant) -> Vec<String> {
+        let findings = pods.findings(&namespaces(), &FakeSubscriptions, now, NO_LIMIT);
         findings.iter().map(|finding| format!("{}: {}", finding.reason(), finding.note())).collect()
     }
 
@@ -453,7 +454,7 @@ mod tests {
             (json!({}), 0),
         ];
         for (annotations, count) in cases {
-            let mut pods = listed([metadata("a", &annotations)], now);
+            let mut pods = synced_tracker([metadata("a", &annotations)], now);
             assert_eq!(pods.missing_sidecar(&namespaces()), count, "{annotations}");
             let expected = if count == 1 { vec![sidecar_missing("a")] } else { vec![] };
             assert_eq!(report(&mut pods, now), expected, "{annotations}");
@@ -464,7 +465,7 @@ mod tests {
     fn finding_is_reported_once_but_stays_counted() {
         let now = Instant::now();
         let annotated = metadata("a", &json!({ "pyramid.dev/append": "*" }));
-        let mut pods = listed([annotated.clone()], now);
+        let mut pods = synced_tracker([annotated.clone()], now);
         assert_eq!(report(&mut pods, now), [sidecar_missing("a")]);
         pods.apply(Event::Apply(pod(annotated.clone())), now);
         assert_eq!(report(&mut pods, now), [""; 0]);
@@ -482,8 +483,12 @@ mod tests {
             { "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "rs", "uid": "u1",
               "controller": true },
         ]);
-        let findings =
-            listed([metadata], now).findings(&namespaces(), &FakeSubscriptions, now, ALL);
+        let findings = synced_tracker([metadata], now).findings(
+            &namespaces(),
+            &FakeSubscriptions,
+            now,
+            NO_LIMIT,
+        );
         let objects: Vec<Value> = findings
             .iter()
             .flat_map(Finding::objects)
@@ -505,7 +510,7 @@ mod tests {
             "pyramid.dev/subscriptions": "orders, not-yet",
             "pyramid.dev/injected-by": "0.1.0/00000000",
         });
-        let mut pods = listed([metadata("a", &names)], now);
+        let mut pods = synced_tracker([metadata("a", &names)], now);
         let late = now + SUBSCRIPTION_GRACE;
         assert_eq!(report(&mut pods, late - Duration::from_millis(1)), [""; 0]);
         assert_eq!(report(&mut pods, late), [subscription_missing("a", "not-yet")]);
@@ -521,9 +526,9 @@ mod tests {
             "pyramid.dev/injected-by": "0.1.0/00000000",
         });
         let annotated = metadata("b", &json!({ "pyramid.dev/append": "*" }));
-        let mut pods = listed([metadata("a", &names), annotated], now);
+        let mut pods = synced_tracker([metadata("a", &names), annotated], now);
         let findings =
-            pods.findings(&namespaces(), &FakeSubscriptions, now + SUBSCRIPTION_GRACE, ALL);
+            pods.findings(&namespaces(), &FakeSubscriptions, now + SUBSCRIPTION_GRACE, NO_LIMIT);
         let related: Vec<Value> = findings.iter().map(|finding| json!(finding.related())).collect();
         let missing = |name: &str| {
             json!({ "apiVersion": "pyramid.dev/v1alpha1", "kind": "Subscription",
@@ -540,14 +545,14 @@ mod tests {
             let value = json!({ "metadata": { "name": "shop" } });
             serde_json::from_value::<PartialObjectMeta<Namespace>>(value).unwrap()
         };
-        let pods = listed([metadata("a", &annotated)], now);
+        let pods = synced_tracker([metadata("a", &annotated)], now);
         let mut namespaces = namespaces();
         assert_eq!(pods.missing_sidecar(&namespaces), 1);
         namespaces.apply(Event::Apply(namespace()));
         assert_eq!(pods.missing_sidecar(&namespaces), 0);
         namespaces.apply(Event::Delete(namespace()));
         assert_eq!(pods.missing_sidecar(&namespaces), 1);
-        let always = ExcludedNamespaces::excluding(["shop".to_owned()].into_iter());
+        let always = ExcludedNamespaces::new(["shop".to_owned()].into_iter());
         assert_eq!(pods.missing_sidecar(&always), 0);
     }
 
@@ -555,7 +560,7 @@ mod tests {
     fn relist_drops_deleted_pods_and_keeps_reported_state() {
         let now = Instant::now();
         let annotated = json!({ "pyramid.dev/append": "*" });
-        let mut pods = listed([metadata("a", &annotated), metadata("b", &annotated)], now);
+        let mut pods = synced_tracker([metadata("a", &annotated), metadata("b", &annotated)], now);
         assert_eq!(report(&mut pods, now), [sidecar_missing("a"), sidecar_missing("b")]);
         pods.apply(Event::Init, now);
         pods.apply(Event::InitApply(pod(metadata("b", &annotated))), now);
@@ -570,7 +575,7 @@ mod tests {
     fn findings_above_the_limit_wait_for_next_pass() {
         let now = Instant::now();
         let annotated = json!({ "pyramid.dev/append": "*" });
-        let mut pods = listed(["a", "b", "c"].map(|uid| metadata(uid, &annotated)), now);
+        let mut pods = synced_tracker(["a", "b", "c"].map(|uid| metadata(uid, &annotated)), now);
         let mut count = || pods.findings(&namespaces(), &FakeSubscriptions, now, 2).len();
         assert_eq!([count(), count(), count()], [2, 1, 0]);
     }
@@ -579,7 +584,7 @@ mod tests {
     fn deleted_or_unannotated_pod_is_forgotten() {
         let now = Instant::now();
         let annotated = json!({ "pyramid.dev/append": "*" });
-        let mut pods = listed([metadata("a", &annotated), metadata("b", &annotated)], now);
+        let mut pods = synced_tracker([metadata("a", &annotated), metadata("b", &annotated)], now);
         let mut terminating = metadata("a", &annotated);
         terminating["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         pods.apply(Event::Apply(pod(terminating)), now);

@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::kubernetes::error_message;
-use crate::webhook::inject::CONTAINER;
+use crate::webhook::inject::PUSHER_CONTAINER;
 
 /// The timeout of the whole test. The chart gives the test Pod one minute.
 const TEST_TIMEOUT: Duration = Duration::from_secs(50);
@@ -42,7 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for appending the record and reading it back.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 /// The name of the test Stream and the test Pod.
-const NAME: &str = "pyramid-self-test";
+const TEST_OBJECT_NAME: &str = "pyramid-self-test";
 
 /// The arguments of the `self-test` subcommand.
 #[derive(Clone, Debug, clap::Args)]
@@ -85,7 +85,7 @@ pub enum SelfTestError {
         namespace: String,
     },
     /// A request for the Stream failed.
-    #[error("{action} the Stream {namespace}/{NAME}: {text}")]
+    #[error("{action} the Stream {namespace}/{TEST_OBJECT_NAME}: {text}")]
     Stream {
         /// The operation that failed.
         action: &'static str,
@@ -96,7 +96,7 @@ pub enum SelfTestError {
     },
     /// The Stream did not become ready in time.
     #[error(
-        "the Stream {namespace}/{NAME} is not ready: {state}; see `kubectl describe pstr {NAME} \
+        "the Stream {namespace}/{TEST_OBJECT_NAME} is not ready: {state}; see `kubectl describe pstr {TEST_OBJECT_NAME} \
          --namespace {namespace}`, then run the test again"
     )]
     NotReady {
@@ -107,8 +107,8 @@ pub enum SelfTestError {
     },
     /// The Stream was not deleted in time.
     #[error(
-        "the Stream {namespace}/{NAME} was ready but has not been deleted: {state}; see `kubectl \
-         describe pstr {NAME} --namespace {namespace}`"
+        "the Stream {namespace}/{TEST_OBJECT_NAME} was ready but has not been deleted: {state}; see `kubectl \
+         describe pstr {TEST_OBJECT_NAME} --namespace {namespace}`"
     )]
     NotDeleted {
         /// The namespace of the Stream.
@@ -117,7 +117,9 @@ pub enum SelfTestError {
         state: String,
     },
     /// The issuer or the Writer returned an error, often because of a network policy.
-    #[error("the Stream {namespace}/{NAME} is ready, but the record round trip failed: {text}")]
+    #[error(
+        "the Stream {namespace}/{TEST_OBJECT_NAME} is ready, but the record round trip failed: {text}"
+    )]
     Record {
         /// The namespace of the Stream.
         namespace: String,
@@ -171,12 +173,12 @@ async fn check_injection(client: &Client, namespace: &str) -> Result<(), SelfTes
 }
 
 fn pod() -> Pod {
-    serde_json::from_value(dry_run::pod(NAME, NAME)).unwrap_or_default()
+    serde_json::from_value(dry_run::pod(TEST_OBJECT_NAME, TEST_OBJECT_NAME)).unwrap_or_default()
 }
 
 fn has_pusher(pod: &Pod) -> bool {
     let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-    containers.into_iter().any(|container| container.name == CONTAINER)
+    containers.into_iter().any(|container| container.name == PUSHER_CONTAINER)
 }
 
 async fn check_stream(
@@ -199,10 +201,10 @@ async fn check_stream(
         if poll > 0 {
             sleep(POLL_INTERVAL).await;
         }
-        match api.get_opt(NAME).await.map_err(failed("read"))? {
+        match api.get_opt(TEST_OBJECT_NAME).await.map_err(failed("read"))? {
             // The deletion was started by this run or by an earlier one.
             Some(stream) if stream.metadata.deletion_timestamp.is_some() => {
-                state = format!("it is being deleted; {}", state_of(&stream));
+                state = format!("it is being deleted; {}", describe_conditions(&stream));
             }
             Some(stream) if is_ready(&stream) => {
                 if !was_ready {
@@ -212,10 +214,10 @@ async fn check_stream(
                     result.map_err(|text| SelfTestError::Record { namespace, text })?;
                 }
                 was_ready = true;
-                let deleted = api.delete(NAME, &DeleteParams::default()).await;
+                let deleted = api.delete(TEST_OBJECT_NAME, &DeleteParams::default()).await;
                 deleted.map_err(failed("delete"))?;
             }
-            Some(stream) => state = state_of(&stream),
+            Some(stream) => state = describe_conditions(&stream),
             None if was_ready => return Ok(()),
             None => match api.create(&PostParams::default(), &stream()).await {
                 Err(kube::Error::Api(status)) if status.is_already_exists() => {}
@@ -237,7 +239,7 @@ async fn check_stream(
 
 /// Returns the test Stream, whose records are deleted with it.
 fn stream() -> Stream {
-    let mut stream = Stream::new(NAME, pyramid_crds::stream::StreamSpec::default());
+    let mut stream = Stream::new(TEST_OBJECT_NAME, pyramid_crds::stream::StreamSpec::default());
     stream.spec.deletion_policy = pyramid_crds::writer::DeletionPolicy::Delete;
     stream
 }
@@ -251,7 +253,7 @@ fn is_ready(stream: &Stream) -> bool {
 }
 
 /// Formats the Stream's conditions, for example `Ready=False, reason Pending: no bucket`.
-fn state_of(stream: &Stream) -> String {
+fn describe_conditions(stream: &Stream) -> String {
     let conditions = stream.status.iter().flat_map(|status| &status.conditions);
     let texts: Vec<String> = conditions
         .map(|one| {
@@ -268,7 +270,7 @@ fn state_of(stream: &Stream) -> String {
 
 /// The number of attempts to get a certificate. The replica that serves the request may see the
 /// Stream slightly later than the leader.
-const ATTEMPTS: u32 = 5;
+const ISSUE_ATTEMPTS: u32 = 5;
 
 /// The credentials of the test Pod.
 #[derive(Clone, Debug, clap::Args)]
@@ -287,13 +289,13 @@ impl Identity {
         let (bundle_pem, bootstrap) = read_bootstrap(client, namespace).await?;
         let mut attempt = 1;
         while let Err(error) = self.issue(&bundle_pem, &bootstrap).await {
-            if attempt == ATTEMPTS {
+            if attempt == ISSUE_ATTEMPTS {
                 return Err(format!("get a certificate: {error}"));
             }
             attempt += 1;
             sleep(POLL_INTERVAL).await;
         }
-        let name = format!("{namespace}/{NAME}");
+        let name = format!("{namespace}/{TEST_OBJECT_NAME}");
         let mut writer = self.writer(&bootstrap, &name)?;
         let offset =
             append(&mut writer, &name).await.map_err(|cause| format!("append: {cause}"))?;
@@ -342,7 +344,7 @@ async fn read_bootstrap(client: &Client, namespace: &str) -> Result<(String, Boo
 
 /// Appends one record and returns its offset.
 async fn append(writer: &mut WriterClient<Channel>, name: &str) -> Result<u64, String> {
-    let record = Record { value: NAME.into(), ..Record::default() };
+    let record = Record { value: TEST_OBJECT_NAME.into(), ..Record::default() };
     let records = Records::encode(&[record]).map_err(|error| error.to_string())?;
     let request = AppendRequest {
         stream: name.to_owned(),
@@ -379,7 +381,7 @@ async fn read(writer: &mut WriterClient<Channel>, name: &str, offset: u64) -> Re
                 let batch = Batch::decode(first).map_err(|error| error.to_string())?;
                 let record = batch.iter().next().ok_or("empty batch")?;
                 let (at, record) = record.map_err(|error| error.to_string())?;
-                if at.get() == offset && record.value == NAME.as_bytes() {
+                if at.get() == offset && record.value == TEST_OBJECT_NAME.as_bytes() {
                     return Ok(());
                 }
                 return Err("the record differs from the one that was appended".to_owned());
@@ -409,11 +411,11 @@ mod tests {
             "observedGeneration": generation, "lastTransitionTime": "2030-01-01T00:00:00Z"})
     }
 
-    fn with_conditions(conditions: &[Value]) -> Value {
+    fn stream_with_conditions(conditions: &[Value]) -> Value {
         json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Stream",
-            "metadata": {"name": NAME, "namespace": "sys", "generation": 2},
+            "metadata": {"name": TEST_OBJECT_NAME, "namespace": "sys", "generation": 2},
             "spec": {},
             "status": {"conditions": conditions},
         })
@@ -425,14 +427,14 @@ mod tests {
 
     #[test]
     fn readiness_requires_the_current_generation() {
-        assert!(is_ready(&read(with_conditions(&[condition("Ready", "True", 2, "")]))));
+        assert!(is_ready(&read(stream_with_conditions(&[condition("Ready", "True", 2, "")]))));
         for conditions in [
             vec![],
             vec![condition("Ready", "False", 2, "")],
             vec![condition("Ready", "True", 1, "")],
             vec![condition("Programmed", "True", 2, "")],
         ] {
-            assert!(!is_ready(&read(with_conditions(&conditions))), "{conditions:?}");
+            assert!(!is_ready(&read(stream_with_conditions(&conditions))), "{conditions:?}");
         }
     }
 
@@ -441,16 +443,19 @@ mod tests {
         let bound = condition("Bound", "True", 2, "");
         let ready = condition("Ready", "False", 2, "no bucket");
         assert_eq!(
-            state_of(&read(with_conditions(&[bound, ready]))),
+            describe_conditions(&read(stream_with_conditions(&[bound, ready]))),
             "Bound=True, reason Because; Ready=False, reason Because: no bucket"
         );
-        assert_eq!(state_of(&read(with_conditions(&[]))), "the operator has not reconciled it yet");
+        assert_eq!(
+            describe_conditions(&read(stream_with_conditions(&[]))),
+            "the operator has not reconciled it yet"
+        );
     }
 
     #[test]
     fn dry_run_pod_requests_a_pusher() {
         let pod = pod();
-        assert_eq!(pod.annotations()["pyramid.dev/append"], NAME);
+        assert_eq!(pod.annotations()["pyramid.dev/append"], TEST_OBJECT_NAME);
         assert_eq!(pod.spec.as_ref().unwrap().containers.len(), 1);
         assert!(!has_pusher(&pod));
         let mut injected = pod;

@@ -28,16 +28,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::render::{
-    Issuer, UnresolvedObjects, WriterInfo, carry_over, fit_into, is_visible_in, render,
+    Issuer, UnresolvedObjects, WriterInfo, carry_over, is_visible_in, render, truncate_to_capacity,
 };
 use crate::context::Context;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::WriterName;
+use crate::controllers::reconcile_loop::{self, Error};
 use crate::controllers::resolve::resolve;
-use crate::controllers::shell::{self, Error};
 use crate::controllers::status::DesiredCondition;
-use crate::kubernetes::MANAGER;
+use crate::kubernetes::FIELD_MANAGER;
 use crate::metrics::Controller;
 use crate::settings::Settings;
 
@@ -73,7 +73,7 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
         throttle: Throttle::default(),
     });
     let reconcile = move |namespace, _| reconcile(namespace, Arc::clone(&reconciler)).boxed();
-    shell::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
+    reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
 
 async fn reconcile(
@@ -83,7 +83,7 @@ async fn reconcile(
     if let Some(wait) = reconciler.throttle.wait(&namespace.name_any()) {
         return Ok(Action::requeue(wait));
     }
-    shell::track(
+    reconcile_loop::run_instrumented(
         &reconciler.cache,
         Controller::Bootstrap,
         &*namespace,
@@ -99,7 +99,7 @@ impl Reconciler {
         }
         let namespace = &*object.name_any();
         let cache = &self.cache;
-        let before = cache.bootstrap_of(namespace).unwrap_or_default();
+        let before = cache.bootstrap_config(namespace).unwrap_or_default();
         let mut unresolved = UnresolvedObjects::default();
         // There may be thousands of Streams, so they are borrowed instead of cloned.
         let all_streams = cache.stores.streams.state();
@@ -112,7 +112,7 @@ impl Reconciler {
                 continue;
             };
             if is_visible_in(stream, namespace)
-                && let Some(writer) = WriterName::bound_to(stream)
+                && let Some(writer) = WriterName::from_stream(stream)
             {
                 // The Writer may be undecodable, or may no longer allow the Stream.
                 if cache.writer(&writer).is_some() {
@@ -151,7 +151,8 @@ impl Reconciler {
         carry_over(&mut bootstrap, &before, &unresolved);
         let bundle = cache.context.trust.borrow().bundle_pem.clone();
         // Space for the trust bundle is always reserved, because no pusher can work without it.
-        let bootstrap = fit_into(bootstrap, namespace, DATA_BYTES_MAX.saturating_sub(bundle.len()));
+        let bootstrap =
+            truncate_to_capacity(bootstrap, namespace, DATA_BYTES_MAX.saturating_sub(bundle.len()));
         if bootstrap.omitted > before.omitted {
             let omitted = bootstrap.omitted;
             tracing::warn!(namespace, omitted, "ConfigMap {CONFIG_MAP} is full");
@@ -175,11 +176,11 @@ impl Reconciler {
         let readable = || all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
         let mut used: Vec<WriterName> =
             subscriptions.iter().map(|(_, writer)| writer.clone()).collect();
-        used.extend(streams.iter().copied().filter_map(WriterName::bound_to));
+        used.extend(streams.iter().copied().filter_map(WriterName::from_stream));
         let mut writers = BTreeMap::new();
-        for writer in readable().filter(|writer| used.contains(&WriterName::of(writer))) {
+        for writer in readable().filter(|writer| used.contains(&WriterName::from_writer(writer))) {
             let object_store_ca = self.object_store_ca(writer).await?;
-            writers.insert(WriterName::of(writer), WriterInfo { writer, object_store_ca });
+            writers.insert(WriterName::from_writer(writer), WriterInfo { writer, object_store_ca });
         }
         let trust_domain = self.cache.trust_domain();
         let Context { namespace, settings, .. } = &*self.cache.context;
@@ -202,7 +203,7 @@ impl Reconciler {
             "data": data,
         });
         let api = Api::<ConfigMap>::namespaced(self.cache.context.client.clone(), namespace);
-        let params = PatchParams::apply(MANAGER).force();
+        let params = PatchParams::apply(FIELD_MANAGER).force();
         match api.patch(CONFIG_MAP, &params, &Patch::Apply(&map)).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if is_namespace_deleted(&status) => Ok(()),
@@ -213,7 +214,7 @@ impl Reconciler {
     /// Returns the CA bundle of the Writer's object store. A missing ConfigMap is reported on the
     /// Writer and must not block the rest of the namespace's configuration.
     async fn object_store_ca(&self, writer: &Writer) -> Result<Option<String>, Error> {
-        let name = WriterName::of(writer);
+        let name = WriterName::from_writer(writer);
         let Some(reference) = readable_ca_ref(writer, &self.cache.context.settings) else {
             return Ok(None);
         };
@@ -246,12 +247,12 @@ impl Reconciler {
 /// updates.
 fn readable_ca_ref<'a>(writer: &'a Writer, settings: &Settings) -> Option<&'a LocalRef> {
     let reference = writer.spec.object_storage.ca_config_map_ref.as_ref()?;
-    settings.enables(writer.namespace().as_deref()?).then_some(reference)
+    settings.allows_writers_in(writer.namespace().as_deref()?).then_some(reference)
 }
 
 /// Returns the `Ready` condition of an object that has no entry in the ConfigMap, so that the
 /// pushers in its namespace cannot find it.
-pub(crate) fn no_entry(is_full: bool) -> DesiredCondition {
+pub(crate) fn missing_entry_condition(is_full: bool) -> DesiredCondition {
     if is_full {
         let text = format!(
             "ConfigMap {CONFIG_MAP} in this namespace has reached its limit of 1 MiB; move \

@@ -39,7 +39,7 @@ pub(crate) struct Cache {
     pub(crate) retries: RetryTracker,
     /// Deleted objects whose declarations may still exist in Writers.
     pub(crate) deleted: DeletedObjects,
-    bound: Arc<StreamBindings>,
+    bindings: Arc<StreamBindings>,
     bootstraps: Mutex<ParsedBootstraps>,
 }
 
@@ -105,7 +105,7 @@ impl Cache {
     pub(crate) fn new(context: Arc<Context>, stores: Stores, bound: Arc<StreamBindings>) -> Self {
         Self {
             context,
-            bound,
+            bindings: bound,
             stores,
             queues: Queues::default(),
             declarations: DeclarationCache::default(),
@@ -153,7 +153,9 @@ impl Cache {
     pub(crate) fn availability(&self, writer: Option<&WriterName>) -> Availability {
         let found = writer.and_then(|name| self.writer(name));
         let found = found.as_ref().and_then(|guarded| guarded.0.as_ref().ok());
-        found.map_or(Availability::Up, |writer| Availability::of(writer, jiff::Timestamp::now()))
+        found.map_or(Availability::Up, |writer| {
+            Availability::from_status(writer, jiff::Timestamp::now())
+        })
     }
 
     pub(crate) fn is_terminating(&self, namespace: &str) -> bool {
@@ -169,7 +171,7 @@ impl Cache {
     }
 
     /// Returns the current contents of the namespace's `pyramid-bootstrap`.
-    pub(crate) fn bootstrap_of(&self, namespace: &str) -> Option<Arc<Bootstrap>> {
+    pub(crate) fn bootstrap_config(&self, namespace: &str) -> Option<Arc<Bootstrap>> {
         let key = ObjectRef::new(pyramid_protocol::bootstrap::CONFIG_MAP).within(namespace);
         let map = self.stores.bootstraps.get(&key);
         let mut parsed = self.bootstraps.lock();
@@ -189,10 +191,10 @@ impl Cache {
     }
 
     /// Returns the Writers that have been bootstrapped and therefore accept declarations.
-    pub(crate) fn bootstrapped(&self) -> Vec<WriterTarget> {
+    pub(crate) fn bootstrapped_writers(&self) -> Vec<WriterTarget> {
         let writers = self.stores.writers.state();
         let readable = writers.iter().filter_map(|guarded| guarded.0.as_ref().ok());
-        readable.filter_map(WriterTarget::of).collect()
+        readable.filter_map(WriterTarget::from_writer).collect()
     }
 
     pub(crate) fn replica(&self, writer: &WriterTarget) -> Result<Replica, AdminError> {
@@ -264,7 +266,7 @@ impl<K: Resource<DynamicType = ()> + 'static> WorkQueue<K> {
 
 /// Returns the namespaces whose service accounts may use the Stream. These are the namespaces in
 /// its access lists and its own, whose Subscriptions may always read it.
-pub(crate) fn namespaces_of(stream: &Stream) -> BTreeSet<String> {
+pub(crate) fn authorized_namespaces(stream: &Stream) -> BTreeSet<String> {
     let own = stream.namespace().unwrap_or_default();
     let spec = &stream.spec;
     let lists = [&spec.appenders, &spec.subscribers, &spec.managers];

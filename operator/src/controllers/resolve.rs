@@ -16,7 +16,7 @@ use crate::controllers::cache::writers::WriterName;
 /// that cannot be decoded counts as missing.
 pub(crate) trait StreamLookup {
     fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>>;
-    fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>>;
+    fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>>;
 }
 
 /// The state of one resolved Stream.
@@ -30,7 +30,7 @@ pub(crate) struct ResolvedStream {
 
 /// The result of resolving a Subscription's references and selector.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Resolution {
+pub(crate) struct StreamResolution {
     /// The resolved Streams by namespace and name.
     pub(crate) streams: BTreeMap<(String, String), ResolvedStream>,
     /// Referenced Streams that do not exist, as `namespace/name`.
@@ -41,7 +41,7 @@ pub(crate) struct Resolution {
     pub(crate) bad_selector: Option<String>,
 }
 
-impl Resolution {
+impl StreamResolution {
     /// Returns the Writers that hold the Streams.
     pub(crate) fn writers(&self) -> BTreeSet<&WriterName> {
         self.streams.values().filter_map(|stream| stream.writer.as_ref()).collect()
@@ -62,9 +62,12 @@ impl Resolution {
 
 /// Returns the union of the referenced and the selected Streams. A Stream that is referenced both
 /// with and without its namespace counts once.
-pub(crate) fn resolve(subscription: &Subscription, streams: &impl StreamLookup) -> Resolution {
+pub(crate) fn resolve(
+    subscription: &Subscription,
+    streams: &impl StreamLookup,
+) -> StreamResolution {
     let own = subscription.namespace().unwrap_or_default();
-    let mut resolution = Resolution::default();
+    let mut resolution = StreamResolution::default();
     let named = subscription.spec.streams.iter().flatten();
     let named: BTreeSet<(String, String)> = named
         .map(|reference| (reference.namespace_from(&own).to_owned(), reference.name.clone()))
@@ -75,22 +78,22 @@ pub(crate) fn resolve(subscription: &Subscription, streams: &impl StreamLookup) 
             None => {
                 resolution.missing.insert(format!("{namespace}/{name}"));
             }
-            Some(stream) if !permits(stream, subscription) => {
+            Some(stream) if !permits_subscription(stream, subscription) => {
                 resolution.forbidden.insert(format!("{namespace}/{name}"));
             }
             Some(stream) => {
-                resolution.streams.insert((namespace, name), resolved(stream));
+                resolution.streams.insert((namespace, name), resolve_stream(stream));
             }
         }
     }
     let Some(selector) = subscription.spec.selector.clone() else { return resolution };
     match Selector::try_from(selector) {
         Ok(selector) => {
-            let all = streams.of_namespace(&own);
+            let all = streams.list_in_namespace(&own);
             let readable = all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
             let selected = readable.filter(|stream| selector.matches(stream.labels()));
             resolution.streams.extend(
-                selected.map(|stream| ((own.clone(), stream.name_any()), resolved(stream))),
+                selected.map(|stream| ((own.clone(), stream.name_any()), resolve_stream(stream))),
             );
         }
         Err(error) => resolution.bad_selector = Some(error.to_string()),
@@ -98,8 +101,8 @@ pub(crate) fn resolve(subscription: &Subscription, streams: &impl StreamLookup) 
     resolution
 }
 
-fn resolved(stream: &Stream) -> ResolvedStream {
-    let writer = WriterName::bound_to(stream);
+fn resolve_stream(stream: &Stream) -> ResolvedStream {
+    let writer = WriterName::from_stream(stream);
     let conditions = stream.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
     ResolvedStream { writer, is_programmed: is_true(conditions, types::PROGRAMMED) }
 }
@@ -107,7 +110,7 @@ fn resolved(stream: &Stream) -> ResolvedStream {
 /// Returns whether the Stream permits all of the Subscription's service accounts to read it. Any
 /// account that can attach to a Subscription can read its Streams, so a Subscription that is open
 /// to a whole namespace needs a wildcard entry.
-fn permits(stream: &Stream, subscription: &Subscription) -> bool {
+fn permits_subscription(stream: &Stream, subscription: &Subscription) -> bool {
     let namespace = subscription.namespace().unwrap_or_default();
     let own = stream.namespace().unwrap_or_default();
     if own == namespace {
@@ -128,7 +131,7 @@ impl StreamLookup for Cache {
         self.stream(namespace, name)
     }
 
-    fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
+    fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
         self.stores.streams.state_filter(|object| object.namespace().as_deref() == Some(namespace))
     }
 }
@@ -144,7 +147,7 @@ pub(crate) mod tests {
             self.of_namespace(namespace).into_iter().find(|stream| stream.name_any() == name)
         }
 
-        fn of_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
+        fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
             let is_in = |stream: &&Stream| stream.namespace().as_deref() == Some(namespace);
             let found = self.0.iter().filter(is_in).cloned();
             found.map(|stream| Arc::new(DeserializeGuard(Ok(stream)))).collect()
@@ -164,26 +167,26 @@ pub(crate) mod tests {
         serde_saphyr::from_str(&yaml).unwrap()
     }
 
-    const BOUND: &str = "{writerRef: {name: w, namespace: a}}";
+    const BOUND_SPEC: &str = "{writerRef: {name: w, namespace: a}}";
 
-    fn found(resolution: &Resolution) -> Vec<String> {
+    fn resolved_names(resolution: &StreamResolution) -> Vec<String> {
         resolution.streams.keys().map(|(namespace, name)| format!("{namespace}/{name}")).collect()
     }
 
     #[test]
     fn named_and_selected_streams_are_merged() {
         let streams = StreamList(vec![
-            stream("shop", "orders", BOUND),
-            stream("shop", "bills", BOUND),
-            stream("shop", "other", BOUND),
-            stream("web", "bills", BOUND),
+            stream("shop", "orders", BOUND_SPEC),
+            stream("shop", "bills", BOUND_SPEC),
+            stream("shop", "other", BOUND_SPEC),
+            stream("web", "bills", BOUND_SPEC),
         ]);
         let subscription = subscription(
             "{streams: [{name: orders}, {name: orders, namespace: ''}, {name: orders, namespace: shop}],
               selector: {matchExpressions: [{key: kind, operator: In, values: [orders, bills]}]}}",
         );
         let resolution = resolve(&subscription, &streams);
-        assert_eq!(found(&resolution), ["shop/bills", "shop/orders"]);
+        assert_eq!(resolved_names(&resolution), ["shop/bills", "shop/orders"]);
         let writer = WriterName { namespace: "a".into(), name: "w".into() };
         assert_eq!(resolution.writer(), Some(&writer));
     }
@@ -215,7 +218,7 @@ pub(crate) mod tests {
     fn reports_missing_streams_and_multiple_writers() {
         let elsewhere = "{writerRef: {name: v, namespace: a}}";
         let streams = StreamList(vec![
-            stream("shop", "a", BOUND),
+            stream("shop", "a", BOUND_SPEC),
             stream("shop", "b", elsewhere),
             stream("shop", "c", "{}"),
         ]);
@@ -223,7 +226,7 @@ pub(crate) mod tests {
             &subscription("{streams: [{name: a}, {name: b}, {name: c}, {name: d}]}"),
             &streams,
         );
-        assert_eq!(found(&resolution), ["shop/a", "shop/b", "shop/c"]);
+        assert_eq!(resolved_names(&resolution), ["shop/a", "shop/b", "shop/c"]);
         assert_eq!(resolution.missing, ["shop/d".to_owned()].into());
         assert_eq!((resolution.writers().len(), resolution.writer()), (2, None));
     }

@@ -28,7 +28,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::delivery::{Delivery, delivery, to_i64};
+use self::delivery::{DeliverySummary, summarize_delivery, to_i64};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats};
 use crate::controllers::cache::retries::FailureClass;
@@ -50,19 +50,19 @@ const SLOW_LANE_PERIOD: Duration = Duration::from_secs(300);
 const POLL_SECONDS_MAX: u32 = 10;
 
 /// The reports of the pushers that are attached to one Writer.
-type Pushers = Arc<Vec<pb::AttachedPusher>>;
+type AttachedPushers = Arc<Vec<pb::AttachedPusher>>;
 
 /// The pusher reports of each Writer, or `None` if it did not respond.
-type PusherReports = BTreeMap<WriterName, Option<Pushers>>;
+type PusherReports = BTreeMap<WriterName, Option<AttachedPushers>>;
 
 /// The group of Writers that one loop polls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PollGroup {
+enum PollLane {
     Quick,
     Slow,
 }
 
-impl PollGroup {
+impl PollLane {
     /// Returns the number of concurrent polls. A decoded response may take 50 MiB.
     fn concurrency(self) -> usize {
         match self {
@@ -76,16 +76,16 @@ impl PollGroup {
 #[derive(Clone, Copy, Debug, Default)]
 struct PollState {
     /// The last time that the Writer exceeded [`QUICK_POLL_TIMEOUT`].
-    slow: Option<Instant>,
+    last_slow_at: Option<Instant>,
     is_unreachable: bool,
     /// The last time that its declarations were checked for orphans.
-    checked: Option<Instant>,
+    last_orphan_check_at: Option<Instant>,
 }
 
 impl PollState {
-    fn lane(&self) -> PollGroup {
-        let is_slow = self.slow.is_some_and(|at| at.elapsed() < SLOW_LANE_PERIOD);
-        if is_slow { PollGroup::Slow } else { PollGroup::Quick }
+    fn lane(&self) -> PollLane {
+        let is_slow = self.last_slow_at.is_some_and(|at| at.elapsed() < SLOW_LANE_PERIOD);
+        if is_slow { PollLane::Slow } else { PollLane::Quick }
     }
 }
 
@@ -94,11 +94,15 @@ struct PollStates(Mutex<HashMap<WriterTarget, PollState>>);
 
 impl PollStates {
     /// Returns the Writers that belong to `lane`, and forgets those that no longer exist.
-    fn of_lane(&self, lane: PollGroup, mut bootstrapped: Vec<WriterTarget>) -> Vec<WriterTarget> {
+    fn writers_in_lane(
+        &self,
+        lane: PollLane,
+        mut bootstrapped: Vec<WriterTarget>,
+    ) -> Vec<WriterTarget> {
         let mut states = self.0.lock();
         states.retain(|writer, _| bootstrapped.contains(writer));
         bootstrapped
-            .retain(|writer| states.get(writer).map_or(PollGroup::Quick, PollState::lane) == lane);
+            .retain(|writer| states.get(writer).map_or(PollLane::Quick, PollState::lane) == lane);
         bootstrapped
     }
 
@@ -115,8 +119,8 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
     tokio::select! {
         biased;
         () = shutdown.cancelled() => {}
-        () = poll_writers(&cache, &states, PollGroup::Quick, &sender) => {}
-        () = poll_writers(&cache, &states, PollGroup::Slow, &sender) => {}
+        () = poll_writers(&cache, &states, PollLane::Quick, &sender) => {}
+        () = poll_writers(&cache, &states, PollLane::Slow, &sender) => {}
         () = clean_up(&cache) => {}
         () = write_subscriptions(&cache, receiver.clone()) => {}
         () = write_writers(&cache, receiver.clone()) => {}
@@ -127,7 +131,7 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
 async fn poll_writers(
     cache: &Cache,
     states: &PollStates,
-    lane: PollGroup,
+    lane: PollLane,
     sender: &watch::Sender<Arc<PusherReports>>,
 ) {
     let waits = cache.context.settings.waits;
@@ -136,10 +140,10 @@ async fn poll_writers(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let bootstrapped = cache.bootstrapped();
+        let bootstrapped = cache.bootstrapped_writers();
         cache.declarations.retain(&bootstrapped);
-        let writers = states.of_lane(lane, bootstrapped.clone());
-        if writers.is_empty() && lane == PollGroup::Slow {
+        let writers = states.writers_in_lane(lane, bootstrapped.clone());
+        if writers.is_empty() && lane == PollLane::Slow {
             continue;
         }
         let responses: Vec<(WriterTarget, Option<_>)> = futures::stream::iter(writers)
@@ -164,15 +168,15 @@ async fn poll_writers(
 async fn poll_with_timeout(
     cache: &Cache,
     states: &PollStates,
-    lane: PollGroup,
+    lane: PollLane,
     writer: &WriterTarget,
-) -> Result<Option<Pushers>, Elapsed> {
+) -> Result<Option<AttachedPushers>, Elapsed> {
     match lane {
-        PollGroup::Slow => Ok(poll_writer(cache, writer).await),
-        PollGroup::Quick => {
+        PollLane::Slow => Ok(poll_writer(cache, writer).await),
+        PollLane::Quick => {
             let polled = timeout(QUICK_POLL_TIMEOUT, Box::pin(poll_writer(cache, writer))).await;
             polled.inspect_err(|_elapsed| {
-                states.change(writer, |state| state.slow = Some(Instant::now()));
+                states.change(writer, |state| state.last_slow_at = Some(Instant::now()));
             })
         }
     }
@@ -182,19 +186,20 @@ async fn poll_with_timeout(
 fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_responded: bool) {
     let drift = Duration::from_secs(cache.context.settings.waits.drift_seconds.into());
     let (is_due, has_recovered) = states.change(writer, |state| {
-        let is_due = has_responded && state.checked.is_none_or(|at| at.elapsed() >= drift);
+        let is_due =
+            has_responded && state.last_orphan_check_at.is_none_or(|at| at.elapsed() >= drift);
         if is_due {
-            state.checked = Some(Instant::now());
+            state.last_orphan_check_at = Some(Instant::now());
         }
         (is_due, std::mem::replace(&mut state.is_unreachable, !has_responded) && has_responded)
     });
     if is_due {
-        for name in orphans::candidates(cache, writer) {
+        for name in orphans::orphan_candidates(cache, writer) {
             cache.deleted.add(name);
         }
     }
     if has_responded {
-        for name in orphans::to_purge(cache, writer) {
+        for name in orphans::streams_to_purge(cache, writer) {
             cache.deleted.add(name);
         }
     }
@@ -205,7 +210,7 @@ fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_re
 
 /// Refreshes a Writer's declarations and returns its pusher reports, or `None` if it did not
 /// respond.
-async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Pushers> {
+async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<AttachedPushers> {
     let start = Instant::now();
     let writers = &cache.context.writers;
     let polled = async {
@@ -214,7 +219,7 @@ async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<Pushers> {
         Ok::<_, AdminError>((differs, stats))
     };
     let polled = polled.await;
-    cache.context.metrics.reconciled(Controller::Stats, polled.is_ok(), start.elapsed());
+    cache.context.metrics.record_reconcile(Controller::Stats, polled.is_ok(), start.elapsed());
     match polled {
         Ok((differs, stats)) => {
             for name in differs {
@@ -245,9 +250,9 @@ async fn clean_up(cache: &Cache) {
     loop {
         let names = tokio::select! {
             names = cache.deleted.take() => names,
-            names = retry_queue.due() => names,
+            names = retry_queue.take_due() => names,
             () = cache.deleted.retry_requested() => {
-                let names = retry_queue.all();
+                let names = retry_queue.take_all();
                 for name in &names {
                     cache.retries.reset(&cleanup_key(name));
                 }
@@ -260,12 +265,12 @@ async fn clean_up(cache: &Cache) {
 
 /// Cleans up Writers concurrently, so that an unresponsive one delays only its own declarations.
 async fn clean_up_all(cache: &Cache, names: Vec<ObjectKey>, retry_queue: &mut RetryQueue) {
-    let bootstrapped = cache.bootstrapped();
+    let bootstrapped = cache.bootstrapped_writers();
     let mut by_writer: Vec<BoxFuture<'_, Vec<(ObjectKey, Duration)>>> = Vec::new();
     for writer in &bootstrapped {
-        let held = names.iter().filter(|name| cache.declarations.holds(writer, name));
-        let clean_up = move |name| clean_up_in(cache, writer, name).boxed();
-        by_writer.push(in_order(held.cloned().collect(), clean_up).boxed());
+        let held = names.iter().filter(|name| cache.declarations.has_declaration(writer, name));
+        let clean_up = move |name| clean_up_declaration(cache, writer, name).boxed();
+        by_writer.push(clean_up_sequentially(held.cloned().collect(), clean_up).boxed());
     }
     let pending: Vec<_> =
         futures::stream::iter(by_writer).buffer_unordered(CONCURRENCY).collect().await;
@@ -279,14 +284,14 @@ async fn clean_up_all(cache: &Cache, names: Vec<ObjectKey>, retry_queue: &mut Re
 }
 
 /// Cleans up one declaration. On failure, returns the class of the failure and the retry delay.
-async fn clean_up_in(
+async fn clean_up_declaration(
     cache: &Cache,
     writer: &WriterTarget,
     name: ObjectKey,
 ) -> Result<(), (FailureClass, Duration)> {
     orphans::clean_up(cache, writer, &name).await.map_err(|error| {
-        let failure = error.failure();
-        let wait = cache.retries.failed(&cleanup_key(&name), failure);
+        let failure = error.failure_class();
+        let wait = cache.retries.record_failure(&cleanup_key(&name), failure);
         let error = &error as &dyn std::error::Error;
         tracing::warn!(%name, ?wait, error, "failed to clean up an orphaned declaration, retrying");
         (failure, wait)
@@ -295,7 +300,7 @@ async fn clean_up_in(
 
 /// Cleans up `names` sequentially and returns the failed ones with their retry delays. Stops at the
 /// first transient failure, because an unreachable server would fail for the rest too.
-async fn in_order<'a>(
+async fn clean_up_sequentially<'a>(
     names: Vec<ObjectKey>,
     clean_up: impl Fn(ObjectKey) -> BoxFuture<'a, Result<(), (FailureClass, Duration)>>,
 ) -> Vec<(ObjectKey, Duration)> {
@@ -336,7 +341,7 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherRe
     let mut throttle = new_throttle(cache);
     while receiver.changed().await.is_ok() {
         throttle.prune();
-        for bootstrapped in cache.bootstrapped() {
+        for bootstrapped in cache.bootstrapped_writers() {
             let Some(guarded) = cache.writer(&bootstrapped.name) else { continue };
             let Ok(writer) = &guarded.0 else { continue };
             let Some(since_ms) = cache.declarations.unshipped_since_ms(&bootstrapped) else {
@@ -355,7 +360,7 @@ async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherRe
         receiver.mark_unchanged();
         throttle.prune();
         let bootstrapped =
-            cache.bootstrapped().into_iter().map(|writer| (writer.name.clone(), writer));
+            cache.bootstrapped_writers().into_iter().map(|writer| (writer.name.clone(), writer));
         let bootstrapped: BTreeMap<WriterName, WriterTarget> = bootstrapped.collect();
         for guarded in cache.stores.streams.state() {
             let Ok(stream) = &guarded.0 else { continue };
@@ -372,11 +377,12 @@ async fn write_stream(
 ) {
     let own = stream.namespace().unwrap_or_default();
     let uid = stream.uid().unwrap_or_default();
-    let Some(writer) = WriterName::bound_to(stream).and_then(|name| bootstrapped.get(&name)) else {
+    let Some(writer) = WriterName::from_stream(stream).and_then(|name| bootstrapped.get(&name))
+    else {
         return;
     };
     let name = ObjectKey::stream(&own, &stream.name_any());
-    let Some(numbers) = cache.declarations.numbers(writer, &name, &uid) else { return };
+    let Some(numbers) = cache.declarations.stream_stats(writer, &name, &uid) else { return };
     let status = json!(stream.status);
     write_stats(cache, throttle, stream, status, stream_fields(numbers)).await;
 }
@@ -395,7 +401,7 @@ async fn write_stats<K: Resource<DynamicType = ()>>(
     }
     let current = CurrentStatus { object, status, conditions: &[] };
     let update = StatusUpdate { manager: STATS_MANAGER, fields, types: &[], desired: &[] };
-    if status::differs(&current, &update) {
+    if status::would_change(&current, &update) {
         throttle.take(&uid).await;
         let written = status::write(&cache.context.client, &current, &update).await;
         log_failure(written, &object.namespace().unwrap_or_default(), &object.name_any());
@@ -426,7 +432,7 @@ async fn write_subscription(
     let resolution = resolve(subscription, cache);
     let (fields, condition) = match resolution.writer().map(|writer| reports.get(writer)) {
         Some(Some(Some(pushers))) => {
-            let delivery = delivery(&full_name, is_paused(subscription), pushers);
+            let delivery = summarize_delivery(&full_name, is_paused(subscription), pushers);
             (delivery_fields(&delivery), delivery.delivering)
         }
         // The last known statistics are kept.
@@ -453,7 +459,7 @@ async fn write_subscription(
     let types = &[types::DELIVERING];
     let update = StatusUpdate { manager: STATS_MANAGER, fields, types, desired: &desired };
     // Condition transitions are written immediately. Statistics wait for the throttle.
-    if (is_transition || throttle.is_due(&uid)) && status::differs(&current, &update) {
+    if (is_transition || throttle.is_due(&uid)) && status::would_change(&current, &update) {
         throttle.take(&uid).await;
         let written = status::write(&cache.context.client, &current, &update).await;
         log_failure(written, &own, &subscription.name_any());
@@ -462,7 +468,7 @@ async fn write_subscription(
 
 const DELIVERY_FIELDS: [&str; 3] = ["connectedPushers", "lagRecords", "streams"];
 
-fn delivery_fields(delivery: &Delivery) -> Vec<(&'static str, Value)> {
+fn delivery_fields(delivery: &DeliverySummary) -> Vec<(&'static str, Value)> {
     let streams = if delivery.streams.is_empty() { Value::Null } else { json!(delivery.streams) };
     let values = [json!(delivery.connected_pushers), json!(delivery.lag_records), streams];
     DELIVERY_FIELDS.into_iter().zip(values).collect()
@@ -496,7 +502,7 @@ impl RetryQueue {
     }
 
     /// Waits for entries to become due and removes them. This method is cancel safe.
-    async fn due(&mut self) -> Vec<ObjectKey> {
+    async fn take_due(&mut self) -> Vec<ObjectKey> {
         let Some(first) = self.0.values().min().copied() else {
             return std::future::pending().await;
         };
@@ -506,7 +512,7 @@ impl RetryQueue {
     }
 
     /// Removes and returns all entries.
-    fn all(&mut self) -> Vec<ObjectKey> {
+    fn take_all(&mut self) -> Vec<ObjectKey> {
         std::mem::take(&mut self.0).into_keys().collect()
     }
 }
@@ -520,17 +526,17 @@ struct WriteThrottle {
     /// The minimum interval between two updates of one object.
     interval: Duration,
     /// The time of each object's last update, by UID.
-    written: HashMap<String, Instant>,
+    last_write_at: HashMap<String, Instant>,
     next: Instant,
 }
 
 impl WriteThrottle {
     fn new(interval: Duration) -> Self {
-        Self { interval, written: HashMap::new(), next: Instant::now() }
+        Self { interval, last_write_at: HashMap::new(), next: Instant::now() }
     }
 
     fn is_due(&self, uid: &str) -> bool {
-        self.written.get(uid).is_none_or(|at| at.elapsed() >= self.interval)
+        self.last_write_at.get(uid).is_none_or(|at| at.elapsed() >= self.interval)
     }
 
     /// Waits for the next slot of the overall rate limit and records an update of the object.
@@ -538,12 +544,12 @@ impl WriteThrottle {
         sleep_until(self.next).await;
         let now = Instant::now();
         self.next = now + Duration::from_secs(1) / WRITES_PER_SECOND_MAX;
-        self.written.insert(uid.to_owned(), now);
+        self.last_write_at.insert(uid.to_owned(), now);
     }
 
     /// Forgets the objects whose interval has elapsed.
     fn prune(&mut self) {
-        self.written.retain(|_, at| at.elapsed() < self.interval);
+        self.last_write_at.retain(|_, at| at.elapsed() < self.interval);
     }
 }
 
@@ -606,14 +612,14 @@ mod tests {
         };
         let context = Context::for_tests(client, Settings::for_tests());
         let cache = Cache::new(Arc::new(context), stores, Arc::default());
-        let bootstrapped = cache.bootstrapped().remove(0);
+        let bootstrapped = cache.bootstrapped_writers().remove(0);
         for name in names {
             let put = pb::PutStream {
                 object: Some(pb::ObjectRef { uid: name.clone(), ..pb::ObjectRef::default() }),
                 ..pb::PutStream::default()
             };
             let wanted = DesiredState::stream(&put);
-            let declared = wanted.declared(1, Some(StreamStats::default()));
+            let declared = wanted.to_declaration(1, Some(StreamStats::default()));
             cache.declarations.put(
                 &bootstrapped,
                 &ObjectKey::stream("shop", name),
@@ -685,8 +691,9 @@ mod tests {
         };
         let states = PollStates::default();
         let all = || vec![writer("quick"), writer("slow")];
-        states.change(&writer("slow"), |state| state.slow = Some(Instant::now()));
-        let lanes = || [PollGroup::Quick, PollGroup::Slow].map(|lane| states.of_lane(lane, all()));
+        states.change(&writer("slow"), |state| state.last_slow_at = Some(Instant::now()));
+        let lanes =
+            || [PollLane::Quick, PollLane::Slow].map(|lane| states.writers_in_lane(lane, all()));
         assert_eq!(lanes(), [vec![writer("quick")], vec![writer("slow")]]);
         advance(SLOW_LANE_PERIOD).await;
         assert_eq!(lanes(), [all(), vec![]]);
@@ -694,12 +701,12 @@ mod tests {
 
     #[tokio::test]
     async fn transient_failure_stops_cleanup_of_a_writer() {
-        const WAIT: Duration = Duration::from_secs(7);
+        const RETRY_DELAY: Duration = Duration::from_secs(7);
         let names = ["a", "b", "c"].map(|name| ObjectKey::stream("shop", name));
         let tried = async |failure: FailureClass| {
             let tried = Mutex::new(Vec::new());
-            let pending = in_order(names.to_vec(), |name| {
-                let response = if name == names[1] { Err((failure, WAIT)) } else { Ok(()) };
+            let pending = clean_up_sequentially(names.to_vec(), |name| {
+                let response = if name == names[1] { Err((failure, RETRY_DELAY)) } else { Ok(()) };
                 tried.lock().push(name);
                 ready(response).boxed()
             })
@@ -707,7 +714,8 @@ mod tests {
             (tried.into_inner(), pending)
         };
         let [_, b, c] = &names;
-        let waits = |names: &[&ObjectKey]| names.iter().map(|&name| (name.clone(), WAIT)).collect();
+        let waits =
+            |names: &[&ObjectKey]| names.iter().map(|&name| (name.clone(), RETRY_DELAY)).collect();
         assert_eq!(tried(FailureClass::Transient).await, (names[..2].to_vec(), waits(&[b, c])));
         assert_eq!(tried(FailureClass::Permanent).await, (names.to_vec(), waits(&[b])));
     }
@@ -732,13 +740,13 @@ mod tests {
         retry_queue.add(a.clone(), 300 * SECOND);
         retry_queue.add(b.clone(), SECOND);
         advance(SECOND - Duration::from_millis(1)).await;
-        assert_eq!(retry_queue.due().now_or_never(), None);
+        assert_eq!(retry_queue.take_due().now_or_never(), None);
         let start = Instant::now();
-        assert_eq!(retry_queue.due().await, [b]);
+        assert_eq!(retry_queue.take_due().await, [b]);
         assert_eq!(start.elapsed(), Duration::from_millis(1));
-        assert_eq!(retry_queue.due().now_or_never(), None);
-        assert_eq!(retry_queue.all(), [a]);
-        assert_eq!(retry_queue.due().now_or_never(), None);
+        assert_eq!(retry_queue.take_due().now_or_never(), None);
+        assert_eq!(retry_queue.take_all(), [a]);
+        assert_eq!(retry_queue.take_due().now_or_never(), None);
     }
 
     #[tokio::test(start_paused = true)]

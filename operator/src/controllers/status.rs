@@ -27,7 +27,7 @@ impl DesiredCondition {
     }
 
     /// Returns a copy with a different condition type.
-    pub(crate) fn of(&self, r#type: &'static str) -> Self {
+    pub(crate) fn with_type(&self, r#type: &'static str) -> Self {
         Self { r#type, ..self.clone() }
     }
 }
@@ -59,7 +59,7 @@ pub(crate) async fn write<K: Resource<DynamicType = ()>>(
     current: &CurrentStatus<'_, K>,
     update: &StatusUpdate<'_>,
 ) -> Result<bool, kube::Error> {
-    let Some(status) = changed(current, update, now()) else { return Ok(false) };
+    let Some(status) = updated_status(current, update, now()) else { return Ok(false) };
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
@@ -69,7 +69,7 @@ pub(crate) async fn write<K: Resource<DynamicType = ()>>(
     let api = api::<K>(client, &current.object.namespace().unwrap_or_default());
     let params = PatchParams::apply(update.manager).force();
     let done = api.patch_status(&current.object.name_any(), &params, &Patch::Apply(&patch)).await;
-    done.map(|_| true).or_else(ignore_gone)
+    done.map(|_| true).or_else(ignore_not_found)
 }
 
 /// Reads the status and conditions of an object without decoding its spec. Both are empty if the
@@ -90,11 +90,11 @@ fn split_status(mut found: DynamicObject) -> (Value, Vec<Condition>) {
 }
 
 /// Returns whether applying `update` would change the status.
-pub(crate) fn differs<K: Resource<DynamicType = ()>>(
+pub(crate) fn would_change<K: Resource<DynamicType = ()>>(
     current: &CurrentStatus<'_, K>,
     update: &StatusUpdate<'_>,
 ) -> bool {
-    changed(current, update, now()).is_some()
+    updated_status(current, update, now()).is_some()
 }
 
 fn now() -> Time {
@@ -109,7 +109,7 @@ pub(crate) fn log_time(ms: u64) -> Option<Time> {
 }
 
 /// Returns the status to apply, or `None` if nothing would change.
-fn changed<K: Resource<DynamicType = ()>>(
+fn updated_status<K: Resource<DynamicType = ()>>(
     current: &CurrentStatus<'_, K>,
     update: &StatusUpdate<'_>,
     now: Time,
@@ -158,9 +158,9 @@ pub(crate) fn api<K: Resource<DynamicType = ()>>(
 }
 
 /// Ignores the errors for an object that was deleted or replaced by one with the same name.
-fn ignore_gone(error: kube::Error) -> Result<bool, kube::Error> {
+fn ignore_not_found(error: kube::Error) -> Result<bool, kube::Error> {
     if let kube::Error::Api(status) = &error
-        && (status.is_not_found() || is_other_uid(status))
+        && (status.is_not_found() || is_uid_mismatch(status))
     {
         return Ok(false);
     }
@@ -168,7 +168,7 @@ fn ignore_gone(error: kube::Error) -> Result<bool, kube::Error> {
 }
 
 /// Returns whether an apply was rejected because the object has a different UID.
-pub(crate) fn is_other_uid(status: &kube::core::Status) -> bool {
+pub(crate) fn is_uid_mismatch(status: &kube::core::Status) -> bool {
     matches!(status.code, 409 | 422) && status.message.contains("uid")
 }
 
@@ -180,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    fn time(text: &str) -> Time {
+    fn parse_time(text: &str) -> Time {
         serde_json::from_value(json!(text)).unwrap()
     }
 
@@ -215,10 +215,10 @@ status:
             conditions: &status.conditions,
         };
         let update = StatusUpdate { manager: "m", fields, types: owned, desired };
-        changed(&current, &update, time("2030-02-02T00:00:00Z"))
+        updated_status(&current, &update, parse_time("2030-02-02T00:00:00Z"))
     }
 
-    fn ready(status: ConditionStatus) -> DesiredCondition {
+    fn ready_condition(status: ConditionStatus) -> DesiredCondition {
         DesiredCondition::new(types::READY, status, reasons::READY, "")
     }
 
@@ -234,7 +234,7 @@ status:
     fn unchanged_status_is_not_written() {
         let fields = || vec![("observedGeneration", json!(3)), ("streamID", json!("7"))];
         let owned = [types::READY, types::STALLED];
-        assert_eq!(status(&stream(), fields(), &owned, &[ready(True)]), None);
+        assert_eq!(status(&stream(), fields(), &owned, &[ready_condition(True)]), None);
     }
 
     #[test]
@@ -246,12 +246,12 @@ status:
         };
         let owned = [types::READY];
         assert_eq!(
-            status(&stream(), fields(json!("8")), &owned, &[ready(True)]),
+            status(&stream(), fields(json!("8")), &owned, &[ready_condition(True)]),
             Some(json!({"observedGeneration": 3, "streamID": "8",
                 "conditions": condition("True", "2030-01-01T00:00:00Z")}))
         );
         assert_eq!(
-            status(&stream(), fields(Value::Null), &owned, &[ready(False)]),
+            status(&stream(), fields(Value::Null), &owned, &[ready_condition(False)]),
             Some(json!({"observedGeneration": 3,
                 "conditions": condition("False", "2030-02-02T00:00:00Z")}))
         );
@@ -273,10 +273,10 @@ status:
         let again = |ready_status| {
             let object = &stream();
             let current = CurrentStatus { object, status: status.clone(), conditions: &conditions };
-            let desired = &[ready(ready_status)];
+            let desired = &[ready_condition(ready_status)];
             let fields = vec![("observedGeneration", json!(3))];
             let update = StatusUpdate { manager: "m", fields, types: &[types::READY], desired };
-            changed(&current, &update, time("2030-02-02T00:00:00Z"))
+            updated_status(&current, &update, parse_time("2030-02-02T00:00:00Z"))
         };
         assert_eq!(again(False), None);
         assert!(again(True).is_some());
@@ -285,8 +285,8 @@ status:
     #[test]
     fn obsolete_condition_is_removed() {
         let owned = [types::READY, types::DELETING];
-        let written = status(&stream(), vec![], &owned, &[ready(True)]).unwrap();
+        let written = status(&stream(), vec![], &owned, &[ready_condition(True)]).unwrap();
         assert_eq!(written["conditions"].as_array().unwrap().len(), 1);
-        assert_eq!(status(&stream(), vec![], &[types::READY], &[ready(True)]), None);
+        assert_eq!(status(&stream(), vec![], &[types::READY], &[ready_condition(True)]), None);
     }
 }

@@ -22,14 +22,14 @@ use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{StreamAction, StreamDecision, StreamObservation, decide, known_id};
+use self::decide::{StreamAction, StreamDecision, StreamObservation, decide, known_stream_id};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
-use crate::controllers::shell::{self, DeclarationLookup, Error};
+use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
-use crate::kubernetes::{BIND_MANAGER, MANAGER};
+use crate::kubernetes::{BIND_MANAGER, FIELD_MANAGER};
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 
@@ -39,14 +39,14 @@ const CONCURRENCY: u16 = 16;
 /// update.
 const STEPS_MAX: usize = 8;
 /// The condition types that this controller owns.
-const TYPES: [&str; 5] =
+const CONDITION_TYPES: [&str; 5] =
     [types::READY, types::ACCEPTED, types::PROGRAMMED, types::DELETING, types::STALLED];
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
     let (queue, store) = (Arc::clone(&cache.queues.streams), cache.stores.streams.clone());
     let reconcile = |object, cache| reconcile(object, cache).boxed();
-    shell::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
+    reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
 
 async fn reconcile(
@@ -56,10 +56,18 @@ async fn reconcile(
     match &guarded.0 {
         Ok(stream) => {
             let reconciliation = Reconciliation::new(&cache, stream).run();
-            shell::track(&cache, Controller::Stream, stream, reconciliation).await
+            reconcile_loop::run_instrumented(&cache, Controller::Stream, stream, reconciliation)
+                .await
         }
         Err(invalid) => {
-            shell::report_invalid(&cache, &guarded, &invalid.error, types::ACCEPTED, &TYPES).await
+            reconcile_loop::report_invalid(
+                &cache,
+                &guarded,
+                &invalid.error,
+                types::ACCEPTED,
+                &CONDITION_TYPES,
+            )
+            .await
         }
     }
 }
@@ -81,7 +89,7 @@ impl<'a> Reconciliation<'a> {
     fn new(cache: &'a Cache, stream: &'a Stream) -> Self {
         let namespace = stream.namespace().unwrap_or_default();
         let name = ObjectKey::stream(&namespace, &stream.name_any());
-        let availability = cache.availability(WriterName::bound_to(stream).as_ref());
+        let availability = cache.availability(WriterName::from_stream(stream).as_ref());
         Self {
             cache,
             stream,
@@ -103,7 +111,7 @@ impl<'a> Reconciliation<'a> {
             let decision = self.decide();
             match &decision.step {
                 StreamAction::LookUp(writer) => {
-                    self.lookup = shell::look_up(self.cache, writer, &self.name).await;
+                    self.lookup = reconcile_loop::look_up(self.cache, writer, &self.name).await;
                 }
                 StreamAction::ReadNamespace => {
                     self.namespace_uid = Some(self.read_namespace_uid().await?);
@@ -122,7 +130,7 @@ impl<'a> Reconciliation<'a> {
                     // Persist the stream id first, because it is the only reference to the objects
                     // that remain in the bucket. Writing the status on every attempt would hide the
                     // last error and trigger another reconciliation immediately.
-                    if known_id(self.stream) != Some(*stream_id) {
+                    if known_stream_id(self.stream) != Some(*stream_id) {
                         self.write(&decision).await?;
                     }
                     let done = self.purge(writer, *stream_id).await;
@@ -140,9 +148,9 @@ impl<'a> Reconciliation<'a> {
                 | StreamAction::CreateDefault(_)
                 | StreamAction::AddFinalizer
                 | StreamAction::RemoveFinalizer
-                | StreamAction::ReleaseWithout(_) => {
+                | StreamAction::ReleaseIfWriterDeleted(_) => {
                     self.write(&decision).await?;
-                    self.act(decision.step).await?;
+                    self.execute(decision.step).await?;
                     break;
                 }
             }
@@ -156,8 +164,8 @@ impl<'a> Reconciliation<'a> {
         let writers: Vec<_> =
             writers.iter().filter_map(|guarded| guarded.0.clone().ok().map(Arc::new)).collect();
         let full_name = self.name.to_string();
-        let bound = WriterName::bound_to(stream).map(|name| name.to_string());
-        let bootstrap = cache.bootstrap_of(namespace);
+        let bound = WriterName::from_stream(stream).map(|name| name.to_string());
+        let bootstrap = cache.bootstrap_config(namespace);
         let named = bootstrap.as_ref().and_then(|bootstrap| bootstrap.writer_of(&full_name));
         decide(&StreamObservation {
             stream,
@@ -181,7 +189,7 @@ impl<'a> Reconciliation<'a> {
     /// Updates the lookup after a call, from the cache entry that the call has just changed.
     async fn refresh_lookup(&mut self, writer: &WriterTarget, done: Result<(), AdminError>) {
         self.lookup = match done {
-            Ok(()) => shell::look_up(self.cache, writer, &self.name).await,
+            Ok(()) => reconcile_loop::look_up(self.cache, writer, &self.name).await,
             Err(error) => DeclarationLookup::Failed(error),
         };
     }
@@ -205,13 +213,13 @@ impl<'a> Reconciliation<'a> {
         let wanted = DesiredState::stream(put);
         let uid = wanted.object.uid.clone();
         let declared =
-            wanted.declared(done.stream.stream_id, Some(StreamStats::from(&done.stream)));
+            wanted.to_declaration(done.stream.stream_id, Some(StreamStats::from(&done.stream)));
         self.cache.declarations.put(writer, &self.name, wanted, declared);
         if is_drift {
-            shell::report_drift(self.cache, self.stream).await;
+            reconcile_loop::report_drift(self.cache, self.stream).await;
         }
         if !done.created && before.is_some_and(|before| before != uid) {
-            self.cache.declarations.reattached(writer, &self.name, uid);
+            self.cache.declarations.mark_reattached(writer, &self.name, uid);
             let note = "Adopted the records of a previous Stream with the same name";
             self.cache
                 .publish_event(self.stream, EventType::Normal, "StreamReattached", note)
@@ -236,7 +244,7 @@ impl<'a> Reconciliation<'a> {
         let name = self.name.to_string();
         let replica = self.cache.replica(writer)?;
         let left = replica.delete_stream(writer.cluster_id, &name, stream_id).await?;
-        self.cache.declarations.removed(writer, &self.name);
+        self.cache.declarations.record_removal(writer, &self.name);
         self.objects_left = Some(left);
         if left == 0 {
             let note = "Purged the records from the Writer and the bucket";
@@ -257,19 +265,23 @@ impl<'a> Reconciliation<'a> {
             ("observedGeneration", json!(stream.metadata.generation)),
             ("streamID", decision.stream_id.map_or(Value::Null, |id| json!(id.to_string()))),
         ];
-        let update =
-            StatusUpdate { manager: MANAGER, fields, types: &TYPES, desired: &decision.desired };
+        let update = StatusUpdate {
+            manager: FIELD_MANAGER,
+            fields,
+            types: &CONDITION_TYPES,
+            desired: &decision.desired,
+        };
         let written = status::write(&self.cache.context.client, &current, &update).await;
         written.map(|_| ()).map_err(Error::kube("update status"))
     }
 
-    async fn act(&self, step: StreamAction) -> Result<(), Error> {
+    async fn execute(&self, step: StreamAction) -> Result<(), Error> {
         match step {
             StreamAction::Bind { writer, ignored } => self.bind(&writer, &ignored).await,
             StreamAction::CreateDefault(spec) => self.create_default(spec).await,
             StreamAction::AddFinalizer => self.patch_finalizers(true).await,
             StreamAction::RemoveFinalizer => self.patch_finalizers(false).await,
-            StreamAction::ReleaseWithout(writer) => {
+            StreamAction::ReleaseIfWriterDeleted(writer) => {
                 if self.exists(&writer).await? {
                     return Ok(());
                 }
@@ -355,7 +367,7 @@ impl<'a> Reconciliation<'a> {
             .map_err(kube::Error::SerdeError)
             .map_err(Error::kube("build the default Writer from the chart values"))?;
         let api = status::api::<Writer>(&self.cache.context.client, namespace);
-        let params = PostParams { field_manager: Some(MANAGER.to_owned()), dry_run: false };
+        let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), dry_run: false };
         match api.create(&params, &default).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
@@ -368,7 +380,8 @@ impl<'a> Reconciliation<'a> {
     async fn patch_finalizers(&self, add: bool) -> Result<(), Error> {
         let Some(patch) = finalizer_patch(self.stream, add) else { return Ok(()) };
         let api = status::api::<Stream>(&self.cache.context.client, &self.namespace);
-        let params = PatchParams { field_manager: Some(MANAGER.to_owned()), ..Default::default() };
+        let params =
+            PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..Default::default() };
         let patch = Patch::<Value>::Json(patch);
         match api.patch(&self.stream.name_any(), &params, &patch).await {
             Ok(_) => Ok(()),
@@ -406,14 +419,14 @@ fn finalizer_patch(stream: &Stream, add: bool) -> Option<json_patch::Patch> {
 mod tests {
     use super::*;
 
-    fn patched(finalizers: &str, add: bool) -> Option<Value> {
+    fn patch_for(finalizers: &str, add: bool) -> Option<Value> {
         let yaml = format!("metadata: {{name: a, uid: u, finalizers: {finalizers}}}\nspec: {{}}");
         let stream: Stream = serde_saphyr::from_str(&yaml).unwrap();
         finalizer_patch(&stream, add).map(|patch| json!(patch))
     }
 
     /// Returns a patch that tests the observed list and then applies `change`.
-    fn expected(observed: &Value, change: &Value) -> Option<Value> {
+    fn expected_patch(observed: &Value, change: &Value) -> Option<Value> {
         Some(json!([
             {"op": "test", "path": "/metadata/uid", "value": "u"},
             {"op": "test", "path": "/metadata/finalizers", "value": observed},
@@ -426,12 +439,12 @@ mod tests {
         let ours = finalizer::PURGE_STREAM;
         let add = |list: Value| json!({"op": "add", "path": "/metadata/finalizers", "value": list});
         let added = add(json!(["a/b", ours]));
-        assert_eq!(patched("[a/b]", true), expected(&json!(["a/b"]), &added));
-        assert_eq!(patched("null", true), expected(&Value::Null, &add(json!([ours]))));
+        assert_eq!(patch_for("[a/b]", true), expected_patch(&json!(["a/b"]), &added));
+        assert_eq!(patch_for("null", true), expected_patch(&Value::Null, &add(json!([ours]))));
         let removed = json!({"op": "remove", "path": "/metadata/finalizers/1"});
         let list = format!("[a/b, {ours}, c/d]");
-        assert_eq!(patched(&list, false), expected(&json!(["a/b", ours, "c/d"]), &removed));
-        assert_eq!(patched(&format!("[{ours}]"), true), None);
-        assert_eq!(patched("[a/b]", false), None);
+        assert_eq!(patch_for(&list, false), expected_patch(&json!(["a/b", ours, "c/d"]), &removed));
+        assert_eq!(patch_for(&format!("[{ours}]"), true), None);
+        assert_eq!(patch_for("[a/b]", false), None);
     }
 }

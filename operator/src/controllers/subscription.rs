@@ -22,10 +22,10 @@ use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{Availability, WriterTarget};
-use crate::controllers::resolve::{Resolution, resolve};
-use crate::controllers::shell::{self, DeclarationLookup, Error};
+use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
+use crate::controllers::resolve::{StreamResolution, resolve};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
-use crate::kubernetes::{MANAGER, STATS_MANAGER};
+use crate::kubernetes::{FIELD_MANAGER, STATS_MANAGER};
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 
@@ -37,14 +37,15 @@ const CONCURRENCY: u16 = 16;
 /// the status update.
 const STEPS_MAX: usize = 16;
 /// The condition types that this controller owns.
-const TYPES: [&str; 4] = [types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::STALLED];
+const CONDITION_TYPES: [&str; 4] =
+    [types::READY, types::RESOLVED_REFS, types::PROGRAMMED, types::STALLED];
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
     let (queue, store) =
         (Arc::clone(&cache.queues.subscriptions), cache.stores.subscriptions.clone());
     let reconcile = |object, cache| reconcile(object, cache).boxed();
-    shell::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
+    reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
 }
 
 async fn reconcile(
@@ -57,26 +58,27 @@ async fn reconcile(
             Ok(found) if found.metadata.deletion_timestamp.is_some() => Ok(Action::await_change()),
             Ok(found) => Reconciliation::new(&cache, found).run().await,
             Err(invalid) => {
-                shell::report_invalid(
+                reconcile_loop::report_invalid(
                     &cache,
                     &guarded,
                     &invalid.error,
                     types::RESOLVED_REFS,
-                    &TYPES,
+                    &CONDITION_TYPES,
                 )
                 .await
             }
         }
     };
-    shell::track(&cache, Controller::Subscription, &*guarded, reconciliation).await
+    reconcile_loop::run_instrumented(&cache, Controller::Subscription, &*guarded, reconciliation)
+        .await
 }
 
 /// The state of one reconciliation of a Subscription.
 struct Reconciliation<'a> {
     cache: &'a Cache,
     subscription: &'a Subscription,
-    resolution: Resolution,
-    bootstrapped: Vec<WriterTarget>,
+    resolution: StreamResolution,
+    bootstrapped_writers: Vec<WriterTarget>,
     /// The availability of the Writer that holds the Streams.
     availability: Availability,
     name: ObjectKey,
@@ -92,7 +94,7 @@ impl<'a> Reconciliation<'a> {
             subscription,
             availability: cache.availability(resolution.writer()),
             resolution,
-            bootstrapped: cache.bootstrapped(),
+            bootstrapped_writers: cache.bootstrapped_writers(),
             name: ObjectKey::subscription(&namespace, &subscription.name_any()),
             lookup: DeclarationLookup::Pending,
         }
@@ -104,7 +106,7 @@ impl<'a> Reconciliation<'a> {
             let decision = self.decide();
             match &decision.step {
                 SubscriptionAction::LookUp(writer) => {
-                    self.lookup = shell::look_up(self.cache, writer, &self.name).await;
+                    self.lookup = reconcile_loop::look_up(self.cache, writer, &self.name).await;
                 }
                 SubscriptionAction::Put { writer, put, is_drift } => {
                     self.lookup = match self.put(writer, put, *is_drift).await {
@@ -137,10 +139,10 @@ impl<'a> Reconciliation<'a> {
         let Self { cache, subscription, resolution, .. } = self;
         let writer = resolution.writer();
         let is_writer = |other: &&WriterTarget| Some(&other.name) == writer;
-        let holders = cache.declarations.holders(&self.bootstrapped, &self.name);
+        let holders = cache.declarations.holders(&self.bootstrapped_writers, &self.name);
         let former: Vec<_> =
             holders.into_iter().filter(|other| !is_writer(other)).cloned().collect();
-        let bootstrap = cache.bootstrap_of(&self.name.namespace);
+        let bootstrap = cache.bootstrap_config(&self.name.namespace);
         let named =
             bootstrap.as_ref().and_then(|bootstrap| bootstrap.subscriptions.get(&self.name.name));
         let wanted = writer.and_then(|writer| route(subscription, writer));
@@ -149,9 +151,9 @@ impl<'a> Reconciliation<'a> {
             subscription,
             namespace_uid: &namespace_uid,
             resolution,
-            writer: self.bootstrapped.iter().find(is_writer),
+            writer: self.bootstrapped_writers.iter().find(is_writer),
             availability: &self.availability,
-            former: &former,
+            former_writers: &former,
             trust_domain: &cache.trust_domain(),
             lookup: &self.lookup,
             is_in_bootstrap: named.is_some() && named == wanted.as_ref(),
@@ -170,16 +172,16 @@ impl<'a> Reconciliation<'a> {
         let Some(result) = results.into_iter().next() else { return Ok(()) };
         result?;
         let wanted = DesiredState::subscription(put);
-        let declared = wanted.declared(0, None);
+        let declared = wanted.to_declaration(0, None);
         self.cache.declarations.put(writer, &self.name, wanted, declared);
         if is_drift {
-            shell::report_drift(self.cache, self.subscription).await;
+            reconcile_loop::report_drift(self.cache, self.subscription).await;
         }
         Ok(())
     }
 
     async fn remove(&self, writer: &WriterTarget) -> Result<(), AdminError> {
-        let declared = self.cache.declarations.declared(writer, &self.name);
+        let declared = self.cache.declarations.declaration(writer, &self.name);
         let Some(declared) = declared else { return Ok(()) };
         let name = self.name.to_string();
         let replica = self.cache.replica(writer)?;
@@ -187,7 +189,7 @@ impl<'a> Reconciliation<'a> {
             Ok(()) | Err(AdminError::NotFound { .. }) => {}
             Err(error) => return Err(error),
         }
-        self.cache.declarations.removed(writer, &self.name);
+        self.cache.declarations.record_removal(writer, &self.name);
         Ok(())
     }
 
@@ -200,8 +202,12 @@ impl<'a> Reconciliation<'a> {
             ("observedGeneration", json!(subscription.metadata.generation)),
             ("streamCount", json!(decision.stream_count)),
         ];
-        let update =
-            StatusUpdate { manager: MANAGER, fields, types: &TYPES, desired: &decision.desired };
+        let update = StatusUpdate {
+            manager: FIELD_MANAGER,
+            fields,
+            types: &CONDITION_TYPES,
+            desired: &decision.desired,
+        };
         let client = &self.cache.context.client;
         status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
         // The statistics controller owns `Delivering` but runs later. Initialize it on that

@@ -37,7 +37,7 @@ use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use self::act::{ActionExecutor, AppliedChildren};
-use self::children::Parent;
+use self::children::ParentWriter;
 use self::error::Error;
 use self::observe::{LiveObjects, PassProgress, now};
 use self::plan::{ObservedState, StallReason, WaitReason, WriterAction, plan};
@@ -55,17 +55,17 @@ const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The step limit of one reconciliation, as a guard against loops. A new Writer needs ten steps.
 const STEPS_MAX: usize = 24;
 /// The delay after the object was modified between a read and a write.
-const CONFLICT_RETRY: Duration = Duration::from_millis(100);
+const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The jitter in either direction, which spreads out the reconciliations of different Writers.
 const JITTER_PERCENT: u64 = 10;
 
 /// The state that all reconciliations share.
 struct Reconciler {
     context: Arc<Context>,
-    bound: Arc<StreamBindings>,
+    bindings: Arc<StreamBindings>,
     state: Mutex<ReconcilerState>,
     /// The lock that is held from the decision to replace a Pod until its eviction.
-    eviction: AsyncMutex<()>,
+    eviction_lock: AsyncMutex<()>,
 }
 
 #[derive(Default)]
@@ -87,23 +87,23 @@ pub(crate) async fn run(
     let mut controller = Controller::new(Api::<GuardedWriter>::all(client.clone()), watch_config())
         .with_config(controller::Config::default().concurrency(CONCURRENCY));
     let children = watch_config().labels(&format!("{}={}", label::MANAGED_BY, label::OPERATOR));
-    for namespace in namespaces(&context.settings.writer_namespaces) {
+    for namespace in watched_namespaces(&context.settings.writer_namespaces) {
         controller = controller
-            .owns::<StatefulSet>(scope(client, namespace), children.clone())
-            .owns::<Service>(scope(client, namespace), children.clone())
-            .owns::<ServiceAccount>(scope(client, namespace), children.clone());
+            .owns::<StatefulSet>(scoped_api(client, namespace), children.clone())
+            .owns::<Service>(scoped_api(client, namespace), children.clone())
+            .owns::<ServiceAccount>(scoped_api(client, namespace), children.clone());
     }
     // A new root CA requires new certificates for all Writers.
     let trusts = WatchStream::from_changes(context.trust.clone()).map(drop);
     let reconciler = Arc::new(Reconciler {
         context: Arc::clone(&context),
-        bound: Arc::clone(&bound),
+        bindings: Arc::clone(&bound),
         state: Mutex::default(),
-        eviction: AsyncMutex::default(),
+        eviction_lock: AsyncMutex::default(),
     });
     controller
         .reconcile_all_on(trusts)
-        .reconcile_all_on(bindings(bound))
+        .reconcile_all_on(binding_changes(bound))
         .graceful_shutdown_on(async move { shutdown.cancelled().await })
         .run(reconcile, error_policy, reconciler)
         .for_each(|result| async move {
@@ -117,7 +117,7 @@ pub(crate) async fn run(
 
 /// Yields when the Stream count of any Writer changes, at most once per [`RECOUNT_INTERVAL`]. There
 /// are few Writers, so all of them are reconciled.
-fn bindings(bound: Arc<StreamBindings>) -> impl Stream<Item = ()> + Send {
+fn binding_changes(bound: Arc<StreamBindings>) -> impl Stream<Item = ()> + Send {
     futures::stream::unfold((bound, false), |(bound, is_again)| async move {
         if is_again {
             sleep(RECOUNT_INTERVAL).await;
@@ -128,14 +128,14 @@ fn bindings(bound: Arc<StreamBindings>) -> impl Stream<Item = ()> + Send {
 }
 
 /// Returns the namespaces in which to watch child objects. `None` stands for all namespaces.
-fn namespaces(enabled: &[String]) -> Vec<Option<&str>> {
+fn watched_namespaces(enabled: &[String]) -> Vec<Option<&str>> {
     if enabled.iter().any(|name| name == "*") {
         return vec![None];
     }
     enabled.iter().map(|name| Some(&**name)).collect()
 }
 
-fn scope<K>(client: &kube::Client, namespace: Option<&str>) -> Api<K>
+fn scoped_api<K>(client: &kube::Client, namespace: Option<&str>) -> Api<K>
 where
     K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
 {
@@ -159,7 +159,7 @@ async fn reconcile(
         Err(invalid) => reconciler.report_invalid(&namespace, &name, invalid).await,
     };
     let metrics = &reconciler.context.metrics;
-    metrics.reconciled(metrics::Controller::Writer, result.is_ok(), start.elapsed());
+    metrics.record_reconcile(metrics::Controller::Writer, result.is_ok(), start.elapsed());
     match &result {
         Ok(_) => {
             reconciler.state.lock().failures.remove(&key);
@@ -182,21 +182,21 @@ fn error_policy(found: Arc<GuardedWriter>, error: &Error, reconciler: Arc<Reconc
         *failures
     };
     if error.is_conflict() && failures == 1 {
-        return Action::requeue(CONFLICT_RETRY);
+        return Action::requeue(CONFLICT_RETRY_DELAY);
     }
-    let mut wait = retries::backoff(failures, error.failure());
+    let mut wait = retries::backoff(failures, error.failure_class());
     if error.rejection().is_some() {
         // The Writer may still be running, so its status is refreshed at the usual interval.
         wait = wait.min(reconciler.context.settings.waits.stats());
     }
-    let wait = jittered(wait, &SystemEntropy);
+    let wait = apply_jitter(wait, &SystemEntropy);
     let error = error_chain(error);
     tracing::warn!(namespace, name, ?wait, error, "Writer reconciliation failed, retrying");
     Action::requeue(wait)
 }
 
 /// Shortens or extends `wait` by up to [`JITTER_PERCENT`].
-fn jittered(wait: Duration, entropy: &dyn Entropy) -> Duration {
+fn apply_jitter(wait: Duration, entropy: &dyn Entropy) -> Duration {
     let percent = 100 - JITTER_PERCENT + entropy.u64() % (2 * JITTER_PERCENT + 1);
     wait.saturating_mul(u32::try_from(percent).unwrap_or(100)) / 100
 }
@@ -217,15 +217,16 @@ impl Reconciler {
                 self.forget(namespace, name, key);
                 return Ok(Action::await_change());
             };
-            let parent = Parent { writer: &writer, name, namespace };
-            let live = Box::pin(observe::read(&self.context, &self.bound, parent)).await?;
-            let observed = live.observed(parent, pass)?;
+            let parent = ParentWriter { writer: &writer, name, namespace };
+            let live = Box::pin(observe::read(&self.context, &self.bindings, parent)).await?;
+            let observed = live.observe(parent, pass)?;
             let mut step = plan(&observed);
             let is_eviction = matches!(step, WriterAction::EvictPod { .. });
-            let _until_evicted = if is_eviction { Some(self.eviction.lock().await) } else { None };
+            let _until_evicted =
+                if is_eviction { Some(self.eviction_lock.lock().await) } else { None };
             if is_eviction {
                 let is_pod_ready = observed.pod.as_ref().is_some_and(|pod| pod.is_ready);
-                if is_pod_ready && let Some(writer) = self.blocker(&writer).await? {
+                if is_pod_ready && let Some(writer) = self.rollout_blocker(&writer).await? {
                     step = WriterAction::Wait(WaitReason::Rollout { writer });
                 } else if is_pod_ready && !rollout::is_rolling(&writer) {
                     // Other Writers must see the rollout in the status before the Pod is evicted.
@@ -251,7 +252,7 @@ impl Reconciler {
             }
             let executor =
                 ActionExecutor { context: &self.context, parent, live: &live, applied: &applied };
-            if let Err(error) = executor.act(&step, &mut pass).await {
+            if let Err(error) = executor.execute(&step, &mut pass).await {
                 let refused =
                     error.rejection().map(|detail| StallReason::Refused(detail.to_owned()));
                 // A step can fail for hours, for example while another webhook is down. Streams
@@ -274,13 +275,13 @@ impl Reconciler {
     /// Writes the status at the end of a reconciliation and publishes events for its changes.
     async fn update_status(
         &self,
-        parent: Parent<'_>,
+        parent: ParentWriter<'_>,
         live: &LiveObjects,
         observed: &ObservedState,
         step: &WriterAction,
         key: &ObjectRef<Writer>,
     ) -> Result<(), Error> {
-        let Parent { writer, name, namespace } = parent;
+        let ParentWriter { writer, name, namespace } = parent;
         if step == &WriterAction::Deleted {
             self.forget(namespace, name, key);
             return Ok(());
@@ -314,7 +315,7 @@ impl Reconciler {
                 | WriterAction::Wait(WaitReason::Rollout { .. })
         );
         let wait = if is_idle { waits.stats() } else { waits.progress() };
-        Action::requeue(jittered(wait, &SystemEntropy))
+        Action::requeue(apply_jitter(wait, &SystemEntropy))
     }
 
     /// Reports in the status that the spec cannot be decoded.
@@ -337,7 +338,7 @@ impl Reconciler {
     }
 
     /// Returns the Writer whose rollout must finish before a serving Pod of this one is evicted.
-    async fn blocker(&self, writer: &Writer) -> Result<Option<WriterName>, Error> {
+    async fn rollout_blocker(&self, writer: &Writer) -> Result<Option<WriterName>, Error> {
         let Context { client, settings, .. } = &*self.context;
         let api = Api::<GuardedWriter>::all(client.clone());
         let mut readable: Vec<Writer> = Vec::new();
@@ -348,7 +349,7 @@ impl Reconciler {
             readable.extend(list.items.into_iter().filter_map(|object| object.0.ok()));
             match list.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => page = page.continue_token(&token),
-                None => return Ok(rollout::blocker(writer, &readable, settings, now().0)),
+                None => return Ok(rollout::find_blocker(writer, &readable, settings, now().0)),
             }
         }
     }
@@ -358,7 +359,7 @@ impl Reconciler {
         state.failures.remove(key);
         state.applied.remove(key);
         drop(state);
-        self.context.writers.forget(namespace, name);
+        self.context.writers.close_connections(namespace, name);
     }
 }
 
@@ -377,7 +378,7 @@ mod tests {
     fn backoff_is_short_only_for_transient_errors() {
         let message = "m".to_owned();
         let silent = AdminError::Unreachable { address: "a".to_owned(), message: message.clone() };
-        let wait = |error: AdminError| retries::backoff(20, Error::Admin(error).failure());
+        let wait = |error: AdminError| retries::backoff(20, Error::Admin(error).failure_class());
         assert_eq!(wait(silent), Duration::from_secs(12));
         assert_eq!(wait(AdminError::OtherCluster { message }), Duration::from_secs(300));
     }
@@ -386,7 +387,7 @@ mod tests {
     fn jitter_is_at_most_ten_percent() {
         let entropy = SeededEntropy::new(1);
         let waits: Vec<_> =
-            (0..1000).map(|_| jittered(Duration::from_secs(100), &entropy)).collect();
+            (0..1000).map(|_| apply_jitter(Duration::from_secs(100), &entropy)).collect();
         assert_eq!(waits.iter().min(), Some(&Duration::from_secs(90)));
         assert_eq!(waits.iter().max(), Some(&Duration::from_secs(110)));
     }
@@ -395,15 +396,15 @@ mod tests {
     fn children_are_watched_in_writer_namespaces() {
         let names =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        assert_eq!(namespaces(&names(&["a", "b"])), [Some("a"), Some("b")]);
-        assert_eq!(namespaces(&names(&["a", "*"])), [None]);
-        assert_eq!(namespaces(&names(&[])), []);
+        assert_eq!(watched_namespaces(&names(&["a", "b"])), [Some("a"), Some("b")]);
+        assert_eq!(watched_namespaces(&names(&["a", "*"])), [None]);
+        assert_eq!(watched_namespaces(&names(&[])), []);
     }
 
     #[tokio::test(start_paused = true)]
     async fn stream_count_changes_are_debounced() {
         let bound = Arc::new(StreamBindings::default());
-        let mut events = std::pin::pin!(bindings(Arc::clone(&bound)));
+        let mut events = std::pin::pin!(binding_changes(Arc::clone(&bound)));
         assert_eq!(events.next().now_or_never(), None);
         let start = Instant::now();
         bound.replace(&[]);
@@ -451,7 +452,7 @@ mod tests {
 
     /// Fakes an API server that holds `writer` and its key, and fails applies of child objects with
     /// `code`. Status updates are forwarded to `statuses`.
-    fn server(writer: &Writer, code: u16, statuses: mpsc::Sender<Value>) -> kube::Client {
+    fn fake_server(writer: &Writer, code: u16, statuses: mpsc::Sender<Value>) -> kube::Client {
         let writer = json!(writer);
         fake_client(move |method, path, sent| {
             if path.ends_with("/writers/billing/status") {
@@ -486,17 +487,17 @@ mod tests {
         let context = Arc::new(Context::for_tests(client, fixture::settings()));
         Reconciler {
             context,
-            bound: Arc::default(),
+            bindings: Arc::default(),
             state: Mutex::default(),
-            eviction: AsyncMutex::default(),
+            eviction_lock: AsyncMutex::default(),
         }
     }
 
     /// Reconciles once while applies of children fail with `code`. Returns the status updates and
     /// whether the reconciliation failed.
-    async fn statuses_after(writer: &Writer, code: u16) -> (Vec<Value>, bool) {
+    async fn reconcile_with_failures(writer: &Writer, code: u16) -> (Vec<Value>, bool) {
         let (sender, mut statuses) = mpsc::channel(8);
-        let client = server(writer, code, sender);
+        let client = fake_server(writer, code, sender);
         let reconciler = reconciler(client);
         let key = ObjectRef::new("billing").within("shop");
         let failed = Box::pin(reconciler.reconcile("shop", "billing", &key)).await.is_err();
@@ -507,7 +508,7 @@ mod tests {
     #[tokio::test]
     async fn rejected_child_is_reported_in_the_status() {
         for code in [400, 403, 422] {
-            let (reported, failed) = statuses_after(&new_writer(), code).await;
+            let (reported, failed) = reconcile_with_failures(&new_writer(), code).await;
             let [status] = &*reported else { panic!("{code}: {reported:?}") };
             assert!(failed);
             assert_eq!(status["observedGeneration"], 3, "{code}");
@@ -524,7 +525,7 @@ mod tests {
             let message = conditions[0]["message"].as_str().unwrap();
             assert!(message.ends_with(": too much"), "{message}");
         }
-        assert_eq!(statuses_after(&new_writer(), 409).await, (vec![], true));
+        assert_eq!(reconcile_with_failures(&new_writer(), 409).await, (vec![], true));
     }
 
     /// If both field managers wrote the recovery point, they would keep overwriting each other.
@@ -533,7 +534,7 @@ mod tests {
         let mut writer = new_writer();
         let since = fixture::from(json!("2030-01-01T00:00:00Z"));
         writer.status.as_mut().unwrap().recovery_point = Some(since);
-        let (reported, _) = statuses_after(&writer, 403).await;
+        let (reported, _) = reconcile_with_failures(&writer, 403).await;
         assert_eq!((reported.len(), reported[0].get("recoveryPoint")), (1, None));
     }
 
@@ -543,7 +544,7 @@ mod tests {
             for (writer, reason) in
                 [(new_writer(), "Bootstrapping"), (fixture::writer(), "NoLeader")]
             {
-                let (reported, failed) = statuses_after(&writer, code).await;
+                let (reported, failed) = reconcile_with_failures(&writer, code).await;
                 let [status] = &*reported else { panic!("{code}: {reported:?}") };
                 assert!(failed);
                 let conditions = status["conditions"].as_array().unwrap();
@@ -555,7 +556,7 @@ mod tests {
     }
 
     /// A fake API server in which the Writer's Pod has an outdated template.
-    struct Cluster {
+    struct FakeApiServer {
         writer: Value,
         pod: Option<Value>,
         others: Vec<Writer>,
@@ -563,7 +564,7 @@ mod tests {
         history: Vec<String>,
     }
 
-    impl Cluster {
+    impl FakeApiServer {
         fn response(&mut self, method: &http::Method, path: &str, sent: Value) -> (u16, Value) {
             let is = |end: &str| path.ends_with(end);
             let absent = || (404, json!({"status": "Failure", "reason": "NotFound", "code": 404}));
@@ -592,7 +593,7 @@ mod tests {
             } else if is("/pods/billing-writer-0") {
                 self.pod.clone().map_or_else(absent, |pod| (200, pod))
             } else if is("/statefulsets/billing-writer") {
-                let mut set = fixture::set();
+                let mut set = fixture::stateful_set();
                 set.status.as_mut().unwrap().update_revision = Some("r3".to_owned());
                 (200, json!(set))
             } else if is("/persistentvolumeclaims/data-billing-writer-0") {
@@ -606,8 +607,8 @@ mod tests {
     }
 
     /// Reconciles a Writer with an outdated Pod while `other` exists, and returns the history.
-    async fn history_with(writer: Writer, pod: Pod, other: Writer) -> Vec<String> {
-        let cluster = Arc::new(Mutex::new(Cluster {
+    async fn rollout_history(writer: Writer, pod: Pod, other: Writer) -> Vec<String> {
+        let cluster = Arc::new(Mutex::new(FakeApiServer {
             writer: json!(writer),
             pod: Some(json!(pod)),
             others: vec![writer, other],
@@ -623,7 +624,7 @@ mod tests {
     }
 
     /// Returns a Writer whose `Progressing` condition has `reason`.
-    fn progressing(name: &str, reason: &str) -> Writer {
+    fn progressing_writer(name: &str, reason: &str) -> Writer {
         let mut writer = fixture::writer();
         writer.metadata.name = Some(name.to_owned());
         let condition = json!({
@@ -637,7 +638,7 @@ mod tests {
     #[tokio::test]
     async fn eviction_waits_for_other_rollouts() {
         let history = |reason: &str| {
-            history_with(fixture::writer(), fixture::pod(), progressing("first", reason))
+            rollout_history(fixture::writer(), fixture::pod(), progressing_writer("first", reason))
         };
         // Other Writers can see the rollout before the Pod is evicted.
         assert_eq!(history("Stable").await, ["RollingUpdate", "evicted", "RollingUpdate"]);
@@ -650,8 +651,9 @@ mod tests {
     async fn unready_pod_is_replaced_during_its_rollout() {
         let mut pod = fixture::pod();
         pod.status = None;
-        let writer = progressing("billing", "RollingUpdate");
-        let history = history_with(writer, pod, progressing("other", "RolloutBlocked")).await;
+        let writer = progressing_writer("billing", "RollingUpdate");
+        let history =
+            rollout_history(writer, pod, progressing_writer("other", "RolloutBlocked")).await;
         assert_eq!(history, ["evicted", "RollingUpdate"]);
     }
 }

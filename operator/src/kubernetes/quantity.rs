@@ -9,7 +9,7 @@ const DIGITS_MAX: usize = 18;
 /// The number of fraction digits that [`bytes()`] uses, so that a long fraction cannot overflow.
 const FRACTION_DIGITS_MAX: usize = 9;
 /// The number of billionths in one unit. Finer values are rounded up.
-const NANO: u128 = 1_000_000_000;
+const NANOS_PER_UNIT: u128 = 1_000_000_000;
 
 /// An amount of CPU or memory, in billionths of a CPU or a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +24,8 @@ impl Quantity {
             return None;
         }
         let (multiplier, divisor) = scale(suffix)?;
-        let nanos = digits.parse::<u128>().ok()?.checked_mul(multiplier)?.checked_mul(NANO)?;
+        let nanos =
+            digits.parse::<u128>().ok()?.checked_mul(multiplier)?.checked_mul(NANOS_PER_UNIT)?;
         Some(Self(nanos.div_ceil(divisor.checked_mul(fraction_divisor)?)))
     }
 
@@ -34,7 +35,7 @@ impl Quantity {
 
     /// Returns whether the quantity has no fractional part.
     pub(crate) fn is_whole(self) -> bool {
-        self.0.is_multiple_of(NANO)
+        self.0.is_multiple_of(NANOS_PER_UNIT)
     }
 }
 
@@ -67,18 +68,18 @@ fn join_digits(whole: &str, fraction: &str) -> Option<(String, u128)> {
 
 /// Returns the multiplier and the divisor for a suffix.
 fn scale(suffix: &str) -> Option<(u128, u128)> {
-    const K: u128 = 1_000;
+    const KILO: u128 = 1_000;
     Some(match suffix {
         "" => (1, 1),
-        "n" => (1, K.pow(3)),
-        "u" => (1, K.pow(2)),
-        "m" => (1, K),
-        "k" => (K, 1),
-        "M" => (K.pow(2), 1),
-        "G" => (K.pow(3), 1),
-        "T" => (K.pow(4), 1),
-        "P" => (K.pow(5), 1),
-        "E" => (K.pow(6), 1),
+        "n" => (1, KILO.pow(3)),
+        "u" => (1, KILO.pow(2)),
+        "m" => (1, KILO),
+        "k" => (KILO, 1),
+        "M" => (KILO.pow(2), 1),
+        "G" => (KILO.pow(3), 1),
+        "T" => (KILO.pow(4), 1),
+        "P" => (KILO.pow(5), 1),
+        "E" => (KILO.pow(6), 1),
         "Ki" => (1 << 10, 1),
         "Mi" => (1 << 20, 1),
         "Gi" => (1 << 30, 1),

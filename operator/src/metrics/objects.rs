@@ -70,7 +70,7 @@ impl ObjectMetrics {
 
 impl Collector for ObjectMetrics {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        let summary = self.0.lock().as_ref().map(ObjectSummary::of).unwrap_or_default();
+        let summary = self.0.lock().as_ref().map(ObjectSummary::from_caches).unwrap_or_default();
         summary.write(scrape)
     }
 }
@@ -92,7 +92,7 @@ struct ObjectSummary {
 }
 
 impl ObjectSummary {
-    fn of(caches: &Caches) -> Self {
+    fn from_caches(caches: &Caches) -> Self {
         let mut summary = Self::default();
         summary.count("Writer", WRITER_TYPES, &caches.writers, writer_conditions);
         summary.count("Stream", STREAM_TYPES, &caches.streams, |stream: &Stream| {

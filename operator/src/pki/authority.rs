@@ -31,23 +31,23 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::{MANAGER, error_message, watch_config};
+use crate::kubernetes::{FIELD_MANAGER, error_message, watch_config};
 use crate::settings::Settings;
 
 /// The name of the webhook configuration.
-pub(crate) const WEBHOOK: &str = "pyramid-sidecar-injector";
+pub(crate) const WEBHOOK_CONFIGURATION: &str = "pyramid-sidecar-injector";
 /// The suffix that turns a Writer's name into the name of its TLS Secret.
 pub(crate) const WRITER_SECRET_SUFFIX: &str = "-writer-tls";
-pub(crate) const KEY: &str = "tls.key";
-pub(crate) const CERTIFICATE: &str = "tls.crt";
-pub(crate) const BUNDLE: &str = "ca.crt";
+pub(crate) const PRIVATE_KEY_FILE: &str = "tls.key";
+pub(crate) const CERTIFICATE_FILE: &str = "tls.crt";
+pub(crate) const BUNDLE_FILE: &str = "ca.crt";
 /// The type of Secrets that hold a key and a certificate.
 pub(crate) const TLS_TYPE: &str = "kubernetes.io/tls";
 
 /// The name of the CA Secret.
-pub const SECRET: &str = "pyramid-ca";
+pub const CA_SECRET_NAME: &str = "pyramid-ca";
 /// The keys of the roots that are trusted in addition to the signing root.
-const OTHER_ROOTS: [&str; 2] = ["next.crt", "previous.crt"];
+const EXTRA_ROOT_FILES: [&str; 2] = ["next.crt", "previous.crt"];
 /// The length of the random suffix that distinguishes clusters with the same DNS domain.
 const SUFFIX_BYTES: usize = 4;
 
@@ -64,8 +64,8 @@ pub enum Error {
     },
     /// The Secret was deleted and must be restored.
     #[error(
-        "the Secret {SECRET} is missing, but {evidence} still holds a certificate from its CA; \
-         restore {SECRET} from a backup. To start over with a new CA, which no running program \
+        "the Secret {CA_SECRET_NAME} is missing, but {evidence} still holds a certificate from its CA; \
+         restore {CA_SECRET_NAME} from a backup. To start over with a new CA, which no running program \
          will trust, remove {evidence} first: {removal}"
     )]
     Gone {
@@ -75,20 +75,20 @@ pub enum Error {
         removal: String,
     },
     /// The key or certificate is invalid, and the Secret must be restored.
-    #[error("load the Secret {SECRET}")]
+    #[error("load the Secret {CA_SECRET_NAME}")]
     Damaged(#[source] InvalidCaError),
     /// A key is missing, and the Secret must be restored.
-    #[error("the Secret {SECRET} has no {key}; restore it from a backup")]
+    #[error("the Secret {CA_SECRET_NAME} has no {key}; restore it from a backup")]
     Incomplete {
         /// The key that is missing or is not UTF-8.
         key: &'static str,
     },
     /// One of the additional roots is invalid and must be fixed.
-    #[error("invalid trust bundle in the Secret {SECRET}")]
+    #[error("invalid trust bundle in the Secret {CA_SECRET_NAME}")]
     Bundle(#[source] bundle::Error),
     /// The trust domain in the settings was changed and must be reverted.
     #[error(
-        "trustDomain is set to {configured:?} but the Secret {SECRET} has {found:?}; the trust \
+        "trustDomain is set to {configured:?} but the Secret {CA_SECRET_NAME} has {found:?}; the trust \
          domain cannot be changed, revert the setting"
     )]
     TrustDomain {
@@ -122,7 +122,7 @@ pub struct CaSecretData {
 impl CaSecretData {
     /// Creates a `CaSecretData` in which `authority` is the only root.
     #[must_use]
-    pub fn of(authority: Authority) -> Self {
+    pub fn from_authority(authority: Authority) -> Self {
         let bundle_pem = authority.bundle_pem().to_owned();
         let trust_domain = authority.trust_domain().to_owned();
         Self { authority, bundle_pem, trust_domain }
@@ -135,11 +135,12 @@ impl CaSecretData {
             let value = value.map(|ByteString(bytes)| std::str::from_utf8(bytes));
             value.transpose().map_err(|_binary| Error::Incomplete { key })
         };
-        let certificate = text(CERTIFICATE)?.ok_or(Error::Incomplete { key: CERTIFICATE })?;
-        let key = text(KEY)?.ok_or(Error::Incomplete { key: KEY })?;
+        let certificate =
+            text(CERTIFICATE_FILE)?.ok_or(Error::Incomplete { key: CERTIFICATE_FILE })?;
+        let key = text(PRIVATE_KEY_FILE)?.ok_or(Error::Incomplete { key: PRIVATE_KEY_FILE })?;
         let authority = Authority::from_pem(certificate, key).map_err(Error::Damaged)?;
         let mut roots = vec![authority.bundle_pem()];
-        for key in OTHER_ROOTS {
+        for key in EXTRA_ROOT_FILES {
             roots.extend(text(key)?);
         }
         let bundle_pem = bundle::join(&roots).map_err(Error::Bundle)?;
@@ -152,7 +153,7 @@ impl CaSecretData {
                 found: found.to_owned(),
             });
         }
-        Ok(Self { bundle_pem, ..Self::of(authority) })
+        Ok(Self { bundle_pem, ..Self::from_authority(authority) })
     }
 
     /// Returns whether both have the same signing root and the same trust bundle.
@@ -177,33 +178,39 @@ pub async fn load_or_create(
 ) -> Result<CaSecretData, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let action = "read the Secret pyramid-ca";
-    let found = secrets.get_opt(SECRET).await.map_err(Error::api(action))?;
+    let found = secrets.get_opt(CA_SECRET_NAME).await.map_err(Error::api(action))?;
     if let Some(secret) = found {
         let trust = CaSecretData::read(&secret, settings)?;
         if let Some(valid_from) = trust.authority.valid_from(clock) {
             tracing::warn!(
-                "the CA in the Secret {SECRET} was created while the clock was more than a year \
+                "the CA in the Secret {CA_SECRET_NAME} was created while the clock was more than a year \
                  ahead, so the API server will reject the webhook until {valid_from}; rotate to a \
                  new root"
             );
         }
         return Ok(trust);
     }
-    if let Some(PriorCaEvidence { place, removal }) = evidence(client, namespace, settings).await? {
+    if let Some(PriorCaEvidence { description: place, removal }) =
+        find_prior_ca(client, namespace, settings).await?
+    {
         return Err(Error::Gone { evidence: place, removal });
     }
     let trust_domain = new_trust_domain(settings, entropy);
     let life = Duration::from_secs(settings.pki.root_lifetime_seconds.into());
     let authority = Authority::generate(&trust_domain, life, clock).map_err(Error::Generate)?;
-    let params = PostParams { field_manager: Some(MANAGER.to_owned()), ..PostParams::default() };
-    match secrets.create(&params, &secret_of(&authority)).await {
+    let params =
+        PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
+    match secrets.create(&params, &build_secret(&authority)).await {
         Ok(_) => {
-            tracing::info!(trust_domain, "created a new CA in the Secret {SECRET}; back it up");
-            Ok(CaSecretData::of(authority))
+            tracing::info!(
+                trust_domain,
+                "created a new CA in the Secret {CA_SECRET_NAME}; back it up"
+            );
+            Ok(CaSecretData::from_authority(authority))
         }
         // Another replica won the race, so use its CA.
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
-            let secret = secrets.get(SECRET).await.map_err(Error::api(action))?;
+            let secret = secrets.get(CA_SECRET_NAME).await.map_err(Error::api(action))?;
             CaSecretData::read(&secret, settings)
         }
         Err(error) => Err(Error::api("create the Secret pyramid-ca")(error)),
@@ -218,9 +225,9 @@ fn new_trust_domain(settings: &Settings, entropy: &dyn Entropy) -> String {
     })
 }
 
-fn secret_of(authority: &Authority) -> Secret {
+fn build_secret(authority: &Authority) -> Secret {
     let metadata = ObjectMeta {
-        name: Some(SECRET.to_owned()),
+        name: Some(CA_SECRET_NAME.to_owned()),
         labels: Some(
             [(label::MANAGED_BY, label::OPERATOR), (label::PART_OF, label::PYRAMID)]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -228,7 +235,10 @@ fn secret_of(authority: &Authority) -> Secret {
         ),
         ..ObjectMeta::default()
     };
-    let pems = [(CERTIFICATE, authority.bundle_pem().to_owned()), (KEY, authority.to_key_pem())];
+    let pems = [
+        (CERTIFICATE_FILE, authority.bundle_pem().to_owned()),
+        (PRIVATE_KEY_FILE, authority.to_key_pem()),
+    ];
     let data = pems.map(|(name, pem)| (name.to_owned(), ByteString(pem.into_bytes())));
     let type_ = Some(TLS_TYPE.to_owned());
     Secret { metadata, type_, data: Some(data.into()), ..Secret::default() }
@@ -238,14 +248,14 @@ fn secret_of(authority: &Authority) -> Secret {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PriorCaEvidence {
     /// A description of the object.
-    place: String,
+    description: String,
     /// Instructions for removing the object.
     removal: String,
 }
 
 /// Searches for traces of an earlier CA: a Writer's TLS Secret, or a root in the webhook
 /// configuration.
-async fn evidence(
+async fn find_prior_ca(
     client: &Client,
     namespace: &str,
     settings: &Settings,
@@ -255,10 +265,10 @@ async fn evidence(
     }
     let webhooks: Api<MutatingWebhookConfiguration> = Api::all(client.clone());
     let configuration = webhooks
-        .get_opt(WEBHOOK)
+        .get_opt(WEBHOOK_CONFIGURATION)
         .await
         .map_err(Error::api("check the webhook for an existing CA bundle"))?;
-    Ok(root_in(configuration.as_ref()))
+    Ok(webhook_ca_evidence(configuration.as_ref()))
 }
 
 /// Finds a Secret with a Writer's certificate. Secrets are read by name because the operator has no
@@ -278,14 +288,14 @@ async fn find_writer_secret(
     };
     for writer in writers {
         let place = writer.metadata.namespace.unwrap_or_default();
-        if place != namespace && !settings.enables(&place) {
+        if place != namespace && !settings.allows_writers_in(&place) {
             continue;
         }
         let name = format!("{}{WRITER_SECRET_SUFFIX}", writer.metadata.name.unwrap_or_default());
         let secrets: Api<Secret> = Api::namespaced(client.clone(), &place);
         if secrets.get_opt(&name).await.map_err(Error::api(action))?.is_some() {
             return Ok(Some(PriorCaEvidence {
-                place: format!("the Secret {place}/{name}"),
+                description: format!("the Secret {place}/{name}"),
                 removal: format!("`kubectl delete secret --namespace {place} {name}`"),
             }));
         }
@@ -299,15 +309,19 @@ pub(crate) fn has_root(webhook: &MutatingWebhook) -> bool {
 }
 
 /// Returns evidence if the webhook configuration already has a CA bundle.
-fn root_in(configuration: Option<&MutatingWebhookConfiguration>) -> Option<PriorCaEvidence> {
+fn webhook_ca_evidence(
+    configuration: Option<&MutatingWebhookConfiguration>,
+) -> Option<PriorCaEvidence> {
     let webhooks = configuration.and_then(|it| it.webhooks.as_deref()).unwrap_or_default();
     let at = webhooks.iter().position(has_root)?;
     let patch = json!([{"op": "remove", "path": format!("/webhooks/{at}/clientConfig/caBundle")}]);
     Some(PriorCaEvidence {
-        place: format!("the caBundle of MutatingWebhookConfiguration {WEBHOOK}"),
+        description: format!(
+            "the caBundle of MutatingWebhookConfiguration {WEBHOOK_CONFIGURATION}"
+        ),
         removal: format!(
             "`helm uninstall` of this release and `helm install` again, or `kubectl patch \
-             mutatingwebhookconfiguration {WEBHOOK} --type=json --patch='{patch}'`"
+             mutatingwebhookconfiguration {WEBHOOK_CONFIGURATION} --type=json --patch='{patch}'`"
         ),
     })
 }
@@ -321,7 +335,7 @@ pub async fn watch(
     shutdown: CancellationToken,
 ) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
-    let by_name = watch_config().fields(&format!("metadata.name={SECRET}"));
+    let by_name = watch_config().fields(&format!("metadata.name={CA_SECRET_NAME}"));
     let events = watcher(secrets, by_name).default_backoff();
     let mut events = std::pin::pin!(events);
     loop {
@@ -335,12 +349,14 @@ pub async fn watch(
                 apply_update(&secret, &settings, &trust);
             }
             Ok(Some(watcher::Event::Delete(_))) => tracing::error!(
-                "the Secret {SECRET} was deleted; this replica continues with the CA in memory, \
+                "the Secret {CA_SECRET_NAME} was deleted; this replica continues with the CA in memory, \
                  but new replicas cannot start; restore it from a backup"
             ),
             Ok(Some(watcher::Event::Init | watcher::Event::InitDone)) => {}
             Ok(None) => return,
-            Err(error) => tracing::debug!(%error, "watching the Secret {SECRET} failed, retrying"),
+            Err(error) => {
+                tracing::debug!(%error, "watching the Secret {CA_SECRET_NAME} failed, retrying")
+            }
         }
     }
 }
@@ -356,7 +372,7 @@ fn apply_update(secret: &Secret, settings: &Settings, trust: &watch::Sender<Arc<
                 is_new
             });
             if is_new {
-                tracing::info!("reloaded the CA from the Secret {SECRET}");
+                tracing::info!("reloaded the CA from the Secret {CA_SECRET_NAME}");
             }
         }
         Err(error) => {
@@ -395,8 +411,8 @@ mod tests {
 
     #[test]
     fn secret_round_trips() {
-        let generated = CaSecretData::of(authority());
-        let secret = secret_of(&generated.authority);
+        let generated = CaSecretData::from_authority(authority());
+        let secret = build_secret(&generated.authority);
         assert!(CaSecretData::read(&secret, &settings("")).unwrap().is_same(&generated));
         // The Secret has no owner, so garbage collection never deletes it.
         let labels = [
@@ -424,7 +440,7 @@ mod tests {
 
     #[test]
     fn configured_trust_domain_must_match_the_root() {
-        let secret = secret_of(&authority());
+        let secret = build_secret(&authority());
         for same in ["", "test.local"] {
             assert_eq!(read(&secret, &settings(same)), Ok("test.local".to_owned()));
         }
@@ -435,7 +451,7 @@ mod tests {
 
     #[test]
     fn incomplete_secret_error_names_the_missing_key() {
-        let good = secret_of(&authority());
+        let good = build_secret(&authority());
         assert!(read(&good, &settings("")).is_ok());
         for key in ["tls.crt", "tls.key"] {
             let mut without = good.clone();
@@ -467,10 +483,10 @@ mod tests {
         };
         // The chart creates the configuration before the operator starts.
         let none = [MutatingWebhookConfiguration::default(), configuration(&[None, Some("")])];
-        assert_eq!(root_in(None), None);
-        assert_eq!(none.iter().find_map(|it| root_in(Some(it))), None);
-        let PriorCaEvidence { place, removal } =
-            root_in(Some(&configuration(&[None, Some("root")]))).unwrap();
+        assert_eq!(webhook_ca_evidence(None), None);
+        assert_eq!(none.iter().find_map(|it| webhook_ca_evidence(Some(it))), None);
+        let PriorCaEvidence { description: place, removal } =
+            webhook_ca_evidence(Some(&configuration(&[None, Some("root")]))).unwrap();
         assert_eq!(place, "the caBundle of MutatingWebhookConfiguration pyramid-sidecar-injector");
         let expected = "`helm uninstall` of this release and `helm install` again, or `kubectl \
             patch mutatingwebhookconfiguration pyramid-sidecar-injector --type=json \
@@ -490,7 +506,7 @@ mod tests {
     #[test]
     fn rotation_roots_are_trusted() {
         let (old, new) = (authority(), authority());
-        let mut secret = secret_of(&new);
+        let mut secret = build_secret(&new);
         let settings = Settings::for_tests();
         let alone = CaSecretData::read(&secret, &settings).unwrap();
         assert_eq!(bundle::fingerprints(&alone.bundle_pem).unwrap().len(), 1);
@@ -510,11 +526,11 @@ mod tests {
     fn invalid_secret_update_is_ignored() {
         let (old, new) = (authority(), authority());
         let settings = Settings::for_tests();
-        let (sender, mut trust) = watch::channel(Arc::new(CaSecretData::of(old)));
-        apply_update(&secret_of(&new), &settings, &sender);
+        let (sender, mut trust) = watch::channel(Arc::new(CaSecretData::from_authority(old)));
+        apply_update(&build_secret(&new), &settings, &sender);
         assert!(trust.has_changed().unwrap());
         assert_eq!(trust.borrow_and_update().authority.bundle_pem(), new.bundle_pem());
-        apply_update(&secret_of(&new), &settings, &sender);
+        apply_update(&build_secret(&new), &settings, &sender);
         apply_update(&Secret::default(), &settings, &sender);
         assert!(!trust.has_changed().unwrap());
     }

@@ -21,7 +21,7 @@ use crate::pki::authority::CaSecretData;
 use crate::settings::Settings;
 
 /// The name of the Service for the webhook and the issuer.
-pub(crate) const SERVICE: &str = "pyramid-operator";
+pub(crate) const SERVICE_NAME: &str = "pyramid-operator";
 /// The interval between renewal checks. Polling is used because the wall clock may jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -44,14 +44,14 @@ pub(crate) enum Error {
 
 /// The directory for the certificate and the namespace for its DNS names.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Location<'a> {
+pub(crate) struct IdentityLocation<'a> {
     pub(crate) directory: &'a Path,
     pub(crate) namespace: &'a str,
 }
 
 /// Issues a certificate and loads it. Blocks while writing and reading three small files.
 pub(crate) fn open(
-    location: Location<'_>,
+    location: IdentityLocation<'_>,
     trust: &CaSecretData,
     settings: &Settings,
     clock: Arc<dyn Clock>,
@@ -61,12 +61,12 @@ pub(crate) fn open(
 }
 
 fn write(
-    Location { directory, namespace }: Location<'_>,
+    IdentityLocation { directory, namespace }: IdentityLocation<'_>,
     trust: &CaSecretData,
     settings: &Settings,
     clock: &dyn Clock,
 ) -> Result<(), Error> {
-    let host = format!("{SERVICE}.{namespace}.svc");
+    let host = format!("{SERVICE_NAME}.{namespace}.svc");
     let request = Request {
         identity: SpiffeId::operator(&trust.trust_domain).map_err(Error::Identity)?,
         usage: LeafUsage::ServerAndClient,
@@ -125,7 +125,7 @@ async fn renew(
     let (directory, namespace) = (tls.directory().to_owned(), namespace.to_owned());
     let clock = Arc::clone(clock);
     tokio::task::spawn_blocking(move || {
-        let location = Location { directory: &directory, namespace: &namespace };
+        let location = IdentityLocation { directory: &directory, namespace: &namespace };
         write(location, &trust, &settings, &*clock)
     })
     .await
@@ -152,7 +152,7 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let clock = Arc::new(TestClock::now());
+            let clock = Arc::new(TestClock::new());
             Self { clock, directory: TempDir::new().unwrap(), settings: Settings::for_tests() }
         }
 
@@ -162,7 +162,7 @@ mod tests {
 
         fn open(&self, trust: &CaSecretData) -> Tls {
             let location =
-                Location { directory: self.directory.path(), namespace: "pyramid-system" };
+                IdentityLocation { directory: self.directory.path(), namespace: "pyramid-system" };
             open(location, trust, &self.settings, self.clock.clone()).unwrap()
         }
     }
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn certificate_names_the_operator_and_its_service() {
         let fixture = Fixture::new();
-        let trust = CaSecretData::of(fixture.authority());
+        let trust = CaSecretData::from_authority(fixture.authority());
         let tls = fixture.open(&trust);
         let read = |name: &str| std::fs::read(fixture.directory.path().join(name)).unwrap();
         let leaf =
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(tls.identity(), &expected.identity);
     }
 
-    async fn serial_other_than(tls: &Tls, old: &str) -> String {
+    async fn wait_for_new_serial(tls: &Tls, old: &str) -> String {
         loop {
             let serial = tls.status().serial;
             if serial != old {
@@ -201,7 +201,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn renews_on_schedule_clock_change_and_new_root() {
         let fixture = Fixture::new();
-        let old = CaSecretData::of(fixture.authority());
+        let old = CaSecretData::from_authority(fixture.authority());
         let tls = fixture.open(&old);
         let first = tls.status().serial;
         let old_root = old.bundle_pem.clone();
@@ -223,16 +223,16 @@ mod tests {
         assert_eq!(tls.status().serial, first);
 
         fixture.clock.set_seconds(43_200);
-        let second = serial_other_than(&tls, &first).await;
+        let second = wait_for_new_serial(&tls, &first).await;
 
         // Simulate correcting a clock that was twelve hours ahead.
         fixture.clock.set_seconds(0);
-        let second = serial_other_than(&tls, &second).await;
+        let second = wait_for_new_serial(&tls, &second).await;
 
-        let new = CaSecretData::of(fixture.authority());
+        let new = CaSecretData::from_authority(fixture.authority());
         let both = bundle::join(&[&old_root, &new.bundle_pem]).unwrap();
         sender.send_replace(Arc::new(CaSecretData { bundle_pem: both.clone(), ..new }));
-        serial_other_than(&tls, &second).await;
+        wait_for_new_serial(&tls, &second).await;
         let digest = hex::encode(bundle::digest(&both).unwrap());
         assert_eq!(tls.status().bundle_sha256, digest);
         shutdown.cancel();

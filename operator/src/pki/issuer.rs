@@ -44,13 +44,13 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
 use self::error::{Error, RECEIVE_TIMEOUT, REQUEST_BYTES_MAX};
-use self::holder::{Grant, TokenHolder, grant};
+use self::holder::{CertificateGrant, TokenHolder, grant};
 use crate::kubernetes::error_message;
 use crate::metrics::{IssueOutcome, Metrics};
 use crate::pki::authority::CaSecretData;
 use crate::settings::PkiSettings;
 
-pub use self::access::{AccessCache, Watch};
+pub use self::access::{AccessCache, AccessWatch};
 
 /// The number of complete requests that are processed concurrently; each causes two API requests. A
 /// request above the limit is refused, or evicts the oldest request of an address that has more in
@@ -165,7 +165,7 @@ impl IssuerService {
         source: IpAddr,
         request: IssueRequest,
     ) -> Result<(IssueOutcome, IssueResponse), Error> {
-        let namespace = holder::check(&request.token, self.issuer.clock.wall_ms())?;
+        let namespace = holder::precheck_token(&request.token, self.issuer.clock.wall_ms())?;
         let mut permit = self.requests.try_grant(source).ok_or_else(Error::overloaded)?;
         tokio::select! {
             biased;
@@ -220,7 +220,7 @@ impl Issuer {
 
     /// Determines which certificate the token holder may get. The Pod is read directly rather than
     /// from a cache, because the token of a deleted Pod passes review for a few more seconds.
-    async fn authorize(&self, holder: &TokenHolder) -> Result<Grant, Error> {
+    async fn authorize(&self, holder: &TokenHolder) -> Result<CertificateGrant, Error> {
         let pod = match &holder.pod {
             None => None,
             Some(bound) => {
@@ -235,7 +235,7 @@ impl Issuer {
         &self,
         holder: &TokenHolder,
         namespace_uid: &str,
-        grant: Grant,
+        grant: CertificateGrant,
         csr_pem: &str,
     ) -> Result<(IssueOutcome, IssueResponse), Error> {
         let trust = Arc::clone(&self.trust.borrow());
@@ -252,7 +252,11 @@ impl Issuer {
 }
 
 /// Decides on a grant, based on the current state of the holder's Pod or on the access lists.
-fn decide(holder: &TokenHolder, pod: Option<&Pod>, access: &AccessCache) -> Result<Grant, Error> {
+fn decide(
+    holder: &TokenHolder,
+    pod: Option<&Pod>,
+    access: &AccessCache,
+) -> Result<CertificateGrant, Error> {
     if let Some(grant) = grant(holder, pod)? {
         return Ok(grant);
     }
@@ -261,7 +265,7 @@ fn decide(holder: &TokenHolder, pod: Option<&Pod>, access: &AccessCache) -> Resu
     }
     let TokenHolder { namespace, account, .. } = holder;
     if access.allows(namespace, account) {
-        return Ok(Grant::Unbound);
+        return Ok(CertificateGrant::Unbound);
     }
     Err(Error::NotAuthorized { namespace: namespace.clone(), account: account.clone() })
 }
@@ -273,7 +277,7 @@ fn issue_certificate(
     clock: &dyn Clock,
     TokenHolder { namespace, account, .. }: &TokenHolder,
     namespace_uid: &str,
-    grant: Grant,
+    grant: CertificateGrant,
     csr_pem: &str,
 ) -> Result<(IssueOutcome, IssueResponse), Error> {
     let identity =
@@ -284,8 +288,8 @@ fn issue_certificate(
             }
         })?;
     let (result, lifetime_seconds) = match grant {
-        Grant::Pod => (IssueOutcome::Pod, lifetimes.pod_lifetime_seconds),
-        Grant::Unbound => (IssueOutcome::Unbound, lifetimes.unbound_lifetime_seconds),
+        CertificateGrant::Pod => (IssueOutcome::Pod, lifetimes.pod_lifetime_seconds),
+        CertificateGrant::Unbound => (IssueOutcome::Unbound, lifetimes.unbound_lifetime_seconds),
     };
     let request = authority::Request {
         identity,
@@ -320,7 +324,7 @@ async fn api_request<T>(
 
 /// The number of requests that may be buffered concurrently. One more evicts the oldest request of
 /// the address with the most. Together with [`REQUEST_BYTES_MAX`] this bounds memory to 16 MiB.
-const BUFFERING_MAX: usize = 256;
+const BUFFERED_REQUESTS_MAX: usize = 256;
 
 #[derive(Clone)]
 struct BufferingService<S> {
@@ -331,7 +335,7 @@ struct BufferingService<S> {
 
 impl<S> BufferingService<S> {
     fn new(service: S, metrics: Metrics) -> Self {
-        Self { service, limit: FairLimit::new(BUFFERING_MAX), metrics }
+        Self { service, limit: FairLimit::new(BUFFERED_REQUESTS_MAX), metrics }
     }
 }
 
@@ -388,37 +392,37 @@ async fn buffer_request(
 }
 
 /// The interval at which a token holder's rate limit is refilled by one request.
-const PERIOD: Duration = Duration::from_secs(1);
+const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of requests that a holder may send in a burst.
 const BURST: u32 = 5;
 /// The number of holders that are tracked. New holders are refused until others become idle.
-const HOLDERS_MAX: usize = 1 << 16;
+const RATE_LIMIT_KEYS_MAX: usize = 1 << 16;
 
 /// A per-holder rate limiter.
 #[derive(Debug, Default)]
 struct RateLimiter {
     /// When each holder's full burst is available again. A holder without an entry has its full
     /// burst.
-    free_at: Mutex<HashMap<String, Instant>>,
+    refilled_at: Mutex<HashMap<String, Instant>>,
 }
 
 impl RateLimiter {
     /// Consumes one request, or returns how long the holder has to wait.
     fn take(&self, holder: &str) -> Result<(), Duration> {
         let now = Instant::now();
-        let mut free_at = self.free_at.lock();
-        if free_at.len() >= HOLDERS_MAX && !free_at.contains_key(holder) {
+        let mut free_at = self.refilled_at.lock();
+        if free_at.len() >= RATE_LIMIT_KEYS_MAX && !free_at.contains_key(holder) {
             free_at.retain(|_, free_at| *free_at > now);
-            if free_at.len() >= HOLDERS_MAX {
-                return Err(PERIOD);
+            if free_at.len() >= RATE_LIMIT_KEYS_MAX {
+                return Err(REFILL_INTERVAL);
             }
         }
         let free = free_at.get(holder).copied().unwrap_or(now).max(now);
-        let wait = (free - now).saturating_sub(PERIOD * (BURST - 1));
+        let wait = (free - now).saturating_sub(REFILL_INTERVAL * (BURST - 1));
         if !wait.is_zero() {
             return Err(wait);
         }
-        free_at.insert(holder.to_owned(), free + PERIOD);
+        free_at.insert(holder.to_owned(), free + REFILL_INTERVAL);
         Ok(())
     }
 }
@@ -452,23 +456,23 @@ mod tests {
     ";
 
     /// Returns access lists that include no service account.
-    fn closed() -> AccessCache {
-        AccessCache::filled(Vec::new(), Vec::new())
+    fn deny_all() -> AccessCache {
+        AccessCache::with_objects(Vec::new(), Vec::new())
     }
 
     /// Returns access lists that include every service account in `shop`.
-    fn open() -> AccessCache {
+    fn allow_shop() -> AccessCache {
         let stream = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": "Stream",
             "metadata": {"namespace": "shop", "name": "orders"},
             "spec": {},
         });
-        AccessCache::filled(vec![serde_json::from_value(stream).unwrap()], Vec::new())
+        AccessCache::with_objects(vec![serde_json::from_value(stream).unwrap()], Vec::new())
     }
 
     /// Returns whether the certificate contains `text`.
-    fn names(response: &IssueResponse, text: &str) -> bool {
+    fn certificate_contains(response: &IssueResponse, text: &str) -> bool {
         let lines = response.certificate_pem.lines().filter(|line| !line.starts_with("-----"));
         let base64: String = lines.collect();
         let ByteString(der) = serde_json::from_value(base64.into()).unwrap();
@@ -476,23 +480,25 @@ mod tests {
     }
 
     /// Returns the remaining lifetime, rounded to hours.
-    fn hours(response: &IssueResponse) -> u64 {
+    fn remaining_hours(response: &IssueResponse) -> u64 {
         let left_ms = response.not_after_ms - SystemClock.wall_ms();
         (left_ms + 1_800_000) / 3_600_000
     }
 
     fn trust() -> CaSecretData {
-        CaSecretData::of(Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap())
+        CaSecretData::from_authority(
+            Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap(),
+        )
     }
 
-    fn unbound() -> TokenHolder {
+    fn unbound_holder() -> TokenHolder {
         TokenHolder { namespace: "shop".to_owned(), account: "web".to_owned(), pod: None }
     }
 
     /// Returns a holder that is bound to the Pod `web-0`.
-    fn bound() -> TokenHolder {
+    fn pod_bound_holder() -> TokenHolder {
         let pod = Some(BoundPod { name: "web-0".to_owned(), uid: "uid-1".to_owned() });
-        TokenHolder { pod, ..unbound() }
+        TokenHolder { pod, ..unbound_holder() }
     }
 
     fn pod(annotations: &[&str]) -> Pod {
@@ -507,14 +513,14 @@ mod tests {
 
     fn issue_with(
         trust: &CaSecretData,
-        grant: Grant,
+        grant: CertificateGrant,
         csr: &str,
     ) -> Result<(IssueOutcome, IssueResponse), Error> {
         issue_certificate(
             trust,
             Settings::for_tests().pki,
             &SystemClock,
-            &unbound(),
+            &unbound_holder(),
             "4f1c",
             grant,
             csr,
@@ -524,15 +530,16 @@ mod tests {
     #[test]
     fn certificate_ignores_names_in_the_csr() {
         let trust = trust();
-        for (grant, issue, lifetime_hours) in
-            [(Grant::Pod, IssueOutcome::Pod, 24), (Grant::Unbound, IssueOutcome::Unbound, 1)]
-        {
+        for (grant, issue, lifetime_hours) in [
+            (CertificateGrant::Pod, IssueOutcome::Pod, 24),
+            (CertificateGrant::Unbound, IssueOutcome::Unbound, 1),
+        ] {
             let (result, response) = issue_with(&trust, grant, CSR).unwrap();
-            assert_eq!((result, hours(&response)), (issue, lifetime_hours));
+            assert_eq!((result, remaining_hours(&response)), (issue, lifetime_hours));
             assert_eq!(response.trust_bundle_pem, trust.bundle_pem);
-            assert!(names(&response, "spiffe://test.local/ns/shop/sa/web"));
-            assert!(names(&response, "4f1c.namespace-uid.invalid"));
-            assert!(!names(&response, "spiffe://test.local/operator"));
+            assert!(certificate_contains(&response, "spiffe://test.local/ns/shop/sa/web"));
+            assert!(certificate_contains(&response, "4f1c.namespace-uid.invalid"));
+            assert!(!certificate_contains(&response, "spiffe://test.local/operator"));
         }
     }
 
@@ -540,13 +547,13 @@ mod tests {
     fn invalid_csr_is_a_client_error() {
         let trust = trust();
         for csr in ["", "junk", &CSR.replace("ADBE", "ADBF")] {
-            let error = issue_with(&trust, Grant::Unbound, csr).unwrap_err();
+            let error = issue_with(&trust, CertificateGrant::Unbound, csr).unwrap_err();
             assert_eq!(
                 (error.result(), error.refusal().reason()),
                 (IssueOutcome::BadRequest, Reason::Invalid)
             );
         }
-        assert!(issue_with(&trust, Grant::Unbound, CSR).is_ok());
+        assert!(issue_with(&trust, CertificateGrant::Unbound, CSR).is_ok());
     }
 
     #[test]
@@ -560,17 +567,17 @@ mod tests {
         // them.
         let not_read = "the operator has not read the access lists yet; try again";
         let cases = [
-            (open(), Ok(Grant::Unbound)),
-            (closed(), Err(not_authorized.to_owned())),
+            (allow_shop(), Ok(CertificateGrant::Unbound)),
+            (deny_all(), Err(not_authorized.to_owned())),
             (AccessCache::unsynced(), Err(not_read.to_owned())),
         ];
         for (access, expected) in cases {
             let decided = |holder: &TokenHolder, pod: Option<&Pod>| {
                 decide(holder, pod, &access).map_err(|error| error.to_string())
             };
-            assert_eq!(decided(&bound(), Some(&annotated)), Ok(Grant::Pod));
-            assert_eq!(decided(&bound(), Some(&plain)), expected);
-            assert_eq!(decided(&unbound(), None), expected);
+            assert_eq!(decided(&pod_bound_holder(), Some(&annotated)), Ok(CertificateGrant::Pod));
+            assert_eq!(decided(&pod_bound_holder(), Some(&plain)), expected);
+            assert_eq!(decided(&unbound_holder(), None), expected);
         }
     }
 
@@ -634,7 +641,7 @@ mod tests {
     }
 
     /// Returns the reason for the refusal, or `None` if the request reached the service.
-    async fn refused(result: BoxFuture<Response<Body>, Infallible>) -> Option<Reason> {
+    async fn refusal_reason(result: BoxFuture<Response<Body>, Infallible>) -> Option<Reason> {
         let Ok(result) = result.await;
         let status = Status::from_header_map(result.headers())?;
         Some(Refusal::from_status(&status).reason())
@@ -645,7 +652,7 @@ mod tests {
         Body::new(axum::body::Body::from_stream(nothing))
     }
 
-    fn bytes(len: usize) -> Body {
+    fn body_of_len(len: usize) -> Body {
         Body::new(axum::body::Body::from(vec![0; len]))
     }
 
@@ -657,17 +664,17 @@ mod tests {
         });
         let mut service = BufferingService::new(accepts, metrics.clone());
         let mut flood = JoinSet::new();
-        for _ in 0..BUFFERING_MAX + 50 {
-            flood.spawn(refused(service.call(from("10.0.0.2:1", stalled_body()))));
+        for _ in 0..BUFFERED_REQUESTS_MAX + 50 {
+            flood.spawn(refusal_reason(service.call(from("10.0.0.2:1", stalled_body()))));
             yield_now().await;
         }
         let start = Instant::now();
         for address in ["10.0.0.1:1", "10.0.0.2:2"] {
-            let complete = service.call(from(address, bytes(REQUEST_BYTES_MAX)));
-            assert_eq!(refused(complete).await, None, "{address}");
+            let complete = service.call(from(address, body_of_len(REQUEST_BYTES_MAX)));
+            assert_eq!(refusal_reason(complete).await, None, "{address}");
         }
-        let long = service.call(from("10.0.0.1:1", bytes(REQUEST_BYTES_MAX + 1)));
-        assert_eq!(refused(long).await, Some(Reason::Invalid));
+        let long = service.call(from("10.0.0.1:1", body_of_len(REQUEST_BYTES_MAX + 1)));
+        assert_eq!(refusal_reason(long).await, Some(Reason::Invalid));
         assert_eq!(start.elapsed(), Duration::ZERO);
         let reasons = flood.join_all().await;
         assert_eq!(start.elapsed(), RECEIVE_TIMEOUT);
@@ -675,7 +682,7 @@ mod tests {
         // The first complete request evicted one more stalled request, which freed capacity for the
         // others.
         let counts = (count(Reason::ResourceExhausted), count(Reason::Invalid));
-        assert_eq!(counts, (51, BUFFERING_MAX - 1));
+        assert_eq!(counts, (51, BUFFERED_REQUESTS_MAX - 1));
         assert_eq!(metrics.issuer_requests.get(IssueOutcome::Limited), 51);
     }
 
@@ -685,14 +692,14 @@ mod tests {
         for _ in 0..5 {
             assert_eq!(limit.take("a"), Ok(()));
         }
-        assert_eq!(limit.take("a"), Err(PERIOD));
+        assert_eq!(limit.take("a"), Err(REFILL_INTERVAL));
         assert_eq!(limit.take("b"), Ok(()));
-        advance(PERIOD - Duration::from_millis(1)).await;
+        advance(REFILL_INTERVAL - Duration::from_millis(1)).await;
         assert_eq!(limit.take("a"), Err(Duration::from_millis(1)));
         advance(Duration::from_millis(1)).await;
         assert_eq!(limit.take("a"), Ok(()));
-        assert_eq!(limit.take("a"), Err(PERIOD));
-        advance(5 * PERIOD).await;
+        assert_eq!(limit.take("a"), Err(REFILL_INTERVAL));
+        advance(5 * REFILL_INTERVAL).await;
         for _ in 0..5 {
             assert_eq!(limit.take("a"), Ok(()));
         }
@@ -701,13 +708,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_holders_are_evicted_from_rate_limiter() {
         let limit = RateLimiter::default();
-        for number in 0..HOLDERS_MAX {
+        for number in 0..RATE_LIMIT_KEYS_MAX {
             assert_eq!(limit.take(&number.to_string()), Ok(()));
         }
-        assert_eq!(limit.take("new"), Err(PERIOD));
+        assert_eq!(limit.take("new"), Err(REFILL_INTERVAL));
         assert_eq!(limit.take("0"), Ok(()));
-        advance(PERIOD).await;
+        advance(REFILL_INTERVAL).await;
         assert_eq!(limit.take("new"), Ok(()));
-        assert_eq!(limit.free_at.lock().len(), 2);
+        assert_eq!(limit.refilled_at.lock().len(), 2);
     }
 }

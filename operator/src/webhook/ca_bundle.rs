@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 use crate::kubernetes::{CA_MANAGER, error_message, watch_config};
 use crate::metrics::Controller;
-use crate::pki::authority::{WEBHOOK, has_root};
+use crate::pki::authority::{WEBHOOK_CONFIGURATION, has_root};
 
 /// The delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -85,7 +85,7 @@ fn patch(
     Some(json!({
         "apiVersion": "admissionregistration.k8s.io/v1",
         "kind": "MutatingWebhookConfiguration",
-        "metadata": {"name": WEBHOOK, "uid": configuration.metadata.uid},
+        "metadata": {"name": WEBHOOK_CONFIGURATION, "uid": configuration.metadata.uid},
         "webhooks": webhooks,
     }))
 }
@@ -96,7 +96,7 @@ pub(crate) async fn run(context: Arc<Context>, shutdown: CancellationToken) {
 }
 
 /// Fills in missing bundles until `shutdown`, and sets `filled` once none is missing.
-pub(crate) async fn fill(
+pub(crate) async fn fill_missing(
     context: Arc<Context>,
     filled: BundleReadyFlag,
     shutdown: CancellationToken,
@@ -117,7 +117,7 @@ async fn reconcile(
         return;
     }
     let api: Api<MutatingWebhookConfiguration> = Api::all(context.client.clone());
-    let by_name = watch_config().fields(&format!("metadata.name={WEBHOOK}"));
+    let by_name = watch_config().fields(&format!("metadata.name={WEBHOOK_CONFIGURATION}"));
     let events = watcher(api.clone(), by_name).default_backoff();
     let mut events = std::pin::pin!(events);
     let mut trust = context.trust.clone();
@@ -141,7 +141,7 @@ async fn reconcile(
                 }
                 Ok(None) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "watching the webhook {WEBHOOK} failed, retrying");
+                    tracing::debug!(%error, "watching the webhook {WEBHOOK_CONFIGURATION} failed, retrying");
                     continue;
                 }
             },
@@ -158,8 +158,12 @@ async fn reconcile(
         };
         let started = Instant::now();
         let params = PatchParams::apply(CA_MANAGER).force();
-        let applied = api.patch(WEBHOOK, &params, &Patch::Apply(apply)).await;
-        context.metrics.reconciled(Controller::WebhookBundle, applied.is_ok(), started.elapsed());
+        let applied = api.patch(WEBHOOK_CONFIGURATION, &params, &Patch::Apply(apply)).await;
+        context.metrics.record_reconcile(
+            Controller::WebhookBundle,
+            applied.is_ok(),
+            started.elapsed(),
+        );
         needs_retry = applied.is_err();
         match applied {
             Ok(written) => {
@@ -195,7 +199,7 @@ mod tests {
             })
             .collect();
         serde_json::from_value(json!({
-            "metadata": {"name": WEBHOOK, "uid": "uid-1"},
+            "metadata": {"name": WEBHOOK_CONFIGURATION, "uid": "uid-1"},
             "webhooks": webhooks,
         }))
         .unwrap()
@@ -207,7 +211,7 @@ mod tests {
         let expected = json!({
             "apiVersion": "admissionregistration.k8s.io/v1",
             "kind": "MutatingWebhookConfiguration",
-            "metadata": {"name": WEBHOOK, "uid": "uid-1"},
+            "metadata": {"name": WEBHOOK_CONFIGURATION, "uid": "uid-1"},
             "webhooks": [
                 {"name": "inject.pyramid.dev", "clientConfig": {"caBundle": "cm9vdAo="}},
             ],

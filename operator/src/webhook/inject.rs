@@ -29,21 +29,22 @@ use pyramid_crds::annotation::{INJECTED_BY, TRUE};
 use pyramid_crds::label;
 use serde_json::{Value, json};
 
-pub(crate) use self::container::Template;
-pub(crate) use self::refusal::{CONTAINER, Refusal, SUBSCRIPTIONS_MAX};
+pub(crate) use self::container::PusherTemplate;
+pub(crate) use self::refusal::{PUSHER_CONTAINER, Refusal, SUBSCRIPTIONS_MAX};
 
 use self::annotations::{InjectionMode, InjectionRequest};
-use self::container::{APPEND_ENDPOINT, GRACE_SECONDS, LOCAL_VOLUMES, VOLUMES};
+use self::container::{APPEND_ENDPOINT, DEFAULT_GRACE_SECONDS, LOCAL_VOLUMES, VOLUMES};
 use self::pod::Pod;
-use super::subscriptions::{SubscriptionAccess, Subscriptions};
+use super::subscriptions::{SubscriptionAccess, SubscriptionLookup};
 
 /// The cluster autoscaler does not remove a node whose Pods have local volumes, unless this Pod
 /// annotation lists them.
-const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+const SAFE_TO_EVICT_ANNOTATION: &str =
+    "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
 /// The result for an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Injection {
+pub(crate) struct InjectionResult {
     pub(crate) outcome: InjectionOutcome,
     /// The admission warnings for the client that creates the Pod.
     pub(crate) warnings: Vec<String>,
@@ -63,8 +64,8 @@ pub(crate) enum InjectionOutcome {
 }
 
 impl InjectionOutcome {
-    fn without_warnings(self) -> Injection {
-        Injection { outcome: self, warnings: Vec::new() }
+    fn without_warnings(self) -> InjectionResult {
+        InjectionResult { outcome: self, warnings: Vec::new() }
     }
 }
 
@@ -78,32 +79,36 @@ impl InjectionOutcome {
 pub(crate) fn inject(
     pod: &Value,
     namespace: &str,
-    subscriptions: &dyn Subscriptions,
-    template: &Template,
-) -> Result<Injection, Refusal> {
+    subscriptions: &dyn SubscriptionLookup,
+    template: &PusherTemplate,
+) -> Result<InjectionResult, Refusal> {
     let pod = Pod::read(pod)?;
     let requested = match InjectionRequest::read(&pod.annotations)? {
         InjectionMode::Disabled => return Ok(InjectionOutcome::NotRequested.without_warnings()),
         InjectionMode::OptOut => return Ok(InjectionOutcome::OptedOut.without_warnings()),
         InjectionMode::Inject(requested) => requested,
     };
-    let mut warnings = requested.unknown.iter().map(|name| annotations::warning(name)).collect();
+    let mut warnings = requested
+        .unknown_annotations
+        .iter()
+        .map(|name| annotations::unknown_annotation_warning(name))
+        .collect();
     add_subscription_warnings(&mut warnings, &requested, &pod, namespace, subscriptions);
     check_mounts(&pod)?;
     if let Some(by) = pod.injected_by()
-        && pod.init_containers.iter().any(|container| container.name == Some(CONTAINER))
+        && pod.init_containers.iter().any(|container| container.name == Some(PUSHER_CONTAINER))
     {
         if by != template.injected_by() {
             warnings.push(format!(
                 "the pod already has a pusher injected by {by} and keeps it; to use the current \
-                 version, remove annotation {INJECTED_BY} and container {CONTAINER}"
+                 version, remove annotation {INJECTED_BY} and container {PUSHER_CONTAINER}"
             ));
         }
-        return Ok(Injection { outcome: InjectionOutcome::Present, warnings });
+        return Ok(InjectionResult { outcome: InjectionOutcome::Present, warnings });
     }
     check_compatible(&pod)?;
     let patch = patch(&pod, &requested, template)?;
-    Ok(Injection { outcome: InjectionOutcome::Injected(patch), warnings })
+    Ok(InjectionResult { outcome: InjectionOutcome::Injected(patch), warnings })
 }
 
 fn add_subscription_warnings(
@@ -111,7 +116,7 @@ fn add_subscription_warnings(
     requested: &InjectionRequest,
     pod: &Pod<'_>,
     namespace: &str,
-    subscriptions: &dyn Subscriptions,
+    subscriptions: &dyn SubscriptionLookup,
 ) {
     let account = pod.service_account;
     for name in &requested.subscriptions {
@@ -138,10 +143,12 @@ fn check_compatible(pod: &Pod<'_>) -> Result<(), Refusal> {
         return Err(Refusal::Windows);
     }
     for container in pod.all_containers() {
-        if container.name == Some(CONTAINER) {
+        if container.name == Some(PUSHER_CONTAINER) {
             return Err(Refusal::ContainerName);
         }
-        if let Some(port) = container.ports.iter().find(|port| refusal::PORTS.contains(*port)) {
+        if let Some(port) =
+            container.ports.iter().find(|port| refusal::RESERVED_PORTS.contains(*port))
+        {
             let container = container.name.unwrap_or_default().to_owned();
             return Err(Refusal::Port { container, port: *port });
         }
@@ -154,7 +161,7 @@ fn check_compatible(pod: &Pod<'_>) -> Result<(), Refusal> {
 
 /// Refuses a Pod in which another container mounts one of the pusher's volumes.
 fn check_mounts(pod: &Pod<'_>) -> Result<(), Refusal> {
-    let others = pod.all_containers().filter(|container| container.name != Some(CONTAINER));
+    let others = pod.all_containers().filter(|container| container.name != Some(PUSHER_CONTAINER));
     for container in others {
         if let Some(name) = VOLUMES.iter().find(|name| container.mounts.contains(*name)) {
             let container = container.name.unwrap_or_default().to_owned();
@@ -167,14 +174,15 @@ fn check_mounts(pod: &Pod<'_>) -> Result<(), Refusal> {
 fn patch(
     pod: &Pod<'_>,
     requested: &InjectionRequest,
-    template: &Template,
+    template: &PusherTemplate,
 ) -> Result<Patch, Refusal> {
-    let grace = pod.grace_seconds.unwrap_or(GRACE_SECONDS);
+    let grace = pod.grace_seconds.unwrap_or(DEFAULT_GRACE_SECONDS);
     let mut patch = PatchBuilder::default();
-    patch.member(&["metadata", "labels"], pod.has_labels, label::INJECTED, json!(TRUE));
+    patch.add_member(&["metadata", "labels"], pod.has_labels, label::INJECTED, json!(TRUE));
     // The annotations map exists, because the Pod requested injection through it.
     patch.add(&["metadata", "annotations", INJECTED_BY], json!(template.injected_by()));
-    patch.add(&["metadata", "annotations", EVICTABLE_VOLUMES], json!(evictable_volumes(pod)));
+    patch
+        .add(&["metadata", "annotations", SAFE_TO_EVICT_ANNOTATION], json!(evictable_volumes(pod)));
     add_sidecar(&mut patch, pod, template.container(requested, grace, pod.runs_as_root)?);
     add_variables(&mut patch, pod, requested);
     patch.append(&["spec", "volumes"], pod.has_volumes, container::volumes());
@@ -189,7 +197,7 @@ fn patch(
 
 /// Returns the Pod's own list of evictable volumes, extended by the pusher's.
 fn evictable_volumes(pod: &Pod<'_>) -> String {
-    let named = pod.annotations.get(EVICTABLE_VOLUMES).copied().unwrap_or_default();
+    let named = pod.annotations.get(SAFE_TO_EVICT_ANNOTATION).copied().unwrap_or_default();
     let named = named.split(',').map(str::trim).filter(|name| !name.is_empty());
     let mut names: Vec<&str> = named.collect();
     for name in LOCAL_VOLUMES {
@@ -206,7 +214,7 @@ fn add_sidecar(patch: &mut PatchBuilder, pod: &Pod<'_>, container: Value) {
         patch.add(&list, json!([container]));
         return;
     }
-    let last_native = pod.init_containers.iter().rposition(|container| container.native);
+    let last_native = pod.init_containers.iter().rposition(|container| container.is_native_sidecar);
     let index = last_native.map_or(0, |last| last + 1);
     // The index is only valid if the list has not changed, so the patch tests the neighbor.
     let neighbor = last_native.unwrap_or(0);
@@ -251,7 +259,7 @@ impl PatchBuilder {
     }
 
     /// Adds a member to an object, creating the object unless it `exists`.
-    fn member(&mut self, object: &[&str], exists: bool, name: &str, value: Value) {
+    fn add_member(&mut self, object: &[&str], exists: bool, name: &str, value: Value) {
         if exists {
             let path: Vec<&str> = object.iter().copied().chain([name]).collect();
             self.add(&path, value);

@@ -29,8 +29,8 @@ use serde_json::value::RawValue;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::inject::{Injection, InjectionOutcome, Template, inject};
-use super::subscriptions::Subscriptions;
+use super::inject::{InjectionOutcome, InjectionResult, PusherTemplate, inject};
+use super::subscriptions::SubscriptionLookup;
 use crate::metrics::{Metrics, ReviewOutcome};
 
 const API_VERSION: &str = "admission.k8s.io/v1";
@@ -40,12 +40,12 @@ const KIND: &str = "AdmissionReview";
 const BODY_LEN_MAX: usize = 3 << 20;
 /// The limit of JSON values in a Pod, at any depth; a large Pod has a few thousand. This many
 /// decoded values take at most 25 MiB, not counting string contents.
-const VALUES_MAX: usize = 1 << 16;
+const JSON_VALUES_MAX: usize = 1 << 16;
 /// The memory budget in bytes for all reviews in flight. It fits sixteen of the largest reviews, or
 /// more typical ones than an API server sends concurrently.
-const REVIEWS_LEN_MAX: usize = 16 * BODY_LEN_MAX;
+const IN_FLIGHT_BYTES_MAX: usize = 16 * BODY_LEN_MAX;
 /// The memory in bytes that is charged for a request in addition to its body.
-const REQUEST_LEN: usize = 16 << 10;
+const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
 /// The number of reviews that are decoded concurrently. A very large one takes milliseconds of CPU,
 /// and the other threads must stay free for time-critical work such as renewing the lease.
 const DECODERS_MAX: usize = 1;
@@ -59,8 +59,8 @@ const WARNING_LEN_MAX: usize = 256;
 pub(crate) struct HandlerState(Arc<HandlerInner>);
 
 struct HandlerInner {
-    template: Template,
-    subscriptions: Box<dyn Subscriptions>,
+    template: PusherTemplate,
+    subscriptions: Box<dyn SubscriptionLookup>,
     metrics: Metrics,
     reviews: FairLimit,
     decoders: Semaphore,
@@ -70,15 +70,15 @@ impl HandlerState {
     /// Creates the state. `subscriptions` must be a cache, because it is queried during each
     /// request.
     pub(crate) fn new(
-        template: Template,
-        subscriptions: impl Subscriptions + 'static,
+        template: PusherTemplate,
+        subscriptions: impl SubscriptionLookup + 'static,
         metrics: Metrics,
     ) -> Self {
         Self(Arc::new(HandlerInner {
             template,
             subscriptions: Box::new(subscriptions),
             metrics,
-            reviews: FairLimit::new(REVIEWS_LEN_MAX),
+            reviews: FairLimit::new(IN_FLIGHT_BYTES_MAX),
             decoders: Semaphore::new(DECODERS_MAX),
         }))
     }
@@ -155,7 +155,7 @@ struct AdmissionStatus {
 enum ReviewError {
     #[error("the admission review is larger than {} MiB; make the Pod smaller", BODY_LEN_MAX >> 20)]
     TooLong,
-    #[error("the Pod has more than {VALUES_MAX} JSON values; make the Pod smaller")]
+    #[error("the Pod has more than {JSON_VALUES_MAX} JSON values; make the Pod smaller")]
     TooManyValues,
     #[error("the admission review was not received within {} s", BODY_TIMEOUT.as_secs())]
     Timeout,
@@ -192,7 +192,7 @@ async fn handle_review(Extract(state): Extract<HandlerState>, request: HttpReque
     let body = request.into_body();
     let announced = body.size_hint().upper().and_then(|len| usize::try_from(len).ok());
     let len = announced.map_or(BODY_LEN_MAX, |len| len.min(BODY_LEN_MAX));
-    let mut permit = reviews.grant(source, REQUEST_LEN + len);
+    let mut permit = reviews.grant(source, REQUEST_OVERHEAD_BYTES + len);
     let turn = permit.turn();
     let mut started = Instant::now();
     let reviewed = tokio::select! {
@@ -245,7 +245,7 @@ fn decode(body: &[u8]) -> Result<AdmissionRequest<'_>, ReviewError> {
 impl AdmissionRequest<'_> {
     fn pod(&self) -> Result<Value, ReviewError> {
         let Some(object) = self.object else { return Ok(Value::Null) };
-        if !has_at_most_values(VALUES_MAX, object).map_err(ReviewError::Json)? {
+        if !has_at_most_values(JSON_VALUES_MAX, object).map_err(ReviewError::Json)? {
             return Err(ReviewError::TooManyValues);
         }
         serde_json::from_str(object.get()).map_err(ReviewError::Json)
@@ -265,14 +265,14 @@ impl HandlerInner {
         let request = decode(body)?;
         if request.operation != "CREATE" {
             // Containers cannot be added to an existing Pod.
-            return Ok((ReviewOutcome::NotCreated, allowed(request.uid, None, Vec::new())));
+            return Ok((ReviewOutcome::NotCreated, allow_response(request.uid, None, Vec::new())));
         }
         let pod = request.pod()?;
         let injection = inject(&pod, &request.namespace, &*self.subscriptions, &self.template);
-        let Injection { outcome, warnings } = match injection {
+        let InjectionResult { outcome, warnings } = match injection {
             Ok(injection) => injection,
             Err(refusal) => {
-                return Ok((refusal.outcome(), refused(request.uid, refusal.to_string())));
+                return Ok((refusal.outcome(), deny_response(request.uid, refusal.to_string())));
             }
         };
         let (outcome, patch) = match outcome {
@@ -281,11 +281,11 @@ impl HandlerInner {
             InjectionOutcome::OptedOut => (ReviewOutcome::OptedOut, None),
             InjectionOutcome::NotRequested => (ReviewOutcome::NotRequested, None),
         };
-        Ok((outcome, allowed(request.uid, patch.as_ref(), warnings)))
+        Ok((outcome, allow_response(request.uid, patch.as_ref(), warnings)))
     }
 }
 
-fn allowed(uid: String, patch: Option<&Patch>, warnings: Vec<String>) -> Response {
+fn allow_response(uid: String, patch: Option<&Patch>, warnings: Vec<String>) -> Response {
     let patch = patch.map(|patch| {
         ByteString(serde_json::to_vec(patch).expect("a JSON patch always serializes"))
     });
@@ -294,7 +294,7 @@ fn allowed(uid: String, patch: Option<&Patch>, warnings: Vec<String>) -> Respons
     send(AdmissionResponse { uid, allowed: true, status: None, patch_type, patch, warnings })
 }
 
-fn refused(uid: String, message: String) -> Response {
+fn deny_response(uid: String, message: String) -> Response {
     let status = Some(AdmissionStatus { status: "Failure", code: 422, reason: "Invalid", message });
     let warnings = Vec::new();
     send(AdmissionResponse { uid, allowed: false, status, patch_type: None, patch: None, warnings })
@@ -403,7 +403,7 @@ mod tests {
     /// An empty Subscription cache.
     struct NoSubscriptions;
 
-    impl Subscriptions for NoSubscriptions {
+    impl SubscriptionLookup for NoSubscriptions {
         fn access(&self, _: &str, _: &str, _: &str) -> SubscriptionAccess {
             SubscriptionAccess::Missing
         }
@@ -411,7 +411,7 @@ mod tests {
 
     fn state() -> HandlerState {
         let pusher = Settings::for_tests().pusher;
-        HandlerState::new(Template::new("0.1.0", pusher), NoSubscriptions, Metrics::default())
+        HandlerState::new(PusherTemplate::new("0.1.0", pusher), NoSubscriptions, Metrics::default())
     }
 
     fn pod(annotations: &Value) -> Value {
@@ -424,7 +424,7 @@ mod tests {
     }
 
     /// Wraps a Pod in a review, as the API server would.
-    fn review_of(pod: &Value) -> Value {
+    fn admission_review(pod: &Value) -> Value {
         json!({
             "kind": "AdmissionReview",
             "apiVersion": "admission.k8s.io/v1",
@@ -468,7 +468,7 @@ mod tests {
     async fn annotated_pod_gets_base64_patch_and_warning() {
         let state = state();
         let pod = pod(&json!({ "pyramid.dev/subscriptions": "orders" }));
-        let mut response = response_to(&state, &review_of(&pod)).await;
+        let mut response = response_to(&state, &admission_review(&pod)).await;
         let patch: ByteString = serde_json::from_value(response["patch"].take()).unwrap();
         let patch: Patch = serde_json::from_slice(&patch.0).unwrap();
         let expected = json!({
@@ -488,7 +488,7 @@ mod tests {
     #[tokio::test]
     async fn dry_run_gets_the_same_response() {
         let state = state();
-        let mut review = review_of(&pod(&json!({ "pyramid.dev/append": "*" })));
+        let mut review = admission_review(&pod(&json!({ "pyramid.dev/append": "*" })));
         let regular = response_to(&state, &review).await;
         review["request"]["dryRun"] = json!(true);
         assert_eq!(response_to(&state, &review).await, regular);
@@ -510,7 +510,7 @@ mod tests {
                     CaughtUp",
             },
         });
-        assert_eq!(response_to(&state, &review_of(&pod)).await, expected);
+        assert_eq!(response_to(&state, &admission_review(&pod)).await, expected);
         assert_eq!(state.0.metrics.injections.get(ReviewOutcome::Annotation), 1);
     }
 
@@ -518,11 +518,11 @@ mod tests {
     async fn irrelevant_review_is_allowed_unchanged() {
         let annotations = json!({ "pyramid.dev/append": "*" });
         let opted_out = json!({ "pyramid.dev/append": "*", "pyramid.dev/inject": "false" });
-        let mut update = review_of(&pod(&annotations));
+        let mut update = admission_review(&pod(&annotations));
         update["request"]["operation"] = json!("UPDATE");
         for (review, outcome) in [
-            (review_of(&pod(&json!({}))), ReviewOutcome::NotRequested),
-            (review_of(&pod(&opted_out)), ReviewOutcome::OptedOut),
+            (admission_review(&pod(&json!({}))), ReviewOutcome::NotRequested),
+            (admission_review(&pod(&opted_out)), ReviewOutcome::OptedOut),
             (update, ReviewOutcome::NotCreated),
         ] {
             let state = state();
@@ -534,7 +534,7 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_review_gets_400() {
-        let good = review_of(&pod(&json!({})));
+        let good = admission_review(&pod(&json!({})));
         let changed = |pointer: &str, value: Value| {
             let mut review = good.clone();
             *review.pointer_mut(pointer).unwrap() = value;
@@ -576,7 +576,7 @@ mod tests {
     #[tokio::test]
     async fn review_size_is_limited_to_3_mib() {
         let state = state();
-        let mut body = serde_json::to_vec(&review_of(&pod(&json!({})))).unwrap();
+        let mut body = serde_json::to_vec(&admission_review(&pod(&json!({})))).unwrap();
         body.resize(3 << 20, b' ');
         assert_eq!(send_to(&state, body.clone()).await.0, StatusCode::OK);
         body.push(b' ');
@@ -596,7 +596,7 @@ mod tests {
         let with = |values: usize| {
             let mut pod = pod(&json!({}));
             pod["spec"]["more"] = json!(vec![0; values - others - 1]);
-            review_of(&pod)
+            admission_review(&pod)
         };
         let response = response_to(&state, &with(1 << 16)).await;
         assert_eq!(response, json!({ "uid": "0c9a8d74", "allowed": true }));
@@ -610,7 +610,7 @@ mod tests {
     #[tokio::test]
     async fn update_is_not_decoded() {
         let state = state();
-        let mut review = review_of(&json!([[[1, 2, 3]]]));
+        let mut review = admission_review(&json!([[[1, 2, 3]]]));
         review["request"]["oldObject"] = json!(vec![json!({ "a": 0 }); 1 << 16]);
         assert_eq!(response_to(&state, &review).await["status"]["code"], 422);
         review["request"]["operation"] = json!("UPDATE");
@@ -631,7 +631,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn incomplete_reviews_do_not_block_other_clients() {
-        let good = serde_json::to_vec(&review_of(&pod(&json!({})))).unwrap();
+        let good = serde_json::to_vec(&admission_review(&pod(&json!({})))).unwrap();
         let state = state();
         let mut flood = tokio::task::JoinSet::new();
         for _ in 0..200 {
@@ -660,7 +660,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_client_gets_one_slot_in_the_queue() {
-        let good = serde_json::to_vec(&review_of(&pod(&json!({})))).unwrap();
+        let good = serde_json::to_vec(&admission_review(&pod(&json!({})))).unwrap();
         let state = state();
         let busy = state.0.decoders.acquire().await.unwrap();
         let order = Arc::new(std::sync::Mutex::new(Vec::new()));

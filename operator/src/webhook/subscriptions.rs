@@ -12,7 +12,7 @@ use pyramid_crds::Subscription;
 use crate::kubernetes::{strip_metadata, watch_config};
 
 /// A lookup of the Subscriptions that Pods reference.
-pub(crate) trait Subscriptions: Send + Sync {
+pub(crate) trait SubscriptionLookup: Send + Sync {
     /// Returns whether the named Subscription allows a service account of its namespace.
     fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess;
 }
@@ -38,7 +38,7 @@ pub(crate) fn watch(
 ) -> (Store<GuardedSubscription>, impl Future<Output = ()> + Send) {
     let (store, writer) = reflector::store();
     let events = watcher(Api::<GuardedSubscription>::all(client), watch_config()).default_backoff();
-    let events = events.modify(keep_accounts).reflect(writer);
+    let events = events.modify(strip_subscription).reflect(writer);
     let fill = async move {
         let mut events = pin!(events);
         while let Some(event) = events.next().await {
@@ -53,7 +53,7 @@ pub(crate) fn watch(
 
 /// Drops everything but the allowed service accounts. Every replica holds this cache, and tenants
 /// control the size of the other fields.
-fn keep_accounts(guarded: &mut GuardedSubscription) {
+fn strip_subscription(guarded: &mut GuardedSubscription) {
     strip_metadata(guarded);
     if let Ok(subscription) = &mut guarded.0 {
         subscription.status = None;
@@ -62,7 +62,7 @@ fn keep_accounts(guarded: &mut GuardedSubscription) {
     }
 }
 
-impl Subscriptions for Store<GuardedSubscription> {
+impl SubscriptionLookup for Store<GuardedSubscription> {
     fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         let Some(guarded) = self.get(&ObjectRef::new(name).within(namespace)) else {
             return SubscriptionAccess::Missing;
@@ -104,7 +104,7 @@ mod tests {
         });
         let mut sent = subscription("audit", &spec);
         sent.0.as_mut().unwrap().status = Some(SubscriptionStatus::default());
-        keep_accounts(&mut sent);
+        strip_subscription(&mut sent);
         let kept = subscription("audit", &json!({ "serviceAccounts": ["auditor"] }));
         assert_eq!(sent.0.unwrap(), kept.0.unwrap());
     }

@@ -15,7 +15,7 @@ use tonic::Request;
 
 use super::*;
 
-const CLUSTER: [u8; 16] = [7; 16];
+const CLUSTER_ID: [u8; 16] = [7; 16];
 
 /// The scripted responses and the recorded requests.
 #[derive(Default)]
@@ -30,7 +30,7 @@ struct AdminScript {
     /// The operator term of each `GetInfo` request.
     terms: Vec<Option<OperatorTerm>>,
     /// Makes `GetInfo` hang.
-    is_silent: bool,
+    is_unresponsive: bool,
     /// Makes `ListConfig` return another page every second, forever.
     is_endless: bool,
 }
@@ -44,7 +44,7 @@ impl FakeAdmin {
     }
 }
 
-fn unexpected<T>() -> Result<Response<T>, Status> {
+fn unexpected_call<T>() -> Result<Response<T>, Status> {
     Err(Status::internal("unexpected call"))
 }
 
@@ -57,7 +57,7 @@ impl Admin for FakeAdmin {
         request: Request<pb::GetInfoRequest>,
     ) -> Result<Response<pb::GetInfoResponse>, Status> {
         self.script().terms.push(OperatorTerm::find(request.metadata()).unwrap());
-        if self.script().is_silent {
+        if self.script().is_unresponsive {
             std::future::pending::<()>().await;
         }
         let response =
@@ -69,7 +69,7 @@ impl Admin for FakeAdmin {
         &self,
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
-        if request.into_inner().cluster_id != CLUSTER.to_vec() {
+        if request.into_inner().cluster_id != CLUSTER_ID.to_vec() {
             return Err(Refusal::new(Reason::Foreign, "wrong cluster id").into());
         }
         Ok(Response::new(pb::BootstrapResponse { node_id: 1 }))
@@ -79,7 +79,7 @@ impl Admin for FakeAdmin {
         &self,
         _: Request<pb::RecoverRequest>,
     ) -> Result<Response<pb::RecoverResponse>, Status> {
-        unexpected()
+        unexpected_call()
     }
 
     async fn put_streams(
@@ -165,54 +165,54 @@ impl Admin for FakeAdmin {
         &self,
         _: Request<pb::AdoptRequest>,
     ) -> Result<Response<pb::AdoptResponse>, Status> {
-        unexpected()
+        unexpected_call()
     }
 
     async fn add_learner(
         &self,
         _: Request<pb::AddLearnerRequest>,
     ) -> Result<Response<pb::AddLearnerResponse>, Status> {
-        unexpected()
+        unexpected_call()
     }
 
     async fn change_membership(
         &self,
         _: Request<pb::ChangeMembershipRequest>,
     ) -> Result<Response<pb::ChangeMembershipResponse>, Status> {
-        unexpected()
+        unexpected_call()
     }
 
     async fn transfer_leadership(
         &self,
         _: Request<pb::TransferLeadershipRequest>,
     ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
-        unexpected()
+        unexpected_call()
     }
 }
 
 /// A connector that opens pipes to the fake service and counts them.
-struct Pipes {
+struct PipeConnector {
     pipes: mpsc::Sender<io::Result<AcceptedConnection>>,
-    opened: AtomicUsize,
+    open_count: AtomicUsize,
     address: Mutex<String>,
 }
 
 #[tonic::async_trait]
-impl Connect for Pipes {
+impl Connect for PipeConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         address.clone_into(&mut self.address.lock());
         let (here, there) = tokio::io::duplex(64 << 10);
         let accepted = AcceptedConnection::new(Box::new(there), Peer::default());
         self.pipes.send(Ok(accepted)).await.map_err(|_gone| io::ErrorKind::ConnectionRefused)?;
-        self.opened.fetch_add(1, Ordering::Relaxed);
+        self.open_count.fetch_add(1, Ordering::Relaxed);
         Ok(Box::new(here))
     }
 }
 
 struct Fixture {
     fake: FakeAdmin,
-    pipes: Arc<Pipes>,
-    writers: Writers,
+    pipes: Arc<PipeConnector>,
+    writers: WriterPool,
     _server: JoinSet<()>,
 }
 
@@ -226,21 +226,21 @@ impl Fixture {
             let serving = net::server().add_service(service);
             serving.serve_with_incoming(ReceiverStream::new(receiver)).await.unwrap();
         });
-        let pipes = Arc::new(Pipes {
+        let pipes = Arc::new(PipeConnector {
             pipes: sender,
-            opened: AtomicUsize::new(0),
+            open_count: AtomicUsize::new(0),
             address: Mutex::default(),
         });
         let connect: Arc<dyn Connect> = pipes.clone();
-        Self { fake, pipes, writers: Writers::plain(connect), _server: server }
+        Self { fake, pipes, writers: WriterPool::plain(connect), _server: server }
     }
 
     fn replica(&self) -> Replica {
         self.writers.replica("shop", "billing", 0).unwrap()
     }
 
-    fn opened(&self) -> usize {
-        self.pipes.opened.load(Ordering::Relaxed)
+    fn connection_count(&self) -> usize {
+        self.pipes.open_count.load(Ordering::Relaxed)
     }
 }
 
@@ -255,7 +255,7 @@ async fn replica_is_dialed_by_headless_name_once() {
         fixture.fake.script().infos.push_back(Ok(info(version)));
         assert_eq!(fixture.replica().get_info().await, Ok(info(version)));
     }
-    assert_eq!(fixture.opened(), 1);
+    assert_eq!(fixture.connection_count(), 1);
     assert_eq!(
         *fixture.pipes.address.lock(),
         "billing-writer-0.billing-writer-peers.shop.svc.k8s.test:7402"
@@ -269,7 +269,7 @@ async fn calls_carry_the_term_after_election() {
     let replica = fixture.replica();
     for leads in [false, true] {
         if leads {
-            fixture.writers.lead(term);
+            fixture.writers.set_term(term);
         }
         fixture.fake.script().infos.push_back(Ok(info("1")));
         assert_eq!(replica.get_info().await, Ok(info("1")));
@@ -287,20 +287,20 @@ async fn only_transport_errors_drop_the_connection() {
     let message = "starting".to_owned();
     assert_eq!(error, AdminError::Unavailable { message, retry_after: Duration::from_millis(250) });
     assert!(fixture.replica().get_info().await.is_ok());
-    assert_eq!(fixture.opened(), 1);
+    assert_eq!(fixture.connection_count(), 1);
 
     let responses = [Err(Status::unavailable("reset")), Ok(info("2"))];
     fixture.fake.script().infos.extend(responses);
     let error = fixture.replica().get_info().await.unwrap_err();
     assert!(matches!(error, AdminError::Unreachable { .. }), "{error:?}");
     assert_eq!(fixture.replica().get_info().await, Ok(info("2")));
-    assert_eq!(fixture.opened(), 2);
+    assert_eq!(fixture.connection_count(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_replica_times_out() {
     let fixture = Fixture::new();
-    fixture.fake.script().is_silent = true;
+    fixture.fake.script().is_unresponsive = true;
     let start = Instant::now();
     let error = fixture.replica().get_info().await.unwrap_err();
     assert_eq!(
@@ -320,13 +320,13 @@ async fn forget_closes_only_that_writers_connections() {
     let other = || fixture.writers.replica("shop", "other-billing", 0).unwrap();
     fixture.replica().get_info().await.unwrap();
     other().get_info().await.unwrap();
-    fixture.writers.forget("shop", "billing");
+    fixture.writers.close_connections("shop", "billing");
     assert_eq!(
         fixture.writers.shared.channels.lock().keys().collect::<Vec<_>>(),
         ["other-billing-writer-0.other-billing-writer-peers.shop.svc.k8s.test:7402"]
     );
     fixture.replica().get_info().await.unwrap();
-    assert_eq!(fixture.opened(), 3);
+    assert_eq!(fixture.connection_count(), 3);
 }
 
 #[tokio::test]
@@ -341,13 +341,13 @@ async fn put_streams_returns_a_result_per_stream() {
     let replica = fixture.replica();
     fixture.fake.script().puts.push_back(pb::PutStreamsResponse { results: results.clone() });
     let two = vec![pb::PutStream::default(), pb::PutStream::default()];
-    let done = replica.put_streams(CLUSTER, two.clone()).await.unwrap();
+    let done = replica.put_streams(CLUSTER_ID, two.clone()).await.unwrap();
     let conflict = AdminError::Conflict { message: "newer".to_owned() };
     assert_eq!(done, [Ok(PutStreamOutcome { stream, created: true }), Err(conflict)]);
 
     let short = results.into_iter().take(1).collect();
     fixture.fake.script().puts.push_back(pb::PutStreamsResponse { results: short });
-    let error = replica.put_streams(CLUSTER, two).await.unwrap_err();
+    let error = replica.put_streams(CLUSTER_ID, two).await.unwrap_err();
     assert!(matches!(error, AdminError::Internal { .. }), "{error:?}");
 }
 
@@ -359,12 +359,12 @@ async fn put_subscriptions_returns_a_result_per_item() {
         vec![pb::PutSubscriptionResult { refused: None }, pb::PutSubscriptionResult { refused }];
     fixture.fake.script().put_subscriptions.push_back(pb::PutSubscriptionsResponse { results });
     let two = vec![pb::PutSubscription::default(), pb::PutSubscription::default()];
-    let done = fixture.replica().put_subscriptions(CLUSTER, two).await.unwrap();
+    let done = fixture.replica().put_subscriptions(CLUSTER_ID, two).await.unwrap();
     assert_eq!(done, [Ok(()), Err(AdminError::Invalid { message: "no streams".to_owned() })]);
 }
 
 /// Collects all pages of a listing.
-async fn listed(fixture: &Fixture) -> Result<Vec<pb::ConfiguredObject>, AdminError> {
+async fn list_all(fixture: &Fixture) -> Result<Vec<pb::ConfiguredObject>, AdminError> {
     let mut objects = Vec::new();
     fixture.replica().list_config(|page| objects.extend(page)).await?;
     Ok(objects)
@@ -377,11 +377,11 @@ async fn list_config_follows_page_tokens() {
     let first = pb::ListConfigResponse { objects: vec![object("a")], next: "stream a".to_owned() };
     let last = pb::ListConfigResponse { objects: vec![object("b")], next: String::new() };
     fixture.fake.script().pages.extend([first.clone(), last]);
-    assert_eq!(listed(&fixture).await, Ok(vec![object("a"), object("b")]));
+    assert_eq!(list_all(&fixture).await, Ok(vec![object("a"), object("b")]));
     assert_eq!(fixture.fake.script().page_tokens, ["", "stream a"]);
 
     fixture.fake.script().pages.push_back(first);
-    let error = listed(&fixture).await.unwrap_err();
+    let error = list_all(&fixture).await.unwrap_err();
     assert!(matches!(error, AdminError::Unreachable { .. }), "{error:?}");
 }
 
@@ -394,12 +394,12 @@ async fn oversized_listing_is_rejected() {
         next: next.to_owned(),
     };
     fixture.fake.script().pages.push_back(page(RESPONSE_BYTES_MAX / 2 + 1, ""));
-    assert!(listed(&fixture).await.is_err());
+    assert!(list_all(&fixture).await.is_err());
     // Many small pages are limited too.
     let pages = vec![page(RESPONSE_BYTES_MAX / 2 - 10, "more"); 7];
     fixture.fake.script().pages.extend(pages);
     let message = "the Writer lists more than 200,000 objects".to_owned();
-    assert_eq!(listed(&fixture).await, Err(AdminError::Internal { message }));
+    assert_eq!(list_all(&fixture).await, Err(AdminError::Internal { message }));
 }
 
 #[test]
@@ -441,7 +441,7 @@ async fn endless_listing_times_out() {
     let fixture = Fixture::new();
     fixture.fake.script().is_endless = true;
     let start = Instant::now();
-    let error = listed(&fixture).await.unwrap_err();
+    let error = list_all(&fixture).await.unwrap_err();
     assert!(matches!(error, AdminError::Unreachable { .. }), "{error:?}");
     assert_eq!(start.elapsed(), LISTING_TIMEOUT);
 }
@@ -460,24 +460,24 @@ async fn stats_returns_the_first_response() {
 async fn refusals_map_to_error_variants() {
     let fixture = Fixture::new();
     let replica = fixture.replica();
-    assert_eq!(replica.bootstrap(CLUSTER).await, Ok(1));
+    assert_eq!(replica.bootstrap(CLUSTER_ID).await, Ok(1));
     let message = "wrong cluster id".to_owned();
     assert_eq!(replica.bootstrap([8; 16]).await, Err(AdminError::OtherCluster { message }));
 
-    assert_eq!(replica.delete_stream(CLUSTER, "shop/orders", 9).await, Ok(9));
-    assert_eq!(replica.set_closed(CLUSTER, "shop/orders", 9, true).await, Ok(()));
+    assert_eq!(replica.delete_stream(CLUSTER_ID, "shop/orders", 9).await, Ok(9));
+    assert_eq!(replica.set_closed(CLUSTER_ID, "shop/orders", 9, true).await, Ok(()));
     let message = "wrong stream id".to_owned();
     assert_eq!(
-        replica.set_closed(CLUSTER, "shop/orders", 9, false).await,
+        replica.set_closed(CLUSTER_ID, "shop/orders", 9, false).await,
         Err(AdminError::Conflict { message })
     );
 
     let object =
         |uid: &str| pb::ObjectRef { uid: uid.to_owned(), generation: 1, ..Default::default() };
-    assert_eq!(replica.delete_subscription(CLUSTER, "shop/s", object("mine")).await, Ok(()));
+    assert_eq!(replica.delete_subscription(CLUSTER_ID, "shop/s", object("mine")).await, Ok(()));
     let message = "declared by another object".to_owned();
     assert_eq!(
-        replica.delete_subscription(CLUSTER, "shop/s", object("theirs")).await,
+        replica.delete_subscription(CLUSTER_ID, "shop/s", object("theirs")).await,
         Err(AdminError::Conflict { message })
     );
 }

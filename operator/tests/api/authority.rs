@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, PostParams};
 use pyramid_crds::Writer;
 use pyramid_e2e::process::wait_until;
 use pyramid_operator::CaSecretData;
-use pyramid_operator::pki::authority::{self, Error, SECRET};
+use pyramid_operator::pki::authority::{self, CA_SECRET_NAME, Error};
 use pyramid_operator::settings::Settings;
 use pyramid_protocol::{SystemClock, SystemEntropy};
 use pyramid_tls::{Authority, bundle};
@@ -25,7 +25,7 @@ use crate::world::{Fault, FaultyClient};
 
 /// A cluster has a single webhook configuration, and creating a CA reads it. Tests that change it
 /// take this lock exclusively.
-pub(crate) static WEBHOOK: RwLock<()> = RwLock::const_new(());
+pub(crate) static WEBHOOK_LOCK: RwLock<()> = RwLock::const_new(());
 
 /// Returns settings that allow Writers in the operator's namespace and in `writer_namespaces`.
 fn settings(writer_namespaces: &[&str]) -> Settings {
@@ -54,7 +54,7 @@ async fn load(
 }
 
 async fn secret(world: &TestEnv) -> Option<Secret> {
-    world.get(SECRET).await
+    world.get(CA_SECRET_NAME).await
 }
 
 /// Returns a Secret with the labels of one that the operator created for a Writer.
@@ -65,7 +65,7 @@ fn writer_secret(name: &str) -> Value {
 
 #[tokio::test]
 async fn ca_is_created_once_and_then_loaded() {
-    let _shared = WEBHOOK.read().await;
+    let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-first").await;
     // Unrelated Secrets do not prevent the creation.
     world.create::<Secret>(writer_secret("main-writer-kek")).await;
@@ -87,7 +87,7 @@ async fn ca_is_created_once_and_then_loaded() {
 #[tokio::test]
 async fn concurrent_replicas_agree_on_one_ca() {
     const REPLICAS: usize = 4;
-    let _shared = WEBHOOK.read().await;
+    let _shared = WEBHOOK_LOCK.read().await;
     let world = Arc::new(TestEnv::new("authority-at-once").await);
     // Every replica sees that the Secret is missing before any of them writes.
     let together = Arc::new(Barrier::new(REPLICAS));
@@ -107,7 +107,7 @@ async fn concurrent_replicas_agree_on_one_ca() {
 
 #[tokio::test]
 async fn ca_is_loaded_after_lost_create_response() {
-    let _shared = WEBHOOK.read().await;
+    let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-unheard").await;
     let connection = world.connection();
     connection.set_fault(Fault::LostResponse);
@@ -123,7 +123,7 @@ async fn ca_is_loaded_after_lost_create_response() {
 
 #[tokio::test]
 async fn forbidden_read_is_not_treated_as_missing() {
-    let _shared = WEBHOOK.read().await;
+    let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-forbidden").await;
     let connection = world.connection();
     connection.set_fault(Fault::Forbidden);
@@ -139,7 +139,7 @@ async fn forbidden_read_is_not_treated_as_missing() {
 
 #[tokio::test]
 async fn ca_is_not_recreated_while_writer_secret_exists() {
-    let _shared = WEBHOOK.read().await;
+    let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-gone").await;
     let shop = TestEnv::new("authority-gone-shop").await;
     install_crds(&world.client).await;
@@ -155,7 +155,7 @@ async fn ca_is_not_recreated_while_writer_secret_exists() {
     assert_eq!(secret(&world).await, None);
     // The Secret is ignored if Writers are not allowed in its namespace.
     assert!(load(&world, &connection, &settings(&[])).await.is_ok());
-    world.delete::<Secret>(SECRET).await;
+    world.delete::<Secret>(CA_SECRET_NAME).await;
     shop.delete::<Secret>("main-writer-tls").await;
     shop.delete::<Writer>("main").await;
     assert!(load(&world, &connection, &settings(&["authority-gone-shop"])).await.is_ok());
@@ -163,7 +163,7 @@ async fn ca_is_not_recreated_while_writer_secret_exists() {
 
 #[tokio::test]
 async fn ca_is_not_recreated_while_webhook_has_a_bundle() {
-    let _exclusive = WEBHOOK.write().await;
+    let _exclusive = WEBHOOK_LOCK.write().await;
     let world = TestEnv::new("authority-webhook").await;
     let root = Authority::generate("test.local", Duration::from_secs(86_400), &SystemClock);
     let configuration = |bundle: Value| {
@@ -200,23 +200,23 @@ async fn ca_is_not_recreated_while_webhook_has_a_bundle() {
 
 #[tokio::test]
 async fn damaged_secret_is_reported_and_left_unchanged() {
-    let _shared = WEBHOOK.read().await;
+    let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-damaged").await;
     load(&world, &world.connection(), &settings(&[])).await.unwrap();
     let good = secret(&world).await.unwrap();
     // The API server does not allow removing a key from a TLS Secret, so corrupt it instead.
     let damage = json!({"data": {"tls.key": ByteString(b"junk".to_vec())}});
-    let damaged = world.change::<Secret>(SECRET, damage).await;
+    let damaged = world.change::<Secret>(CA_SECRET_NAME, damage).await;
     let error = load(&world, &world.connection(), &settings(&[])).await.unwrap_err();
     assert!(matches!(error, Error::Damaged(_)), "{error}");
     assert_eq!(secret(&world).await.unwrap(), damaged);
-    world.change::<Secret>(SECRET, json!({"data": good.data})).await;
+    world.change::<Secret>(CA_SECRET_NAME, json!({"data": good.data})).await;
     assert!(load(&world, &world.connection(), &settings(&[])).await.is_ok());
 }
 
 #[tokio::test]
 async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
-    let _shared = WEBHOOK.read().await;
+    let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-watched").await;
     let created = load(&world, &world.connection(), &settings(&[])).await.unwrap();
     let root = created.bundle_pem.clone();
@@ -236,17 +236,19 @@ async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
     let trusted = || trust.borrow().bundle_pem.clone();
     let both = bundle::join(&[&root, &next]).unwrap();
     let with_next = json!({"data": {"next.crt": ByteString(next.clone().into_bytes())}});
-    world.change::<Secret>(SECRET, with_next.clone()).await;
+    world.change::<Secret>(CA_SECRET_NAME, with_next.clone()).await;
     wait_until("both roots are trusted", DEADLINE, async || Ok(trusted() == both)).await.unwrap();
 
     // Write junk, then a valid Secret. Once the latter is applied, the junk has been processed.
     let good = secret(&world).await.unwrap().data;
     let junk = ByteString(b"junk".to_vec());
-    world.change::<Secret>(SECRET, json!({"data": {"tls.key": junk, "next.crt": null}})).await;
-    world.delete::<Secret>(SECRET).await;
+    world
+        .change::<Secret>(CA_SECRET_NAME, json!({"data": {"tls.key": junk, "next.crt": null}}))
+        .await;
+    world.delete::<Secret>(CA_SECRET_NAME).await;
     assert_eq!(trusted(), both);
     let without = json!({
-        "metadata": {"name": SECRET},
+        "metadata": {"name": CA_SECRET_NAME},
         "type": "kubernetes.io/tls",
         "data": {"tls.crt": good.as_ref().unwrap()["tls.crt"], "tls.key": good.unwrap()["tls.key"]},
     });

@@ -36,7 +36,7 @@ use crate::world::{Fault, FaultyClient};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// An annotation that requests a pusher.
-const APPEND: &str = "pyramid.dev/append";
+const APPEND_ANNOTATION: &str = "pyramid.dev/append";
 
 /// An issuer that listens on its own port, without TLS.
 struct TestIssuer {
@@ -56,13 +56,13 @@ impl TestIssuer {
         let (subscriptions, mut writer) = reflector::store();
         let (access, _streams) = AccessCache::new(subscriptions);
         writer.apply_watcher_event(&watcher::Event::InitDone);
-        Self::with(world, access).await
+        Self::with_access(world, access).await
     }
 
-    async fn with(world: &TestEnv, access: AccessCache) -> Self {
+    async fn with_access(world: &TestEnv, access: AccessCache) -> Self {
         let connection = world.connection();
         let authority = Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap();
-        let (sender, trust) = watch::channel(Arc::new(CaSecretData::of(authority)));
+        let (sender, trust) = watch::channel(Arc::new(CaSecretData::from_authority(authority)));
         let metrics = Metrics::default();
         let issuer = Issuer {
             client: connection.client(),
@@ -96,10 +96,11 @@ impl TestIssuer {
     }
 
     async fn outcome(&self, token: &str) -> RecordedOutcome {
-        let counts = || ALL.map(|issue| self.metrics.issuer_requests.get(issue));
+        let counts = || ALL_OUTCOMES.map(|issue| self.metrics.issuer_requests.get(issue));
         let before = counts();
         let response = self.request_certificate(token).await;
-        let changed = before.into_iter().zip(counts()).zip(ALL).filter(|((a, b), _)| a != b);
+        let changed =
+            before.into_iter().zip(counts()).zip(ALL_OUTCOMES).filter(|((a, b), _)| a != b);
         let counted: Vec<IssueOutcome> = changed.map(|(_, issue)| issue).collect();
         assert_eq!(counted.len(), 1, "{counted:?}");
         let refused = response.err().map(|refusal| {
@@ -135,7 +136,7 @@ impl TestIssuer {
 }
 
 /// The outcomes that can occur in these tests.
-const ALL: [IssueOutcome; 13] = [
+const ALL_OUTCOMES: [IssueOutcome; 13] = [
     IssueOutcome::Pod,
     IssueOutcome::Unbound,
     IssueOutcome::OtherAudience,
@@ -151,13 +152,13 @@ const ALL: [IssueOutcome; 13] = [
     IssueOutcome::NotReady,
 ];
 
-fn denied(issue: IssueOutcome, text: impl Into<String>) -> RecordedOutcome {
+fn denied_outcome(issue: IssueOutcome, text: impl Into<String>) -> RecordedOutcome {
     (issue, Some((Reason::Denied, text.into())))
 }
 
 /// Returns the expected outcome for a token that is refused with `message`.
-fn refused(issue: IssueOutcome, message: &str) -> RecordedOutcome {
-    denied(
+fn token_refusal(issue: IssueOutcome, message: &str) -> RecordedOutcome {
+    denied_outcome(
         issue,
         format!(
             "invalid token: {message}; use a token with the audience pyramid-issuer, for example \
@@ -169,8 +170,8 @@ fn refused(issue: IssueOutcome, message: &str) -> RecordedOutcome {
 #[tokio::test]
 async fn pod_token_yields_service_account_certificate() {
     let world = TestEnv::new("issuer-pod").await;
-    world.account().await;
-    let pod = world.pod("web-0", &[APPEND]).await;
+    world.create_account().await;
+    let pod = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
     let service = TestIssuer::open(&world).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
     let started_ms = SystemClock.wall_ms();
@@ -196,13 +197,13 @@ async fn pod_token_yields_service_account_certificate() {
 #[tokio::test]
 async fn token_for_another_audience_is_refused() {
     let world = TestEnv::new("issuer-audience").await;
-    world.account().await;
-    let pod = world.pod("web-0", &[APPEND]).await;
+    world.create_account().await;
+    let pod = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
     let service = TestIssuer::open(&world).await;
     let api_server = "https://kubernetes.default.svc.cluster.local";
     for audience in ["other", api_server] {
         let token = world.token(audience, Some(&pod)).await;
-        let expected = refused(IssueOutcome::OtherAudience, "it is for another audience");
+        let expected = token_refusal(IssueOutcome::OtherAudience, "it is for another audience");
         assert_eq!(service.outcome(&token).await, expected);
     }
     let token = world.token(AUDIENCE, Some(&pod)).await;
@@ -212,7 +213,7 @@ async fn token_for_another_audience_is_refused() {
 #[tokio::test]
 async fn token_needs_valid_times_and_signature() {
     let world = TestEnv::new("issuer-times").await;
-    let account = world.account().await;
+    let account = world.create_account().await;
     let service = TestIssuer::open(&world).await;
     let signed = |from, to| world.signed_token(&account, from, to);
     let good = signed(-60, 3600);
@@ -234,17 +235,17 @@ async fn token_needs_valid_times_and_signature() {
         (String::new(), IssueOutcome::BadToken, "it is not a service account token"),
     ];
     for (token, issue, message) in cases {
-        assert_eq!(service.outcome(&token).await, refused(issue, message));
+        assert_eq!(service.outcome(&token).await, token_refusal(issue, message));
     }
 }
 
 #[tokio::test]
 async fn token_of_a_deleted_pod_is_refused() {
     let world = TestEnv::new("issuer-gone").await;
-    world.account().await;
+    world.create_account().await;
     let service = TestIssuer::open(&world).await;
-    let replaced = world.pod("web-0", &[APPEND]).await;
-    let deleted = world.pod("web-1", &[APPEND]).await;
+    let replaced = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
+    let deleted = world.create_pod("web-1", &[APPEND_ANNOTATION]).await;
     let of_replaced = world.token(AUDIENCE, Some(&replaced)).await;
     let of_deleted = world.token(AUDIENCE, Some(&deleted)).await;
     for token in [&of_replaced, &of_deleted] {
@@ -256,12 +257,12 @@ async fn token_of_a_deleted_pod_is_refused() {
         let outcome = service.outcome(&of_replaced).await;
         let gone = "the pod issuer-gone/web-0 that this token is bound to no longer exists";
         if outcome.0 != IssueOutcome::InvalidatedToken {
-            assert_eq!(outcome, denied(issue, gone));
+            assert_eq!(outcome, denied_outcome(issue, gone));
         }
     };
     world.delete::<Pod>("web-0").await;
     check_cached(IssueOutcome::PodGone).await;
-    let pod = world.pod("web-0", &[APPEND]).await;
+    let pod = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
     check_cached(IssueOutcome::PodReplaced).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
     assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
@@ -276,19 +277,19 @@ async fn token_of_a_deleted_pod_is_refused() {
         pod.uid().unwrap(),
         replaced.uid().unwrap()
     );
-    assert_eq!(last, refused(IssueOutcome::InvalidatedToken, &message));
+    assert_eq!(last, token_refusal(IssueOutcome::InvalidatedToken, &message));
     let last =
         service.outcome_after(&of_deleted, &[IssueOutcome::PodGone, IssueOutcome::Limited]).await;
     let message = "[invalid bearer token, service account token has been invalidated]";
-    assert_eq!(last, refused(IssueOutcome::InvalidatedToken, message));
+    assert_eq!(last, token_refusal(IssueOutcome::InvalidatedToken, message));
 }
 
 #[tokio::test]
 async fn token_of_a_deleted_account_is_refused() {
     let world = TestEnv::new("issuer-account").await;
-    let first = world.account().await;
+    let first = world.create_account().await;
     let service = TestIssuer::open(&world).await;
-    let pod = world.pod("web-0", &[APPEND]).await;
+    let pod = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
     let (old, other) =
         (world.token(AUDIENCE, Some(&pod)).await, world.token(AUDIENCE, Some(&pod)).await);
     assert_eq!(service.outcome(&old).await, (IssueOutcome::Pod, None));
@@ -297,15 +298,18 @@ async fn token_of_a_deleted_account_is_refused() {
     let passing = [IssueOutcome::Pod, IssueOutcome::Limited];
     assert_eq!(
         service.outcome_after(&other, &passing).await,
-        refused(IssueOutcome::InvalidatedToken, message)
+        token_refusal(IssueOutcome::InvalidatedToken, message)
     );
-    let second = world.account().await;
+    let second = world.create_account().await;
     let message = format!(
         "[invalid bearer token, service account UID ({}) does not match claim ({})]",
         second.uid().unwrap(),
         first.uid().unwrap()
     );
-    assert_eq!(service.outcome(&other).await, refused(IssueOutcome::InvalidatedToken, &message));
+    assert_eq!(
+        service.outcome(&other).await,
+        token_refusal(IssueOutcome::InvalidatedToken, &message)
+    );
     let token = world.token(AUDIENCE, Some(&pod)).await;
     assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
 }
@@ -313,28 +317,28 @@ async fn token_of_a_deleted_account_is_refused() {
 #[tokio::test]
 async fn finished_pod_is_refused() {
     let world = TestEnv::new("issuer-finished").await;
-    world.account().await;
+    world.create_account().await;
     let service = TestIssuer::open(&world).await;
-    let pod = world.pod("web-0", &[APPEND]).await;
+    let pod = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
     world.set_phase("web-0", "Running").await;
     assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
     world.set_phase("web-0", "Succeeded").await;
     let text = "the pod issuer-finished/web-0 that this token is bound to has finished";
-    assert_eq!(service.outcome(&token).await, denied(IssueOutcome::PodFinished, text));
+    assert_eq!(service.outcome(&token).await, denied_outcome(IssueOutcome::PodFinished, text));
 }
 
 #[tokio::test]
 async fn unannotated_holder_needs_an_access_list() {
     let world = TestEnv::new("issuer-named").await;
     install_crds(&world.client).await;
-    world.account().await;
+    world.create_account().await;
     let (subscriptions, mut writer): (_, Writer<DeserializeGuard<Subscription>>) =
         reflector::store();
     writer.apply_watcher_event(&watcher::Event::InitDone);
     let (access, streams) = AccessCache::new(subscriptions);
-    let mut service = TestIssuer::with(&world, access.clone()).await;
-    let unannotated = world.pod("web-0", &[]).await;
+    let mut service = TestIssuer::with_access(&world, access.clone()).await;
+    let unannotated = world.create_pod("web-0", &[]).await;
     let tokens =
         [world.token(AUDIENCE, None).await, world.token(AUDIENCE, Some(&unannotated)).await];
     for token in &tokens {
@@ -348,7 +352,7 @@ async fn unannotated_holder_needs_an_access_list() {
         let text = "no Stream or Subscription grants access to service account issuer-named/web; \
             add it to spec.appenders or spec.subscribers of a Stream, or annotate the pod with \
             pyramid.dev/subscriptions or pyramid.dev/append";
-        assert_eq!(service.outcome(token).await, denied(IssueOutcome::NotAuthorized, text));
+        assert_eq!(service.outcome(token).await, denied_outcome(IssueOutcome::NotAuthorized, text));
     }
     let spec = json!({"appenders": [{"serviceAccount": "web"}], "subscribers": []});
     let stream = json!({
@@ -373,9 +377,12 @@ async fn unannotated_holder_needs_an_access_list() {
 #[tokio::test]
 async fn holder_is_rate_limited_after_five_requests() {
     let world = TestEnv::new("issuer-often").await;
-    world.account().await;
+    world.create_account().await;
     let service = TestIssuer::open(&world).await;
-    let pods = [world.pod("web-0", &[APPEND]).await, world.pod("web-1", &[APPEND]).await];
+    let pods = [
+        world.create_pod("web-0", &[APPEND_ANNOTATION]).await,
+        world.create_pod("web-1", &[APPEND_ANNOTATION]).await,
+    ];
     let token = world.token(AUDIENCE, Some(&pods[0])).await;
     // A second token for the same Pod shares the rate limit.
     let other_token = world.token(AUDIENCE, Some(&pods[0])).await;
@@ -405,8 +412,8 @@ async fn holder_is_rate_limited_after_five_requests() {
 #[tokio::test]
 async fn api_server_error_is_retryable() {
     let world = TestEnv::new("issuer-forbidden").await;
-    world.account().await;
-    let pod = world.pod("web-0", &[APPEND]).await;
+    world.create_account().await;
+    let pod = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
     let service = TestIssuer::open(&world).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
     service.connection.set_fault(Fault::Forbidden);
@@ -422,12 +429,12 @@ pub(crate) const AUDIENCE: &str = "pyramid-issuer";
 
 impl TestEnv {
     /// Creates the service account `web`.
-    pub(crate) async fn account(&self) -> ServiceAccount {
+    pub(crate) async fn create_account(&self) -> ServiceAccount {
         self.create(json!({"metadata": {"name": "web"}})).await
     }
 
     /// Creates a Pod with that service account. It stays `Pending` because no kubelet runs.
-    pub(crate) async fn pod(&self, name: &str, annotations: &[&str]) -> Pod {
+    pub(crate) async fn create_pod(&self, name: &str, annotations: &[&str]) -> Pod {
         let annotations: Value = annotations.iter().map(|name| (*name, "*")).collect();
         self.create(json!({
             "metadata": {"name": name, "annotations": annotations},

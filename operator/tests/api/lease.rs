@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
-use pyramid_operator::leader::{ElectionCandidate, LEASE, Leadership};
+use pyramid_operator::leader::{ElectionCandidate, LEASE_NAME, Leadership};
 use pyramid_protocol::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
@@ -19,10 +19,10 @@ use crate::world::{DEADLINE, TestEnv};
 use crate::world::{Fault, FaultyClient};
 
 /// The lease never expires during a test.
-const DURATION: Duration = Duration::from_secs(3600);
+const LEASE_DURATION: Duration = Duration::from_secs(3600);
 
 /// Makes a single attempt to acquire the lease, by cancelling the candidate in advance.
-async fn try_once(
+async fn try_acquire(
     world: &TestEnv,
     connection: &FaultyClient,
     identity: &str,
@@ -30,7 +30,7 @@ async fn try_once(
     let candidate = ElectionCandidate {
         leases: kube::Api::namespaced(connection.client(), &world.namespace),
         identity: identity.to_owned(),
-        duration: DURATION,
+        duration: LEASE_DURATION,
         clock: Arc::new(SystemClock),
     };
     let shutdown = CancellationToken::new();
@@ -40,7 +40,7 @@ async fn try_once(
 
 /// Acquires a lease that is known to be free.
 async fn acquire(world: &TestEnv, identity: &str) -> Leadership {
-    try_once(world, &world.connection(), identity).await.unwrap()
+    try_acquire(world, &world.connection(), identity).await.unwrap()
 }
 
 /// Lets all candidates read the lease before any of them writes. Returns the winners with their
@@ -51,7 +51,7 @@ async fn race(world: &TestEnv, identities: &[&'static str]) -> Vec<(&'static str
         let connection = world.connection();
         connection.set_fault(Fault::SyncWrites(Arc::clone(&barrier)));
         async move {
-            let leadership = try_once(world, &connection, identity).await?;
+            let leadership = try_acquire(world, &connection, identity).await?;
             Some((*identity, leadership.transitions()))
         }
     });
@@ -59,7 +59,7 @@ async fn race(world: &TestEnv, identities: &[&'static str]) -> Vec<(&'static str
 }
 
 async fn lease(world: &TestEnv) -> Lease {
-    world.get(LEASE).await.unwrap()
+    world.get(LEASE_NAME).await.unwrap()
 }
 
 /// Returns the holder and the transition count.
@@ -68,7 +68,7 @@ async fn holder(world: &TestEnv) -> (Option<String>, Option<i32>) {
     (spec.holder_identity, spec.lease_transitions)
 }
 
-fn held_by(identity: &str, transitions: i32) -> (Option<String>, Option<i32>) {
+fn lease_held_by(identity: &str, transitions: i32) -> (Option<String>, Option<i32>) {
     (Some(identity.to_owned()), Some(transitions))
 }
 
@@ -100,17 +100,17 @@ async fn one_candidate_wins_the_race_to_create() {
     let world = TestEnv::new("lease-at-once").await;
     let leaders = race(&world, &["a", "b", "c"]).await;
     let &[(leader, 1)] = &*leaders else { panic!("{leaders:?}") };
-    assert_eq!(holder(&world).await, held_by(leader, 1));
+    assert_eq!(holder(&world).await, lease_held_by(leader, 1));
 }
 
 #[tokio::test]
 async fn one_candidate_wins_the_race_for_a_free_lease() {
     let world = TestEnv::new("lease-free").await;
-    let free = json!({"metadata": {"name": LEASE}, "spec": {"leaseTransitions": 1}});
+    let free = json!({"metadata": {"name": LEASE_NAME}, "spec": {"leaseTransitions": 1}});
     world.create::<Lease>(free).await;
     let leaders = race(&world, &["a", "b", "c"]).await;
     let &[(leader, 2)] = &*leaders else { panic!("{leaders:?}") };
-    assert_eq!(holder(&world).await, held_by(leader, 2));
+    assert_eq!(holder(&world).await, lease_held_by(leader, 2));
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn released_lease_is_free_immediately() {
     let world = TestEnv::new("lease-released").await;
     let first = acquire(&world, "a").await;
     assert!(
-        try_once(&world, &world.connection(), "b").await.is_none(),
+        try_acquire(&world, &world.connection(), "b").await.is_none(),
         "two leaders at the same time"
     );
     first.release().await;
@@ -128,7 +128,7 @@ async fn released_lease_is_free_immediately() {
         json!({"leaseDurationSeconds": 3600, "leaseTransitions": 1, "renewTime": renewed});
     assert_eq!(spec, released);
     let second = acquire(&world, "b").await;
-    assert_eq!((second.transitions(), holder(&world).await), (2, held_by("b", 2)));
+    assert_eq!((second.transitions(), holder(&world).await), (2, lease_held_by("b", 2)));
 }
 
 #[tokio::test]
@@ -136,10 +136,10 @@ async fn candidate_reacquires_lease_after_lost_response() {
     let world = TestEnv::new("lease-unheard").await;
     let connection = world.connection();
     connection.set_fault(Fault::LostResponse);
-    assert!(try_once(&world, &connection, "a").await.is_none());
-    assert_eq!(holder(&world).await, held_by("a", 1));
-    let leadership = try_once(&world, &connection, "a").await.unwrap();
-    assert_eq!((leadership.transitions(), holder(&world).await), (2, held_by("a", 2)));
+    assert!(try_acquire(&world, &connection, "a").await.is_none());
+    assert_eq!(holder(&world).await, lease_held_by("a", 1));
+    let leadership = try_acquire(&world, &connection, "a").await.unwrap();
+    assert_eq!((leadership.transitions(), holder(&world).await), (2, lease_held_by("a", 2)));
 }
 
 #[tokio::test]
@@ -147,7 +147,7 @@ async fn former_leader_cannot_release_successors_lease() {
     let world = TestEnv::new("lease-taken").await;
     let first = acquire(&world, "a").await;
     // Simulate the expiry of the first leader's lease.
-    world.change::<Lease>(LEASE, json!({"spec": {"holderIdentity": "b"}})).await;
+    world.change::<Lease>(LEASE_NAME, json!({"spec": {"holderIdentity": "b"}})).await;
     let second = acquire(&world, "b").await;
     assert_eq!(second.transitions(), 2);
     let before = lease(&world).await;
@@ -159,10 +159,10 @@ async fn former_leader_cannot_release_successors_lease() {
 async fn former_leader_does_not_recreate_a_deleted_lease() {
     let world = TestEnv::new("lease-deleted").await;
     let first = acquire(&world, "a").await;
-    world.delete::<Lease>(LEASE).await;
+    world.delete::<Lease>(LEASE_NAME).await;
     first.release().await;
-    assert_eq!(world.get::<Lease>(LEASE).await, None);
+    assert_eq!(world.get::<Lease>(LEASE_NAME).await, None);
     // A candidate that never saw the lease cannot know its transition count.
     let next = acquire(&world, "b").await;
-    assert_eq!((next.transitions(), holder(&world).await), (1, held_by("b", 1)));
+    assert_eq!((next.transitions(), holder(&world).await), (1, lease_held_by("b", 1)));
 }

@@ -13,7 +13,7 @@ use pyramid_e2e::process::{TestDir, wait_until};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
-use crate::authority::WEBHOOK;
+use crate::authority::WEBHOOK_LOCK;
 use crate::world::{DEADLINE, TestEnv, install_crds};
 
 /// The launch configuration of an operator process. Dropping the returned child kills it.
@@ -55,7 +55,7 @@ const SETTINGS: &str = "{writerImage: 'writer:1', writerNamespaces: ['*'], \
                         pusher: {image: 'pusher:1'}, waits: {leaseSeconds: 140}}";
 
 /// Adds the value `Later` to an enum field in the spec of a CRD.
-async fn allow(world: &TestEnv, plural: &str, field: &str) {
+async fn extend_crd_enum(world: &TestEnv, plural: &str, field: &str) {
     let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
     let path = format!("{spec}/{field}/enum/-");
     let patch = json!([{"op": "add", "path": path, "value": "Later"}]);
@@ -83,7 +83,7 @@ async fn conditions(world: &TestEnv, plural: &str) -> Vec<Value> {
 
 #[tokio::test]
 async fn undecodable_object_is_reported_in_its_status() {
-    let _exclusive = WEBHOOK.write().await;
+    let _exclusive = WEBHOOK_LOCK.write().await;
     let world = TestEnv::new("unreadable").await;
     install_crds(&world.client).await;
     let streams = json!([{"name": "orders"}]);
@@ -99,7 +99,7 @@ async fn undecodable_object_is_reported_in_its_status() {
         ),
     ];
     for (kind, plural, field, spec) in &objects {
-        allow(&world, plural, field).await;
+        extend_crd_enum(&world, plural, field).await;
         let object = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
             "kind": kind,

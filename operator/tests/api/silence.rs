@@ -21,7 +21,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::authority::WEBHOOK;
+use crate::authority::WEBHOOK_LOCK;
 use crate::program::Operator;
 use crate::world::{DEADLINE, TestEnv, install_crds};
 
@@ -32,20 +32,20 @@ const SETTINGS: &str = "{writerImage: 'writer:1', writerNamespaces: [], \
 /// Each lost request delays the operator by 30 seconds.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
-type LossyPatterns = Arc<Mutex<Vec<String>>>;
+type DropPaths = Arc<Mutex<Vec<String>>>;
 
 /// A proxy for the API server that drops selected requests.
-struct Proxy {
+struct LossyProxy {
     address: SocketAddr,
     /// The next write to each of these paths is dropped.
-    lossy: LossyPatterns,
+    drop_paths: DropPaths,
     /// The proxy stops when this is dropped.
     _serving: JoinSet<io::Result<()>>,
 }
 
-impl Proxy {
+impl LossyProxy {
     async fn start(client: Client, lossy: Vec<String>) -> Self {
-        let lossy: LossyPatterns = Arc::new(Mutex::new(lossy));
+        let lossy: DropPaths = Arc::new(Mutex::new(lossy));
         let paths = Arc::clone(&lossy);
         let router = Router::new().fallback(move |request: Request<Body>| {
             forward(client.clone(), Arc::clone(&paths), request)
@@ -54,20 +54,20 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let mut serving = JoinSet::new();
         serving.spawn(axum::serve(listener, router).into_future());
-        Self { address, lossy, _serving: serving }
+        Self { address, drop_paths: lossy, _serving: serving }
     }
 }
 
 /// Returns whether to drop this request, and if so removes its path from the list.
-fn take_loss(lossy: &LossyPatterns, request: &Request<Body>) -> bool {
+fn take_drop_rule(lossy: &DropPaths, request: &Request<Body>) -> bool {
     let mut lossy = lossy.lock().unwrap();
     let found = lossy.iter().position(|path| path == request.uri().path());
     let found = found.filter(|_| request.method() != Method::GET);
     found.map(|index| lossy.swap_remove(index)).is_some()
 }
 
-async fn forward(client: Client, lossy: LossyPatterns, request: Request<Body>) -> Response {
-    if take_loss(&lossy, &request) {
+async fn forward(client: Client, lossy: DropPaths, request: Request<Body>) -> Response {
+    if take_drop_rule(&lossy, &request) {
         return pending().await;
     }
     let (mut head, body) = request.into_parts();
@@ -99,7 +99,7 @@ fn kubeconfig(directory: &TestDir, server: SocketAddr) -> PathBuf {
 
 #[tokio::test]
 async fn each_controller_continues_after_a_lost_request() {
-    let _exclusive = WEBHOOK.write().await;
+    let _exclusive = WEBHOOK_LOCK.write().await;
     let world = TestEnv::new("silence").await;
     install_crds(&world.client).await;
     let objects = [
@@ -118,7 +118,7 @@ async fn each_controller_continues_after_a_lost_request() {
         status("subscriptions", "copy"),
         format!("/api/v1/namespaces/{namespace}/configmaps/pyramid-bootstrap"),
     ];
-    let proxy = Proxy::start(world.client.clone(), lossy).await;
+    let proxy = LossyProxy::start(world.client.clone(), lossy).await;
     for (kind, plural, name, spec) in &objects {
         let object = json!({
             "apiVersion": "pyramid.dev/v1alpha1",
@@ -147,7 +147,7 @@ async fn each_controller_continues_after_a_lost_request() {
     }
     let is_written = async || Ok(world.get::<ConfigMap>("pyramid-bootstrap").await.is_some());
     wait_until("the ConfigMap is written", RECOVERY_TIMEOUT, is_written).await.unwrap();
-    let remaining = proxy.lossy.lock().unwrap().clone();
+    let remaining = proxy.drop_paths.lock().unwrap().clone();
     assert!(remaining.is_empty(), "no request was dropped for {remaining:?}");
 }
 

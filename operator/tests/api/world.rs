@@ -75,7 +75,7 @@ impl TestEnv {
     }
 
     /// Patches an object as another client would.
-    pub(crate) async fn change<K: TestObject>(&self, name: &str, change: Value) -> K {
+    pub(crate) async fn patch<K: TestObject>(&self, name: &str, change: Value) -> K {
         let change = Patch::Merge(change);
         self.api().patch(name, &PatchParams::default(), &change).await.unwrap()
     }
@@ -114,8 +114,8 @@ impl<K> TestObject for K where
 
 /// Installs the Pyramid CRDs once per process.
 pub(crate) async fn install_crds(client: &Client) {
-    static INSTALLED: OnceCell<()> = OnceCell::const_new();
-    INSTALLED
+    static CRDS_INSTALLED: OnceCell<()> = OnceCell::const_new();
+    CRDS_INSTALLED
         .get_or_init(async || {
             let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
             for definition in definition::all() {

@@ -4,14 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{APPEND_PORT, PUSHES_MAX, SUBSCRIPTIONS_MAX, port_or};
+use crate::config::{APPEND_PORT, DEFAULT_PUSHES_MAX, SUBSCRIPTIONS_MAX, parse_port_or_default};
 use crate::health::Readiness;
 use crate::{config, drain};
 
 /// The default port for health checks and metrics.
 const OPS_PORT: u16 = 7411;
 /// The maximum number of streams in the `append` annotation.
-const APPEND_MAX: usize = 64;
+const APPEND_STREAMS_MAX: usize = 64;
 /// The maximum length of a Kubernetes object name.
 const NAME_LEN_MAX: usize = 253;
 
@@ -54,17 +54,17 @@ pub struct Args {
     append: String,
 
     /// Port of the application on 127.0.0.1. Defaults to the port in each Subscription.
-    #[arg(long, env = "PYRAMID_APP_PORT", value_parser = port_or::<0>)]
+    #[arg(long, env = "PYRAMID_APP_PORT", value_parser = parse_port_or_default::<0>)]
     app_port: Option<u16>,
 
     /// Port of the Local service on 127.0.0.1.
     #[arg(long, env = "PYRAMID_APPEND_PORT", default_value_t = APPEND_PORT,
-          value_parser = port_or::<APPEND_PORT>)]
+          value_parser = parse_port_or_default::<APPEND_PORT>)]
     append_port: u16,
 
     /// Port for health checks and metrics, on all addresses of the pod.
     #[arg(long, env = "PYRAMID_OPS_PORT", default_value_t = OPS_PORT,
-          value_parser = port_or::<OPS_PORT>)]
+          value_parser = parse_port_or_default::<OPS_PORT>)]
     ops_port: u16,
 
     /// Termination grace period of the pod, in seconds.
@@ -162,16 +162,16 @@ impl TryFrom<Args> for Config {
 
     fn try_from(args: Args) -> Result<Self, Error> {
         for text in [&args.pod_name, &args.pod_namespace] {
-            if !is_name(text) {
+            if !is_object_name(text) {
                 return Err(Error::Pod { text: text.clone() });
             }
         }
-        let subscriptions = list(&args.subscriptions, SUBSCRIPTIONS_MAX)?;
-        if let Some(text) = subscriptions.iter().find(|name| !is_name(name)) {
+        let subscriptions = parse_name_list(&args.subscriptions, SUBSCRIPTIONS_MAX)?;
+        if let Some(text) = subscriptions.iter().find(|name| !is_object_name(name)) {
             return Err(Error::Subscription { text: text.clone() });
         }
-        let append = list(&args.append, APPEND_MAX)?;
-        if let Some(text) = append.iter().find(|stream| !is_stream(stream)) {
+        let append = parse_name_list(&args.append, APPEND_STREAMS_MAX)?;
+        if let Some(text) = append.iter().find(|stream| !is_stream_name(stream)) {
             return Err(Error::Append { text: text.clone() });
         }
         let grace = Duration::from_secs(args.grace_seconds.into());
@@ -191,7 +191,7 @@ impl TryFrom<Args> for Config {
             bootstrap: args.bootstrap,
             token: args.token,
             identity: args.identity,
-            pushes_max: PUSHES_MAX,
+            pushes_max: DEFAULT_PUSHES_MAX,
             timing,
             pod_timing: Timing::DEFAULT,
         })
@@ -199,7 +199,7 @@ impl TryFrom<Args> for Config {
 }
 
 /// Splits a comma-separated list of unique names. Blank input yields an empty list.
-fn list(text: &str, max: usize) -> Result<Vec<String>, Error> {
+fn parse_name_list(text: &str, max: usize) -> Result<Vec<String>, Error> {
     if text.trim().is_empty() {
         return Ok(Vec::new());
     }
@@ -216,13 +216,16 @@ fn list(text: &str, max: usize) -> Result<Vec<String>, Error> {
 }
 
 /// Returns whether the text looks like a Kubernetes object name. Existence is checked later.
-fn is_name(text: &str) -> bool {
+fn is_object_name(text: &str) -> bool {
     let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
     (1..=NAME_LEN_MAX).contains(&text.len()) && text.chars().all(is_part)
 }
 
-fn is_stream(text: &str) -> bool {
-    text == "*" || text.split_once('/').map_or(is_name(text), |(a, b)| is_name(a) && is_name(b))
+fn is_stream_name(text: &str) -> bool {
+    text == "*"
+        || text
+            .split_once('/')
+            .map_or(is_object_name(text), |(a, b)| is_object_name(a) && is_object_name(b))
 }
 
 #[cfg(test)]
@@ -237,10 +240,10 @@ mod tests {
         args: Args,
     }
 
-    const POD: [&str; 5] = ["run", "--pod-name", "p-0", "--pod-namespace", "shop"];
+    const POD_ARGS: [&str; 5] = ["run", "--pod-name", "p-0", "--pod-namespace", "shop"];
 
     fn config(flags: &[&str]) -> Result<Config, Error> {
-        let flags = [&POD[..], flags].concat();
+        let flags = [&POD_ARGS[..], flags].concat();
         Config::try_from(Command::try_parse_from(flags).unwrap().args)
     }
 
@@ -259,7 +262,7 @@ mod tests {
             bootstrap: "/etc/pyramid/bootstrap".into(),
             token: "/var/run/pyramid/token/token".into(),
             identity: "/var/run/pyramid/identity".into(),
-            pushes_max: PUSHES_MAX,
+            pushes_max: DEFAULT_PUSHES_MAX,
             timing: config::Timing::DEFAULT,
             pod_timing: Timing::DEFAULT,
         };
@@ -286,7 +289,7 @@ mod tests {
     fn names_are_validated() {
         let long = "n".repeat(NAME_LEN_MAX + 1);
         for text in ["A", "a/b", "a,,b", "*", &long] {
-            let wrong = text.split(',').find(|name| !is_name(name)).unwrap().to_owned();
+            let wrong = text.split(',').find(|name| !is_object_name(name)).unwrap().to_owned();
             let error = Err(Error::Subscription { text: wrong });
             assert_eq!(config(&["--subscriptions", text]), error);
         }
@@ -303,7 +306,9 @@ mod tests {
     #[test]
     fn pod_has_at_most_64_subscriptions_and_streams() {
         let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
-        for (flag, max) in [("--subscriptions", SUBSCRIPTIONS_MAX), ("--append", APPEND_MAX)] {
+        for (flag, max) in
+            [("--subscriptions", SUBSCRIPTIONS_MAX), ("--append", APPEND_STREAMS_MAX)]
+        {
             assert!(config(&[flag, &names(max)]).is_ok());
             let error = Err(Error::TooMany { given: max + 1, max });
             assert_eq!(config(&[flag, &names(max + 1)]), error);

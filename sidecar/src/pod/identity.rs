@@ -27,7 +27,7 @@ use crate::pod::config::Timing;
 const JITTER_DIVISOR: u64 = 5;
 
 /// Obtains and renews the pod's certificate.
-pub(crate) struct Identity {
+pub(crate) struct CertificateManager {
     /// The TLS directory.
     pub(crate) directory: PathBuf,
     /// The path of the service account token.
@@ -49,7 +49,7 @@ struct CurrentCertificate {
     renew_at_ms: u64,
 }
 
-impl Identity {
+impl CertificateManager {
     /// Keeps a valid certificate in the directory forever. The first one is published through
     /// `tls`, which then reloads renewals by itself.
     pub(crate) async fn run(
@@ -221,14 +221,14 @@ mod tests {
 
     #[test]
     fn renewal_is_between_50_and_60_percent_of_lifetime() {
-        const BEGIN_MS: u64 = 1_000_000;
-        let not_before_ms = BEGIN_MS - millis(BACKDATED);
-        let validity = Validity { not_before_ms, not_after_ms: BEGIN_MS + 1_000 };
+        const START_MS: u64 = 1_000_000;
+        let not_before_ms = START_MS - millis(BACKDATED);
+        let validity = Validity { not_before_ms, not_after_ms: START_MS + 1_000 };
         for (random, after_ms) in [(0, 500), (100, 600), (101, 500), (1_009, 600)] {
-            assert_eq!(renewal_ms(validity, random), BEGIN_MS + after_ms, "{random}");
+            assert_eq!(renewal_ms(validity, random), START_MS + after_ms, "{random}");
         }
         // A certificate whose lifetime is shorter than its backdating is renewed when it expires.
-        let short = Validity { not_after_ms: BEGIN_MS - 1, ..validity };
-        assert_eq!(renewal_ms(short, 7), BEGIN_MS - 1);
+        let short = Validity { not_after_ms: START_MS - 1, ..validity };
+        assert_eq!(renewal_ms(short, 7), START_MS - 1);
     }
 }

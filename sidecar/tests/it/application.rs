@@ -9,16 +9,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::{FakeApplication, Fault};
 use crate::fake_writer::{FakeWriter, refusal};
-use crate::local::local;
+use crate::local::local_client;
 use crate::{
-    Pusher, config, reported, set_push_timeout, start_all, wait_for_report, writer_with_a,
+    Pusher, config, set_push_timeout, start_all, wait_for_report, wait_for_state,
+    writer_with_stream,
 };
 
 /// A timeout that test pushes exceed on purpose.
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Checks that the stream is `RETRYING` with this message during the fault, and loses nothing.
-async fn retried(fault: Fault, expected_text: &str) {
+async fn assert_retries(fault: Fault, expected_text: &str) {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     let hangs = matches!(fault, Fault::Hang);
@@ -27,23 +28,23 @@ async fn retried(fault: Fault, expected_text: &str) {
         set_push_timeout(&writer, 300).await;
     }
     writer.append("a", &["during the fault"]);
-    let message = reported(&writer, "a", PushState::Retrying).await;
+    let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains(expected_text), "{message}");
     application.set_fault("a", None);
     if hangs {
         set_push_timeout(&writer, 0).await;
     }
     application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
+    wait_for_state(&writer, "a", PushState::Waiting).await;
     application.check();
 }
 
 #[tokio::test]
 async fn unreachable_application_is_retried() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.stop().await;
     let _pusher = Pusher::start(&writer, &application).await;
-    let message = reported(&writer, "a", PushState::Retrying).await;
+    let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("cannot be reached"), "{message}");
     assert!(message.contains("; start it, or configure the port"), "{message}");
     application.restart().await;
@@ -53,18 +54,18 @@ async fn unreachable_application_is_retried() {
 
 #[tokio::test]
 async fn timed_out_push_is_retried() {
-    retried(Fault::Hang, "; check what is blocking it, or increase the push timeout").await;
+    assert_retries(Fault::Hang, "; check what is blocking it, or increase the push timeout").await;
 }
 
 #[tokio::test]
 async fn slow_application_gets_smaller_pushes() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::HangsAbove(10)));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    application.set_fault("a", Some(Fault::HangAboveSize(10)));
     let mut config = config(&writer, &[("s", &application)]);
-    config.timing.push_timeout = SHORT;
+    config.timing.push_timeout = SHORT_TIMEOUT;
     let _pusher = Pusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
+    wait_for_state(&writer, "a", PushState::Waiting).await;
 }
 
 #[tokio::test]
@@ -75,9 +76,9 @@ async fn single_record_gets_more_time_after_a_timeout() {
     writer.assign("s", &["a"]);
     application.set_fault("a", Some(Fault::Hang));
     let mut config = config(&writer, &[("s", &application)]);
-    config.timing.push_timeout = SHORT;
+    config.timing.push_timeout = SHORT_TIMEOUT;
     let _pusher = Pusher::start_with(&writer, config).await;
-    let first_limit = format!("did not respond within {SHORT:?};");
+    let first_limit = format!("did not respond within {SHORT_TIMEOUT:?};");
     wait_for_report(&writer, "a", "a longer time limit", |report| {
         report.message.starts_with("record at offset 0: ")
             && report.message.contains("did not respond within")
@@ -88,8 +89,8 @@ async fn single_record_gets_more_time_after_a_timeout() {
 
 #[tokio::test]
 async fn poison_record_is_isolated_and_reported() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::FailsAt(17)));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    application.set_fault("a", Some(Fault::FailAt(17)));
     let pusher = Pusher::start(&writer, &application).await;
     wait_for_report(&writer, "a", "a push of this record alone", |report| {
         report.state() == PushState::Retrying
@@ -108,13 +109,14 @@ async fn poison_record_is_isolated_and_reported() {
     application.set_fault("a", Some(Fault::Gate(opened.clone())));
     let pushes = application.inspect(|state| state.pushes["a"]);
     application.wait_for("the next push", |state| state.pushes["a"] > pushes).await;
-    let status = local(&pusher).await.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    let status =
+        local_client(&pusher).await.status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = status.streams[0].report.as_ref().unwrap();
     assert_eq!((report.state(), report.push_records), (PushState::Retrying, 1));
     assert!(report.message.contains("injected"), "{report:?}");
     opened.cancel();
     application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
+    wait_for_state(&writer, "a", PushState::Waiting).await;
     application.check();
 }
 
@@ -135,7 +137,7 @@ async fn record_is_still_reported_after_it_caused_a_crash() {
     application.set_fault("a", None);
     application.restart().await;
     application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
+    wait_for_state(&writer, "a", PushState::Waiting).await;
     application.check();
 }
 
@@ -147,7 +149,8 @@ async fn not_ready_keeps_the_push_size() {
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["1", "2", "3", "4", "5", "6", "7", "8"]);
     application.wait_for("some pushes", |state| state.pushes["a"] >= pushes + 4).await;
-    let status = local(&pusher).await.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    let status =
+        local_client(&pusher).await.status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = status.streams[0].report.as_ref().unwrap();
     assert_eq!((report.state(), report.push_records), (PushState::Retrying, 8));
     application.set_fault("a", None);
@@ -158,12 +161,13 @@ async fn not_ready_keeps_the_push_size() {
 #[tokio::test]
 async fn not_ready_is_retried_later() {
     let faults = [10, 0].into_iter().map(Fault::NotReady);
-    join_all(faults.map(|fault| retried(fault, "not ready"))).await;
+    join_all(faults.map(|fault| assert_retries(fault, "not ready"))).await;
 }
 
 #[tokio::test]
 async fn error_status_is_retried() {
-    retried(Fault::Fails, "returned Internal: injected; see the application's log").await;
+    assert_retries(Fault::FailAlways, "returned Internal: injected; see the application's log")
+        .await;
 }
 
 #[tokio::test]
@@ -185,17 +189,17 @@ async fn protocol_violations_are_reported_and_retried() {
     ];
     let cases = cases
         .into_iter()
-        .map(|(answer, expected_text)| (Fault::Responds(Box::new(answer)), expected_text));
-    join_all(cases.map(|(fault, expected_text)| retried(fault, expected_text))).await;
+        .map(|(answer, expected_text)| (Fault::RespondWith(Box::new(answer)), expected_text));
+    join_all(cases.map(|(fault, expected_text)| assert_retries(fault, expected_text))).await;
 }
 
 #[tokio::test]
 async fn unstored_first_position_is_reported() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let none = Some(Answer::WrongOffset(pb::WrongOffset { stored: None }));
-    application.set_fault("a", Some(Fault::Responds(Box::new(none))));
+    application.set_fault("a", Some(Fault::RespondWith(Box::new(none))));
     let _pusher = Pusher::start(&writer, &application).await;
-    let message = reported(&writer, "a", PushState::Retrying).await;
+    let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("did not store"), "{message}");
     application.set_fault("a", None);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -204,7 +208,7 @@ async fn unstored_first_position_is_reported() {
 
 #[tokio::test]
 async fn slow_stream_does_not_hold_up_others() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.create("b");
     writer.assign("s", &["a", "b"]);
     let opened = CancellationToken::new();
@@ -223,7 +227,7 @@ async fn slow_stream_does_not_hold_up_others() {
 
 #[tokio::test]
 async fn hung_application_does_not_starve_another() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let hanging = FakeApplication::start().await;
     let names: Vec<_> = (0..16).map(|n| format!("large {n}")).collect();
     let large = "x".repeat(1_000_000);
@@ -259,7 +263,7 @@ async fn failing_read_is_reported_and_retried() {
         writer.refuse_reads.extend(vec![refusal(Reason::Damaged).with_retry_after_ms(10); 100]);
     });
     writer.network.break_connections();
-    let message = reported(&writer, "a", PushState::Retrying).await;
+    let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("retrying read: injected: DAMAGED"), "{message}");
     writer.change(|writer| writer.refuse_reads.clear());
     writer.append("a", &["after recovery"]);

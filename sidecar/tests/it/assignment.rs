@@ -10,9 +10,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fake_application::{FakeApplication, Fault};
 use crate::fake_writer::FakeWriter;
-use crate::local::{local, status};
+use crate::local::{local_client, status};
 use crate::ops::wait_for_response;
-use crate::{LONG, Pusher, config, eventually, reported, start_all, writer_with_a};
+use crate::{
+    LONG_TIMEOUT, Pusher, config, eventually, start_all, wait_for_state, writer_with_stream,
+};
 
 #[tokio::test]
 async fn streams_are_added_and_removed_without_a_restart() {
@@ -26,7 +28,7 @@ async fn streams_are_added_and_removed_without_a_restart() {
     let before = application.values("a");
     writer.assign("s", &["b"]);
     // A push after the removal proves that the pusher has received it.
-    reported(&writer, "b", PushState::Waiting).await;
+    wait_for_state(&writer, "b", PushState::Waiting).await;
     let checks = application.inspect(|state| state.position_checks["a"]);
     writer.append("b", &["3"]);
     application.wait_for_values("b", &writer.values("b")).await;
@@ -49,7 +51,7 @@ async fn missing_stream_is_pushed_once_it_exists() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.assign("s", &["a"]);
     let _pusher = Pusher::start(&writer, &application).await;
-    let message = reported(&writer, "a", PushState::Retrying).await;
+    let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert_eq!(message, "the stream does not exist, or this pod may not read it");
     writer.create("a");
     writer.append("a", &["1"]);
@@ -59,12 +61,12 @@ async fn missing_stream_is_pushed_once_it_exists() {
 
 #[tokio::test]
 async fn unassigned_missing_stream_loses_its_status() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.assign("s", &["a", "missing"]);
     let pusher = Pusher::start(&writer, &application).await;
-    reported(&writer, "missing", PushState::Retrying).await;
+    wait_for_state(&writer, "missing", PushState::Retrying).await;
     writer.assign("s", &["a"]);
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     eventually("the status to be removed", async || status(&mut local).await.streams.len() <= 1)
         .await;
     application.check();
@@ -73,10 +75,10 @@ async fn unassigned_missing_stream_loses_its_status() {
 
 #[tokio::test]
 async fn paused_subscription_pushes_nothing() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.paused = true);
     let _pusher = Pusher::start(&writer, &application).await;
-    reported(&writer, "a", PushState::Paused).await;
+    wait_for_state(&writer, "a", PushState::Paused).await;
     assert_eq!(
         application.inspect(|state| (state.pushes.len(), state.position_checks.len())),
         (0, 0)
@@ -84,7 +86,7 @@ async fn paused_subscription_pushes_nothing() {
     writer.change_assignment("s", |assignment| assignment.paused = false);
     application.wait_for_values("a", &writer.values("a")).await;
     writer.change_assignment("s", |assignment| assignment.paused = true);
-    reported(&writer, "a", PushState::Paused).await;
+    wait_for_state(&writer, "a", PushState::Paused).await;
     writer.append("a", &["later"]);
     writer.change_assignment("s", |assignment| assignment.paused = false);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -93,7 +95,7 @@ async fn paused_subscription_pushes_nothing() {
 
 #[tokio::test]
 async fn each_subscription_has_its_own_application() {
-    let (writer, first) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, first) = (writer_with_stream().await, FakeApplication::start().await);
     let second = FakeApplication::start().await;
     writer.assign("t", &["a"]);
     let config = config(&writer, &[("s", &first), ("t", &second)]);
@@ -119,7 +121,7 @@ async fn unknown_subscription_is_retried() {
 
 #[tokio::test]
 async fn leader_is_followed() {
-    let (leader, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (leader, application) = (writer_with_stream().await, FakeApplication::start().await);
     let follower = FakeWriter::start().await;
     follower.change(|state| state.leader = Some(leader.address.to_string()));
     let mut config = config(&leader, &[("s", &application)]);
@@ -132,7 +134,7 @@ async fn leader_is_followed() {
 #[tokio::test]
 async fn revoked_subscription_stops_until_it_is_restored() {
     let (writer, application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     application.wait_for_values("a", &writer.values("a")).await;
     assert!(status(&mut local).await.connected);
     let before = application.values("a");
@@ -157,13 +159,13 @@ async fn revoked_subscription_stops_until_it_is_restored() {
 
 #[tokio::test]
 async fn denied_read_is_reported_and_retried() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     for reason in [Reason::NotFound, Reason::Denied] {
         let refusal = Refusal::new(reason, "missing read permission");
         writer.change(|state| state.refuse_reads.extend(vec![refusal; 2]));
     }
     let pusher = Pusher::start(&writer, &application).await;
-    let message = reported(&writer, "a", PushState::Retrying).await;
+    let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("missing read permission"), "{message}");
     application.wait_for_values("a", &writer.values("a")).await;
     assert_eq!(writer.inspect(|state| state.refuse_reads.len()), 0);
@@ -172,10 +174,10 @@ async fn denied_read_is_reported_and_retried() {
 }
 
 /// A lease duration that outlasts any test.
-const LONG_MS: u32 = 600_000;
+const LONG_LEASE_MS: u32 = 600_000;
 
 /// Grants or revokes the leases for all pushers of `s`.
-fn lease(writer: &FakeWriter, lease_ms: Option<u32>) {
+fn set_leased(writer: &FakeWriter, lease_ms: Option<u32>) {
     writer.change_assignment("s", |assignment| {
         assignment.set_mode(DeliveryMode::Exclusive);
         for stream in &mut assignment.streams {
@@ -187,19 +189,19 @@ fn lease(writer: &FakeWriter, lease_ms: Option<u32>) {
 
 #[tokio::test]
 async fn pusher_without_a_lease_stands_by() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    lease(&writer, None);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_leased(&writer, None);
     let readiness = Readiness::CaughtUp;
     let config = Config { readiness, ..config(&writer, &[("s", &application)]) };
     let pusher = Pusher::start_with(&writer, config).await;
-    assert_eq!(reported(&writer, "a", PushState::Standby).await, "");
+    assert_eq!(wait_for_state(&writer, "a", PushState::Standby).await, "");
     assert_eq!(
         application.inspect(|state| (state.pushes.len(), state.position_checks.len())),
         (0, 0)
     );
     // Standby is a healthy state and must not block a rollout.
     wait_for_response(&pusher, "/readyz", (200, "ok\n")).await;
-    lease(&writer, Some(LONG_MS));
+    set_leased(&writer, Some(LONG_LEASE_MS));
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
     pusher.stop().await;
@@ -208,10 +210,10 @@ async fn pusher_without_a_lease_stands_by() {
 /// A Writer only grants leases to pushers that reported within the last three seconds.
 #[tokio::test]
 async fn every_exclusive_assignment_triggers_a_report() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    lease(&writer, None);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_leased(&writer, None);
     let pusher = Pusher::start(&writer, &application).await;
-    reported(&writer, "a", PushState::Standby).await;
+    wait_for_state(&writer, "a", PushState::Standby).await;
     let reports = async {
         for lease_ms in 1..=20 {
             let before = writer.inspect(|state| state.report_messages);
@@ -229,8 +231,8 @@ async fn every_exclusive_assignment_triggers_a_report() {
 
 #[tokio::test]
 async fn revoked_lease_only_finishes_the_push_in_flight() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    lease(&writer, Some(LONG_MS));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_leased(&writer, Some(LONG_LEASE_MS));
     let pusher = Pusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
 
@@ -251,10 +253,10 @@ async fn revoked_lease_only_finishes_the_push_in_flight() {
         };
         assignment.streams = vec![unleased("a"), unleased("b")];
     });
-    reported(&writer, "b", PushState::Standby).await;
+    wait_for_state(&writer, "b", PushState::Standby).await;
     opened.cancel();
     application.wait_for_values("a", &expected).await;
-    reported(&writer, "a", PushState::Standby).await;
+    wait_for_state(&writer, "a", PushState::Standby).await;
     let key = ("s".to_owned(), "a".to_owned());
     let report = pb::StreamReport {
         stream: "a".to_owned(),
@@ -266,7 +268,7 @@ async fn revoked_lease_only_finishes_the_push_in_flight() {
     assert_eq!(application.values("a"), expected);
 
     application.set_fault("a", None);
-    lease(&writer, Some(LONG_MS));
+    set_leased(&writer, Some(LONG_LEASE_MS));
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
     pusher.stop().await;
@@ -274,16 +276,16 @@ async fn revoked_lease_only_finishes_the_push_in_flight() {
 
 #[tokio::test]
 async fn unrenewed_lease_expires() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    lease(&writer, Some(LONG_MS));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_leased(&writer, Some(LONG_LEASE_MS));
     let pusher = Pusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
-    lease(&writer, Some(1_000));
-    reported(&writer, "a", PushState::Standby).await;
+    set_leased(&writer, Some(1_000));
+    wait_for_state(&writer, "a", PushState::Standby).await;
     let before = writer.values("a");
     writer.append("a", &["without a lease"]);
     // The fake Writer does not resend an identical assignment, so use a longer lease.
-    lease(&writer, Some(LONG_MS));
+    set_leased(&writer, Some(LONG_LEASE_MS));
     application.wait_for_values("a", &writer.values("a")).await;
     assert_eq!(before.len() + 1, writer.values("a").len());
     application.check();
@@ -292,16 +294,16 @@ async fn unrenewed_lease_expires() {
 
 #[tokio::test]
 async fn lease_renewal_needs_no_position_check() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    lease(&writer, Some(LONG_MS));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    set_leased(&writer, Some(LONG_LEASE_MS));
     let mut config = config(&writer, &[("s", &application)]);
-    config.timing.idle_check = LONG;
+    config.timing.idle_check = LONG_TIMEOUT;
     let pusher = Pusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
     let position_checks = application.inspect(|state| state.position_checks["a"]);
     for renewal in 1..=20 {
         let responses = writer.inspect(|state| state.report_messages);
-        lease(&writer, Some(LONG_MS + renewal));
+        set_leased(&writer, Some(LONG_LEASE_MS + renewal));
         writer.wait_for("a report", |state| state.report_messages > responses).await;
         writer.append("a", &[renewal.to_string()]);
         application.wait_for_values("a", &writer.values("a")).await;

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::fake_application::{Database, FakeApplication, Fault};
-use crate::{LONG, Pusher, config, reported, set_push_timeout, start_all, writer_with_a};
+use crate::{
+    LONG_TIMEOUT, Pusher, config, set_push_timeout, start_all, wait_for_state, writer_with_stream,
+};
 use pyramid_protocol::pb::v1::{self as pb, PushState, StartFrom};
 
 #[tokio::test]
@@ -12,7 +14,7 @@ async fn all_records_come_in_order_from_chunks_and_live() {
     application.wait_for_values("a", &writer.values("a")).await;
     writer.append("a", &["new"]);
     application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Waiting).await;
+    wait_for_state(&writer, "a", PushState::Waiting).await;
     assert!(writer.inspect(|writer| writer.locations) >= 2, "the pusher must fetch chunks itself");
     application.check();
 }
@@ -40,7 +42,7 @@ async fn position_check_detects_a_lost_database() {
 
 #[tokio::test]
 async fn restored_database_resumes_from_its_position() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::Partial(4)));
     let _pusher = Pusher::start(&writer, &application).await;
     application.wait_for("8 records", |state| state.values("a").len() >= 8).await;
@@ -56,7 +58,7 @@ async fn restored_database_resumes_from_its_position() {
 
 #[tokio::test]
 async fn pusher_is_stateless_across_restarts() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::Partial(1)));
     for taken in [5, 12, 33] {
         let pusher = Pusher::start(&writer, &application).await;
@@ -71,7 +73,7 @@ async fn pusher_is_stateless_across_restarts() {
 
 #[tokio::test]
 async fn partial_accept_resumes_inside_a_batch() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::Partial(2)));
     let _pusher = Pusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
@@ -80,18 +82,18 @@ async fn partial_accept_resumes_inside_a_batch() {
 
 #[tokio::test]
 async fn lost_response_causes_no_duplicates() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
     // A position check would detect the progress before the push is retried.
-    config.timing.idle_check = LONG;
+    config.timing.idle_check = LONG_TIMEOUT;
     let _pusher = Pusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
-    application.set_fault("a", Some(Fault::HangAfterwards));
+    application.set_fault("a", Some(Fault::HangAfterApply));
     set_push_timeout(&writer, 300).await;
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["response lost"]);
     application.wait_for_values("a", &writer.values("a")).await;
-    reported(&writer, "a", PushState::Retrying).await;
+    wait_for_state(&writer, "a", PushState::Retrying).await;
     application.wait_for("the same push again", |state| state.pushes["a"] >= pushes + 2).await;
     application.set_fault("a", None);
     set_push_timeout(&writer, 0).await;
@@ -124,7 +126,7 @@ async fn broken_connections_lose_and_repeat_nothing() {
 
 #[tokio::test]
 async fn pushes_fit_the_default_grpc_message_limit() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let large = "x".repeat(1_000_000);
     for _ in 0..4 {
         writer.append("a", &[&large]);
@@ -140,7 +142,7 @@ async fn pushes_fit_the_default_grpc_message_limit() {
 
 #[tokio::test]
 async fn subscription_can_start_at_the_latest_record() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
     let _pusher = Pusher::start(&writer, &application).await;
     application.wait_for("a position", |state| state.offset("a") == Some(40)).await;
@@ -151,7 +153,7 @@ async fn subscription_can_start_at_the_latest_record() {
 
 #[tokio::test]
 async fn stored_position_overrides_start_from() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position { stream_id, epoch: 1, offset: 31 };
@@ -175,7 +177,7 @@ async fn idle_application_gets_position_checks() {
 
 #[tokio::test]
 async fn new_epoch_below_the_safe_offset_does_not_halt() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     application.set_fault("a", Some(Fault::NotReady(1)));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position { stream_id, epoch: 1, offset: 36 };
@@ -192,7 +194,7 @@ async fn new_epoch_below_the_safe_offset_does_not_halt() {
 
 #[tokio::test]
 async fn two_pushers_on_one_database_repeat_nothing() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut second = config(&writer, &[("s", &application)]);
     second.timing.idle_check = Duration::from_secs(5);
     let _first = Pusher::start(&writer, &application).await;

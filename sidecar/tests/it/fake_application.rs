@@ -55,19 +55,19 @@ pub(crate) enum Fault {
     /// Hangs on every push with records, without applying it.
     Hang,
     /// Hangs on pushes with more than this many records, without applying them.
-    HangsAbove(u32),
+    HangAboveSize(u32),
     /// Blocks pushes with records until the token is cancelled.
     Gate(CancellationToken),
     /// Applies pushes with records, but never responds.
-    HangAfterwards,
+    HangAfterApply,
     /// Rejects the record at this offset in every push that contains it.
-    Rejects(u64),
+    RejectAt(u64),
     /// Returns an error status for every push that contains this offset.
-    FailsAt(u64),
+    FailAt(u64),
     /// Returns this response to every push.
-    Responds(Box<Option<Answer>>),
+    RespondWith(Box<Option<Answer>>),
     /// Returns an error status for every push.
-    Fails,
+    FailAlways,
 }
 
 impl FakeApplication {
@@ -199,9 +199,9 @@ impl ApplicationState {
 }
 
 /// Counts a push as finished when dropped, even if the caller disconnected.
-struct InFlight(Arc<SharedState<ApplicationState>>, String);
+struct InFlightGuard(Arc<SharedState<ApplicationState>>, String);
 
-impl Drop for InFlight {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.change(|state| {
             if let Some(in_flight) = state.in_flight.get_mut(&self.1) {
@@ -221,7 +221,7 @@ impl Consumer for Service {
         let batches: Vec<_> =
             request.batches.iter().map(|bytes| Batch::decode(bytes.clone()).unwrap()).collect();
         let stream = request.stream.clone();
-        let _in_flight = InFlight(Arc::clone(&self.0), stream.clone());
+        let _in_flight = InFlightGuard(Arc::clone(&self.0), stream.clone());
         let fault = self.0.change(|state| {
             state.check_rules(&request, &batches);
             state.faults.get(&stream).cloned()
@@ -230,7 +230,7 @@ impl Consumer for Service {
         let start = request.base.map_or(0, |base| base.offset);
         let answer = match fault {
             None => Some(self.0.change(all)),
-            Some(Fault::Hang | Fault::Gate(_) | Fault::HangAfterwards) if batches.is_empty() => {
+            Some(Fault::Hang | Fault::Gate(_) | Fault::HangAfterApply) if batches.is_empty() => {
                 Some(self.0.change(all))
             }
             Some(Fault::Partial(records)) => Some(self.0.change(|state| {
@@ -241,7 +241,7 @@ impl Consumer for Service {
                 Some(Answer::NotReady(pb::NotReady { retry_after_ms }))
             }
             Some(Fault::Hang) => std::future::pending().await,
-            Some(Fault::HangsAbove(records)) => {
+            Some(Fault::HangAboveSize(records)) => {
                 let pushed: u32 = batches.iter().map(|batch| batch.record_count).sum();
                 if pushed > records {
                     std::future::pending::<()>().await;
@@ -252,11 +252,11 @@ impl Consumer for Service {
                 opened.cancelled().await;
                 Some(self.0.change(all))
             }
-            Some(Fault::HangAfterwards) => {
+            Some(Fault::HangAfterApply) => {
                 self.0.change(all);
                 std::future::pending().await
             }
-            Some(Fault::Rejects(offset)) => {
+            Some(Fault::RejectAt(offset)) => {
                 let pushed = start..request.next.unwrap().offset;
                 Some(if pushed.contains(&offset) {
                     Answer::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
@@ -264,14 +264,14 @@ impl Consumer for Service {
                     self.0.change(all)
                 })
             }
-            Some(Fault::FailsAt(offset)) => {
+            Some(Fault::FailAt(offset)) => {
                 if (start..request.next.unwrap().offset).contains(&offset) {
                     return Err(Status::internal("injected"));
                 }
                 Some(self.0.change(all))
             }
-            Some(Fault::Responds(answer)) => *answer,
-            Some(Fault::Fails) => return Err(Status::internal("injected")),
+            Some(Fault::RespondWith(answer)) => *answer,
+            Some(Fault::FailAlways) => return Err(Status::internal("injected")),
         };
         Ok(Response::new(pb::PushResponse { answer }))
     }

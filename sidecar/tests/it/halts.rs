@@ -5,13 +5,13 @@ use pyramid_protocol::pb::v1::{self as pb, PushState, Reason};
 
 use crate::fake_application::{FakeApplication, Fault};
 use crate::fake_writer::{FakeWriter, refusal};
-use crate::{Pusher, config, reported, start_all, writer_with_a};
+use crate::{Pusher, config, start_all, wait_for_state, writer_with_stream};
 
 fn position(writer: &FakeWriter, epoch: u32, offset: u64) -> pb::Position {
     pb::Position { stream_id: writer.inspect(|writer| writer.streams["a"].id), epoch, offset }
 }
 
-fn store(application: &FakeApplication, position: pb::Position) {
+fn store_position(application: &FakeApplication, position: pb::Position) {
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
 }
 
@@ -34,10 +34,10 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
     application.wait_for_values("a", &writer.values("a")).await;
     writer.create("a");
     writer.append("a", &["from the new stream"]);
-    let message = reported(&writer, "a", PushState::HaltedStreamReplaced).await;
+    let message = wait_for_state(&writer, "a", PushState::HaltedStreamReplaced).await;
     assert!(message.contains("recreated with id 2"), "{message}");
     assert_halted(&writer, &application).await;
-    store(&application, position(&writer, 1, 0));
+    store_position(&application, position(&writer, 1, 0));
     application
         .wait_for("the other stream", |state| {
             state.values("a").ends_with(&["from the new stream".into(), "not pushed".into()])
@@ -48,10 +48,10 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
 
 #[tokio::test]
 async fn deleting_the_position_ends_a_halt() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    store(&application, pb::Position { stream_id: 99, epoch: 1, offset: 3 });
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    store_position(&application, pb::Position { stream_id: 99, epoch: 1, offset: 3 });
     let _pusher = Pusher::start(&writer, &application).await;
-    reported(&writer, "a", PushState::HaltedStreamReplaced).await;
+    wait_for_state(&writer, "a", PushState::HaltedStreamReplaced).await;
     application.change(|state| state.database.positions.clear());
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
@@ -59,7 +59,7 @@ async fn deleting_the_position_ends_a_halt() {
 
 #[tokio::test]
 async fn stale_replica_does_not_cause_a_halt() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change(|writer| {
         let replaced = refusal(Reason::StreamRecreated).with_detail(Detail::NewStreamId(8));
         let beyond = refusal(Reason::BeyondNext).with_detail(Detail::NextOffset(0));
@@ -72,30 +72,30 @@ async fn stale_replica_does_not_cause_a_halt() {
 
 #[tokio::test]
 async fn only_a_position_below_the_first_offset_halts() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.trim("a", 7);
-    store(&application, position(&writer, 1, 6));
+    store_position(&application, position(&writer, 1, 6));
     let _pusher = Pusher::start(&writer, &application).await;
-    let message = reported(&writer, "a", PushState::HaltedTrimmed).await;
+    let message = wait_for_state(&writer, "a", PushState::HaltedTrimmed).await;
     assert!(message.contains("store offset 7"), "{message}");
     assert_halted(&writer, &application).await;
-    store(&application, position(&writer, 1, 7));
+    store_position(&application, position(&writer, 1, 7));
     application.wait_for_values("a", &writer.values("a")[7..]).await;
     application.check();
 }
 
 #[tokio::test]
 async fn only_a_position_past_the_end_halts() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    store(&application, position(&writer, 1, 41));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    store_position(&application, position(&writer, 1, 41));
     let _pusher = Pusher::start(&writer, &application).await;
-    let message = reported(&writer, "a", PushState::HaltedAheadOfStream).await;
+    let message = wait_for_state(&writer, "a", PushState::HaltedAheadOfStream).await;
     assert!(message.contains("ends at 40"), "{message}");
     // The halt persists even after the stream grows past the position.
     for _ in 0..3 {
         assert_halted(&writer, &application).await;
     }
-    store(&application, position(&writer, 1, 40));
+    store_position(&application, position(&writer, 1, 40));
     application.wait_for_values("a", &writer.values("a")[40..]).await;
     application.check();
 }
@@ -106,10 +106,10 @@ async fn only_a_position_above_the_safe_offset_halts() {
     application.wait_for_values("a", &writer.values("a")).await;
     writer.simulate_data_loss("a", 38);
     writer.append("a", &["another 38"]);
-    let message = reported(&writer, "a", PushState::HaltedEpochChanged).await;
+    let message = wait_for_state(&writer, "a", PushState::HaltedEpochChanged).await;
     assert!(message.contains("above 38"), "{message}");
     assert_halted(&writer, &application).await;
-    store(&application, position(&writer, 1, 38));
+    store_position(&application, position(&writer, 1, 38));
     application
         .wait_for("the new history", |state| {
             state.values("a").ends_with(&["another 38".into(), "not pushed".into()])
@@ -120,16 +120,16 @@ async fn only_a_position_above_the_safe_offset_halts() {
 
 #[tokio::test]
 async fn rejected_record_halts_until_it_is_skipped() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::Rejects(17)));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    application.set_fault("a", Some(Fault::RejectAt(17)));
     let _pusher = Pusher::start(&writer, &application).await;
-    let message = reported(&writer, "a", PushState::HaltedRejected).await;
+    let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     assert!(message.contains("offset 17: poison"), "{message}");
     assert!(message.contains("store offset 18"), "{message}");
     assert_eq!(application.values("a"), writer.values("a")[..17], "earlier records are accepted");
     assert_halted(&writer, &application).await;
     let taken = application.values("a").len();
-    store(&application, position(&writer, 1, 18));
+    store_position(&application, position(&writer, 1, 18));
     application.wait_for("what follows", |state| state.offset("a") == Some(41)).await;
     assert_eq!(application.values("a")[taken..], writer.values("a")[18..]);
     application.check();
@@ -137,10 +137,10 @@ async fn rejected_record_halts_until_it_is_skipped() {
 
 #[tokio::test]
 async fn rejected_record_is_retried_after_a_restart() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::Rejects(17)));
+    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
+    application.set_fault("a", Some(Fault::RejectAt(17)));
     let _pusher = Pusher::start(&writer, &application).await;
-    reported(&writer, "a", PushState::HaltedRejected).await;
+    wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     application.stop().await;
     application.set_fault("a", None);
     application.restart().await;
@@ -150,19 +150,19 @@ async fn rejected_record_is_retried_after_a_restart() {
 
 #[tokio::test]
 async fn restart_ends_a_halt_while_waiting_for_a_slot() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     let other = FakeApplication::start().await;
     for stream in ["b", "c"] {
         writer.create(stream);
     }
     writer.assign("s", &["a", "b"]);
     writer.assign("t", &["c"]);
-    application.set_fault("a", Some(Fault::Rejects(17)));
+    application.set_fault("a", Some(Fault::RejectAt(17)));
     application.set_fault("b", Some(Fault::Hang));
     let mut config = config(&writer, &[("s", &application), ("t", &other)]);
     config.pushes_max = 1;
     let _pusher = Pusher::start_with(&writer, config).await;
-    reported(&writer, "a", PushState::HaltedRejected).await;
+    wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     writer.append("b", &["holds the only slot"]);
     application.wait_for("a push of b", |state| state.pushes.contains_key("b")).await;
     // The halted stream's position check is due by the time the other application has had two.

@@ -28,9 +28,9 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 use crate::fake_application::{FakeApplication, Fault};
 use crate::fake_writer::{DEADLINE, FakeWriter, request, value};
 use crate::ops::wait_for_response;
-use crate::{Pusher, config, reported, start_all, wait_for_report, writer_with_a};
+use crate::{Pusher, config, start_all, wait_for_report, wait_for_state, writer_with_stream};
 
-pub(crate) async fn local(pusher: &Pusher) -> LocalClient<Channel> {
+pub(crate) async fn local_client(pusher: &Pusher) -> LocalClient<Channel> {
     LocalClient::connect(format!("http://{}", pusher.local)).await.unwrap()
 }
 
@@ -56,7 +56,7 @@ pub(crate) async fn append(
 #[tokio::test]
 async fn producer_append_survives_a_lost_response() {
     let (writer, application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let producer = pb::InitProducerRequest {
         stream: "a".to_owned(),
         name: "p".to_owned(),
@@ -80,7 +80,7 @@ async fn producer_append_survives_a_lost_response() {
 #[tokio::test]
 async fn interrupted_append_without_a_producer_is_unknown() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     writer.change(|state| state.lose_response_after = Some(1));
     let responses = append(&mut local, vec![request("a", "once")]).await;
     assert_eq!(responses[0].as_ref().unwrap_err().effect(), Effect::Unknown);
@@ -92,7 +92,7 @@ async fn interrupted_append_without_a_producer_is_unknown() {
 #[tokio::test]
 async fn get_stream_is_forwarded() {
     let (_writer, _application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let get =
         |stream: &str| pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
     let stream = local.get_stream(get("a")).await.unwrap().into_inner();
@@ -116,7 +116,10 @@ async fn pusher_and_its_appends_continue_at_the_new_leader() {
     old.change(|state| state.leader = Some(new.address.to_string()));
     old.network.break_connections();
     wait_for_report(&new, "a", "a report", |_| true).await;
-    assert_eq!(append(&mut local(&pusher).await, vec![request("a", "later")]).await, [Ok(1)]);
+    assert_eq!(
+        append(&mut local_client(&pusher).await, vec![request("a", "later")]).await,
+        [Ok(1)]
+    );
     application.wait_for_values("a", &new.values("a")).await;
     application.check();
 }
@@ -127,7 +130,7 @@ async fn application_is_not_redirected_to_a_replica() {
     let leader = Detail::LeaderAddress("replica:7400".to_owned());
     let in_flight = Refusal::unknown(Reason::NotLeader, "leadership was lost").with_detail(leader);
     writer.change(|state| state.refuse_appends.push_back(in_flight));
-    let responses = append(&mut local(&pusher).await, vec![request("a", "x")]).await;
+    let responses = append(&mut local_client(&pusher).await, vec![request("a", "x")]).await;
     let expected = Refusal::unknown(Reason::Unavailable, "leadership was lost").for_append(false);
     assert_eq!(responses, [Err(expected)]);
 }
@@ -168,7 +171,7 @@ async fn reflection_and_health_are_served() {
 #[tokio::test]
 async fn chunks_are_opened_for_a_local_reader() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let read = pb::ReadRequest {
         stream: "a".to_owned(),
         start: Some(Start::Offset(4)),
@@ -217,7 +220,7 @@ async fn follow(local: &mut LocalClient<Channel>) -> Streaming<pb::ReadResponse>
 #[tokio::test]
 async fn local_read_starts_once_although_the_pusher_reconnects() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let mut items = follow(&mut local).await;
     writer.network.break_connections();
     writer.append("a", &["after it"]);
@@ -228,7 +231,7 @@ async fn local_read_starts_once_although_the_pusher_reconnects() {
 #[tokio::test]
 async fn local_read_ends_when_the_epoch_changes() {
     let (writer, _application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let mut items = follow(&mut local).await;
     writer.simulate_data_loss("a", 40);
     let item = next(&mut items).await;
@@ -240,7 +243,7 @@ async fn local_read_ends_when_the_epoch_changes() {
 #[tokio::test]
 async fn local_read_validates_its_start() {
     let (_writer, _application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let read = pb::ReadRequest {
         stream: "a".to_owned(),
         start: Some(Start::Offset(41)),
@@ -274,7 +277,7 @@ fn wait(offset: u64, timeout_ms: u32) -> pb::WaitAppliedRequest {
 #[tokio::test]
 async fn wait_applied_returns_once_accepted() {
     let (writer, application, pusher) = start_all().await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let response = local.wait_applied(wait(40, 60_000)).await.unwrap().into_inner();
     assert_eq!(response.accepted.unwrap().offset, 40);
     let mut waiting = local.clone();
@@ -297,7 +300,7 @@ async fn wait_until_accepted(writer: &FakeWriter, offset: u64) {
 async fn wait_applied_timeout_reports_the_position() {
     let (writer, _application, pusher) = start_all().await;
     wait_until_accepted(&writer, 40).await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let status = local.wait_applied(wait(41, 50)).await.unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains("40 (stream 1, epoch 1)"), "{}", status.message());
@@ -311,7 +314,7 @@ async fn wait_applied_timeout_reports_the_position() {
 async fn status_reports_each_stream() {
     let (writer, application, pusher) = start_all().await;
     wait_until_accepted(&writer, 40).await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = pb::StreamReport {
         stream: "a".to_owned(),
@@ -328,9 +331,9 @@ async fn status_reports_each_stream() {
         }],
     };
     assert_eq!(status, expected);
-    application.set_fault("a", Some(Fault::Rejects(40)));
+    application.set_fault("a", Some(Fault::RejectAt(40)));
     writer.append("a", &["poison"]);
-    reported(&writer, "a", PushState::HaltedRejected).await;
+    wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
     let report = status.streams[0].report.clone().unwrap();
     assert!(report.message.contains("offset 40: poison"), "{report:?}");
@@ -376,7 +379,7 @@ async fn drain_waits_for_the_push_and_keeps_appends_open() {
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
     let expected = writer.values("a");
 
-    let (mut draining, mut local) = (local(&pusher).await, local(&pusher).await);
+    let (mut draining, mut local) = (local_client(&pusher).await, local_client(&pusher).await);
     let drain = draining.drain(pb::DrainRequest {});
     let during_drain = async {
         wait_for_response(&pusher, "/readyz", (503, "no: shutting down\n")).await;
@@ -400,7 +403,7 @@ async fn drain_waits_for_the_push_and_keeps_appends_open() {
 
 #[tokio::test]
 async fn drain_is_bounded_by_the_grace_period() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.drain = Duration::from_millis(100);
     let pusher = Pusher::start_with(&writer, config).await;
@@ -409,7 +412,7 @@ async fn drain_is_bounded_by_the_grace_period() {
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["never accepted"]);
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
-    let mut local = local(&pusher).await;
+    let mut local = local_client(&pusher).await;
     timeout(DEADLINE, local.drain(pb::DrainRequest {})).await.unwrap().unwrap();
     application.check();
     drop(local);

@@ -32,21 +32,21 @@ use crate::fake_application::FakeApplication;
 use crate::fake_writer::{DEADLINE, FakeWriter};
 
 /// A loopback address that binds to a free port.
-const FREE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A duration that outlasts any test.
-const LONG: Duration = Duration::from_secs(3600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The polling interval for conditions that a test waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Position checks are frequent, and no timeout can expire just because the machine is busy.
 const TIMING: Timing = Timing {
-    push_timeout: LONG,
+    push_timeout: LONG_TIMEOUT,
     idle_check: Duration::from_millis(200),
     halt_check: Duration::from_millis(50),
     call_timeout: DEADLINE,
-    drain: LONG,
+    drain: LONG_TIMEOUT,
 };
 
 /// A running pusher.
@@ -70,8 +70,8 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         writers: writer.addresses(),
         subscriptions,
         pod: "pod".to_owned(),
-        local: Some(FREE),
-        ops: Some(FREE),
+        local: Some(ANY_LOOPBACK_PORT),
+        ops: Some(ANY_LOOPBACK_PORT),
         readiness: Readiness::CaughtUp,
         chunk_directory: None,
         tls: None,
@@ -113,7 +113,7 @@ impl Pusher {
 }
 
 /// Waits until a stream of subscription `s` is reported in this state, and returns the message.
-async fn reported(writer: &FakeWriter, stream: &str, state: PushState) -> String {
+async fn wait_for_state(writer: &FakeWriter, stream: &str, state: PushState) -> String {
     wait_for_report(writer, stream, state.as_str_name(), |report| report.state() == state)
         .await
         .message
@@ -145,7 +145,7 @@ async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 /// change, so that no push with the old timeout remains.
 async fn set_push_timeout(writer: &FakeWriter, timeout_ms: u32) {
     writer.change_assignment("s", |assignment| assignment.paused = true);
-    reported(writer, "a", PushState::Paused).await;
+    wait_for_state(writer, "a", PushState::Paused).await;
     writer.change_assignment("s", |assignment| {
         assignment.paused = false;
         assignment.ack_timeout_ms = timeout_ms;
@@ -153,7 +153,7 @@ async fn set_push_timeout(writer: &FakeWriter, timeout_ms: u32) {
 }
 
 /// Starts a Writer whose stream `a` has two chunks and some live batches, and is assigned to `s`.
-async fn writer_with_a() -> FakeWriter {
+async fn writer_with_stream() -> FakeWriter {
     let writer = FakeWriter::start().await;
     writer.create("a");
     writer.assign("s", &["a"]);
@@ -170,9 +170,9 @@ async fn writer_with_a() -> FakeWriter {
     writer
 }
 
-/// Starts [`writer_with_a`], an application, and a pusher between them.
+/// Starts [`writer_with_stream`], an application, and a pusher between them.
 async fn start_all() -> (FakeWriter, FakeApplication, Pusher) {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let pusher = Pusher::start(&writer, &application).await;
     (writer, application, pusher)
 }

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::fake_application::{FakeApplication, Fault};
 use crate::fake_writer::{DEADLINE, FakeWriter};
-use crate::{POLL_INTERVAL, Pusher, config, reported, start_all, writer_with_a};
+use crate::{POLL_INTERVAL, Pusher, config, start_all, wait_for_state, writer_with_stream};
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
     let polled = async {
@@ -82,18 +82,18 @@ async fn start(readiness: Readiness, writer: &FakeWriter, application: &FakeAppl
     Pusher::start_with(writer, config).await
 }
 
-const NOT_ATTACHED: (u16, &str) = (503, "no: 1 of 1 subscriptions are not attached\n");
-const LAGGING: (u16, &str) = (503, "no: 1 of 1 streams have not caught up\n");
-const OK: (u16, &str) = (200, "ok\n");
+const NOT_ATTACHED_RESPONSE: (u16, &str) = (503, "no: 1 of 1 subscriptions are not attached\n");
+const LAGGING_RESPONSE: (u16, &str) = (503, "no: 1 of 1 streams have not caught up\n");
+const OK_RESPONSE: (u16, &str) = (200, "ok\n");
 
 #[tokio::test]
 async fn unattached_pusher_is_only_ready_in_local_mode() {
     // The subscription does not exist, so nothing is assigned.
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     let table = [
-        (Readiness::Local, OK),
-        (Readiness::Connected, NOT_ATTACHED),
-        (Readiness::CaughtUp, NOT_ATTACHED),
+        (Readiness::Local, OK_RESPONSE),
+        (Readiness::Connected, NOT_ATTACHED_RESPONSE),
+        (Readiness::CaughtUp, NOT_ATTACHED_RESPONSE),
     ];
     for (readiness, expected) in table {
         let pusher = start(readiness, &writer, &application).await;
@@ -105,46 +105,46 @@ async fn unattached_pusher_is_only_ready_in_local_mode() {
 
 #[tokio::test]
 async fn connected_mode_ignores_an_unreachable_application() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.stop().await;
     let pusher = start(Readiness::Connected, &writer, &application).await;
     assert_started(&pusher).await;
-    wait_for_response(&pusher, "/readyz", OK).await;
+    wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
     let caught_up = start(Readiness::CaughtUp, &writer, &application).await;
-    wait_for_response(&caught_up, "/readyz", LAGGING).await;
+    wait_for_response(&caught_up, "/readyz", LAGGING_RESPONSE).await;
     application.restart().await;
-    wait_for_response(&caught_up, "/readyz", OK).await;
+    wait_for_response(&caught_up, "/readyz", OK_RESPONSE).await;
     caught_up.stop().await;
     pusher.stop().await;
 }
 
 #[tokio::test]
 async fn caught_up_pusher_stays_ready_after_a_halt() {
-    let (writer, mut application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     // Reject the second-to-last existing record.
     let last = writer.values("a").len() as u64 - 2;
-    application.set_fault("a", Some(Fault::Rejects(last)));
+    application.set_fault("a", Some(Fault::RejectAt(last)));
     let pusher = start(Readiness::CaughtUp, &writer, &application).await;
-    reported(&writer, "a", PushState::HaltedRejected).await;
-    wait_for_response(&pusher, "/readyz", LAGGING).await;
+    wait_for_state(&writer, "a", PushState::HaltedRejected).await;
+    wait_for_response(&pusher, "/readyz", LAGGING_RESPONSE).await;
     wait_for_value(&pusher, "streams{state=\"HALTED_REJECTED\"}", 1.0).await;
 
     application.set_fault("a", None);
     application.stop().await;
     application.restart().await;
-    wait_for_response(&pusher, "/readyz", OK).await;
+    wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
     let next = writer.values("a").len() as u64;
-    application.set_fault("a", Some(Fault::Rejects(next)));
+    application.set_fault("a", Some(Fault::RejectAt(next)));
     writer.append("a", &["cannot be processed"]);
-    reported(&writer, "a", PushState::HaltedRejected).await;
-    wait_for_response(&pusher, "/readyz", OK).await;
+    wait_for_state(&writer, "a", PushState::HaltedRejected).await;
+    wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
     wait_for_value(&pusher, "streams{state=\"HALTED_REJECTED\"}", 1.0).await;
     pusher.stop().await;
 }
 
 #[tokio::test]
 async fn pushes_and_reads_are_counted() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let values = writer.values("a");
     let pusher = Pusher::start(&writer, &application).await;
     application.wait_for_values("a", &values).await;
@@ -163,7 +163,7 @@ async fn pushes_and_reads_are_counted() {
     assert_eq!((all["subscriptions"], all["attached"]), (1.0, 1.0));
     assert_eq!((all["lag_records"], all["lag_max_records"]), (0.0, 0.0));
 
-    application.set_fault("a", Some(Fault::Fails));
+    application.set_fault("a", Some(Fault::FailAlways));
     writer.append("a", &["one", "two"]);
     let lagging = wait_for_value(&pusher, lag, 2.0).await;
     assert_eq!(lagging["lag_max_records"], 2.0);
@@ -179,8 +179,8 @@ async fn pushes_and_reads_are_counted() {
 
 #[tokio::test]
 async fn failing_record_is_exported_with_offset_and_reason() {
-    let (writer, application) = (writer_with_a().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::FailsAt(17)));
+    let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
+    application.set_fault("a", Some(Fault::FailAt(17)));
     let pusher = Pusher::start(&writer, &application).await;
     let series = "stream_retrying_offset{subscription=\"s\",stream=\"a\",reason=\"error\"}";
     wait_for_value(&pusher, series, 17.0).await;

@@ -33,7 +33,7 @@ pub(crate) struct VoterAddresses {
 pub(crate) struct ReplicaClients(Vec<(String, AdminClient<Channel>)>);
 
 /// A client of the leader, and the status that it reported.
-type Leader = (AdminClient<Channel>, pb::GetInfoResponse);
+type LeaderConnection = (AdminClient<Channel>, pb::GetInfoResponse);
 
 impl ReplicaClients {
     /// Creates clients that connect on their first call.
@@ -56,7 +56,7 @@ impl ReplicaClients {
     }
 
     /// Returns the status of each replica, in the order of their addresses.
-    pub(crate) async fn infos(&self) -> Vec<anyhow::Result<pb::GetInfoResponse>> {
+    pub(crate) async fn fetch_statuses(&self) -> Vec<anyhow::Result<pb::GetInfoResponse>> {
         let info = |mut rpc: AdminClient<Channel>| async move {
             let response = timeout(INFO_TIMEOUT, rpc.get_info(pb::GetInfoRequest {})).await;
             let seconds = INFO_TIMEOUT.as_secs();
@@ -68,7 +68,7 @@ impl ReplicaClients {
 
     /// Waits until a leader is elected. If there is only one address, its replica is returned in
     /// any state, because no other one can be called.
-    pub(crate) async fn leader(&self) -> anyhow::Result<Leader> {
+    pub(crate) async fn leader(&self) -> anyhow::Result<LeaderConnection> {
         if let [(_, rpc)] = &self.0[..] {
             let mut rpc = rpc.clone();
             let info = rpc.get_info(pb::GetInfoRequest {}).await.map_err(status_error)?;
@@ -84,7 +84,7 @@ impl ReplicaClients {
             Ok(_) => format!("{address} is running"),
             Err(_) => format!("{address} is unreachable"),
         };
-        let states: Vec<_> = self.addresses().zip(self.infos().await).map(state).collect();
+        let states: Vec<_> = self.addresses().zip(self.fetch_statuses().await).map(state).collect();
         bail!(
             "no replica became the leader within {} s, which needs a majority of bootstrapped \
              replicas: {}",
@@ -113,7 +113,7 @@ impl ReplicaClients {
     }
 }
 
-async fn wait_until_leader(mut rpc: AdminClient<Channel>) -> anyhow::Result<Leader> {
+async fn wait_until_leader(mut rpc: AdminClient<Channel>) -> anyhow::Result<LeaderConnection> {
     loop {
         match rpc.get_info(pb::GetInfoRequest {}).await {
             Ok(info) if info.get_ref().leader => return Ok((rpc, info.into_inner())),

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admin::{
-    Admin, Caller, PutOutcome, create_request, grant_to_creator, subscription_request,
+    Admin, CallerIdentity, PutOutcome, create_request, grant_to_creator, subscription_request,
 };
 use crate::connection::WriterTarget;
 use crate::output::ProgressIndicator;
@@ -68,7 +68,7 @@ impl Workload {
         stream: &StreamName,
         progress: &ProgressIndicator,
     ) -> anyhow::Result<AppendStats> {
-        let appends: Arc<[Records]> = self.appends()?.into();
+        let appends: Arc<[Records]> = self.generate_appends()?.into();
         let mut producers = JoinSet::new();
         let start = Instant::now();
         for number in 0..self.producers {
@@ -82,7 +82,9 @@ impl Workload {
             };
             let (deadline, count) = match self.end {
                 StopCondition::After(time) => (Some(start + time), u64::MAX),
-                StopCondition::Appends(all) => (None, share(all, self.producers, number)),
+                StopCondition::Appends(all) => {
+                    (None, appends_for_producer(all, self.producers, number))
+                }
             };
             producers.spawn(producer.run(deadline, count));
         }
@@ -98,7 +100,7 @@ impl Workload {
     }
 
     /// Generates distinct appends, which the producers send round-robin.
-    fn appends(&self) -> anyhow::Result<Vec<Records>> {
+    fn generate_appends(&self) -> anyhow::Result<Vec<Records>> {
         let append_bytes = (self.records_per_append * self.record_bytes).max(1);
         let count_max = match self.end {
             StopCondition::Appends(all) => usize::try_from(all).unwrap_or(usize::MAX).max(1),
@@ -126,7 +128,7 @@ pub(super) fn value(len: usize) -> Vec<u8> {
 }
 
 /// Returns the number of appends that producer `number` sends out of the total.
-fn share(appends: u64, producers: u32, number: u32) -> u64 {
+fn appends_for_producer(appends: u64, producers: u32, number: u32) -> u64 {
     let producers = u64::from(producers);
     appends / producers + u64::from(u64::from(number) < appends % producers)
 }
@@ -284,8 +286,10 @@ impl TempStream {
     /// Creates a subscription to the stream that a pusher with the caller's identity can attach to.
     pub(super) async fn subscribe(&mut self) -> anyhow::Result<()> {
         let service_accounts = match self.admin.caller() {
-            Caller::Anonymous => Vec::new(),
-            Caller::Dev { user } | Caller::Certificate { user } => vec![user.as_str().to_owned()],
+            CallerIdentity::Anonymous => Vec::new(),
+            CallerIdentity::Dev { user } | CallerIdentity::Certificate { user } => {
+                vec![user.as_str().to_owned()]
+            }
         };
         let request = subscription_request(self.stream.to_string(), &self.stream, service_accounts);
         self.subscription = request.object.clone();
@@ -307,15 +311,15 @@ impl TempStream {
 
 /// A summary of a latency distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Latency {
+pub(super) struct LatencySummary {
     p50: Duration,
     p99: Duration,
     max: Duration,
 }
 
-impl Latency {
+impl LatencySummary {
     /// Returns `None` if there are no samples.
-    pub(super) fn of(mut times: Vec<Duration>) -> Option<Self> {
+    pub(super) fn from_samples(mut times: Vec<Duration>) -> Option<Self> {
         times.sort_unstable();
         let last = times.len().checked_sub(1)?;
         let at = |percent: usize| times.get(last * percent / 100).copied();
@@ -324,12 +328,12 @@ impl Latency {
 
     /// Returns the percentiles in milliseconds.
     pub(super) fn to_json(self) -> Value {
-        let ms = |time: Duration| rounded(time.as_secs_f64() * 1e3);
+        let ms = |time: Duration| round_to_thousandths(time.as_secs_f64() * 1e3);
         json!({ "p50": ms(self.p50), "p99": ms(self.p99), "max": ms(self.max) })
     }
 }
 
-impl fmt::Display for Latency {
+impl fmt::Display for LatencySummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let Self { p50, p99, max } = *self;
@@ -355,7 +359,7 @@ impl Throughput {
     pub(super) fn to_json(self) -> Value {
         json!({
             "records_per_second": self.records_per_second.round(),
-            "megabytes_per_second": rounded(self.megabytes_per_second),
+            "megabytes_per_second": round_to_thousandths(self.megabytes_per_second),
         })
     }
 }
@@ -367,7 +371,7 @@ impl fmt::Display for Throughput {
 }
 
 /// Rounds to three decimal places, which is the precision of the measurements.
-fn rounded(number: f64) -> f64 {
+fn round_to_thousandths(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
 
@@ -384,7 +388,7 @@ mod tests {
 
     #[test]
     fn appends_are_split_between_producers() {
-        let shares = |appends| [0, 1, 2].map(|number| share(appends, 3, number));
+        let shares = |appends| [0, 1, 2].map(|number| appends_for_producer(appends, 3, number));
         assert_eq!(shares(10), [4, 3, 3]);
         assert_eq!(shares(2), [1, 1, 0]);
     }
@@ -400,10 +404,10 @@ mod tests {
     #[test]
     fn latency_reports_p50_p99_and_max() {
         let times = (0..=100).rev().map(Duration::from_millis).collect();
-        let latency = Latency::of(times).unwrap();
+        let latency = LatencySummary::from_samples(times).unwrap();
         assert_eq!(latency.to_json(), json!({ "p50": 50.0, "p99": 99.0, "max": 100.0 }));
         assert_eq!(latency.to_string(), "p50 50.00 ms, p99 99.00 ms, max 100.00 ms");
-        assert_eq!(Latency::of(Vec::new()), None);
+        assert_eq!(LatencySummary::from_samples(Vec::new()), None);
     }
 
     #[test]

@@ -16,19 +16,19 @@ use pyramid_storage::{Chunk, ClusterId, ObjectNames, StreamKey};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::harness::{BenchResult, Latency, value};
+use super::harness::{BenchResult, LatencySummary, value};
 
 /// How long each operation is repeated.
-const DURATION: Duration = Duration::from_secs(1);
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(1);
 /// The smallest write that a Writer issues.
 const BLOCK_BYTES: usize = 4096;
 /// The file is preallocated like a WAL segment, because writes that extend a file are slower.
 const FILE_BLOCKS: u64 = 4096;
 const MESSAGE_BYTES: usize = 1024;
 const RECORD_BYTES: usize = 1024;
-const RECORDS: usize = 1000;
+const RECORDS_PER_BATCH: usize = 1000;
 /// The number of batches that add up to roughly one chunk.
-const BATCHES: u64 = 8;
+const BATCHES_PER_CHUNK: u64 = 8;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -45,9 +45,10 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<BenchResult> {
-    let synced = synced_writes(args).with_context(|| format!("write to {}", args.dir.display()))?;
-    let round_trips = round_trips().context("measure loopback round trips")?;
-    let (sealed, opened) = chunks()?;
+    let synced =
+        measure_synced_writes(args).with_context(|| format!("write to {}", args.dir.display()))?;
+    let round_trips = measure_round_trips().context("measure loopback round trips")?;
+    let (sealed, opened) = measure_chunk_throughput()?;
     let text = format!(
         "synced write of 4 KiB: {synced}\n\
          loopback round trip:   {round_trips}\n\
@@ -63,21 +64,23 @@ pub(super) fn run(args: &Args) -> anyhow::Result<BenchResult> {
     Ok(BenchResult { text, json })
 }
 
-/// Repeats an operation for [`DURATION`] and returns its latency.
-fn measure_latency(mut once: impl FnMut(u64) -> std::io::Result<()>) -> std::io::Result<Latency> {
+/// Repeats an operation for [`MEASUREMENT_DURATION`] and returns its latency.
+fn measure_latency(
+    mut once: impl FnMut(u64) -> std::io::Result<()>,
+) -> std::io::Result<LatencySummary> {
     let (start, mut times) = (Instant::now(), Vec::new());
     for number in 0.. {
         let before = Instant::now();
         once(number)?;
         times.push(before.elapsed());
-        if start.elapsed() >= DURATION {
+        if start.elapsed() >= MEASUREMENT_DURATION {
             break;
         }
     }
-    Latency::of(times).ok_or_else(|| ErrorKind::UnexpectedEof.into())
+    LatencySummary::from_samples(times).ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }
 
-fn synced_writes(args: &Args) -> std::io::Result<Latency> {
+fn measure_synced_writes(args: &Args) -> std::io::Result<LatencySummary> {
     let path = args.dir.join(format!(".pyramid-bench-{}", std::process::id()));
     let file = File::create_new(&path)?;
     // The open handle stays writable, and no file is left over if the process is killed.
@@ -93,7 +96,7 @@ fn synced_writes(args: &Args) -> std::io::Result<Latency> {
     })
 }
 
-fn round_trips() -> std::io::Result<Latency> {
+fn measure_round_trips() -> std::io::Result<LatencySummary> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let mut client = TcpStream::connect(listener.local_addr()?)?;
     let (mut server, _) = listener.accept()?;
@@ -112,12 +115,12 @@ fn round_trips() -> std::io::Result<Latency> {
 }
 
 /// Returns the throughput of sealing and of opening chunks, in MB/s of records.
-fn chunks() -> anyhow::Result<(f64, f64)> {
+fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
     let record = || pb::Record { value: value(RECORD_BYTES).into(), headers: Vec::new() };
-    let batches = (0..BATCHES).map(|number| {
-        let records: Vec<_> = std::iter::repeat_with(record).take(RECORDS).collect();
+    let batches = (0..BATCHES_PER_CHUNK).map(|number| {
+        let records: Vec<_> = std::iter::repeat_with(record).take(RECORDS_PER_BATCH).collect();
         let records = Records::encode(&records)?;
-        Ok(Batch::new(Offset::new(number * RECORDS as u64), 1, &records))
+        Ok(Batch::new(Offset::new(number * RECORDS_PER_BATCH as u64), 1, &records))
     });
     let batches: Vec<Batch> = batches.collect::<anyhow::Result<_>>()?;
     let stream_key = StreamKey::random(&SystemEntropy);
@@ -132,9 +135,9 @@ fn chunks() -> anyhow::Result<(f64, f64)> {
     };
     let rate = |once: &mut dyn FnMut() -> anyhow::Result<()>| {
         let (start, mut bytes) = (Instant::now(), 0);
-        while start.elapsed() < DURATION {
+        while start.elapsed() < MEASUREMENT_DURATION {
             once()?;
-            bytes += BATCHES * (RECORDS * RECORD_BYTES) as u64;
+            bytes += BATCHES_PER_CHUNK * (RECORDS_PER_BATCH * RECORD_BYTES) as u64;
         }
         anyhow::Ok(bytes as f64 / start.elapsed().as_secs_f64() / 1e6)
     };

@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::harness::{BenchResult, Latency, TempStream, value};
+use super::harness::{BenchResult, LatencySummary, TempStream, value};
 use crate::connection::{ChunkArgs, WriterTarget};
 use crate::output::{ProgressIndicator, pluralize};
 
@@ -71,7 +71,7 @@ pub(super) async fn run(
     let Args { rate, seconds, record_bytes, chunks } = args;
     let count = u64::from(rate) * u64::from(seconds);
     temp.subscribe().await?;
-    let (application, mut reached) = Application::new();
+    let (application, mut reached) = BenchApplication::new();
     let accept = TcpAccept::bind("127.0.0.1:0".parse()?).await?;
     let config = target.pusher(temp.stream.to_string(), accept.local_address()?, chunks);
     let service = ConsumerServer::new(application.clone());
@@ -89,7 +89,7 @@ pub(super) async fn run(
     let measured = async {
         wait_for(&mut reached, 0).await?;
         let progress = ProgressIndicator::records(count);
-        let schedule = Schedule { start: Instant::now(), rate, count };
+        let schedule = AppendSchedule { start: Instant::now(), rate, count };
         let acknowledged =
             append_all(target, temp, schedule, usize::try_from(record_bytes)?, &progress).await?;
         wait_for(&mut reached, count).await?;
@@ -104,7 +104,8 @@ pub(super) async fn run(
     };
     stop.cancel();
     let pushed = application.latencies(schedule);
-    let latency = |times| Latency::of(times).context("no latency samples were recorded");
+    let latency =
+        |times| LatencySummary::from_samples(times).context("no latency samples were recorded");
     let (acknowledged, pushed) = (latency(acknowledged)?, latency(pushed)?);
     let text = format!(
         "{} of {record_bytes} B, {rate} per second\nacknowledged: {acknowledged}\n\
@@ -123,15 +124,15 @@ pub(super) async fn run(
 
 /// The times at which the records are due.
 #[derive(Clone, Copy)]
-struct Schedule {
+struct AppendSchedule {
     start: Instant,
     /// The number of records per second.
     rate: u32,
     count: u64,
 }
 
-impl Schedule {
-    fn due(self, record: u64) -> Instant {
+impl AppendSchedule {
+    fn due_time(self, record: u64) -> Instant {
         self.start + Duration::from_secs(record) / self.rate
     }
 
@@ -140,7 +141,7 @@ impl Schedule {
     fn start(self) -> mpsc::Receiver<Instant> {
         let (sender, due) = mpsc::channel(IN_FLIGHT_MAX);
         std::thread::spawn(move || {
-            for time in (0..self.count).map(|record| self.due(record)) {
+            for time in (0..self.count).map(|record| self.due_time(record)) {
                 while let Some(wait) = time.checked_duration_since(Instant::now()) {
                     park_timeout(wait);
                 }
@@ -157,7 +158,7 @@ impl Schedule {
 async fn append_all(
     target: &WriterTarget,
     temp: &TempStream,
-    schedule: Schedule,
+    schedule: AppendSchedule,
     record_bytes: usize,
     progress: &ProgressIndicator,
 ) -> anyhow::Result<Vec<Duration>> {
@@ -209,7 +210,7 @@ async fn wait_for(reached: &mut watch::Receiver<Option<u64>>, offset: u64) -> an
 
 /// An application that tracks its position and records when each record arrived.
 #[derive(Clone)]
-struct Application {
+struct BenchApplication {
     state: Arc<Mutex<ApplicationState>>,
     reached: watch::Sender<Option<u64>>,
 }
@@ -221,7 +222,7 @@ struct ApplicationState {
     times: Vec<Instant>,
 }
 
-impl Application {
+impl BenchApplication {
     /// Also returns a receiver of the application's offset, which is `None` before the first push.
     fn new() -> (Self, watch::Receiver<Option<u64>>) {
         let (reached, receiver) = watch::channel(None);
@@ -229,10 +230,10 @@ impl Application {
     }
 
     /// Returns the time from each record's due time to its arrival.
-    fn latencies(&self, schedule: Schedule) -> Vec<Duration> {
+    fn latencies(&self, schedule: AppendSchedule) -> Vec<Duration> {
         let state = self.state.lock();
         let times = (0..).zip(&state.times);
-        times.map(|(record, time)| time.duration_since(schedule.due(record))).collect()
+        times.map(|(record, time)| time.duration_since(schedule.due_time(record))).collect()
     }
 }
 
@@ -251,7 +252,7 @@ impl ApplicationState {
 }
 
 #[tonic::async_trait]
-impl Consumer for Application {
+impl Consumer for BenchApplication {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let now = Instant::now();
         let mut state = self.state.lock();

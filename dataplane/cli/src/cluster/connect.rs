@@ -29,11 +29,11 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{Cluster, Discovery, Role, explain};
+use super::{Cluster, DiscoveryConfig, Role, explain_api_error};
 use crate::connection::{ClusterRoute, WriterTarget};
 
 /// The shortest token lifetime that the API server allows.
-const TOKEN_LIFE_SECONDS: i64 = 600;
+const TOKEN_LIFETIME_SECONDS: i64 = 600;
 /// How often a long-running command checks whether its certificate needs renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -43,7 +43,7 @@ const ISSUE_ATTEMPTS: u32 = 4;
 const ISSUE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state that is needed to obtain the certificate of a service account.
-struct Account {
+struct AccountCredentials {
     cluster: Cluster,
     issuer: Issuer,
     forward: Arc<PortForwarder>,
@@ -73,9 +73,9 @@ impl Connect for Connector {
 /// Returns a connector that authenticates as the cluster's service account.
 pub(super) async fn connect(
     cluster: &Cluster,
-    discovery: &Discovery,
+    discovery: &DiscoveryConfig,
 ) -> anyhow::Result<Arc<dyn Connect>> {
-    let account = Account::new(cluster, discovery)?;
+    let account = AccountCredentials::new(cluster, discovery)?;
     let tls = account.tls().await?;
     let connect = tls.connect(Arc::clone(&account.forward) as Arc<dyn Connect>);
     let mut renewal = JoinSet::new();
@@ -84,16 +84,19 @@ pub(super) async fn connect(
 }
 
 /// Requests a new certificate, ignoring the cache.
-pub(crate) async fn try_issuer(cluster: &Cluster, discovery: &Discovery) -> anyhow::Result<()> {
-    let account = Account::new(cluster, discovery)?;
+pub(crate) async fn check_issuer(
+    cluster: &Cluster,
+    discovery: &DiscoveryConfig,
+) -> anyhow::Result<()> {
+    let account = AccountCredentials::new(cluster, discovery)?;
     let _lock = account.lock().await?;
     account.issue().await
 }
 
-impl Account {
+impl AccountCredentials {
     fn new(
         cluster: &Cluster,
-        Discovery { bundle_pem, bootstrap }: &Discovery,
+        DiscoveryConfig { bundle_pem, bootstrap }: &DiscoveryConfig,
     ) -> anyhow::Result<Self> {
         let Cluster { namespace, account, cache, .. } = cluster;
         let identity = SpiffeId::service_account(&bootstrap.trust_domain, namespace, account)
@@ -188,7 +191,7 @@ impl Account {
         let spec = TokenRequestSpec {
             audiences: vec![ISSUER_AUDIENCE.to_owned()],
             bound_object_ref: None,
-            expiration_seconds: Some(TOKEN_LIFE_SECONDS),
+            expiration_seconds: Some(TOKEN_LIFETIME_SECONDS),
         };
         let request = TokenRequest { spec, ..TokenRequest::default() };
         let created =
@@ -202,7 +205,9 @@ impl Account {
                 "service account {account} not found in namespace {namespace}; choose another \
                  with --service-account"
             ),
-            Err(error) => Err(explain(&self.cluster, &error, &Role::USE, namespace).await),
+            Err(error) => {
+                Err(explain_api_error(&self.cluster, &error, &Role::USE, namespace).await)
+            }
         }
     }
 
@@ -332,7 +337,7 @@ impl PortForwarder {
     }
 
     async fn explain(&self, error: &kube::Error, namespace: &str) -> anyhow::Error {
-        explain(&self.cluster, error, &Role::CONNECT, namespace).await
+        explain_api_error(&self.cluster, error, &Role::CONNECT, namespace).await
     }
 }
 
@@ -368,7 +373,7 @@ impl Cluster {
     /// Returns a target that connects to the Writer as the service account.
     pub(crate) async fn target(
         &self,
-        discovery: &Discovery,
+        discovery: &DiscoveryConfig,
         address: &WriterAddress,
     ) -> anyhow::Result<WriterTarget> {
         let route = ClusterRoute {

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::connect::AccountNotAllowed;
-use super::{Cluster, Role, explain};
+use super::{Cluster, Role, explain_api_error};
 use crate::connection::WriterTarget;
 use crate::output::{Output, print_notice};
 
@@ -28,7 +28,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The Kubernetes quantity suffixes and their sizes in bytes.
-const UNITS: [(&str, u64); 8] = [
+const QUANTITY_UNITS: [(&str, u64); 8] = [
     ("Ti", 1 << 40),
     ("Gi", 1 << 30),
     ("Mi", 1 << 20),
@@ -45,19 +45,19 @@ pub(crate) async fn list(cluster: &Cluster, namespace: &str) -> anyhow::Result<V
 }
 
 async fn get(cluster: &Cluster, namespace: &str, name: &str) -> anyhow::Result<Option<Stream>> {
-    Ok(select(cluster, namespace, &by_name(name)).await?.pop())
+    Ok(select(cluster, namespace, &name_selector(name)).await?.pop())
 }
 
 /// Selects one object by name. A plain GET returns 404 both for a missing object and for a missing
 /// CRD, whereas a list distinguishes the two.
-fn by_name(name: &str) -> ListParams {
+fn name_selector(name: &str) -> ListParams {
     ListParams::default().fields(&format!("metadata.name={name}"))
 }
 
 /// Returns whether the stream does not exist on a Writer yet. Returns `false` if the caller cannot
 /// list Streams, so that the Writer decides.
 pub(super) async fn is_unprovisioned(cluster: &Cluster, namespace: &str, name: &str) -> bool {
-    let found = api(cluster, namespace).list(&by_name(name)).await;
+    let found = api(cluster, namespace).list(&name_selector(name)).await;
     let has_id =
         |stream: &Stream| stream.status.as_ref().is_some_and(|status| status.stream_id.is_some());
     found.is_ok_and(|found| !found.items.iter().any(has_id))
@@ -70,7 +70,7 @@ async fn select(
 ) -> anyhow::Result<Vec<Stream>> {
     match api(cluster, namespace).list(params).await {
         Ok(found) => Ok(found.items),
-        Err(error) => Err(explain(cluster, &error, &Role::VIEW, namespace).await),
+        Err(error) => Err(explain_api_error(cluster, &error, &Role::VIEW, namespace).await),
     }
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn unavailable_reason(
 ) -> anyhow::Result<String> {
     let (namespace, local_name) = cluster.split_name(name);
     let stream = get(cluster, namespace, local_name).await?;
-    Ok(match stream.as_ref().map(state) {
+    Ok(match stream.as_ref().map(readiness) {
         None => format!(
             "stream {local_name} not found in namespace {namespace}; create it with `pyramid \
              stream create {name}`, or list streams with `pyramid stream ls`"
@@ -110,7 +110,7 @@ pub(crate) enum StreamReadiness {
 }
 
 /// Derives the readiness of the current generation from the Stream's conditions.
-pub(crate) fn state(stream: &Stream) -> StreamReadiness {
+pub(crate) fn readiness(stream: &Stream) -> StreamReadiness {
     let conditions = stream.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let Some(ready) = find(conditions, types::READY) else {
         return StreamReadiness::NotReady(
@@ -121,11 +121,11 @@ pub(crate) fn state(stream: &Stream) -> StreamReadiness {
     if is_current && condition::is_true(conditions, types::READY) {
         return StreamReadiness::Ready;
     }
-    StreamReadiness::NotReady(reason(ready))
+    StreamReadiness::NotReady(format_condition(ready))
 }
 
 /// Formats a condition as `Reason: message`.
-pub(crate) fn reason(
+pub(crate) fn format_condition(
     condition: &k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition,
 ) -> String {
     let colon = if condition.message.is_empty() { "" } else { ": " };
@@ -168,7 +168,7 @@ impl Cluster {
             if !name.starts_with(&prefix) || found.iter().any(|info| info.name == name) {
                 continue;
             }
-            print_notice(&match state(object) {
+            print_notice(&match readiness(object) {
                 StreamReadiness::NotReady(cause) => format!("{name} is not ready: {cause}"),
                 StreamReadiness::Ready => {
                     format!(
@@ -203,9 +203,9 @@ impl Cluster {
                 "stream {namespace}/{local_name} already exists; choose another name, or pass \
                  --if-not-exists to keep the existing stream"
             ),
-            Err(error) => return Err(explain(self, &error, &Role::EDIT, namespace).await),
+            Err(error) => return Err(explain_api_error(self, &error, &Role::EDIT, namespace).await),
         };
-        let stream = ready(self, namespace, local_name).await?;
+        let stream = wait_until_ready(self, namespace, local_name).await?;
         output.print(&format!("{done} {namespace}/{local_name}"), &to_json(&stream))
     }
 
@@ -222,7 +222,7 @@ impl Cluster {
         let change = Patch::Merge(retention_patch(retention(settings).as_ref()));
         match api(self, namespace).patch(local_name, &PatchParams::default(), &change).await {
             Ok(_) => Ok(format!("{namespace}/{local_name}")),
-            Err(error) => Err(explain(self, &error, &Role::EDIT, namespace).await),
+            Err(error) => Err(explain_api_error(self, &error, &Role::EDIT, namespace).await),
         }
     }
 
@@ -238,7 +238,7 @@ impl Cluster {
         };
         if let Err(error) = api(self, namespace).delete(local_name, &DeleteParams::default()).await
         {
-            return Err(explain(self, &error, &Role::EDIT, namespace).await);
+            return Err(explain_api_error(self, &error, &Role::EDIT, namespace).await);
         }
         let (policy, records) = match stream.spec.deletion_policy {
             DeletionPolicy::Retain => (
@@ -263,14 +263,18 @@ impl Cluster {
     }
 }
 
-async fn ready(cluster: &Cluster, namespace: &str, name: &str) -> anyhow::Result<Stream> {
+async fn wait_until_ready(
+    cluster: &Cluster,
+    namespace: &str,
+    name: &str,
+) -> anyhow::Result<Stream> {
     let start = Instant::now();
     let mut last_notice = String::new();
     loop {
         let Some(stream) = get(cluster, namespace, name).await? else {
             bail!("stream {namespace}/{name} was deleted before it became ready");
         };
-        match state(&stream) {
+        match readiness(&stream) {
             StreamReadiness::Ready => return Ok(stream),
             StreamReadiness::NotReady(cause) if start.elapsed() >= READY_TIMEOUT => bail!(
                 "stream {namespace}/{name} was created, but is not ready yet: {cause}; run \
@@ -297,13 +301,13 @@ fn retention(settings: &pb::StreamSettings) -> Option<Retention> {
     let seconds = i64::try_from(retention_ms / 1_000).expect("u64::MAX / 1000 fits into i64");
     Some(Retention {
         max_age_seconds: (retention_ms > 0).then_some(seconds),
-        max_bytes: (retention_bytes > 0).then(|| quantity(retention_bytes)),
+        max_bytes: (retention_bytes > 0).then(|| format_quantity(retention_bytes)),
     })
 }
 
 /// Formats a size as a Kubernetes quantity, in the largest unit that divides it.
-fn quantity(bytes: u64) -> String {
-    let whole = UNITS.iter().find(|(_, one)| bytes.is_multiple_of(*one));
+fn format_quantity(bytes: u64) -> String {
+    let whole = QUANTITY_UNITS.iter().find(|(_, one)| bytes.is_multiple_of(*one));
     whole.map_or_else(|| bytes.to_string(), |(unit, one)| format!("{}{unit}", bytes / one))
 }
 
@@ -327,7 +331,7 @@ fn to_json(stream: &Stream) -> Value {
 impl Cluster {
     /// Returns the Writer of a stream and the qualified stream name. Fails if the stream does not
     /// exist, is not ready, or is not accessible to the caller.
-    pub(crate) async fn target_of(
+    pub(crate) async fn resolve_stream(
         &self,
         name: &StreamName,
     ) -> anyhow::Result<(WriterTarget, StreamName)> {
@@ -359,7 +363,7 @@ mod tests {
         .unwrap()
     }
 
-    fn ready(status: &str, generation: i64) -> Value {
+    fn ready_conditions(status: &str, generation: i64) -> Value {
         json!([{
             "type": "Ready", "status": status, "reason": "Because", "message": "of this",
             "observedGeneration": generation, "lastTransitionTime": "2030-01-01T00:00:00Z",
@@ -368,14 +372,14 @@ mod tests {
 
     #[test]
     fn readiness_refers_to_the_current_generation() {
-        assert_eq!(state(&stream(&ready("True", 2))), StreamReadiness::Ready);
-        for conditions in [ready("False", 2), ready("True", 1)] {
+        assert_eq!(readiness(&stream(&ready_conditions("True", 2))), StreamReadiness::Ready);
+        for conditions in [ready_conditions("False", 2), ready_conditions("True", 1)] {
             let not_ready = StreamReadiness::NotReady("Because: of this".to_owned());
-            assert_eq!(state(&stream(&conditions)), not_ready, "{conditions}");
+            assert_eq!(readiness(&stream(&conditions)), not_ready, "{conditions}");
         }
         let unreconciled =
             StreamReadiness::NotReady("the operator has not reconciled the Stream yet".to_owned());
-        assert_eq!(state(&stream(&json!([]))), unreconciled);
+        assert_eq!(readiness(&stream(&json!([]))), unreconciled);
     }
 
     #[test]
@@ -392,7 +396,7 @@ mod tests {
         assert_eq!(spec(u64::MAX, 10 << 30), object(Some(18_446_744_073_709_551), Some("10Gi")));
         for (bytes, text) in [(5_000_000_000, "5G"), (1_024_000, "1000Ki"), (3_000, "3k"), (7, "7")]
         {
-            assert_eq!(quantity(bytes), text);
+            assert_eq!(format_quantity(bytes), text);
         }
     }
 

@@ -31,14 +31,14 @@ use crate::admin::replicas::{ReplicaClients, VoterAddresses};
 use crate::dev_dir;
 use crate::dev_dir::layout::{self, ReplicaInfo};
 use crate::output::{Output, print_notice};
-use crate::signals::{INTERRUPTED, Signals};
+use crate::signals::{EXIT_INTERRUPTED, SignalListener};
 
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The exit code of a replica after an internal error. All other failure codes mean that a restart
 /// would fail in the same way.
-const INTERNAL_ERROR: i32 = 70;
+const EXIT_INTERNAL_ERROR: i32 = 70;
 
 /// The settings that a child needs in addition to the parent's flags. They are passed as
 /// `--as-replica`.
@@ -65,9 +65,9 @@ pub(super) async fn run_child(
             stop_requested.cancel();
         }
         // The parent was killed, so exit immediately too. No acknowledged record is lost.
-        std::process::exit(INTERRUPTED.into());
+        std::process::exit(EXIT_INTERRUPTED.into());
     });
-    let mut signals = Signals::listen()?;
+    let mut signals = SignalListener::listen()?;
     // This waits for a child of a killed parent to release its directory and ports.
     let _lock = dev_dir::lock(&replica.data_dir).await?;
     replica.write_pid();
@@ -116,13 +116,13 @@ impl Supervisor {
                 log_format: self.log_format,
                 stop: stop.clone(),
             };
-            children.spawn(child.keep_running(started));
+            children.spawn(child.supervise(started));
             starts.push(start);
         }
         let mut outcome = tokio::select! {
             biased;
             () = stop.cancelled() => Ok(()),
-            error = majority_failed(&mut children) => Err(error),
+            error = wait_for_majority_failure(&mut children) => Err(error),
             Err(error) = self.watch_leader(starts, ready) => Err(error),
         };
         stop.cancel();
@@ -165,7 +165,7 @@ impl Supervisor {
     }
 
     async fn ensure_bootstrapped(&self, have_all_started: bool) -> anyhow::Result<()> {
-        let infos = self.clients.infos().await;
+        let infos = self.clients.fetch_statuses().await;
         if infos.iter().flatten().any(|info| !info.peers.is_empty()) {
             for (ReplicaInfo { id, data_dir, .. }, info) in self.replicas.iter().zip(&infos) {
                 if info.as_ref().is_ok_and(|info| info.data_state() == DataState::Empty) {
@@ -179,7 +179,7 @@ impl Supervisor {
             return Ok(());
         }
         ensure!(have_all_started, "a replica failed to start; see its error above");
-        layout::record(&self.data_dir, &self.replicas)?;
+        layout::write_membership(&self.data_dir, &self.replicas)?;
         let voter = |replica: &ReplicaInfo| VoterAddresses {
             writer: replica.writer.to_string(),
             raft: replica.raft.to_string(),
@@ -189,7 +189,7 @@ impl Supervisor {
 }
 
 /// Reports replicas that fail permanently, and completes once they are the majority.
-async fn majority_failed(children: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Error {
+async fn wait_for_majority_failure(children: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Error {
     let count = children.len();
     while children.len() > count / 2 {
         if let Some(exited) = children.join_next().await
@@ -212,12 +212,12 @@ struct ReplicaProcess {
 
 impl ReplicaProcess {
     /// Restarts the process until `stop`, unless it fails with an error that a restart cannot fix.
-    async fn keep_running(self, started: oneshot::Sender<()>) -> anyhow::Result<()> {
+    async fn supervise(self, started: oneshot::Sender<()>) -> anyhow::Result<()> {
         let (id, mut started) = (self.id, Some(started));
         loop {
             let status = self.run_once(&mut started).await;
             let status = status.with_context(|| format!("run replica {id}"))?;
-            let is_restartable = matches!(status.code(), None | Some(0 | INTERNAL_ERROR));
+            let is_restartable = matches!(status.code(), None | Some(0 | EXIT_INTERNAL_ERROR));
             ensure!(is_restartable, "replica {id} failed ({status})");
             if self.stop.is_cancelled() {
                 return Ok(());

@@ -30,7 +30,7 @@ use pyramid_tls::{Tls, bundle, write_directory};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use super::GRANTS_PENDING;
+use super::GRANTS_PENDING_FILE;
 use crate::dev_dir;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -103,7 +103,7 @@ impl Certificates {
     ) -> anyhow::Result<Self> {
         let directories = CertificateDirs::in_dir(&tls(data_dir));
         let trust_domain = trust_domain(data_dir, &directories.authority)?;
-        let authority = authority(&directories.authority, &trust_domain, &*clock)?;
+        let authority = load_or_create_ca(&directories.authority, &trust_domain, &*clock)?;
         let client = |identity| Request {
             identity,
             usage: LeafUsage::Client,
@@ -111,7 +111,7 @@ impl Certificates {
             ip_addresses: Vec::new(),
             life: LEAF_LIFETIME,
         };
-        let (dns_names, ip_addresses) = names(listen);
+        let (dns_names, ip_addresses) = subject_alt_names(listen);
         let writer = Request {
             identity: writer(&trust_domain)?,
             usage: LeafUsage::ServerAndClient,
@@ -216,7 +216,7 @@ fn trust_domain(data_dir: &Path, authority: &Path) -> anyhow::Result<String> {
     };
     // Write the marker before the trust domain, so that a crash in between loses neither.
     if dev_dir::has_log(data_dir) {
-        let due = data_dir.join(GRANTS_PENDING);
+        let due = data_dir.join(GRANTS_PENDING_FILE);
         dev_dir::write(&due, b"").with_context(|| format!("write {}", due.display()))?;
     }
     dev_dir::write(&path, format!("{trust_domain}\n").as_bytes())
@@ -226,7 +226,11 @@ fn trust_domain(data_dir: &Path, authority: &Path) -> anyhow::Result<String> {
 
 /// Loads the CA, or creates one if there is none. An unusable CA is never replaced, because that
 /// would invalidate every certificate that it has issued.
-fn authority(directory: &Path, trust_domain: &str, clock: &dyn Clock) -> anyhow::Result<Authority> {
+fn load_or_create_ca(
+    directory: &Path,
+    trust_domain: &str,
+    clock: &dyn Clock,
+) -> anyhow::Result<Authority> {
     let hint = format!(
         "remove {} to recreate all certificates, then rerun `pyramid certificate issue` for any \
          additional identities",
@@ -273,7 +277,7 @@ pub(crate) fn load_ca(data_dir: &Path) -> anyhow::Result<Authority> {
 }
 
 /// Returns the DNS names and IP addresses for the Writer's certificate.
-fn names(listen: &[SocketAddr]) -> (Vec<String>, Vec<IpAddr>) {
+fn subject_alt_names(listen: &[SocketAddr]) -> (Vec<String>, Vec<IpAddr>) {
     let mut dns_names = BTreeSet::from(["localhost".to_owned()]);
     let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let is_dns = |name: &str| {
@@ -352,7 +356,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
-    use crate::dev_dir::IDENTITY;
+    use crate::dev_dir::IDENTITY_FILE;
 
     fn resolve(text: &str, dev: Option<&str>) -> Option<String> {
         let argument: IdentityArg = text.parse().unwrap();
@@ -402,7 +406,7 @@ mod tests {
             self.clock.0.fetch_add(millis(time), Ordering::Relaxed);
         }
 
-        fn set_back(&self, time: Duration) {
+        fn rewind_clock(&self, time: Duration) {
             self.clock.0.fetch_sub(millis(time), Ordering::Relaxed);
         }
 
@@ -466,7 +470,7 @@ mod tests {
         fixture.advance(days(1));
         fixture.open().unwrap();
         let (root, ahead) = (fixture.read("tls/ca/ca.crt"), fixture.serials());
-        fixture.set_back(days(1));
+        fixture.rewind_clock(days(1));
         fixture.open().unwrap();
         let renewed = fixture.serials();
         assert!(ahead.iter().zip(&renewed).all(|(ahead, renewed)| ahead != renewed));
@@ -488,7 +492,7 @@ mod tests {
         tokio::time::sleep(RENEWAL_CHECK_INTERVAL + Duration::from_secs(1)).await;
         let second = fixture.serials();
         assert_ne!(second, first);
-        fixture.set_back(days(1));
+        fixture.rewind_clock(days(1));
         tokio::time::sleep(RENEWAL_CHECK_INTERVAL + Duration::from_secs(1)).await;
         assert_ne!(fixture.serials(), second);
         stop.cancel();
@@ -554,10 +558,10 @@ mod tests {
     #[test]
     fn data_without_a_trust_domain_marks_grants_pending() {
         let fixture = Fixture::new();
-        let due = fixture.dir.path().join(GRANTS_PENDING);
+        let due = fixture.dir.path().join(GRANTS_PENDING_FILE);
         fixture.open().unwrap();
         assert!(!due.exists());
-        fs::write(fixture.dir.path().join(IDENTITY), "").unwrap();
+        fs::write(fixture.dir.path().join(IDENTITY_FILE), "").unwrap();
         fixture.open().unwrap();
         assert!(!due.exists());
         fs::remove_file(fixture.dir.path().join(TRUST_DOMAIN)).unwrap();
@@ -567,12 +571,12 @@ mod tests {
 
     #[test]
     fn writer_certificate_covers_all_local_names() {
-        let (dns_names, addresses) = names(&["10.1.2.3:0".parse().unwrap()]);
+        let (dns_names, addresses) = subject_alt_names(&["10.1.2.3:0".parse().unwrap()]);
         assert!(dns_names.contains(&"localhost".to_owned()), "{dns_names:?}");
         for address in ["127.0.0.1", "::1", "10.1.2.3"] {
             assert!(addresses.contains(&address.parse().unwrap()), "{address}");
         }
-        let (_, wildcard) = names(&["0.0.0.0:0".parse().unwrap()]);
+        let (_, wildcard) = subject_alt_names(&["0.0.0.0:0".parse().unwrap()]);
         assert!(wildcard.contains(&"127.0.0.1".parse().unwrap()));
         assert!(!wildcard.contains(&"0.0.0.0".parse().unwrap()));
     }

@@ -14,10 +14,10 @@ use anyhow::{Context, bail, ensure};
 use pyramid_protocol::{Entropy, SystemEntropy};
 use serde::{Deserialize, Serialize};
 
-use super::IDENTITY;
+use super::IDENTITY_FILE;
 use crate::dev_dir;
 
-const FILE: &str = "replicas.json";
+const MEMBERSHIP_FILE: &str = "replicas.json";
 const PID_FILE: &str = "pid";
 
 /// The largest number of replicas.
@@ -25,7 +25,7 @@ const REPLICAS_MAX: u8 = 5;
 
 /// Free ports are picked below the ephemeral range, so that the OS does not give the port of a dead
 /// replica to another socket.
-const FREE_PORTS: Range<u16> = 10_000..32_000;
+const PORT_RANGE: Range<u16> = 10_000..32_000;
 const PICK_ATTEMPTS_MAX: usize = 100;
 
 /// One replica, as listed in `dev.json`.
@@ -73,19 +73,19 @@ struct Membership {
 
 /// Returns whether any `replica-N` directory has a log.
 pub(crate) fn any_has_log(data_dir: &Path) -> bool {
-    (1..=REPLICAS_MAX).any(|id| directory(data_dir, id).join(IDENTITY).exists())
+    (1..=REPLICAS_MAX).any(|id| replica_dir(data_dir, id).join(IDENTITY_FILE).exists())
 }
 
 /// Returns the replicas to run as child processes, or none for a single replica. Fails if the flags
 /// differ from what the directory was created with.
-pub(crate) fn choose(
+pub(crate) fn plan_replicas(
     data_dir: &Path,
     requested: Option<u8>,
     listen: ListenAddresses,
 ) -> anyhow::Result<Vec<ReplicaInfo>> {
     // `pyramid recover` restores a single replica, even where there used to be several.
-    let is_single = data_dir.join(IDENTITY).exists();
-    let recorded = if is_single { None } else { recorded(data_dir)? };
+    let is_single = data_dir.join(IDENTITY_FILE).exists();
+    let recorded = if is_single { None } else { read_membership(data_dir)? };
     let existing = if is_single { Some(1) } else { recorded.map(|it| it.replicas) };
     let count = requested.or(existing).unwrap_or(1);
     if let Some(existing) = existing.filter(|existing| *existing != count) {
@@ -123,22 +123,22 @@ pub(crate) fn choose(
         admin: address(id, admin),
         raft: address(id, raft),
         ops: address(id, ops),
-        data_dir: directory(data_dir, id),
+        data_dir: replica_dir(data_dir, id),
     };
     Ok((1..=count).map(replica).collect())
 }
 
 /// Records the number of replicas and their ports. Call this once they are listening.
-pub(crate) fn record(data_dir: &Path, replicas: &[ReplicaInfo]) -> anyhow::Result<()> {
+pub(crate) fn write_membership(data_dir: &Path, replicas: &[ReplicaInfo]) -> anyhow::Result<()> {
     let Some(ReplicaInfo { id, writer, raft, .. }) = replicas.last() else { return Ok(()) };
     let record = Membership { replicas: *id, writer_port: writer.port(), raft_port: raft.port() };
-    let path = data_dir.join(FILE);
+    let path = data_dir.join(MEMBERSHIP_FILE);
     let json = format!("{}\n", serde_json::to_string(&record)?);
     dev_dir::write(&path, json.as_bytes()).with_context(|| format!("write {}", path.display()))
 }
 
-fn recorded(data_dir: &Path) -> anyhow::Result<Option<Membership>> {
-    let path = data_dir.join(FILE);
+fn read_membership(data_dir: &Path) -> anyhow::Result<Option<Membership>> {
+    let path = data_dir.join(MEMBERSHIP_FILE);
     let at = || format!("read {}", path.display());
     match fs::read(&path) {
         Ok(json) => Ok(Some(serde_json::from_slice(&json).with_context(at)?)),
@@ -148,7 +148,7 @@ fn recorded(data_dir: &Path) -> anyhow::Result<Option<Membership>> {
     }
 }
 
-fn directory(data_dir: &Path, id: u8) -> PathBuf {
+fn replica_dir(data_dir: &Path, id: u8) -> PathBuf {
     data_dir.join(format!("replica-{id}"))
 }
 
@@ -159,15 +159,15 @@ fn address(id: u8, port: u16) -> SocketAddr {
 /// Replaces each 0 with a distinct port that is free on the addresses of all replicas.
 fn pick_ports(mut ports: [u16; 4], count: u8) -> anyhow::Result<[u16; 4]> {
     for _ in 0..PICK_ATTEMPTS_MAX {
-        let span = u64::from(FREE_PORTS.end - FREE_PORTS.start);
-        let candidate = FREE_PORTS.start + u16::try_from(SystemEntropy.u64() % span)?;
+        let span = u64::from(PORT_RANGE.end - PORT_RANGE.start);
+        let candidate = PORT_RANGE.start + u16::try_from(SystemEntropy.u64() % span)?;
         let is_taken = ports.contains(&candidate);
         let Some(port) = ports.iter_mut().find(|port| **port == 0) else { return Ok(ports) };
         if !is_taken && is_free(candidate, count)? {
             *port = candidate;
         }
     }
-    bail!("no free port was found between {} and {}", FREE_PORTS.start, FREE_PORTS.end)
+    bail!("no free port was found between {} and {}", PORT_RANGE.start, PORT_RANGE.end)
 }
 
 fn is_free(port: u16, count: u8) -> anyhow::Result<bool> {
@@ -187,57 +187,66 @@ fn is_free(port: u16, count: u8) -> anyhow::Result<bool> {
 mod tests {
     use super::*;
 
-    fn listen(writer: &str) -> ListenAddresses {
+    fn listen_addresses(writer: &str) -> ListenAddresses {
         let free = address(1, 0);
         ListenAddresses { writer: writer.parse().unwrap(), admin: free, ops: free }
     }
 
-    fn error(data_dir: &Path, requested: Option<u8>, writer: &str) -> String {
-        format!("{:#}", choose(data_dir, requested, listen(writer)).unwrap_err())
+    fn plan_error(data_dir: &Path, requested: Option<u8>, writer: &str) -> String {
+        format!("{:#}", plan_replicas(data_dir, requested, listen_addresses(writer)).unwrap_err())
     }
 
     #[test]
     fn count_and_membership_ports_are_remembered() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, free) = (dir.path(), listen("127.0.0.1:0"));
-        assert_eq!(choose(dir, None, free).unwrap(), []);
-        let first = choose(dir, Some(3), free).unwrap();
-        record(dir, &first).unwrap();
+        let (dir, free) = (dir.path(), listen_addresses("127.0.0.1:0"));
+        assert_eq!(plan_replicas(dir, None, free).unwrap(), []);
+        let first = plan_replicas(dir, Some(3), free).unwrap();
+        write_membership(dir, &first).unwrap();
         let members = |replicas: &[ReplicaInfo]| -> Vec<_> {
             replicas.iter().map(|it| (it.id, it.writer, it.raft)).collect()
         };
         for writer in ["127.0.0.1:0", &first[0].writer.to_string()] {
-            assert_eq!(members(&choose(dir, None, listen(writer)).unwrap()), members(&first));
+            assert_eq!(
+                members(&plan_replicas(dir, None, listen_addresses(writer)).unwrap()),
+                members(&first)
+            );
         }
-        let other_port = error(dir, None, "127.0.0.1:7400");
+        let other_port = plan_error(dir, None, "127.0.0.1:7400");
         assert!(
             other_port.ends_with(&format!("pass --listen {}", first[0].writer)),
             "{other_port}"
         );
         for count in [1, 5] {
-            assert!(error(dir, Some(count), "127.0.0.1:0").contains("created with --replicas 3"));
+            assert!(
+                plan_error(dir, Some(count), "127.0.0.1:0").contains("created with --replicas 3")
+            );
         }
     }
 
     #[test]
     fn single_replica_directory_stays_single() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(IDENTITY), "").unwrap();
-        assert!(error(dir.path(), Some(3), "127.0.0.1:0").contains("created with --replicas 1"));
+        fs::write(dir.path().join(IDENTITY_FILE), "").unwrap();
+        assert!(
+            plan_error(dir.path(), Some(3), "127.0.0.1:0").contains("created with --replicas 1")
+        );
     }
 
     #[test]
     fn replica_logs_without_the_record_prevent_startup() {
         let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(directory(dir.path(), 2)).unwrap();
-        assert_eq!(choose(dir.path(), None, listen("127.0.0.1:0")).unwrap(), []);
-        fs::write(directory(dir.path(), 2).join(IDENTITY), "").unwrap();
-        assert!(error(dir.path(), None, "127.0.0.1:0").contains(FILE));
+        fs::create_dir(replica_dir(dir.path(), 2)).unwrap();
+        assert_eq!(plan_replicas(dir.path(), None, listen_addresses("127.0.0.1:0")).unwrap(), []);
+        fs::write(replica_dir(dir.path(), 2).join(IDENTITY_FILE), "").unwrap();
+        assert!(plan_error(dir.path(), None, "127.0.0.1:0").contains(MEMBERSHIP_FILE));
     }
 
     #[test]
     fn replicas_listen_only_on_loopback() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(error(dir.path(), Some(3), "0.0.0.0:0").contains("only the port can be changed"));
+        assert!(
+            plan_error(dir.path(), Some(3), "0.0.0.0:0").contains("only the port can be changed")
+        );
     }
 }

@@ -28,17 +28,17 @@ const STORE_FILE: &str = "object-store";
 /// The recorded name of the default store. It is relative, so that the data directory can be moved.
 const DEFAULT_STORE: &str = "file:objects";
 /// Separates the URL from the prefix in the name of a store.
-const BELOW: &str = " below ";
+const PREFIX_SEPARATOR: &str = " below ";
 
 /// Returns whether the name refers to the default store, with or without a prefix.
 fn is_default(previous: &str) -> bool {
     previous
         .strip_prefix(DEFAULT_STORE)
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with(BELOW))
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(PREFIX_SEPARATOR))
 }
 
 /// Reads the lines of the `object-store` file. A missing file has none.
-fn recorded(data_dir: &Path) -> anyhow::Result<Vec<String>> {
+fn read_store_file(data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let path = data_dir.join(STORE_FILE);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(text.lines().map(|line| line.trim().to_owned()).collect()),
@@ -62,7 +62,7 @@ fn absolute_url(url: &str) -> anyhow::Result<String> {
 /// Returns the name under which the store from the flags is recorded.
 fn name(object_store: Option<&str>, prefix: &str) -> anyhow::Result<String> {
     let url = object_store.map_or_else(|| Ok(DEFAULT_STORE.to_owned()), absolute_url)?;
-    Ok(if prefix.is_empty() { url } else { format!("{url}{BELOW}{prefix}") })
+    Ok(if prefix.is_empty() { url } else { format!("{url}{PREFIX_SEPARATOR}{prefix}") })
 }
 
 /// Records the store from the flags in the data directory.
@@ -90,7 +90,7 @@ fn write(data_dir: &Path, name: &str, objects: &ObjectArgs) -> anyhow::Result<()
 
 /// Completes the flags of a command with those that the data directory has recorded. An explicit
 /// `--object-store` is used as given, and the default store is returned as `None`.
-pub(crate) fn or_recorded(
+pub(crate) fn merge_recorded_flags(
     data_dir: &Path,
     object_store: Option<String>,
     given: ObjectArgs,
@@ -98,9 +98,9 @@ pub(crate) fn or_recorded(
     if object_store.is_some() {
         return Ok((object_store, given));
     }
-    let lines = recorded(data_dir)?;
+    let lines = read_store_file(data_dir)?;
     let name = lines.first().map_or(DEFAULT_STORE, String::as_str);
-    let (url, prefix) = name.rsplit_once(BELOW).unwrap_or((name, ""));
+    let (url, prefix) = name.rsplit_once(PREFIX_SEPARATOR).unwrap_or((name, ""));
     let value = |flag: &str| {
         lines.iter().find_map(|line| line.strip_prefix(flag)?.strip_prefix('=')).map(str::to_owned)
     };
@@ -130,7 +130,7 @@ pub(crate) struct Args {
 
 /// The selected object store.
 #[derive(Clone, Debug)]
-pub(crate) struct Store {
+pub(crate) struct SelectedStore {
     /// The URL in the form that the Writer expects.
     pub(crate) url: String,
     pub(crate) objects: ObjectArgs,
@@ -139,10 +139,10 @@ pub(crate) struct Store {
     /// Whether chunk URLs use plain HTTP.
     pub(crate) is_plain_http: bool,
     /// The name that is recorded in the data directory.
-    recorded: String,
+    recorded_name: String,
 }
 
-impl Store {
+impl SelectedStore {
     /// Selects the store and fails if it differs from the recorded one. `take_over` skips this
     /// check, so that a copy of the store can be used.
     pub(crate) fn choose(args: Args, dir: &DevDir, take_over: bool) -> anyhow::Result<Self> {
@@ -153,7 +153,7 @@ impl Store {
         let directory = url.strip_prefix("file:").map(PathBuf::from);
         let is_plain_http =
             objects.s3_endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-        let store = Self { url, objects, directory, is_plain_http, recorded };
+        let store = Self { url, objects, directory, is_plain_http, recorded_name: recorded };
         if !take_over {
             store.ensure_unchanged(&dir.path)?;
         }
@@ -161,15 +161,15 @@ impl Store {
     }
 
     fn ensure_unchanged(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let previous = match recorded(data_dir)?.into_iter().next() {
+        let previous = match read_store_file(data_dir)?.into_iter().next() {
             Some(previous) => previous,
             None if !dev_dir::has_log(data_dir) => return Ok(()),
             // The directory predates the `object-store` file.
             None => DEFAULT_STORE.to_owned(),
         };
         // An earlier version recorded relative paths unchanged.
-        if previous == self.recorded
-            || (!is_default(&previous) && absolute_url(&previous)? == self.recorded)
+        if previous == self.recorded_name
+            || (!is_default(&previous) && absolute_url(&previous)? == self.recorded_name)
         {
             return Ok(());
         }
@@ -183,14 +183,14 @@ impl Store {
         bail!(
             "cannot use object store {}: data directory {} stores its chunks in {previous}; {flag} \
              as before, choose another --data-dir, or add --take-over if the chunks were copied",
-            self.recorded,
+            self.recorded_name,
             data_dir.display()
         );
     }
 
     /// Records the store. Call this only after it has been validated.
     pub(crate) fn record(&self, data_dir: &Path) -> anyhow::Result<()> {
-        write(data_dir, &self.recorded, &self.objects)
+        write(data_dir, &self.recorded_name, &self.objects)
     }
 
     /// Checks that the store accepts requests. An unreachable store is only a warning, because the
@@ -219,11 +219,11 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dev_dir::IDENTITY;
+    use crate::dev_dir::IDENTITY_FILE;
 
-    fn choose(dir: &DevDir, url: Option<&str>, prefix: &str) -> anyhow::Result<Store> {
+    fn choose(dir: &DevDir, url: Option<&str>, prefix: &str) -> anyhow::Result<SelectedStore> {
         let objects = ObjectArgs { object_prefix: prefix.to_owned(), ..ObjectArgs::default() };
-        Store::choose(Args { object_store: url.map(str::to_owned), objects }, dir, false)
+        SelectedStore::choose(Args { object_store: url.map(str::to_owned), objects }, dir, false)
     }
 
     #[tokio::test]
@@ -242,7 +242,7 @@ mod tests {
             assert!(error.contains("pass --object-store as before"), "{error}");
         }
         let args = Args { object_store: None, objects: ObjectArgs::default() };
-        Store::choose(args, &dir, true).unwrap();
+        SelectedStore::choose(args, &dir, true).unwrap();
     }
 
     #[tokio::test]
@@ -253,7 +253,7 @@ mod tests {
         store.record(&dir.path).unwrap();
         let here = std::env::current_dir().unwrap().join("chunks");
         let expected = Some(format!("file:{}", here.display()));
-        let (recorded, _) = or_recorded(&dir.path, None, ObjectArgs::default()).unwrap();
+        let (recorded, _) = merge_recorded_flags(&dir.path, None, ObjectArgs::default()).unwrap();
         assert_eq!((Some(store.url), recorded), (expected.clone(), expected));
         fs::write(temporary.path().join(STORE_FILE), "file:chunks\n").unwrap();
         choose(&dir, Some("file:chunks"), "").unwrap();
@@ -276,7 +276,8 @@ mod tests {
             s3_credentials: Some(dir.path().join(name)),
         };
         let check = |url: Option<&str>, given, expected: (Option<&str>, ObjectArgs)| {
-            let completed = or_recorded(dir.path(), url.map(str::to_owned), given).unwrap();
+            let completed =
+                merge_recorded_flags(dir.path(), url.map(str::to_owned), given).unwrap();
             assert_eq!(format!("{completed:?}"), format!("{expected:?}"));
         };
         let none = ObjectArgs::default;
@@ -294,7 +295,7 @@ mod tests {
     async fn directory_without_a_record_uses_the_default_store() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = DevDir::open(temporary.path()).await.unwrap();
-        fs::write(temporary.path().join(IDENTITY), "").unwrap();
+        fs::write(temporary.path().join(IDENTITY_FILE), "").unwrap();
         choose(&dir, None, "").unwrap();
         let error = choose(&dir, Some("s3://orders"), "").unwrap_err().to_string();
         assert!(error.contains("omit --object-store as before"), "{error}");

@@ -85,7 +85,7 @@ pub(super) async fn run(
     let Args { name, records, file, jsonl, headers, producer } = args;
     let headers = Headers::new(headers)?;
     let file = file.filter(|file| file != Path::new("-"));
-    let (target, name) = backend.target_of(name).await?;
+    let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
     let progress = progress(file.as_ref(), records.is_empty());
     let source = match file {
@@ -100,7 +100,7 @@ pub(super) async fn run(
     let rules = LineRules { json: jsonl, len_max, needs_newline };
     let input = LineStream::open(source, rules).await?;
     let (appender, written) = Appender::open(&client, &name, producer.as_deref(), access).await?;
-    let mut batches = Batches::new(input, headers, written);
+    let mut batches = LineBatcher::new(input, headers, written);
     let start = Instant::now();
     let mut totals = AppendTotals::default();
     let outcome = append_all(&mut batches, appender, &name, &mut totals, &progress, access).await;
@@ -125,19 +125,19 @@ pub(super) async fn run(
 fn report(
     name: &StreamName,
     totals: &AppendTotals,
-    batches: &Batches,
+    batches: &LineBatcher,
     elapsed: Duration,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let AppendTotals { records, bytes: len, first_offset, next_offset } = *totals;
-    let (skipped, unfinished) = (batches.skipped, batches.input.unfinished());
+    let (skipped, unfinished) = (batches.skipped, batches.input.unterminated_line());
     let records_text = pluralize(records, "record");
     let rate = u128::from(records) * 1_000_000 / elapsed.as_micros().max(1);
     let mut text = match (first_offset, next_offset) {
         (Some(first), Some(next)) => format!(
             "appended {records_text} ({}) to {name}, first offset {first}, next offset {next}: \
              {rate} records/s",
-            output::bytes(len)
+            output::format_bytes(len)
         ),
         _ => format!("appended {records_text} to {name}"),
     };
@@ -189,7 +189,7 @@ enum AppendError {
 
 /// Sends all batches and collects their responses.
 async fn append_all(
-    batches: &mut Batches,
+    batches: &mut LineBatcher,
     mut appender: Appender,
     name: &StreamName,
     totals: &mut AppendTotals,
@@ -222,7 +222,7 @@ async fn append_all(
                 totals.add(&batch, &appended);
                 progress.add(batch.input_bytes);
             }
-            () = interrupt.requested(), if !is_interrupted => {
+            () = interrupt.wait(), if !is_interrupted => {
                 is_interrupted = true;
                 notice_at = Some(Instant::now() + NOTICE_DELAY);
                 if next.take().is_some() || input_end.is_none() {
@@ -379,11 +379,11 @@ pub(super) struct PriorProgress {
 }
 
 /// Groups input lines into batches.
-pub(super) struct Batches {
+pub(super) struct LineBatcher {
     input: LineStream,
     headers: Headers,
     /// The lines to skip at the start of the input.
-    written: PriorProgress,
+    prior_progress: PriorProgress,
     skipped: u64,
     /// The CRC-32C of the skipped records.
     skipped_crc32c: u32,
@@ -396,18 +396,18 @@ pub(super) struct Batches {
     open_bytes: usize,
     open_input_bytes: u64,
     /// The deadline at which the open batch is sent even if it is not full.
-    due: Option<Instant>,
+    linger_deadline: Option<Instant>,
     /// The final result, which is set once the input has ended or failed.
     end: Option<anyhow::Result<()>>,
 }
 
-impl Batches {
+impl LineBatcher {
     /// The caller must ensure that every line fits into a record with these headers.
     pub(super) fn new(input: LineStream, headers: Headers, written: PriorProgress) -> Self {
         Self {
             input,
             headers,
-            written,
+            prior_progress: written,
             skipped: 0,
             skipped_crc32c: 0,
             anomalous_line: None,
@@ -415,7 +415,7 @@ impl Batches {
             open: Vec::new(),
             open_bytes: 0,
             open_input_bytes: 0,
-            due: None,
+            linger_deadline: None,
             end: None,
         }
     }
@@ -426,7 +426,7 @@ impl Batches {
     pub(super) async fn next(&mut self) -> anyhow::Result<Option<Batch>> {
         loop {
             while let Some(line) = self.lines.pop_front() {
-                if let Some(full) = self.take(&line) {
+                if let Some(full) = self.push_line(&line) {
                     return full.map(Some);
                 }
             }
@@ -434,9 +434,9 @@ impl Batches {
                 if self.open.is_empty() {
                     return self.end.take().unwrap_or(Ok(())).map(|()| None);
                 }
-                return self.cut().map(Some);
+                return self.finish_batch().map(Some);
             }
-            let lines = match self.due {
+            let lines = match self.linger_deadline {
                 Some(due) => timeout_at(due, self.input.next()).await,
                 None => Ok(self.input.next().await),
             };
@@ -444,15 +444,15 @@ impl Batches {
                 Ok(Some(Ok(lines))) => self.lines.extend(lines),
                 Ok(Some(Err(error))) => self.end = Some(Err(error)),
                 Ok(None) => self.end = Some(self.check_end()),
-                Err(_elapsed) => return self.cut().map(Some),
+                Err(_elapsed) => return self.finish_batch().map(Some),
             }
         }
     }
 
     /// Adds the line to the open batch. If that batch was full, returns it and opens a new one.
-    fn take(&mut self, line: &InputLine) -> Option<anyhow::Result<Batch>> {
+    fn push_line(&mut self, line: &InputLine) -> Option<anyhow::Result<Batch>> {
         let input_bytes = u64::try_from(line.value.len()).unwrap_or(0) + 1;
-        if self.skipped < self.written.records {
+        if self.skipped < self.prior_progress.records {
             self.open_input_bytes += input_bytes;
             return self.skip(line).err().map(Err);
         }
@@ -465,9 +465,9 @@ impl Batches {
         let len = 1 + length_delimiter_len(len) + len;
         let is_full = self.open.len() >= BATCH_RECORDS_MAX
             || (!self.open.is_empty() && self.open_bytes + len > BATCH_BYTES_MAX);
-        let full = is_full.then(|| self.cut());
+        let full = is_full.then(|| self.finish_batch());
         if self.open.is_empty() {
-            self.due = Some(Instant::now() + LINGER);
+            self.linger_deadline = Some(Instant::now() + LINGER);
         }
         self.open.push(record);
         self.open_bytes += len;
@@ -477,7 +477,7 @@ impl Batches {
 
     /// Checks that the input was at least as long as what the producer had already written.
     fn check_end(&self) -> anyhow::Result<()> {
-        let (skipped, written) = (self.skipped, self.written.records);
+        let (skipped, written) = (self.skipped, self.prior_progress.records);
         ensure!(
             skipped == written,
             "this producer has already written {}, but the input has only {skipped}; use a new \
@@ -493,7 +493,7 @@ impl Batches {
         let len = u32::try_from(record.bytes().len())?;
         self.skipped_crc32c = checksum::combine(self.skipped_crc32c, record.crc32c(), len);
         self.skipped += 1;
-        let PriorProgress { records, crc32c } = self.written;
+        let PriorProgress { records, crc32c } = self.prior_progress;
         let differs = crc32c.is_some_and(|written| written != self.skipped_crc32c);
         ensure!(
             self.skipped < records || !differs,
@@ -504,8 +504,8 @@ impl Batches {
         Ok(())
     }
 
-    fn cut(&mut self) -> anyhow::Result<Batch> {
-        self.due = None;
+    fn finish_batch(&mut self) -> anyhow::Result<Batch> {
+        self.linger_deadline = None;
         self.open_bytes = 0;
         let input_bytes = mem::take(&mut self.open_input_bytes);
         let records = Records::encode(&mem::take(&mut self.open))?;
@@ -569,12 +569,12 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
 mod tests {
     use super::*;
 
-    async fn cut(lines: Vec<String>, records: u64) -> (Vec<Batch>, anyhow::Result<()>) {
+    async fn collect_batches(lines: Vec<String>, records: u64) -> (Vec<Batch>, anyhow::Result<()>) {
         let headers = Headers::default();
         let len_max = headers.value_len_max();
         let rules = LineRules { json: false, len_max, needs_newline: false };
         let input = LineStream::open(InputSource::Lines(lines), rules).await.unwrap();
-        let mut batches = Batches::new(input, headers, PriorProgress { records, crc32c: None });
+        let mut batches = LineBatcher::new(input, headers, PriorProgress { records, crc32c: None });
         let mut all = Vec::new();
         loop {
             match batches.next().await {
@@ -585,15 +585,15 @@ mod tests {
         }
     }
 
-    fn counts(batches: &[Batch]) -> Vec<u32> {
+    fn record_counts(batches: &[Batch]) -> Vec<u32> {
         batches.iter().map(|batch| batch.records.count()).collect()
     }
 
     #[tokio::test]
     async fn batch_has_at_most_1000_records() {
-        let (batches, end) = cut(vec!["x".to_owned(); 2001], 0).await;
+        let (batches, end) = collect_batches(vec!["x".to_owned(); 2001], 0).await;
         end.unwrap();
-        assert_eq!(counts(&batches), [1000, 1000, 1]);
+        assert_eq!(record_counts(&batches), [1000, 1000, 1]);
         assert_eq!(batches.iter().map(|batch| batch.input_bytes).sum::<u64>(), 2 * 2001);
     }
 
@@ -602,16 +602,16 @@ mod tests {
         let third = "x".repeat(100 << 10);
         let large = "x".repeat(300 << 10);
         let lines = vec![third.clone(), third.clone(), third.clone(), large, third];
-        let (batches, end) = cut(lines, 0).await;
+        let (batches, end) = collect_batches(lines, 0).await;
         end.unwrap();
-        assert_eq!(counts(&batches), [2, 1, 1, 1]);
+        assert_eq!(record_counts(&batches), [2, 1, 1, 1]);
     }
 
     #[tokio::test]
     async fn already_written_records_are_skipped() {
         for (skip, expected) in [(0, vec![3]), (2, vec![1]), (3, vec![]), (4, vec![])] {
-            let (batches, end) = cut(vec!["x".to_owned(); 3], skip).await;
-            assert_eq!((counts(&batches), end.is_ok()), (expected, skip < 4), "{skip}");
+            let (batches, end) = collect_batches(vec!["x".to_owned(); 3], skip).await;
+            assert_eq!((record_counts(&batches), end.is_ok()), (expected, skip < 4), "{skip}");
         }
     }
 

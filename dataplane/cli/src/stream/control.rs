@@ -10,12 +10,15 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::permissions::{PermissionArgs, update_stream};
-use super::read::offset;
+use super::read::parse_offset;
 use crate::admin::{PutOutcome, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
 use crate::connection::{AccessMethod, explain, explain_missing};
-use crate::output::{Output, bytes, format_time, ignore_closed, pluralize, shortened, table};
+use crate::output::{
+    Output, format_bytes, format_table, format_time, ignore_closed, pluralize,
+    truncate_with_ellipsis,
+};
 
 /// The maximum number of streams that one Admin call creates.
 const CREATE_BATCH_LEN: usize = 1_000;
@@ -194,7 +197,7 @@ pub(super) async fn seal(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let SealArgs { name, wait } = args;
-    let (target, name) = backend.target_of(name).await?;
+    let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
     let sealed = seal_stream(&client, &name, access, wait).await?;
     let text = if wait {
@@ -252,7 +255,7 @@ pub(super) struct TrimArgs {
     name: StreamName,
 
     /// Offset of the oldest record to keep.
-    #[arg(value_name = "OFFSET", value_parser = offset, allow_negative_numbers = true)]
+    #[arg(value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
     first_offset: u64,
 }
 
@@ -262,7 +265,7 @@ pub(super) async fn trim(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let TrimArgs { name, first_offset } = args;
-    let (target, name) = backend.target_of(name).await?;
+    let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
     let stream_id = get_stream(&client, &name, access).await?.stream_id;
     let request =
@@ -358,19 +361,19 @@ pub(super) async fn list(
         Backend::Cluster(cluster) => cluster.open().await?.list_streams(&prefix).await?,
     };
     let heading = ["NAME", "FIRST", "NEXT", "CHUNKS", "SHIPPED", "UNSHIPPED"];
-    let rows: Vec<_> = streams.iter().map(row).collect();
-    output.print_all(table(1, &heading, &rows), streams.iter().map(to_json))
+    let rows: Vec<_> = streams.iter().map(table_row).collect();
+    output.print_all(format_table(1, &heading, &rows), streams.iter().map(to_json))
 }
 
-fn row(info: &pb::StreamInfo) -> Vec<String> {
+fn table_row(info: &pb::StreamInfo) -> Vec<String> {
     let closed = if info.closed { " (closed)" } else { "" };
     vec![
-        format!("{}{closed}", shortened(&info.name, NAME_CHARS_MAX)),
+        format!("{}{closed}", truncate_with_ellipsis(&info.name, NAME_CHARS_MAX)),
         info.first_offset.to_string(),
         info.next_offset.to_string(),
         info.chunk_count.to_string(),
-        bytes(info.chunk_bytes),
-        bytes(info.live_bytes),
+        format_bytes(info.chunk_bytes),
+        format_bytes(info.live_bytes),
     ]
 }
 
@@ -390,7 +393,7 @@ pub(super) async fn info(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let InfoArgs { name } = args;
-    let (target, name) = backend.target_of(name).await?;
+    let (target, name) = backend.resolve_stream(name).await?;
     let info = get_stream(&target.client().await?, &name, target.access()).await?;
     output.print(&to_text(&info), &to_json(&info))
 }
@@ -414,9 +417,9 @@ fn to_text(info: &pb::StreamInfo) -> String {
         ("next offset", info.next_offset.to_string()),
         ("last append", last),
         ("shipped", format!("up to offset {}", info.shipped_offset)),
-        ("chunks", format!("{}, {}", info.chunk_count, bytes(info.chunk_bytes))),
-        ("unshipped", bytes(info.live_bytes)),
-        ("chunk size", or_default(settings.chunk_bytes, bytes(settings.chunk_bytes))),
+        ("chunks", format!("{}, {}", info.chunk_count, format_bytes(info.chunk_bytes))),
+        ("unshipped", format_bytes(info.live_bytes)),
+        ("chunk size", or_default(settings.chunk_bytes, format_bytes(settings.chunk_bytes))),
         ("chunk age", or_default(settings.chunk_age_ms, format!("{} ms", settings.chunk_age_ms))),
         ("retention", retention_text(&settings)),
     ];
@@ -552,8 +555,8 @@ fn retention_text(settings: &pb::StreamSettings) -> String {
     match (settings.retention_ms, settings.retention_bytes) {
         (0, 0) => "unlimited".to_owned(),
         (ms, 0) => age_text(ms),
-        (0, len) => format!("at most {}", bytes(len)),
-        (ms, len) => format!("{}, at most {}", age_text(ms), bytes(len)),
+        (0, len) => format!("at most {}", format_bytes(len)),
+        (ms, len) => format!("{}, at most {}", age_text(ms), format_bytes(len)),
     }
 }
 

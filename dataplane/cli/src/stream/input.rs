@@ -98,7 +98,7 @@ impl LineStream {
                 let lines =
                     (1..).zip(lines).map(|(number, line)| InputLine { number, value: line.into() });
                 let lines: Vec<_> = lines.collect();
-                lines.iter().try_for_each(|line| rules.line(line))?;
+                lines.iter().try_for_each(|line| rules.validate_line(line))?;
                 Box::new(move || drop(sender.blocking_send(Ok(InputEvent::Lines(lines)))))
             }
             InputSource::File(path) => {
@@ -138,7 +138,7 @@ impl LineStream {
 
     /// Returns the number of the last line if it was left out for lacking a newline. This is only
     /// known once [`Self::next`] has returned `None`.
-    pub(super) fn unfinished(&self) -> Option<u64> {
+    pub(super) fn unterminated_line(&self) -> Option<u64> {
         self.unfinished
     }
 }
@@ -151,7 +151,7 @@ fn send(
 ) {
     let mut lines = LineSplitter::new(input, rules);
     loop {
-        let (block, end) = lines.block();
+        let (block, end) = lines.read_block();
         if !block.is_empty() && to.blocking_send(Ok(InputEvent::Lines(block))).is_err() {
             return;
         }
@@ -177,7 +177,7 @@ fn send(
 fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
     let mut lines = LineSplitter::new(input, rules);
     loop {
-        if let (_, Some(end)) = lines.block() {
+        if let (_, Some(end)) = lines.read_block() {
             return end;
         }
     }
@@ -185,7 +185,7 @@ fn validate_all(input: impl Read, rules: LineRules) -> anyhow::Result<()> {
 
 impl LineRules {
     /// Validates a line. The error includes the line number.
-    fn line(self, line: &InputLine) -> anyhow::Result<()> {
+    fn validate_line(self, line: &InputLine) -> anyhow::Result<()> {
         let InputLine { number, value } = line;
         if value.len() > self.len_max {
             let max = self.len_max;
@@ -239,10 +239,10 @@ impl<R: Read> LineSplitter<R> {
 
     /// Waits for one line and returns it with all further buffered lines. Also returns the final
     /// result if the input ends or fails after them.
-    fn block(&mut self) -> (Vec<InputLine>, Option<anyhow::Result<()>>) {
+    fn read_block(&mut self) -> (Vec<InputLine>, Option<anyhow::Result<()>>) {
         let mut lines = Vec::new();
         while lines.is_empty() || self.input.buffer().contains(&b'\n') {
-            match self.line() {
+            match self.read_line() {
                 Ok(Some(line)) => lines.push(line),
                 Ok(None) => return (lines, Some(Ok(()))),
                 Err(error) => return (lines, Some(Err(error))),
@@ -251,7 +251,7 @@ impl<R: Read> LineSplitter<R> {
         (lines, None)
     }
 
-    fn line(&mut self) -> anyhow::Result<Option<InputLine>> {
+    fn read_line(&mut self) -> anyhow::Result<Option<InputLine>> {
         let LineRules { json, len_max, needs_newline } = self.rules;
         let mut value = Vec::new();
         // Read just enough to detect a line that is too long.
@@ -279,7 +279,7 @@ impl<R: Read> LineSplitter<R> {
             return Ok(None);
         }
         let line = InputLine { number: self.number, value: value.into() };
-        self.rules.line(&line)?;
+        self.rules.validate_line(&line)?;
         Ok(Some(line))
     }
 }
@@ -305,7 +305,7 @@ mod tests {
         };
         let mut all = Vec::new();
         loop {
-            let (block, end) = lines.block();
+            let (block, end) = lines.read_block();
             all.extend(block);
             if let Some(end) = end {
                 return (all, end.map_err(|error| error.to_string()));
@@ -406,7 +406,7 @@ mod tests {
             while let Some(lines) = input.next().await {
                 all.extend(lines?);
             }
-            anyhow::Ok((all, input.unfinished()))
+            anyhow::Ok((all, input.unterminated_line()))
         };
         file.as_file().write_all(b"{\"n\":1}\n{\"n\":").unwrap();
         let first = line(1, b"{\"n\":1}");

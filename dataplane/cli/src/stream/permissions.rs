@@ -8,7 +8,7 @@ use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use serde_json::json;
 
-use crate::admin::{Admin, PutOutcome, add, update_request};
+use crate::admin::{Admin, PutOutcome, add_identities, update_request};
 use crate::backend::BackendArgs;
 use crate::connection::explain_missing;
 use crate::dev_dir::certificates::IdentityArg;
@@ -121,7 +121,7 @@ pub(super) async fn grant(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let GrantArgs { name, rights } = args;
-    change(&name, &rights, add, backend, output).await
+    change_permissions(&name, &rights, add_identities, backend, output).await
 }
 
 pub(super) async fn revoke(
@@ -130,7 +130,7 @@ pub(super) async fn revoke(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let RevokeArgs { name, rights } = args;
-    change(&name, &rights, remove, backend, output).await
+    change_permissions(&name, &rights, remove, backend, output).await
 }
 
 pub(super) async fn show(
@@ -144,7 +144,7 @@ pub(super) async fn show(
     print_permissions(&name, &config.rights.unwrap_or_default(), output)
 }
 
-async fn change(
+async fn change_permissions(
     name: &StreamName,
     listed: &PermissionArgs,
     change: PermissionChange,
@@ -155,9 +155,9 @@ async fn change(
     let mut admin = backend.admin().await?;
     let listed = listed.resolve(&admin)?;
     let (_, rights) = update_stream(&mut admin, name, |_, rights| {
-        change(&mut rights.appenders, &listed.appenders);
-        change(&mut rights.readers, &listed.readers);
-        change(&mut rights.managers, &listed.managers);
+        change_permissions(&mut rights.appenders, &listed.appenders);
+        change_permissions(&mut rights.readers, &listed.readers);
+        change_permissions(&mut rights.managers, &listed.managers);
     })
     .await?;
     print_permissions(name, &rights, output)
@@ -176,7 +176,7 @@ pub(super) async fn update_stream(
         let object = object.context("the Writer returned no object reference for the stream")?;
         let before = (stream.settings.unwrap_or_default(), rights.unwrap_or_default());
         let mut after = before.clone();
-        change(&mut after.0, &mut after.1);
+        change_permissions(&mut after.0, &mut after.1);
         if after == before {
             return Ok(after);
         }
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn add_deduplicates_and_remove_ignores_unknown() {
         let mut list = ids(&["a"]);
-        add(&mut list, &ids(&["b", "a", "b"]));
+        add_identities(&mut list, &ids(&["b", "a", "b"]));
         assert_eq!(list, ids(&["a", "b"]));
         remove(&mut list, &ids(&["a", "c"]));
         assert_eq!(list, ids(&["b"]));

@@ -20,7 +20,7 @@ use crate::output::{
 use crate::signals::{InterruptedError, ShutdownSignal};
 
 /// Without `--follow`, a read fails after being disconnected for this long.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -35,7 +35,7 @@ pub(super) struct ReadArgs {
     name: StreamName,
 
     /// Start at this offset. Default: the oldest record.
-    #[arg(long, value_name = "OFFSET", value_parser = offset, allow_negative_numbers = true,
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true,
         conflicts_with_all = ["from_time", "last"])]
     from: Option<u64>,
 
@@ -78,7 +78,7 @@ pub(super) struct TailArgs {
     chunks: ChunkArgs,
 }
 
-pub(super) fn offset(text: &str) -> Result<u64, String> {
+pub(super) fn parse_offset(text: &str) -> Result<u64, String> {
     let expected = "expected a non-negative integer; use `pyramid stream read --last N` for the \
                     last N records";
     text.parse().map_err(|_| expected.to_owned())
@@ -90,7 +90,7 @@ pub(super) async fn read(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let ReadArgs { name, from, from_time, last, max_records, chunks } = args;
-    let (target, name) = backend.target_of(name).await?;
+    let (target, name) = backend.resolve_stream(name).await?;
     let client = target.client().await?;
     let start = match (from, from_time, last) {
         (Some(offset), _, _) => Start::Offset(Offset::new(offset)),
@@ -99,7 +99,7 @@ pub(super) async fn read(
         (None, None, last) => Start::LastRecords(last.unwrap_or(u64::MAX)),
     };
     let options = Options {
-        give_up_after: Some(GIVE_UP_AFTER),
+        give_up_after: Some(DISCONNECT_TIMEOUT),
         ..options(name, start, target.fetcher(chunks)?)
     };
     print_stream(client, options, max_records.unwrap_or(u64::MAX), target.access(), output).await
@@ -111,11 +111,11 @@ pub(super) async fn tail(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let TailArgs { name, lines, follow, chunks } = args;
-    let (target, name) = backend.target_of(name).await?;
+    let (target, name) = backend.resolve_stream(name).await?;
     let client = target.client().await?;
     let options = Options {
         follow,
-        give_up_after: (!follow).then_some(GIVE_UP_AFTER),
+        give_up_after: (!follow).then_some(DISCONNECT_TIMEOUT),
         ..options(name, Start::LastRecords(lines), target.fetcher(chunks)?)
     };
     print_stream(client, options, u64::MAX, target.access(), output).await
@@ -141,13 +141,14 @@ async fn print_stream(
     let mut remaining = records_max;
     let mut progress = None;
     let mut has_started = false;
-    let mut notices = Notices { client: client.clone(), follow, printed: Vec::new() };
+    let mut notices =
+        ConnectionReporter { client: client.clone(), follow, printed_reasons: Vec::new() };
     let mut reader = Reader::new(client, options);
-    let mut closed = pin!(output.closed());
+    let mut closed = pin!(output.wait_until_closed());
     loop {
         let item = tokio::select! {
             biased;
-            () = interrupt.requested() => break,
+            () = interrupt.wait() => break,
             // Otherwise a closed pipe is only noticed at the next record, which may never come.
             () = &mut closed, if follow => return Err(OutputClosed.into()),
             item = reader.next() => item,
@@ -157,7 +158,7 @@ async fn print_stream(
             // This item is repeated after each reconnect.
             ReadEvent::Started { position, next_offset, is_stale, .. } => {
                 next = Some(position.offset);
-                notices.started(position.offset, is_stale);
+                notices.report_started(position.offset, is_stale);
                 if follow || is_stale || std::mem::replace(&mut has_started, true) {
                     continue;
                 }
@@ -183,7 +184,7 @@ async fn print_stream(
                     return Ok(());
                 }
             }
-            ReadEvent::Interrupted(reason) => notices.interrupted(reason),
+            ReadEvent::Interrupted(reason) => notices.report_interruption(reason),
             ReadEvent::CaughtUp(_) => {}
         }
     }
@@ -197,19 +198,19 @@ async fn print_stream(
 }
 
 /// Prints notices when a read loses or regains its connection.
-struct Notices {
+struct ConnectionReporter {
     client: Client,
     follow: bool,
     /// The reasons that were printed since the read last started.
-    printed: Vec<String>,
+    printed_reasons: Vec<String>,
 }
 
-impl Notices {
-    fn started(&mut self, offset: Offset, is_stale: bool) {
-        if self.follow && !self.printed.is_empty() {
+impl ConnectionReporter {
+    fn report_started(&mut self, offset: Offset, is_stale: bool) {
+        if self.follow && !self.printed_reasons.is_empty() {
             print_notice(&format!("read resumed at offset {offset}"));
         }
-        self.printed.clear();
+        self.printed_reasons.clear();
         if is_stale {
             print_notice("the replica has no leader, so it may lack the newest records");
         }
@@ -217,17 +218,17 @@ impl Notices {
 
     /// Prints the first reason of an outage. With several replicas, it also prints each new one,
     /// because the missing replicas are named only after an election has failed.
-    fn interrupted(&mut self, reason: String) {
-        let is_new = self.client.replica_count() > 1 && !self.printed.contains(&reason);
-        if !self.printed.is_empty() && !is_new {
+    fn report_interruption(&mut self, reason: String) {
+        let is_new = self.client.replica_count() > 1 && !self.printed_reasons.contains(&reason);
+        if !self.printed_reasons.is_empty() && !is_new {
             return;
         }
         let action = match self.follow {
             true => "reconnecting".to_owned(),
-            false => format!("reconnecting for up to {} seconds", GIVE_UP_AFTER.as_secs()),
+            false => format!("reconnecting for up to {} seconds", DISCONNECT_TIMEOUT.as_secs()),
         };
         print_notice(&format!("read interrupted, {action}: {reason}"));
-        self.printed.push(reason);
+        self.printed_reasons.push(reason);
     }
 }
 

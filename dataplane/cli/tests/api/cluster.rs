@@ -20,12 +20,12 @@ use pyramid_e2e::process::wait_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use self::data_path::DataPath;
+use self::data_path::DataPathFixture;
 use crate::harness::{ChildGuard, CommandOutput, OutputLines, command, run};
 
 /// The timeout is long because the API server creates its built-in objects at startup.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const INSTALL: &str = "helm install pyramid helm/pyramid --namespace pyramid-system \
+const INSTALL_COMMAND: &str = "helm install pyramid helm/pyramid --namespace pyramid-system \
                        --create-namespace";
 
 /// A namespace on the API server that all tests in this file share.
@@ -88,7 +88,7 @@ impl TestCluster {
         wait_until("the CRDs are served", TIMEOUT, served).await.unwrap();
     }
 
-    async fn account(&self, name: &str) {
+    async fn create_service_account(&self, name: &str) {
         let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), self.namespace);
         let account = serde_json::from_value(json!({"metadata": {"name": name}})).unwrap();
         accounts.create(&PostParams::default(), &account).await.unwrap();
@@ -119,8 +119,9 @@ async fn streams_are_managed_as_kubernetes_objects() {
         &["sub", "status"],
     ] {
         let error = cluster.run(arguments).failed(1);
-        let prefix =
-            format!("error: Pyramid is not installed in this cluster; install it with `{INSTALL} ");
+        let prefix = format!(
+            "error: Pyramid is not installed in this cluster; install it with `{INSTALL_COMMAND} "
+        );
         assert!(error.starts_with(&prefix), "{arguments:?}: {error}");
     }
     let checked = cluster.run(&["install-check", "--output", "json"]);
@@ -130,20 +131,20 @@ async fn streams_are_managed_as_kubernetes_objects() {
     );
     let finding: Value = serde_json::from_str(&checked.stdout).unwrap();
     assert_eq!((&finding["check"], &finding["state"]), (&json!("crds"), &json!("failed")));
-    assert!(finding["fix"].as_str().unwrap().starts_with(INSTALL), "{finding}");
+    assert!(finding["fix"].as_str().unwrap().starts_with(INSTALL_COMMAND), "{finding}");
 
     cluster.install_crds().await;
-    streams(&cluster).await;
-    retention(&cluster).await;
+    check_stream_commands(&cluster).await;
+    check_retention(&cluster).await;
     // Even a dry-run Pod needs its service account.
-    cluster.account("default").await;
+    cluster.create_service_account("default").await;
     install_check(&cluster);
-    records(&cluster).await;
-    subscriptions(&cluster).await;
+    check_data_path(&cluster).await;
+    check_subscriptions(&cluster).await;
     remove_stream(&cluster);
 }
 
-async fn streams(cluster: &TestCluster) {
+async fn check_stream_commands(cluster: &TestCluster) {
     let none = cluster.run(&["stream", "ls"]);
     assert_eq!((none.code, &*none.stderr), (Some(0), "no streams found in namespace shop\n"));
     let error = cluster.run(&["stream", "append", "orders", "tea"]).failed(1);
@@ -194,7 +195,7 @@ async fn streams(cluster: &TestCluster) {
 }
 
 /// Retention is stored in the Stream object.
-async fn retention(cluster: &TestCluster) {
+async fn check_retention(cluster: &TestCluster) {
     let objects: Api<Stream> = Api::namespaced(cluster.client.clone(), cluster.namespace);
     let stored = async || {
         let retention = objects.get("orders").await.unwrap().spec.retention;
@@ -236,7 +237,7 @@ fn install_check(cluster: &TestCluster) {
 }
 
 /// The status of a Subscription is shown in the same format as a Writer's reports.
-async fn subscriptions(cluster: &TestCluster) {
+async fn check_subscriptions(cluster: &TestCluster) {
     let none = cluster.run(&["sub", "status"]);
     assert_eq!((none.code, &*none.stderr), (Some(0), "no subscriptions found in namespace shop\n"));
     let subscriptions: Api<Subscription> =
@@ -274,9 +275,9 @@ fn remove_stream(cluster: &TestCluster) {
 }
 
 /// Covers the whole data path: token, certificate and port forwarding.
-async fn records(cluster: &TestCluster) {
+async fn check_data_path(cluster: &TestCluster) {
     cluster.set_ready("orders", "True", "Ready", "").await;
-    let _data_path = DataPath::open(cluster).await;
+    let _data_path = DataPathFixture::open(cluster).await;
     // The Writer reloads its certificate every few seconds.
     let append = || cluster.run(&["stream", "append", "orders", "tea", "coffee"]);
     let mut appended = append();
@@ -308,7 +309,7 @@ async fn records(cluster: &TestCluster) {
         checked.stdout.contains("ok      issuer         certificates are issued\n"),
         "{checked:?}"
     );
-    let key = data_path::key(&cluster.home.path().join(".cache"));
+    let key = data_path::cached_key_path(&cluster.home.path().join(".cache"));
     assert_eq!(std::fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
     let error = cluster.run(&["stream", "info", "orders", "--service-account", "web"]).failed(1);
     assert!(error.contains("service account web not found in namespace shop; choose"), "{error}");
@@ -318,7 +319,7 @@ async fn records(cluster: &TestCluster) {
 async fn missing_role_is_reported_with_a_grant_command() {
     let cluster = TestCluster::new("rbac").await;
     // A service account without permissions represents a user with a token.
-    cluster.account("alice").await;
+    cluster.create_service_account("alice").await;
     let request = json!({"metadata": {}, "spec": {"audiences": [], "expirationSeconds": 600}});
     let request = serde_json::from_value(request).unwrap();
     let accounts: Api<ServiceAccount> = Api::namespaced(cluster.client.clone(), cluster.namespace);
@@ -326,7 +327,7 @@ async fn missing_role_is_reported_with_a_grant_command() {
         accounts.create_token_request("alice", &PostParams::default(), &request).await;
     let token = created_token.unwrap().status.unwrap().token;
     let kubeconfig = cluster.home.path().join("alice.kubeconfig");
-    std::fs::write(&kubeconfig, with_token(&cluster.kubeconfig, &token)).unwrap();
+    std::fs::write(&kubeconfig, kubeconfig_with_token(&cluster.kubeconfig, &token)).unwrap();
 
     let flag = format!("--kubeconfig={}", kubeconfig.display());
     let error = cluster.run(&["stream", "append", "orders", "tea", &flag]).failed(1);
@@ -340,7 +341,7 @@ async fn missing_role_is_reported_with_a_grant_command() {
 }
 
 /// Returns the kubeconfig with its client certificate replaced by a token.
-fn with_token(kubeconfig: &Path, token: &str) -> String {
+fn kubeconfig_with_token(kubeconfig: &Path, token: &str) -> String {
     let mut file: Value =
         serde_json::from_str(&std::fs::read_to_string(kubeconfig).unwrap()).unwrap();
     file["users"][0]["user"] = json!({"token": token});

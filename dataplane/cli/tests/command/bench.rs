@@ -53,7 +53,7 @@ fn machine_benchmark_needs_no_writer() {
     assert_positive(&result["chunks_sealed_megabytes_per_second"]);
     assert_positive(&result["chunks_opened_megabytes_per_second"]);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    let error = measure(&dir.path().join("missing")).failed(1);
+    let error = measure(&dir.path().join("missing")).expect_failure(1);
     assert!(error.contains("missing: No such file or directory"), "{error}");
 }
 
@@ -70,6 +70,6 @@ fn interrupted_benchmark_removes_its_stream() {
 #[test]
 fn oversized_append_is_rejected() {
     let dev = DevProcess::start();
-    let error = dev.run(["bench", "append", "--record-bytes", "100000"]).failed(1);
+    let error = dev.run(["bench", "append", "--record-bytes", "100000"]).expect_failure(1);
     assert!(error.contains("invalid append size"), "{error}");
 }

@@ -17,14 +17,14 @@ use serde_json::Value;
 use tonic::{Request, Response, Status};
 
 use crate::harness::{
-    ChildGuard, DEADLINE, DevProcess, OutputLines, command, dev_command, run, text,
+    ChildGuard, DEADLINE, DevProcess, OutputLines, command, dev_command, path_str, run,
 };
 
 #[test]
 fn acknowledged_records_survive_sigkill() {
     let mut dev = DevProcess::start();
     dev.run(["stream", "create", "orders"]).ok();
-    let cluster_id = dev.ready["cluster_id"].clone();
+    let cluster_id = dev.startup_info["cluster_id"].clone();
     let mut expected = String::new();
     for round in 0..3 {
         let lines: String = (0..2500).map(|n| format!("{round}-{n}\n")).collect();
@@ -32,7 +32,7 @@ fn acknowledged_records_survive_sigkill() {
         expected.push_str(&lines);
         assert_eq!(dev.signal(Signal::SIGKILL), None);
         dev.restart();
-        assert_eq!(dev.ready["cluster_id"], cluster_id);
+        assert_eq!(dev.startup_info["cluster_id"], cluster_id);
         assert_eq!(dev.run(["stream", "read", "orders"]).ok(), expected);
     }
 }
@@ -55,11 +55,11 @@ fn data_is_readable_if_dev_json_cannot_be_written() {
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::create_dir(dev.data_dir().join("dev.new")).unwrap();
     dev.restart();
-    let writer = dev.ready["writer"].as_str().unwrap();
+    let writer = dev.startup_info["writer"].as_str().unwrap();
     let tls = dev.data_dir().join("tls");
-    let read = ["stream", "read", "orders", "--writer", writer, "--tls", text(&tls)];
+    let read = ["stream", "read", "orders", "--writer", writer, "--tls", path_str(&tls)];
     assert_eq!(dev.run(read).ok(), "tea\n");
-    let error = dev.run(["stream", "read", "orders"]).failed(1);
+    let error = dev.run(["stream", "read", "orders"]).expect_failure(1);
     assert!(error.contains("pass --writer"), "{error}");
 }
 
@@ -83,7 +83,7 @@ fn failed_first_start_reports_the_cause() {
     std::fs::write(other.path().join("dev.lock"), "").unwrap();
     // Make the last write of the first start fail.
     std::fs::create_dir(other.path().join("identity.tmp")).unwrap();
-    let error = run(&mut dev_command(other.path())).failed(74);
+    let error = run(&mut dev_command(other.path())).expect_failure(74);
     assert!(error.contains("open the data directory: write identity: "), "{error}");
 }
 
@@ -133,8 +133,8 @@ async fn closed_stdout_does_not_stop_dev() {
 #[test]
 fn second_instance_on_the_same_directory_fails() {
     let dev = DevProcess::start();
-    let error = run(&mut dev.dev()).failed(1);
-    let (pid, writer) = (&dev.ready["pid"], dev.ready["writer"].as_str().unwrap());
+    let error = run(&mut dev.dev()).expect_failure(1);
+    let (pid, writer) = (&dev.startup_info["pid"], dev.startup_info["writer"].as_str().unwrap());
     assert!(error.contains(&format!("is in use by process {pid} at {writer}")), "{error}");
     // The first instance is unaffected.
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
@@ -143,7 +143,7 @@ fn second_instance_on_the_same_directory_fails() {
 #[test]
 fn port_in_use_is_reported_with_its_flag() {
     let dev = DevProcess::start();
-    let taken = dev.ready["writer"].as_str().unwrap();
+    let taken = dev.startup_info["writer"].as_str().unwrap();
     let other = tempfile::tempdir().unwrap();
     for flag in ["--listen", "--admin-listen", "--local-listen"] {
         let mut command = command();
@@ -151,7 +151,7 @@ fn port_in_use_is_reported_with_its_flag() {
         for port in ["--listen", "--admin-listen", "--local-listen"] {
             command.args([port, if port == flag { taken } else { "127.0.0.1:0" }]);
         }
-        let error = run(&mut command).failed(1);
+        let error = run(&mut command).expect_failure(1);
         assert!(error.contains(flag) && error.contains("in use"), "{flag}: {error}");
         assert!(error.ends_with("another port, or port 0 for a free one\n"), "{flag}: {error}");
     }
@@ -176,7 +176,7 @@ async fn load_stays_within_the_smallest_memory_limit() {
     let mut small = command();
     small.arg("dev").arg("--data-dir").arg(dir.path().join("data"));
     let less = (MEMORY_BYTES - 1).to_string();
-    let error = run(small.args(["--memory-bytes-max", &less])).failed(1);
+    let error = run(small.args(["--memory-bytes-max", &less])).expect_failure(1);
     assert!(error.contains(&format!("{less}: must be at least {MEMORY_BYTES}")), "{error}");
 
     let mut text_bytes = vec![0; LINES * LINE_BYTES];
@@ -199,12 +199,12 @@ async fn load_stays_within_the_smallest_memory_limit() {
     };
     let readers = ["a", "b", "c", "d", "e", "a"];
     let _readers = readers.map(|stream| start(&["tail", "--follow", stream]));
-    let import = |stream| start(&["stream", "append", stream, "--file", text(&file)]);
+    let import = |stream| start(&["stream", "append", stream, "--file", path_str(&file)]);
     let mut imports = streams.map(import);
     let (mut peak, mut ticks) = (0, tokio::time::interval(Duration::from_millis(10)));
     for import in &mut imports {
         let outcome = loop {
-            peak = peak.max(anonymous_bytes(&dev.ready["pid"]));
+            peak = peak.max(anonymous_bytes(&dev.startup_info["pid"]));
             if let Some(outcome) = import.0.try_wait().unwrap() {
                 break outcome;
             }
@@ -224,18 +224,18 @@ fn invalid_flags_are_rejected() {
         ["--listen", "here"],
         ["--chunk-bytes", "0"],
     ] {
-        run(dev.dev().args(flags)).failed(2);
+        run(dev.dev().args(flags)).expect_failure(2);
     }
     let twice = ["--subscribe", "orders=1", "--subscribe", "orders=2"];
-    let error = run(dev.dev().args(twice)).failed(1);
+    let error = run(dev.dev().args(twice)).expect_failure(1);
     assert!(error.contains("twice"), "{error}");
 }
 
 /// An application that accepts every push and records the values.
-struct Application(Arc<Mutex<Vec<String>>>);
+struct RecordingApplication(Arc<Mutex<Vec<String>>>);
 
 #[tonic::async_trait]
-impl Consumer for Application {
+impl Consumer for RecordingApplication {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let push = request.into_inner();
         let mut values = self.0.lock().unwrap();
@@ -257,7 +257,7 @@ async fn subscribed_streams_are_created_and_pushed() {
         let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let port = accept.local_address().unwrap().port();
         let values = Arc::<Mutex<Vec<String>>>::default();
-        let service = ConsumerServer::new(Application(Arc::clone(&values)));
+        let service = ConsumerServer::new(RecordingApplication(Arc::clone(&values)));
         let server = net::server().add_service(service);
         tasks.spawn(server.serve_with_incoming(net::incoming(accept)));
         applications.push((port, values));
@@ -285,14 +285,14 @@ async fn subscribed_streams_are_created_and_pushed() {
 }
 
 /// Returns `pyramid dev` with a bucket at this endpoint.
-fn dev_at(dir: &Path, endpoint: &str) -> Command {
+fn dev_with_endpoint(dir: &Path, endpoint: &str) -> Command {
     let credentials = dir.join("credentials");
     std::fs::create_dir_all(&credentials).unwrap();
     std::fs::write(credentials.join("accessKeyId"), "a").unwrap();
     std::fs::write(credentials.join("secretAccessKey"), "b").unwrap();
     let mut command = dev_command(&dir.join("data"));
     command.args(["--object-store", "s3://orders", "--s3-endpoint", endpoint]);
-    command.args(["--s3-credentials", text(&credentials)]);
+    command.args(["--s3-credentials", path_str(&credentials)]);
     command
 }
 
@@ -317,7 +317,7 @@ fn refusing_store_fails_startup() {
         }
     });
     let dir = tempfile::tempdir().unwrap();
-    let error = run(&mut dev_at(dir.path(), &endpoint)).failed(1);
+    let error = run(&mut dev_with_endpoint(dir.path(), &endpoint)).expect_failure(1);
     assert!(error.starts_with("error: --object-store s3://orders at http://127.0.0.1:"), "{error}");
     assert!(error.contains("bucket"), "{error}");
     // The rejected store is not recorded.
@@ -328,7 +328,7 @@ fn refusing_store_fails_startup() {
 fn unreachable_store_only_warns() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let mut start = dev_at(dir.path(), &format!("http://{free}"));
+    let mut start = dev_with_endpoint(dir.path(), &format!("http://{free}"));
     let mut dev = ChildGuard(start.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
     let lines = OutputLines::new(dev.0.stdout.take().unwrap());
     assert_eq!(lines.next(), "Pyramid is ready.");
@@ -351,7 +351,7 @@ fn unreachable_store_only_warns() {
 fn changing_the_object_store_fails_startup() {
     let mut dev = DevProcess::start();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
-    let error = run(dev.dev().args(["--object-store", "s3://orders"])).failed(1);
+    let error = run(dev.dev().args(["--object-store", "s3://orders"])).expect_failure(1);
     assert!(error.contains("stores its chunks in file:objects"), "{error}");
     dev.restart();
 }
@@ -367,7 +367,7 @@ fn invalid_store_flags_are_rejected() {
     ] {
         let mut dev = command();
         dev.args(["dev", "--data-dir"]).arg(dir.path().join("data")).args(flags);
-        let error = run(&mut dev).failed(1);
+        let error = run(&mut dev).expect_failure(1);
         assert!(error.contains(expected), "{error}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::harness::{CommandOutput, DevProcess, command, run, text};
+use crate::harness::{CommandOutput, DevProcess, command, path_str, run};
 
 #[test]
 fn unreachable_writer_suggests_pyramid_dev() {
@@ -20,12 +20,12 @@ fn unreachable_writer_suggests_pyramid_dev() {
     ] {
         let mut command = command();
         command.args(arguments).args(["--writer", &free]).current_dir(dir.path());
-        assert_eq!(run(&mut command).failed(1), format!("{expected}\n"), "{arguments:?}");
+        assert_eq!(run(&mut command).expect_failure(1), format!("{expected}\n"), "{arguments:?}");
     }
     for arguments in [&["stream", "create", "orders"][..], &["stream", "permissions", "orders"]] {
         let mut command = command();
         command.args(arguments).args(["--admin", &free]).current_dir(dir.path());
-        let error = run(&mut command).failed(1);
+        let error = run(&mut command).expect_failure(1);
         assert!(error.starts_with(&format!("{expected}, or pass --admin")), "{error}");
     }
 }
@@ -48,24 +48,27 @@ fn stopped_dev_never_falls_back_to_another_writer() {
         );
         let mut remove = command();
         remove.args(["stream", "rm", "orders", "--yes"]);
-        let by_variable = run(remove.env("PYRAMID_DATA_DIR", directory)).failed(1);
+        let by_variable = run(remove.env("PYRAMID_DATA_DIR", directory)).expect_failure(1);
         remove.env_remove("PYRAMID_DATA_DIR").arg("--data-dir");
-        assert_eq!([by_variable, run(remove.arg(directory)).failed(1)], [&*expected, &*expected]);
+        assert_eq!(
+            [by_variable, run(remove.arg(directory)).expect_failure(1)],
+            [&*expected, &*expected]
+        );
     }
     let default = killed.dir.path().join(".pyramid");
     std::fs::rename(killed.data_dir(), default).unwrap();
     let mut remove = command();
     remove.args(["stream", "rm", "orders", "--yes"]).current_dir(killed.dir.path());
-    let error = run(&mut remove).failed(1);
+    let error = run(&mut remove).expect_failure(1);
     assert!(error.starts_with("error: `pyramid dev` is not running in .pyramid;"), "{error}");
     let file = empty.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let error = run(command().args(["stream", "ls", "--data-dir"]).arg(&file)).failed(1);
+    let error = run(command().args(["stream", "ls", "--data-dir"]).arg(&file)).expect_failure(1);
     assert!(error.ends_with("is not a directory\n"), "{error}");
     // `--writer` alone does not determine the Admin address.
-    let writer = other.ready["writer"].as_str().unwrap();
+    let writer = other.startup_info["writer"].as_str().unwrap();
     let remove = ["stream", "rm", "orders", "--yes", "--writer", writer];
-    let error = run(command().args(remove)).failed(1);
+    let error = run(command().args(remove)).expect_failure(1);
     assert!(error.contains("pass --admin"), "{error}");
     other.run(["stream", "info", "orders"]).ok();
 }
@@ -81,7 +84,7 @@ fn writer_only_commands_fail_on_a_cluster() {
     ] {
         let mut command = command();
         command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());
-        let error = run(&mut command).failed(1);
+        let error = run(&mut command).expect_failure(1);
         assert!(
             error.starts_with("error: not supported on a Kubernetes cluster: ")
                 && error.contains(expected),
@@ -113,7 +116,7 @@ fn stale_kubeconfig_is_named_with_the_alternatives() {
     ] {
         let mut command = command();
         command.args(arguments).env("KUBECONFIG", &kubeconfig).current_dir(dir.path());
-        let error = run(command.env("XDG_CACHE_HOME", dir.path())).failed(1);
+        let error = run(command.env("XDG_CACHE_HOME", dir.path())).expect_failure(1);
         assert!(error.starts_with(&cause) && error.ends_with(advice), "{arguments:?}: {error}");
     }
 }
@@ -132,7 +135,7 @@ fn missing_stream_suggests_stream_create() {
         &["seal", "orders"],
         &["trim", "orders", "1"],
     ] {
-        let error = run(dev.command(["stream"]).args(arguments)).failed(1);
+        let error = run(dev.command(["stream"]).args(arguments)).expect_failure(1);
         assert!(
             error.starts_with("error: stream \"orders\" does not exist"),
             "{arguments:?}: {error}"
@@ -144,7 +147,7 @@ fn missing_stream_suggests_stream_create() {
                     orders`, or list streams with `pyramid stream ls`\n";
     for arguments in [&["rm", "orders", "--yes"][..], &["permissions", "orders"]] {
         let mut command = dev.command(["stream"]);
-        assert_eq!(run(command.args(arguments)).failed(1), expected, "{arguments:?}");
+        assert_eq!(run(command.args(arguments)).expect_failure(1), expected, "{arguments:?}");
     }
 }
 
@@ -152,12 +155,12 @@ fn missing_stream_suggests_stream_create() {
 fn invalid_stream_name_is_a_usage_error() {
     let long = "n".repeat(513);
     for name in ["", "a\nb", &long] {
-        let error = run(command().args(["stream", "create", name])).failed(2);
+        let error = run(command().args(["stream", "create", name])).expect_failure(2);
         assert!(error.contains("stream name"), "{error}");
     }
     let dev = DevProcess::start();
     dev.run(["stream", "create", &long[1..]]).ok();
-    let error = dev.run(["stream", "create", &long[1..]]).failed(1);
+    let error = dev.run(["stream", "create", &long[1..]]).expect_failure(1);
     assert!(error.contains("already exists"), "{error}");
     dev.run(["stream", "create", &long[1..], "--if-not-exists"]).ok();
 }
@@ -183,12 +186,12 @@ fn create_continues_after_a_failure() {
 fn stdin_lines_before_an_invalid_one_are_written() {
     let dev = DevProcess::start().with_orders(&[]);
     let large = [b"1\n2\n".as_slice(), &vec![b'9'; (1 << 20) + 1], b"\n3\n"].concat();
-    let error = dev.run_with_input(["stream", "append", "orders"], &large).failed(1);
+    let error = dev.run_with_input(["stream", "append", "orders"], &large).expect_failure(1);
     let expected = "error: stopped after appending 2 records to orders (next offset 2): standard \
                     input: line 3 is too long; a record holds at most 1048572 bytes\n";
     assert_eq!(error, expected);
     let json = ["stream", "append", "orders", "--jsonl"];
-    let error = dev.run_with_input(json, b"{}\n{\n").failed(1);
+    let error = dev.run_with_input(json, b"{}\n{\n").expect_failure(1);
     let expected = "error: stopped after appending 1 record to orders (next offset 3): standard \
                     input: line 2 is not JSON: EOF while parsing an object, at column 1\n";
     assert_eq!(error, expected);
@@ -200,10 +203,10 @@ fn file_with_an_invalid_line_writes_nothing() {
     let dev = DevProcess::start().with_orders(&[]);
     let path = dev.dir.path().join("orders.jsonl");
     std::fs::write(&path, "{}\n".repeat(5000) + "tea\n").unwrap();
-    let file = text(&path);
+    let file = path_str(&path);
     for producer in [&[][..], &["--producer", "p"]] {
         let mut append = dev.command(["stream", "append", "orders", "--jsonl", "--file", file]);
-        let error = run(append.args(producer)).failed(1);
+        let error = run(append.args(producer)).expect_failure(1);
         let expected = format!("no records were appended from {file}: line 5001 is not JSON");
         assert!(error.contains(&expected), "{error}");
     }
@@ -213,10 +216,10 @@ fn file_with_an_invalid_line_writes_nothing() {
 #[test]
 fn invalid_offsets_are_explained() {
     let dev = DevProcess::start().with_orders(&[]);
-    let error = dev.run(["stream", "read", "orders", "--from", "1"]).failed(1);
+    let error = dev.run(["stream", "read", "orders", "--from", "1"]).expect_failure(1);
     assert!(error.contains("beyond the end of stream orders, whose next offset is 0"), "{error}");
     for arguments in [&["read", "orders", "--from", "-1"][..], &["trim", "orders", "-1"]] {
-        let error = run(command().arg("stream").args(arguments)).failed(2);
+        let error = run(command().arg("stream").args(arguments)).expect_failure(2);
         assert!(error.contains("expected a non-negative integer"), "{error}");
     }
 }
@@ -228,7 +231,7 @@ fn largest_record_is_accepted() {
     let mut line = vec![b'x'; (1 << 20) - 4];
     dev.run_with_input(["stream", "append", "orders"], &line).ok();
     line.push(b'x');
-    dev.run_with_input(["stream", "append", "orders"], &line).failed(1);
+    dev.run_with_input(["stream", "append", "orders"], &line).expect_failure(1);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok().len(), (1 << 20) - 4 + 1);
 }
 
@@ -244,6 +247,6 @@ fn invalid_arguments_are_usage_errors() {
         &["stream", "read", "orders", "--max-records", "0"],
         &["stream", "ls", "--output", "xml"],
     ] {
-        run(command().args(arguments)).failed(2);
+        run(command().args(arguments)).expect_failure(2);
     }
 }

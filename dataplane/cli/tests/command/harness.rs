@@ -46,7 +46,7 @@ pub(crate) fn shell(script: &str, directory: &Path) -> Command {
     let pyramid = command();
     let programs = Path::new(pyramid.get_program()).parent().unwrap();
     let mut shell = Command::new("sh");
-    shell.arg("-c").arg(format!("PATH={}:$PATH; {script}", text(programs)));
+    shell.arg("-c").arg(format!("PATH={}:$PATH; {script}", path_str(programs)));
     for (name, _) in pyramid.get_envs() {
         shell.env_remove(name);
     }
@@ -78,7 +78,7 @@ impl CommandOutput {
 
     /// Asserts the exit code and that standard output is empty, and returns standard error.
     #[track_caller]
-    pub(crate) fn failed(self, code: i32) -> String {
+    pub(crate) fn expect_failure(self, code: i32) -> String {
         assert_eq!((self.code, self.stdout.as_str()), (Some(code), ""), "{self:?}");
         self.stderr
     }
@@ -167,9 +167,9 @@ impl Drop for ChildGuard {
 pub(crate) struct DevProcess {
     pub(crate) dir: TempDir,
     flags: Vec<String>,
-    running: Option<ChildGuard>,
+    process: Option<ChildGuard>,
     /// The JSON that the process printed when it became ready.
-    pub(crate) ready: Value,
+    pub(crate) startup_info: Value,
 }
 
 impl DevProcess {
@@ -181,8 +181,8 @@ impl DevProcess {
         let mut dev = Self {
             dir: tempfile::tempdir().unwrap(),
             flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
-            running: None,
-            ready: Value::Null,
+            process: None,
+            startup_info: Value::Null,
         };
         dev.restart();
         dev
@@ -211,8 +211,8 @@ impl DevProcess {
     pub(crate) fn restart(&mut self) {
         let mut running = self.dev().stdout(Stdio::piped()).spawn().map(ChildGuard).unwrap();
         let ready = OutputLines::new(running.0.stdout.take().unwrap()).next();
-        self.ready = serde_json::from_str(&ready).unwrap();
-        self.running = Some(running);
+        self.startup_info = serde_json::from_str(&ready).unwrap();
+        self.process = Some(running);
     }
 
     /// Returns the `pyramid dev` command for this directory.
@@ -227,14 +227,14 @@ impl DevProcess {
 
     /// Stops the process with a signal and returns its exit code.
     pub(crate) fn signal(&mut self, signal: Signal) -> Option<i32> {
-        let mut running = self.running.take().unwrap();
+        let mut running = self.process.take().unwrap();
         running.send(signal);
         running.0.wait().unwrap().code()
     }
 
     /// Sends a signal without waiting for the process to exit.
     pub(crate) fn send(&self, signal: Signal) {
-        self.running.as_ref().unwrap().send(signal);
+        self.process.as_ref().unwrap().send(signal);
     }
 
     /// Returns a command that targets this Writer.
@@ -286,6 +286,6 @@ impl DevProcess {
 }
 
 /// Converts a path to a command-line argument.
-pub(crate) fn text(path: &Path) -> &str {
+pub(crate) fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }

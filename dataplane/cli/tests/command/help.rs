@@ -9,7 +9,7 @@ use std::thread;
 use crate::harness::{ChildGuard, CommandOutput, DevProcess, OutputLines, command, run, shell};
 
 /// The files that the examples expect in the working directory.
-const FILES: [(&str, &str); 8] = [
+const EXAMPLE_FILES: [(&str, &str); 8] = [
     ("orders.txt", "tea\ncoffee\n"),
     ("orders.jsonl", "{\"item\":\"tea\"}\n"),
     ("day-7.jsonl", "{}\n{}\n"),
@@ -23,17 +23,19 @@ const FILES: [(&str, &str); 8] = [
 
 struct HelpPage {
     /// The arguments between `pyramid` and `--help`.
-    words: Vec<String>,
+    subcommands: Vec<String>,
     text: String,
 }
 
 impl HelpPage {
     /// Returns the help of a command and of all its subcommands.
     fn all(words: Vec<String>) -> Vec<Self> {
-        let help = Self { text: run(command().args(&words).arg("--help")).ok(), words };
+        let help =
+            Self { text: run(command().args(&words).arg("--help")).ok(), subcommands: words };
         let subcommands = help.section("Commands:").into_iter().filter_map(|line| {
             let name = line.strip_prefix("  ")?.split(' ').next()?;
-            (!name.is_empty() && name != "help").then(|| [&help.words[..], &[name.into()]].concat())
+            (!name.is_empty() && name != "help")
+                .then(|| [&help.subcommands[..], &[name.into()]].concat())
         });
         let subcommands: Vec<_> = subcommands.flat_map(Self::all).collect();
         [help].into_iter().chain(subcommands).collect()
@@ -72,7 +74,7 @@ impl Sandbox {
     fn new(replicas: &str) -> Self {
         let dev = DevProcess::start_with(&["--subscribe", "orders=1", "--replicas", replicas]);
         let root = dev.dir.path();
-        for (name, content) in FILES {
+        for (name, content) in EXAMPLE_FILES {
             std::fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
             std::fs::write(root.join(name), content).unwrap();
         }
@@ -104,7 +106,7 @@ impl Sandbox {
     }
 
     /// Runs a long-running command, and interrupts it after its first line of output.
-    fn until_interrupted(&self, line: &str) -> Option<i32> {
+    fn run_and_interrupt(&self, line: &str) -> Option<i32> {
         // A second `pyramid dev` needs its own directory and ports.
         let other_dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(self.path("keys"), other_dir.path().join("keys")).unwrap();
@@ -122,20 +124,23 @@ impl Sandbox {
 
     fn try_example(&self, line: &str) {
         if line.starts_with("pyramid dev") || line.ends_with(" -f") {
-            assert_eq!(self.until_interrupted(line), Some(0), "{line}");
+            assert_eq!(self.run_and_interrupt(line), Some(0), "{line}");
             return;
         }
         // jq may not be installed, so only check that the fields in the filter exist.
         let (typed, filter) = line.split_once(" | jq ").unwrap_or((line, ""));
-        let outcome = self.shell(&shortened(typed));
+        let outcome = self.shell(&shorten_benchmark(typed));
         if line.starts_with("pyramid install-check") {
             // The arguments are valid, but no cluster is reachable.
-            assert!(outcome.failed(1).starts_with("error: no kubeconfig found: "), "{line}");
+            assert!(
+                outcome.expect_failure(1).starts_with("error: no kubeconfig found: "),
+                "{line}"
+            );
             return;
         }
         if line.starts_with("pyramid replica bootstrap") {
             // The arguments are valid, but the machines do not exist.
-            assert!(outcome.failed(1).starts_with("error: "), "{line}");
+            assert!(outcome.expect_failure(1).starts_with("error: "), "{line}");
             return;
         }
         // The S3 examples are valid, but their bucket does not exist.
@@ -149,7 +154,7 @@ impl Sandbox {
 }
 
 /// Reduces the duration or data size of a benchmark example to the minimum.
-fn shortened(line: &str) -> String {
+fn shorten_benchmark(line: &str) -> String {
     let read = "pyramid bench read";
     let line =
         line.replace("--seconds 2", "--seconds 1").replace("--megabytes 10", "--megabytes 1");
@@ -158,15 +163,15 @@ fn shortened(line: &str) -> String {
 
 fn try_examples(help: &HelpPage, sandbox: &Sandbox) {
     let name_words =
-        ["pyramid".to_owned()].into_iter().chain(help.words.clone()).collect::<Vec<_>>();
+        ["pyramid".to_owned()].into_iter().chain(help.subcommands.clone()).collect::<Vec<_>>();
     let examples = help.examples();
     let has_commands = !help.section("Commands:").is_empty();
     let has_example = examples.iter().any(|example| example.contains(&name_words.join(" ")));
     assert!(has_example || has_commands, "the help of {name_words:?} has no example");
     // Objects of the streams that other examples removed would delay the rotation for minutes.
-    let other = (help.words == ["keys", "rotate"]).then(|| Sandbox::new("1"));
+    let other = (help.subcommands == ["keys", "rotate"]).then(|| Sandbox::new("1"));
     let other =
-        other.or_else(|| (help.words == ["replica", "transfer"]).then(|| Sandbox::new("3")));
+        other.or_else(|| (help.subcommands == ["replica", "transfer"]).then(|| Sandbox::new("3")));
     let sandbox = other.as_ref().unwrap_or(sandbox);
     sandbox.reset_orders(!examples.iter().any(|line| line == "pyramid stream create orders"));
     examples.iter().for_each(|example| sandbox.try_example(example));

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, DevProcess, OutputLines, run, text};
+use crate::harness::{ChildGuard, DevProcess, OutputLines, path_str, run};
 
 /// Returns the permission lists of a stream, with each identity shortened to its last segment.
 fn permissions(dev: &DevProcess, stream: &str) -> Value {
@@ -21,7 +21,7 @@ fn permissions(dev: &DevProcess, stream: &str) -> Value {
     json!([short(&output["appenders"]), short(&output["readers"]), short(&output["managers"])])
 }
 
-const NONE: [[&str; 0]; 3] = [[], [], []];
+const NO_PERMISSIONS: [[&str; 0]; 3] = [[], [], []];
 
 #[test]
 fn creator_and_pusher_get_default_permissions() {
@@ -57,11 +57,11 @@ fn permissions_are_granted_and_revoked() {
         dev.run(["stream", "create", "orders", "--if-not-exists", "--output", "json"]).json();
     assert_eq!(info[0]["settings"]["chunk_bytes"], json!(4096));
 
-    let error = dev.run(["stream", "grant", "orders"]).failed(1);
+    let error = dev.run(["stream", "grant", "orders"]).expect_failure(1);
     assert!(error.contains("--append, --read or --manage"), "{error}");
-    let error = dev.run(["stream", "grant", "orders", "--read", "https://a"]).failed(1);
+    let error = dev.run(["stream", "grant", "orders", "--read", "https://a"]).expect_failure(1);
     assert!(error.contains("an identity must have the form spiffe://"), "{error}");
-    let error = dev.run(["stream", "grant", "missing", "--read", "a"]).failed(1);
+    let error = dev.run(["stream", "grant", "missing", "--read", "a"]).expect_failure(1);
     assert!(error.contains("stream missing not found"), "{error}");
 }
 
@@ -93,7 +93,7 @@ fn pending_grants_are_applied_once() {
     dev.run(["stream", "create", "clicks", "--no-default-permissions", "--read", "a"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     dev.restart();
-    assert_eq!(permissions(&dev, "orders"), json!(NONE));
+    assert_eq!(permissions(&dev, "orders"), json!(NO_PERMISSIONS));
     // Simulate a directory that predates permissions: it has data but no trust domain.
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::remove_file(dev.data_dir().join("trust-domain")).unwrap();
@@ -112,14 +112,14 @@ fn pending_grants_are_applied_once() {
     .ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     dev.restart();
-    assert_eq!(permissions(&dev, "orders"), json!(NONE));
+    assert_eq!(permissions(&dev, "orders"), json!(NO_PERMISSIONS));
 }
 
 /// Returns a stream `orders` with the record `tea`, and the TLS directory of the identity
 /// `reports`.
 fn dev_with_reports() -> (DevProcess, String) {
     let dev = DevProcess::start().with_orders(&["tea"]);
-    let reports = text(&dev.dir.path().join("reports")).to_owned();
+    let reports = path_str(&dev.dir.path().join("reports")).to_owned();
     dev.run(["certificate", "issue", "--identity", "reports", "--out", &reports]).ok();
     (dev, reports)
 }
@@ -131,7 +131,7 @@ fn denied_stream_looks_like_a_missing_one() {
         let error_for = |stream: &str| {
             let (name, rest) = arguments.split_first().unwrap();
             let mut command = dev.command(["stream", name, stream]);
-            run(command.args(rest).args(["--tls", &reports])).failed(1)
+            run(command.args(rest).args(["--tls", &reports])).expect_failure(1)
         };
         let (denied, missing) = (error_for("orders"), error_for("missing"));
         assert!(
@@ -150,7 +150,7 @@ fn grant_applies_immediately_to_one_permission() {
     dev.run(["stream", "grant", "orders", "--read", "reports"]).ok();
     assert_eq!(dev.run(["stream", "read", "orders", "--tls", &reports]).ok(), "tea\n");
     let append = ["stream", "append", "orders", "coffee", "--tls", &reports];
-    let error = dev.run(append).failed(1);
+    let error = dev.run(append).expect_failure(1);
     assert!(
         error.contains("lacks the append permission") && error.contains("stream grant orders"),
         "{error}"
@@ -158,7 +158,7 @@ fn grant_applies_immediately_to_one_permission() {
     dev.run(["stream", "grant", "orders", "--append", "reports"]).ok();
     dev.run(append).ok();
     dev.run(["stream", "revoke", "orders", "--append", "reports"]).ok();
-    dev.run(append).failed(1);
+    dev.run(append).expect_failure(1);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ncoffee\n");
 }
 
@@ -181,7 +181,7 @@ fn admin_service_requires_the_operator_identity() {
         [&["create", "clicks"][..], &["rm", "orders", "--yes"], &["permissions", "orders"]]
     {
         let mut command = dev.command(["stream"]);
-        let error = run(command.args(arguments).args(["--tls", &reports])).failed(1);
+        let error = run(command.args(arguments).args(["--tls", &reports])).expect_failure(1);
         assert!(error.contains("pass --tls with an operator certificate"), "{error}");
     }
     dev.run(["stream", "permissions", "orders"]).ok();

@@ -10,7 +10,7 @@ use crate::harness::{CommandOutput, DEADLINE, DevProcess, command, run};
 #[test]
 fn appends_and_reads_go_through_the_pusher() {
     let dev = DevProcess::start().with_orders(&[]);
-    let endpoint = format!("http://{}", dev.ready["local"].as_str().unwrap());
+    let endpoint = format!("http://{}", dev.startup_info["local"].as_str().unwrap());
     // Use an empty working directory, so that only the endpoint leads to the Writer.
     let elsewhere = tempfile::tempdir().unwrap();
     let via_pusher = |arguments: &[&str]| -> CommandOutput {
@@ -37,12 +37,12 @@ fn appends_and_reads_go_through_the_pusher() {
     assert_eq!(via_pusher(&["stream", "info", "orders"]).json()[0]["next_offset"], json!(3));
 
     // Commands that cannot run in a pod suggest an alternative in their error.
-    let create = via_pusher(&["stream", "create", "other"]).failed(1);
+    let create = via_pusher(&["stream", "create", "other"]).expect_failure(1);
     assert!(create.contains("kubectl get streams"), "{create}");
-    let list = via_pusher(&["stream", "ls"]).failed(1);
+    let list = via_pusher(&["stream", "ls"]).expect_failure(1);
     let expected = "a pusher only forwards appends and reads (CLI: append, read, tail, info)";
     assert!(list.contains(expected), "{list}");
-    let unknown = via_pusher(&["stream", "append", "other", "tea"]).failed(1);
+    let unknown = via_pusher(&["stream", "append", "other", "tea"]).expect_failure(1);
     assert!(!unknown.contains("pyramid stream"), "{unknown}");
 }
 
@@ -57,7 +57,7 @@ fn missing_pusher_suggests_the_annotation() {
          error 111); add the annotation pyramid.dev/append or pyramid.dev/subscriptions to the Pod \
          (init containers must run after the pusher)\n"
     );
-    assert_eq!(run(&mut append).failed(1), expected);
+    assert_eq!(run(&mut append).expect_failure(1), expected);
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn status_shows_an_unreachable_application() {
         "{text}"
     );
 
-    let error = dev.run(["sub", "status", "orders"]).failed(1);
+    let error = dev.run(["sub", "status", "orders"]).expect_failure(1);
     assert_eq!(
         error,
         "error: subscription orders not found; list subscriptions with `pyramid sub status`\n"

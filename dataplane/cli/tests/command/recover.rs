@@ -4,16 +4,16 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::{CommandOutput, DevProcess, run, shell, text};
+use crate::harness::{CommandOutput, DevProcess, path_str, run, shell};
 
 /// The commands on this page are run verbatim.
-const PAGE: &str = include_str!("../../../../docs/disaster-recovery.md");
+const RECOVERY_DOC: &str = include_str!("../../../../docs/disaster-recovery.md");
 
 /// The restore drill is run with the arguments in this manifest.
 const CRON_JOB: &str = include_str!("../../../../docs/examples/restore-drill/cronjob.yaml");
 
 /// Returns a stopped Writer whose stream has one shipped and one unshipped record.
-fn stopped() -> DevProcess {
+fn stopped_dev() -> DevProcess {
     let mut dev = DevProcess::start().with_orders(&["tea"]);
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.run(["stream", "append", "orders", "late"]).ok();
@@ -22,7 +22,7 @@ fn stopped() -> DevProcess {
 }
 
 /// Removes the log, as if its volume had been lost.
-fn lose_log(data_dir: &Path) {
+fn delete_log(data_dir: &Path) {
     std::fs::remove_file(data_dir.join("identity")).unwrap();
     for dir in ["wal", "checkpoint"] {
         std::fs::remove_dir_all(data_dir.join(dir)).unwrap();
@@ -31,11 +31,11 @@ fn lose_log(data_dir: &Path) {
 
 #[test]
 fn lost_log_is_rebuilt_from_the_objects() {
-    let mut dev = stopped();
-    let error = dev.run(["recover"]).failed(1);
+    let mut dev = stopped_dev();
+    let error = dev.run(["recover"]).expect_failure(1);
     assert!(error.contains("the data directory already belongs to node 1"), "{error}");
-    lose_log(&dev.data_dir());
-    let error = run(&mut dev.dev()).failed(1);
+    delete_log(&dev.data_dir());
+    let error = run(&mut dev.dev()).expect_failure(1);
     assert!(
         error.contains("recover the shipped records with `pyramid recover --data-dir"),
         "{error}"
@@ -52,7 +52,7 @@ fn lost_log_is_rebuilt_from_the_objects() {
     assert_eq!(recovered["streams"], planned["streams"]);
     let stream = &recovered["streams"][0];
     assert_eq!((&stream["name"], &stream["next_offset"]), (&"orders".into(), &1.into()));
-    let error = dev.run(["recover"]).failed(1);
+    let error = dev.run(["recover"]).expect_failure(1);
     assert!(error.contains("the data directory already belongs to node"), "{error}");
 
     dev.restart();
@@ -63,11 +63,11 @@ fn lost_log_is_rebuilt_from_the_objects() {
 
 #[test]
 fn recovery_into_a_new_directory_copies_the_key() {
-    let dev = stopped();
+    let dev = stopped_dev();
     let mut other = DevProcess::start();
     assert_eq!(other.signal(Signal::SIGTERM), Some(0));
     std::fs::remove_dir_all(other.data_dir()).unwrap();
-    let objects = format!("file:{}", text(&dev.data_dir().join("objects")));
+    let objects = format!("file:{}", path_str(&dev.data_dir().join("objects")));
     let key = dev.data_dir().join("kek");
     let wrong = other.dir.path().join("wrong");
     std::fs::write(&wrong, format!("dev-1 = {}\n", "7".repeat(64))).unwrap();
@@ -75,7 +75,7 @@ fn recovery_into_a_new_directory_copies_the_key() {
         let mut recover = other.command(["recover", "--object-store", &objects, "--kek"]);
         run(recover.arg(key))
     };
-    let error = recover(&wrong).failed(1);
+    let error = recover(&wrong).expect_failure(1);
     assert!(error.contains("decrypt the objects with this key file"), "{error}");
     assert!(!other.data_dir().join("kek").exists());
     let output = recover(&key);
@@ -83,7 +83,7 @@ fn recovery_into_a_new_directory_copies_the_key() {
     assert!(output.stdout.contains("Start the Writer: pyramid dev --data-dir "), "{output:?}");
 
     // The object store is recorded, and the new dev user can read the streams.
-    let error = run(&mut other.dev()).failed(1);
+    let error = run(&mut other.dev()).expect_failure(1);
     assert!(error.contains("pass --object-store as before"), "{error}");
     let mut other = other.with_flags(&["--object-store", &objects]);
     other.restart();
@@ -95,7 +95,7 @@ fn restore_drill_names_a_damaged_chunk() {
     let args = CRON_JOB.lines().find_map(|line| line.trim().strip_prefix("args: ")).unwrap();
     let args: [&str; 3] = serde_json::from_str(args).unwrap();
     assert_eq!(args, ["recover", "--dry-run", "--verify"]);
-    let dev = stopped();
+    let dev = stopped_dev();
     dev.run(args).ok();
 
     let chunk = dev.objects("pyc").remove(0);
@@ -113,8 +113,8 @@ fn restore_drill_names_a_damaged_chunk() {
 }
 
 /// Returns the shell blocks in a section of the page.
-fn blocks(heading: &str) -> Vec<String> {
-    let section = PAGE.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
+fn shell_blocks(heading: &str) -> Vec<String> {
+    let section = RECOVERY_DOC.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
     let blocks = section.split("```sh\n").skip(1);
     blocks.map(|block| block.split("```").next().unwrap().to_owned()).collect()
 }
@@ -129,7 +129,7 @@ fn documented_recovery_commands_work() {
     let mut dev = DevProcess::start();
     let dir = dev.dir.path().to_owned();
     std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
-    let blocks = blocks("Recover a Writer");
+    let blocks = shell_blocks("Recover a Writer");
     let [before, recover, after] = &blocks[..] else { panic!("expected three blocks") };
     run_script(&dir, before).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));

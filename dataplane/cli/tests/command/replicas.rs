@@ -14,7 +14,7 @@ fn start() -> DevProcess {
 }
 
 /// Waits until `count` replicas have the whole log, and returns them with the leader first.
-fn caught_up(dev: &DevProcess, count: usize) -> Vec<Value> {
+fn wait_until_caught_up(dev: &DevProcess, count: usize) -> Vec<Value> {
     wait_until("the replicas to catch up", || {
         let listed = dev.run(["replica", "list", "--output", "json"]);
         let mut replicas = Some(listed).filter(|listed| listed.code == Some(0))?.json();
@@ -48,7 +48,7 @@ fn commands_continue_after_the_leader_is_killed() {
     writeln!(input, "tea").unwrap();
     assert_eq!(lines.next(), "tea");
 
-    let leader = caught_up(&dev, 3).remove(0);
+    let leader = wait_until_caught_up(&dev, 3).remove(0);
     kill(pid(&leader), Signal::SIGKILL).unwrap();
     writeln!(input, "coffee").unwrap();
     assert_eq!(dev.run(["stream", "create", "refunds"]).ok(), "created stream refunds\n");
@@ -58,9 +58,9 @@ fn commands_continue_after_the_leader_is_killed() {
     assert_eq!(dev.run(["stream", "read", "orders"]).stdout, "tea\ncoffee\n");
 
     // The killed replica is restarted, catches up, and can lead again.
-    caught_up(&dev, 3);
+    wait_until_caught_up(&dev, 3);
     dev.run(["replica", "transfer", "--to", &leader["id"].to_string()]).ok();
-    let restarted = caught_up(&dev, 3).remove(0);
+    let restarted = wait_until_caught_up(&dev, 3).remove(0);
     assert_eq!((&restarted["id"], &restarted["address"]), (&leader["id"], &leader["address"]));
     assert_ne!(pid(&restarted), pid(&leader));
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
@@ -72,18 +72,18 @@ fn commands_continue_after_the_leader_is_killed() {
 #[test]
 fn replicas_stop_with_their_parent_and_restart() {
     let mut dev = start().with_orders(&["tea"]).with_flags(&["--segment-bytes", "16777216"]);
-    let writer = dev.ready["writer"].clone();
+    let writer = dev.startup_info["writer"].clone();
     for (signal, code) in [(Signal::SIGKILL, None), (Signal::SIGTERM, Some(0))] {
-        let replicas = caught_up(&dev, 3);
+        let replicas = wait_until_caught_up(&dev, 3);
         assert_eq!(dev.signal(signal), code);
         if code.is_some() {
             assert!(replicas.iter().all(has_exited), "{replicas:?}");
         }
         wait_until("the replicas to exit", || replicas.iter().all(has_exited).then_some(()));
-        let error = run(dev.dev().args(["--replicas", "1"])).failed(1);
+        let error = run(dev.dev().args(["--replicas", "1"])).expect_failure(1);
         assert!(error.contains("was created with --replicas 3"), "{error}");
         dev.restart();
-        assert_eq!(dev.ready["writer"], writer);
+        assert_eq!(dev.startup_info["writer"], writer);
         assert_eq!(dev.run(["stream", "read", "orders"]).stdout, "tea\n");
     }
 }
@@ -93,14 +93,14 @@ fn damaged_replicas_are_not_restarted() {
     let mut dev = start().with_orders(&["tea"]);
     let data_dir = dev.data_dir();
     let damage = |id: u8| std::fs::write(data_dir.join(format!("replica-{id}/identity")), "?");
-    caught_up(&dev, 3);
+    wait_until_caught_up(&dev, 3);
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     damage(1).unwrap();
     dev.restart();
     assert_eq!(dev.run(["stream", "read", "orders"]).stdout, "tea\n");
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     damage(2).unwrap();
-    let error = run(&mut dev.dev()).failed(1);
+    let error = run(&mut dev.dev()).expect_failure(1);
     assert!(error.ends_with("2 of 3 replicas have failed, so there is no majority\n"), "{error}");
     assert!(!error.contains("restarting"), "{error}");
 }

@@ -8,9 +8,9 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{ChildGuard, DevProcess, OutputLines, run, text};
+use crate::harness::{ChildGuard, DevProcess, OutputLines, path_str, run};
 
-fn without_times(mut records: Vec<Value>) -> Vec<Value> {
+fn strip_timestamps(mut records: Vec<Value>) -> Vec<Value> {
     for record in &mut records {
         let time_ms = record.as_object_mut().unwrap().remove("time_ms").unwrap();
         assert!(time_ms.as_u64().unwrap() > 1_700_000_000_000, "{time_ms}");
@@ -25,7 +25,7 @@ fn records_round_trip() {
     let file = dev.dir.path().join("orders.jsonl");
     std::fs::write(&file, "{\"n\":1}\n[2]\n").unwrap();
     let file =
-        ["stream", "append", "orders", "--file", text(&file), "--jsonl", "--header", "a=b=c"];
+        ["stream", "append", "orders", "--file", path_str(&file), "--jsonl", "--header", "a=b=c"];
     dev.run(file).ok();
 
     let read = dev.command(["stream", "read", "orders"]).output().unwrap();
@@ -41,7 +41,7 @@ fn records_round_trip() {
         json!({"offset": 6, "value": "[2]", "headers": headers}),
     ];
     let read = dev.run(["stream", "read", "orders", "--output", "json"]).json();
-    assert_eq!(without_times(read), expected);
+    assert_eq!(strip_timestamps(read), expected);
 }
 
 #[test]
@@ -210,11 +210,11 @@ fn repeated_append_with_a_producer_is_idempotent() {
     // The last line is still being written by another program.
     let output = dev.run_with_input(append, b"a\nb\nc\nhal").json().remove(0);
     assert_eq!((&output["records"], &output["unfinished_line"]), (&json!(0), &json!(4)));
-    let error = dev.run_with_input(append, b"a\nb\n").failed(1);
+    let error = dev.run_with_input(append, b"a\nb\n").expect_failure(1);
     assert!(error.contains("has already written 3 records"), "{error}");
     // A different input is rejected, even if it differs only in the middle.
     for other in [&b"x\ny\nz\n!\n"[..], b"a\nB\nc\nd\n"] {
-        let error = dev.run_with_input(append, other).failed(1);
+        let error = dev.run_with_input(append, other).expect_failure(1);
         assert!(
             error.contains("written 3 records, but the input starts with different"),
             "{error}"
@@ -251,7 +251,7 @@ fn ls_and_info_show_offsets_and_settings() {
 #[test]
 fn retention_is_set_and_cleared() {
     let dev = DevProcess::start().with_orders(&["a"]);
-    let error = dev.run(["stream", "set-retention", "orders"]).failed(1);
+    let error = dev.run(["stream", "set-retention", "orders"]).expect_failure(1);
     assert!(error.contains("specify --max-age, --max-bytes or both, or --forever"), "{error}");
     let printed = dev.run(["stream", "set-retention", "orders", "--max-age", "7d"]).ok();
     assert_eq!(printed, "set retention of orders to 1w\n");
@@ -274,10 +274,10 @@ fn stream_is_trimmed_and_removed() {
     assert!(trimmed.starts_with("trimmed orders to offset 2; older "), "{trimmed}");
     assert!(trimmed.ends_with("only older records will be deleted\n"), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
-    let error = dev.run(["stream", "read", "orders", "--from", "1"]).failed(1);
+    let error = dev.run(["stream", "read", "orders", "--from", "1"]).expect_failure(1);
     assert!(error.contains("resume with --from 2"), "{error}");
 
-    dev.run(["stream", "rm", "orders"]).failed(2);
+    dev.run(["stream", "rm", "orders"]).expect_failure(2);
     let removed = dev.run(["stream", "rm", "orders", "--yes"]).ok();
     assert!(removed.contains("the stream has no objects in the object store"), "{removed}");
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
@@ -299,7 +299,7 @@ fn closed_output_pipe_is_not_a_failure() {
 }
 
 /// Runs the command with a terminal as standard error, and returns what it wrote there.
-fn on_a_terminal(mut command: Command) -> String {
+fn run_on_terminal(mut command: Command) -> String {
     let size = Winsize { ws_row: 24, ws_col: 120, ws_xpixel: 0, ws_ypixel: 0 };
     let terminal = openpty(Some(&size), None).unwrap();
     command.env("TERM", "xterm").stdout(Stdio::null()).stderr(terminal.slave);
@@ -319,9 +319,9 @@ fn progress_bar_shows_total_and_time_left() {
     let dev = DevProcess::start().with_orders(&[]);
     let file = dev.dir.path().join("orders.txt");
     std::fs::write(&file, format!("{}\n", "x".repeat(1023)).repeat(LINES)).unwrap();
-    let append = ["stream", "append", "orders", "--file", text(&file)];
-    let output = on_a_terminal(dev.command(append));
+    let append = ["stream", "append", "orders", "--file", path_str(&file)];
+    let output = run_on_terminal(dev.command(append));
     assert!(output.contains(" of 15.62 MiB, ") && output.contains(" left"), "{output:?}");
-    let output = on_a_terminal(dev.command(["bench", "append", "--appends", "200"]));
+    let output = run_on_terminal(dev.command(["bench", "append", "--appends", "200"]));
     assert!(output.contains(" of 20,000 records, ") && output.contains(" left"), "{output:?}");
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::{DevProcess, command, run, text};
+use crate::harness::{DevProcess, command, path_str, run};
 
 fn restart(dev: &mut DevProcess) {
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
@@ -50,7 +50,7 @@ fn damaged_ca_fails_startup_with_a_hint() {
     let mut dev = DevProcess::start().with_orders(&["tea"]);
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     std::fs::write(dev.data_dir().join("tls/ca/ca.key"), "no key").unwrap();
-    let error = run(&mut dev.dev()).failed(1);
+    let error = run(&mut dev.dev()).expect_failure(1);
     let hint = format!(
         "remove {} to recreate",
         dev.data_dir().canonicalize().unwrap().join("tls").display()
@@ -62,32 +62,32 @@ fn damaged_ca_fails_startup_with_a_hint() {
 fn writer_accepts_only_certificates_from_its_ca() {
     let dev = DevProcess::start().with_orders(&["tea"]);
     let other = DevProcess::start();
-    let writer = dev.ready["writer"].as_str().unwrap();
+    let writer = dev.startup_info["writer"].as_str().unwrap();
     let tls =
-        |dev: &DevProcess, name: &str| text(&dev.data_dir().join("tls").join(name)).to_owned();
+        |dev: &DevProcess, name: &str| path_str(&dev.data_dir().join("tls").join(name)).to_owned();
     // Both the `tls` directory and the directory of a single identity work.
     for directory in [tls(&dev, ""), tls(&dev, "user")] {
         assert_eq!(read(writer, Some(&directory)).ok(), "tea\n");
     }
-    let error = read(writer, None).failed(1);
+    let error = read(writer, None).expect_failure(1);
     let expected = format!("error: {writer} requires TLS; pass --tls");
     assert!(error.starts_with(&expected), "{error}");
-    let error = read(writer, Some(&tls(&other, ""))).failed(1);
+    let error = read(writer, Some(&tls(&other, ""))).expect_failure(1);
     assert!(error.contains(writer) && error.contains("is not signed by a CA in"), "{error}");
-    let missing = text(&dev.dir.path().join("missing")).to_owned();
-    let error = read(writer, Some(&missing)).failed(1);
+    let missing = path_str(&dev.dir.path().join("missing")).to_owned();
+    let error = read(writer, Some(&missing)).expect_failure(1);
     assert!(error.contains("a TLS directory must contain tls.key, tls.crt and ca.crt"), "{error}");
 }
 
 #[test]
 fn writer_hostname_is_verified() {
     let dev = DevProcess::start_with(&["--listen", "0.0.0.0:0"]).with_orders(&["tea"]);
-    let port = dev.ready["writer"].as_str().unwrap().rsplit_once(':').unwrap().1;
+    let port = dev.startup_info["writer"].as_str().unwrap().rsplit_once(':').unwrap().1;
     let tls = dev.data_dir().join("tls");
     for name in ["127.0.0.1", "localhost"] {
-        assert_eq!(read(&format!("{name}:{port}"), Some(text(&tls))).ok(), "tea\n");
+        assert_eq!(read(&format!("{name}:{port}"), Some(path_str(&tls))).ok(), "tea\n");
     }
-    let error = read(&format!("127.0.0.2:{port}"), Some(text(&tls))).failed(1);
+    let error = read(&format!("127.0.0.2:{port}"), Some(path_str(&tls))).expect_failure(1);
     assert!(error.contains("is not valid for 127.0.0.2, only for"), "{error}");
 }
 
@@ -102,15 +102,15 @@ fn server_without_tls_is_reported() {
         }
     });
     let tls = dev.data_dir().join("tls");
-    let error = read(&address, Some(text(&tls))).failed(1);
+    let error = read(&address, Some(path_str(&tls))).expect_failure(1);
     assert!(error.contains("does not speak TLS"), "{error}");
-    let error = read(&address, None).failed(1);
+    let error = read(&address, None).expect_failure(1);
     assert!(error.contains("is not a Writer"), "{error}");
 }
 
 #[test]
 fn remote_address_requires_tls() {
-    let error = read("192.0.2.1:7400", None).failed(1);
+    let error = read("192.0.2.1:7400", None).expect_failure(1);
     let expected = "error: 192.0.2.1:7400 is a remote address and requires TLS; pass --tls";
     assert!(error.starts_with(expected), "{error}");
 }
@@ -119,7 +119,7 @@ fn remote_address_requires_tls() {
 fn certificate_issue_validates_identity_and_directory() {
     let dev = DevProcess::start().with_orders(&["tea"]);
     let out = dev.dir.path().join("reports");
-    let issue = ["certificate", "issue", "--identity", "reports", "--out", text(&out)];
+    let issue = ["certificate", "issue", "--identity", "reports", "--out", path_str(&out)];
     let issued = run(dev.command(issue).args(["--output", "json"])).json().remove(0);
     let identity = issued["identity"].as_str().unwrap();
     assert!(identity.starts_with("spiffe://dev-"), "{identity}");
@@ -128,19 +128,20 @@ fn certificate_issue_validates_identity_and_directory() {
     run(&mut dev.command(issue)).ok();
 
     for taken in [&out, &dev.data_dir().join("tls/user")] {
-        let other = ["certificate", "issue", "--identity", "audit", "--out", text(taken)];
-        let error = run(&mut dev.command(other)).failed(1);
+        let other = ["certificate", "issue", "--identity", "audit", "--out", path_str(taken)];
+        let error = run(&mut dev.command(other)).expect_failure(1);
         assert!(error.contains("choose a new directory for"), "{error}");
     }
     let new = dev.dir.path().join("new");
-    let other_domain = ["certificate", "issue", "--identity", "spiffe://td/a", "--out", text(&new)];
-    let error = run(&mut dev.command(other_domain)).failed(1);
+    let other_domain =
+        ["certificate", "issue", "--identity", "spiffe://td/a", "--out", path_str(&new)];
+    let error = run(&mut dev.command(other_domain)).expect_failure(1);
     assert!(error.contains("does not belong to trust domain dev-"), "{error}");
     let full = dev.dir.path();
-    let into = ["certificate", "issue", "--identity", "reports", "--out", text(full)];
-    let error = run(&mut dev.command(into)).failed(1);
+    let into = ["certificate", "issue", "--identity", "reports", "--out", path_str(full)];
+    let error = run(&mut dev.command(into)).expect_failure(1);
     assert!(error.contains("is not empty and has no tls.crt"), "{error}");
     let nowhere = full.join("nowhere");
-    let error = run(command().args(issue).arg("--data-dir").arg(&nowhere)).failed(1);
+    let error = run(command().args(issue).arg("--data-dir").arg(&nowhere)).expect_failure(1);
     assert!(error.contains("run `pyramid dev --data-dir"), "{error}");
 }

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{CommandOutput, DevProcess, command, run, text};
+use crate::harness::{CommandOutput, DevProcess, command, path_str, run};
 
 /// Returns a stream `orders` with three chunks of two records each, and the paths of the chunks.
-fn three_chunks() -> (DevProcess, Vec<PathBuf>) {
+fn dev_with_three_chunks() -> (DevProcess, Vec<PathBuf>) {
     let dev = DevProcess::start().with_orders(&[]);
     for day in ["mon", "tue", "wed"] {
         dev.run(["stream", "append", "orders", &format!("{day}-1"), &format!("{day}-2")]).ok();
@@ -39,7 +39,7 @@ fn kinds_and_offsets(list: &Value) -> Vec<(Value, Value, Value)> {
 
 #[test]
 fn intact_store_is_clean_running_or_stopped() {
-    let (mut dev, chunks) = three_chunks();
+    let (mut dev, chunks) = dev_with_three_chunks();
     let found = report(&verify(&dev), 0);
     let stored: u64 = chunks.iter().map(|chunk| fs::metadata(chunk).unwrap().len()).sum();
     let stream = &found["streams"][0];
@@ -50,7 +50,7 @@ fn intact_store_is_clean_running_or_stopped() {
     );
     assert_eq!(
         [&found["clean"], &found["cluster_id"], &found["compared_with_writer"], &found["objects"]],
-        [&json!(true), &dev.ready["cluster_id"], &json!(true), &json!(5)]
+        [&json!(true), &dev.startup_info["cluster_id"], &json!(true), &json!(5)]
     );
     assert_eq!((&found["findings"], &found["notes"]), (&json!([]), &json!([])));
 
@@ -72,7 +72,7 @@ fn intact_store_is_clean_running_or_stopped() {
 
 #[test]
 fn flipped_bit_is_reported_with_object_and_offsets() {
-    let (mut dev, chunks) = three_chunks();
+    let (mut dev, chunks) = dev_with_three_chunks();
     let good = fs::read(&chunks[1]).unwrap();
     for stop in [false, true] {
         if stop {
@@ -97,7 +97,7 @@ fn flipped_bit_is_reported_with_object_and_offsets() {
 
 #[test]
 fn damage_sets_the_exit_code_with_closed_stdout() {
-    let (dev, chunks) = three_chunks();
+    let (dev, chunks) = dev_with_three_chunks();
     fs::remove_file(&chunks[0]).unwrap();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
@@ -107,7 +107,7 @@ fn damage_sets_the_exit_code_with_closed_stdout() {
 
 #[test]
 fn removed_stream_is_marked_as_not_listed() {
-    let (dev, _) = three_chunks();
+    let (dev, _) = dev_with_three_chunks();
     assert!(dev.run(["verify"]).ok().contains("\norders  "));
     dev.run(["stream", "rm", "orders", "--yes"]).ok();
     let output = dev.run(["verify"]).ok();
@@ -117,7 +117,7 @@ fn removed_stream_is_marked_as_not_listed() {
 
 #[test]
 fn missing_last_chunk_is_only_found_with_a_writer() {
-    let (mut dev, chunks) = three_chunks();
+    let (mut dev, chunks) = dev_with_three_chunks();
     let take = |chunk: usize| {
         let bytes = fs::read(&chunks[chunk]).unwrap();
         fs::remove_file(&chunks[chunk]).unwrap();
@@ -142,10 +142,10 @@ fn missing_last_chunk_is_only_found_with_a_writer() {
 
 #[test]
 fn wrong_or_missing_key_file_is_reported() {
-    let (mut dev, _) = three_chunks();
+    let (mut dev, _) = dev_with_three_chunks();
     dev.signal(Signal::SIGTERM);
     let other = dev.dir.path().join("other-kek");
-    let other = text(&other);
+    let other = path_str(&other);
     let key = "0123456789abcdef".repeat(4);
     for (id, advice) in [("dev-1", "cannot decrypt the object"), ("dev-2", "has no key \"dev-1\"")]
     {
@@ -156,7 +156,7 @@ fn wrong_or_missing_key_file_is_reported() {
         assert_eq!(finding["kind"], json!("wrong_kek"));
         assert!(finding["advice"].as_str().unwrap().contains(advice), "{finding}");
     }
-    let error = dev.run(["verify", "--kek-file", "missing"]).failed(1);
+    let error = dev.run(["verify", "--kek-file", "missing"]).expect_failure(1);
     assert!(error.starts_with("error: read the key file missing"), "{error}");
     fs::remove_file(dev.objects("pyk").remove(0)).unwrap();
     let found = report(&verify(&dev), 1);
@@ -168,7 +168,7 @@ fn wrong_or_missing_key_file_is_reported() {
 
 #[test]
 fn backup_is_verified_without_the_data_directory() {
-    let (mut dev, _) = three_chunks();
+    let (mut dev, _) = dev_with_three_chunks();
     dev.signal(Signal::SIGTERM);
     let data_dir = dev.data_dir();
     let copy = dev.dir.path().join("copy");
@@ -176,11 +176,11 @@ fn backup_is_verified_without_the_data_directory() {
     // A backup contains only objects and may be read-only, so nothing must be created in it.
     let store_dir = copy.join(".pyramid-store");
     fs::remove_dir_all(&store_dir).unwrap();
-    let error = verify(&dev).failed(1);
+    let error = verify(&dev).expect_failure(1);
     assert!(error.contains("contains no `pyramid dev` objects; pass --data-dir"), "{error}");
 
-    let (url, kek) = (format!("file:{}", text(&copy)), data_dir.join("kek"));
-    let (url, kek) = (url.as_str(), text(&kek));
+    let (url, kek) = (format!("file:{}", path_str(&copy)), data_dir.join("kek"));
+    let (url, kek) = (url.as_str(), path_str(&kek));
     let on_copy = |more: &[&str]| {
         let mut command = command();
         command.args(["verify", "--output", "json", "--object-store", url, "--kek-file", kek]);
@@ -188,18 +188,18 @@ fn backup_is_verified_without_the_data_directory() {
     };
     assert_eq!(report(&on_copy(&[]), 0)["streams"][0]["records"], json!(6));
     assert!(!store_dir.exists());
-    let cluster = dev.ready["cluster_id"].as_str().unwrap();
+    let cluster = dev.startup_info["cluster_id"].as_str().unwrap();
     assert_eq!(report(&on_copy(&["--cluster", cluster, "--stream", "orders"]), 0)["objects"], 5);
-    let error = on_copy(&["--stream", "clicks"]).failed(1);
+    let error = on_copy(&["--stream", "clicks"]).expect_failure(1);
     assert!(error.contains("belongs to stream \"clicks\""), "{error}");
-    let error = on_copy(&["--cluster", &cluster.replace(|_: char| true, "0")]).failed(1);
+    let error = on_copy(&["--cluster", &cluster.replace(|_: char| true, "0")]).expect_failure(1);
     assert!(error.contains("no objects found under"), "{error}");
-    let error = on_copy(&["--object-prefix", "eu"]).failed(1);
+    let error = on_copy(&["--object-prefix", "eu"]).expect_failure(1);
     assert!(error.contains("under eu/ contains no Pyramid objects"), "{error}");
     let dir = copy.join("0".repeat(32));
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("cluster.json"), "{}").unwrap();
-    let error = on_copy(&[]).failed(1);
+    let error = on_copy(&[]).expect_failure(1);
     assert!(error.contains("several clusters; pass --cluster with one of 0000"), "{error}");
     assert!(error.contains(cluster), "{error}");
 }
@@ -207,7 +207,7 @@ fn backup_is_verified_without_the_data_directory() {
 #[test]
 fn object_store_is_taken_from_the_data_directory() {
     let elsewhere = tempfile::tempdir().unwrap();
-    let url = format!("file:{}", text(elsewhere.path()));
+    let url = format!("file:{}", path_str(elsewhere.path()));
     let flags = ["--object-store", &url, "--object-prefix", "eu"];
     let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
@@ -219,7 +219,7 @@ fn object_store_is_taken_from_the_data_directory() {
 
 #[test]
 fn unreadable_store_is_not_reported_as_damage() {
-    let (mut dev, chunks) = three_chunks();
+    let (mut dev, chunks) = dev_with_three_chunks();
     dev.signal(Signal::SIGTERM);
     // A directory would not be listed, but a symlink loop is listed and cannot be read.
     fs::remove_file(&chunks[1]).unwrap();
@@ -232,7 +232,7 @@ fn unreadable_store_is_not_reported_as_damage() {
 #[test]
 fn invalid_arguments_are_rejected() {
     for arguments in [&["--cluster", "abc"][..], &["--stream"]] {
-        run(command().arg("verify").args(arguments)).failed(2);
+        run(command().arg("verify").args(arguments)).expect_failure(2);
     }
     let dir = tempfile::tempdir().unwrap();
     let kek = dir.path().join("kek");
@@ -247,14 +247,15 @@ fn invalid_arguments_are_rejected() {
         ),
     ] {
         let mut command = command();
-        let error = run(command.args(["verify", "--kek-file", text(&kek)]).args(flags)).failed(1);
+        let error = run(command.args(["verify", "--kek-file", path_str(&kek)]).args(flags))
+            .expect_failure(1);
         assert!(error.contains(expected), "{error}");
     }
     assert!(!dir.path().join("missing").exists(), "verify must not create files");
 }
 
 /// Returns a stream `orders` whose records are all in one chunk, and the path of that chunk.
-fn sealed() -> (DevProcess, PathBuf) {
+fn dev_with_one_chunk() -> (DevProcess, PathBuf) {
     let dev = DevProcess::start().with_orders(&["jasmine tea", "coffee"]);
     let output = dev.run(["stream", "seal", "orders", "--wait"]).ok();
     assert_eq!(output, "sealed and uploaded orders up to offset 2\n");
@@ -266,7 +267,7 @@ fn sealed() -> (DevProcess, PathBuf) {
 
 #[test]
 fn sealed_records_are_uploaded_and_readable() {
-    let (dev, chunk) = sealed();
+    let (dev, chunk) = dev_with_one_chunk();
     let info = dev.run(["stream", "info", "orders", "--output", "json"]).json().remove(0);
     let length = fs::metadata(&chunk).unwrap().len();
     assert_eq!(
@@ -284,10 +285,10 @@ fn sealed_records_are_uploaded_and_readable() {
 
 #[test]
 fn inspect_verifies_a_chunk_only_with_keys() {
-    let (dev, chunk) = sealed();
-    let chunk = text(&chunk);
+    let (dev, chunk) = dev_with_one_chunk();
+    let chunk = path_str(&chunk);
     let kek = dev.data_dir().join("kek");
-    let kek = text(&kek);
+    let kek = path_str(&kek);
     let without = dev.run(["chunk", "inspect", chunk, "--output", "json"]).json().remove(0);
     let with = ["chunk", "inspect", chunk, "--kek-file", kek, "--output", "json"];
     let with = dev.run(with).json().remove(0);
@@ -295,7 +296,7 @@ fn inspect_verifies_a_chunk_only_with_keys() {
         let fields = ["cluster_id", "base_offset", "next_offset", "verified", "stream"];
         fields.map(|name| inspected[name].clone())
     };
-    let cluster_id = dev.ready["cluster_id"].clone();
+    let cluster_id = dev.startup_info["cluster_id"].clone();
     let expected = [cluster_id.clone(), json!(0), json!(2), json!(false), json!(null)];
     assert_eq!(summary(&without), expected);
     assert_eq!(summary(&with), [cluster_id, json!(0), json!(2), json!(true), json!("orders")]);
@@ -304,22 +305,23 @@ fn inspect_verifies_a_chunk_only_with_keys() {
     let records = dev.run(["chunk", "inspect", chunk, "--kek-file", kek, "--records"]).ok();
     assert_eq!(records, "jasmine tea\ncoffee\n");
     let key_object = dev.objects("pyk").remove(0);
-    let named = ["chunk", "inspect", chunk, "--kek-file", kek, "--key-object", text(&key_object)];
+    let named =
+        ["chunk", "inspect", chunk, "--kek-file", kek, "--key-object", path_str(&key_object)];
     let output = dev.run(named).ok();
     assert!(output.contains("Verified: 2 records in 1 batch of stream \"orders\""), "{output}");
 }
 
 #[test]
 fn inspect_prints_nothing_from_a_damaged_chunk() {
-    let (dev, chunk) = sealed();
+    let (dev, chunk) = dev_with_one_chunk();
     let kek = dev.data_dir().join("kek");
-    let inspect = ["chunk", "inspect", text(&chunk), "--kek-file", text(&kek), "--records"];
+    let inspect = ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--records"];
     let good = fs::read(&chunk).unwrap();
     for index in [0, 60, 230, good.len() - 1] {
         let mut bad = good.clone();
         bad[index] ^= 1;
         fs::write(&chunk, bad).unwrap();
-        let error = dev.run(inspect).failed(1);
+        let error = dev.run(inspect).expect_failure(1);
         assert!(error.contains("damaged"), "{index}: {error}");
     }
     let cut = &good[..good.len() - 1];
@@ -327,7 +329,7 @@ fn inspect_prints_nothing_from_a_damaged_chunk() {
     let expected =
         format!("specifies {} bytes, but the file has {}; the file is", good.len(), cut.len());
     for inspect in [&inspect[..], &inspect[..3]] {
-        let error = run(&mut dev.command(inspect)).failed(1);
+        let error = run(&mut dev.command(inspect)).expect_failure(1);
         assert!(error.contains(&expected), "{error}");
     }
     fs::write(&chunk, &good).unwrap();
@@ -336,21 +338,25 @@ fn inspect_prints_nothing_from_a_damaged_chunk() {
 
 #[test]
 fn inspect_reports_missing_keys() {
-    let (dev, chunk) = sealed();
+    let (dev, chunk) = dev_with_one_chunk();
     let other = dev.dir.path().join("other-kek");
     let key = "0123456789abcdef".repeat(4);
     fs::write(&other, format!("dev-1 = {key}\n")).unwrap();
-    let error = dev.run(["chunk", "inspect", text(&chunk), "--kek-file", text(&other)]).failed(1);
+    let error = dev
+        .run(["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&other)])
+        .expect_failure(1);
     assert!(error.contains("cannot decrypt the stream key"), "{error}");
     assert!(error.contains("the key file belongs to another Writer"), "{error}");
 
     let copy = dev.dir.path().join("chunk.pyc");
     fs::copy(&chunk, &copy).unwrap();
     let kek = dev.data_dir().join("kek");
-    let error = dev.run(["chunk", "inspect", text(&copy), "--kek-file", text(&kek)]).failed(1);
+    let error = dev
+        .run(["chunk", "inspect", path_str(&copy), "--kek-file", path_str(&kek)])
+        .expect_failure(1);
     assert!(error.contains("pass it with --key-object"), "{error}");
-    dev.run(["chunk", "inspect", text(&copy), "--records"]).failed(2);
-    let error = dev.run(["chunk", "inspect", text(&kek)]).failed(1);
+    dev.run(["chunk", "inspect", path_str(&copy), "--records"]).expect_failure(2);
+    let error = dev.run(["chunk", "inspect", path_str(&kek)]).expect_failure(1);
     assert!(error.contains("is not a chunk"), "{error}");
 }
 
@@ -381,7 +387,7 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     let store = format!("file:{}", dev.data_dir().join("objects").display());
     let verify = |keys| {
         let flags =
-            ["verify", "--object-store", &store, "--kek-file", text(keys), "--output", "json"];
+            ["verify", "--object-store", &store, "--kek-file", path_str(keys), "--output", "json"];
         run(command().args(flags))
     };
     assert_eq!(verify(&new).json()[0]["clean"], true);

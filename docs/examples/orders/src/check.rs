@@ -4,7 +4,7 @@ use rusqlite::{Connection, Row};
 use serde_json::{Value, json};
 
 /// Selects the position and the row statistics of each known stream.
-const STREAMS: &str = "
+const STREAMS_QUERY: &str = "
     SELECT stream, stream_id, epoch, positions.offset, COUNT(orders.offset), MIN(orders.offset),
         MAX(orders.offset), COUNT(DISTINCT body)
     FROM positions LEFT JOIN orders USING (stream)
@@ -12,7 +12,7 @@ const STREAMS: &str = "
 
 /// Counts the numbered orders, and those whose number differs from their index among the orders of
 /// the same producer and stream.
-const NUMBERS: &str = "
+const SEQUENCE_QUERY: &str = "
     SELECT COUNT(*), COALESCE(SUM(number <> before), 0)
     FROM (
         SELECT body ->> 'number' AS number,
@@ -53,9 +53,9 @@ pub(crate) fn check(database: &mut Connection) -> rusqlite::Result<Value> {
     // Use one snapshot for both queries, because the application may still be writing.
     let database = database.transaction()?;
     let streams: Vec<StreamSummary> =
-        database.prepare(STREAMS)?.query_map([], stream)?.collect::<Result<_, _>>()?;
+        database.prepare(STREAMS_QUERY)?.query_map([], stream)?.collect::<Result<_, _>>()?;
     let number = |row: &Row<'_>| Ok((row.get::<_, u64>(0)?, row.get::<_, u64>(1)?));
-    let (numbered, out_of_sequence) = database.query_row(NUMBERS, [], number)?;
+    let (numbered, out_of_sequence) = database.query_row(SEQUENCE_QUERY, [], number)?;
     Ok(json!({
         "orders": streams.iter().map(|stream| stream.orders).sum::<u64>(),
         "distinct": streams.iter().map(|stream| stream.distinct).sum::<u64>(),
@@ -72,7 +72,7 @@ mod tests {
     use crate::database;
 
     /// Returns a database with these orders and a position for each of their streams.
-    fn database_with(orders: &[(&str, u64, &str)]) -> Connection {
+    fn database_with_orders(orders: &[(&str, u64, &str)]) -> Connection {
         let database = Connection::open_in_memory().unwrap();
         database::create_tables(&database).unwrap();
         for (stream, offset, body) in orders {
@@ -97,12 +97,12 @@ mod tests {
             "orders": 0, "distinct": 0, "gapless": true, "numbered": 0, "in_sequence": true,
             "streams": [],
         });
-        assert_eq!(check(&mut database_with(&[])), Ok(expected));
+        assert_eq!(check(&mut database_with_orders(&[])), Ok(expected));
     }
 
     #[test]
     fn stream_without_orders_shows_its_position() {
-        let mut database = database_with(&[]);
+        let mut database = database_with_orders(&[]);
         database.execute("INSERT INTO positions VALUES ('a', 1, 2, 9)", []).unwrap();
         let summary = check(&mut database).unwrap();
         assert_eq!(summary["gapless"], true);
@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn gap_is_detected_per_stream() {
-        let mut database = database_with(&[("a", 7, "tea"), ("a", 8, "milk"), ("b", 0, "tea")]);
+        let mut database =
+            database_with_orders(&[("a", 7, "tea"), ("a", 8, "milk"), ("b", 0, "tea")]);
         let expected = json!({
             "orders": 3, "distinct": 3, "gapless": true, "numbered": 0, "in_sequence": true,
             "streams": [summary("a", 2, 7, 8), summary("b", 1, 0, 0)],
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn duplicate_is_detected() {
-        let summary = check(&mut database_with(&[("a", 0, "tea"), ("a", 1, "tea")])).unwrap();
+        let summary =
+            check(&mut database_with_orders(&[("a", 0, "tea"), ("a", 1, "tea")])).unwrap();
         assert_eq!((&summary["orders"], &summary["distinct"]), (&json!(2), &json!(1)));
     }
 
@@ -140,7 +142,7 @@ mod tests {
             [0, 1, 2].map(|number| json!({ "producer": "till", "number": number }).to_string());
         let other = json!({ "producer": "desk", "number": 0 }).to_string();
         let sequence_of = |orders: &[(&str, u64, &str)]| {
-            let summary = check(&mut database_with(orders)).unwrap();
+            let summary = check(&mut database_with_orders(orders)).unwrap();
             (summary["numbered"].as_u64().unwrap(), summary["in_sequence"].as_bool().unwrap())
         };
         let interleaved = [("a", 0, &zero[..]), ("a", 1, "tea"), ("a", 2, &other), ("a", 3, &one)];

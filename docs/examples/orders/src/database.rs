@@ -7,7 +7,7 @@ use anyhow::Context;
 use pyramid_protocol::pb::v1::Position;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
-const TABLES: &str = "
+const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS orders (
         stream TEXT NOT NULL,
         offset INTEGER NOT NULL,
@@ -33,7 +33,7 @@ pub(crate) fn open(path: &Path) -> anyhow::Result<Connection> {
 
 /// Creates the tables if they do not exist.
 pub(crate) fn create_tables(database: &Connection) -> rusqlite::Result<()> {
-    database.execute_batch(TABLES)
+    database.execute_batch(SCHEMA)
 }
 
 /// Opens an existing database, which a running application may be using.

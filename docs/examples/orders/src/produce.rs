@@ -81,14 +81,14 @@ pub(crate) async fn run(
                 let is_enough = args.count.is_some_and(|count| session.next_number >= count);
                 let should_send = !is_stopping && !is_enough;
                 // Wait for outstanding responses, or the outcome of those orders would be unknown.
-                if !should_send && !session.is_waiting() {
+                if !should_send && !session.has_unacknowledged() {
                     return anyhow::Ok(());
                 }
                 tokio::select! {
                     // Check for responses first, because they are more informative than a send
                     // error.
                     biased;
-                    response = session.next_ack(), if session.is_waiting() => {
+                    response = session.next_ack(), if session.has_unacknowledged() => {
                         response?;
                         progress = Some(session.progress);
                     }
@@ -169,7 +169,7 @@ impl Session {
         let (response, resumed_at) = match init(&mut local, args, resume).await {
             Ok(response) => (response, resume.unwrap_or_default()),
             Err(status) if is_unknown_producer(&status) => {
-                let next = next_in_stream(&mut local, args).await?;
+                let next = scan_for_next_number(&mut local, args).await?;
                 let Args { stream, producer, .. } = args;
                 drop(writeln!(
                     io::stderr(),
@@ -206,7 +206,7 @@ impl Session {
     }
 
     /// Returns whether any order is unacknowledged.
-    fn is_waiting(&self) -> bool {
+    fn has_unacknowledged(&self) -> bool {
         self.progress.acknowledged < self.next_number
     }
 
@@ -267,7 +267,10 @@ fn is_unknown_producer(status: &tonic::Status) -> bool {
 }
 
 /// Reads the whole stream and returns the number that follows this producer's last order.
-async fn next_in_stream(local: &mut LocalClient<Channel>, args: &Args) -> anyhow::Result<u64> {
+async fn scan_for_next_number(
+    local: &mut LocalClient<Channel>,
+    args: &Args,
+) -> anyhow::Result<u64> {
     let request = ReadRequest {
         stream: args.stream.clone(),
         // Read everything, because any number of other records may follow the last order.
@@ -333,23 +336,23 @@ mod tests {
 
     /// A fake pusher that tracks a producer like a real one, and can lose responses.
     #[derive(Clone, Default)]
-    struct Pusher(Arc<Mutex<FakePusherState>>);
+    struct FakePusher(Arc<Mutex<FakePusherState>>);
 
     #[derive(Default)]
     struct FakePusherState {
         epoch: u32,
         bodies: Vec<String>,
         /// The number of orders written before the producer expired. Sequences restart after them.
-        forgotten: usize,
+        expired_count: usize,
         /// Whether the producer has expired.
-        is_lost: bool,
+        is_expired: bool,
         /// Whether to lose the response to the next `InitProducer`.
-        lose_init: bool,
+        drop_init_response: bool,
         /// The sequence of an append that is written but not acknowledged.
-        lose: Option<u64>,
+        drop_response_at: Option<u64>,
         /// The number of calls to refuse because the stream does not exist yet.
-        unknown: u32,
-        resumed: Vec<Option<u64>>,
+        not_found_refusals: u32,
+        resume_sequences: Vec<Option<u64>>,
         /// The in-flight limit that the Writer announces.
         in_flight_max: u32,
         /// If set, each response waits for a permit.
@@ -357,26 +360,26 @@ mod tests {
         /// The number of responses released through the gate.
         released: usize,
         /// The peak number of written but unreleased appends.
-        most_in_flight: usize,
+        peak_in_flight: usize,
         reading: JoinSet<()>,
     }
 
     impl FakePusherState {
         fn next_sequence(&self) -> u64 {
-            u64::try_from(self.bodies.len() - self.forgotten).unwrap()
+            u64::try_from(self.bodies.len() - self.expired_count).unwrap()
         }
 
         /// Expires the producer and replaces the stream's contents with `bodies`.
-        fn forget(&mut self, bodies: Vec<String>) {
-            self.forgotten = bodies.len();
+        fn expire_producer(&mut self, bodies: Vec<String>) {
+            self.expired_count = bodies.len();
             self.bodies = bodies;
-            self.is_lost = true;
+            self.is_expired = true;
         }
     }
 
-    type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+    type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-    impl Pusher {
+    impl FakePusher {
         fn append_one(&self, request: &AppendRequest) -> Result<AppendResponse, Status> {
             let mut state = self.0.lock().unwrap();
             let producer = request.producer.unwrap();
@@ -387,8 +390,8 @@ mod tests {
             for record in Batch::new(Offset::START, 0, &records).iter() {
                 state.bodies.push(String::from_utf8(record.unwrap().1.value.to_vec()).unwrap());
             }
-            state.most_in_flight = state.most_in_flight.max(state.bodies.len() - state.released);
-            if state.lose == Some(written) {
+            state.peak_in_flight = state.peak_in_flight.max(state.bodies.len() - state.released);
+            if state.drop_response_at == Some(written) {
                 return Err(Status::unavailable("the connection broke"));
             }
             Ok(AppendResponse { answer: Some(Answer::Appended(pb::Appended::default())) })
@@ -396,9 +399,9 @@ mod tests {
     }
 
     #[tonic::async_trait]
-    impl Local for Pusher {
-        type AppendStream = Responses<AppendResponse>;
-        type ReadStream = Responses<pb::ReadResponse>;
+    impl Local for FakePusher {
+        type AppendStream = ResponseStream<AppendResponse>;
+        type ReadStream = ResponseStream<pb::ReadResponse>;
 
         async fn append(
             &self,
@@ -422,7 +425,7 @@ mod tests {
                 let gate = gate.clone();
                 async move {
                     if let Some(gate) = gate {
-                        gate.acquire().await.unwrap().forget();
+                        gate.acquire().await.unwrap().expire_producer();
                     }
                     response
                 }
@@ -435,18 +438,18 @@ mod tests {
             request: Request<InitProducerRequest>,
         ) -> Result<Response<InitProducerResponse>, Status> {
             let mut state = self.0.lock().unwrap();
-            if state.unknown > 0 {
-                state.unknown -= 1;
+            if state.not_found_refusals > 0 {
+                state.not_found_refusals -= 1;
                 return Err(Status::not_found("not known yet"));
             }
             let resume_sequence = request.into_inner().resume_sequence;
-            state.resumed.push(resume_sequence);
-            if state.is_lost && resume_sequence.is_some() {
+            state.resume_sequences.push(resume_sequence);
+            if state.is_expired && resume_sequence.is_some() {
                 return Err(Refusal::new(Reason::UnknownProducer, "expired or lost").into());
             }
-            state.is_lost = false;
+            state.is_expired = false;
             state.epoch += 1;
-            if std::mem::take(&mut state.lose_init) {
+            if std::mem::take(&mut state.drop_init_response) {
                 return Err(Status::unavailable("the connection broke"));
             }
             Ok(Response::new(InitProducerResponse {
@@ -532,10 +535,10 @@ mod tests {
     /// Starts a pusher with this state. Returns it with its endpoint and its server task.
     async fn serve(
         state: FakePusherState,
-    ) -> (Pusher, String, JoinSet<Result<(), tonic::transport::Error>>) {
+    ) -> (FakePusher, String, JoinSet<Result<(), tonic::transport::Error>>) {
         let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let endpoint = format!("http://{}", accept.local_address().unwrap());
-        let pusher = Pusher(Arc::new(Mutex::new(state)));
+        let pusher = FakePusher(Arc::new(Mutex::new(state)));
         let server = net::server().add_service(LocalServer::new(pusher.clone()));
         let mut serving = JoinSet::new();
         serving.spawn(server.serve_with_incoming(net::incoming(accept)));
@@ -545,8 +548,8 @@ mod tests {
     #[tokio::test]
     async fn orders_are_written_once_despite_lost_responses() {
         let state = FakePusherState {
-            lose: Some(2),
-            unknown: 1,
+            drop_response_at: Some(2),
+            not_found_refusals: 1,
             in_flight_max: 16,
             ..FakePusherState::default()
         };
@@ -560,7 +563,7 @@ mod tests {
         let bodies: Vec<serde_json::Value> =
             state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
         assert_eq!(bodies, orders_below(8));
-        assert_eq!(state.resumed, [None, Some(2), None, None]);
+        assert_eq!(state.resume_sequences, [None, Some(2), None, None]);
     }
 
     #[tokio::test]
@@ -588,8 +591,8 @@ mod tests {
 
     /// Returns the peak number of in-flight orders, given the Writer's limit and the `--in-flight`
     /// flag. Each response is held back until the producer has filled its window.
-    async fn most_in_flight(in_flight_max: u32, flag: &str, expected: usize) -> usize {
-        const COUNT: usize = 40;
+    async fn measure_peak_in_flight(in_flight_max: u32, flag: &str, expected: usize) -> usize {
+        const ORDER_COUNT: usize = 40;
         let gate = Arc::new(Semaphore::new(0));
         let state = FakePusherState {
             in_flight_max,
@@ -598,8 +601,8 @@ mod tests {
         };
         let (pusher, endpoint, _serving) = serve(state).await;
         let releasing = async {
-            for released in 0..COUNT {
-                let in_flight = expected.min(COUNT - released);
+            for released in 0..ORDER_COUNT {
+                let in_flight = expected.min(ORDER_COUNT - released);
                 while pusher.0.lock().unwrap().bodies.len() < released + in_flight {
                     tokio::task::yield_now().await;
                 }
@@ -607,12 +610,12 @@ mod tests {
                 gate.add_permits(1);
             }
         };
-        let count = COUNT.to_string();
+        let count = ORDER_COUNT.to_string();
         let args = args(&endpoint, &["--rate", "100000", "--count", &count, "--in-flight", flag]);
         tokio::join!(produce(args, std::future::pending()), releasing);
         let state = pusher.0.lock().unwrap();
-        assert_eq!(state.bodies.len(), COUNT);
-        state.most_in_flight
+        assert_eq!(state.bodies.len(), ORDER_COUNT);
+        state.peak_in_flight
     }
 
     #[tokio::test]
@@ -620,7 +623,7 @@ mod tests {
         for (in_flight_max, flag, expected) in
             [(16, "16", 16), (16, "3", 3), (3, "16", 3), (1, "16", 1), (0, "16", 1)]
         {
-            let most = most_in_flight(in_flight_max, flag, expected).await;
+            let most = measure_peak_in_flight(in_flight_max, flag, expected).await;
             assert_eq!(most, expected, "{in_flight_max} and {flag}");
         }
     }
@@ -652,13 +655,13 @@ mod tests {
     /// determines the stream's contents at that point. Then appends four more.
     ///
     /// Returns the final contents, the resume sequences that were sent, and the reported count.
-    async fn forgotten(
+    async fn run_with_expiry(
         forget: impl Fn(&[String]) -> Vec<String>,
         loses_init: bool,
     ) -> (Vec<serde_json::Value>, Vec<Option<u64>>, serde_json::Value) {
         let gate = Arc::new(Semaphore::new(3));
         let state = FakePusherState {
-            lose: Some(3),
+            drop_response_at: Some(3),
             in_flight_max: 1,
             gate: Some(Arc::clone(&gate)),
             ..FakePusherState::default()
@@ -670,13 +673,13 @@ mod tests {
             }
             let mut state = pusher.0.lock().unwrap();
             let remaining = forget(&state.bodies);
-            state.forget(remaining);
-            (state.lose, state.lose_init) = (None, loses_init);
+            state.expire_producer(remaining);
+            (state.drop_response_at, state.drop_init_response) = (None, loses_init);
             gate.add_permits(100);
         };
         let enough = async {
             forgetting.await;
-            let before = pusher.0.lock().unwrap().forgotten;
+            let before = pusher.0.lock().unwrap().expired_count;
             while pusher.0.lock().unwrap().bodies.len() < before + 4 {
                 tokio::task::yield_now().await;
             }
@@ -684,7 +687,7 @@ mod tests {
         let report = produce(args(&endpoint, &["--rate", "1000"]), enough).await;
         let state = pusher.0.lock().unwrap();
         let bodies = state.bodies.iter().map(|body| serde_json::from_str(body).unwrap()).collect();
-        (bodies, state.resumed.clone(), report["orders"].clone())
+        (bodies, state.resume_sequences.clone(), report["orders"].clone())
     }
 
     /// Returns the orders of the producer `orders` with numbers below `end`.
@@ -694,7 +697,7 @@ mod tests {
 
     #[tokio::test]
     async fn numbers_restart_in_a_recreated_stream() {
-        let (bodies, resumed, report) = forgotten(|_| Vec::new(), false).await;
+        let (bodies, resumed, report) = run_with_expiry(|_| Vec::new(), false).await;
         assert_eq!(bodies, orders_below(bodies.len()));
         assert_eq!((resumed, report), (vec![None, Some(3), None], json!(bodies.len())));
     }
@@ -705,7 +708,7 @@ mod tests {
         // The fourth order was either written or lost, and another producer appended afterwards.
         for written in [4, 3] {
             let forget = |bodies: &[String]| [&bodies[..written], &others[..]].concat();
-            let (mut bodies, resumed, report) = forgotten(forget, false).await;
+            let (mut bodies, resumed, report) = run_with_expiry(forget, false).await;
             assert_eq!(bodies.remove(written), order("other", 70));
             assert_eq!(bodies, orders_below(bodies.len()));
             assert_eq!((resumed, report), (vec![None, Some(3), None], json!(bodies.len())));
@@ -714,7 +717,7 @@ mod tests {
 
     #[tokio::test]
     async fn producer_continues_after_a_lost_init_response() {
-        let (bodies, resumed, report) = forgotten(<[String]>::to_vec, true).await;
+        let (bodies, resumed, report) = run_with_expiry(<[String]>::to_vec, true).await;
         assert_eq!(bodies, orders_below(bodies.len()));
         assert_eq!((resumed, report), (vec![None, Some(3), None, Some(0)], json!(bodies.len())));
     }

@@ -81,7 +81,7 @@ mod tests {
         async fn start_in(dir: TempDir) -> Self {
             let accept = TcpAccept::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
             let address = accept.local_address().unwrap().to_string();
-            let database = database::open(&file(dir.path())).unwrap();
+            let database = database::open(&database_path(dir.path())).unwrap();
             let mut serving = JoinSet::new();
             serving.spawn(serve(database, accept, std::future::pending()));
             let client = ConsumerClient::new(channel(Arc::new(TcpConnect), &address).unwrap());
@@ -120,8 +120,8 @@ mod tests {
         }
 
         /// Reads the rows and the position through a separate connection.
-        fn stored(&self) -> (Vec<(u64, Vec<u8>)>, Option<Position>) {
-            let database = Connection::open(file(self.dir.path())).unwrap();
+        fn read_database(&self) -> (Vec<(u64, Vec<u8>)>, Option<Position>) {
+            let database = Connection::open(database_path(self.dir.path())).unwrap();
             let mut query =
                 database.prepare("SELECT offset, body FROM orders ORDER BY offset").unwrap();
             let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
@@ -130,7 +130,7 @@ mod tests {
         }
     }
 
-    fn file(dir: &Path) -> PathBuf {
+    fn database_path(dir: &Path) -> PathBuf {
         dir.join("orders.db")
     }
 
@@ -150,7 +150,7 @@ mod tests {
         (0..).zip(bodies.iter().map(|body| body.as_bytes().to_vec())).collect()
     }
 
-    fn accepted(next: Position) -> Answer {
+    fn accepted_response(next: Position) -> Answer {
         Answer::Accepted(Accepted { next: Some(next) })
     }
 
@@ -159,13 +159,13 @@ mod tests {
     }
 
     /// Returns an application that has accepted the records `a`, `b` and `c`.
-    async fn with_three_records() -> Application {
+    async fn start_with_three_records() -> Application {
         let mut application = Application::start().await;
         application.push(None, &[], position_at(0)).await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
         assert_eq!(
             application.push(Some(position_at(0)), &batches, position_at(3)).await,
-            accepted(position_at(3))
+            accepted_response(position_at(3))
         );
         application
     }
@@ -173,29 +173,32 @@ mod tests {
     #[tokio::test]
     async fn first_push_sets_the_position() {
         let mut application = Application::start().await;
-        assert_eq!(application.push(None, &[], position_at(5)).await, accepted(position_at(5)));
-        assert_eq!(application.stored(), (vec![], Some(position_at(5))));
+        assert_eq!(
+            application.push(None, &[], position_at(5)).await,
+            accepted_response(position_at(5))
+        );
+        assert_eq!(application.read_database(), (vec![], Some(position_at(5))));
     }
 
     #[tokio::test]
     async fn push_at_the_stored_position_is_accepted() {
-        let application = with_three_records().await;
-        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+        let application = start_with_three_records().await;
+        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
     }
 
     #[tokio::test]
     async fn new_pusher_receives_the_stored_position() {
-        let mut application = with_three_records().await;
+        let mut application = start_with_three_records().await;
         assert_eq!(
             application.push(None, &[], position_at(0)).await,
             wrong_offset(Some(position_at(3)))
         );
-        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
     }
 
     #[tokio::test]
     async fn push_at_another_position_has_no_effect() {
-        let mut application = with_three_records().await;
+        let mut application = start_with_three_records().await;
         let other_positions = [
             position_at(2),
             position_at(4),
@@ -207,7 +210,7 @@ mod tests {
             let answer = application.push(Some(base), &[batch(base.offset, &["x"])], next).await;
             assert_eq!(answer, wrong_offset(Some(position_at(3))), "{base:?}");
             assert_eq!(
-                application.stored(),
+                application.read_database(),
                 (rows(&["a", "b", "c"]), Some(position_at(3))),
                 "{base:?}"
             );
@@ -216,19 +219,19 @@ mod tests {
 
     #[tokio::test]
     async fn replayed_push_has_no_effect() {
-        let mut application = with_three_records().await;
+        let mut application = start_with_three_records().await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
         let answer = application.push(Some(position_at(0)), &batches, position_at(3)).await;
         assert_eq!(answer, wrong_offset(Some(position_at(3))));
-        assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+        assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
     }
 
     #[tokio::test]
     async fn empty_push_checks_the_position() {
-        let mut application = with_three_records().await;
+        let mut application = start_with_three_records().await;
         assert_eq!(
             application.push(Some(position_at(3)), &[], position_at(3)).await,
-            accepted(position_at(3))
+            accepted_response(position_at(3))
         );
         assert_eq!(
             application.push(Some(position_at(2)), &[], position_at(2)).await,
@@ -238,28 +241,31 @@ mod tests {
 
     #[tokio::test]
     async fn next_position_can_change_the_epoch() {
-        let mut application = with_three_records().await;
+        let mut application = start_with_three_records().await;
         let next = Position { epoch: 2, ..position_at(4) };
         assert_eq!(
             application.push(Some(position_at(3)), &[batch(3, &["d"])], next).await,
-            accepted(next)
+            accepted_response(next)
         );
-        assert_eq!(application.stored(), (rows(&["a", "b", "c", "d"]), Some(next)));
+        assert_eq!(application.read_database(), (rows(&["a", "b", "c", "d"]), Some(next)));
     }
 
     #[tokio::test]
     async fn accepted_push_survives_a_restart() {
-        let mut application = with_three_records().await.restart().await;
+        let mut application = start_with_three_records().await.restart().await;
         assert_eq!(
             application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await,
-            accepted(position_at(4))
+            accepted_response(position_at(4))
         );
-        assert_eq!(application.stored(), (rows(&["a", "b", "c", "d"]), Some(position_at(4))));
+        assert_eq!(
+            application.read_database(),
+            (rows(&["a", "b", "c", "d"]), Some(position_at(4)))
+        );
     }
 
     #[tokio::test]
     async fn lost_database_reports_no_position() {
-        let mut application = with_three_records().await;
+        let mut application = start_with_three_records().await;
         application.serving.shutdown().await;
         for entry in std::fs::read_dir(application.dir.path()).unwrap() {
             std::fs::remove_file(entry.unwrap().path()).unwrap();
@@ -268,18 +274,21 @@ mod tests {
         let answer =
             application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await;
         assert_eq!(answer, wrong_offset(None));
-        assert_eq!(application.stored(), (vec![], None));
-        assert_eq!(application.push(None, &[], position_at(0)).await, accepted(position_at(0)));
+        assert_eq!(application.read_database(), (vec![], None));
+        assert_eq!(
+            application.push(None, &[], position_at(0)).await,
+            accepted_response(position_at(0))
+        );
         assert_eq!(
             application.push(Some(position_at(0)), &[batch(0, &["a"])], position_at(1)).await,
-            accepted(position_at(1))
+            accepted_response(position_at(1))
         );
-        assert_eq!(application.stored(), (rows(&["a"]), Some(position_at(1))));
+        assert_eq!(application.read_database(), (rows(&["a"]), Some(position_at(1))));
     }
 
     #[tokio::test]
     async fn partially_failed_push_has_no_effect() {
-        let mut application = with_three_records().await;
+        let mut application = start_with_three_records().await;
         // The second batch is either undecodable or conflicts with an existing row.
         for broken in [Bytes::from_static(b"no batch"), batch(0, &["a"])] {
             let batches = [batch(3, &["d"]), broken];
@@ -288,19 +297,19 @@ mod tests {
                 .await
                 .unwrap_err();
             assert_eq!(status.code(), tonic::Code::Internal, "{status}");
-            assert_eq!(application.stored(), (rows(&["a", "b", "c"]), Some(position_at(3))));
+            assert_eq!(application.read_database(), (rows(&["a", "b", "c"]), Some(position_at(3))));
         }
         assert_eq!(
             application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await,
-            accepted(position_at(4))
+            accepted_response(position_at(4))
         );
     }
 
     #[tokio::test]
     async fn orders_are_printed_in_offset_order() {
-        let application = with_three_records().await;
+        let application = start_with_three_records().await;
         let mut out = Vec::new();
-        let database = database::open(&file(application.dir.path())).unwrap();
+        let database = database::open(&database_path(application.dir.path())).unwrap();
         database::print(&database, &mut out).unwrap();
         assert_eq!(String::from_utf8(out).unwrap(), "a\nb\nc\n");
     }

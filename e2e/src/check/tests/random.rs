@@ -6,7 +6,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-const HISTORIES: u64 = 300;
+const HISTORY_COUNT: u64 = 300;
 const STEPS: usize = 120;
 const CLIENTS: usize = 4;
 
@@ -25,7 +25,7 @@ enum OperationKind {
 /// The progress of a pending append.
 #[derive(Clone, Copy)]
 enum AppendState {
-    NotYet,
+    Pending,
     Written(u64),
     /// An earlier attempt already wrote the records.
     Duplicate(u64),
@@ -92,26 +92,26 @@ impl Model {
                 AppendState::Written(first) | AppendState::Duplicate(first) => {
                     AppendState::Duplicate(first)
                 }
-                AppendState::NotYet | AppendState::Refused => AppendState::NotYet,
+                AppendState::Pending | AppendState::Refused => AppendState::Pending,
             };
             return OperationKind::Append { records, state, producer };
         }
         let count = self.rng.random_range(1..4);
         let records = (self.next_number..self.next_number + count).collect();
         self.next_number += count;
-        OperationKind::Append { records, state: AppendState::NotYet, producer }
+        OperationKind::Append { records, state: AppendState::Pending, producer }
     }
 
     /// Advances an operation: it takes effect, completes, or loses its response.
     fn advance(&mut self, client: usize, mut open: PendingOperation) {
         match &mut open.kind {
             OperationKind::Append { records, state, .. }
-                if matches!(state, AppendState::NotYet) =>
+                if matches!(state, AppendState::Pending) =>
             {
                 // Most appends are written. Some are refused or lost first.
                 match self.rng.random_range(0..10) {
                     0 => *state = AppendState::Refused,
-                    1 => return self.lose(client, open),
+                    1 => return self.lose_response(client, open),
                     _ => {
                         *state = AppendState::Written(self.log.len() as u64);
                         self.log.extend_from_slice(records);
@@ -120,14 +120,14 @@ impl Model {
                 self.clients[client] = Some(open);
             }
             OperationKind::Append { .. } if self.rng.random_range(0..10) == 0 => {
-                self.lose(client, open);
+                self.lose_response(client, open);
             }
             OperationKind::Append { records, state, producer } => {
                 let count = records.len() as u64;
                 let (first, duplicate) = match *state {
                     AppendState::Written(first) => (first, false),
                     AppendState::Duplicate(first) => (first, true),
-                    AppendState::NotYet | AppendState::Refused => {
+                    AppendState::Pending | AppendState::Refused => {
                         let (op, reason) = (open.op, "refused".to_owned());
                         let event = HistoryEvent::Fail { op, reason, next: None };
                         self.history.line(&client.to_string(), event);
@@ -153,7 +153,7 @@ impl Model {
         }
     }
 
-    fn lose(&mut self, client: usize, open: PendingOperation) {
+    fn lose_response(&mut self, client: usize, open: PendingOperation) {
         let (op, reason) = (open.op, "cut off".to_owned());
         self.history.line(&client.to_string(), HistoryEvent::Unknown { op, reason });
         if let OperationKind::Append { records, state, producer: true } = open.kind {
@@ -170,7 +170,7 @@ impl Model {
         };
         let position = Some(log.len() as u64);
         let outcome = OperationResult::Effects { rows: rows.to_vec(), position };
-        self.history.clone().complete(log).operation("checker", call, outcome).violated()
+        self.history.clone().final_read(log).operation("checker", call, outcome).violation_counts()
     }
 }
 
@@ -181,9 +181,9 @@ fn rows(log: &[u64]) -> Vec<(u64, u64)> {
 #[test]
 fn correct_log_passes() {
     let mut acknowledged = 0;
-    for seed in 0..HISTORIES {
+    for seed in 0..HISTORY_COUNT {
         let model = Model::run(seed);
-        assert_eq!(model.violations(&model.log, &rows(&model.log)), none(), "seed {seed}");
+        assert_eq!(model.violations(&model.log, &rows(&model.log)), no_violations(), "seed {seed}");
         acknowledged += model.acknowledged.len();
     }
     // Check that there was activity, because empty histories would pass too.
@@ -194,16 +194,20 @@ fn correct_log_passes() {
 #[track_caller]
 fn assert_detected(name: &str, change: impl Fn(&Model, &mut StdRng, &mut Vec<u64>)) {
     let mut changed = 0;
-    for seed in 0..HISTORIES {
+    for seed in 0..HISTORY_COUNT {
         let model = Model::run(seed);
         let mut log = model.log.clone();
         change(&model, &mut StdRng::seed_from_u64(seed), &mut log);
         if log != model.log {
-            assert_ne!(model.violations(&log, &rows(&log)), none(), "{name} in seed {seed}");
+            assert_ne!(
+                model.violations(&log, &rows(&log)),
+                no_violations(),
+                "{name} in seed {seed}"
+            );
             changed += 1;
         }
     }
-    assert!(changed > HISTORIES / 2, "{name} changed {changed} histories");
+    assert!(changed > HISTORY_COUNT / 2, "{name} changed {changed} histories");
 }
 
 #[test]
@@ -243,7 +247,7 @@ fn every_unsent_record_is_detected() {
 
 #[test]
 fn every_change_of_the_table_is_detected() {
-    for seed in 0..HISTORIES {
+    for seed in 0..HISTORY_COUNT {
         let model = Model::run(seed);
         let mut rng = StdRng::seed_from_u64(seed);
         let right = rows(&model.log);
@@ -256,7 +260,11 @@ fn every_change_of_the_table_is_detected() {
         exchanged[state].1 = right[(state + 1) % right.len()].1;
         for rows in [lost, copied, exchanged] {
             if rows != right {
-                assert_ne!(model.violations(&model.log, &rows), none(), "seed {seed}, row {state}");
+                assert_ne!(
+                    model.violations(&model.log, &rows),
+                    no_violations(),
+                    "seed {seed}, row {state}"
+                );
             }
         }
     }
@@ -264,7 +272,7 @@ fn every_change_of_the_table_is_detected() {
 
 #[test]
 fn written_append_reported_as_refused_is_detected() {
-    for seed in 0..HISTORIES {
+    for seed in 0..HISTORY_COUNT {
         let mut model = Model::run(seed);
         let once = |op: u64, lines: &[HistoryLine]| {
             let sent = |line: &&HistoryLine| matches!(&line.event, HistoryEvent::Invoke { op: o, .. } if *o == op);
@@ -286,7 +294,7 @@ fn written_append_reported_as_refused_is_detected() {
         });
         let Some((op, event)) = acknowledged else { continue };
         *event = HistoryEvent::Fail { op, reason: "false refusal".into(), next: None };
-        assert_ne!(model.violations(&model.log, &rows(&model.log)), none(), "seed {seed}");
+        assert_ne!(model.violations(&model.log, &rows(&model.log)), no_violations(), "seed {seed}");
     }
 }
 
@@ -299,6 +307,6 @@ fn large_history_is_checked_quickly() {
     for (first, batch) in (0..).step_by(10).zip(log.chunks(10)) {
         history = history.append(batch, first);
     }
-    let report = history.read(0, &log).complete(&log).report();
-    assert_eq!((report.violated, report.counts.acknowledged), (none(), records));
+    let report = history.read(0, &log).final_read(&log).report();
+    assert_eq!((report.violation_counts, report.counts.acknowledged), (no_violations(), records));
 }

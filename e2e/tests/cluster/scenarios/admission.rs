@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::shop::Shop;
 
-const PUSHER: &str = "pyramid-pusher";
-const APPEND: &str = "pyramid.dev/append";
-const SUBSCRIPTIONS: &str = "pyramid.dev/subscriptions";
+const PUSHER_CONTAINER: &str = "pyramid-pusher";
+const APPEND_ANNOTATION: &str = "pyramid.dev/append";
+const SUBSCRIPTIONS_ANNOTATION: &str = "pyramid.dev/subscriptions";
 /// A large number of annotations that still fits the API server's limit of 256 KiB.
-const MANY: usize = 10_000;
+const ANNOTATION_COUNT: usize = 10_000;
 /// The maximum number of warnings about unknown annotations.
 const WARNINGS_MAX: usize = 8;
 
@@ -36,7 +36,7 @@ async fn expect_rejection(shop: &Shop<'_>, pod: &Value, text: &str) -> anyhow::R
 }
 
 /// Returns a minimal Pod.
-fn plain() -> Value {
+fn minimal_pod() -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "Pod",
@@ -51,15 +51,15 @@ fn plain() -> Value {
 /// Returns a Pod that sets every field that injection reads, with shell, Helm and JSON patch syntax
 /// in its values.
 fn unusual_pod() -> Value {
-    const SYNTAX: &str = "'; rm -rf / #\n- {{ .Values }} $(HOME) ~0~1 \\ \" ]}";
-    const PATCH: &str = r#"[{"op":"remove","path":"/spec/containers"}]"#;
+    const HOSTILE_SYNTAX: &str = "'; rm -rf / #\n- {{ .Values }} $(HOME) ~0~1 \\ \" ]}";
+    const HOSTILE_PATCH: &str = r#"[{"op":"remove","path":"/spec/containers"}]"#;
     json!({
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
             "name": "odd",
             "labels": {"app": "odd", "example.com/a": "b"},
-            "annotations": {"example.com/patch": PATCH, "example.com/signs": SYNTAX},
+            "annotations": {"example.com/patch": HOSTILE_PATCH, "example.com/signs": HOSTILE_SYNTAX},
         },
         "spec": {
             "automountServiceAccountToken": false,
@@ -67,7 +67,7 @@ fn unusual_pod() -> Value {
             "hostPID": false,
             "terminationGracePeriodSeconds": 7,
             "initContainers": [
-                {"name": "native", "image": "x", "restartPolicy": "Always", "args": [SYNTAX]},
+                {"name": "native", "image": "x", "restartPolicy": "Always", "args": [HOSTILE_SYNTAX]},
                 {
                     "name": "early",
                     "image": "x",
@@ -81,15 +81,15 @@ fn unusual_pod() -> Value {
                 {
                     "name": "app",
                     "image": "x",
-                    "command": ["sh", "-c", PATCH],
+                    "command": ["sh", "-c", HOSTILE_PATCH],
                     "env": [
-                        {"name": "A/B~1-c.d", "value": SYNTAX},
+                        {"name": "A/B~1-c.d", "value": HOSTILE_SYNTAX},
                         {"name": "PYRAMID_POD_NAME", "value": "$(A/B~1-c.d)"},
                     ],
                     "ports": [{"containerPort": 7410, "protocol": "UDP"}],
                     "securityContext": {"runAsUser": 0},
                 },
-                {"name": "second", "image": "x", "workingDir": SYNTAX},
+                {"name": "second", "image": "x", "workingDir": HOSTILE_SYNTAX},
             ],
             "volumes": [{"name": "own", "emptyDir": {}}],
             "nodeSelector": {"example.com/a": "b"},
@@ -97,7 +97,7 @@ fn unusual_pod() -> Value {
     })
 }
 
-fn annotated(mut pod: Value, annotation: &str, value: &str) -> Value {
+fn with_annotation(mut pod: Value, annotation: &str, value: &str) -> Value {
     pod["metadata"]["annotations"][annotation] = json!(value);
     pod
 }
@@ -125,7 +125,7 @@ fn strip_injection(pod: &mut Value, annotation: &str) -> anyhow::Result<Value> {
     }
     let volumes = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
     remove_elements(&mut spec["volumes"], &volumes)?;
-    let mut pushers = remove_elements(&mut spec["initContainers"], &[PUSHER])?;
+    let mut pushers = remove_elements(&mut spec["initContainers"], &[PUSHER_CONTAINER])?;
     pushers.pop().context("the Pod has no pusher")
 }
 
@@ -163,12 +163,12 @@ fn without_generated_fields(mut pod: Value) -> Value {
 pub(crate) async fn injection_changes_nothing_else(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "odd-pods").await?;
     let mut many = unusual_pod();
-    for number in 0..MANY {
-        many = annotated(many, &format!("pyramid.dev/n{number:05}"), "");
+    for number in 0..ANNOTATION_COUNT {
+        many = with_annotation(many, &format!("pyramid.dev/n{number:05}"), "");
     }
     let expected = strip_injection(
-        &mut admit(&shop, &annotated(unusual_pod(), APPEND, "orders")).await?,
-        APPEND,
+        &mut admit(&shop, &with_annotation(unusual_pod(), APPEND_ANNOTATION, "orders")).await?,
+        APPEND_ANNOTATION,
     )?;
     let mut host_namespaces = unusual_pod();
     host_namespaces["spec"]["hostPID"] = json!(true);
@@ -176,18 +176,18 @@ pub(crate) async fn injection_changes_nothing_else(cluster: &Cluster) -> anyhow:
     host_namespaces["spec"]["hostIPC"] = json!(true);
     for pod in [unusual_pod(), host_namespaces, many.clone()] {
         let original = without_generated_fields(admit(&shop, &pod).await?);
-        let injected = admit(&shop, &annotated(pod, APPEND, "orders")).await?;
+        let injected = admit(&shop, &with_annotation(pod, APPEND_ANNOTATION, "orders")).await?;
 
         // Submit the injected Pod again.
         let again = without_generated_fields(injected.clone());
         ensure!(without_generated_fields(admit(&shop, &again).await?) == again, "{again:#}");
 
         let mut rest = without_generated_fields(injected);
-        let pusher = strip_injection(&mut rest, APPEND)?;
+        let pusher = strip_injection(&mut rest, APPEND_ANNOTATION)?;
         ensure!(rest == original, "{rest:#} instead of {original:#}");
         ensure!(pusher == expected, "{pusher:#} instead of {expected:#}");
     }
-    let warned = dry_run(&shop, &annotated(many, APPEND, "orders")).await?.stderr;
+    let warned = dry_run(&shop, &with_annotation(many, APPEND_ANNOTATION, "orders")).await?.stderr;
     let warnings = warned.matches("is unknown and ignored").count();
     ensure!(warnings == WARNINGS_MAX, "{warned}");
     let pods = shop.kubectl(&["get", "pods", "-o", "name"]).await?;
@@ -200,7 +200,7 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "odd-names").await?;
-    let requesting = || annotated(plain(), SUBSCRIPTIONS, "orders");
+    let requesting = || with_annotation(minimal_pod(), SUBSCRIPTIONS_ANNOTATION, "orders");
     admit(&shop, &requesting()).await?;
     let invalid_name = "list of Subscriptions in the pod's namespace";
     for name in [
@@ -214,11 +214,16 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
         "Orders",
         "orders,",
     ] {
-        expect_rejection(&shop, &annotated(plain(), SUBSCRIPTIONS, name), invalid_name).await?;
+        expect_rejection(
+            &shop,
+            &with_annotation(minimal_pod(), SUBSCRIPTIONS_ANNOTATION, name),
+            invalid_name,
+        )
+        .await?;
     }
     let list = |count| (0..count).map(|n| format!("s{n}")).collect::<Vec<_>>().join(",");
-    admit(&shop, &annotated(plain(), SUBSCRIPTIONS, &list(16))).await?;
-    let too_many = annotated(plain(), SUBSCRIPTIONS, &list(17));
+    admit(&shop, &with_annotation(minimal_pod(), SUBSCRIPTIONS_ANNOTATION, &list(16))).await?;
+    let too_many = with_annotation(minimal_pod(), SUBSCRIPTIONS_ANNOTATION, &list(17));
     expect_rejection(&shop, &too_many, "lists 17 Subscriptions, but the limit is 16").await?;
 
     let container = |place: &str, name: &str| {
@@ -228,8 +233,12 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
     };
     for place in ["containers", "initContainers"] {
         admit(&shop, &container(place, "pyramid-pushed")).await?;
-        expect_rejection(&shop, &container(place, PUSHER), "was not injected by the operator")
-            .await?;
+        expect_rejection(
+            &shop,
+            &container(place, PUSHER_CONTAINER),
+            "was not injected by the operator",
+        )
+        .await?;
     }
     let volume = |name: &str| {
         let mut pod = requesting();
@@ -256,8 +265,11 @@ pub(crate) async fn invalid_and_reserved_names_are_rejected(
     }
 
     // A Pod that claims to be injected keeps its own container and gets no volumes.
-    let claims_injection =
-        annotated(container("initContainers", PUSHER), "pyramid.dev/injected-by", "me");
+    let claims_injection = with_annotation(
+        container("initContainers", PUSHER_CONTAINER),
+        "pyramid.dev/injected-by",
+        "me",
+    );
     let result = dry_run(&shop, &claims_injection).await?;
     let expected =
         result.success && result.stderr.contains("the pod already has a pusher injected by me");
@@ -274,12 +286,12 @@ pub(crate) async fn only_new_pods_in_enabled_namespaces_are_injected(
     let shop = Shop::new(cluster, "changed-pods").await?;
     let closed = Shop::new(cluster, "closed-to-pods").await?;
     closed.cluster.kubectl(&["label", "namespace", closed.namespace, DISABLED_LABEL]).await?;
-    let requesting = annotated(plain(), APPEND, "orders");
+    let requesting = with_annotation(minimal_pod(), APPEND_ANNOTATION, "orders");
     let kube_system = Shop { cluster, namespace: "kube-system" };
     let own = Shop::system(cluster);
     for (shop, count) in [(&shop, 1), (&closed, 0), (&kube_system, 0), (&own, 0)] {
         let what = format!("{count} pushers in a Pod of {}", shop.namespace);
-        let as_expected = async || Ok(pushers(&admit(shop, &requesting).await?) == count);
+        let as_expected = async || Ok(count_pushers(&admit(shop, &requesting).await?) == count);
         cluster.wait_for(&what, DEADLINE, as_expected).await?;
     }
 
@@ -303,7 +315,7 @@ pub(crate) async fn only_new_pods_in_enabled_namespaces_are_injected(
     for (pod, count) in [("plain", 0), ("annotated", 1)] {
         let get = ["get", "pod", pod, "-n", shop.namespace];
         let pod = cluster.kubectl_json(&get).await?;
-        ensure!(pushers(&pod) == count, "{pod:#}");
+        ensure!(count_pushers(&pod) == count, "{pod:#}");
         let states = pod["status"]["initContainerStatuses"].as_array().into_iter().flatten();
         let healthy = states.filter(|state| state["ready"] == true && state["restartCount"] == 0);
         ensure!(healthy.count() == count, "{pod:#}");
@@ -317,11 +329,14 @@ pub(crate) async fn only_new_pods_in_enabled_namespaces_are_injected(
 pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
-    const TEXT: &str = "the pod requests a pusher but has none";
+    const POLICY_MESSAGE: &str = "the pod requests a pusher but has none";
     let shop = Shop::new(cluster, "passed-over").await?;
     let next = Shop::new(cluster, "not-passed-over").await?;
-    let requesting = annotated(plain(), APPEND, "orders");
-    ensure!(pushers(&admit(&shop, &requesting).await?) == 1, "the namespace is already skipped");
+    let requesting = with_annotation(minimal_pod(), APPEND_ANNOTATION, "orders");
+    ensure!(
+        count_pushers(&admit(&shop, &requesting).await?) == 1,
+        "the namespace is already skipped"
+    );
     let conditions = async |condition: Value| {
         let webhook = json!({"name": "inject.pyramid.dev", "matchConditions": [condition]});
         let patch = json!({"webhooks": [webhook]}).to_string();
@@ -333,20 +348,23 @@ pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
     let expression = format!("request.namespace != '{}'", shop.namespace);
     let passed_over = async {
         conditions(json!({"name": but_one, "expression": expression})).await?;
-        let denied = async || expect_rejection(&shop, &requesting, TEXT).await.map(|()| true);
+        let denied =
+            async || expect_rejection(&shop, &requesting, POLICY_MESSAGE).await.map(|()| true);
         cluster.wait_for("the policy refuses the Pod", DEADLINE, denied).await?;
         // Pods without annotations and Pods that opt out are still accepted.
-        for pod in [plain(), annotated(requesting.clone(), "pyramid.dev/inject", "false")] {
-            ensure!(pushers(&admit(&shop, &pod).await?) == 0, "{pod:#} gets a pusher");
+        for pod in
+            [minimal_pod(), with_annotation(requesting.clone(), "pyramid.dev/inject", "false")]
+        {
+            ensure!(count_pushers(&admit(&shop, &pod).await?) == 0, "{pod:#} gets a pusher");
         }
         let elsewhere = admit(&next, &requesting).await?;
-        ensure!(pushers(&elsewhere) == 1, "{elsewhere:#}");
+        ensure!(count_pushers(&elsewhere) == 1, "{elsewhere:#}");
         anyhow::Ok(())
     };
     let outcome = passed_over.await;
     conditions(json!({"name": but_one, "$patch": "delete"})).await?;
     outcome?;
-    let is_admitted = async || Ok(pushers(&admit(&shop, &requesting).await?) == 1);
+    let is_admitted = async || Ok(count_pushers(&admit(&shop, &requesting).await?) == 1);
     cluster.wait_for("injection works again", DEADLINE, is_admitted).await?;
     next.delete().await?;
     shop.delete().await
@@ -355,7 +373,7 @@ pub(crate) async fn policy_rejects_pods_that_the_webhook_skipped(
 /// The label that disables injection in a namespace.
 const DISABLED_LABEL: &str = "pyramid.dev/injection=disabled";
 
-fn pushers(pod: &Value) -> usize {
+fn count_pushers(pod: &Value) -> usize {
     let containers = pod["spec"]["initContainers"].as_array().into_iter().flatten();
-    containers.filter(|container| container["name"] == PUSHER).count()
+    containers.filter(|container| container["name"] == PUSHER_CONTAINER).count()
 }

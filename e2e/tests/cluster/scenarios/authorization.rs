@@ -5,14 +5,14 @@ use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
 
-use super::certificates::POD_LIFE_SECONDS;
+use super::certificates::POD_CERT_LIFETIME_SECONDS;
 use super::metrics::PodMetrics;
-use super::shop::{Shop, TIMEOUT, example};
+use super::shop::{Shop, TIMEOUT_FLAG, example};
 
 /// A lag that shows that delivery has stopped: three seconds of the producer's output.
 const STALLED_LAG: u64 = 30;
 /// The audience of the issuer's tokens.
-const ISSUER: &str = "pyramid-issuer";
+const ISSUER_AUDIENCE: &str = "pyramid-issuer";
 
 /// A Pod that runs only the probe and has a token for the issuer.
 #[derive(Clone, Copy)]
@@ -42,7 +42,7 @@ impl ProbePod<'_> {
 
     pub(crate) async fn wait_ready(self) -> anyhow::Result<Self> {
         let (namespace, pod) = (self.namespace, format!("pod/{}", self.pod));
-        let wait = ["wait", TIMEOUT, "--for=condition=Ready"];
+        let wait = ["wait", TIMEOUT_FLAG, "--for=condition=Ready"];
         self.cluster.kubectl(&[&wait[..], &["-n", namespace, &pod]].concat()).await?;
         Ok(self)
     }
@@ -84,7 +84,7 @@ impl ProbePod<'_> {
     /// Creates a token that is bound to the named Pod, like a projected token.
     async fn bound_token(self, pod: &str) -> anyhow::Result<String> {
         let bound = ["--bound-object-kind=Pod", "--bound-object-name", pod];
-        self.token(pod, ISSUER, &bound).await
+        self.token(pod, ISSUER_AUDIENCE, &bound).await
     }
 }
 
@@ -116,7 +116,7 @@ spec:
     - name: own-token
       projected:
         sources:
-          - serviceAccountToken: {{audience: {ISSUER}, path: token}}
+          - serviceAccountToken: {{audience: {ISSUER_AUDIENCE}, path: token}}
     - name: own-identity
       emptyDir: {{medium: Memory}}
 "#
@@ -124,7 +124,7 @@ spec:
 }
 
 /// Creates a namespace whose Stream and Subscription only the account `till` may use.
-async fn closed_shop<'a>(
+async fn restricted_shop<'a>(
     cluster: &'a Cluster,
     namespace: &'static str,
 ) -> anyhow::Result<Shop<'a>> {
@@ -158,11 +158,11 @@ fn reason(response: &Value) -> &str {
 }
 
 /// Counts the appends, reads and attaches that the Writer has refused with `NOT_FOUND`.
-async fn refused_calls(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
+async fn count_refused_calls(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let mut counts = Vec::new();
     for call in ["call=\"append\"", "call=\"read\"", "call=\"attach\""] {
         let labels = [call, "reason=\"NOT_FOUND\""];
-        let writer = PodMetrics::of_default_writer(cluster);
+        let writer = PodMetrics::for_default_writer(cluster);
         counts.push(writer.sum("pyramid_writer_refusals_total", &labels).await?);
     }
     Ok(counts)
@@ -173,14 +173,14 @@ async fn refused_calls(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
 pub(crate) async fn unauthorized_pods_cannot_append_read_or_attach(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
-    const NEXT: &str = "intruders-next";
-    let shop = closed_shop(cluster, "intruders").await?;
-    let next = Shop::new(cluster, NEXT).await?;
-    copy_bootstrap(cluster, shop.namespace, NEXT).await?;
+    const SECOND_NAMESPACE: &str = "intruders-next";
+    let shop = restricted_shop(cluster, "intruders").await?;
+    let next = Shop::new(cluster, SECOND_NAMESPACE).await?;
+    copy_bootstrap(cluster, shop.namespace, SECOND_NAMESPACE).await?;
     let till = ProbePod { cluster, namespace: shop.namespace, pod: "till" }.create().await?;
     let thief = ProbePod { pod: "thief", ..till }.create().await?;
-    let stranger = ProbePod { namespace: NEXT, ..till }.create().await?;
-    let before = refused_calls(cluster).await?;
+    let stranger = ProbePod { namespace: SECOND_NAMESPACE, ..till }.create().await?;
+    let before = count_refused_calls(cluster).await?;
     let calls = [
         ("append", "intruders/orders"),
         ("read", "intruders/orders"),
@@ -215,11 +215,11 @@ pub(crate) async fn unauthorized_pods_cannot_append_read_or_attach(
             );
         }
     }
-    let after = refused_calls(cluster).await?;
+    let after = count_refused_calls(cluster).await?;
     let increased = before.iter().zip(&after).all(|(before, after)| after - before >= 2);
     ensure!(increased, "expected two refusals per call: {before:?}, then {after:?}");
     // The unauthorized appends must not have been written.
-    ensure!(shop.appended().await? == records, "{} records", shop.appended().await?);
+    ensure!(shop.next_offset().await? == records, "{} records", shop.next_offset().await?);
     next.delete().await?;
     shop.delete().await
 }
@@ -235,14 +235,14 @@ const DENIALS: [(&[&str], u64); 4] = [
 ];
 
 /// Counts the certificate requests that all operators have denied, for each entry of [`DENIALS`].
-async fn denied(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
+async fn count_denials(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let mut counts = Vec::new();
     for (reasons, _) in DENIALS {
         let mut count = 0;
         for reason in reasons {
             let labels = [r#"result="denied""#, reason];
             let requests = "pyramid_issuer_requests_total";
-            count += PodMetrics::of_operators(cluster, requests, &labels).await?;
+            count += PodMetrics::sum_over_operators(cluster, requests, &labels).await?;
         }
         counts.push(count);
     }
@@ -251,7 +251,7 @@ async fn denied(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
 
 /// Invalid tokens get no certificate, and the content of a signing request is ignored.
 pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow::Result<()> {
-    let shop = closed_shop(cluster, "issuing").await?;
+    let shop = restricted_shop(cluster, "issuing").await?;
     shop.kubectl(&["create", "serviceaccount", "nobody"]).await?;
     let till = ProbePod { cluster, namespace: shop.namespace, pod: "till" }.create().await?;
     let thief = ProbePod { pod: "thief", ..till }.create().await?;
@@ -259,13 +259,13 @@ pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow
     for pod in [till, thief, gone] {
         pod.wait_ready().await?;
     }
-    let before = denied(cluster).await?;
+    let before = count_denials(cluster).await?;
 
-    let good = till.token("till", ISSUER, &[]).await?;
+    let good = till.token("till", ISSUER_AUDIENCE, &[]).await?;
     let granted = till.present_token(&good, &[]).await?;
     ensure!(granted["done"]["life_seconds"] == 3600, "{granted}");
     let elsewhere = till.token("till", "https://kubernetes.default.svc", &[]).await?;
-    let unnamed = till.token("nobody", ISSUER, &[]).await?;
+    let unnamed = till.token("nobody", ISSUER_AUDIENCE, &[]).await?;
     let cut = good.trim().rsplit_once('.').context("the token has no signature")?.0;
     for (token, text) in [
         (elsewhere.as_str(), "it is for another audience"),
@@ -291,7 +291,7 @@ pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow
         "is_authority": false,
         "for_servers": false,
         "for_clients": true,
-        "life_seconds": POD_LIFE_SECONDS,
+        "life_seconds": POD_CERT_LIFETIME_SECONDS,
     }});
     let other_identity = format!("--uri={trust_domain}/ns/issuing/sa/till");
     let host = "--dns=pyramid-operator.pyramid-system.svc";
@@ -302,12 +302,12 @@ pub(crate) async fn issuer_trusts_only_valid_tokens(cluster: &Cluster) -> anyhow
 
     let of_gone = till.bound_token("gone").await?;
     let granted = till.present_token(&of_gone, &[]).await?;
-    ensure!(granted["done"]["life_seconds"] == POD_LIFE_SECONDS, "{granted}");
+    ensure!(granted["done"]["life_seconds"] == POD_CERT_LIFETIME_SECONDS, "{granted}");
     shop.kubectl(&["delete", "pod", "gone", "--grace-period=0", "--force"]).await?;
     let response = till.present_token(&of_gone, &[]).await?;
     ensure!(reason(&response) == "DENIED", "{response}");
 
-    let after = denied(cluster).await?;
+    let after = count_denials(cluster).await?;
     let mut counts = before.iter().zip(&after).zip(DENIALS);
     let increased = counts.all(|((before, after), (_, times))| after - before >= times);
     ensure!(increased, "denied for {DENIALS:?}: {before:?}, then {after:?}");
@@ -328,9 +328,9 @@ pub(crate) async fn revoked_access_stops_traffic_until_restored(
         shop.kubectl(&["get", "pods", "--selector", both, "-o", columns]).await
     };
     let before = pods().await?;
-    let is_lagging = async || Ok(shop.appended().await? >= shop.orders().await? + STALLED_LAG);
+    let is_lagging = async || Ok(shop.next_offset().await? >= shop.orders().await? + STALLED_LAG);
     let has_caught_up =
-        async || Ok(shop.appended().await? < shop.orders().await? + STALLED_LAG / 2);
+        async || Ok(shop.next_offset().await? < shop.orders().await? + STALLED_LAG / 2);
 
     shop.kubectl(&["delete", "subscriptions.pyramid.dev", "orders-projector"]).await?;
     cluster.wait_for("pushes stop without the Subscription", DEADLINE, is_lagging).await?;
@@ -344,24 +344,24 @@ pub(crate) async fn revoked_access_stops_traffic_until_restored(
     cluster.wait_for("pushes resume with permission", DEADLINE, has_caught_up).await?;
 
     let stream = "streams.pyramid.dev/orders";
-    let refusals = refused_appends(&shop).await?;
+    let refusals = count_refused_appends(&shop).await?;
     ensure!(refusals == 0, "{refusals} appends were refused before");
     shop.patch_spec(stream, json!({"appenders": [{"serviceAccount": "unused"}]})).await?;
-    let refused = async |times| Ok(refused_appends(&shop).await? >= times);
+    let refused = async |times| Ok(count_refused_appends(&shop).await? >= times);
     cluster.wait_for("appends are refused", DEADLINE, async || refused(1).await).await?;
-    let appended = shop.appended().await?;
+    let appended = shop.next_offset().await?;
     cluster.wait_for("the producer retries", DEADLINE, async || refused(3).await).await?;
-    let more = shop.appended().await? - appended;
+    let more = shop.next_offset().await? - appended;
     ensure!(more == 0, "{more} records were appended without permission");
     shop.patch_spec(stream, json!({"appenders": null})).await?;
-    let has_resumed = async || Ok(shop.appended().await? >= appended + STALLED_LAG);
+    let has_resumed = async || Ok(shop.next_offset().await? >= appended + STALLED_LAG);
     cluster.wait_for("appends resume with permission", DEADLINE, has_resumed).await?;
     ensure!(pods().await? == before, "restarted: {before:?}, then {:?}", pods().await?);
     shop.finish_and_delete().await
 }
 
 /// Counts the permission errors in the producer's log.
-async fn refused_appends(shop: &Shop<'_>) -> anyhow::Result<usize> {
+async fn count_refused_appends(shop: &Shop<'_>) -> anyhow::Result<usize> {
     let logs = ["logs", "deployment/orders-producer", "--container", "producer"];
     let message = shop.kubectl(&logs).await?;
     Ok(message.lines().filter(|line| line.contains("lacks the append permission")).count())

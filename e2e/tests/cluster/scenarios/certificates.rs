@@ -8,10 +8,10 @@ use pyramid_e2e::process::DEADLINE;
 use tokio::time::{interval, timeout};
 
 use super::metrics::{PodMetrics, operators};
-use super::shop::{PROJECTOR, Shop, TIMEOUT};
+use super::shop::{CONSUMER_DEPLOYMENT, Shop, TIMEOUT_FLAG};
 
 /// The lifetime of the Pods' certificates.
-pub(crate) const POD_LIFE_SECONDS: u32 = 360;
+pub(crate) const POD_CERT_LIFETIME_SECONDS: u32 = 360;
 /// The interval between certificate checks. With the lifetimes in `VALUES`, every certificate is
 /// renewed within 4 minutes, and more frequent checks would only slow down other scenarios.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,15 +64,15 @@ pub(crate) async fn renewal_needs_no_restart(cluster: &Cluster) -> anyhow::Resul
     let operators = operators(cluster).await?;
     ensure!(operators.len() == 2, "operators: {operators:?}");
     let writer = CertificateHolder {
-        metrics: PodMetrics::of_default_writer(cluster),
+        metrics: PodMetrics::for_default_writer(cluster),
         prefix: "pyramid_writer",
     };
     let pushers = pushers.iter().map(|pod| CertificateHolder {
-        metrics: PodMetrics::of_pusher(cluster, shop.namespace, pod),
+        metrics: PodMetrics::for_pusher(cluster, shop.namespace, pod),
         prefix: "pyramid_pusher",
     });
     let operators = operators.iter().map(|pod| CertificateHolder {
-        metrics: PodMetrics::of_operator(cluster, pod),
+        metrics: PodMetrics::for_operator(cluster, pod),
         prefix: "pyramid_operator",
     });
     let holders: Vec<_> = [writer].into_iter().chain(pushers).chain(operators).collect();
@@ -108,7 +108,7 @@ pub(crate) async fn renewal_needs_no_restart(cluster: &Cluster) -> anyhow::Resul
     // New connections now use only renewed certificates: from the pusher to the issuer and the
     // Writer, and from the operator to the Writer.
     shop.check_new_stream().await?;
-    shop.kubectl(&["rollout", "restart", PROJECTOR]).await?;
-    shop.kubectl(&["rollout", "status", PROJECTOR, TIMEOUT]).await?;
+    shop.kubectl(&["rollout", "restart", CONSUMER_DEPLOYMENT]).await?;
+    shop.kubectl(&["rollout", "status", CONSUMER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
     shop.finish_and_delete().await
 }

@@ -5,12 +5,12 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
-use pyramid_e2e::process::{CommandOutput, DEADLINE, TestDir, output_of, program};
+use pyramid_e2e::process::{CommandOutput, DEADLINE, TestDir, capture_output, program};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::SYSTEM;
+use super::SYSTEM_NAMESPACE;
 use super::shop::Shop;
 
 const NAMESPACE: &str = "outside";
@@ -56,7 +56,7 @@ impl User {
 
     /// Runs the CLI and returns its result, even if it fails.
     async fn try_pyramid(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
-        output_of(&mut self.command(&program("pyramid")?, arguments), None).await
+        capture_output(&mut self.command(&program("pyramid")?, arguments), None).await
     }
 
     /// Runs the CLI and returns its standard output.
@@ -79,7 +79,7 @@ pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Re
     let refused = alice.try_pyramid(&append).await?;
     let fix = refused.stderr.split('`').find(|quoted| quoted.starts_with("kubectl create"));
     let fix = fix.with_context(|| format!("no command in {refused:?}"))?;
-    ensure!(fix.contains("pyramid-connect") && fix.contains(SYSTEM), "{fix}");
+    ensure!(fix.contains("pyramid-connect") && fix.contains(SYSTEM_NAMESPACE), "{fix}");
     let checked = alice.try_pyramid(&["install-check"]).await?;
     ensure!(!checked.success && checked.stdout.contains(fix), "{checked:?}");
     cluster.shell(fix).await?;
@@ -103,7 +103,7 @@ pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Re
     };
     cluster.wait_for("the stream is gone", DEADLINE, gone).await?;
     let binding = "pyramid-connect:system:serviceaccount:outside:alice";
-    cluster.kubectl(&["delete", "rolebinding", binding, "--namespace", SYSTEM]).await?;
+    cluster.kubectl(&["delete", "rolebinding", binding, "--namespace", SYSTEM_NAMESPACE]).await?;
     shop.delete().await
 }
 

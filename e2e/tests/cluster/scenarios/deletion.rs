@@ -5,7 +5,9 @@ use pyramid_e2e::cluster::{BUCKET, Cluster, ENDPOINT};
 use pyramid_e2e::process::DEADLINE;
 
 use super::metrics::PodMetrics;
-use super::shop::{PROJECTOR, Shop, TIMEOUT, example, objects as objects_of, own_writer};
+use super::shop::{
+    CONSUMER_DEPLOYMENT, Shop, TIMEOUT_FLAG, dedicated_writer, example, objects as objects_of,
+};
 use super::upgrade::scale_operator;
 
 const STREAM: &str = "streams.pyramid.dev/orders";
@@ -28,7 +30,7 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
     shop.finish().await?;
     let filled = shop.ship_two_chunks().await?;
     let (before, chunks) = (shop.stream_id().await?, shop.objects(".pyc").await?);
-    shop.kubectl(&["delete", TIMEOUT, STREAM]).await?;
+    shop.kubectl(&["delete", TIMEOUT_FLAG, STREAM]).await?;
     shop.apply_examples(&["stream"]).await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
     let known = async || Ok(shop.stream_id().await? == before);
@@ -42,7 +44,7 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
     // Appends continue, and a new consumer receives the stream from offset 0.
     shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"]).await?;
     shop.kubectl(&["scale", "deployment/orders-producer", "--replicas=1"]).await?;
-    let all = shop.appended().await?;
+    let all = shop.next_offset().await?;
     shop.wait_orders(all + 20).await?;
     shop.finish_with_others(filled).await?;
     shop.delete().await
@@ -57,13 +59,13 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     shop.apply(&stream).await?;
     shop.wait_ready(&[object]).await?;
     let count = shop.ship_two_chunks().await?;
-    ensure!(shop.appended().await? == count, "unexpected number of records");
+    ensure!(shop.next_offset().await? == count, "unexpected number of records");
     let (id, objects) = (shop.stream_id().await?, shop.objects("").await?);
     ensure!(objects.len() >= 3, "expected two chunks and a key: {objects:?}");
     let uid = shop.uid(object).await?;
     let delete = async || shop.kubectl(&["delete", object, "--wait=false"]).await.map(drop);
     let left = "objects remain in the bucket";
-    shop.condition_after(delete, object, "Deleting", "True/PurgePending", left).await?;
+    shop.expect_condition_after(delete, object, "Deleting", "True/PurgePending", left).await?;
     shop.wait(&["--for=delete", object]).await?;
     shop.wait_event(&uid, "StreamPurged", "Purged the records from the Writer and the bucket")
         .await?;
@@ -76,7 +78,7 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     ensure!(next != id, "stream id {next} was reused");
     shop.apply_examples(&["job"]).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
-    let appended = shop.appended().await?;
+    let appended = shop.next_offset().await?;
     ensure!(appended == 2, "expected 2 records, got {appended}");
     shop.delete().await
 }
@@ -93,7 +95,7 @@ pub(crate) async fn replaced_stream_halts_its_consumer(cluster: &Cluster) -> any
     shop.apply_examples(&["consumer", "producer"]).await?;
     shop.wait_orders(20).await?;
     let before = shop.stream_id().await?;
-    shop.kubectl(&["delete", TIMEOUT, STREAM]).await?;
+    shop.kubectl(&["delete", TIMEOUT_FLAG, STREAM]).await?;
     shop.apply(&stream).await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
     let now = shop.stream_id().await?;
@@ -103,10 +105,10 @@ pub(crate) async fn replaced_stream_halts_its_consumer(cluster: &Cluster) -> any
     for condition in ["Delivering", "Ready"] {
         shop.wait_condition(SUBSCRIPTION, condition, "False/StreamReplaced", &words).await?;
     }
-    let table = shop.check(PROJECTOR).await?;
-    let appended = async || Ok(shop.appended().await? >= 20);
+    let table = shop.check(CONSUMER_DEPLOYMENT).await?;
+    let appended = async || Ok(shop.next_offset().await? >= 20);
     cluster.wait_for("the producer appends to the new Stream", DEADLINE, appended).await?;
-    let later = shop.check(PROJECTOR).await?;
+    let later = shop.check(CONSUMER_DEPLOYMENT).await?;
     let is_of_before = later["streams"][0]["position"]["stream_id"] == before;
     ensure!(
         later == table && is_of_before,
@@ -116,7 +118,7 @@ pub(crate) async fn replaced_stream_halts_its_consumer(cluster: &Cluster) -> any
     shop.kubectl(&["delete", "pod", "-l", "app=orders-projector"]).await?;
     shop.wait(&["--for=condition=Delivering", SUBSCRIPTION]).await?;
     shop.wait_orders(20).await?;
-    let filled = shop.check(PROJECTOR).await?;
+    let filled = shop.check(CONSUMER_DEPLOYMENT).await?;
     ensure!(
         filled["streams"][0]["position"]["stream_id"] == now,
         "expected stream {now}, got {filled}"
@@ -143,7 +145,7 @@ pub(crate) async fn namespace_deletion_waits_for_the_operator(
     let waits = async || Ok(cluster.kubectl(&get).await? == "True");
     cluster.wait_for("the namespace waits for the Stream", DEADLINE, waits).await?;
     scale_operator(cluster, 2).await?;
-    let gone = ["wait", "--for=delete", "namespace", shop.namespace, TIMEOUT];
+    let gone = ["wait", "--for=delete", "namespace", shop.namespace, TIMEOUT_FLAG];
     cluster.kubectl(&gone).await?;
 
     let shop = Shop::new(cluster, shop.namespace).await?;
@@ -155,11 +157,11 @@ pub(crate) async fn namespace_deletion_waits_for_the_operator(
     shop.delete().await
 }
 
-const HANDED_OVER: &str = "streams.pyramid.dev/handed-over";
-const ERASED: &str = "streams.pyramid.dev/erased";
+const ADOPTED_STREAM: &str = "streams.pyramid.dev/handed-over";
+const ERASED_STREAM: &str = "streams.pyramid.dev/erased";
 
 /// Creates a namespace with two Streams that retain their records.
-async fn with_two_streams(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
+async fn shop_with_two_streams(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
     let shop = Shop::new(cluster, "replaced-namespace").await?;
     for name in ["handed-over", "erased"] {
         let stream = example("stream")?.replace("name: orders", &format!("name: {name}"));
@@ -176,28 +178,28 @@ pub(crate) async fn recreated_namespace_needs_approval(cluster: &Cluster) -> any
         let writer = ["annotate", "writers.pyramid.dev", "default", "--overwrite", &annotation];
         system.kubectl(&writer).await.map(drop)
     };
-    let shop = with_two_streams(cluster).await?;
-    shop.wait_ready(&[HANDED_OVER, ERASED]).await?;
+    let shop = shop_with_two_streams(cluster).await?;
+    shop.wait_ready(&[ADOPTED_STREAM, ERASED_STREAM]).await?;
     let id = async |shop: &Shop<'_>, stream: &str| shop.get(&[stream], "{.status.streamID}").await;
-    let (handed_over, erased) = (id(&shop, HANDED_OVER).await?, id(&shop, ERASED).await?);
-    cluster.kubectl(&["delete", "namespace", shop.namespace, TIMEOUT]).await?;
+    let (handed_over, erased) = (id(&shop, ADOPTED_STREAM).await?, id(&shop, ERASED_STREAM).await?);
+    cluster.kubectl(&["delete", "namespace", shop.namespace, TIMEOUT_FLAG]).await?;
 
-    let shop = with_two_streams(cluster).await?;
-    for stream in [HANDED_OVER, ERASED] {
+    let shop = shop_with_two_streams(cluster).await?;
+    for stream in [ADOPTED_STREAM, ERASED_STREAM] {
         let hint = "pyramid.dev/approved-namespaces=";
         shop.wait_condition(stream, "Accepted", "False/NamespaceReplaced", hint).await?;
     }
     annotate(format!("pyramid.dev/purge-streams={erased}")).await?;
-    shop.wait_ready(&[ERASED]).await?;
-    let now = id(&shop, ERASED).await?;
+    shop.wait_ready(&[ERASED_STREAM]).await?;
+    let now = id(&shop, ERASED_STREAM).await?;
     ensure!(now != erased, "stream id {now} was reused");
-    shop.wait_condition(HANDED_OVER, "Ready", "False/NamespaceReplaced", "").await?;
+    shop.wait_condition(ADOPTED_STREAM, "Ready", "False/NamespaceReplaced", "").await?;
 
     let uid = ["get", "namespace", shop.namespace, "-o", "jsonpath={.metadata.uid}"];
     let uid = cluster.kubectl(&uid).await?;
     annotate(format!("pyramid.dev/approved-namespaces={uid}")).await?;
-    shop.wait_ready(&[HANDED_OVER]).await?;
-    let now = id(&shop, HANDED_OVER).await?;
+    shop.wait_ready(&[ADOPTED_STREAM]).await?;
+    let now = id(&shop, ADOPTED_STREAM).await?;
     ensure!(now == handed_over, "stream {now} instead of {handed_over}");
     shop.delete().await
 }
@@ -205,33 +207,33 @@ pub(crate) async fn recreated_namespace_needs_approval(cluster: &Cluster) -> any
 /// The volume, the log and the producer all survive the deletion of their Writer.
 pub(crate) async fn recreated_writer_adopts_its_volume(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);
-    let writer = own_writer("again");
+    let writer = dedicated_writer("again");
     let shop = Shop::new(cluster, "adopted").await?;
     system.apply(&writer).await?;
     let bound = "spec: {writerRef: {name: again, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?)).await?;
     shop.apply_examples(&["job", "producer"]).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
-    let metrics = PodMetrics::of_writer_pod(cluster, "again-writer-0");
-    let has = async |count| Ok(shop.appended_in(metrics).await? >= count);
+    let metrics = PodMetrics::for_writer_pod(cluster, "again-writer-0");
+    let has = async |count| Ok(shop.next_offset_on(metrics).await? >= count);
     cluster.wait_for("the producer appends", DEADLINE, async || has(20).await).await?;
     let identity = "{.status.clusterID} {.status.members[0].volumeUid}";
     let known = async || system.get(&["writers.pyramid.dev/again"], identity).await;
     let before = known().await?;
     let before_stream = shop.stream_id().await?;
     ensure!(before.len() > 40, "{before:?}");
-    system.kubectl(&["delete", "writers.pyramid.dev", "again", TIMEOUT]).await?;
+    system.kubectl(&["delete", "writers.pyramid.dev", "again", TIMEOUT_FLAG]).await?;
     system.wait(&["--for=delete", "pod/again-writer-0"]).await?;
     system.apply(&writer).await?;
     system.wait_ready(&["writers.pyramid.dev/again"]).await?;
     ensure!(known().await? == before, "identity changed to {} from {before}", known().await?);
-    let count = shop.appended_in(metrics).await?;
+    let count = shop.next_offset_on(metrics).await?;
     ensure!(count >= 20, "{count} records are left");
     cluster.wait_for("appends resume", DEADLINE, async || has(count + 20).await).await?;
     // A new consumer receives everything: the Job's two records and all of the producer's.
     shop.apply_examples(&["subscription", "consumer"]).await?;
     shop.wait_orders(20).await?;
-    shop.finish_in(metrics, 2).await?;
+    shop.finish_on(metrics, 2).await?;
     ensure!(shop.stream_id().await? == before_stream, "the stream id changed");
     shop.delete_with_writer("again").await
 }
@@ -263,7 +265,7 @@ pub(crate) async fn deleted_writer_loses_its_volume(cluster: &Cluster) -> anyhow
     cluster.wait_for("the Writer reports that it cannot grow", DEADLINE, refused).await?;
     let volumes = async || system.kubectl(&["get", "pvc", "-o", "name"]).await;
     ensure!(volumes().await?.contains("data-brief-writer-0"), "the Writer has no volume");
-    system.kubectl(&["delete", name, TIMEOUT]).await?;
+    system.kubectl(&["delete", name, TIMEOUT_FLAG]).await?;
     let left = volumes().await?;
     ensure!(!left.contains("brief"), "{left}");
     Ok(())

@@ -6,13 +6,14 @@ use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 
-use super::shop::{Shop, TIMEOUT, is_complete, orders};
+use super::shop::{Shop, TIMEOUT_FLAG, is_complete, orders};
 
 /// The example consumer, which names the example Subscription.
-const CONSUMER: &str = include_str!("../../../../docs/examples/kubernetes/consumer.yaml");
-const SUBSCRIPTION: &str = include_str!("../../../../docs/examples/kubernetes/subscription.yaml");
+const CONSUMER_MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/consumer.yaml");
+const SUBSCRIPTION_MANIFEST: &str =
+    include_str!("../../../../docs/examples/kubernetes/subscription.yaml");
 /// The name of both the consumer and the Subscription.
-const PROJECTOR: &str = "orders-projector";
+const CONSUMER_NAME: &str = "orders-projector";
 
 /// Returns the names of a Deployment's Pods.
 async fn pods(shop: &Shop<'_>, app: &str) -> anyhow::Result<Vec<String>> {
@@ -25,7 +26,7 @@ async fn pods(shop: &Shop<'_>, app: &str) -> anyhow::Result<Vec<String>> {
 ///
 /// The standby may have orders too, because a pusher that is silent for 3 s loses its lease, which
 /// happens on a busy machine.
-async fn active(shop: &Shop<'_>, app: &str, gone: &str) -> anyhow::Result<String> {
+async fn wait_for_active_pod(shop: &Shop<'_>, app: &str, gone: &str) -> anyhow::Result<String> {
     let mut active = String::new();
     let found = async || {
         let pods = pods(shop, app).await?;
@@ -51,24 +52,27 @@ async fn active(shop: &Shop<'_>, app: &str, gone: &str) -> anyhow::Result<String
 /// When the active Pod is killed or stopped, another one receives everything from its own position,
 /// here offset 0. The simulation tests how quickly this happens.
 pub(crate) async fn exclusive_subscription_fails_over(cluster: &Cluster) -> anyhow::Result<()> {
-    const NAME: &str = "exclusive";
+    const NAMESPACE: &str = "exclusive";
     let shop = Shop::open(cluster, "takeover").await?;
-    let subscription = SUBSCRIPTION.replace(PROJECTOR, NAME);
+    let subscription = SUBSCRIPTION_MANIFEST.replace(CONSUMER_NAME, NAMESPACE);
     shop.apply(&format!("{subscription}  delivery: {{mode: Exclusive}}\n")).await?;
     shop.wait_ready(&["subscriptions.pyramid.dev/exclusive"]).await?;
-    shop.apply(&CONSUMER.replace(PROJECTOR, NAME).replace("replicas: 1", "replicas: 2")).await?;
+    shop.apply(
+        &CONSUMER_MANIFEST.replace(CONSUMER_NAME, NAMESPACE).replace("replicas: 1", "replicas: 2"),
+    )
+    .await?;
 
-    let first = active(&shop, NAME, "").await?;
+    let first = wait_for_active_pod(&shop, NAMESPACE, "").await?;
     cluster.kill_pod(shop.namespace, &first).await?;
     // Without the deletion, the kubelet would restart the Pod.
     shop.kubectl(&["delete", "pod", &first, "--grace-period=0", "--force"]).await?;
-    let second = active(&shop, NAME, &first).await?;
+    let second = wait_for_active_pod(&shop, NAMESPACE, &first).await?;
     shop.kubectl(&["delete", "pod", &second, "--wait=false"]).await?;
-    active(&shop, NAME, &second).await?;
+    wait_for_active_pod(&shop, NAMESPACE, &second).await?;
 
     let count = shop.finish().await?;
     let one_has_all = async || {
-        for pod in pods(&shop, NAME).await? {
+        for pod in pods(&shop, NAMESPACE).await? {
             if is_complete(&shop.check(&pod).await?, count)? {
                 return Ok(true);
             }
@@ -83,10 +87,10 @@ pub(crate) async fn exclusive_subscription_fails_over(cluster: &Cluster) -> anyh
 pub(crate) async fn broadcast_reaches_every_pod(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "broadcast").await?;
     shop.kubectl(&["scale", "deployment/orders-projector", "--replicas=2"]).await?;
-    shop.kubectl(&["rollout", "status", "deployment/orders-projector", TIMEOUT]).await?;
+    shop.kubectl(&["rollout", "status", "deployment/orders-projector", TIMEOUT_FLAG]).await?;
     shop.wait_more_orders(20).await?;
     let count = shop.stop_producer().await?;
-    let pods = pods(&shop, PROJECTOR).await?;
+    let pods = pods(&shop, CONSUMER_NAME).await?;
     ensure!(pods.len() == 2, "{pods:?}");
     for pod in pods {
         shop.wait_complete(&pod, "orders", count).await?;
@@ -97,15 +101,17 @@ pub(crate) async fn broadcast_reaches_every_pod(cluster: &Cluster) -> anyhow::Re
 /// One pusher serves two applications in its Pod, each on the port of its Subscription.
 pub(crate) async fn subscriptions_use_their_own_ports(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open(cluster, "two-in-one-pod").await?;
-    let (first, second) = (SUBSCRIPTION.replace(PROJECTOR, "first"), "  target: {port: 50052}\n");
+    let (first, second) =
+        (SUBSCRIPTION_MANIFEST.replace(CONSUMER_NAME, "first"), "  target: {port: 50052}\n");
     shop.apply(&first).await?;
-    shop.apply(&format!("{}{second}", SUBSCRIPTION.replace(PROJECTOR, "second"))).await?;
+    shop.apply(&format!("{}{second}", SUBSCRIPTION_MANIFEST.replace(CONSUMER_NAME, "second")))
+        .await?;
     shop.wait_ready(&["subscriptions.pyramid.dev/first", "subscriptions.pyramid.dev/second"])
         .await?;
 
-    let consumer = CONSUMER
+    let consumer = CONSUMER_MANIFEST
         .replace("dev/subscriptions: orders-projector", "dev/subscriptions: first,second")
-        .replace(PROJECTOR, "both");
+        .replace(CONSUMER_NAME, "both");
     let (head, rest) =
         consumer.split_once("      containers:\n").context("the example has no containers")?;
     let (container, volumes) =
@@ -121,8 +127,8 @@ pub(crate) async fn subscriptions_use_their_own_ports(cluster: &Cluster) -> anyh
     .await?;
     let receives = async || {
         let both = [
-            shop.check_in("deployment/both", "orders").await?,
-            shop.check_in("deployment/both", "second").await?,
+            shop.check_container("deployment/both", "orders").await?,
+            shop.check_container("deployment/both", "second").await?,
         ];
         Ok(both.iter().all(|checked| checked["orders"].as_u64() > Some(20)))
     };
@@ -136,27 +142,28 @@ pub(crate) async fn subscriptions_use_their_own_ports(cluster: &Cluster) -> anyh
 
 /// A running Pod also receives a matching stream that is created later.
 pub(crate) async fn label_selector_follows_new_streams(cluster: &Cluster) -> anyhow::Result<()> {
-    const EACH: u64 = 50;
+    const ORDERS_PER_STREAM: u64 = 50;
     let shop = Shop::new(cluster, "by-labels").await?;
     let create = async |numbers: Range<u8>| {
         let streams: String = numbers.clone().map(labelled_stream).collect();
         shop.apply(&streams).await?;
-        shop.apply(&appends_to_each(numbers, EACH)?).await
+        shop.apply(&multi_stream_job(numbers, ORDERS_PER_STREAM)?).await
     };
     create(0..10).await?;
-    let subscription = SUBSCRIPTION.split_once("spec:").context("the example has no spec")?.0;
+    let subscription =
+        SUBSCRIPTION_MANIFEST.split_once("spec:").context("the example has no spec")?.0;
     let selector = "spec:\n  selector: {matchLabels: {kind: till}}\n";
     shop.apply(&format!("{subscription}{selector}")).await?;
     // This Stream does not match the selector.
     shop.apply("apiVersion: pyramid.dev/v1alpha1\nkind: Stream\nmetadata: {name: another}\n")
         .await?;
-    shop.apply(CONSUMER).await?;
+    shop.apply(CONSUMER_MANIFEST).await?;
     let complete = async |streams: usize| {
-        let count = EACH * u64::try_from(streams)?;
+        let count = ORDERS_PER_STREAM * u64::try_from(streams)?;
         shop.wait_complete("deployment/orders-projector", "orders", count).await?;
         let checked = shop.check("deployment/orders-projector").await?;
         let reported = checked["streams"].as_array().context("the report has no streams")?;
-        let full = reported.iter().filter(|stream| stream["orders"] == EACH).count();
+        let full = reported.iter().filter(|stream| stream["orders"] == ORDERS_PER_STREAM).count();
         ensure!(full == streams && reported.len() == streams, "{checked}");
         anyhow::Ok(())
     };
@@ -174,7 +181,7 @@ fn labelled_stream(number: u8) -> String {
 }
 
 /// Returns a Job whose single Pod runs one producer per stream.
-fn appends_to_each(numbers: Range<u8>, count: u64) -> anyhow::Result<String> {
+fn multi_stream_job(numbers: Range<u8>, count: u64) -> anyhow::Result<String> {
     let names: Vec<String> = numbers.map(|number| format!("till-{number}")).collect();
     let first = names.first().context("no streams were given")?;
     let containers: String = names

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::{DEADLINE, TestDir};
 
-use super::shop::{PROJECTOR, Shop, example, own_writer};
+use super::shop::{CONSUMER_DEPLOYMENT, Shop, dedicated_writer, example};
 
 const STREAM: &str = "streams.pyramid.dev/orders";
 const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
@@ -27,7 +27,7 @@ async fn columns(shop: &Shop<'_>, object: &str) -> anyhow::Result<Vec<(String, S
     Ok(head.into_iter().zip(row).collect())
 }
 
-fn expected(columns: &[(&str, &str)]) -> Vec<(String, String)> {
+fn expected_columns(columns: &[(&str, &str)]) -> Vec<(String, String)> {
     let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
     columns.iter().map(owned).collect()
 }
@@ -39,13 +39,13 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
         shop.patch_spec(SUBSCRIPTION, serde_json::json!({"state": state})).await
     };
     set_state("Paused").await?;
-    let is_lagging = async || Ok(shop.appended().await? >= shop.orders().await? + STALLED_LAG);
+    let is_lagging = async || Ok(shop.next_offset().await? >= shop.orders().await? + STALLED_LAG);
     cluster.wait_for("the consumer lags", DEADLINE, is_lagging).await?;
     let count = shop.stop_producer().await?;
 
     let shows_lag = async |lag: u64| {
         let shown = columns(&shop, SUBSCRIPTION).await?;
-        let wanted = expected(&[
+        let wanted = expected_columns(&[
             ("NAME", "orders-projector"),
             ("MODE", "Broadcast"),
             ("STREAMS", "1"),
@@ -66,7 +66,7 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
     let of_stream = async || {
         let shown = columns(&shop, STREAM).await?;
         let (_, bytes) = shown.get(3).context("the BYTES column is missing")?;
-        let wanted = expected(&[
+        let wanted = expected_columns(&[
             ("NAME", "orders"),
             ("WRITER", "default"),
             ("NEXT", &count.to_string()),
@@ -83,7 +83,7 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
     set_state("Active").await?;
     let caught_up = async || shows_lag(0).await;
     cluster.wait_for("the Subscription shows no lag", DEADLINE, caught_up).await?;
-    shop.wait_complete(PROJECTOR, "orders", count).await?;
+    shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", count).await?;
     shop.delete().await
 }
 
@@ -121,7 +121,7 @@ pub(crate) async fn helm_waits_for_ready_objects(cluster: &Cluster) -> anyhow::R
         example("subscription")?.replace("- name: orders\n", "- name: {{ .Values.stream }}\n");
     ensure!(subscription.contains(".Values.stream"), "the example has changed: {subscription}");
     let name = "name: charted, namespace: pyramid-system";
-    let writer = own_writer("charted").replace("{name: charted}", &format!("{{{name}}}"));
+    let writer = dedicated_writer("charted").replace("{name: charted}", &format!("{{{name}}}"));
     ensure!(writer.contains(name), "the Writer template has changed: {writer}");
     let stream = format!("{}spec: {{writerRef: {{{name}}}}}\n", example("stream")?);
     let objects = [writer, stream, subscription].join("---\n");

@@ -19,32 +19,32 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 /// The certificate lifetime, which exceeds any test run.
-const LIFE: Duration = Duration::from_secs(24 * 60 * 60);
+const CERT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The name of the container that the fake mesh adds.
-pub(crate) const PROXY: &str = "proxy";
+pub(crate) const PROXY_CONTAINER: &str = "proxy";
 
 /// A webhook server in this process.
 ///
 /// `/first` and `/last` act as a service mesh and insert a proxy before or after all init
 /// containers. `/allow` admits everything, and `/silent` never responds.
-pub(crate) struct Webhooks {
+pub(crate) struct FakeWebhookServer {
     address: SocketAddr,
     bundle: String,
     _serving: JoinSet<()>,
     _dir: TempDir,
 }
 
-impl Webhooks {
+impl FakeWebhookServer {
     /// Starts the server, which runs until it is dropped.
     pub(crate) async fn serve(cluster: &Cluster) -> anyhow::Result<Self> {
         const TRUST_DOMAIN: &str = "others.example";
-        let authority = Authority::generate(TRUST_DOMAIN, LIFE, &SystemClock)?;
+        let authority = Authority::generate(TRUST_DOMAIN, CERT_LIFETIME, &SystemClock)?;
         let request = Request {
             identity: SpiffeId::writer(TRUST_DOMAIN, "others", "webhooks")?,
             usage: LeafUsage::ServerAndClient,
             dns_names: Vec::new(),
             ip_addresses: vec![IpAddr::V4(cluster.host())],
-            life: LIFE,
+            life: CERT_LIFETIME,
         };
         let dir = tempfile::tempdir()?;
         let issued = authority.issue(&request, &SystemClock)?;
@@ -76,7 +76,8 @@ impl Webhooks {
 }
 
 fn router() -> Router {
-    let mesh = |place| post(async move |Json(review): Json<Value>| Json(mesh(&review, place)));
+    let mesh =
+        |place| post(async move |Json(review): Json<Value>| Json(inject_proxy(&review, place)));
     Router::new()
         .route("/first", mesh("0"))
         .route("/last", mesh("-"))
@@ -96,9 +97,9 @@ fn review_response(review: &Value, more: Value) -> Value {
 }
 
 /// Inserts a proxy at index `place` of the init containers, unless the Pod already has one.
-fn mesh(review: &Value, place: &str) -> Value {
+fn inject_proxy(review: &Value, place: &str) -> Value {
     let containers = review["request"]["object"]["spec"]["initContainers"].as_array();
-    let is_proxy = |container: &Value| container["name"] == PROXY;
+    let is_proxy = |container: &Value| container["name"] == PROXY_CONTAINER;
     if containers.is_some_and(|containers| containers.iter().any(is_proxy)) {
         return review_response(review, json!({}));
     }
@@ -113,7 +114,7 @@ fn mesh(review: &Value, place: &str) -> Value {
 
 fn proxy() -> Value {
     json!({
-        "name": PROXY,
+        "name": PROXY_CONTAINER,
         "image": "localhost/pyramid-probe:0.1.0",
         "args": ["mesh"],
         "restartPolicy": "Always",
@@ -121,13 +122,13 @@ fn proxy() -> Value {
     })
 }
 
-/// A MutatingWebhookConfiguration that exists until [`Configuration::remove`] is called.
-pub(crate) struct Configuration<'a> {
+/// A MutatingWebhookConfiguration that exists until [`WebhookConfiguration::remove`] is called.
+pub(crate) struct WebhookConfiguration<'a> {
     cluster: &'a Cluster,
     name: String,
 }
 
-impl<'a> Configuration<'a> {
+impl<'a> WebhookConfiguration<'a> {
     /// Registers `client` for all new Pods of one namespace. The API server calls webhooks in the
     /// order of their configurations' names.
     pub(crate) async fn for_all_pods(
@@ -202,7 +203,7 @@ pub(crate) async fn chart_configuration(cluster: &Cluster) -> anyhow::Result<Val
 fn proxy_is_inserted_once_at_the_requested_index() {
     let patched = |spec: Value, place| {
         let review = json!({"request": {"uid": "7", "object": {"spec": spec}}});
-        let reviewed = mesh(&review, place);
+        let reviewed = inject_proxy(&review, place);
         assert_eq!(reviewed["response"]["uid"], "7");
         let patch = reviewed["response"]["patch"].as_str()?;
         let patch: Value = serde_json::from_slice(&BASE64_STANDARD.decode(patch).unwrap()).unwrap();
@@ -213,5 +214,5 @@ fn proxy_is_inserted_once_at_the_requested_index() {
     let others = json!({"initContainers": [{"name": "a"}]});
     assert_eq!(patched(others.clone(), "0"), Some(format!("{list}/0")));
     assert_eq!(patched(others, "-"), Some(format!("{list}/-")));
-    assert_eq!(patched(json!({"initContainers": [{"name": PROXY}]}), "0"), None);
+    assert_eq!(patched(json!({"initContainers": [{"name": PROXY_CONTAINER}]}), "0"), None);
 }

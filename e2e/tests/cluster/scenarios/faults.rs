@@ -4,17 +4,17 @@ use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 
-use super::SYSTEM;
-use super::shop::{LOAD, Shop, TIMEOUT};
+use super::SYSTEM_NAMESPACE;
+use super::shop::{LOAD_RATE, Shop, TIMEOUT_FLAG};
 
 /// The Pod of the default Writer.
-const WRITER: &str = "default-writer-0";
+const WRITER_POD: &str = "default-writer-0";
 /// The label that names the program in a Pod.
-const NAME: &str = "app.kubernetes.io/name";
+const NAME_LABEL: &str = "app.kubernetes.io/name";
 
-/// Returns the uids of the Pods in [`SYSTEM`] whose [`NAME`] label is one of `names`.
+/// Returns the uids of the Pods in [`SYSTEM_NAMESPACE`] whose [`NAME_LABEL`] label is one of `names`.
 async fn pods(cluster: &Cluster, names: &str) -> anyhow::Result<Vec<String>> {
-    let selector = format!("{NAME} in ({names})");
+    let selector = format!("{NAME_LABEL} in ({names})");
     let found = Shop::system(cluster)
         .get(&["pods", "--selector", &selector], "{.items[*].metadata.uid}")
         .await?;
@@ -25,8 +25,16 @@ async fn pods(cluster: &Cluster, names: &str) -> anyhow::Result<Vec<String>> {
 async fn delete_pods(cluster: &Cluster, names: &str) -> anyhow::Result<()> {
     let before = pods(cluster, names).await?;
     ensure!(!before.is_empty(), "no pods of {names}");
-    let selector = format!("{NAME} in ({names})");
-    let delete = ["--namespace", SYSTEM, "delete", "pods", "--wait=false", "--selector", &selector];
+    let selector = format!("{NAME_LABEL} in ({names})");
+    let delete = [
+        "--namespace",
+        SYSTEM_NAMESPACE,
+        "delete",
+        "pods",
+        "--wait=false",
+        "--selector",
+        &selector,
+    ];
     cluster.kubectl(&delete).await?;
     cluster
         .wait_for("the pods are replaced", DEADLINE, async || {
@@ -41,28 +49,28 @@ async fn delete_pods(cluster: &Cluster, names: &str) -> anyhow::Result<()> {
 async fn kill_writer(cluster: &Cluster) -> anyhow::Result<()> {
     let pod_and_container = async || {
         let columns = "{.metadata.uid} {.status.containerStatuses[0].containerID}";
-        let ids = Shop::system(cluster).get(&["pod", WRITER], columns).await?;
+        let ids = Shop::system(cluster).get(&["pod", WRITER_POD], columns).await?;
         let (pod, container) = ids.split_once(' ').with_context(|| ids.clone())?;
         Ok::<_, anyhow::Error>((pod.to_owned(), container.to_owned()))
     };
     let (pod, container) = pod_and_container().await?;
-    cluster.kill_pod(SYSTEM, WRITER).await?;
+    cluster.kill_pod(SYSTEM_NAMESPACE, WRITER_POD).await?;
     let is_started_again = async || {
         let (now, started) = pod_and_container().await?;
         ensure!(now == pod, "Pod {now} instead of {pod}");
         Ok(!started.is_empty() && started != container)
     };
     cluster.wait_for("the Writer has restarted", DEADLINE, is_started_again).await?;
-    Shop::system(cluster).wait_ready(&["pod", WRITER]).await
+    Shop::system(cluster).wait_ready(&["pod", WRITER_POD]).await
 }
 
 /// Returns the node that runs the consumer.
-async fn node_of_consumer(shop: &Shop<'_>) -> anyhow::Result<String> {
+async fn consumer_node(shop: &Shop<'_>) -> anyhow::Result<String> {
     shop.get(&["pods", "--selector=app=orders-projector"], "{.items[0].spec.nodeName}").await
 }
 
 /// Returns the restart count of the consumer's application.
-async fn restarts(shop: &Shop<'_>) -> anyhow::Result<u64> {
+async fn restart_count(shop: &Shop<'_>) -> anyhow::Result<u64> {
     let count = "{.items[0].status.containerStatuses[?(@.name=='orders')].restartCount}";
     Ok(shop.get(&["pods", "--selector=app=orders-projector"], count).await?.parse()?)
 }
@@ -77,7 +85,7 @@ async fn wait_bucket_ready(cluster: &Cluster, reachable: &str) -> anyhow::Result
 async fn wait_node_ready(cluster: &Cluster, node: &str, ready: &str) -> anyhow::Result<()> {
     let condition = format!("--for=condition=Ready={ready}");
     let node = format!("node/{node}");
-    cluster.kubectl(&["wait", TIMEOUT, &condition, &node]).await.map(drop)
+    cluster.kubectl(&["wait", TIMEOUT_FLAG, &condition, &node]).await.map(drop)
 }
 
 /// Appends wait while the Writer restarts, and acknowledged records survive both a graceful stop
@@ -85,10 +93,10 @@ async fn wait_node_ready(cluster: &Cluster, node: &str, ready: &str) -> anyhow::
 pub(crate) async fn appends_survive_writer_restarts(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open_under_load(cluster, "writer-deleted").await?;
     delete_pods(cluster, "pyramid-writer").await?;
-    shop.wait_more_orders(3 * LOAD).await?;
+    shop.wait_more_orders(3 * LOAD_RATE).await?;
     check_started_from_checkpoint(cluster).await?;
     kill_writer(cluster).await?;
-    shop.wait_more_orders(3 * LOAD).await?;
+    shop.wait_more_orders(3 * LOAD_RATE).await?;
     shop.finish_and_delete().await
 }
 
@@ -107,9 +115,9 @@ async fn check_started_from_checkpoint(cluster: &Cluster) -> anyhow::Result<()> 
 pub(crate) async fn operators_and_writer_restart_together(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open_under_load(cluster, "operators-deleted").await?;
     delete_pods(cluster, "pyramid-operator").await?;
-    shop.wait_more_orders(2 * LOAD).await?;
+    shop.wait_more_orders(2 * LOAD_RATE).await?;
     delete_pods(cluster, "pyramid-operator,pyramid-writer").await?;
-    shop.wait_more_orders(3 * LOAD).await?;
+    shop.wait_more_orders(3 * LOAD_RATE).await?;
     shop.check_new_stream().await?;
     shop.finish_and_delete().await
 }
@@ -122,7 +130,7 @@ pub(crate) async fn delivery_survives_a_bucket_outage(cluster: &Cluster) -> anyh
         ensure!(cluster.s3().list("").await.is_err(), "the bucket is still reachable");
         let filled = shop.append_two_chunks().await?;
         wait_bucket_ready(cluster, "False").await?;
-        shop.wait_more_orders(5 * LOAD).await?;
+        shop.wait_more_orders(5 * LOAD_RATE).await?;
         anyhow::Ok(filled)
     };
     let outcome = away.await;
@@ -130,7 +138,7 @@ pub(crate) async fn delivery_survives_a_bucket_outage(cluster: &Cluster) -> anyh
     let filled = outcome?;
     wait_bucket_ready(cluster, "True").await?;
     shop.wait_two_chunks().await?;
-    shop.wait_more_orders(2 * LOAD).await?;
+    shop.wait_more_orders(2 * LOAD_RATE).await?;
     shop.finish_with_others(filled).await?;
     shop.delete().await
 }
@@ -138,31 +146,31 @@ pub(crate) async fn delivery_survives_a_bucket_outage(cluster: &Cluster) -> anyh
 /// The node loses power: its kubelet, containerd and all Pods die.
 pub(crate) async fn consumer_survives_a_node_crash(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open_under_load(cluster, "node-killed").await?;
-    let started = restarts(&shop).await?;
-    let name = node_of_consumer(&shop).await?;
-    let node = cluster.node_named(&name)?;
+    let started = restart_count(&shop).await?;
+    let name = consumer_node(&shop).await?;
+    let node = cluster.node_by_name(&name)?;
     node.kill().await?;
     let noticed = wait_node_ready(cluster, &name, "Unknown").await;
     node.start().await?;
     noticed?;
     wait_node_ready(cluster, &name, "True").await?;
-    let again = async || Ok(restarts(&shop).await? > started);
+    let again = async || Ok(restart_count(&shop).await? > started);
     cluster.wait_for("the application has restarted", DEADLINE, again).await?;
-    shop.wait_more_orders(2 * LOAD).await?;
+    shop.wait_more_orders(2 * LOAD_RATE).await?;
     shop.finish_and_delete().await
 }
 
 /// The node's Pods keep running but reach nothing until the partition heals.
 pub(crate) async fn consumer_survives_a_node_partition(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::open_under_load(cluster, "node-cut").await?;
-    let name = node_of_consumer(&shop).await?;
-    let node = cluster.node_named(&name)?;
-    node.cut().await?;
+    let name = consumer_node(&shop).await?;
+    let node = cluster.node_by_name(&name)?;
+    node.partition().await?;
     // By this point both ends have dropped their connections, which time out after 10 s.
     let noticed = wait_node_ready(cluster, &name, "Unknown").await;
-    node.join().await?;
+    node.reconnect().await?;
     noticed?;
     wait_node_ready(cluster, &name, "True").await?;
-    shop.wait_more_orders(2 * LOAD).await?;
+    shop.wait_more_orders(2 * LOAD_RATE).await?;
     shop.finish_and_delete().await
 }

@@ -9,17 +9,17 @@ use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use serde_json::Value;
 
-use super::fake_webhooks::{Configuration, PROXY, Webhooks};
+use super::fake_webhooks::{FakeWebhookServer, PROXY_CONTAINER, WebhookConfiguration};
 use super::metrics::PodMetrics;
 use super::shop::Shop;
 
-const PUSHER: &str = "pyramid-pusher";
+const PUSHER_CONTAINER: &str = "pyramid-pusher";
 /// The volumes that are injected with the pusher.
-const VOLUMES: [&str; 4] =
+const INJECTED_VOLUMES: [&str; 4] =
     ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
 
 /// The setup of a mesh and its expected result.
-struct Mesh {
+struct MeshScenario {
     namespace: &'static str,
     /// The name of the webhook configuration. The API server calls webhooks in name order.
     name: &'static str,
@@ -32,28 +32,34 @@ struct Mesh {
 /// The pusher is injected into Pods that already have the proxy.
 pub(crate) async fn earlier_proxy_starts_first(cluster: &Cluster) -> anyhow::Result<()> {
     let (namespace, name) = ("mesh-before", "a-mesh-before");
-    Mesh { namespace, name, path: "/last", order: [PROXY, PUSHER] }.run(cluster).await
+    MeshScenario { namespace, name, path: "/last", order: [PROXY_CONTAINER, PUSHER_CONTAINER] }
+        .run(cluster)
+        .await
 }
 
 /// The proxy is inserted before the pusher, and the pusher's webhook is reinvoked.
 pub(crate) async fn prepended_proxy_starts_first(cluster: &Cluster) -> anyhow::Result<()> {
     let (namespace, name) = ("mesh-ahead", "z-mesh-ahead");
-    Mesh { namespace, name, path: "/first", order: [PROXY, PUSHER] }.run(cluster).await
+    MeshScenario { namespace, name, path: "/first", order: [PROXY_CONTAINER, PUSHER_CONTAINER] }
+        .run(cluster)
+        .await
 }
 
 /// The proxy is inserted after the pusher, and the pusher's webhook is reinvoked.
 pub(crate) async fn appended_proxy_starts_last(cluster: &Cluster) -> anyhow::Result<()> {
     let (namespace, name) = ("mesh-behind", "z-mesh-behind");
-    Mesh { namespace, name, path: "/last", order: [PUSHER, PROXY] }.run(cluster).await
+    MeshScenario { namespace, name, path: "/last", order: [PUSHER_CONTAINER, PROXY_CONTAINER] }
+        .run(cluster)
+        .await
 }
 
-impl Mesh {
+impl MeshScenario {
     async fn run(self, cluster: &Cluster) -> anyhow::Result<()> {
         let shop = Shop::new(cluster, self.namespace).await?;
-        let webhooks = Webhooks::serve(cluster).await?;
+        let webhooks = FakeWebhookServer::serve(cluster).await?;
         let client = webhooks.client(self.path);
         let configuration =
-            Configuration::for_all_pods(cluster, self.name, self.namespace, &client).await?;
+            WebhookConfiguration::for_all_pods(cluster, self.name, self.namespace, &client).await?;
         let outcome = self.deliver(&shop).await;
         configuration.remove().await?;
         outcome?;
@@ -65,7 +71,7 @@ impl Mesh {
         let run = ["run", "x", "--image=x", "--dry-run=server", "-o"];
         let names = "jsonpath={.spec.initContainers[*].name}";
         let has_only_proxy =
-            async || Ok(shop.kubectl(&[&run[..], &[names]].concat()).await? == PROXY);
+            async || Ok(shop.kubectl(&[&run[..], &[names]].concat()).await? == PROXY_CONTAINER);
         cluster.wait_for("the mesh webhook is active", DEADLINE, has_only_proxy).await?;
 
         let before = reinvocations(cluster).await?;
@@ -105,16 +111,23 @@ impl Mesh {
         let spec = &pod["spec"];
         ensure!(names(&spec["initContainers"]) == self.order, "wrong sidecar order");
         let volumes = names(&spec["volumes"]);
-        ensure!(volumes.len() == sorted(&volumes).len(), "duplicate volume");
-        ensure!(VOLUMES.iter().all(|volume| volumes.contains(volume)), "a volume is missing");
+        ensure!(volumes.len() == to_set(&volumes).len(), "duplicate volume");
+        ensure!(
+            INJECTED_VOLUMES.iter().all(|volume| volumes.contains(volume)),
+            "a volume is missing"
+        );
         for container in spec["containers"].as_array().into_iter().flatten() {
             let variables = names(&container["env"]);
             ensure!(variables == ["PYRAMID_APPEND_ENDPOINT"], "variables {variables:?}");
         }
         // Kubelet timestamps have whole seconds, and the proxy needs four to become ready.
-        let [first, second] = self.order.map(|name| started(pod, name));
+        let [first, second] = self.order.map(|name| start_time(pod, name));
         let (first, second) = (first.context("no start time")?, second.context("no start time")?);
-        let in_order = if self.order == [PROXY, PUSHER] { first < second } else { first <= second };
+        let in_order = if self.order == [PROXY_CONTAINER, PUSHER_CONTAINER] {
+            first < second
+        } else {
+            first <= second
+        };
         ensure!(in_order, "started at {first} and {second}");
         Ok(())
     }
@@ -122,12 +135,12 @@ impl Mesh {
     /// Checks that both sidecars exited cleanly, in reverse start order.
     fn check_shutdown(&self, pod: &Value) -> anyhow::Result<()> {
         for name in self.order {
-            let code =
-                &state(pod, name).context("the container has no state")?["terminated"]["exitCode"];
+            let code = &container_state(pod, name).context("the container has no state")?["terminated"]
+                ["exitCode"];
             ensure!(code == 0, "{name} exited with {code}");
         }
         let [first, second] =
-            self.order.map(|name| state(pod, name)?["terminated"]["finishedAt"].as_str());
+            self.order.map(|name| container_state(pod, name)?["terminated"]["finishedAt"].as_str());
         let (first, second) = (first.context("no finish time")?, second.context("no finish time")?);
         ensure!(second <= first, "finished at {first} and {second}");
         Ok(())
@@ -136,7 +149,8 @@ impl Mesh {
 
 /// Counts the webhook calls for Pods that already had a pusher.
 async fn reinvocations(cluster: &Cluster) -> anyhow::Result<u64> {
-    PodMetrics::of_operators(cluster, "pyramid_injections_total", &[r#"reason="present""#]).await
+    PodMetrics::sum_over_operators(cluster, "pyramid_injections_total", &[r#"reason="present""#])
+        .await
 }
 
 fn names(elements: &Value) -> Vec<&str> {
@@ -144,18 +158,18 @@ fn names(elements: &Value) -> Vec<&str> {
     elements.filter_map(|element| element["name"].as_str()).collect()
 }
 
-fn sorted<'a>(names: &[&'a str]) -> std::collections::BTreeSet<&'a str> {
+fn to_set<'a>(names: &[&'a str]) -> std::collections::BTreeSet<&'a str> {
     names.iter().copied().collect()
 }
 
 /// Returns the state of an init container.
-fn state<'a>(pod: &'a Value, container: &str) -> Option<&'a Value> {
+fn container_state<'a>(pod: &'a Value, container: &str) -> Option<&'a Value> {
     let states = pod["status"]["initContainerStatuses"].as_array()?;
     states.iter().find(|state| state["name"] == container).map(|state| &state["state"])
 }
 
 /// Returns the start time of an init container, which sorts chronologically as text.
-fn started<'a>(pod: &'a Value, container: &str) -> Option<&'a str> {
-    let state = state(pod, container)?;
+fn start_time<'a>(pod: &'a Value, container: &str) -> Option<&'a str> {
+    let state = container_state(pod, container)?;
     ["running", "terminated"].iter().find_map(|phase| state[phase]["startedAt"].as_str())
 }

@@ -14,34 +14,34 @@ pub(crate) struct PodMetrics<'a> {
 
 impl<'a> PodMetrics<'a> {
     /// Returns the endpoint of the default Writer.
-    pub(crate) fn of_default_writer(cluster: &'a Cluster) -> Self {
+    pub(crate) fn for_default_writer(cluster: &'a Cluster) -> Self {
         Self { cluster, namespace: "pyramid-system", pod: "default-writer-0", port: 7403 }
     }
 
     /// Returns the endpoint of another Writer's Pod in the system namespace.
-    pub(crate) fn of_writer_pod(cluster: &'a Cluster, pod: &'a str) -> Self {
-        Self { pod, ..Self::of_default_writer(cluster) }
+    pub(crate) fn for_writer_pod(cluster: &'a Cluster, pod: &'a str) -> Self {
+        Self { pod, ..Self::for_default_writer(cluster) }
     }
 
     /// Returns the endpoint of the pusher in a Pod.
-    pub(crate) fn of_pusher(cluster: &'a Cluster, namespace: &'a str, pod: &'a str) -> Self {
+    pub(crate) fn for_pusher(cluster: &'a Cluster, namespace: &'a str, pod: &'a str) -> Self {
         Self { cluster, namespace, pod, port: 7411 }
     }
 
     /// Returns the endpoint of one operator.
-    pub(crate) fn of_operator(cluster: &'a Cluster, pod: &'a str) -> Self {
+    pub(crate) fn for_operator(cluster: &'a Cluster, pod: &'a str) -> Self {
         Self { cluster, namespace: "pyramid-system", pod, port: 8444 }
     }
 
     /// Sums a metric over all operators.
-    pub(crate) async fn of_operators(
+    pub(crate) async fn sum_over_operators(
         cluster: &'a Cluster,
         name: &str,
         labels: &[&str],
     ) -> anyhow::Result<u64> {
         let mut sum = 0;
         for pod in operators(cluster).await? {
-            sum += PodMetrics::of_operator(cluster, &pod).sum(name, labels).await?;
+            sum += PodMetrics::for_operator(cluster, &pod).sum(name, labels).await?;
         }
         Ok(sum)
     }

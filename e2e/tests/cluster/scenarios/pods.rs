@@ -4,8 +4,8 @@ use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 
-use super::SYSTEM;
-use super::shop::{PROJECTOR, Shop, example, is_complete};
+use super::SYSTEM_NAMESPACE;
+use super::shop::{CONSUMER_DEPLOYMENT, Shop, example, is_complete};
 
 /// Injected Pods satisfy the restricted Pod Security Standard, and injected Jobs complete.
 pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> anyhow::Result<()> {
@@ -56,7 +56,7 @@ pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow:
     };
     let before = pod().await?;
     shop.apply_examples(&["subscription"]).await?;
-    let receives = async || is_complete(&shop.check(PROJECTOR).await?, 2);
+    let receives = async || is_complete(&shop.check(CONSUMER_DEPLOYMENT).await?, 2);
     cluster.wait_for("both records are delivered", DEADLINE, receives).await?;
     ensure!(pod().await? == before, "the Pod was replaced");
     shop.delete().await
@@ -65,7 +65,7 @@ pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow:
 /// Depending on their annotation, three Pods become ready when they start, when they are attached
 /// to their Subscription, and when they have caught up.
 pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyhow::Result<()> {
-    const READY: &str = "--for=condition=Available";
+    const WAIT_AVAILABLE_FLAG: &str = "--for=condition=Available";
     const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
     let shop = Shop::new(cluster, "readiness").await?;
     shop.apply_examples(&["stream", "job"]).await?;
@@ -98,19 +98,19 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
         anyhow::Ok(())
     };
 
-    shop.wait(&[READY, "deployment/local"]).await?;
+    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/local"]).await?;
     are_ready(["True", "False", "False"]).await?;
 
     shop.apply(&format!("{}  state: Paused\n", example("subscription")?)).await?;
     let subscribed = created_at(SUBSCRIPTION).await?;
-    shop.wait(&[READY, "deployment/connected"]).await?;
+    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/connected"]).await?;
     are_ready(["True", "True", "False"]).await?;
     let since = ready_since("connected").await?;
     ensure!(since >= subscribed, "ready at {since}, before the Subscription at {subscribed}");
 
     shop.kubectl(&["create", "configmap", "resumed"]).await?;
     shop.patch(SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#).await?;
-    shop.wait(&[READY, "deployment/caught-up"]).await?;
+    shop.wait(&[WAIT_AVAILABLE_FLAG, "deployment/caught-up"]).await?;
     let checked = shop.check("deployment/caught-up").await?;
     ensure!(is_complete(&checked, 2)?, "ready with {checked}");
     are_ready(["True", "True", "True"]).await?;
@@ -126,8 +126,8 @@ pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Re
     let shop = Shop::new(cluster, "ipv6-clients").await?;
     shop.apply_examples(&["stream", "producer"]).await?;
     for (namespace, label, port) in [
-        (SYSTEM, "app.kubernetes.io/name: pyramid-operator", 8444),
-        (SYSTEM, "app.kubernetes.io/name: pyramid-writer", 7403),
+        (SYSTEM_NAMESPACE, "app.kubernetes.io/name: pyramid-operator", 8444),
+        (SYSTEM_NAMESPACE, "app.kubernetes.io/name: pyramid-writer", 7403),
         (shop.namespace, "app: orders-producer", 7411),
     ] {
         let name = format!("ipv6-{port}");

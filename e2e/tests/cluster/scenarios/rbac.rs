@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use super::shop::Shop;
 use super::upgrade::scale_operator;
-use super::{ELSEWHERE, SYSTEM};
+use super::{REMOTE_NAMESPACE, SYSTEM_NAMESPACE};
 
 /// Grants that a run may leave unused, formatted like [`Grant::text`], and why they are needed.
-const MAY_BE_UNUSED: &[(&str, &str)] = &[
+const OPTIONAL_GRANTS: &[(&str, &str)] = &[
     (
         "pyramid-operator: update writers/finalizers.pyramid.dev",
         "checked by owner reference admission where that is enabled, which is not an API call",
@@ -35,15 +35,15 @@ const FORBIDDEN_RESOURCES: [&str; 7] = [
     "nodes/proxy",
 ];
 /// The resources that may only be granted in Writer namespaces.
-const NAMESPACED_ONLY: [&str; 5] =
+const NAMESPACED_RESOURCES: [&str; 5] =
     ["secrets", "statefulsets", "services", "serviceaccounts", "persistentvolumeclaims"];
 
 /// No call of the whole run exceeded the chart's permissions, and no permission was unused.
 pub(crate) async fn grants_match_the_audit_log(cluster: &Cluster) -> anyhow::Result<()> {
-    let grants = cluster.grants(SYSTEM).await?;
+    let grants = cluster.grants(SYSTEM_NAMESPACE).await?;
     let users: BTreeSet<&str> = grants.iter().map(|grant| grant.user.as_str()).collect();
     ensure!(users.len() == 1, "permissions are bound to {users:?}");
-    let calls = cluster.calls()?;
+    let calls = cluster.api_calls()?;
     ensure!(calls.iter().any(|call| users.contains(&*call.user)), "the audit log has no calls");
     // During an uninstall, a terminating operator loses its permissions. Ignore denied calls that
     // the current grants cover.
@@ -60,7 +60,7 @@ pub(crate) async fn grants_match_the_audit_log(cluster: &Cluster) -> anyhow::Res
         .collect();
     let granted: BTreeSet<String> = grants.iter().map(Grant::text).collect();
     let exceptions: BTreeSet<String> =
-        MAY_BE_UNUSED.iter().map(|(text, _why)| (*text).to_owned()).collect();
+        OPTIONAL_GRANTS.iter().map(|(text, _why)| (*text).to_owned()).collect();
     let idle: Vec<_> = unused.difference(&exceptions).collect();
     ensure!(idle.is_empty(), "granted and never used: {idle:#?}");
     let stale: Vec<_> = exceptions.difference(&granted).collect();
@@ -70,7 +70,7 @@ pub(crate) async fn grants_match_the_audit_log(cluster: &Cluster) -> anyhow::Res
 
 /// No permission is a wildcard, and access to Secrets is limited to Writer namespaces.
 pub(crate) async fn permissions_are_minimal(cluster: &Cluster) -> anyhow::Result<()> {
-    let grants = cluster.grants(SYSTEM).await?;
+    let grants = cluster.grants(SYSTEM_NAMESPACE).await?;
     for grant in &grants {
         let Grant { namespace, group, resource, verb, names, .. } = grant;
         let text = grant.text();
@@ -78,7 +78,7 @@ pub(crate) async fn permissions_are_minimal(cluster: &Cluster) -> anyhow::Result
         ensure!(!FORBIDDEN_RESOURCES.contains(&&**resource), "{text}");
         ensure!(group != "rbac.authorization.k8s.io", "{text}");
         ensure!(
-            namespace.is_some() || !NAMESPACED_ONLY.contains(&&**resource),
+            namespace.is_some() || !NAMESPACED_RESOURCES.contains(&&**resource),
             "{text} everywhere"
         );
         // A deleted key cannot be regenerated.
@@ -89,11 +89,11 @@ pub(crate) async fn permissions_are_minimal(cluster: &Cluster) -> anyhow::Result
     }
     let namespaces: BTreeSet<&str> =
         grants.iter().filter_map(|grant| grant.namespace.as_deref()).collect();
-    ensure!(namespaces == BTreeSet::from([ELSEWHERE, SYSTEM]), "{namespaces:?}");
+    ensure!(namespaces == BTreeSet::from([REMOTE_NAMESPACE, SYSTEM_NAMESPACE]), "{namespaces:?}");
     // A Writer namespace without the operator has only the Writer role.
     let elsewhere: BTreeSet<&str> = grants
         .iter()
-        .filter(|grant| grant.namespace.as_deref() == Some(ELSEWHERE))
+        .filter(|grant| grant.namespace.as_deref() == Some(REMOTE_NAMESPACE))
         .map(|grant| grant.role.as_str())
         .collect();
     ensure!(elsewhere == BTreeSet::from(["pyramid-operator-writer-namespace"]), "{elsewhere:?}");
@@ -103,19 +103,19 @@ pub(crate) async fn permissions_are_minimal(cluster: &Cluster) -> anyhow::Result
 /// The operator, Writer and pusher containers are hardened, and their network policies and
 /// disruption budget exist.
 pub(crate) async fn pods_are_hardened(cluster: &Cluster) -> anyhow::Result<()> {
-    let get = ["get", "--namespace", SYSTEM];
+    let get = ["get", "--namespace", SYSTEM_NAMESPACE];
     let running = "--field-selector=status.phase=Running";
     let pods = cluster.kubectl_json(&[&get[..], &["pods", running]].concat()).await?;
     let mut programs = BTreeSet::new();
     for pod in items(&pods)? {
-        let name = text(pod, "/metadata/labels/app.kubernetes.io~1name");
+        let name = string_at(pod, "/metadata/labels/app.kubernetes.io~1name");
         programs.insert(name.to_owned());
         let spec = pod.get("spec").context("the Pod has no spec")?;
         for container in containers(spec) {
             check_hardened(spec, container)
-                .with_context(|| text(pod, "/metadata/name").to_owned())?;
+                .with_context(|| string_at(pod, "/metadata/name").to_owned())?;
         }
-        ensure!(!shares_the_node(spec), "{spec}");
+        ensure!(!uses_host_resources(spec), "{spec}");
         if name == "pyramid-writer" {
             let token = spec.get("automountServiceAccountToken");
             ensure!(token == Some(&Value::Bool(false)), "a Writer has a token: {spec}");
@@ -127,7 +127,7 @@ pub(crate) async fn pods_are_hardened(cluster: &Cluster) -> anyhow::Result<()> {
     let dry_run = ["--namespace=default", "--dry-run=server"];
     let pod = cluster.kubectl_json(&[&run[..], &dry_run].concat()).await?;
     let spec = pod.get("spec").context("the Pod has no spec")?;
-    let pusher = containers(spec).find(|one| text(one, "/name") == "pyramid-pusher");
+    let pusher = containers(spec).find(|one| string_at(one, "/name") == "pyramid-pusher");
     check_hardened(spec, pusher.context("the Pod has no pusher")?)?;
     for (kind, name) in [
         ("networkpolicies", "pyramid-operator"),
@@ -137,7 +137,7 @@ pub(crate) async fn pods_are_hardened(cluster: &Cluster) -> anyhow::Result<()> {
         let found = cluster.kubectl_json(&[&get[..], &[kind, name]].concat()).await?;
         let selector = if kind == "networkpolicies" { "podSelector" } else { "selector" };
         let selected =
-            text(&found, &format!("/spec/{selector}/matchLabels/app.kubernetes.io~1name"));
+            string_at(&found, &format!("/spec/{selector}/matchLabels/app.kubernetes.io~1name"));
         ensure!(selected == name, "{found}");
         // The policy must deny all ingress that it does not allow.
         let types = found.pointer("/spec/policyTypes").map(Value::to_string).unwrap_or_default();
@@ -150,11 +150,11 @@ pub(crate) async fn pods_are_hardened(cluster: &Cluster) -> anyhow::Result<()> {
 pub(crate) async fn only_one_operator_can_be_evicted(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);
     let evict = async |pod: &str| {
-        let path = format!("/api/v1/namespaces/{SYSTEM}/pods/{pod}/eviction");
+        let path = format!("/api/v1/namespaces/{SYSTEM_NAMESPACE}/pods/{pod}/eviction");
         let eviction = json!({
             "apiVersion": "policy/v1",
             "kind": "Eviction",
-            "metadata": {"name": pod, "namespace": SYSTEM},
+            "metadata": {"name": pod, "namespace": SYSTEM_NAMESPACE},
         });
         cluster
             .try_kubectl(&["create", "--raw", &path, "-f", "-"], Some(&eviction.to_string()))
@@ -207,7 +207,7 @@ fn items(list: &Value) -> anyhow::Result<&Vec<Value>> {
     list.get("items").and_then(Value::as_array).context("kubectl printed no list")
 }
 
-fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
+fn string_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
@@ -216,7 +216,7 @@ fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
     list("initContainers").chain(list("containers"))
 }
 
-fn shares_the_node(spec: &Value) -> bool {
+fn uses_host_resources(spec: &Value) -> bool {
     let is_set = |name| spec.get(name) == Some(&Value::Bool(true));
     let volumes = spec.get("volumes").and_then(Value::as_array).into_iter().flatten();
     let mut of_the_node = volumes.filter(|volume| volume.get("hostPath").is_some());
@@ -239,7 +239,7 @@ fn check_hardened(spec: &Value, container: &Value) -> anyhow::Result<()> {
         ("requests", container.pointer("/resources/requests/memory").is_some()),
         ("limits", container.pointer("/resources/limits/memory").is_some()),
     ] {
-        ensure!(holds, "{rule} of {}: {container}", text(container, "/name"));
+        ensure!(holds, "{rule} of {}: {container}", string_at(container, "/name"));
     }
     Ok(())
 }

@@ -5,22 +5,22 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
-use pyramid_e2e::cluster::{Cluster, INSTALL, PREPARE};
+use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
 use pyramid_e2e::process::{DEADLINE, TestDir, program};
 use serde_json::{Value, json};
 
 use super::metrics::PodMetrics;
 use super::remote::bootstrap;
-use super::shop::{PROJECTOR, Shop, example};
-use crate::quickstart::steps;
+use super::shop::{CONSUMER_DEPLOYMENT, Shop, example};
+use crate::quickstart::shell_blocks;
 
-const PAGE: &str = include_str!("../../../../docs/disaster-recovery.md");
+const RECOVERY_DOC: &str = include_str!("../../../../docs/disaster-recovery.md");
 
 const WRITER: &str = "writers.pyramid.dev/default";
 const STREAM: &str = "streams.pyramid.dev/orders";
 
 /// The claim for the application's database, whose volume survives the disaster.
-const DATABASE: &str = "
+const DATABASE_CLAIM: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: projector}
@@ -28,7 +28,7 @@ spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
 
 /// Removes everything except the bucket and the released volumes.
-const DISASTER: &str = "
+const DISASTER_SCRIPT: &str = "
 helm uninstall pyramid --namespace pyramid-system --wait
 kubectl delete crd writers.pyramid.dev streams.pyramid.dev subscriptions.pyramid.dev
 kubectl delete namespace pyramid-system shop --timeout=600s
@@ -65,7 +65,7 @@ impl User<'_> {
             self.shell("pyramid stream seal orders --wait --namespace shop").await.map(|_| true)
         };
         self.cluster.wait_for("the order is in the bucket", DEADLINE, is_shipped).await?;
-        shop.wait_complete(PROJECTOR, "orders", count).await
+        shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", count).await
     }
 }
 
@@ -80,7 +80,7 @@ async fn start_consumer(shop: &Shop<'_>) -> anyhow::Result<()> {
 /// Creates the namespace `shop` with the database's claim.
 async fn create_shop(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
     let shop = Shop::new(cluster, "shop").await?;
-    shop.apply(DATABASE).await?;
+    shop.apply(DATABASE_CLAIM).await?;
     Ok(shop)
 }
 
@@ -88,12 +88,13 @@ async fn create_shop(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
 /// another namespace with a new CA, and the application resumes at its position.
 async fn recover_from_lost_cluster(user: &User<'_>) -> anyhow::Result<()> {
     let cluster = user.cluster;
-    let blocks = steps(PAGE).into_iter().filter(|step| step.heading == "On Kubernetes");
+    let blocks =
+        shell_blocks(RECOVERY_DOC).into_iter().filter(|step| step.heading == "On Kubernetes");
     let blocks: Vec<String> = blocks.map(|step| step.lines).collect();
     let [keep, install, declare] = &blocks[..] else {
         bail!("expected three blocks, got {blocks:?}")
     };
-    user.shell(&format!("{PREPARE}{INSTALL}")).await?;
+    user.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND}")).await?;
     let shop = create_shop(cluster).await?;
     shop.apply_examples(&["stream", "subscription"]).await?;
     shop.wait_ready(&[STREAM]).await?;
@@ -104,7 +105,7 @@ async fn recover_from_lost_cluster(user: &User<'_>) -> anyhow::Result<()> {
     let (stream_id, before) = (shop.stream_id().await?, bootstrap(&shop).await?);
     let volume = ["get", "pvc", "projector", "-o", "jsonpath={.spec.volumeName}"];
     let volume = shop.kubectl(&volume).await?;
-    user.shell(DISASTER).await?;
+    user.shell(DISASTER_SCRIPT).await?;
 
     let claim_ref = json!([{"op": "replace", "path": "/spec/claimRef", "value": {
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": "projector", "namespace": "shop",
@@ -126,7 +127,7 @@ async fn recover_from_lost_cluster(user: &User<'_>) -> anyhow::Result<()> {
     start_consumer(&shop).await?;
     user.append_and_ship(&shop, "milk", 3).await?;
     let pod = shop.pod_name("orders-projector").await?;
-    let pusher = PodMetrics::of_pusher(cluster, shop.namespace, &pod);
+    let pusher = PodMetrics::for_pusher(cluster, shop.namespace, &pod);
     let pushed = pusher.sum("pyramid_pusher_pushed_records_total", &[]).await?;
     ensure!(pushed == 1, "{pushed} records were pushed, but only one is new");
     Ok(())

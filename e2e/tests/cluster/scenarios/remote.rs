@@ -1,24 +1,24 @@
-//! Tests Writers in [`ELSEWHERE`], outside the namespace of the release.
+//! Tests Writers in [`REMOTE_NAMESPACE`], outside the namespace of the release.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
 
-use super::shop::{Shop, TIMEOUT, example, own_writer};
-use super::{ELSEWHERE, SYSTEM};
+use super::shop::{Shop, TIMEOUT_FLAG, dedicated_writer, example};
+use super::{REMOTE_NAMESPACE, SYSTEM_NAMESPACE};
 
 const STREAM: &str = "streams.pyramid.dev/orders";
 const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 
 /// The Writer that serves two namespaces.
-const FAR: &str = "writers.pyramid.dev/far";
+const SHARED_WRITER: &str = "writers.pyramid.dev/far";
 /// The Stream that cannot be erased.
-const HELD: &str = "streams.pyramid.dev/held";
+const BLOCKED_STREAM: &str = "streams.pyramid.dev/held";
 
 /// Returns a Writer that serves only its own namespace and is deleted with its volume.
 fn writer(name: &str) -> anyhow::Result<String> {
-    let writer = own_writer(name)
+    let writer = dedicated_writer(name)
         .replace("from: All", "from: Same")
         .replace("storage: {size: 1Gi}", "storage: {size: 1Gi, whenDeleted: Delete}");
     let is_changed = writer.contains("from: Same") && writer.contains("whenDeleted: Delete");
@@ -26,17 +26,17 @@ fn writer(name: &str) -> anyhow::Result<String> {
     Ok(writer)
 }
 
-/// Copies the bucket credentials into [`ELSEWHERE`] and returns that namespace.
+/// Copies the bucket credentials into [`REMOTE_NAMESPACE`] and returns that namespace.
 async fn remote_namespace(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
-    let get = ["get", "secret", "bucket", "--namespace", SYSTEM];
+    let get = ["get", "secret", "bucket", "--namespace", SYSTEM_NAMESPACE];
     let secret = json!({
         "apiVersion": "v1",
         "kind": "Secret",
-        "metadata": {"name": "bucket", "namespace": ELSEWHERE},
+        "metadata": {"name": "bucket", "namespace": REMOTE_NAMESPACE},
         "data": cluster.kubectl_json(&get).await?["data"],
     });
     cluster.apply(&secret.to_string()).await?;
-    Ok(Shop { cluster, namespace: ELSEWHERE })
+    Ok(Shop { cluster, namespace: REMOTE_NAMESPACE })
 }
 
 /// Returns the bootstrap configuration of a namespace's pushers.
@@ -48,7 +48,7 @@ pub(super) async fn bootstrap(shop: &Shop<'_>) -> anyhow::Result<Value> {
 }
 
 /// Runs the example Job, which appends two records, under this name until it completes.
-async fn append_two(shop: &Shop<'_>, name: &str) -> anyhow::Result<()> {
+async fn run_append_job(shop: &Shop<'_>, name: &str) -> anyhow::Result<()> {
     shop.apply(&example("job")?.replace("orders-append", name)).await?;
     let job = format!("job/{name}");
     shop.wait(&["--for=condition=Complete", &job]).await?;
@@ -62,10 +62,10 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
     let home = remote_namespace(cluster).await?;
     home.apply(&format!("{}    caConfigMapRef: {{name: far-ca}}\n", writer("far")?)).await?;
     let missing = "ConfigMap elsewhere/far-ca with the key";
-    home.wait_condition(FAR, "Ready", "False/InputMissing", missing).await?;
-    home.patch(FAR, r#"{"spec": {"objectStorage": {"caConfigMapRef": null}}}"#).await?;
-    home.wait_ready(&[FAR]).await?;
-    let uid = home.uid(FAR).await?;
+    home.wait_condition(SHARED_WRITER, "Ready", "False/InputMissing", missing).await?;
+    home.patch(SHARED_WRITER, r#"{"spec": {"objectStorage": {"caConfigMapRef": null}}}"#).await?;
+    home.wait_ready(&[SHARED_WRITER]).await?;
+    let uid = home.uid(SHARED_WRITER).await?;
     home.wait_event(&uid, "Bootstrapped", "Bootstrapped the cluster").await?;
     home.wait_event(&uid, "Ready", "accepts appends").await?;
     check_network_policy(cluster).await?;
@@ -75,19 +75,19 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
 
     // Bind a Stream from another namespace.
     let shop = Shop::new(cluster, "from-afar").await?;
-    let namespace = format!(", namespace: {ELSEWHERE}");
+    let namespace = format!(", namespace: {REMOTE_NAMESPACE}");
     shop.apply(&format!("{}{}", example("stream")?, bound(&namespace))).await?;
     let allow = "set its spec.allowedStreams.from to All";
     shop.wait_condition(STREAM, "Accepted", "False/NotAllowedByWriter", allow).await?;
     shop.wait_condition(STREAM, "Stalled", "True/NotAllowedByWriter", allow).await?;
-    home.patch(FAR, r#"{"spec": {"allowedStreams": {"from": "All"}}}"#).await?;
+    home.patch(SHARED_WRITER, r#"{"spec": {"allowedStreams": {"from": "All"}}}"#).await?;
     shop.wait_ready(&[STREAM]).await?;
 
     // Subscribe to the Stream of another namespace.
     let own = "    - name: orders\n";
     let subscription = example("subscription")?;
     ensure!(subscription.contains(own), "the example has changed: {subscription}");
-    let theirs = format!("{own}      namespace: {ELSEWHERE}\n");
+    let theirs = format!("{own}      namespace: {REMOTE_NAMESPACE}\n");
     shop.apply(&subscription.replace(own, &theirs)).await?;
     let add = "elsewhere/orders; add all service accounts of this Subscription";
     shop.wait_condition(SUBSCRIPTION, "ResolvedRefs", "False/RefNotPermitted", add).await?;
@@ -108,48 +108,54 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
             == json!(["far-writer-0.far-writer-peers.elsewhere.svc.cluster.local:7400"]);
     ensure!(is_correct, "unexpected bootstrap configuration: {known}");
     shop.apply_examples(&["consumer"]).await?;
-    append_two(&home, "orders-append").await?;
+    run_append_job(&home, "orders-append").await?;
     shop.wait_orders(2).await?;
 
     replace_pod(&home).await?;
-    append_two(&home, "later").await?;
+    run_append_job(&home, "later").await?;
     shop.wait_orders(4).await?;
     ensure!(shop.orders().await? == 4, "{} orders of two Jobs", shop.orders().await?);
 
-    cluster.kubectl(&["delete", "namespace", shop.namespace, TIMEOUT]).await?;
-    home.kubectl(&["delete", STREAM, TIMEOUT]).await?;
+    cluster.kubectl(&["delete", "namespace", shop.namespace, TIMEOUT_FLAG]).await?;
+    home.kubectl(&["delete", STREAM, TIMEOUT_FLAG]).await?;
     delete_with_volume(&home, "far").await
 }
 
 /// Changes the Pod template of the Writer `far`, which replaces its Pod on the same volume.
 async fn replace_pod(home: &Shop<'_>) -> anyhow::Result<()> {
     let pod = async || {
-        let get = ["get", "pod", "far-writer-0", "--namespace", ELSEWHERE];
+        let get = ["get", "pod", "far-writer-0", "--namespace", REMOTE_NAMESPACE];
         home.cluster.kubectl_json(&get).await
     };
     let before = pod().await?["metadata"]["uid"].clone();
     let resources =
         json!({"requests": {"cpu": "20m", "memory": "512Mi"}, "limits": {"memory": "1Gi"}});
-    home.patch(FAR, &json!({"spec": {"resources": resources}}).to_string()).await?;
+    home.patch(SHARED_WRITER, &json!({"spec": {"resources": resources}}).to_string()).await?;
     let replaced = async || {
         let pod = pod().await?;
         let cpu = &pod["spec"]["containers"][0]["resources"]["requests"]["cpu"];
         Ok(pod["metadata"]["uid"] != before && cpu == "20m")
     };
     home.cluster.wait_for("the Writer's Pod is replaced", DEADLINE, replaced).await?;
-    home.wait_event(&home.uid(FAR).await?, "PodEvicted", "replace it with the latest template")
-        .await?;
-    home.wait_condition(FAR, "Progressing", "False/Stable", "").await
+    home.wait_event(
+        &home.uid(SHARED_WRITER).await?,
+        "PodEvicted",
+        "replace it with the latest template",
+    )
+    .await?;
+    home.wait_condition(SHARED_WRITER, "Progressing", "False/Stable", "").await
 }
 
 /// Checks that the same network policy protects the Writers of both namespaces.
 async fn check_network_policy(cluster: &Cluster) -> anyhow::Result<()> {
     let get = ["get", "networkpolicy", "pyramid-writer", "--namespace"];
-    let here = cluster.kubectl_json(&[&get[..], &[SYSTEM]].concat()).await?["spec"].clone();
-    let elsewhere = cluster.kubectl_json(&[&get[..], &[ELSEWHERE]].concat()).await?["spec"].clone();
+    let here =
+        cluster.kubectl_json(&[&get[..], &[SYSTEM_NAMESPACE]].concat()).await?["spec"].clone();
+    let elsewhere =
+        cluster.kubectl_json(&[&get[..], &[REMOTE_NAMESPACE]].concat()).await?["spec"].clone();
     ensure!(here.is_object() && here == elsewhere, "{elsewhere} instead of {here}");
     let label = "jsonpath={.metadata.labels.app\\.kubernetes\\.io/name}";
-    let pod = ["get", "pod", "far-writer-0", "--namespace", ELSEWHERE, "-o", label];
+    let pod = ["get", "pod", "far-writer-0", "--namespace", REMOTE_NAMESPACE, "-o", label];
     let label = cluster.kubectl(&pod).await?;
     let selected = &here["podSelector"]["matchLabels"]["app.kubernetes.io/name"];
     ensure!(*selected == *label, "the Pod has {label:?}, but the policy selects {selected}");
@@ -159,7 +165,7 @@ async fn check_network_policy(cluster: &Cluster) -> anyhow::Result<()> {
 /// Deletes the Writer if it still exists, and checks that its volume is gone and its key is kept.
 async fn delete_with_volume(home: &Shop<'_>, name: &str) -> anyhow::Result<()> {
     let writer = format!("writers.pyramid.dev/{name}");
-    home.kubectl(&["delete", &writer, "--ignore-not-found", TIMEOUT]).await?;
+    home.kubectl(&["delete", &writer, "--ignore-not-found", TIMEOUT_FLAG]).await?;
     let claim = format!("data-{name}-writer-0");
     let left = home.kubectl(&["get", "pvc", "-o", "name"]).await?;
     ensure!(!left.contains(&claim), "{left} was not deleted");
@@ -176,7 +182,7 @@ pub(crate) async fn force_delete_unblocks_a_dead_writer(cluster: &Cluster) -> an
     let spec = "spec: {deletionPolicy: Delete, writerRef: {name: gone}}\n";
     let stream = example("stream")?.replace("name: orders", "name: held");
     home.apply(&format!("{stream}{spec}")).await?;
-    home.wait_ready(&[HELD]).await?;
+    home.wait_ready(&[BLOCKED_STREAM]).await?;
     home.kubectl(&["create", "quota", "no-pods", "--hard=pods=0"]).await?;
     let outcome = force_delete(&home).await;
     home.kubectl(&["delete", "quota", "no-pods"]).await?;
@@ -185,20 +191,22 @@ pub(crate) async fn force_delete_unblocks_a_dead_writer(cluster: &Cluster) -> an
 
 /// Removes the Pod of the Writer `gone`, which the quota keeps from being replaced.
 async fn force_delete(home: &Shop<'_>) -> anyhow::Result<()> {
-    const GONE: &str = "writers.pyramid.dev/gone";
+    const DEAD_WRITER: &str = "writers.pyramid.dev/gone";
     home.wait(&["--for=jsonpath={.status.hard.pods}=0", "quota/no-pods"]).await?;
-    home.kubectl(&["delete", "pod", "gone-writer-0", TIMEOUT]).await?;
-    home.wait_condition(GONE, "Ready", "False/NoLeader", "No replica is the leader").await?;
-    home.kubectl(&["delete", GONE, "--wait=false"]).await?;
+    home.kubectl(&["delete", "pod", "gone-writer-0", TIMEOUT_FLAG]).await?;
+    home.wait_condition(DEAD_WRITER, "Ready", "False/NoLeader", "No replica is the leader").await?;
+    home.kubectl(&["delete", DEAD_WRITER, "--wait=false"]).await?;
     let bound = "1 Streams are bound to this Writer and would lose their records";
-    home.wait_condition(GONE, "Deleting", "False/StreamsBound", bound).await?;
-    home.wait_condition(HELD, "Programmed", "False/WriterNotReady", "is being deleted").await?;
-    home.kubectl(&["delete", HELD, "--wait=false"]).await?;
-    home.wait_condition(HELD, "Deleting", "True/WriterUnreachable", "no response from").await?;
+    home.wait_condition(DEAD_WRITER, "Deleting", "False/StreamsBound", bound).await?;
+    home.wait_condition(BLOCKED_STREAM, "Programmed", "False/WriterNotReady", "is being deleted")
+        .await?;
+    home.kubectl(&["delete", BLOCKED_STREAM, "--wait=false"]).await?;
+    home.wait_condition(BLOCKED_STREAM, "Deleting", "True/WriterUnreachable", "no response from")
+        .await?;
     let volumes = home.kubectl(&["get", "pvc", "-o", "name"]).await?;
     ensure!(volumes.contains("data-gone-writer-0"), "the volume was deleted: {volumes}");
 
-    home.kubectl(&["annotate", HELD, "pyramid.dev/force-delete=true"]).await?;
-    home.wait(&["--for=delete", HELD]).await?;
+    home.kubectl(&["annotate", BLOCKED_STREAM, "pyramid.dev/force-delete=true"]).await?;
+    home.wait(&["--for=delete", BLOCKED_STREAM]).await?;
     delete_with_volume(home, "gone").await
 }

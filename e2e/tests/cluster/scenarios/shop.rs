@@ -7,24 +7,24 @@ use pyramid_e2e::process::{CommandOutput, DEADLINE};
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::SYSTEM;
+use super::SYSTEM_NAMESPACE;
 use super::metrics::PodMetrics;
 
 /// The Deployment of the consumer.
-pub(crate) const PROJECTOR: &str = "deployment/orders-projector";
+pub(crate) const CONSUMER_DEPLOYMENT: &str = "deployment/orders-projector";
 
 /// The timeout flag for `kubectl`, equal to [`DEADLINE`].
-pub(crate) const TIMEOUT: &str = "--timeout=600s";
+pub(crate) const TIMEOUT_FLAG: &str = "--timeout=600s";
 
 /// The orders per second of a producer [under load](Shop::open_under_load). The Writer allows 16
 /// appends in flight, and that many are pending while it is down.
-pub(crate) const LOAD: u64 = 200;
+pub(crate) const LOAD_RATE: u64 = 200;
 
 /// The arguments of the example producer.
-const PRODUCES: &str =
+const PRODUCER_ARGS: &str =
     r#"args: ["produce", "--stream", "orders", "--producer", "orders-producer", "--rate", "10"]"#;
 
-pub(crate) const PRODUCER: &str = "deployment/orders-producer";
+pub(crate) const PRODUCER_DEPLOYMENT: &str = "deployment/orders-producer";
 
 /// The namespace of a scenario.
 pub(crate) struct Shop<'a> {
@@ -33,7 +33,7 @@ pub(crate) struct Shop<'a> {
 }
 
 /// Returns a dedicated Writer that accepts Streams of all namespaces and has its own bucket prefix.
-pub(crate) fn own_writer(name: &str) -> String {
+pub(crate) fn dedicated_writer(name: &str) -> String {
     format!(
         "apiVersion: pyramid.dev/v1alpha1\n\
          kind: Writer\n\
@@ -47,7 +47,7 @@ pub(crate) fn own_writer(name: &str) -> String {
 impl<'a> Shop<'a> {
     /// Returns the namespace of the Helm release.
     pub(crate) fn system(cluster: &'a Cluster) -> Self {
-        Self { cluster, namespace: SYSTEM }
+        Self { cluster, namespace: SYSTEM_NAMESPACE }
     }
 
     /// Creates an empty namespace.
@@ -64,13 +64,13 @@ impl<'a> Shop<'a> {
         Self::open_with(cluster, namespace, &example("producer")?).await
     }
 
-    /// Works like [`Self::open`], with a producer that sends [`LOAD`] orders per second.
+    /// Works like [`Self::open`], with a producer that sends [`LOAD_RATE`] orders per second.
     pub(crate) async fn open_under_load(
         cluster: &'a Cluster,
         namespace: &'static str,
     ) -> anyhow::Result<Self> {
-        let args = PRODUCES.replace(r#""10""#, &format!(r#""{LOAD}""#));
-        Self::open_with(cluster, namespace, &producer_with(&args)?).await
+        let args = PRODUCER_ARGS.replace(r#""10""#, &format!(r#""{LOAD_RATE}""#));
+        Self::open_with(cluster, namespace, &producer_with_args(&args)?).await
     }
 
     async fn open_with(
@@ -85,7 +85,7 @@ impl<'a> Shop<'a> {
         shop.apply(producer).await?;
         shop.wait_orders(20).await?;
         // Records can arrive before the kubelet reports the producer as running and serves its log.
-        shop.kubectl(&["rollout", "status", PRODUCER, TIMEOUT]).await?;
+        shop.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
         Ok(shop)
     }
 
@@ -131,7 +131,7 @@ impl<'a> Shop<'a> {
     }
 
     pub(crate) async fn wait(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        self.kubectl(&[&["wait", TIMEOUT], arguments].concat()).await
+        self.kubectl(&[&["wait", TIMEOUT_FLAG], arguments].concat()).await
     }
 
     /// Applies these files of `docs/examples/kubernetes` in order.
@@ -152,11 +152,15 @@ impl<'a> Shop<'a> {
 
     /// Returns the application's report on its own table.
     pub(crate) async fn check(&self, pod: &str) -> anyhow::Result<Value> {
-        self.check_in(pod, "orders").await
+        self.check_container(pod, "orders").await
     }
 
     /// Returns the table report of the application in this container.
-    pub(crate) async fn check_in(&self, pod: &str, container: &str) -> anyhow::Result<Value> {
+    pub(crate) async fn check_container(
+        &self,
+        pod: &str,
+        container: &str,
+    ) -> anyhow::Result<Value> {
         let check = ["--", "/orders", "check", "--database", "/data/orders.db"];
         let exec = ["exec", pod, "--container", container];
         let text = self.kubectl(&[&exec[..], &check[..]].concat()).await?;
@@ -165,7 +169,7 @@ impl<'a> Shop<'a> {
 
     /// Returns the number of orders in the consumer's table.
     pub(crate) async fn orders(&self) -> anyhow::Result<u64> {
-        orders(&self.check(PROJECTOR).await?)
+        orders(&self.check(CONSUMER_DEPLOYMENT).await?)
     }
 
     /// Waits until the consumer has at least `count` orders.
@@ -187,12 +191,12 @@ impl<'a> Shop<'a> {
     }
 
     /// Returns the next offset of the stream `orders` on the default Writer.
-    pub(crate) async fn appended(&self) -> anyhow::Result<u64> {
-        self.appended_in(PodMetrics::of_default_writer(self.cluster)).await
+    pub(crate) async fn next_offset(&self) -> anyhow::Result<u64> {
+        self.next_offset_on(PodMetrics::for_default_writer(self.cluster)).await
     }
 
     /// Returns the next offset of the stream `orders` on this Writer.
-    pub(crate) async fn appended_in(&self, writer: PodMetrics<'_>) -> anyhow::Result<u64> {
+    pub(crate) async fn next_offset_on(&self, writer: PodMetrics<'_>) -> anyhow::Result<u64> {
         let stream = format!("stream=\"{}/orders\"", self.namespace);
         writer.sum("pyramid_writer_stream_next_offset", &[&stream]).await
     }
@@ -200,17 +204,17 @@ impl<'a> Shop<'a> {
     /// Stops the producer, checks that the default Writer has exactly its acknowledged orders, and
     /// returns their number.
     pub(crate) async fn stop_producer(&self) -> anyhow::Result<u64> {
-        self.stop_producer_in(PodMetrics::of_default_writer(self.cluster), 0).await
+        self.stop_producer_on(PodMetrics::for_default_writer(self.cluster), 0).await
     }
 
     /// Stops the producer and returns the total, including `others` orders from other producers.
     /// The producer's count is the reference, because a Writer that lost its tail reports fewer.
-    async fn stop_producer_in(&self, writer: PodMetrics<'_>, others: u64) -> anyhow::Result<u64> {
+    async fn stop_producer_on(&self, writer: PodMetrics<'_>, others: u64) -> anyhow::Result<u64> {
         // The log disappears with the Pod, so start following it before scaling down.
         let lines = format!(
-            "kubectl --namespace {0} logs --follow {PRODUCER} --container producer | {{
+            "kubectl --namespace {0} logs --follow {PRODUCER_DEPLOYMENT} --container producer | {{
                  read -r first
-                 kubectl --namespace {0} scale {PRODUCER} --replicas=0 >&2
+                 kubectl --namespace {0} scale {PRODUCER_DEPLOYMENT} --replicas=0 >&2
                  cat
              }}",
             self.namespace
@@ -219,7 +223,7 @@ impl<'a> Shop<'a> {
         let end = output.lines().rfind(|line| line.starts_with('{'));
         let end = end.with_context(|| format!("the producer printed no summary: {output:?}"))?;
         let acknowledged = orders(&serde_json::from_str(end)?)?;
-        let appended = self.appended_in(writer).await?;
+        let appended = self.next_offset_on(writer).await?;
         ensure!(
             acknowledged + others == appended,
             "the Writer has {appended} records, expected {others} plus those of {end}"
@@ -235,17 +239,17 @@ impl<'a> Shop<'a> {
 
     /// Works like [`Self::finish`] when other producers have appended `others` orders.
     pub(crate) async fn finish_with_others(&self, others: u64) -> anyhow::Result<u64> {
-        self.finish_in(PodMetrics::of_default_writer(self.cluster), others).await
+        self.finish_on(PodMetrics::for_default_writer(self.cluster), others).await
     }
 
     /// Works like [`Self::finish_with_others`] for a stream on this Writer.
-    pub(crate) async fn finish_in(
+    pub(crate) async fn finish_on(
         &self,
         writer: PodMetrics<'_>,
         others: u64,
     ) -> anyhow::Result<u64> {
-        let count = self.stop_producer_in(writer, others).await?;
-        self.wait_complete(PROJECTOR, "orders", count).await?;
+        let count = self.stop_producer_on(writer, others).await?;
+        self.wait_complete(CONSUMER_DEPLOYMENT, "orders", count).await?;
         Ok(count)
     }
 
@@ -258,7 +262,7 @@ impl<'a> Shop<'a> {
     ) -> anyhow::Result<()> {
         let what = format!("{pod} of {} has {count} orders", self.namespace);
         let all = async || {
-            let checked = self.check_in(pod, container).await?;
+            let checked = self.check_container(pod, container).await?;
             is_complete(&checked, count).with_context(|| checked.to_string())
         };
         self.cluster.wait_for(&what, DEADLINE, all).await
@@ -285,11 +289,11 @@ impl<'a> Shop<'a> {
 
     /// Appends slightly more orders than two chunks hold and returns their number.
     pub(crate) async fn append_two_chunks(&self) -> anyhow::Result<u64> {
-        const COUNT: u64 = 280;
+        const ORDER_COUNT: u64 = 280;
         let arguments = format!(
-            r#"args: ["produce", "--producer", "filler", "--rate", "1000", "--note-bytes", "65536", "--count", "{COUNT}"]"#
+            r#"args: ["produce", "--producer", "filler", "--rate", "1000", "--note-bytes", "65536", "--count", "{ORDER_COUNT}"]"#
         );
-        let producer = producer_with(&arguments)?;
+        let producer = producer_with_args(&arguments)?;
         let (_, containers) =
             producer.split_once("      containers:\n").context("the example has no containers")?;
         self.apply(&format!(
@@ -302,7 +306,7 @@ impl<'a> Shop<'a> {
         .await?;
         self.wait(&["--for=condition=Complete", "job/filler"]).await?;
         self.kubectl(&["delete", "job", "filler"]).await?;
-        Ok(COUNT)
+        Ok(ORDER_COUNT)
     }
 
     /// Returns the object keys of the stream `orders` that have this suffix.
@@ -316,13 +320,13 @@ impl<'a> Shop<'a> {
         id.parse().with_context(|| format!("invalid stream id {id:?}"))
     }
 
-    /// Deletes the namespace, and a Writer from [`own_writer`] with its volume.
+    /// Deletes the namespace, and a Writer from [`dedicated_writer`] with its volume.
     pub(crate) async fn delete_with_writer(self, name: &str) -> anyhow::Result<()> {
         let cluster = self.cluster;
         self.delete().await?;
         let (writer, claim) =
             (format!("writers.pyramid.dev/{name}"), format!("pvc/data-{name}-writer-0"));
-        let delete = ["delete", "--namespace", SYSTEM, &writer, &claim, "--wait=false"];
+        let delete = ["delete", "--namespace", SYSTEM_NAMESPACE, &writer, &claim, "--wait=false"];
         cluster.kubectl(&delete).await.map(drop)
     }
 
@@ -341,11 +345,11 @@ impl<'a> Shop<'a> {
         state: &str,
         words: &str,
     ) -> anyhow::Result<()> {
-        self.condition_after(async || anyhow::Ok(()), object, condition, state, words).await
+        self.expect_condition_after(async || anyhow::Ok(()), object, condition, state, words).await
     }
 
     /// Waits for a condition that may be short-lived. `change` runs once the watch is established.
-    pub(crate) async fn condition_after(
+    pub(crate) async fn expect_condition_after(
         &self,
         change: impl AsyncFnOnce() -> anyhow::Result<()>,
         object: &str,
@@ -418,10 +422,10 @@ pub(crate) fn example(file: &str) -> anyhow::Result<String> {
 }
 
 /// Returns the example producer with different arguments.
-fn producer_with(arguments: &str) -> anyhow::Result<String> {
+fn producer_with_args(arguments: &str) -> anyhow::Result<String> {
     let producer = example("producer")?;
-    ensure!(producer.contains(PRODUCES), "the example has changed: {producer}");
-    Ok(producer.replace(PRODUCES, arguments))
+    ensure!(producer.contains(PRODUCER_ARGS), "the example has changed: {producer}");
+    Ok(producer.replace(PRODUCER_ARGS, arguments))
 }
 
 /// Returns the object keys of the stream with this id that have this suffix.
@@ -464,9 +468,9 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
     let count = shop.ship_two_chunks().await?;
     shop.apply_examples(&["consumer"]).await?;
     for _ in 0..2 {
-        shop.wait_complete(PROJECTOR, "orders", count).await?;
+        shop.wait_complete(CONSUMER_DEPLOYMENT, "orders", count).await?;
         let pod = shop.pod_name("orders-projector").await?;
-        let pusher = PodMetrics::of_pusher(cluster, shop.namespace, &pod);
+        let pusher = PodMetrics::for_pusher(cluster, shop.namespace, &pod);
         let read = "pyramid_pusher_read_bytes_total";
         let from_chunks = pusher.sum(read, &[r#"source="chunk""#]).await?;
         let from_writer = pusher.sum(read, &[r#"source="writer""#]).await?;
@@ -476,7 +480,7 @@ pub(crate) async fn lost_database_is_refilled_from_bucket(cluster: &Cluster) -> 
             from_chunks > 2 * (CHUNK_BYTES - RECORD_BYTES_MAX) && from_writer < CHUNK_BYTES,
             "{from_chunks} bytes from chunks, {from_writer} from the Writer"
         );
-        let writer = PodMetrics::of_default_writer(cluster);
+        let writer = PodMetrics::for_default_writer(cluster);
         let sent = writer.sum("pyramid_writer_sent_bytes_total", &[r#"source="chunk""#]).await?;
         ensure!(sent == 0, "the Writer itself sent {sent} bytes of chunks");
         shop.kubectl(&["delete", "pod", &pod]).await?;

@@ -5,14 +5,14 @@ use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 
 use super::install;
-use super::shop::{LOAD, PRODUCER, PROJECTOR, Shop, TIMEOUT};
+use super::shop::{CONSUMER_DEPLOYMENT, LOAD_RATE, PRODUCER_DEPLOYMENT, Shop, TIMEOUT_FLAG};
 
 /// The programs of the chart.
 const PROGRAMS: [&str; 3] = ["pyramid-operator", "pyramid-writer", "pyramid-pusher"];
 /// The additional tag that simulates a new version of the images.
-const NEXT: &str = "next";
+const NEXT_VERSION_TAG: &str = "next";
 
-const UPGRADE: &str = "
+const UPGRADE_SCRIPT: &str = "
 helm upgrade pyramid helm/pyramid --namespace pyramid-system --wait --timeout 600s \\
   --reset-then-reuse-values --set image.tag=next \\
   --set writer.image.tag=next --set pusher.image.tag=next
@@ -39,7 +39,7 @@ async fn wait_writer_image(system: &Shop<'_>, tag: &str) -> anyhow::Result<()> {
 
 /// Returns the producer's log lines about retried appends.
 async fn failed_appends(shop: &Shop<'_>) -> anyhow::Result<Vec<String>> {
-    let output = shop.kubectl(&["logs", PRODUCER, "--container", "producer"]).await?;
+    let output = shop.kubectl(&["logs", PRODUCER_DEPLOYMENT, "--container", "producer"]).await?;
     let failed = output.lines().filter(|line| line.contains("retrying in"));
     Ok(failed.map(str::to_owned).collect())
 }
@@ -49,28 +49,30 @@ async fn failed_appends(shop: &Shop<'_>) -> anyhow::Result<Vec<String>> {
 pub(crate) async fn upgrade_fails_no_append(cluster: &Cluster) -> anyhow::Result<()> {
     for program in PROGRAMS {
         let image = format!("localhost/{program}");
-        cluster.tag_image(&format!("{image}:0.1.0"), &format!("{image}:{NEXT}")).await?;
+        cluster
+            .tag_image(&format!("{image}:0.1.0"), &format!("{image}:{NEXT_VERSION_TAG}"))
+            .await?;
     }
     let system = Shop::system(cluster);
     let shop = Shop::open_under_load(cluster, "upgrade").await?;
     let before = failed_appends(&shop).await?.len();
-    cluster.shell(UPGRADE).await?;
-    let next = format!("localhost/pyramid-operator:{NEXT}");
+    cluster.shell(UPGRADE_SCRIPT).await?;
+    let next = format!("localhost/pyramid-operator:{NEXT_VERSION_TAG}");
     let replaced = async || {
         let operators = images(&system, "app.kubernetes.io/name=pyramid-operator").await?;
         Ok(operators == [next.as_str(), next.as_str()])
     };
     cluster.wait_for("both operators run the new image", DEADLINE, replaced).await?;
-    wait_writer_image(&system, NEXT).await?;
-    shop.wait_more_orders(5 * LOAD).await?;
+    wait_writer_image(&system, NEXT_VERSION_TAG).await?;
+    shop.wait_more_orders(5 * LOAD_RATE).await?;
     // Appends wait 30 s for the Writer, and a busy machine may take longer to start it.
     let failed: Vec<_> = failed_appends(&shop).await?.into_iter().skip(before).collect();
     let was_late = failed.first().is_some_and(|first| first.contains("append timed out"));
     ensure!(failed.is_empty() || was_late, "appends failed: {failed:#?}");
     // A new Pod gets the new pusher.
-    shop.kubectl(&["rollout", "restart", PROJECTOR]).await?;
-    shop.kubectl(&["rollout", "status", PROJECTOR, TIMEOUT]).await?;
-    let pusher = format!("localhost/pyramid-pusher:{NEXT}");
+    shop.kubectl(&["rollout", "restart", CONSUMER_DEPLOYMENT]).await?;
+    shop.kubectl(&["rollout", "status", CONSUMER_DEPLOYMENT, TIMEOUT_FLAG]).await?;
+    let pusher = format!("localhost/pyramid-pusher:{NEXT_VERSION_TAG}");
     let consumer = images(&shop, "app=orders-projector").await?;
     ensure!(consumer.contains(&pusher), "the consumer has {consumer:?}");
     shop.finish_and_delete().await
@@ -84,24 +86,24 @@ pub(crate) async fn reinstall_keeps_data_and_delivery(cluster: &Cluster) -> anyh
     cluster.helm(&["uninstall", "pyramid", "--namespace", system.namespace, "--wait"]).await?;
     let left = system.kubectl(&["get", "deployments", "-o", "name"]).await?;
     ensure!(left.is_empty(), "{left} was not deleted");
-    shop.wait_more_orders(5 * LOAD).await?;
+    shop.wait_more_orders(5 * LOAD_RATE).await?;
     cluster.shell(&install()).await?;
     wait_writer_image(&system, "0.1.0").await?;
-    shop.wait_more_orders(5 * LOAD).await?;
+    shop.wait_more_orders(5 * LOAD_RATE).await?;
     shop.check_new_stream().await?;
     ensure!(shop.stream_id().await? == id, "the stream id has changed from {id}");
     shop.finish_and_delete().await
 }
 
 /// The Deployment of the operator.
-pub(crate) const OPERATOR: &str = "deployment/pyramid-operator";
+pub(crate) const OPERATOR_DEPLOYMENT: &str = "deployment/pyramid-operator";
 
 /// Scales the operator and waits until its Service has that many ready endpoints.
 pub(crate) async fn scale_operator(cluster: &Cluster, replicas: u8) -> anyhow::Result<()> {
     let operators = Shop::system(cluster);
     let replicas = replicas.to_string();
-    operators.kubectl(&["scale", OPERATOR, "--replicas", &replicas]).await?;
-    operators.kubectl(&["rollout", "status", OPERATOR, TIMEOUT]).await?;
+    operators.kubectl(&["scale", OPERATOR_DEPLOYMENT, "--replicas", &replicas]).await?;
+    operators.kubectl(&["rollout", "status", OPERATOR_DEPLOYMENT, TIMEOUT_FLAG]).await?;
     let get = ["get", "endpointslices", "-l", "kubernetes.io/service-name=pyramid-operator"];
     let column = ["-o", "jsonpath={.items[*].endpoints[*].conditions.ready}"];
     let serving = async || {

@@ -8,14 +8,14 @@ use pyramid_e2e::cluster::{BUCKET, Cluster};
 use pyramid_e2e::process::DEADLINE;
 
 use super::metrics::PodMetrics;
-use super::shop::{Shop, TIMEOUT, example, own_writer};
+use super::shop::{Shop, TIMEOUT_FLAG, dedicated_writer, example};
 
 /// The directory of sample objects for each kind.
-const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crds/samples");
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/pyramid");
+const SAMPLES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crds/samples");
+const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/pyramid");
 
 fn samples(dir: &str) -> anyhow::Result<Vec<PathBuf>> {
-    files(&Path::new(SAMPLES).join(dir))
+    files(&Path::new(SAMPLES_DIR).join(dir))
 }
 
 fn files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
@@ -25,7 +25,7 @@ fn files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Returns the expected error that the first line of a rejected sample names.
-fn expected(sample: &str) -> Option<&str> {
+fn expected_error(sample: &str) -> Option<&str> {
     let line = sample.lines().next()?;
     ["# rejected by a rule: ", "# rejected by the schema: "]
         .iter()
@@ -41,7 +41,8 @@ pub(crate) async fn server_validates_samples(cluster: &Cluster) -> anyhow::Resul
     ensure!(result.success, "{}", result.stderr);
     for path in samples("reject")? {
         let sample = fs::read_to_string(&path)?;
-        let text = expected(&sample).with_context(|| format!("no mark in {}", path.display()))?;
+        let text =
+            expected_error(&sample).with_context(|| format!("no mark in {}", path.display()))?;
         let result = cluster.try_kubectl(&create, Some(&sample)).await?;
         let refused = !result.success && result.stderr.contains(text);
         ensure!(refused, "{}: {result:?}", path.display());
@@ -71,12 +72,12 @@ pub(crate) async fn server_validates_update_samples(cluster: &Cluster) -> anyhow
                 break result;
             }
         };
-        let is_right = match expected(&sample) {
+        let is_right = match expected_error(&sample) {
             None => result.success,
             Some(text) => !result.success && result.stderr.contains(text),
         };
         ensure!(is_right, "{place}: {result:?}");
-        let deleted = run(&["delete", TIMEOUT], before).await?;
+        let deleted = run(&["delete", TIMEOUT_FLAG], before).await?;
         ensure!(deleted.success, "{place}: {}", deleted.stderr);
     }
     shop.delete().await
@@ -84,7 +85,7 @@ pub(crate) async fn server_validates_update_samples(cluster: &Cluster) -> anyhow
 
 /// The chart's schema rejects misspelt, out-of-range and mistyped values.
 pub(crate) async fn helm_rejects_invalid_values(cluster: &Cluster) -> anyhow::Result<()> {
-    let template = ["template", "other", CHART, "--set"];
+    let template = ["template", "other", CHART_DIR, "--set"];
     cluster.helm(&[&template[..], &["operator.replicas=1"]].concat()).await?;
     for (value, text) in [
         ("operator.replicas=none", "at '/operator/replicas': got string, want integer"),
@@ -103,12 +104,12 @@ pub(crate) async fn server_accepts_rendered_charts(cluster: &Cluster) -> anyhow:
     // One of the samples enables this namespace for Writers.
     let shop = Shop::new(cluster, "shop").await?;
     let namespace = ["--namespace", shop.namespace];
-    for path in files(&Path::new(CHART).join("ci"))? {
+    for path in files(&Path::new(CHART_DIR).join("ci"))? {
         let path = path.display().to_string();
         let values = ["--values", &path];
-        cluster.helm(&[&["lint", CHART], &values[..]].concat()).await?;
+        cluster.helm(&[&["lint", CHART_DIR], &values[..]].concat()).await?;
         // The test hooks only apply to an installed release.
-        let template = ["template", "pyramid", CHART, "--skip-tests"];
+        let template = ["template", "pyramid", CHART_DIR, "--skip-tests"];
         let rendered = cluster.helm(&[&template[..], &namespace, &values].concat()).await?;
         // This cluster has no Prometheus operator.
         let is_known = |object: &&str| !object.contains("apiVersion: monitoring.coreos.com/");
@@ -171,7 +172,7 @@ pub(crate) async fn replicated_writer_is_not_created(cluster: &Cluster) -> anyho
     cluster.wait_for("the Writer reports ReplicasNotSupported", DEADLINE, is_reported).await?;
     let objects = shop.kubectl(&["get", "statefulsets,services,secrets,pvc", "-o", "name"]).await?;
     ensure!(!objects.contains("three"), "{objects}");
-    shop.kubectl(&["delete", "writers.pyramid.dev", "three", TIMEOUT]).await?;
+    shop.kubectl(&["delete", "writers.pyramid.dev", "three", TIMEOUT_FLAG]).await?;
     Ok(())
 }
 
@@ -180,8 +181,8 @@ pub(crate) async fn replicated_writer_is_not_created(cluster: &Cluster) -> anyho
 pub(crate) async fn scaled_up_writer_keeps_running(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);
     let shop = Shop::new(cluster, "more-replicas").await?;
-    system.apply(&own_writer("steady")).await?;
-    system.wait_ready(&[STEADY]).await?;
+    system.apply(&dedicated_writer("steady")).await?;
+    system.wait_ready(&[SCALED_WRITER]).await?;
     let bound = "spec: {writerRef: {name: steady, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?)).await?;
     shop.apply_examples(&["subscription"]).await?;
@@ -189,44 +190,44 @@ pub(crate) async fn scaled_up_writer_keeps_running(cluster: &Cluster) -> anyhow:
     shop.apply_examples(&["consumer", "producer"]).await?;
     shop.wait_orders(20).await?;
 
-    let before = describe_steady(&system).await?;
+    let before = describe_scaled_writer(&system).await?;
     let ready = async || {
         let columns = "{.status.observedGeneration} {.metadata.generation} \
                        {.status.conditions[?(@.type=='Ready')].status}/\
                        {.status.conditions[?(@.type=='Ready')].reason}";
-        let output = system.get(&[STEADY], columns).await?;
+        let output = system.get(&[SCALED_WRITER], columns).await?;
         let mut words = output.split_whitespace().map(str::to_owned);
         let [observed, generation, ready] = [words.next(), words.next(), words.next()];
         ensure!(observed == generation, "generation not observed yet: {output}");
         ready.with_context(|| output.clone())
     };
     let set_replicas = async |replicas: u8| {
-        system.patch_spec(STEADY, serde_json::json!({"replicas": replicas})).await
+        system.patch_spec(SCALED_WRITER, serde_json::json!({"replicas": replicas})).await
     };
     for replicas in [3, 5] {
         set_replicas(replicas).await?;
         let is_reported = async || Ok(ready().await? == "False/ReplicasNotSupported");
         cluster.wait_for("the Writer reports ReplicasNotSupported", DEADLINE, is_reported).await?;
         shop.wait_more_orders(20).await?;
-        let now = describe_steady(&system).await?;
+        let now = describe_scaled_writer(&system).await?;
         ensure!(now == before, "{replicas} replicas: {now:?} after {before:?}");
     }
     set_replicas(1).await?;
     let is_ready = async || Ok(ready().await?.starts_with("True/"));
     cluster.wait_for("the Writer is ready again", DEADLINE, is_ready).await?;
     shop.wait_more_orders(20).await?;
-    let now = describe_steady(&system).await?;
+    let now = describe_scaled_writer(&system).await?;
     ensure!(now == before, "one replica: {now:?} after {before:?}");
 
-    shop.finish_in(PodMetrics::of_writer_pod(cluster, "steady-writer-0"), 0).await?;
+    shop.finish_on(PodMetrics::for_writer_pod(cluster, "steady-writer-0"), 0).await?;
     shop.delete_with_writer("steady").await
 }
 
 /// The Writer that is scaled up.
-const STEADY: &str = "writers.pyramid.dev/steady";
+const SCALED_WRITER: &str = "writers.pyramid.dev/steady";
 
-/// Describes the objects of [`STEADY`], so that any change or Pod restart alters the text.
-async fn describe_steady(system: &Shop<'_>) -> anyhow::Result<String> {
+/// Describes the objects of [`SCALED_WRITER`], so that any change or Pod restart alters the text.
+async fn describe_scaled_writer(system: &Shop<'_>) -> anyhow::Result<String> {
     let kinds = "statefulsets,services,serviceaccounts,pvc,pods";
     let columns = "jsonpath={range .items[*]}{.kind} {.metadata.name} {.metadata.uid} \
                    {.metadata.generation} {.status.containerStatuses[*].restartCount}\n{end}";
@@ -268,7 +269,7 @@ pub(crate) async fn only_listed_appenders_can_append(cluster: &Cluster) -> anyho
         Ok(output.contains("lacks the append permission"))
     };
     cluster.wait_for("the unlisted Job is refused", DEADLINE, refused).await?;
-    let appended = shop.appended().await?;
+    let appended = shop.next_offset().await?;
     ensure!(appended == 2, "expected the 2 records of one Job, got {appended}");
     shop.delete().await
 }

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::metrics::PodMetrics;
-use super::shop::{Shop, example, own_writer};
+use super::shop::{Shop, dedicated_writer, example};
 
 /// A StorageClass that allows expansion but has no driver to perform it.
-const CLASS: &str = "
+const STORAGE_CLASS: &str = "
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {name: growing}
@@ -48,10 +48,10 @@ async fn reserve_volume(cluster: &Cluster, spec: Value) -> anyhow::Result<Value>
 /// and keeps running.
 pub(crate) async fn writer_keeps_running_during_expansion(cluster: &Cluster) -> anyhow::Result<()> {
     let system = Shop::system(cluster);
-    cluster.apply(CLASS).await?;
+    cluster.apply(STORAGE_CLASS).await?;
     reserve_volume(cluster, json!({"storageClassName": "growing"})).await?;
     let storage = "storage: {size: 16Gi, storageClassName: growing}";
-    let writer = own_writer("growing").replace("storage: {size: 1Gi}", storage);
+    let writer = dedicated_writer("growing").replace("storage: {size: 1Gi}", storage);
     ensure!(writer.contains(storage), "the Writer template has changed: {writer}");
     system.apply(&writer).await?;
     system.wait_ready(&[GROWING_WRITER]).await?;
@@ -88,9 +88,9 @@ const CLAIM: &str = "data-lost-writer-0";
 const POD: &str = "lost-writer-0";
 
 /// The Writer that starts on a copy while the original volume is in use.
-const ON_COPY: &str = "copied";
+const WRITER_ON_COPY: &str = "copied";
 /// The Writer that starts on the original volume while a copy is in use.
-const ON_ORIGINAL: &str = "original";
+const WRITER_ON_ORIGINAL: &str = "original";
 
 fn writer_object(name: &str) -> String {
     format!("writers.pyramid.dev/{name}")
@@ -141,7 +141,7 @@ impl<'a> LostWriter<'a> {
 
     /// Returns the metrics endpoint of the Writer's Pod.
     fn metrics(self) -> PodMetrics<'a> {
-        PodMetrics::of_writer_pod(self.system.cluster, POD)
+        PodMetrics::for_writer_pod(self.system.cluster, POD)
     }
 
     async fn is_ready(self) -> bool {
@@ -174,7 +174,7 @@ impl<'a> LostWriter<'a> {
     }
 
     /// Reserves a released volume for the next claim named `claim`.
-    async fn reserve_released(self, volume: &str, claim: &str) -> anyhow::Result<()> {
+    async fn reserve_released_volume(self, volume: &str, claim: &str) -> anyhow::Result<()> {
         let value = claim_ref(self.system.namespace, claim);
         let patch = json!([{"op": "replace", "path": "/spec/claimRef", "value": value}]);
         let patch = ["patch", "pv", volume, "--type=json", "--patch", &patch.to_string()];
@@ -183,7 +183,7 @@ impl<'a> LostWriter<'a> {
 
     /// Starts a second Writer with the same bucket prefix and key, on a volume that is reserved for
     /// its claim.
-    async fn start_second(self, name: &str, volume: &str) -> anyhow::Result<()> {
+    async fn start_second_writer(self, name: &str, volume: &str) -> anyhow::Result<()> {
         let (cluster_id, claim) =
             (self.get("jsonpath={.status.clusterID}").await?, claim_name(name));
         self.system
@@ -196,7 +196,7 @@ impl<'a> LostWriter<'a> {
                  volumeName: \"{volume}\"\n  resources: {{requests: {{storage: 1Gi}}}}\n"
             ))
             .await?;
-        let writer = own_writer(name).replace(&format!("prefix: {name}"), "prefix: lost");
+        let writer = dedicated_writer(name).replace(&format!("prefix: {name}"), "prefix: lost");
         let key = "  encryption: {keySecretRef: {name: lost-writer-kek}}\n";
         self.system.apply(&format!("{writer}{key}")).await
     }
@@ -212,7 +212,7 @@ impl<'a> LostWriter<'a> {
         self.system.cluster.wait_for(&format!("{writer} is refused"), DEADLINE, is_reported).await
     }
 
-    async fn delete_second(self, name: &str) -> anyhow::Result<()> {
+    async fn delete_second_writer(self, name: &str) -> anyhow::Result<()> {
         let (writer, claim) = (writer_object(name), format!("pvc/{}", claim_name(name)));
         self.system.kubectl(&["delete", &writer, &claim, "--wait=false"]).await.map(drop)
     }
@@ -233,11 +233,11 @@ fn claim_ref(namespace: &str, name: &str) -> Value {
 pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> anyhow::Result<()> {
     let system = &Shop::system(cluster);
     let writer = LostWriter { system };
-    system.apply(&own_writer("lost")).await?;
+    system.apply(&dedicated_writer("lost")).await?;
     writer.wait_condition(&["Ready=True/Ready"]).await?;
     let original = writer.volume().await?;
-    let copy = writer.copy_volume(&original, &claim_name(ON_COPY)).await?;
-    writer.start_second(ON_COPY, &copy).await?;
+    let copy = writer.copy_volume(&original, &claim_name(WRITER_ON_COPY)).await?;
+    writer.start_second_writer(WRITER_ON_COPY, &copy).await?;
     let shop = Shop::new(cluster, "volume-lost").await?;
     let bound = "spec: {writerRef: {name: lost, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?)).await?;
@@ -251,13 +251,13 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
 
     // This step must come first, because afterwards no running Writer would reject the copy's claim
     // of the bucket.
-    writer.wait_refused(ON_COPY).await?;
+    writer.wait_refused(WRITER_ON_COPY).await?;
     writer.replace_claim().await?;
     let lost =
         ["Ready=False/VolumeLost", "StorageReady=False/VolumeLost", "Stalled=True/VolumeLost"];
     writer.wait_condition(&lost).await?;
     // The producer keeps retrying its appends during this time.
-    let (orders, appended) = (shop.orders().await?, shop.appended_in(writer.metrics()).await?);
+    let (orders, appended) = (shop.orders().await?, shop.next_offset_on(writer.metrics()).await?);
     ensure!(
         appended == 0,
         "{appended} records were written to the empty volume after {orders} orders"
@@ -273,7 +273,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     let bound = writer.volume().await?;
     ensure!(bound == restored, "the claim has {bound} and not {restored}");
     writer.wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"]).await?;
-    writer.delete_second(ON_COPY).await?;
+    writer.delete_second_writer(WRITER_ON_COPY).await?;
     let cluster_id = before.split(' ').next().unwrap_or_default();
     ensure!(
         writer.get(known).await?.starts_with(cluster_id),
@@ -282,11 +282,11 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     shop.wait_more_orders(20).await?;
 
     // The original volume starts second and is refused, while the copy keeps all orders.
-    writer.reserve_released(&original, &claim_name(ON_ORIGINAL)).await?;
-    writer.start_second(ON_ORIGINAL, &original).await?;
-    shop.finish_in(writer.metrics(), 0).await?;
-    writer.wait_refused(ON_ORIGINAL).await?;
+    writer.reserve_released_volume(&original, &claim_name(WRITER_ON_ORIGINAL)).await?;
+    writer.start_second_writer(WRITER_ON_ORIGINAL, &original).await?;
+    shop.finish_on(writer.metrics(), 0).await?;
+    writer.wait_refused(WRITER_ON_ORIGINAL).await?;
     writer.wait_condition(&["Ready=True/Ready"]).await?;
-    writer.delete_second(ON_ORIGINAL).await?;
+    writer.delete_second_writer(WRITER_ON_ORIGINAL).await?;
     shop.delete_with_writer("lost").await
 }

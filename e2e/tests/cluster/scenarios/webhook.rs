@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::authorization::{ProbePod, copy_bootstrap};
-use super::fake_webhooks::{Configuration, Webhooks, chart_configuration};
+use super::fake_webhooks::{FakeWebhookServer, WebhookConfiguration, chart_configuration};
 use super::metrics::PodMetrics;
 use super::shop::Shop;
 
@@ -44,13 +44,13 @@ fn review_with(pointer: &str, value: Value) -> anyhow::Result<String> {
 
 /// Returns the review with arrays nested to this depth. It is built as text, because a `Value` of
 /// such depth would overflow the stack.
-fn nested(depth: usize) -> String {
+fn nested_review(depth: usize) -> String {
     let lists = format!("{}0{}", "[".repeat(depth), "]".repeat(depth));
     review().to_string().replace(r#""image":"x""#, &format!(r#""image":{lists}"#))
 }
 
 /// Returns the review with an annotation of this size.
-fn padded(bytes: usize) -> anyhow::Result<String> {
+fn padded_review(bytes: usize) -> anyhow::Result<String> {
     let annotations = json!({"pyramid.dev/append": "orders", "a": "x".repeat(bytes)});
     review_with("/request/object/metadata/annotations", annotations)
 }
@@ -63,7 +63,7 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
     copy_bootstrap(cluster, shop.namespace, shop.namespace).await?;
     let caller = ProbePod { cluster, namespace: shop.namespace, pod: "caller" }.create().await?;
     caller.wait_ready().await?;
-    let before = Health::of(cluster).await?;
+    let before = OperatorHealth::collect(cluster).await?;
     let post = async |body: &str, more: &[&str]| {
         let response = caller.probe(&[&["post"], more].concat(), Some(body)).await?;
         Ok::<_, anyhow::Error>(response["done"].clone())
@@ -95,11 +95,11 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
         }
     };
     for (review, status) in [
-        (nested(100), 200),
-        (nested(200), 400),
-        (nested(100_000), 400),
-        (padded(2 << 20)?, 200),
-        (padded(4 << 20)?, 413),
+        (nested_review(100), 200),
+        (nested_review(200), 400),
+        (nested_review(100_000), 400),
+        (padded_review(2 << 20)?, 200),
+        (padded_review(4 << 20)?, 413),
         (review_with("/apiVersion", json!("admission.k8s.io/v1beta1"))?, 400),
         (review_with("/kind", json!("ConversionReview"))?, 400),
         (review_with("/request/resource/resource", json!("deployments"))?, 400),
@@ -124,12 +124,12 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
     let endless = loop {
         tokio::select! {
             endless = &mut endless => break endless?,
-            other = expect_admitted(&shop, &[REQUESTS_PUSHER]) => other?,
+            other = expect_admitted(&shop, &[PUSHER_ANNOTATION]) => other?,
         }
     };
     ensure!(endless["status"] == 408, "{endless}");
 
-    let after = Health::of(cluster).await?;
+    let after = OperatorHealth::collect(cluster).await?;
     ensure!(after.bad_requests - before.bad_requests >= 8, "{before:?}, then {after:?}");
     ensure!(after.panics == 0 && after.pods == before.pods, "{before:?}, then {after:?}");
     let pods = shop.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].metadata.name}"]).await?;
@@ -148,7 +148,7 @@ pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyh
     let shop = Shop::new(cluster, "webhook-beside-flood").await?;
     let created = async || {
         let start = Instant::now();
-        expect_admitted(&shop, &[REQUESTS_PUSHER]).await?;
+        expect_admitted(&shop, &[PUSHER_ANNOTATION]).await?;
         anyhow::Ok(start.elapsed())
     };
     let mut usual = Vec::new();
@@ -182,37 +182,37 @@ fn median(mut times: Vec<Duration>) -> anyhow::Result<Duration> {
 
 /// A snapshot of the operators' health.
 #[derive(Debug)]
-struct Health {
+struct OperatorHealth {
     bad_requests: u64,
     panics: u64,
     /// The uid and restart count of each Pod.
     pods: String,
 }
 
-impl Health {
-    async fn of(cluster: &Cluster) -> anyhow::Result<Self> {
+impl OperatorHealth {
+    async fn collect(cluster: &Cluster) -> anyhow::Result<Self> {
         let get = ["get", "pods", "-n", "pyramid-system", "-l"];
         let label = "app.kubernetes.io/name=pyramid-operator";
         let columns = "jsonpath={.items[*].metadata.uid} \
                        {.items[*].status.containerStatuses[*].restartCount}";
         let panics = "pyramid_operator_request_panics_total";
         Ok(Self {
-            bad_requests: PodMetrics::of_operators(
+            bad_requests: PodMetrics::sum_over_operators(
                 cluster,
                 "pyramid_injections_total",
                 &BAD_REQUEST,
             )
             .await?,
-            panics: PodMetrics::of_operators(cluster, panics, &[]).await?,
+            panics: PodMetrics::sum_over_operators(cluster, panics, &[]).await?,
             pods: cluster.kubectl(&[&get[..], &[label, "-o", columns]].concat()).await?,
         })
     }
 }
 
 /// The annotation that requests a pusher.
-const REQUESTS_PUSHER: &str = "--annotations=pyramid.dev/append=orders";
+const PUSHER_ANNOTATION: &str = "--annotations=pyramid.dev/append=orders";
 /// The annotation that opts out of injection.
-const OPTS_OUT: &str = "--annotations=pyramid.dev/inject=false";
+const OPT_OUT_ANNOTATION: &str = "--annotations=pyramid.dev/inject=false";
 
 /// Checks that a Pod is admitted. A webhook timeout would have rejected it.
 async fn expect_admitted(shop: &Shop<'_>, annotations: &[&str]) -> anyhow::Result<()> {
@@ -227,7 +227,7 @@ pub(crate) async fn broken_webhook_blocks_only_annotated_pods(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "webhook-broken").await?;
-    let webhooks = Webhooks::serve(cluster).await?;
+    let webhooks = FakeWebhookServer::serve(cluster).await?;
     let right = chart_configuration(cluster).await?["webhooks"][0]["clientConfig"].clone();
     let (mut untrusted, mut nowhere) = (right.clone(), right.clone());
     untrusted["caBundle"] = json!(webhooks.bundle());
@@ -239,11 +239,12 @@ pub(crate) async fn broken_webhook_blocks_only_annotated_pods(
         (&silent, &webhooks.client("/allow"), "deadline exceeded"),
     ] {
         let name = "z-webhook-broken";
-        let copy = Configuration::copy_of_chart(cluster, name, shop.namespace, broken).await?;
+        let copy =
+            WebhookConfiguration::copy_of_chart(cluster, name, shop.namespace, broken).await?;
         let outcome = async {
             expect_only_annotated_blocked(&shop, text).await?;
-            Configuration::copy_of_chart(cluster, name, shop.namespace, fixed).await?;
-            let is_admitted = async || Ok(shop.dry_run_pod(&[REQUESTS_PUSHER]).await?.success);
+            WebhookConfiguration::copy_of_chart(cluster, name, shop.namespace, fixed).await?;
+            let is_admitted = async || Ok(shop.dry_run_pod(&[PUSHER_ANNOTATION]).await?.success);
             cluster.wait_for("the fixed webhook admits Pods", DEADLINE, is_admitted).await
         };
         let outcome = outcome.await;
@@ -255,7 +256,7 @@ pub(crate) async fn broken_webhook_blocks_only_annotated_pods(
 
 async fn expect_only_annotated_blocked(shop: &Shop<'_>, text: &str) -> anyhow::Result<()> {
     let held = async || {
-        let result = shop.dry_run_pod(&[REQUESTS_PUSHER]).await?;
+        let result = shop.dry_run_pod(&[PUSHER_ANNOTATION]).await?;
         let why = "failed calling webhook \"copy.example.com\"";
         ensure!(!result.success && result.stderr.contains(why), "{result:?}");
         ensure!(result.stderr.contains(text), "{text:?}: {result:?}");
@@ -263,14 +264,14 @@ async fn expect_only_annotated_blocked(shop: &Shop<'_>, text: &str) -> anyhow::R
     };
     shop.cluster.wait_for("the webhook is broken", DEADLINE, held).await?;
     expect_admitted(shop, &[]).await?;
-    expect_admitted(shop, &[REQUESTS_PUSHER, OPTS_OUT]).await?;
+    expect_admitted(shop, &[PUSHER_ANNOTATION, OPT_OUT_ANNOTATION]).await?;
     expect_admitted(shop, &["--annotations=app=orders"]).await
 }
 
 /// The operator restores a replaced or removed CA bundle, and Pods are admitted again.
 pub(crate) async fn ca_bundle_is_restored(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "webhook-root").await?;
-    let webhooks = Webhooks::serve(cluster).await?;
+    let webhooks = FakeWebhookServer::serve(cluster).await?;
     let right = chart_configuration(cluster).await?["webhooks"].clone();
     let path = "/webhooks/0/clientConfig/caBundle";
     for change in [
@@ -284,7 +285,7 @@ pub(crate) async fn ca_bundle_is_restored(cluster: &Cluster) -> anyhow::Result<(
         ensure!(changed["webhooks"] != right, "nothing was changed by {change}");
         let replaced = async || Ok(chart_configuration(cluster).await?["webhooks"] == right);
         cluster.wait_for("the CA bundle is restored", DEADLINE, replaced).await?;
-        let is_admitted = async || Ok(shop.dry_run_pod(&[REQUESTS_PUSHER]).await?.success);
+        let is_admitted = async || Ok(shop.dry_run_pod(&[PUSHER_ANNOTATION]).await?.success);
         cluster.wait_for("Pods are admitted", DEADLINE, is_admitted).await?;
     }
     shop.delete().await

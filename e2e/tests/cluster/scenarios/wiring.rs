@@ -7,15 +7,15 @@ use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
 
 use super::metrics::PodMetrics;
-use super::shop::{Shop, TIMEOUT, example, own_writer};
-use super::{SYSTEM, values};
+use super::shop::{Shop, TIMEOUT_FLAG, dedicated_writer, example};
+use super::{SYSTEM_NAMESPACE, values};
 
-const DEFAULT: &str = "writers.pyramid.dev/default";
-const ORDERS: &str = "streams.pyramid.dev/orders";
-const REFUNDS: &str = "streams.pyramid.dev/refunds";
-const PROJECTOR: &str = "subscriptions.pyramid.dev/orders-projector";
+const DEFAULT_WRITER: &str = "writers.pyramid.dev/default";
+const ORDERS_STREAM: &str = "streams.pyramid.dev/orders";
+const REFUNDS_STREAM: &str = "streams.pyramid.dev/refunds";
+const ORDERS_SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 /// The image of a program that only waits and accepts no pushes.
-const WAITS: &str = "--image=localhost/pyramid-probe:0.1.0";
+const IDLE_IMAGE: &str = "--image=localhost/pyramid-probe:0.1.0";
 
 /// Returns a Stream manifest.
 fn stream(name: &str, spec: &str) -> String {
@@ -40,21 +40,21 @@ fn subscription(name: &str, streams: &[&str]) -> String {
 pub(crate) async fn misconfiguration_is_reported_until_fixed(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
-    const HERE: &str = "writers.pyramid.dev/here";
-    const STRAYED: &str = "streams.pyramid.dev/strayed";
-    const BOTH: &str = "subscriptions.pyramid.dev/both";
-    const REFUNDED: &str = "subscriptions.pyramid.dev/refunded";
+    const LOCAL_WRITER: &str = "writers.pyramid.dev/here";
+    const MISBOUND_STREAM: &str = "streams.pyramid.dev/strayed";
+    const TWO_WRITER_SUBSCRIPTION: &str = "subscriptions.pyramid.dev/both";
+    const REFUNDS_SUBSCRIPTION: &str = "subscriptions.pyramid.dev/refunded";
     let system = Shop::system(cluster);
     let shop = Shop::new(cluster, "wiring").await?;
 
     // This Writer may not run here. The operator cannot even read the ConfigMap that it names,
     // which must not block the bootstrap configuration of the namespace.
     let unseen = "    caConfigMapRef: {name: unseen}\n";
-    shop.apply(&format!("{}{unseen}", own_writer("here"))).await?;
+    shop.apply(&format!("{}{unseen}", dedicated_writer("here"))).await?;
     let add = "to run Writers in namespace wiring; add it to the chart value writerNamespaces";
-    shop.wait_condition(HERE, "Ready", "False/NamespaceNotEnabled", add).await?;
-    shop.wait_condition(HERE, "Stalled", "True/NamespaceNotEnabled", add).await?;
-    shop.wait_event(&shop.uid(HERE).await?, "NamespaceNotEnabled", add).await?;
+    shop.wait_condition(LOCAL_WRITER, "Ready", "False/NamespaceNotEnabled", add).await?;
+    shop.wait_condition(LOCAL_WRITER, "Stalled", "True/NamespaceNotEnabled", add).await?;
+    shop.wait_event(&shop.uid(LOCAL_WRITER).await?, "NamespaceNotEnabled", add).await?;
     let objects = shop.kubectl(&["get", "statefulsets,services,secrets,pvc", "-o", "name"]).await?;
     ensure!(objects.is_empty(), "unexpected objects: {objects}");
 
@@ -67,42 +67,47 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
         shop.apply(&stream(name, spec)).await?;
     }
     let bound = "Bound to Writer pyramid-system/default";
-    shop.wait_ready(&[ORDERS]).await?;
-    shop.wait_event(&shop.uid(ORDERS).await?, "StreamBound", bound).await?;
+    shop.wait_ready(&[ORDERS_STREAM]).await?;
+    shop.wait_event(&shop.uid(ORDERS_STREAM).await?, "StreamBound", bound).await?;
     let unserved = "Writer wiring/here is not ready yet";
     shop.wait_condition("streams.pyramid.dev/unserved", "Ready", "False/WriterNotReady", unserved)
         .await?;
     let create = "Writer wiring/nobody not found; create it";
-    shop.wait_condition(STRAYED, "Accepted", "False/WriterNotFound", create).await?;
-    shop.apply(&own_writer("nobody")).await?;
-    shop.wait_condition(STRAYED, "Accepted", "True/Accepted", "by Writer wiring/nobody").await?;
+    shop.wait_condition(MISBOUND_STREAM, "Accepted", "False/WriterNotFound", create).await?;
+    shop.apply(&dedicated_writer("nobody")).await?;
+    shop.wait_condition(MISBOUND_STREAM, "Accepted", "True/Accepted", "by Writer wiring/nobody")
+        .await?;
 
     // Create Subscriptions whose Streams span two Writers or do not exist.
     shop.apply(&subscription("both", &["orders", "unserved"])).await?;
     let several = "pyramid-system/default, wiring/here); create one Subscription per Writer";
-    shop.wait_condition(BOTH, "ResolvedRefs", "False/MultipleWriters", several).await?;
-    shop.wait_condition(BOTH, "Stalled", "True/MultipleWriters", several).await?;
-    shop.patch(BOTH, r#"{"spec": {"streams": [{"name": "orders"}]}}"#).await?;
-    shop.wait_ready(&[BOTH]).await?;
+    shop.wait_condition(TWO_WRITER_SUBSCRIPTION, "ResolvedRefs", "False/MultipleWriters", several)
+        .await?;
+    shop.wait_condition(TWO_WRITER_SUBSCRIPTION, "Stalled", "True/MultipleWriters", several)
+        .await?;
+    shop.patch(TWO_WRITER_SUBSCRIPTION, r#"{"spec": {"streams": [{"name": "orders"}]}}"#).await?;
+    shop.wait_ready(&[TWO_WRITER_SUBSCRIPTION]).await?;
     shop.apply(&subscription("refunded", &["refunds"])).await?;
     let missing = "Streams not found: wiring/refunds";
-    shop.wait_condition(REFUNDED, "ResolvedRefs", "False/StreamNotFound", missing).await?;
+    shop.wait_condition(REFUNDS_SUBSCRIPTION, "ResolvedRefs", "False/StreamNotFound", missing)
+        .await?;
     shop.apply(&stream("refunds", "")).await?;
-    shop.wait_ready(&[REFUNDED]).await?;
+    shop.wait_ready(&[REFUNDS_SUBSCRIPTION]).await?;
 
     // A deleted Stream keeps its records, and a recreated Stream reports that it has adopted them.
-    let writer = system.uid(DEFAULT).await?;
-    shop.wait_condition(REFUNDS, "Programmed", "True/Programmed", "in Writer").await?;
+    let writer = system.uid(DEFAULT_WRITER).await?;
+    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Programmed", "in Writer").await?;
     // The order matters: a Subscription is removed from the Writer once its last Stream is gone.
-    shop.kubectl(&["delete", REFUNDED, REFUNDS]).await?;
+    shop.kubectl(&["delete", REFUNDS_SUBSCRIPTION, REFUNDS_STREAM]).await?;
     let closed = "Closed stream wiring/refunds because its Stream was deleted";
     system.wait_event(&writer, "StreamClosed", closed).await?;
     let removed = "Removed subscription wiring/refunded because its Subscription was deleted";
     system.wait_event(&writer, "SubscriptionRemoved", removed).await?;
     shop.apply(&stream("refunds", "")).await?;
     let kept = "adopted the records of a previous Stream";
-    shop.wait_condition(REFUNDS, "Programmed", "True/Reattached", kept).await?;
-    shop.wait_event(&shop.uid(REFUNDS).await?, "StreamReattached", "Adopted the records").await?;
+    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Reattached", kept).await?;
+    shop.wait_event(&shop.uid(REFUNDS_STREAM).await?, "StreamReattached", "Adopted the records")
+        .await?;
     shop.delete().await
 }
 
@@ -112,28 +117,35 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     let shop = Shop::new(cluster, "not-delivered").await?;
     let run = async |pod: &str, subscription: &str| {
         let annotation = format!("--annotations=pyramid.dev/subscriptions={subscription}");
-        let run = ["run", pod, WAITS, "--restart=Never", &annotation, "--", "wait"];
+        let run = ["run", pod, IDLE_IMAGE, "--restart=Never", &annotation, "--", "wait"];
         shop.kubectl(&run).await
     };
     shop.apply_examples(&["stream"]).await?;
     shop.apply(&format!("{}  state: Paused\n", example("subscription")?)).await?;
     run("mistaken", "order-projector").await?;
-    shop.wait_ready(&[ORDERS, PROJECTOR]).await?;
-    shop.wait_condition(PROJECTOR, "Delivering", "False/Paused", "spec.state is Paused").await?;
-    shop.patch(PROJECTOR, r#"{"spec": {"state": "Active"}}"#).await?;
+    shop.wait_ready(&[ORDERS_STREAM, ORDERS_SUBSCRIPTION]).await?;
+    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/Paused", "spec.state is Paused")
+        .await?;
+    shop.patch(ORDERS_SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#).await?;
     let annotation = "annotation of the Pods";
-    shop.wait_condition(PROJECTOR, "Delivering", "False/NoConsumers", annotation).await?;
+    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/NoConsumers", annotation).await?;
 
     run("deaf", "orders-projector").await?;
     let deaf = "Stream not-delivered/orders in pod deaf: ";
-    shop.wait_condition(PROJECTOR, "Delivering", "False/ConsumerUnreachable", deaf).await?;
+    shop.wait_condition(ORDERS_SUBSCRIPTION, "Delivering", "False/ConsumerUnreachable", deaf)
+        .await?;
     let create =
         "pod mistaken references Subscription order-projector, which does not exist; create it";
     shop.wait_event(&shop.uid("pod/mistaken").await?, "SubscriptionMissing", create).await?;
     shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"]).await?;
     shop.apply_examples(&["consumer"]).await?;
-    shop.wait_condition(PROJECTOR, "Delivering", "True/Idle", "All records have been accepted")
-        .await?;
+    shop.wait_condition(
+        ORDERS_SUBSCRIPTION,
+        "Delivering",
+        "True/Idle",
+        "All records have been accepted",
+    )
+    .await?;
     let reason = "--field-selector=reason=SubscriptionMissing";
     let column = "jsonpath={.items[*].involvedObject.name}";
     let pods = shop.kubectl(&["get", "events", reason, "-o", column]).await?;
@@ -148,8 +160,8 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
 pub(crate) async fn missing_sidecar_is_reported(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "annotated-late").await?;
     let counted =
-        async || PodMetrics::of_operators(cluster, "pyramid_pods_missing_sidecar", &[]).await;
-    let create = ["create", "deployment", "late", WAITS, "--", "/pyramid-probe", "wait"];
+        async || PodMetrics::sum_over_operators(cluster, "pyramid_pods_missing_sidecar", &[]).await;
+    let create = ["create", "deployment", "late", IDLE_IMAGE, "--", "/pyramid-probe", "wait"];
     shop.kubectl(&create).await?;
     shop.wait(&["--for=condition=Available", "deployment/late"]).await?;
     let uid_of = async |kind: &str| {
@@ -188,22 +200,22 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     let system = Shop::system(cluster);
     let shop = Shop::new(cluster, "no-bucket").await?;
     let known = "jsonpath={.status.clusterID}";
-    let before = system.kubectl(&["get", DEFAULT, "-o", known]).await?;
+    let before = system.kubectl(&["get", DEFAULT_WRITER, "-o", known]).await?;
     ensure!(before.len() == 32, "the default Writer has no cluster id: {before:?}");
     let without = format!(
-        "helm upgrade pyramid helm/pyramid --namespace {SYSTEM} --wait --timeout 600s \
+        "helm upgrade pyramid helm/pyramid --namespace {SYSTEM_NAMESPACE} --wait --timeout 600s \
          --reset-values {}\n",
         values()
     );
     cluster.shell(&without).await?;
     let named = async {
-        system.kubectl(&["delete", DEFAULT, TIMEOUT]).await?;
+        system.kubectl(&["delete", DEFAULT_WRITER, TIMEOUT_FLAG]).await?;
         shop.apply_examples(&["stream"]).await?;
         let needs = "The default Writer needs a bucket: helm upgrade pyramid <chart> ";
-        shop.wait_condition(ORDERS, "Accepted", "False/NoObjectStorage", needs).await?;
-        shop.wait_condition(ORDERS, "Stalled", "True/NoObjectStorage", needs).await?;
+        shop.wait_condition(ORDERS_STREAM, "Accepted", "False/NoObjectStorage", needs).await?;
+        shop.wait_condition(ORDERS_STREAM, "Stalled", "True/NoObjectStorage", needs).await?;
         let message = "jsonpath={.status.conditions[?(@.type=='Accepted')].message}";
-        let message = shop.kubectl(&["get", ORDERS, "-o", message]).await?;
+        let message = shop.kubectl(&["get", ORDERS_STREAM, "-o", message]).await?;
         let (_, command) =
             message.split_once("a bucket: ").context("the message has no command")?;
         anyhow::Ok(command.to_owned())
@@ -211,7 +223,8 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     let named = named.await;
     // Restore the bucket even after a failure, because later scenarios need it. This cluster's
     // object store needs additional values.
-    let usual = format!("helm upgrade pyramid <chart> -n {SYSTEM} --reset-then-reuse-values ");
+    let usual =
+        format!("helm upgrade pyramid <chart> -n {SYSTEM_NAMESPACE} --reset-then-reuse-values ");
     let usual = format!("{usual}--set defaultWriter.spec.objectStorage.bucket=<bucket>");
     let command = named.as_deref().unwrap_or(&usual);
     let command = command.replace("<chart>", "helm/pyramid").replace("<bucket>", "$S3_BUCKET");
@@ -223,10 +236,10 @@ pub(crate) async fn missing_bucket_suggests_a_working_fix(cluster: &Cluster) -> 
     cluster.shell(&given).await?;
     let named = named?;
     ensure!(named == usual, "unexpected command: {named}");
-    shop.wait_ready(&[ORDERS]).await?;
-    let uid = system.uid(DEFAULT).await?;
+    shop.wait_ready(&[ORDERS_STREAM]).await?;
+    let uid = system.uid(DEFAULT_WRITER).await?;
     system.wait_event(&uid, "AdoptingVolumes", "Adopting the volume of a previous Writer").await?;
-    let after = system.kubectl(&["get", DEFAULT, "-o", known]).await?;
+    let after = system.kubectl(&["get", DEFAULT_WRITER, "-o", known]).await?;
     ensure!(after == before, "the cluster id changed from {before} to {after}");
     shop.delete().await
 }

@@ -59,7 +59,7 @@ impl Cluster {
 
     /// Starts the replicas and makes them the voters of a new cluster.
     pub(crate) async fn bootstrap(&mut self, cluster_id: [u8; 16]) -> anyhow::Result<()> {
-        self.start_missing().await?;
+        self.start_stopped_replicas().await?;
         let voters = self.0.iter().map(|replica| NewReplica {
             admin: replica.admin.clone(),
             raft_address: address(replica.host, RAFT_PORT),
@@ -87,7 +87,7 @@ impl Cluster {
     }
 
     /// Starts the replicas that are down.
-    pub(super) async fn start_missing(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn start_stopped_replicas(&mut self) -> anyhow::Result<()> {
         let missing = self.0.iter_mut().filter(|replica| replica.process.is_none());
         let starts = missing.map(async |replica| {
             replica.process = Some(replica.spec.start().await?);

@@ -19,11 +19,11 @@ use pyramid_protocol::pb::v1::{
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use super::machine::{ADMIN, Addresses, WRITER};
+use super::machine::{ADMIN_ADDRESS, Addresses, WRITER_ADDRESS};
 use super::network::{Host, Network};
 use super::pusher::SUBSCRIPTION;
 
-pub(super) const CLUSTER: [u8; 16] = *b"simulated system";
+pub(super) const CLUSTER_ID: [u8; 16] = *b"simulated system";
 
 /// A stream with appenders of all kinds.
 pub(super) const ORDERS: &str = "orders";
@@ -31,9 +31,9 @@ pub(super) const ORDERS: &str = "orders";
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const STREAMS: [&str; 2] = [ORDERS, LEDGER];
 
-/// A stream that retains its records for [`VISITS_MAX_AGE`] and has no subscriber.
-pub(super) const VISITS: &str = "visits";
-pub(super) const VISITS_MAX_AGE: Duration = Duration::from_secs(5);
+/// A stream that retains its records for [`RETENTION_MAX_AGE`] and has no subscriber.
+pub(super) const RETENTION_STREAM: &str = "visits";
+pub(super) const RETENTION_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// The interval at which conditions are polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ async fn try_bootstrap(
     admin: &mut AdminClient<Channel>,
     mode: DeliveryMode,
 ) -> anyhow::Result<bool> {
-    let cluster_id = CLUSTER.to_vec();
+    let cluster_id = CLUSTER_ID.to_vec();
     let object = |name: &str| {
         Some(ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() })
     };
@@ -68,10 +68,10 @@ async fn try_bootstrap(
         rights: Some(StreamRights::default()),
         expected: None,
     };
-    let retention_ms = u64::try_from(VISITS_MAX_AGE.as_millis())?;
+    let retention_ms = u64::try_from(RETENTION_MAX_AGE.as_millis())?;
     let visits = StreamSettings { retention_ms, ..StreamSettings::default() };
     let mut streams = Vec::from(STREAMS.map(|name| put(name, None)));
-    streams.push(put(VISITS, Some(visits)));
+    streams.push(put(RETENTION_STREAM, Some(visits)));
     let streams = PutStreamsRequest { cluster_id: cluster_id.clone().into(), streams };
     let Ok(response) = admin.put_streams(streams).await else { return Ok(false) };
     let is_put = |put: &PutStreamResult| matches!(put.result, Some(PutOutcome::Stream(_)));
@@ -100,24 +100,24 @@ async fn try_bootstrap(
 }
 
 pub(super) fn admin(network: &Network) -> anyhow::Result<AdminClient<Channel>> {
-    admin_at(network, ADMIN)
+    admin_at(network, ADMIN_ADDRESS)
 }
 
 pub(super) fn admin_at(network: &Network, address: &str) -> anyhow::Result<AdminClient<Channel>> {
-    let connect = network.from(Host::Clients);
+    let connect = network.connector(Host::Clients);
     Ok(AdminClient::new(pyramid_protocol::net::channel(connect, address)?))
 }
 
 /// Requests a leadership transfer from one replica to another. Both are given by their index.
 pub(super) async fn transfer(network: &Network, from: usize, to: usize) -> anyhow::Result<()> {
-    let (cluster_id, to) = (CLUSTER.to_vec().into(), u64::try_from(to)? + 1);
-    let mut admin = admin_at(network, &Addresses::of(from).admin)?;
+    let (cluster_id, to) = (CLUSTER_ID.to_vec().into(), u64::try_from(to)? + 1);
+    let mut admin = admin_at(network, &Addresses::for_replica(from).admin)?;
     admin.transfer_leadership(TransferLeadershipRequest { cluster_id, to }).await?;
     Ok(())
 }
 
 /// Returns the Writer's status.
-pub(super) async fn info_of_writer(network: &Network) -> anyhow::Result<GetInfoResponse> {
+pub(super) async fn writer_info(network: &Network) -> anyhow::Result<GetInfoResponse> {
     Ok(admin(network)?.get_info(GetInfoRequest {}).await?.into_inner())
 }
 
@@ -125,7 +125,7 @@ pub(super) async fn info_of_writer(network: &Network) -> anyhow::Result<GetInfoR
 pub(super) async fn wait_rotated(network: &Network, kek_id: &str) -> anyhow::Result<()> {
     loop {
         // The call fails while the Writer is starting.
-        let keks = info_of_writer(network).await.map(|info| info.keks).unwrap_or_default();
+        let keks = writer_info(network).await.map(|info| info.keks).unwrap_or_default();
         if let Some((newest, older)) = keks.split_last()
             && newest.id == kek_id
             && older.iter().all(|older| older.unused)
@@ -158,8 +158,8 @@ pub(super) async fn append(
 }
 
 pub(super) fn writer(network: &Network) -> anyhow::Result<WriterClient<Channel>> {
-    let connect = network.from(Host::Clients);
-    Ok(WriterClient::new(pyramid_protocol::net::channel(connect, WRITER)?))
+    let connect = network.connector(Host::Clients);
+    Ok(WriterClient::new(pyramid_protocol::net::channel(connect, WRITER_ADDRESS)?))
 }
 
 async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<StreamInfo> {
@@ -168,7 +168,7 @@ async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<Stream
 }
 
 /// Returns the state of a stream as soon as the Writer is available.
-pub(super) async fn info_of_stream(network: &Network, stream: &str) -> anyhow::Result<StreamInfo> {
+pub(super) async fn stream_info(network: &Network, stream: &str) -> anyhow::Result<StreamInfo> {
     let mut writer = writer(network)?;
     loop {
         match info(&mut writer, stream).await {

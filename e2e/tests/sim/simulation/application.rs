@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use pyramid_e2e::history::{Invocation, OperationResult, Recorder};
-use pyramid_e2e::readers::piece;
+use pyramid_e2e::readers::decode_run;
 use pyramid_protocol::Batch;
 use pyramid_protocol::net::{incoming, server};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
@@ -37,10 +37,10 @@ pub(super) fn address(pod: usize) -> String {
 }
 
 /// The application's name in the history.
-const NAME: &str = "application";
+const APPLICATION_NAME: &str = "application";
 
 /// One in this many pushes is accepted partially, and one is deferred.
-const UNUSUAL_ONE_IN: u32 = 20;
+const IRREGULAR_PUSH_ODDS: u32 = 20;
 
 /// The retry delay that a deferred push requests.
 const RETRY_AFTER_MS: u32 = 5;
@@ -60,7 +60,7 @@ pub(super) enum Defect {
 }
 
 impl Defect {
-    fn time_for(self, records: usize) -> Duration {
+    fn processing_time(self, records: usize) -> Duration {
         match self {
             Self::Slow(per_record) => {
                 per_record.saturating_mul(u32::try_from(records).unwrap_or(u32::MAX))
@@ -88,13 +88,13 @@ struct StreamTable {
 pub(super) struct Application {
     defect: watch::Sender<Defect>,
     database: Database,
-    pushes: Pushes,
+    pushes: PushTracker,
     recorder: Arc<Recorder>,
     network: Network,
     rng: StdRng,
     /// The server tasks of all pods.
     running: JoinSet<()>,
-    life: CancellationToken,
+    cancellation: CancellationToken,
 }
 
 /// A shared handle to the database.
@@ -141,21 +141,21 @@ impl Application {
         Self {
             defect: watch::Sender::default(),
             database: Database::default(),
-            pushes: Pushes::default(),
+            pushes: PushTracker::default(),
             recorder: Arc::clone(recorder),
             network: network.clone(),
             rng: StdRng::seed_from_u64(seed),
             running: JoinSet::new(),
-            life: CancellationToken::new(),
+            cancellation: CancellationToken::new(),
         }
     }
 
     pub(super) fn start(&mut self) {
-        self.life = CancellationToken::new();
+        self.cancellation = CancellationToken::new();
         for pod in 0..PODS_MAX {
             let service = Service {
                 pod,
-                life: self.life.clone(),
+                cancellation: self.cancellation.clone(),
                 defect: self.defect.subscribe(),
                 database: self.database.clone(),
                 pushes: self.pushes.clone(),
@@ -176,7 +176,7 @@ impl Application {
     }
 
     /// Returns the offset that the application can reach in a stream that ends at `end`.
-    pub(super) fn processable(&self, end: u64) -> u64 {
+    pub(super) fn reachable_offset(&self, end: u64) -> u64 {
         match *self.defect.borrow() {
             Defect::PoisonRecord(offset) => end.min(offset),
             Defect::None | Defect::Slow(_) => end,
@@ -185,9 +185,9 @@ impl Application {
 
     /// Kills the processes, which rolls back their open transactions.
     pub(super) fn kill(&mut self) {
-        self.life.cancel();
+        self.cancellation.cancel();
         self.running.abort_all();
-        self.network.cut_off(Host::Application);
+        self.network.close_host(Host::Application);
     }
 
     /// Discards all stored data. The application must be down.
@@ -199,12 +199,12 @@ impl Application {
         self.database.clone()
     }
 
-    pub(super) fn pushes(&self) -> &Pushes {
+    pub(super) fn pushes(&self) -> &PushTracker {
         &self.pushes
     }
 
     pub(super) fn record_effects(&self, stream: &str, complete: bool) -> anyhow::Result<()> {
-        let application = NAME.to_owned();
+        let application = APPLICATION_NAME.to_owned();
         let call = Invocation::Effects { application, stream: stream.to_owned(), complete };
         let op = self.recorder.invoke("checker", call);
         let StreamTable { rows, position } = self.database.table(stream)?;
@@ -219,10 +219,10 @@ impl Application {
 struct Service {
     pod: usize,
     /// The token that is cancelled when the process dies, which aborts its calls on any task.
-    life: CancellationToken,
+    cancellation: CancellationToken,
     defect: watch::Receiver<Defect>,
     database: Database,
-    pushes: Pushes,
+    pushes: PushTracker,
     recorder: Arc<Recorder>,
     rng: Mutex<StdRng>,
 }
@@ -244,11 +244,11 @@ impl Service {
         let base = push.base.map(|base| base.offset);
         let mut records = Vec::new();
         for batch in push.batches {
-            records.extend(piece(&Batch::decode(batch)?)?.records);
+            records.extend(decode_run(&Batch::decode(batch)?)?.records);
         }
         let stream = push.stream;
         let op = self.recorder.invoke(
-            NAME,
+            APPLICATION_NAME,
             Invocation::Push {
                 subscription: push.subscription,
                 stream: stream.clone(),
@@ -257,24 +257,28 @@ impl Service {
                 records: records.clone(),
             },
         );
-        let (handling, left, before, after) = self.draw(records.len());
+        let (handling, left, before, after) = self.random_handling(records.len());
         if let PushHandling::Defer = handling {
-            self.recorder.fail(NAME, op, "not ready");
+            self.recorder.fail(APPLICATION_NAME, op, "not ready");
             return Ok(Answer::NotReady(NotReady { retry_after_ms: RETRY_AFTER_MS }));
         }
-        let work = self.defect.borrow().time_for(records.len());
+        let work = self.defect.borrow().processing_time(records.len());
         sleep(before + work).await;
         let accepted = Position { offset: next.offset.saturating_sub(left), ..next };
         let stored = self.commit(&stream, push.base, accepted, &records);
         match stored {
             Ok(()) => {
                 in_flight.record_accepted();
-                self.recorder.ok(NAME, op, OperationResult::Accepted { next: accepted.offset });
+                self.recorder.ok(
+                    APPLICATION_NAME,
+                    op,
+                    OperationResult::Accepted { next: accepted.offset },
+                );
                 sleep(after).await;
                 Ok(Answer::Accepted(Accepted { next: Some(accepted) }))
             }
             Err(stored) => {
-                self.recorder.fail(NAME, op, format!("stored {stored:?}"));
+                self.recorder.fail(APPLICATION_NAME, op, format!("stored {stored:?}"));
                 Ok(Answer::WrongOffset(WrongOffset { stored }))
             }
         }
@@ -303,11 +307,11 @@ impl Service {
 
     /// Randomly selects how a push is handled, how many records are left out, and the duration of
     /// both steps.
-    fn draw(&self, records: usize) -> (PushHandling, u64, Duration, Duration) {
+    fn random_handling(&self, records: usize) -> (PushHandling, u64, Duration, Duration) {
         let mut rng = self.rng.lock();
         let mut step = || Duration::from_millis(rng.random_range(0..=STEP_MS_MAX));
         let (before, after) = (step(), step());
-        let handling = match rng.random_range(0..UNUSUAL_ONE_IN) {
+        let handling = match rng.random_range(0..IRREGULAR_PUSH_ODDS) {
             0 => PushHandling::Defer,
             1 if records > 0 => PushHandling::AcceptPart,
             _ => PushHandling::Accept,
@@ -330,7 +334,7 @@ impl Consumer for Service {
         let in_flight = self.pushes.start(&push.stream, self.pod);
         let response = tokio::select! {
             biased;
-            () = self.life.cancelled() => return Err(Status::unavailable("the process is dead")),
+            () = self.cancellation.cancelled() => return Err(Status::unavailable("the process is dead")),
             response = self.handle_push(push, in_flight) => response,
         };
         match response {
@@ -346,10 +350,10 @@ impl Consumer for Service {
 
 /// A shared record of which pod pushes which stream.
 #[derive(Clone, Default)]
-pub(super) struct Pushes(Arc<Mutex<PushesState>>);
+pub(super) struct PushTracker(Arc<Mutex<PushTrackerState>>);
 
 #[derive(Default)]
-struct PushesState {
+struct PushTrackerState {
     /// The pods with a push in flight, per stream.
     in_flight: BTreeMap<String, Vec<usize>>,
     /// The number of accepted pushes per stream and pod.
@@ -362,12 +366,12 @@ struct PushesState {
 
 /// Marks a push as in flight until it is dropped.
 pub(super) struct InFlightPush {
-    pushes: Pushes,
+    pushes: PushTracker,
     stream: String,
     pod: usize,
 }
 
-impl Pushes {
+impl PushTracker {
     pub(super) fn start(&self, stream: &str, pod: usize) -> InFlightPush {
         let mut inner = self.0.lock();
         let pods = inner.in_flight.entry(stream.to_owned()).or_default();
@@ -380,12 +384,12 @@ impl Pushes {
     }
 
     /// Returns a stream that several pods pushed concurrently, if there was one.
-    pub(super) fn contended(&self) -> Option<String> {
+    pub(super) fn contended_stream(&self) -> Option<String> {
         self.0.lock().contended.clone()
     }
 
     /// Returns the number of pushes of a stream that were accepted from a pod.
-    pub(super) fn accepted(&self, stream: &str, pod: usize) -> u64 {
+    pub(super) fn accepted_count(&self, stream: &str, pod: usize) -> u64 {
         self.0.lock().accepted.get(&(stream.to_owned(), pod)).copied().unwrap_or(0)
     }
 

@@ -16,11 +16,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 
-use super::admin::{self, CLUSTER};
+use super::admin::{self, CLUSTER_ID};
 use super::idle;
 use super::machine::{Crash, Machine};
 use super::network::Network;
-use super::objects::{self, referenced};
+use super::objects::{self, referenced_objects};
 use super::plan::SimPlan;
 
 /// The number of random actions.
@@ -33,18 +33,18 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time that the Writer gets to finish its background work.
-const SETTLED_WITHIN: Duration = Duration::from_secs(1_200);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// The maximum number of streams.
-const NAMES: u32 = 6;
+const STREAMS_MAX: u32 = 6;
 
 /// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ChurnStats {
     /// The number of objects that existed at some point and were deleted.
-    pub(crate) gone: usize,
+    pub(crate) deleted_objects: usize,
     /// The number of objects at the end.
-    pub(crate) left: usize,
+    pub(crate) remaining_objects: usize,
     /// The number of Writer crashes.
     pub(crate) crashes: u32,
 }
@@ -56,27 +56,28 @@ struct Churn {
     /// The generation of the most recent stream declaration.
     generation: u64,
     crashes: u32,
-    seen: BTreeSet<ObjectKey>,
+    observed_objects: BTreeSet<ObjectKey>,
 }
 
 /// Runs the simulation for this seed. Fails if an object was wrongly kept or deleted.
 pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let plan = SimPlan::draw(&mut rng);
+    let plan = SimPlan::random(&mut rng);
     let network = Network::new(rng.random(), plan.latency_max);
     let machine = Machine::new(&plan.sizes, &network, rng.random())?;
     let machine = machine.with_short_waits().with_rare_heartbeats();
     let (generation, crashes) = (1, 0);
-    let mut churn = Churn { network, machine, rng, generation, crashes, seen: BTreeSet::new() };
+    let mut churn =
+        Churn { network, machine, rng, generation, crashes, observed_objects: BTreeSet::new() };
     churn.machine.start();
     admin::bootstrap(&churn.network, DeliveryMode::Broadcast).await?;
     for _ in 0..STEPS {
         churn.step().await?;
     }
     churn.machine.store.clear_faults();
-    churn.advance(SETTLED_WITHIN).await?;
-    idle::idle(&mut churn.machine).await.context("after the churn")?;
-    churn.forget_old_keks().await?;
+    churn.advance(SETTLE_TIMEOUT).await?;
+    idle::observe_idle_writer(&mut churn.machine).await.context("after the churn")?;
+    churn.remove_old_keks().await?;
     churn.machine.stop();
     churn.machine.wait_for_exit().await??;
     objects::verify(&churn.machine).await?;
@@ -85,7 +86,7 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
 
 impl Churn {
     async fn step(&mut self) -> anyhow::Result<()> {
-        let name = format!("s{}", self.rng.random_range(0..NAMES));
+        let name = format!("s{}", self.rng.random_range(0..STREAMS_MAX));
         match self.rng.random_range(0..100) {
             0..15 => self.put(name).await?,
             15..60 => self.append(name).await,
@@ -123,7 +124,7 @@ impl Churn {
     }
 
     async fn advance(&mut self, time: Duration) -> anyhow::Result<()> {
-        self.seen.extend(self.machine.store.objects().into_iter().map(|(key, _)| key));
+        self.observed_objects.extend(self.machine.store.objects().into_iter().map(|(key, _)| key));
         tokio::select! {
             ended = self.machine.wait_for_exit() => match ended? {
                 Ok(()) => bail!("the Writer stopped"),
@@ -152,7 +153,8 @@ impl Churn {
             rights: Some(StreamRights::default()),
             expected: None,
         };
-        let request = PutStreamsRequest { cluster_id: CLUSTER.to_vec().into(), streams: vec![put] };
+        let request =
+            PutStreamsRequest { cluster_id: CLUSTER_ID.to_vec().into(), streams: vec![put] };
         let mut admin = admin::admin(&self.network)?;
         try_call(admin.put_streams(request)).await;
         Ok(())
@@ -180,7 +182,7 @@ impl Churn {
 
     async fn delete(&self, name: String) -> anyhow::Result<()> {
         let Some(info) = self.info(&name).await? else { return Ok(()) };
-        let cluster_id = CLUSTER.to_vec().into();
+        let cluster_id = CLUSTER_ID.to_vec().into();
         let request = DeleteStreamRequest { cluster_id, name, stream_id: info.stream_id };
         let mut admin = admin::admin(&self.network)?;
         try_call(admin.delete_stream(request)).await;
@@ -194,23 +196,23 @@ impl Churn {
     }
 
     /// Removes the older KEKs once the Writer no longer needs them.
-    async fn forget_old_keks(&mut self) -> anyhow::Result<()> {
+    async fn remove_old_keks(&mut self) -> anyhow::Result<()> {
         let keks = self.machine.key_file.keks()?;
         let rotated = admin::wait_rotated(&self.network, keks.newest_id());
         timeout(CALL_TIMEOUT, rotated).await.context("an older key is still in use")??;
-        self.machine.key_file.forget_old()
+        self.machine.key_file.remove_old_keys()
     }
 
     /// Compares the objects in the store with those that the log references.
     fn verify(&self) -> anyhow::Result<ChurnStats> {
-        let found = checkpoint::find(&self.machine.disk, &CLUSTER)?;
+        let found = checkpoint::find(&self.machine.disk, &CLUSTER_ID)?;
         let state = found.newest.context("no checkpoint after a clean stop")?.image.state;
         ensure!(state.all_deleting().count() == 0, "a deleted stream still has objects");
         let names = objects::names()?;
         let objects = self.machine.store.objects().into_iter().map(|(key, _)| key);
         let (snapshots, others): (BTreeSet<_>, BTreeSet<_>) =
             objects.partition(|key| names.parse_snapshot(key).is_some());
-        let expected = referenced(&state, &names);
+        let expected = referenced_objects(&state, &names);
         let lost: Vec<_> = expected.difference(&others).collect();
         let left: Vec<_> = others.difference(&expected).collect();
         ensure!(lost.is_empty(), "referenced objects are missing: {lost:?}");
@@ -219,7 +221,11 @@ impl Churn {
         let newest = names.snapshot(newest.epoch, newest.index, newest.term, newest.r);
         ensure!(snapshots.contains(&newest) && snapshots.len() <= 3, "{newest}, {snapshots:?}");
         let left = others.len() + snapshots.len();
-        Ok(ChurnStats { gone: self.seen.len().saturating_sub(left), left, crashes: self.crashes })
+        Ok(ChurnStats {
+            deleted_objects: self.observed_objects.len().saturating_sub(left),
+            remaining_objects: left,
+            crashes: self.crashes,
+        })
     }
 }
 

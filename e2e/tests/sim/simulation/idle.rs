@@ -15,35 +15,35 @@ use tokio::time::{Instant, sleep};
 
 use super::admin::{self, LEDGER, ORDERS, POLL_INTERVAL, STREAMS};
 use super::application::Application;
-use super::machine::{Machine, WRITER};
+use super::machine::{Machine, WRITER_ADDRESS};
 use super::network::Network;
 use super::objects;
 use super::plan::{SimPlan, WriterSizes};
 use super::pusher::Pusher;
 
 /// The time after the last append within which chunks, checkpoints and snapshots are complete.
-const QUIET_AFTER: Duration = Duration::from_secs(600);
+const SETTLE_TIME: Duration = Duration::from_secs(600);
 
 /// How long an idle Writer is observed. It appends a time entry an hour after the last entry, and
 /// checks for that every ten minutes.
-const WATCHED: Duration = Duration::from_secs(72 * 60);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(72 * 60);
 
 /// The default age at which a chunk is sealed.
 const CHUNK_AGE: Duration = Duration::from_secs(600);
 
 /// The number of records per append.
-const RECORDS: u64 = 16;
+const RECORDS_PER_APPEND: u64 = 16;
 
 /// Observes a Writer that receives no calls and returns its number of object store requests.
 ///
 /// # Errors
 /// Fails unless it appends exactly one entry, writes at most one checkpoint and changes no object.
-pub(super) async fn idle(machine: &mut Machine) -> anyhow::Result<u64> {
+pub(super) async fn observe_idle_writer(machine: &mut Machine) -> anyhow::Result<u64> {
     let (operations, store) = (machine.disk.operations(), Arc::clone(&machine.store));
     let (changes, calls, last) = (store.changes(), store.calls(), last_entry(machine)?);
     tokio::select! {
         ended = machine.wait_for_exit() => bail!("the Writer exited: {:?}", ended?),
-        () = sleep(WATCHED) => {}
+        () = sleep(OBSERVATION_PERIOD) => {}
     }
     let entries = last_entry(machine)? - last;
     ensure!(entries == 1, "an idle Writer appended {entries} entries");
@@ -63,30 +63,30 @@ fn last_entry(machine: &Machine) -> anyhow::Result<u64> {
     Ok(state.applied().map_or(0, |applied| applied.index))
 }
 
-/// Delivers a few records, lets the system settle, and then runs [`idle`].
+/// Delivers a few records, lets the system settle, and then runs [`observe_idle_writer`].
 pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let plan = SimPlan::draw(&mut rng);
+    let plan = SimPlan::random(&mut rng);
     let network = Network::new(rng.random(), plan.latency_max);
     let mut machine = Machine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
     let recorder = Arc::new(Recorder::start());
     let mut application = Application::new(&recorder, &network, rng.random());
     let mut pusher =
-        Pusher::new(0, vec![WRITER.to_owned()], &network, &machine.store, rng.random());
+        Pusher::new(0, vec![WRITER_ADDRESS.to_owned()], &network, &machine.store, rng.random());
     machine.start();
     admin::bootstrap(&network, DeliveryMode::Exclusive).await?;
     application.start();
     pusher.start()?;
     for stream in STREAMS {
-        admin::append(&network, stream, 0..RECORDS, 100).await?;
+        admin::append(&network, stream, 0..RECORDS_PER_APPEND, 100).await?;
         // The pusher stays attached and keeps reporting its position.
-        while application.database().position(stream)? != Some(RECORDS) {
+        while application.database().position(stream)? != Some(RECORDS_PER_APPEND) {
             sleep(POLL_INTERVAL).await;
         }
     }
-    sleep(QUIET_AFTER).await;
+    sleep(SETTLE_TIME).await;
     ensure!(has_snapshot(&machine.store), "no snapshot is published");
-    idle(&mut machine).await
+    observe_idle_writer(&mut machine).await
 }
 
 /// Appends to one stream until a snapshot is published, while the only record of another stream is
@@ -111,10 +111,10 @@ pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
     admin::append(&network, LEDGER, 0..1, 100).await?;
     let (started, mut next, mut used_max) = (Instant::now(), 1, 0);
     while !has_snapshot(&machine.store) {
-        admin::append(&network, ORDERS, next..next + RECORDS, 1_000).await?;
-        next += RECORDS;
+        admin::append(&network, ORDERS, next..next + RECORDS_PER_APPEND, 1_000).await?;
+        next += RECORDS_PER_APPEND;
         sleep(POLL_INTERVAL).await;
-        let info = admin::info_of_writer(&network).await?;
+        let info = admin::writer_info(&network).await?;
         used_max = used_max.max(100 * info.wal_bytes / info.wal_bytes_max);
         ensure!(started.elapsed() < CHUNK_AGE, "no snapshot was published in time");
     }

@@ -37,8 +37,8 @@ use super::plan::WriterSizes;
 
 /// The addresses of the Writer's stream API and Admin service, for the calls of `admin`. They are
 /// routed to the leader, as by a load balancer with a health check.
-pub(super) const WRITER: &str = "writer:7400";
-pub(super) const ADMIN: &str = "writer:7402";
+pub(super) const WRITER_ADDRESS: &str = "writer:7400";
+pub(super) const ADMIN_ADDRESS: &str = "writer:7402";
 
 /// The interval of the load balancer's health check.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -52,15 +52,15 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    pub(super) fn of(index: usize) -> Self {
+    pub(super) fn for_replica(index: usize) -> Self {
         let [writer, raft, admin] = [7400, 7401, 7402].map(|port| format!("writer-{index}:{port}"));
         Self { writer, raft, admin }
     }
 
-    /// Routes new connections for [`WRITER`] and [`ADMIN`] to this replica.
-    fn attract_clients(&self, network: &Network) {
-        network.route(WRITER, &self.writer);
-        network.route(ADMIN, &self.admin);
+    /// Routes new connections for [`WRITER_ADDRESS`] and [`ADMIN_ADDRESS`] to this replica.
+    fn route_clients_here(&self, network: &Network) {
+        network.route(WRITER_ADDRESS, &self.writer);
+        network.route(ADMIN_ADDRESS, &self.admin);
     }
 }
 
@@ -112,12 +112,18 @@ pub(super) struct Machine {
 impl Machine {
     /// Creates the machine of the first or only replica.
     pub(super) fn new(sizes: &WriterSizes, network: &Network, seed: u64) -> anyhow::Result<Self> {
-        Ok(Self::with(0, config(sizes)?, KeyFile::new(seed)?, network, seed))
+        Ok(Self::from_parts(0, config(sizes)?, KeyFile::new(seed)?, network, seed))
     }
 
-    fn with(index: usize, config: Config, key_file: KeyFile, network: &Network, seed: u64) -> Self {
+    fn from_parts(
+        index: usize,
+        config: Config,
+        key_file: KeyFile,
+        network: &Network,
+        seed: u64,
+    ) -> Self {
         if index == 0 {
-            Addresses::of(index).attract_clients(network);
+            Addresses::for_replica(index).route_clients_here(network);
         }
         let disk = SimDisk::new();
         Self {
@@ -143,23 +149,24 @@ impl Machine {
 
     /// Creates a second machine with this disk that shares the object store, keys and wall clock.
     /// It has a separate network, so no client calls its Writer.
-    pub(super) fn second(&mut self, disk: SimDisk) -> anyhow::Result<Self> {
+    pub(super) fn second_writer(&mut self, disk: SimDisk) -> anyhow::Result<Self> {
         let seed = self.rng.random();
         let network = Network::new(seed, Duration::ZERO);
-        let second = Self::with(0, self.config.clone(), self.key_file.copy()?, &network, seed);
+        let second =
+            Self::from_parts(0, self.config.clone(), self.key_file.copy()?, &network, seed);
         Ok(Self { disk, store: Arc::clone(&self.store), clock: Arc::clone(&self.clock), ..second })
     }
 
     /// Creates the machine of another replica, with the same object store and keys.
     pub(super) fn peer(&mut self, index: usize) -> anyhow::Result<Self> {
         let (config, key_file) = (self.config.clone(), self.key_file.copy()?);
-        let peer = Self::with(index, config, key_file, &self.network, self.rng.random());
+        let peer = Self::from_parts(index, config, key_file, &self.network, self.rng.random());
         Ok(Self { store: Arc::clone(&self.store), ..peer })
     }
 
     /// Configures this machine as one of several replicas, with a Raft port and the production
     /// timers.
-    pub(super) fn replicate(&mut self, observer: &Observer) {
+    pub(super) fn enable_replication(&mut self, observer: &Observer) {
         self.config.timing = Timing::new(ELECTION_TIMEOUT);
         self.observer = Some(observer.clone());
     }
@@ -217,10 +224,10 @@ impl Machine {
         self.is_frozen = watch::Sender::default();
         let phase = watch::Sender::default();
         self.phase = phase.subscribe();
-        let (host, addresses) = (self.host(), Addresses::of(self.index));
+        let (host, addresses) = (self.host(), Addresses::for_replica(self.index));
         let raft = self.observer.is_some().then(|| RaftPort {
             accept: self.network.listen(host, &addresses.raft),
-            connect: self.network.from(host),
+            connect: self.network.connector(host),
             identity: None,
         });
         let (store, is_frozen) = (Arc::clone(&self.store), self.is_frozen.subscribe());
@@ -258,7 +265,7 @@ impl Machine {
 
     /// Returns the replica, unless it is down, starting or stopping.
     pub(super) fn member(&self) -> Option<Arc<Member>> {
-        serving(&self.phase).filter(|_| !self.shutdown.is_cancelled())
+        serving_member(&self.phase).filter(|_| !self.shutdown.is_cancelled())
     }
 
     /// Freezes or resumes the network, the log and the object store calls of the process. Unlike
@@ -290,7 +297,7 @@ impl Machine {
         if let Some((_, ended)) = self.runs.last_mut() {
             ended.get_or_insert_with(Instant::now);
         }
-        self.network.cut_off(self.host());
+        self.network.close_host(self.host());
         self.operations.extend(self.disk.trace());
         let left = match crash {
             Crash::Kill => self.disk.after_kill(),
@@ -312,7 +319,7 @@ impl Machine {
     }
 
     /// Returns how long Writers have been running since `since`, by the monotonic clock.
-    pub(super) fn ran_since(&self, since: Instant) -> Duration {
+    pub(super) fn uptime_since(&self, since: Instant) -> Duration {
         let runs = self.runs.iter().map(|(started, ended)| {
             let ended = ended.unwrap_or_else(Instant::now);
             ended.saturating_duration_since(since.max(*started))
@@ -323,7 +330,7 @@ impl Machine {
     /// Returns whether a Writer has run for long enough to delete trimmed or orphaned chunks.
     pub(super) fn may_delete_chunks(&self) -> bool {
         let wait = self.config.chunks.delete_wait.min(self.config.chunks.orphan_age);
-        self.runs.first().is_some_and(|(started, _)| self.ran_since(*started) >= wait)
+        self.runs.first().is_some_and(|(started, _)| self.uptime_since(*started) >= wait)
     }
 
     /// Returns the disk operations of all processes so far.
@@ -334,24 +341,24 @@ impl Machine {
     }
 
     /// Makes one of the next disk operations fail.
-    pub(super) fn fail_soon(&mut self) {
-        let operation = self.soon();
+    pub(super) fn schedule_disk_failure(&mut self) {
+        let operation = self.random_upcoming_operation();
         self.disk.fail_at(operation, io::ErrorKind::Other);
     }
 
     /// Makes all disk operations fail, starting with one of the next, as in a crash.
-    pub(super) fn crash_soon(&mut self) {
-        let operation = self.soon();
+    pub(super) fn schedule_disk_crash(&mut self) {
+        let operation = self.random_upcoming_operation();
         self.disk.crash_at(operation);
     }
 
-    fn soon(&mut self) -> usize {
+    fn random_upcoming_operation(&mut self) -> usize {
         self.disk.operations() + self.rng.random_range(0..30)
     }
 }
 
 /// Returns the member of a process that is serving.
-pub(super) fn serving(phase: &watch::Receiver<MemberPhase>) -> Option<Arc<Member>> {
+pub(super) fn serving_member(phase: &watch::Receiver<MemberPhase>) -> Option<Arc<Member>> {
     match &*phase.borrow() {
         MemberPhase::Serving(member) => Some(Arc::clone(member)),
         MemberPhase::Empty | MemberPhase::Starting(_) => None,
@@ -361,14 +368,14 @@ pub(super) fn serving(phase: &watch::Receiver<MemberPhase>) -> Option<Arc<Member
 /// Routes clients to a replica while it reports that it is the leader, and disconnects them once it
 /// knows another leader.
 async fn balance_clients(network: Network, index: usize, phase: watch::Receiver<MemberPhase>) {
-    let (host, addresses) = (Host::Writer(index), Addresses::of(index));
+    let (host, addresses) = (Host::Writer(index), Addresses::for_replica(index));
     loop {
         sleep(HEALTH_CHECK_INTERVAL).await;
-        match serving(&phase).map(|member| member.consensus.status().role) {
-            Some(Role::Leader) => addresses.attract_clients(&network),
+        match serving_member(&phase).map(|member| member.consensus.status().role) {
+            Some(Role::Leader) => addresses.route_clients_here(&network),
             Some(Role::Follower) => {
-                network.disconnect(WRITER, host);
-                network.disconnect(ADMIN, host);
+                network.disconnect(WRITER_ADDRESS, host);
+                network.disconnect(ADMIN_ADDRESS, host);
             }
             Some(Role::Leaderless) | None => {}
         }
@@ -522,7 +529,7 @@ impl KeyFile {
     }
 
     /// Removes all keys except the newest.
-    pub(super) fn forget_old(&mut self) -> anyhow::Result<()> {
+    pub(super) fn remove_old_keys(&mut self) -> anyhow::Result<()> {
         self.keys.drain(..self.keys.len() - 1);
         self.write()
     }

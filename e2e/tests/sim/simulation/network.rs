@@ -47,12 +47,12 @@ struct NetworkState {
     routes: BTreeMap<String, String>,
     links: watch::Sender<Links>,
     /// How often the process of each host has died.
-    deaths: BTreeMap<Host, u64>,
+    incarnations: BTreeMap<Host, u64>,
     open: Vec<Connection>,
     /// The tasks that relay bytes between the two ends of each connection.
     relays: JoinSet<()>,
     /// The number of connections that were ever opened.
-    opened: u64,
+    connection_count: u64,
     rng: StdRng,
     seed: u64,
     started: Instant,
@@ -90,8 +90,8 @@ impl NetworkState {
         self.open.extract_if(.., |open| is_closed(open)).for_each(|closed| closed.relay.abort());
     }
 
-    fn deaths(&self, host: Host) -> u64 {
-        self.deaths.get(&host).copied().unwrap_or(0)
+    fn incarnation(&self, host: Host) -> u64 {
+        self.incarnations.get(&host).copied().unwrap_or(0)
     }
 }
 
@@ -101,10 +101,10 @@ impl Network {
             listeners: BTreeMap::new(),
             routes: BTreeMap::new(),
             links: watch::Sender::default(),
-            deaths: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             open: Vec::new(),
             relays: JoinSet::new(),
-            opened: 0,
+            connection_count: 0,
             rng: StdRng::seed_from_u64(seed),
             seed,
             started: Instant::now(),
@@ -114,23 +114,27 @@ impl Network {
     }
 
     /// Returns a connector for the current process of `host`.
-    pub(super) fn from(&self, host: Host) -> Arc<dyn Connect> {
-        Arc::new(Caller { host, deaths: self.0.lock().deaths(host), network: self.clone() })
+    pub(super) fn connector(&self, host: Host) -> Arc<dyn Connect> {
+        Arc::new(SimConnector {
+            host,
+            incarnation: self.0.lock().incarnation(host),
+            network: self.clone(),
+        })
     }
 
     /// Listens on `address`, replacing any previous listener.
     pub(super) fn listen(&self, host: Host, address: &str) -> Box<dyn Accept> {
         let (sender, receiver) = mpsc::channel(BACKLOG);
         self.0.lock().listeners.insert(address.to_owned(), (host, sender));
-        Box::new(Listener(sync::Mutex::new(receiver)))
+        Box::new(SimListener(sync::Mutex::new(receiver)))
     }
 
     /// Closes all listeners and connections of a host, as a crash would. Bytes in flight are lost,
     /// and remaining tasks of the process cannot reconnect.
-    pub(super) fn cut_off(&self, host: Host) {
+    pub(super) fn close_host(&self, host: Host) {
         let mut inner = self.0.lock();
         inner.listeners.retain(|_, (at, _)| *at != host);
-        *inner.deaths.entry(host).or_default() += 1;
+        *inner.incarnations.entry(host).or_default() += 1;
         inner.close(|connection| connection.ends.contains(&host));
     }
 
@@ -150,7 +154,7 @@ impl Network {
     }
 
     /// Drops the packets in both directions, until [`Network::heal`].
-    pub(super) fn separate(&self, one: Host, other: Host) {
+    pub(super) fn partition(&self, one: Host, other: Host) {
         self.block(one, other);
         self.block(other, one);
     }
@@ -168,7 +172,7 @@ impl Network {
     }
 
     /// Breaks a random connection. Returns `false` if there is none.
-    pub(super) fn cut_one(&self) -> bool {
+    pub(super) fn break_random_connection(&self) -> bool {
         let mut inner = self.0.lock();
         inner.open.retain(|connection| !connection.relay.is_finished());
         if inner.open.is_empty() {
@@ -181,7 +185,7 @@ impl Network {
     }
 
     /// Delays all traffic for a while. Nothing is lost unless a peer times out.
-    pub(super) fn hold(&self, time: Duration) {
+    pub(super) fn stall(&self, time: Duration) {
         self.0.lock().held_until = Instant::now() + time;
     }
 
@@ -190,7 +194,7 @@ impl Network {
     /// The latency depends only on the seed, the direction and the time. h2 forgets an abandoned
     /// call after one second of real time and then responds to late frames, so a slow machine has
     /// more transfers. These must not change the latency of others.
-    fn arrival(&self, direction: (u64, bool)) -> Instant {
+    fn arrival_time(&self, direction: (u64, bool)) -> Instant {
         let (inner, now) = (self.0.lock(), Instant::now());
         let mut hasher = DefaultHasher::new();
         (inner.seed, direction, now.duration_since(inner.started)).hash(&mut hasher);
@@ -216,7 +220,7 @@ impl Network {
     ) {
         let mut buffer = vec![0; PIPE_BYTES];
         while let Ok(len) = from.read(&mut buffer).await {
-            let arrival = self.arrival(direction);
+            let arrival = self.arrival_time(direction);
             if arrival > Instant::now() {
                 sleep_until(arrival).await;
             }
@@ -231,15 +235,15 @@ impl Network {
     }
 }
 
-struct Caller {
+struct SimConnector {
     host: Host,
     /// The number of the host's processes that died before the caller's.
-    deaths: u64,
+    incarnation: u64,
     network: Network,
 }
 
 #[tonic::async_trait]
-impl Connect for Caller {
+impl Connect for SimConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         let (at, listener) = {
@@ -250,7 +254,7 @@ impl Connect for Caller {
         let (outward, back) = ([self.host, at], [at, self.host]);
         self.network.wait_open(outward).await;
         self.network.wait_open(back).await;
-        if self.network.0.lock().deaths(self.host) != self.deaths {
+        if self.network.0.lock().incarnation(self.host) != self.incarnation {
             return Err(refused());
         }
         let (here, near) = duplex(PIPE_BYTES);
@@ -259,8 +263,8 @@ impl Connect for Caller {
             let network = self.network.clone();
             let mut inner = self.network.0.lock();
             while inner.relays.try_join_next().is_some() {}
-            inner.opened += 1;
-            let number = inner.opened;
+            inner.connection_count += 1;
+            let number = inner.connection_count;
             let relay = inner.relays.spawn(async move {
                 let ((near_read, near_write), (far_read, far_write)) = (split(near), split(far));
                 tokio::join!(
@@ -275,10 +279,10 @@ impl Connect for Caller {
     }
 }
 
-struct Listener(sync::Mutex<mpsc::Receiver<DuplexStream>>);
+struct SimListener(sync::Mutex<mpsc::Receiver<DuplexStream>>);
 
 #[tonic::async_trait]
-impl Accept for Listener {
+impl Accept for SimListener {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self.0.lock().await.recv().await {
             Some(io) => {

@@ -12,15 +12,15 @@ use pyramid_writer::objects::checkpoint;
 use pyramid_writer::state::State;
 use pyramid_writer::state::entry::Entry;
 
-use super::admin::CLUSTER;
+use super::admin::CLUSTER_ID;
 use super::machine::Machine;
 
 pub(super) fn names() -> anyhow::Result<ObjectNames> {
-    Ok(ObjectNames::new("", ClusterId::new(CLUSTER))?)
+    Ok(ObjectNames::new("", ClusterId::new(CLUSTER_ID))?)
 }
 
 /// Returns all objects that a state references, except snapshots.
-pub(super) fn referenced(state: &State, names: &ObjectNames) -> BTreeSet<ObjectKey> {
+pub(super) fn referenced_objects(state: &State, names: &ObjectNames) -> BTreeSet<ObjectKey> {
     let mut keys = BTreeSet::from([names.cluster_file()]);
     for stream in state.streams() {
         keys.extend(stream.key_object_r.map(|r| names.key_object(stream.id, r)));
@@ -38,7 +38,7 @@ pub(super) fn recovered_state(machine: &Machine) -> anyhow::Result<Option<State>
     let directory = DataDir::open(Arc::new(disk))?;
     let DataDirState::Member(identity) = directory.contents() else { return Ok(None) };
     let disk = directory.disk();
-    let newest = checkpoint::find(&**disk, &CLUSTER)?.newest;
+    let newest = checkpoint::find(&**disk, &CLUSTER_ID)?.newest;
     let (base, state) = newest.map(|newest| (newest.base, newest.image.state)).unzip();
     let (wal, ..) = Wal::open_driven(Arc::clone(disk), machine.wal, &identity, base.as_ref())?;
     let mut state: State = state.unwrap_or_default();
@@ -50,9 +50,12 @@ pub(super) fn recovered_state(machine: &Machine) -> anyhow::Result<Option<State>
 }
 
 /// Returns the objects that a state references but the object store lacks.
-pub(super) fn missing(state: &State, store: &MemoryStore) -> anyhow::Result<BTreeSet<ObjectKey>> {
+pub(super) fn missing_objects(
+    state: &State,
+    store: &MemoryStore,
+) -> anyhow::Result<BTreeSet<ObjectKey>> {
     let names = names()?;
-    let mut missing = referenced(state, &names);
+    let mut missing = referenced_objects(state, &names);
     if !state.has_objects() {
         missing.remove(&names.cluster_file());
     }

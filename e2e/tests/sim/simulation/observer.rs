@@ -18,7 +18,7 @@ use pyramid_writer::state::State;
 use pyramid_writer::state::entry::Entry;
 use tokio::sync::watch;
 
-use super::machine::{WallClock, serving};
+use super::machine::{WallClock, serving_member};
 
 /// A leader may use its own clock while that is up to a second ahead. The rest is for rounding.
 const CLOCK_TOLERANCE_MS: u64 = 1_010;
@@ -59,7 +59,7 @@ impl Observer {
     /// Checks one process of the replica with this index, until the task is dropped.
     pub(super) async fn follow(self, index: usize, mut phase: watch::Receiver<MemberPhase>) {
         let member = loop {
-            if let Some(member) = serving(&phase) {
+            if let Some(member) = serving_member(&phase) {
                 break member;
             }
             if phase.changed().await.is_err() {

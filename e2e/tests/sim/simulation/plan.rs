@@ -26,11 +26,11 @@ pub(crate) enum Fault {
     /// The Writer's wall clock jumps by minutes or hours, forward or back.
     ClockJump,
     /// Object store calls are delayed, or fail before or after taking effect.
-    Store,
+    StoreFailure,
     /// A connection breaks, and its bytes in flight are lost.
-    CutConnection,
+    BrokenConnection,
     /// The network delivers nothing for a while.
-    HeldNetwork,
+    StalledNetwork,
     /// A pusher is killed or stopped gracefully.
     KillPusher,
     /// The application dies in the middle of a transaction.
@@ -38,7 +38,7 @@ pub(crate) enum Fault {
     /// The application dies, and its database is lost.
     LostDatabase,
     /// The key-encryption key is rotated, which is not a failure.
-    NewKek,
+    KekRotation,
     /// All replicas lose power at once.
     KillAll,
     /// A replica's network, log and object store calls freeze for a while.
@@ -64,8 +64,8 @@ impl Fault {
         Self::FailingDisk,
         Self::FullDisk,
         Self::ClockJump,
-        Self::Store,
-        Self::CutConnection,
+        Self::StoreFailure,
+        Self::BrokenConnection,
         Self::KillPusher,
         Self::KillAll,
         Self::Pause,
@@ -84,13 +84,13 @@ impl Fault {
         Self::FailingDisk,
         Self::FullDisk,
         Self::ClockJump,
-        Self::Store,
-        Self::CutConnection,
-        Self::HeldNetwork,
+        Self::StoreFailure,
+        Self::BrokenConnection,
+        Self::StalledNetwork,
         Self::KillPusher,
         Self::KillApplication,
         Self::LostDatabase,
-        Self::NewKek,
+        Self::KekRotation,
     ];
 }
 
@@ -127,7 +127,7 @@ impl Scenario {
         Self::PoisonRecord,
     ];
 
-    fn draw(rng: &mut StdRng) -> Self {
+    fn random(rng: &mut StdRng) -> Self {
         match rng.random_range(0..5) {
             0 => Self::MaxAge,
             1 => Self::CopiedVolume,
@@ -174,8 +174,8 @@ pub(super) struct SimPlan {
 
 impl SimPlan {
     /// Generates a random plan for a Writer with this many replicas.
-    pub(super) fn draw_for(replicas: usize, rng: &mut StdRng) -> Self {
-        let single = Self::draw(rng);
+    pub(super) fn random_with_replicas(replicas: usize, rng: &mut StdRng) -> Self {
+        let single = Self::random(rng);
         if replicas == 1 {
             return single;
         }
@@ -193,8 +193,8 @@ impl SimPlan {
     }
 
     /// Generates a random plan for a single replica.
-    pub(super) fn draw(rng: &mut StdRng) -> Self {
-        let faults = Fault::SINGLE.into_iter().filter(|_| rng.random()).collect();
+    pub(super) fn random(rng: &mut StdRng) -> Self {
+        let faults = Fault::SINGLE_REPLICA.into_iter().filter(|_| rng.random()).collect();
         let segment_bytes = 4096 * rng.random_range(16..64);
         Self {
             replicas: 1,
@@ -213,7 +213,7 @@ impl SimPlan {
                 chunk_bytes: rng.random_range(500..10_000),
                 chunk_age: Duration::from_millis(rng.random_range(100..3_000)),
             },
-            scenario: Scenario::draw(rng),
+            scenario: Scenario::random(rng),
         }
     }
 }

@@ -23,7 +23,7 @@ use super::network::{Host, Network};
 pub(super) const PODS_MAX: usize = 2;
 
 /// Returns the address of a pod's local service. All pods share one network, so the ports differ.
-pub(super) fn local(pod: usize) -> String {
+pub(super) fn local_address(pod: usize) -> String {
     format!("127.0.0.1:{}", 7410 + pod)
 }
 
@@ -85,13 +85,13 @@ impl Pusher {
             },
         };
         let environment = Environment {
-            connect: self.network.from(host),
-            connect_application: self.network.from(host),
+            connect: self.network.connector(host),
+            connect_application: self.network.connector(host),
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             fetcher: self.fetcher.clone(),
             tls: None,
         };
-        let local = local(self.pod);
+        let local = local_address(self.pod);
         let local = Some((local.parse()?, self.network.listen(host, &local)));
         let (ready, _receiver) = oneshot::channel();
         let ports = Ports { local, ops: None };
@@ -110,7 +110,7 @@ impl Pusher {
     pub(super) fn kill(&mut self) {
         self.running.abort_all();
         self.running = JoinSet::new();
-        self.network.cut_off(Host::Pusher(self.pod));
+        self.network.close_host(Host::Pusher(self.pod));
     }
 }
 
@@ -119,7 +119,7 @@ pub(super) async fn wait_for_exit(pushers: &mut [Pusher]) -> anyhow::Result<()> 
     poll_fn(|context| {
         for pusher in pushers.iter_mut() {
             if let Poll::Ready(Some(ended)) = pusher.running.poll_join_next(context) {
-                pusher.network.cut_off(Host::Pusher(pusher.pod));
+                pusher.network.close_host(Host::Pusher(pusher.pod));
                 let is_requested = pusher.shutdown.is_cancelled() && matches!(ended, Ok(Ok(())));
                 let result = is_requested.then_some(()).ok_or_else(|| {
                     anyhow::anyhow!("the pusher of pod {} stopped: {ended:?}", pusher.pod)

@@ -12,7 +12,7 @@ use pyramid_writer::replica;
 use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep};
 
-use super::admin::{self, CLUSTER, POLL_INTERVAL};
+use super::admin::{self, CLUSTER_ID, POLL_INTERVAL};
 use super::machine::{Addresses, Crash, Machine};
 use super::network::{Host, Network};
 use super::objects;
@@ -51,7 +51,7 @@ impl Replicas {
         let clocks = machines.iter().map(|machine| Arc::clone(&machine.clock)).collect();
         let observer = (count > 1).then(|| Observer::new(clocks));
         if let Some(observer) = &observer {
-            machines.iter_mut().for_each(|machine| machine.replicate(observer));
+            machines.iter_mut().for_each(|machine| machine.enable_replication(observer));
         }
         Ok(Self { store, machines, network: network.clone(), observer })
     }
@@ -64,7 +64,7 @@ impl Replicas {
         let (network, count) = (self.network.clone(), self.len());
         async move {
             if count > 1 {
-                found(&network, count).await?;
+                bootstrap_voters(&network, count).await?;
             }
             admin::bootstrap(&network, mode).await
         }
@@ -87,7 +87,7 @@ impl Replicas {
 
     /// Returns the address of each replica's stream API.
     pub(super) fn addresses(&self) -> Vec<String> {
-        (0..self.len()).map(|index| Addresses::of(index).writer).collect()
+        (0..self.len()).map(|index| Addresses::for_replica(index).writer).collect()
     }
 
     /// Returns the indexes of all replicas but one.
@@ -98,8 +98,8 @@ impl Replicas {
     /// Routes the Raft address of one replica to the replica `to`, and breaks the connections to
     /// the first. Like a corrected DNS record, this leaves connections to other replicas open.
     pub(super) fn route_raft(&self, index: usize, to: usize) {
-        let address = Addresses::of(index).raft;
-        self.network.route(&address, &Addresses::of(to).raft);
+        let address = Addresses::for_replica(index).raft;
+        self.network.route(&address, &Addresses::for_replica(to).raft);
         if to != index {
             self.network.disconnect(&address, Host::Writer(index));
         }
@@ -148,20 +148,20 @@ impl Replicas {
     }
 
     /// Returns an upper bound for the Writer's uptime since `since`.
-    pub(super) fn ran_since(&self, since: Instant) -> Duration {
-        let total: Duration = self.iter().map(|machine| machine.ran_since(since)).sum();
+    pub(super) fn uptime_since(&self, since: Instant) -> Duration {
+        let total: Duration = self.iter().map(|machine| machine.uptime_since(since)).sum();
         total.min(since.elapsed())
     }
 }
 
 /// Makes `count` replicas the voters of a new cluster, retrying until that has succeeded.
-async fn found(network: &Network, count: usize) -> anyhow::Result<()> {
+async fn bootstrap_voters(network: &Network, count: usize) -> anyhow::Result<()> {
     let mut voters = Vec::new();
-    for Addresses { writer, raft, admin } in (0..count).map(Addresses::of) {
+    for Addresses { writer, raft, admin } in (0..count).map(Addresses::for_replica) {
         let admin = admin::admin_at(network, &admin)?;
         voters.push(NewReplica { admin, raft_address: raft, writer_address: writer });
     }
-    while replicas::bootstrap(CLUSTER, &mut voters).await.is_err() {
+    while replicas::bootstrap(CLUSTER_ID, &mut voters).await.is_err() {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())

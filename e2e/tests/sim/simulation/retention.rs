@@ -10,7 +10,7 @@ use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::admin::{self, POLL_INTERVAL, VISITS, VISITS_MAX_AGE};
+use super::admin::{self, POLL_INTERVAL, RETENTION_MAX_AGE, RETENTION_STREAM};
 use super::network::Network;
 use super::replicas::Replicas;
 
@@ -18,7 +18,7 @@ use super::replicas::Replicas;
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The tolerance for the log's millisecond timestamps, which are rounded at each Writer start.
-const ROUNDING: Duration = Duration::from_millis(50);
+const ROUNDING_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// The length of a record's value.
 const VALUE_BYTES: usize = 100;
@@ -37,7 +37,7 @@ impl RetentionTracker {
         let mut number = 0;
         while !stop.is_cancelled() {
             let sent = Instant::now();
-            let append = admin::append(&network, VISITS, number..number + 1, VALUE_BYTES);
+            let append = admin::append(&network, RETENTION_STREAM, number..number + 1, VALUE_BYTES);
             if let Ok(Ok(next_offset)) = timeout(APPEND_TIMEOUT, append).await {
                 self.0.lock().push((sent, next_offset - 1));
             }
@@ -49,27 +49,27 @@ impl RetentionTracker {
 
     /// Checks that no record younger than the stream's maximum age has been trimmed.
     pub(super) fn check_age(&self, state: &State, writer: &Replicas) -> anyhow::Result<()> {
-        let stream = state.streams().find(|stream| stream.name.as_str() == VISITS);
+        let stream = state.streams().find(|stream| stream.name.as_str() == RETENTION_STREAM);
         let first_offset = stream.map_or(0, |stream| stream.first.get());
         let records = self.0.lock();
         // All records before this one are older.
         let newest_gone = records.iter().rev().find(|(_, offset)| *offset < first_offset);
         let Some((sent, offset)) = newest_gone else { return Ok(()) };
-        let age = writer.ran_since(*sent);
+        let age = writer.uptime_since(*sent);
         ensure!(
-            age + ROUNDING >= VISITS_MAX_AGE,
-            "record {offset} of {VISITS} was trimmed after the Writer ran for {age:?}, but the \
-             retention is {VISITS_MAX_AGE:?}"
+            age + ROUNDING_TOLERANCE >= RETENTION_MAX_AGE,
+            "record {offset} of {RETENTION_STREAM} was trimmed after the Writer ran for {age:?}, but the \
+             retention is {RETENTION_MAX_AGE:?}"
         );
         Ok(())
     }
 
     /// Waits until all records far older than the stream's maximum age have been trimmed.
     pub(super) async fn expire(&self, network: &Network) -> anyhow::Result<()> {
-        let is_old = |sent: &Instant| sent.elapsed() >= 2 * VISITS_MAX_AGE;
+        let is_old = |sent: &Instant| sent.elapsed() >= 2 * RETENTION_MAX_AGE;
         let newest_old = self.0.lock().iter().rev().find(|(sent, _)| is_old(sent)).copied();
         let Some((_, offset)) = newest_old else { return Ok(()) };
-        while admin::info_of_stream(network, VISITS).await?.first_offset <= offset {
+        while admin::stream_info(network, RETENTION_STREAM).await?.first_offset <= offset {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())

@@ -16,7 +16,7 @@ use pyramid_writer::member::Member;
 use pyramid_writer::objects::checkpoint;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admin::{self, CLUSTER, ORDERS, POLL_INTERVAL};
+use super::admin::{self, CLUSTER_ID, ORDERS, POLL_INTERVAL};
 use super::machine::{Addresses, Crash, ELECTION_TIMEOUT, Machine};
 use super::network::{Host, Network};
 use super::plan::WriterSizes;
@@ -24,16 +24,16 @@ use super::replicas::Replicas;
 use super::run_simulated;
 
 /// The time limit for a failover. The first candidate may have the shorter log and lose.
-const FAILOVER: Duration = ELECTION_TIMEOUT.saturating_mul(10);
+const FAILOVER_TIMEOUT: Duration = ELECTION_TIMEOUT.saturating_mul(10);
 
 /// A delay that lets an entry be replicated and flushed, and is far shorter than the leader's
 /// lease.
-const MOMENT: Duration = Duration::from_millis(20);
+const REPLICATION_DELAY: Duration = Duration::from_millis(20);
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
 /// The sizes at which the Writer proposes no entries of its own.
-const QUIET: WriterSizes = WriterSizes {
+const QUIET_SIZES: WriterSizes = WriterSizes {
     segment_bytes: SEGMENT_BYTES,
     wal_bytes: 64 * SEGMENT_BYTES,
     checkpoint_bytes: 16 * SEGMENT_BYTES,
@@ -43,8 +43,11 @@ const QUIET: WriterSizes = WriterSizes {
 };
 
 /// The sizes at which checkpoints, snapshots and purges follow each other quickly.
-const BUSY: WriterSizes =
-    WriterSizes { wal_bytes: 16 * SEGMENT_BYTES, chunk_age: Duration::from_millis(300), ..QUIET };
+const BUSY_SIZES: WriterSizes = WriterSizes {
+    wal_bytes: 16 * SEGMENT_BYTES,
+    chunk_age: Duration::from_millis(300),
+    ..QUIET_SIZES
+};
 
 /// A bootstrapped Writer without any load.
 struct Script {
@@ -58,7 +61,7 @@ struct Script {
 }
 
 /// Runs a script on a new Writer with this many replicas.
-fn play(count: usize, sizes: &WriterSizes, script: impl AsyncFnOnce(&mut Script) -> Outcome) {
+fn run_script(count: usize, sizes: &WriterSizes, script: impl AsyncFnOnce(&mut Script) -> Outcome) {
     if std::env::var_os("PYRAMID_LOG").is_some() {
         crate::print_logs();
     }
@@ -86,7 +89,7 @@ impl Script {
         self.writer[index].member().expect("the replica is serving")
     }
 
-    fn applied(&self, index: usize) -> Option<LogId> {
+    fn last_applied(&self, index: usize) -> Option<LogId> {
         *self.member(index).view.progress().borrow()
     }
 
@@ -94,9 +97,9 @@ impl Script {
         self.writer[index].crash(Crash::LostCache);
     }
 
-    fn separate(&self, index: usize, others: &[usize]) {
+    fn partition(&self, index: usize, others: &[usize]) {
         for other in others {
-            self.network.separate(Host::Writer(index), Host::Writer(*other));
+            self.network.partition(Host::Writer(index), Host::Writer(*other));
         }
     }
 
@@ -110,10 +113,10 @@ impl Script {
 
     /// Waits for a condition, for as long as a failover may take.
     async fn wait_for(&mut self, what: &str, is_met: impl Fn(&Self) -> bool) -> Outcome {
-        let end = Instant::now() + FAILOVER;
+        let end = Instant::now() + FAILOVER_TIMEOUT;
         while !is_met(self) {
             ensure!(Instant::now() < end, "{what}: timed out{}", self.writer.describe());
-            self.advance(MOMENT).await?;
+            self.advance(REPLICATION_DELAY).await?;
         }
         Ok(())
     }
@@ -130,7 +133,9 @@ impl Script {
     /// Proposes an entry at the first leader, and returns its id without waiting for the commit.
     async fn propose(&self) -> Option<LogId> {
         let leader = self.member(self.leader);
-        drop(timeout(MOMENT, leader.appender.command(Command::SetTime(SetTime {}))).await);
+        drop(
+            timeout(REPLICATION_DELAY, leader.appender.command(Command::SetTime(SetTime {}))).await,
+        );
         leader.wal.log_state().last
     }
 
@@ -144,7 +149,7 @@ impl Script {
                 }
             }
         };
-        let next_offset = timeout(FAILOVER, appending).await.context("append a record")?;
+        let next_offset = timeout(FAILOVER_TIMEOUT, appending).await.context("append a record")?;
         ensure!(next_offset > self.acknowledged, "an acknowledged record is lost");
         self.acknowledged = next_offset;
         Ok(())
@@ -169,17 +174,17 @@ impl Script {
 /// openraft #1747: reads on the old leader succeeded, and their heartbeats prevented the election.
 #[test]
 fn reads_do_not_prolong_a_transfer_to_a_dead_replica() {
-    play(3, &QUIET, async |it| {
+    run_script(3, &QUIET_SIZES, async |it| {
         let (old, target) = (it.member(it.leader), it.followers[0]);
-        let (term, end) = (old.consensus.term(), Instant::now() + FAILOVER);
+        let (term, end) = (old.consensus.term(), Instant::now() + FAILOVER_TIMEOUT);
         it.kill(target);
-        drop(timeout(MOMENT, admin::transfer(&it.network, it.leader, target)).await);
+        drop(timeout(REPLICATION_DELAY, admin::transfer(&it.network, it.leader, target)).await);
         ensure!(old.consensus.leader_term().is_none(), "the transfer has not started");
         while old.consensus.term() == term {
-            let read = timeout(MOMENT, old.consensus.read_barrier()).await;
+            let read = timeout(REPLICATION_DELAY, old.consensus.read_barrier()).await;
             ensure!(!matches!(read, Ok(Ok(()))), "the old leader served a read");
-            ensure!(Instant::now() < end, "no election within {FAILOVER:?}");
-            it.advance(MOMENT).await?;
+            ensure!(Instant::now() < end, "no election within {FAILOVER_TIMEOUT:?}");
+            it.advance(REPLICATION_DELAY).await?;
         }
         it.append().await?;
         it.heal().await
@@ -189,7 +194,7 @@ fn reads_do_not_prolong_a_transfer_to_a_dead_replica() {
 /// openraft #2088: a transfer to a replica that lags leaves the cluster without a leader.
 #[test]
 fn transfer_to_a_lagging_replica_keeps_the_leader() {
-    play(3, &QUIET, async |it| {
+    run_script(3, &QUIET_SIZES, async |it| {
         let (leader, target) = (it.member(it.leader), it.followers[0]);
         let leadership = leader.appender.leadership().context("the leader does not serve")?;
         it.writer[target].disk.set_stalled(true);
@@ -206,14 +211,14 @@ fn transfer_to_a_lagging_replica_keeps_the_leader() {
 /// the other's pre-vote forever.
 #[test]
 fn longer_log_with_a_lower_term_wins_the_election() {
-    play(3, &QUIET, async |it| {
+    run_script(3, &QUIET_SIZES, async |it| {
         let (longer, higher, third) = (it.leader, it.followers[0], it.followers[1]);
         let term = it.member(longer).consensus.term();
-        it.separate(longer, &it.followers);
+        it.partition(longer, &it.followers);
         let last = it.propose().await;
         it.kill(longer);
         // The third replica cannot campaign, and it grants the pre-vote but never the vote.
-        it.network.route(&Addresses::of(higher).raft, "nowhere");
+        it.network.route(&Addresses::for_replica(higher).raft, "nowhere");
         it.writer[third].disk.set_stalled(true);
         it.wait_for("a campaign starts", |it| it.member(higher).consensus.term() > term).await?;
         it.kill(third);
@@ -229,7 +234,7 @@ fn longer_log_with_a_lower_term_wins_the_election() {
 /// openraft #1802: of five voters, two that advanced past each other counted as a majority.
 #[test]
 fn two_copies_of_five_do_not_commit_an_entry() {
-    play(5, &QUIET, async |it| {
+    run_script(5, &QUIET_SIZES, async |it| {
         let (leader, slow, late) = (it.leader, it.followers[0], it.followers[1]);
         for index in it.followers.clone().into_iter().skip(1) {
             it.kill(index);
@@ -245,8 +250,12 @@ fn two_copies_of_five_do_not_commit_an_entry() {
             it.writer[late].member().is_some_and(|late| *late.wal.flushed().borrow() == second)
         };
         it.wait_for("a third replica has both entries", has_both).await?;
-        it.advance(MOMENT).await?;
-        ensure!(first < second && it.applied(leader) == first, "{:?}", it.applied(leader));
+        it.advance(REPLICATION_DELAY).await?;
+        ensure!(
+            first < second && it.last_applied(leader) == first,
+            "{:?}",
+            it.last_applied(leader)
+        );
         it.heal().await
     });
 }
@@ -255,7 +264,7 @@ fn two_copies_of_five_do_not_commit_an_entry() {
 /// cannot be removed yet, so it is a change of leader that stops the replication.
 #[test]
 fn hung_follower_does_not_block_a_change_of_leader() {
-    play(3, &QUIET, async |it| {
+    run_script(3, &QUIET_SIZES, async |it| {
         let (hung, healthy) = (it.followers[0], it.followers[1]);
         it.writer[hung].set_paused(true);
         for (from, to) in [(it.leader, healthy), (healthy, it.leader)] {
@@ -271,10 +280,10 @@ fn hung_follower_does_not_block_a_change_of_leader() {
 /// snapshot is installed yet, so it is the new leader's log that replaces the entry.
 #[test]
 fn deposed_leader_drops_its_uncommitted_entries() {
-    play(3, &QUIET, async |it| {
-        it.separate(it.leader, &it.followers);
+    run_script(3, &QUIET_SIZES, async |it| {
+        it.partition(it.leader, &it.followers);
         let uncommitted = it.propose().await;
-        ensure!(uncommitted > it.applied(it.leader), "the entry was not proposed");
+        ensure!(uncommitted > it.last_applied(it.leader), "the entry was not proposed");
         it.wait_for_new_leader().await?;
         it.append().await?;
         it.heal().await?;
@@ -289,13 +298,13 @@ fn deposed_leader_drops_its_uncommitted_entries() {
 /// installed yet, so the attempt to send one must be reported on both sides.
 #[test]
 fn idle_leader_reports_a_follower_behind_its_purge() {
-    play(3, &BUSY, async |it| {
+    run_script(3, &BUSY_SIZES, async |it| {
         let (leader, behind) = (it.member(it.leader), it.followers[0]);
         let needed = it.member(behind).wal.log_state().last.map(|last| last.index + 1);
         it.kill(behind);
         while leader.wal.log_state().purged.map(|purged| purged.upto.index) <= needed {
             it.append().await?;
-            it.advance(MOMENT).await?;
+            it.advance(REPLICATION_DELAY).await?;
         }
         it.writer[behind].start();
         let is_reported = |it: &Script| {
@@ -312,9 +321,9 @@ fn idle_leader_reports_a_follower_behind_its_purge() {
 /// was part of the only majority.
 #[test]
 fn partly_connected_leader_does_not_block_the_election() {
-    play(5, &QUIET, async |it| {
+    run_script(5, &QUIET_SIZES, async |it| {
         it.kill(it.followers[0]);
-        it.separate(it.leader, &it.followers[2..]);
+        it.partition(it.leader, &it.followers[2..]);
         it.wait_for_new_leader().await?;
         it.append().await?;
         it.heal().await
@@ -325,7 +334,7 @@ fn partly_connected_leader_does_not_block_the_election() {
 /// once their addresses are corrected.
 #[test]
 fn replica_at_a_wrong_address_does_not_count_twice() {
-    play(5, &QUIET, async |it| {
+    run_script(5, &QUIET_SIZES, async |it| {
         let (survivor, dead) = (it.followers[0], it.followers[1..].to_vec());
         for index in dead {
             it.kill(index);
@@ -333,7 +342,7 @@ fn replica_at_a_wrong_address_does_not_count_twice() {
         }
         let entry = it.propose().await;
         it.advance(2 * ELECTION_TIMEOUT).await?;
-        ensure!(it.applied(it.leader) < entry, "two of five replicas committed an entry");
+        ensure!(it.last_applied(it.leader) < entry, "two of five replicas committed an entry");
         let errors = it.member(it.leader).consensus.peers().into_iter().filter_map(|it| it.error);
         let refusals = errors.filter(|error| error.contains("the address belongs to")).count();
         ensure!(refusals == 3, "{refusals} of 3 wrong addresses are reported");
@@ -345,12 +354,12 @@ fn replica_at_a_wrong_address_does_not_count_twice() {
 /// vote for a second leader in the same term.
 #[test]
 fn vote_that_is_not_durable_elects_no_leader() {
-    play(3, &QUIET, async |it| {
+    run_script(3, &QUIET_SIZES, async |it| {
         let (stalled, healthy) = (it.followers[0], it.followers[1]);
         let term = it.member(healthy).consensus.term();
         it.writer[stalled].disk.set_stalled(true);
         it.kill(it.leader);
-        it.advance(FAILOVER).await?;
+        it.advance(FAILOVER_TIMEOUT).await?;
         let votes = [stalled, healthy].map(|index| it.member(index).wal.log_state().vote.unwrap());
         let mut newer = votes.iter().filter(|vote| vote.term > term).peekable();
         ensure!(newer.peek().is_some(), "no campaign has started");
@@ -363,7 +372,7 @@ fn vote_that_is_not_durable_elects_no_leader() {
 /// Catches the planted bug `TrustsLeaderClock`, through the observer.
 #[test]
 fn fast_clock_of_a_new_leader_does_not_move_log_time() {
-    play(3, &QUIET, async |it| {
+    run_script(3, &QUIET_SIZES, async |it| {
         let fast = it.followers[0];
         it.writer[fast].clock.jump(23 * 3_600_000);
         admin::transfer(&it.network, it.leader, fast).await?;
@@ -377,16 +386,19 @@ fn fast_clock_of_a_new_leader_does_not_move_log_time() {
 /// has not flushed.
 #[test]
 fn checkpoint_is_never_ahead_of_the_local_log() {
-    play(3, &BUSY, async |it| {
+    run_script(3, &BUSY_SIZES, async |it| {
         // Let the background work finish, so that nothing else waits for the disk.
-        it.advance(4 * BUSY.chunk_age).await?;
+        it.advance(4 * BUSY_SIZES.chunk_age).await?;
         let (leader, disk) = (it.member(it.leader), it.writer[it.leader].disk.clone());
         disk.set_stalled(true);
         it.append().await?;
-        it.advance(3 * BUSY.chunk_age).await?;
+        it.advance(3 * BUSY_SIZES.chunk_age).await?;
         let flushed = *leader.wal.flushed().borrow();
-        ensure!(it.applied(it.leader) > flushed, "the leader has applied only flushed entries");
-        let covered = checkpoint::find(&disk, &CLUSTER)?.newest.map(|newest| newest.base.covers);
+        ensure!(
+            it.last_applied(it.leader) > flushed,
+            "the leader has applied only flushed entries"
+        );
+        let covered = checkpoint::find(&disk, &CLUSTER_ID)?.newest.map(|newest| newest.base.covers);
         ensure!(covered <= flushed, "a checkpoint covers {covered:?}, the log ends at {flushed:?}");
         it.kill(it.leader);
         it.heal().await

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use pyramid_e2e::check::{Loss, MinActivity, Report, check};
+use pyramid_e2e::check::{AllowedLoss, MinActivity, Report, check};
 use pyramid_e2e::history::{ReadPath, Recorder};
 use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, Endpoint, LoadGenerator, Service};
 use pyramid_e2e::readers::{ReaderConfig, SourceStream};
@@ -29,28 +29,28 @@ use super::application::{Application, Defect};
 use super::machine::{Crash, Machine};
 use super::network::{Host, Network};
 use super::plan::{Fault, Scenario, SimPlan};
-use super::pusher::{self, Pusher, fetcher, local};
+use super::pusher::{self, Pusher, fetcher, local_address};
 use super::replicas::Replicas;
 use super::retention::RetentionTracker;
 use super::{Trace, objects};
 
 /// The time limit for the bootstrap, including Writer crashes during it.
-const BOOTSTRAPPED_WITHIN: Duration = Duration::from_secs(60);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum downtime of a crashed process.
-const DOWN_MAX: Duration = Duration::from_millis(1_500);
+const DOWNTIME_MAX: Duration = Duration::from_millis(1_500);
 
 /// The maximum duration of a network stall.
-const HELD_MAX: Duration = Duration::from_secs(7);
+const NETWORK_STALL_MAX: Duration = Duration::from_secs(7);
 
 /// The maximum downtime of a pusher, which exceeds its leases.
-const POD_DOWN_MAX: Duration = Duration::from_secs(5);
+const POD_DOWNTIME_MAX: Duration = Duration::from_secs(5);
 
 /// The suffix of key objects.
-const KEY_OBJECT: &str = ".pyk";
+const KEY_OBJECT_SUFFIX: &str = ".pyk";
 
 /// The maximum time for which the store keeps losing puts.
-const LOSSES_END_WITHIN: Duration = Duration::from_secs(5);
+const PUT_LOSS_DURATION_MAX: Duration = Duration::from_secs(5);
 
 /// The time that a slow application needs per record. The push timeout allows for 100 records.
 const TIME_PER_RECORD: Duration = Duration::from_millis(20);
@@ -59,31 +59,31 @@ const TIME_PER_RECORD: Duration = Duration::from_millis(20);
 const POISON_OFFSET_MAX: u64 = 60;
 
 /// The time limit for a slow or failing application to accept everything that it can.
-const PROCESSED_WITHIN: Duration = Duration::from_secs(600);
+const PROCESSING_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The time limit for the Writer of a copied volume to refuse to start.
-const REFUSED_WITHIN: Duration = Duration::from_secs(120);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The time within which a running Writer responds to the claim of a copy.
-const RESPONDS_WITHIN: Duration = Duration::from_secs(6);
+const CLAIM_RESPONSE_TIME: Duration = Duration::from_secs(6);
 
 /// An outage that lasts longer than a Writer waits for that response.
-const OUTAGE: Duration = Duration::from_secs(21);
+const OUTAGE_DURATION: Duration = Duration::from_secs(21);
 
 /// The maximum time until the volume is lost.
-const LOST_WITHIN: Duration = Duration::from_secs(2);
+const VOLUME_LOSS_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// How long to watch for pushes that a halted pusher must not send.
-const HALTED_FOR: Duration = Duration::from_secs(3);
+const HALT_OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
 
 /// The time limit for a recovery, which first waits for a response from the lost Writer.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(600);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The time limit for any request once all faults are healed.
-const HEALED_WITHIN: Duration = Duration::from_secs(60);
+const HEALED_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for shipping, which allows for the five-minute timeout of a hanging upload.
-const SHIPPED_WITHIN: Duration = Duration::from_secs(400);
+const SHIPPING_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// An action that is scheduled for a random time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ pub(super) struct SimEnv {
     pushers: Vec<Pusher>,
     application: Application,
     /// The records of [`Scenario::MaxAge`].
-    visits: RetentionTracker,
+    retention: RetentionTracker,
     recorder: Arc<Recorder>,
     load: Arc<LoadGenerator>,
     /// The appenders, which exit when the load is stopped.
@@ -124,14 +124,14 @@ pub(super) struct SimEnv {
     /// The requests for leadership transfers, which may fail.
     transfers: JoinSet<anyhow::Result<()>>,
     rng: StdRng,
-    due: Vec<(Instant, ScheduledAction)>,
+    scheduled: Vec<(Instant, ScheduledAction)>,
     /// The kind of crash to apply when the Writer exits because of a disk failure.
     crash: Crash,
     faults: BTreeMap<Fault, u64>,
     /// The chunks that were in the object store at the last check.
     chunks: BTreeMap<ObjectKey, Bytes>,
     /// The records that a recovery was allowed to lose.
-    loss: Loss,
+    loss: AllowedLoss,
 }
 
 impl SimEnv {
@@ -141,7 +141,7 @@ impl SimEnv {
         scenario: Option<Scenario>,
     ) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut plan = SimPlan::draw_for(replicas, &mut rng);
+        let mut plan = SimPlan::random_with_replicas(replicas, &mut rng);
         plan.scenario = scenario.unwrap_or(plan.scenario);
         tracing::info!(?plan, "run starts");
         let network = Network::new(rng.random(), plan.latency_max);
@@ -169,18 +169,18 @@ impl SimEnv {
             writer,
             pushers,
             application,
-            visits: RetentionTracker::default(),
+            retention: RetentionTracker::default(),
             recorder,
             load,
             appenders: JoinSet::new(),
             readers: JoinSet::new(),
             transfers: JoinSet::new(),
             rng,
-            due: Vec::new(),
+            scheduled: Vec::new(),
             crash: Crash::Kill,
             faults: BTreeMap::new(),
             chunks: BTreeMap::new(),
-            loss: Loss::default(),
+            loss: AllowedLoss::default(),
         })
     }
 
@@ -197,8 +197,8 @@ impl SimEnv {
             self.start_steady_producer()?;
         }
         for _ in 0..self.plan.steps {
-            self.load.allowance.add_permits(self.plan.records_per_step);
-            let pause = self.up_to(self.plan.pause_max);
+            self.load.record_permits.add_permits(self.plan.records_per_step);
+            let pause = self.random_duration(self.plan.pause_max);
             self.advance(pause).await?;
             self.inject_fault()?;
             self.continue_scenario();
@@ -217,13 +217,13 @@ impl SimEnv {
         let is_exclusive = self.plan.is_exclusive;
         let mode = if is_exclusive { DeliveryMode::Exclusive } else { DeliveryMode::Broadcast };
         let bootstrapping = self.writer.bootstrap(mode);
-        self.run_until(BOOTSTRAPPED_WITHIN, "the cluster is bootstrapped", bootstrapping).await
+        self.run_until(BOOTSTRAP_TIMEOUT, "the cluster is bootstrapped", bootstrapping).await
     }
 
     fn start_appenders(&mut self) {
         let writer = self.endpoint(Service::Writer, self.writer.addresses());
-        let [first, last] =
-            [0, self.plan.pods - 1].map(|pod| self.endpoint(Service::Local, vec![local(pod)]));
+        let [first, last] = [0, self.plan.pods - 1]
+            .map(|pod| self.endpoint(Service::Local, vec![local_address(pod)]));
         let appenders = [
             ("producer", ORDERS, &writer, AppenderKind::Producer { sessions_per_epoch: 4 }),
             (
@@ -253,21 +253,21 @@ impl SimEnv {
     }
 
     fn endpoint(&self, service: Service, addresses: Vec<String>) -> Endpoint {
-        Endpoint { service, connect: self.network.from(Host::Clients), addresses }
+        Endpoint { service, connect: self.network.connector(Host::Clients), addresses }
     }
 
     fn source(&mut self, stream: &str) -> SourceStream {
         let reader_config = ReaderConfig {
             writer: self.endpoint(Service::Writer, self.writer.addresses()),
-            local: self.endpoint(Service::Local, vec![local(0)]),
+            local: self.endpoint(Service::Local, vec![local_address(0)]),
             fetcher: fetcher(&self.writer.store),
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
-            store_is_faulty: self.plan.faults.contains(&Fault::Store),
+            store_is_faulty: self.plan.faults.contains(&Fault::StoreFailure),
         };
         SourceStream::new(stream, reader_config, &self.recorder)
     }
 
-    fn up_to(&mut self, time: Duration) -> Duration {
+    fn random_duration(&mut self, time: Duration) -> Duration {
         time.mul_f64(self.rng.random_range(0.0..1.0))
     }
 
@@ -275,7 +275,7 @@ impl SimEnv {
     async fn advance(&mut self, time: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + time;
         loop {
-            let next = self.due.iter().map(|(at, _)| *at).min().filter(|at| *at <= end);
+            let next = self.scheduled.iter().map(|(at, _)| *at).min().filter(|at| *at <= end);
             let ended = tokio::select! {
                 biased;
                 ended = self.writer.wait_for_exit() => Some(ended?),
@@ -295,7 +295,7 @@ impl SimEnv {
                 () = sleep_until(next.unwrap_or(end)) => None,
             };
             if let Some((index, ended)) = ended {
-                self.writer_ended(index, ended)?;
+                self.handle_writer_exit(index, ended)?;
             } else if let Some(at) = next {
                 self.run_due(at)?;
             } else {
@@ -305,7 +305,7 @@ impl SimEnv {
     }
 
     fn run_due(&mut self, now: Instant) -> anyhow::Result<()> {
-        let due = self.due.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
+        let due = self.scheduled.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
         due.into_iter().try_for_each(|(_, next)| self.next(next))
     }
 
@@ -328,16 +328,16 @@ impl SimEnv {
     }
 
     fn is_due(&self, next: ScheduledAction) -> bool {
-        self.due.iter().any(|(_, due)| *due == next)
+        self.scheduled.iter().any(|(_, due)| *due == next)
     }
 
     fn schedule(&mut self, time_max: Duration, next: ScheduledAction) {
-        let at = Instant::now() + self.up_to(time_max);
-        self.due.push((at, next));
+        let at = Instant::now() + self.random_duration(time_max);
+        self.scheduled.push((at, next));
     }
 
     /// Handles the exit of a replica, which may stop on its own only when its disk fails.
-    fn writer_ended(
+    fn handle_writer_exit(
         &mut self,
         index: usize,
         ended: Result<(), replica::Error>,
@@ -360,27 +360,27 @@ impl SimEnv {
     fn crash_writer(&mut self, index: usize, crash: Crash) {
         self.writer[index].crash(crash);
         let start = ScheduledAction::StartWriter(index);
-        self.due.retain(|(_, next)| {
+        self.scheduled.retain(|(_, next)| {
             *next != start && !matches!(next, ScheduledAction::Crash(due, _) if *due == index)
         });
-        self.schedule(DOWN_MAX, start);
+        self.schedule(DOWNTIME_MAX, start);
     }
 
     /// Heals all faults.
     async fn heal(&mut self) -> anyhow::Result<()> {
-        let due = std::mem::take(&mut self.due);
+        let due = std::mem::take(&mut self.scheduled);
         for (_, next) in due {
             if !matches!(next, ScheduledAction::Crash(..)) {
                 self.next(next)?;
             }
         }
         self.writer.iter().for_each(|machine| machine.disk.clear_faults());
-        self.network.hold(Duration::ZERO);
+        self.network.stall(Duration::ZERO);
         if self.plan.replicas > 1 {
             return self.heal_replicas().await;
         }
         // Let components that were just hit exit and restart, and let held traffic arrive.
-        self.advance(2 * DOWN_MAX + HELD_MAX).await
+        self.advance(2 * DOWNTIME_MAX + NETWORK_STALL_MAX).await
     }
 
     /// Checks that every referenced object exists, that no chunk changes or is deleted before its
@@ -395,10 +395,10 @@ impl SimEnv {
             ensure!(is_kept, "{key} was changed or deleted");
         }
         let Some(state) = self.writer.committed_state()? else { return Ok(()) };
-        self.visits.check_age(&state, &self.writer)?;
-        let mut missing = objects::missing(&state, &self.writer.store)?;
+        self.retention.check_age(&state, &self.writer)?;
+        let mut missing = objects::missing_objects(&state, &self.writer.store)?;
         if self.plan.scenario == Scenario::LostKeyObjects {
-            missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT));
+            missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT_SUFFIX));
         }
         ensure!(missing.is_empty(), "referenced objects are missing: {missing:?}");
         Ok(())
@@ -408,11 +408,11 @@ impl SimEnv {
     /// delayed messages a second pod may assume that it holds the lease, and a push to a slow
     /// application may outlast its lease. In those cases the application's position check decides.
     fn check_leases(&self) -> anyhow::Result<()> {
-        let delays = [Fault::HeldNetwork, Fault::Pause, Fault::Partition];
+        let delays = [Fault::StalledNetwork, Fault::Pause, Fault::Partition];
         let is_late = delays.iter().any(|fault| self.plan.faults.contains(fault))
             || self.plan.scenario == Scenario::SlowApplication;
         let is_strict = self.plan.is_exclusive && !is_late;
-        let contended = self.application.pushes().contended().filter(|_| is_strict);
+        let contended = self.application.pushes().contended_stream().filter(|_| is_strict);
         ensure!(contended.is_none(), "two pods pushed {contended:?} concurrently");
         Ok(())
     }
@@ -492,26 +492,26 @@ impl SimEnv {
                 return Ok(false);
             }
             Fault::StopWriter => self.writer[index].stop(),
-            Fault::KillWriter => self.crash_soon(index, Crash::Kill),
-            Fault::PowerCut => self.crash_soon(index, Crash::PowerCut),
+            Fault::KillWriter => self.schedule_crash(index, Crash::Kill),
+            Fault::PowerCut => self.schedule_crash(index, Crash::PowerCut),
             Fault::FailingDisk => {
                 self.crash = if self.rng.random() { Crash::Kill } else { Crash::PowerCut };
-                self.writer[index].fail_soon();
+                self.writer[index].schedule_disk_failure();
             }
             Fault::FullDisk => return Ok(self.fill_disk(index)),
             Fault::ClockJump => self.jump_clock(index),
-            Fault::Store => self.disturb_store(),
+            Fault::StoreFailure => self.inject_store_faults(),
             Fault::KillAll => self.kill_all(),
             Fault::Pause => self.pause(index),
             Fault::StalledDisk => self.stall_disk(index),
             Fault::Partition => self.partition(index),
-            Fault::OneWayLoss => self.lose_one_way(index),
+            Fault::OneWayLoss => self.drop_one_way(index),
             Fault::WrongAddress => self.misroute(index),
             Fault::Transfer => return Ok(self.transfer()),
-            Fault::CutConnection => return Ok(self.network.cut_one()),
-            Fault::HeldNetwork => {
-                let time = self.up_to(HELD_MAX);
-                self.network.hold(time);
+            Fault::BrokenConnection => return Ok(self.network.break_random_connection()),
+            Fault::StalledNetwork => {
+                let time = self.random_duration(NETWORK_STALL_MAX);
+                self.network.stall(time);
             }
             Fault::KillPusher => {
                 let pod = self.rng.random_range(0..self.plan.pods);
@@ -519,7 +519,7 @@ impl SimEnv {
                     return Ok(false);
                 }
                 self.stop_pusher(pod);
-                self.schedule(POD_DOWN_MAX, ScheduledAction::StartPusher(pod));
+                self.schedule(POD_DOWNTIME_MAX, ScheduledAction::StartPusher(pod));
             }
             Fault::KillApplication | Fault::LostDatabase
                 if self.is_due(ScheduledAction::StartApplication) =>
@@ -531,7 +531,7 @@ impl SimEnv {
                 self.kill_application()?;
                 self.application.lose_database();
             }
-            Fault::NewKek => self.writer[index].key_file.rotate(self.rng.random())?,
+            Fault::KekRotation => self.writer[index].key_file.rotate(self.rng.random())?,
         }
         Ok(true)
     }
@@ -547,7 +547,7 @@ impl SimEnv {
         true
     }
 
-    fn disturb_store(&mut self) {
+    fn inject_store_faults(&mut self) {
         let mut rate = || self.rng.random_range(0..150);
         let rates = FaultRates {
             fail_before: rate(),
@@ -583,7 +583,7 @@ impl SimEnv {
     }
 
     /// Crashes a replica either immediately or at one of the next disk operations.
-    fn crash_soon(&mut self, index: usize, crash: Crash) {
+    fn schedule_crash(&mut self, index: usize, crash: Crash) {
         if self.rng.random() {
             self.crash_writer(index, crash);
         } else {
@@ -593,7 +593,7 @@ impl SimEnv {
 
     fn crash_at_next_operations(&mut self, index: usize, crash: Crash) {
         self.crash = crash;
-        self.writer[index].crash_soon();
+        self.writer[index].schedule_disk_crash();
         self.schedule(Duration::from_millis(200), ScheduledAction::Crash(index, crash));
     }
 
@@ -610,7 +610,7 @@ impl SimEnv {
         for stream in STREAMS {
             self.application.record_effects(stream, false)?;
         }
-        self.schedule(DOWN_MAX, ScheduledAction::StartApplication);
+        self.schedule(DOWNTIME_MAX, ScheduledAction::StartApplication);
         Ok(())
     }
 
@@ -625,7 +625,7 @@ impl SimEnv {
                 self.application.set_defect(Defect::PoisonRecord(offset));
             }
             Scenario::MaxAge => {
-                let (visits, network) = (self.visits.clone(), self.network.clone());
+                let (visits, network) = (self.retention.clone(), self.network.clone());
                 self.appenders.spawn(visits.append(network, self.load.stop.clone()));
             }
             Scenario::CopiedVolume | Scenario::LostVolume | Scenario::FaultsOnly => {}
@@ -657,9 +657,9 @@ impl SimEnv {
     async fn finish_scenario(&mut self) -> anyhow::Result<()> {
         match self.plan.scenario {
             Scenario::MaxAge => {
-                let (visits, network) = (self.visits.clone(), self.network.clone());
+                let (visits, network) = (self.retention.clone(), self.network.clone());
                 let expired = visits.expire(&network);
-                self.run_until(SHIPPED_WITHIN, "expired records are trimmed", expired).await
+                self.run_until(SHIPPING_TIMEOUT, "expired records are trimmed", expired).await
             }
             Scenario::FaultsOnly => Ok(()),
             Scenario::CopiedVolume => self.copy_volume().await,
@@ -667,7 +667,7 @@ impl SimEnv {
             Scenario::LostKeyObjects => self.restore_key_objects().await,
             Scenario::SlowApplication | Scenario::PoisonRecord => {
                 for stream in STREAMS {
-                    self.process(stream).await?;
+                    self.wait_until_processed(stream).await?;
                 }
                 self.application.set_defect(Defect::None);
                 Ok(())
@@ -679,22 +679,22 @@ impl SimEnv {
     fn lose_key_objects(&mut self) {
         let store = Arc::clone(&self.writer.store);
         for (key, _) in store.objects() {
-            if key.as_str().ends_with(KEY_OBJECT) && self.rng.random() {
+            if key.as_str().ends_with(KEY_OBJECT_SUFFIX) && self.rng.random() {
                 store.lose(&key);
             }
         }
         if self.rng.random() {
-            store.lose_puts(KEY_OBJECT);
-            self.schedule(LOSSES_END_WITHIN, ScheduledAction::HealStore);
+            store.lose_puts(KEY_OBJECT_SUFFIX);
+            self.schedule(PUT_LOSS_DURATION_MAX, ScheduledAction::HealStore);
         }
     }
 
     /// Waits until the Writer has uploaded the lost key objects again.
     async fn restore_key_objects(&mut self) -> anyhow::Result<()> {
-        let end = Instant::now() + SHIPPED_WITHIN;
+        let end = Instant::now() + SHIPPING_TIMEOUT;
         loop {
             let state = self.writer.committed_state()?.context("the Writer has no log")?;
-            let missing = objects::missing(&state, &self.writer.store)?;
+            let missing = objects::missing_objects(&state, &self.writer.store)?;
             if missing.is_empty() {
                 return Ok(());
             }
@@ -706,19 +706,19 @@ impl SimEnv {
     /// Starts a second Writer on a copy of the volume, once during an object store outage and once
     /// while the first Writer is down. The first Writer must keep the objects.
     async fn copy_volume(&mut self) -> anyhow::Result<()> {
-        self.end_of(ORDERS).await?;
+        self.next_offset(ORDERS).await?;
         let disk = self.writer[0].disk.copy(1);
-        let mut copy = self.writer[0].second(disk)?;
+        let mut copy = self.writer[0].second_writer(disk)?;
         copy.start();
         // The outage starts either before or after the first Writer has responded.
-        let time = self.up_to(RESPONDS_WITHIN);
+        let time = self.random_duration(CLAIM_RESPONSE_TIME);
         self.advance(time).await?;
         let store = Arc::clone(&self.writer.store);
         store.fail_at_random(
             FaultRates { fail_before: 1_000, ..FaultRates::default() },
             self.rng.random(),
         );
-        self.advance(OUTAGE).await?;
+        self.advance(OUTAGE_DURATION).await?;
         store.clear_faults();
         self.expect_refusal(&mut copy).await?;
 
@@ -731,23 +731,23 @@ impl SimEnv {
         copy.start();
         self.expect_refusal(&mut copy).await?;
         self.writer[0].start();
-        self.end_of(ORDERS).await?;
+        self.next_offset(ORDERS).await?;
         self.check_objects()
     }
 
     /// Waits until the Writer of a copied volume has refused to start.
     async fn expect_refusal(&mut self, copy: &mut Machine) -> anyhow::Result<()> {
         let ended =
-            self.run_until(REFUSED_WITHIN, "the copy is refused", copy.wait_for_exit()).await?;
+            self.run_until(REFUSAL_TIMEOUT, "the copy is refused", copy.wait_for_exit()).await?;
         let is_refused = matches!(ended, Err(replica::Error::Bucket(_)));
         ensure!(is_refused, "the Writer of the copy exited for another reason: {ended:?}");
         Ok(())
     }
 
     /// Waits until the application has accepted all records of a stream that it can process.
-    async fn process(&mut self, stream: &str) -> anyhow::Result<()> {
-        let end = self.end_of(stream).await?;
-        let end = self.application.processable(end);
+    async fn wait_until_processed(&mut self, stream: &str) -> anyhow::Result<()> {
+        let end = self.next_offset(stream).await?;
+        let end = self.application.reachable_offset(end);
         let database = self.application.database();
         let processed = async move {
             while database.position(stream)?.is_none_or(|position| position < end) {
@@ -756,7 +756,7 @@ impl SimEnv {
             Ok(())
         };
         let what = "the defective application has accepted all that it can";
-        self.run_until(PROCESSED_WITHIN, what, processed).await
+        self.run_until(PROCESSING_TIMEOUT, what, processed).await
     }
 
     /// Loses the volume while everything runs, and recovers the Writer.
@@ -764,26 +764,26 @@ impl SimEnv {
         for stream in STREAMS {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
             let shipping = admin::ship(&network, stream, &recorder);
-            self.run_until(SHIPPED_WITHIN, "a stream is shipped", shipping).await?;
+            self.run_until(SHIPPING_TIMEOUT, "a stream is shipped", shipping).await?;
         }
-        self.load.allowance.add_permits(self.plan.records_per_step);
-        let time = self.up_to(LOST_WITHIN);
+        self.load.record_permits.add_permits(self.plan.records_per_step);
+        let time = self.random_duration(VOLUME_LOSS_DELAY_MAX);
         self.advance(time).await?;
         let known = self.writer.committed_state()?.context("the Writer has no log")?;
         self.writer[0].crash(Crash::Kill);
         // The clients have state about records that may be lost, so they are replaced.
         (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
-        if self.plan.faults.contains(&Fault::Store) {
+        if self.plan.faults.contains(&Fault::StoreFailure) {
             let rates =
                 FaultRates { fail_before: 150, timeout_after: 150, ..FaultRates::default() };
             self.writer.store.fail_at_random(rates, self.rng.random());
         }
         let recovering = self.writer[0].recover()?;
         let report =
-            self.run_until(RECOVERED_WITHIN, "the Writer is recovered", recovering).await?;
+            self.run_until(RECOVERY_TIMEOUT, "the Writer is recovered", recovering).await?;
         self.writer.store.clear_faults();
         ensure!(report.is_complete(), "the object store is incomplete: {report:?}");
-        let mut loss = Loss::default();
+        let mut loss = AllowedLoss::default();
         for stream in &report.streams {
             let shipped = known.stream(stream.stream_id).map(|known| known.shipped);
             ensure!(
@@ -791,7 +791,7 @@ impl SimEnv {
                 "{} was shipped up to {shipped:?}: {stream:?}",
                 stream.name
             );
-            loss.cuts.insert(stream.name.clone(), stream.next_offset.get());
+            loss.truncation_offsets.insert(stream.name.clone(), stream.next_offset.get());
         }
         self.writer[0].start();
         // Permissions and subscriptions are only in snapshots, and there may be none yet.
@@ -802,19 +802,23 @@ impl SimEnv {
         self.loss = loss;
         self.start_appenders();
         self.start_readers();
-        self.load.allowance.add_permits(self.plan.records_per_step);
-        self.advance(LOST_WITHIN).await?;
+        self.load.record_permits.add_permits(self.plan.records_per_step);
+        self.advance(VOLUME_LOSS_DELAY_MAX).await?;
         self.check_objects()
     }
 
     /// Checks that an application with lost records receives no pushes, then rolls it back.
-    async fn roll_back_application(&mut self, loss: &Loss) -> anyhow::Result<()> {
+    async fn roll_back_application(&mut self, loss: &AllowedLoss) -> anyhow::Result<()> {
         let database = self.application.database();
         let before = STREAMS.iter().map(|stream| database.position(stream));
         let before = before.collect::<anyhow::Result<Vec<_>>>()?;
-        self.advance(HALTED_FOR).await?;
+        self.advance(HALT_OBSERVATION_PERIOD).await?;
         for (stream, before) in STREAMS.iter().zip(before) {
-            let cut = loss.cuts.get(*stream).copied().context("a stream is not recovered")?;
+            let cut = loss
+                .truncation_offsets
+                .get(*stream)
+                .copied()
+                .context("a stream is not recovered")?;
             if before > Some(cut) {
                 let now = database.position(stream)?;
                 ensure!(
@@ -846,9 +850,9 @@ impl SimEnv {
         for stream in STREAMS {
             let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
             let shipping = admin::ship(&network, stream, &recorder);
-            self.run_until(SHIPPED_WITHIN, "everything is shipped", shipping).await?;
+            self.run_until(SHIPPING_TIMEOUT, "everything is shipped", shipping).await?;
         }
-        self.forget_old_keks().await?;
+        self.remove_old_keks().await?;
         self.read_all(&[ReadPath::Chunks, ReadPath::Writer, ReadPath::Pusher]).await?;
         objects::verify(&self.writer[0]).await?;
         self.converge().await?;
@@ -856,7 +860,7 @@ impl SimEnv {
         // The minimum activity is checked across all runs instead.
         let minimum =
             MinActivity { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
-        Ok(check(&self.loss.forget(&self.recorder.lines()), &minimum)?)
+        Ok(check(&self.loss.remove_lost_records(&self.recorder.lines()), &minimum)?)
     }
 
     /// Checks that another pod takes over all Exclusive streams when the active pusher is gone.
@@ -868,28 +872,32 @@ impl SimEnv {
         let gone = pushes.last(ORDERS).unwrap_or(0);
         self.stop_pusher(gone);
         let other = usize::from(gone == 0);
-        let before = STREAMS.map(|stream| pushes.accepted(stream, other));
+        let before = STREAMS.map(|stream| pushes.accepted_count(stream, other));
         let taking_over = async {
-            while STREAMS.iter().zip(before).any(|(one, old)| pushes.accepted(one, other) <= old) {
+            while STREAMS
+                .iter()
+                .zip(before)
+                .any(|(one, old)| pushes.accepted_count(one, other) <= old)
+            {
                 sleep(admin::POLL_INTERVAL).await;
             }
             Ok(())
         };
-        self.run_until(HEALED_WITHIN, "another pod takes over", taking_over).await?;
+        self.run_until(HEALED_REQUEST_TIMEOUT, "another pod takes over", taking_over).await?;
         self.check_leases()?;
         self.pushers.get_mut(gone).map_or(Ok(()), Pusher::start)
     }
 
     /// Removes the older KEKs once the Writer reports them as unused, and restarts it without them.
-    async fn forget_old_keks(&mut self) -> anyhow::Result<()> {
+    async fn remove_old_keks(&mut self) -> anyhow::Result<()> {
         let keks = self.writer[0].key_file.keks()?;
         if keks.ids().count() == 1 {
             return Ok(());
         }
         let network = self.network.clone();
         let rotated = admin::wait_rotated(&network, keks.newest_id());
-        self.run_until(SHIPPED_WITHIN, "the older keys are unused", rotated).await?;
-        self.writer[0].key_file.forget_old()?;
+        self.run_until(SHIPPING_TIMEOUT, "the older keys are unused", rotated).await?;
+        self.writer[0].key_file.remove_old_keys()?;
         self.writer[0].crash(Crash::Kill);
         self.writer[0].start();
         Ok(())
@@ -897,7 +905,7 @@ impl SimEnv {
 
     async fn stop_load(&mut self) -> anyhow::Result<()> {
         self.load.stop.cancel();
-        let end = Instant::now() + HEALED_WITHIN;
+        let end = Instant::now() + HEALED_REQUEST_TIMEOUT;
         while !self.appenders.is_empty() {
             ensure!(Instant::now() < end, "the appenders did not stop");
             self.advance(admin::POLL_INTERVAL).await?;
@@ -907,15 +915,15 @@ impl SimEnv {
     }
 
     /// Waits until the Writer is available and returns the next offset of a stream.
-    async fn end_of(&mut self, stream: &str) -> anyhow::Result<u64> {
+    async fn next_offset(&mut self, stream: &str) -> anyhow::Result<u64> {
         let network = self.network.clone();
-        let info = admin::info_of_stream(&network, stream);
-        Ok(self.run_until(HEALED_WITHIN, "the Writer responds", info).await?.next_offset)
+        let info = admin::stream_info(&network, stream);
+        Ok(self.run_until(HEALED_REQUEST_TIMEOUT, "the Writer responds", info).await?.next_offset)
     }
 
     /// Waits until the application has all of a stream.
     async fn wait_delivered(&mut self, stream: &str) -> anyhow::Result<()> {
-        let end = self.end_of(stream).await?;
+        let end = self.next_offset(stream).await?;
         let database = self.application.database();
         let delivered = async move {
             while database.position(stream)? != Some(end) {
@@ -923,17 +931,17 @@ impl SimEnv {
             }
             Ok(())
         };
-        self.run_until(HEALED_WITHIN, "everything is pushed", delivered).await
+        self.run_until(HEALED_REQUEST_TIMEOUT, "everything is pushed", delivered).await
     }
 
     /// Reads every stream on these paths.
     async fn read_all(&mut self, paths: &[ReadPath]) -> anyhow::Result<()> {
         for stream in STREAMS {
-            self.end_of(stream).await?;
+            self.next_offset(stream).await?;
             let source = self.source(stream);
             for path in paths {
-                let reading = source.complete(*path);
-                self.run_until(HEALED_WITHIN, "the read completes", reading).await?;
+                let reading = source.read_final(*path);
+                self.run_until(HEALED_REQUEST_TIMEOUT, "the read completes", reading).await?;
             }
         }
         Ok(())

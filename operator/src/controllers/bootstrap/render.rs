@@ -8,8 +8,8 @@ use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_protocol::bootstrap::{Bootstrap, SubscriptionRoute, WriterAddress, other_streams};
 use serde::Serialize;
 
-use crate::controllers::cache::writers::{WriterName, allows};
-use crate::pki::identity::SERVICE;
+use crate::controllers::cache::writers::{WriterName, allows_namespace};
+use crate::pki::identity::SERVICE_NAME;
 
 /// The port on which Writers serve producers and pushers.
 const CLIENT_PORT: u16 = 7400;
@@ -45,13 +45,14 @@ pub(crate) fn render(
     let domain = issuer.cluster_domain;
     let mut bootstrap = Bootstrap {
         trust_domain: issuer.trust_domain.to_owned(),
-        issuer: format!("{SERVICE}.{}.svc.{domain}:{ISSUER_PORT}", issuer.namespace),
+        issuer: format!("{SERVICE_NAME}.{}.svc.{domain}:{ISSUER_PORT}", issuer.namespace),
         ..Bootstrap::default()
     };
     for stream in streams {
         let own = stream.namespace().unwrap_or_default();
-        let Some(name) = WriterName::bound_to(stream) else { continue };
-        let Some(entry) = writers.get(&name).filter(|entry| allows(entry.writer, &own)) else {
+        let Some(name) = WriterName::from_stream(stream) else { continue };
+        let Some(entry) = writers.get(&name).filter(|entry| allows_namespace(entry.writer, &own))
+        else {
             continue;
         };
         bootstrap.writers.insert(name.to_string(), address(&name, entry, domain));
@@ -134,33 +135,33 @@ pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &U
 }
 
 /// The maximum size of the stream entries of any one other namespace.
-const SHARE_BYTES_MAX: usize = 64 << 10;
+const FOREIGN_NAMESPACE_BYTES_MAX: usize = 64 << 10;
 /// An upper bound for the size of the three empty maps and the count of omitted entries.
-const MAPS_BYTES: usize = 64;
+const ENVELOPE_BYTES: usize = 64;
 /// The number of spaces before each line of an entry.
-const INDENTATION: usize = 4;
+const INDENTATION_BYTES: usize = 4;
 /// The size of the quotes, punctuation and line break of an entry.
-const PUNCTUATION: usize = 6;
+const PUNCTUATION_BYTES: usize = 6;
 
 /// Returns the part of `all` that fits into `capacity` bytes of JSON.
 ///
 /// Other namespaces add entries through the access lists of their Streams and must not be able to
 /// fill the ConfigMap. Entries of the ConfigMap's `own` namespace therefore come first, and the
-/// others follow from smallest to largest, each limited to [`SHARE_BYTES_MAX`].
-pub(super) fn fit_into(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap {
+/// others follow from smallest to largest, each limited to [`FOREIGN_NAMESPACE_BYTES_MAX`].
+pub(super) fn truncate_to_capacity(all: Bootstrap, own: &str, capacity: usize) -> Bootstrap {
     let Bootstrap { trust_domain, issuer, writers, subscriptions, streams, omitted: _ } = all;
     let bootstrap = Bootstrap { trust_domain, issuer, ..Bootstrap::default() };
-    let remaining = capacity.saturating_sub(bootstrap.to_json().len() + MAPS_BYTES);
+    let remaining = capacity.saturating_sub(bootstrap.to_json().len() + ENVELOPE_BYTES);
     let mut fitted = BootstrapPacker { bootstrap, addresses: writers, remaining };
     for (name, route) in subscriptions {
         if fitted.admit(&route.writer, entry_len(&name, &route)) {
             fitted.bootstrap.subscriptions.insert(name, route);
         }
     }
-    let mut namespaces: Vec<_> = by_namespace(streams).into_iter().collect();
-    namespaces.sort_by_cached_key(|(name, streams)| (name != own, fitted.len_of(streams)));
+    let mut namespaces: Vec<_> = group_by_namespace(streams).into_iter().collect();
+    namespaces.sort_by_cached_key(|(name, streams)| (name != own, fitted.namespace_len(streams)));
     for (name, streams) in namespaces {
-        let mut share = if name == own { capacity } else { SHARE_BYTES_MAX };
+        let mut share = if name == own { capacity } else { FOREIGN_NAMESPACE_BYTES_MAX };
         for (stream, writer) in streams {
             let len = entry_len(&stream, &writer);
             if len > share {
@@ -201,7 +202,7 @@ impl BootstrapPacker {
     }
 
     /// Returns the size of one namespace's streams, including the addresses of their Writers.
-    fn len_of(&self, streams: &BTreeMap<String, String>) -> usize {
+    fn namespace_len(&self, streams: &BTreeMap<String, String>) -> usize {
         let writers: BTreeSet<&String> = streams.values().collect();
         let addresses = writers.into_iter().filter_map(|name| self.addresses.get_key_value(name));
         let addresses: usize = addresses.map(|(name, address)| entry_len(name, address)).sum();
@@ -211,7 +212,9 @@ impl BootstrapPacker {
 
 /// Groups streams by namespace. In each namespace, the streams of the most used Writer are
 /// collapsed into one wildcard entry, so that the size does not grow with their number.
-fn by_namespace(streams: BTreeMap<String, String>) -> BTreeMap<String, BTreeMap<String, String>> {
+fn group_by_namespace(
+    streams: BTreeMap<String, String>,
+) -> BTreeMap<String, BTreeMap<String, String>> {
     let mut namespaces: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     for (stream, writer) in streams {
         let Some((namespace, _)) = stream.split_once('/') else { continue };
@@ -234,13 +237,13 @@ fn by_namespace(streams: BTreeMap<String, String>) -> BTreeMap<String, BTreeMap<
 /// Returns an upper bound for the bytes that an entry takes in the JSON of a [`Bootstrap`].
 fn entry_len(name: &str, value: &impl Serialize) -> usize {
     let value = serde_json::to_string_pretty(value).unwrap_or_default();
-    name.len() + value.len() + value.lines().count() * INDENTATION + PUNCTUATION
+    name.len() + value.len() + value.lines().count() * INDENTATION_BYTES + PUNCTUATION_BYTES
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controllers::cache::namespaces_of;
+    use crate::controllers::cache::authorized_namespaces;
 
     fn stream(namespace: &str, name: &str, spec: &str) -> Stream {
         let yaml = format!("metadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}");
@@ -266,9 +269,9 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
 
     const ISSUER: Issuer<'_> =
         Issuer { trust_domain: "td", namespace: "pyramid-system", cluster_domain: "k8s.test" };
-    const ALL: &str = "{objectStorage: {bucket: abc}, allowedStreams: {from: All}}";
+    const OPEN_WRITER_SPEC: &str = "{objectStorage: {bucket: abc}, allowedStreams: {from: All}}";
 
-    fn on(writer: &str) -> String {
+    fn spec_bound_to(writer: &str) -> String {
         format!("{{writerRef: {{name: {writer}, namespace: pyramid-system}}}}")
     }
 
@@ -276,12 +279,12 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     fn renders_streams_subscriptions_and_writers() {
         let spec = "{replicas: 3, allowedStreams: {from: All},
             objectStorage: {bucket: abc, endpoint: 'http://s3:8333'}}";
-        let [a, b] = [writer("a", spec), writer("b", ALL)];
+        let [a, b] = [writer("a", spec), writer("b", OPEN_WRITER_SPEC)];
         let writers = [
             (name("a"), WriterInfo { writer: &a, object_store_ca: None }),
             (name("b"), WriterInfo { writer: &b, object_store_ca: Some("PEM".into()) }),
         ];
-        let orders = stream("shop", "orders", &on("a"));
+        let orders = stream("shop", "orders", &spec_bound_to("a"));
         let bare = stream("shop", "bare", "{}");
         let subscription = subscription(6000);
         let bootstrap =
@@ -311,13 +314,13 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
 
     #[test]
     fn stream_without_usable_writer_is_omitted() {
-        let orders = stream("shop", "orders", &on("a"));
+        let orders = stream("shop", "orders", &spec_bound_to("a"));
         let named = |writer: &Writer, key: WriterName| {
             let writers = [(key, WriterInfo { writer, object_store_ca: None })].into();
             render(&[&orders], &[], &writers, ISSUER).streams.len()
         };
-        assert_eq!(named(&writer("a", ALL), name("a")), 1);
-        assert_eq!(named(&writer("a", ALL), name("b")), 0);
+        assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("a")), 1);
+        assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("b")), 0);
         assert_eq!(named(&writer("a", "{objectStorage: {bucket: abc}}"), name("a")), 0);
     }
 
@@ -330,8 +333,11 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         let expected = ["bank", "ops", "shop", "web"].map(str::to_owned);
         assert!(expected.iter().all(|namespace| is_visible_in(&orders, namespace)));
         assert!(!is_visible_in(&orders, "other"));
-        assert_eq!(namespaces_of(&orders), expected.into());
-        assert_eq!(namespaces_of(&stream("shop", "orders", "{}")), ["shop".to_owned()].into());
+        assert_eq!(authorized_namespaces(&orders), expected.into());
+        assert_eq!(
+            authorized_namespaces(&stream("shop", "orders", "{}")),
+            ["shop".to_owned()].into()
+        );
     }
 
     #[test]
@@ -410,46 +416,49 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     }
 
     /// Returns streams that alternate between two Writers, so that half of them need an entry.
-    fn many(namespace: &str, count: usize) -> Vec<(String, &'static str)> {
+    fn many_streams(namespace: &str, count: usize) -> Vec<(String, &'static str)> {
         let writer = |number| if number % 2 == 0 { "a/v" } else { "a/w" };
         let stream = |number| (format!("{namespace}/orders-{number:05}"), writer(number));
         (0..count).map(stream).collect()
     }
 
-    fn stream_in_w(name: &str) -> (String, &'static str) {
+    fn stream_entry(name: &str) -> (String, &'static str) {
         (name.to_owned(), "a/w")
     }
 
     #[test]
     fn streams_of_one_writer_share_one_entry() {
-        let streams = (0..100_000).map(|number| stream_in_w(&format!("shop/{number}")));
-        let fitted =
-            fit_into(bootstrap(streams.chain([("shop/x".to_owned(), "a/v")])), "shop", CAPACITY);
-        let expected = bootstrap([stream_in_w("shop/*"), ("shop/x".to_owned(), "a/v")]);
+        let streams = (0..100_000).map(|number| stream_entry(&format!("shop/{number}")));
+        let fitted = truncate_to_capacity(
+            bootstrap(streams.chain([("shop/x".to_owned(), "a/v")])),
+            "shop",
+            CAPACITY,
+        );
+        let expected = bootstrap([stream_entry("shop/*"), ("shop/x".to_owned(), "a/v")]);
         assert_eq!(fitted, expected);
     }
 
     #[test]
     fn other_namespace_cannot_fill_the_config_map() {
-        let mut all = many("evil", 50_000);
-        all.extend([stream_in_w("bank/bills"), stream_in_w("shop/orders")]);
-        let fitted = fit_into(bootstrap(all), "shop", CAPACITY);
+        let mut all = many_streams("evil", 50_000);
+        all.extend([stream_entry("bank/bills"), stream_entry("shop/orders")]);
+        let fitted = truncate_to_capacity(bootstrap(all), "shop", CAPACITY);
         assert_eq!(fitted.writer_of("shop/orders"), Some("a/w"));
         assert_eq!(fitted.writer_of("bank/bills"), Some("a/w"));
         assert!(fitted.omitted > 20_000, "{}", fitted.omitted);
         let len = fitted.to_json().len();
-        assert!(len < 2 * SHARE_BYTES_MAX, "{len}");
+        assert!(len < 2 * FOREIGN_NAMESPACE_BYTES_MAX, "{len}");
     }
 
     #[test]
     fn large_namespaces_do_not_displace_small_ones() {
-        let capacity = 4 * SHARE_BYTES_MAX;
-        let others = (0..20).flat_map(|number| many(&format!("evil-{number}"), 5_000));
+        let capacity = 4 * FOREIGN_NAMESPACE_BYTES_MAX;
+        let others = (0..20).flat_map(|number| many_streams(&format!("evil-{number}"), 5_000));
         let mut all =
-            bootstrap(others.chain([stream_in_w("zoo/bills"), stream_in_w("shop/orders")]));
+            bootstrap(others.chain([stream_entry("zoo/bills"), stream_entry("shop/orders")]));
         let route = SubscriptionRoute { writer: "a/w".to_owned(), port: 1 };
         all.subscriptions.insert("projector".to_owned(), route.clone());
-        let fitted = fit_into(all, "shop", capacity);
+        let fitted = truncate_to_capacity(all, "shop", capacity);
         assert_eq!(fitted.subscriptions, [("projector".to_owned(), route)].into());
         for stream in ["shop/orders", "zoo/bills"] {
             assert_eq!(fitted.writer_of(stream), Some("a/w"), "{stream}");
@@ -460,16 +469,17 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
 
     #[test]
     fn oversized_writer_is_omitted_with_its_streams() {
-        let mut all = bootstrap([("evil/a".to_owned(), "a/v"), stream_in_w("shop/orders")]);
+        let mut all = bootstrap([("evil/a".to_owned(), "a/v"), stream_entry("shop/orders")]);
         all.writers.insert("a/v".to_owned(), address_with_ca(CAPACITY));
-        let mut expected = Bootstrap { omitted: 1, ..bootstrap([stream_in_w("shop/*")]) };
+        let mut expected = Bootstrap { omitted: 1, ..bootstrap([stream_entry("shop/*")]) };
         expected.writers.remove("a/v");
-        assert_eq!(fit_into(all, "shop", CAPACITY), expected);
+        assert_eq!(truncate_to_capacity(all, "shop", CAPACITY), expected);
     }
 
     #[test]
     fn own_namespace_may_use_the_full_capacity() {
-        let fitted = fit_into(bootstrap(many("shop", 100_000)), "shop", CAPACITY);
+        let fitted =
+            truncate_to_capacity(bootstrap(many_streams("shop", 100_000)), "shop", CAPACITY);
         let len = fitted.to_json().len();
         assert!(len <= CAPACITY && len > CAPACITY - 10_000, "{len}");
         assert_eq!(fitted.streams.len() + fitted.omitted, 50_001);

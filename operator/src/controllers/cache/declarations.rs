@@ -60,7 +60,7 @@ impl ObjectKey {
 
     /// Returns the key of a listed declaration, or `None` if it does not belong to a Kubernetes
     /// object.
-    fn listed(object: &pb::ConfiguredObject) -> Option<Self> {
+    fn from_listing(object: &pb::ConfiguredObject) -> Option<Self> {
         let kind = match object.kind.as_str() {
             "stream" => ObjectKind::Stream,
             "subscription" => ObjectKind::Subscription,
@@ -134,7 +134,7 @@ pub(crate) struct DesiredState {
 
 impl DesiredState {
     /// Returns the declaration that the Writer holds after it has accepted this one.
-    pub(crate) fn declared(&self, stream_id: u64, info: Option<StreamStats>) -> Declaration {
+    pub(crate) fn to_declaration(&self, stream_id: u64, info: Option<StreamStats>) -> Declaration {
         let Self { object, content_sha256 } = self.clone();
         Declaration { object, content_sha256, stream_id, info }
     }
@@ -183,7 +183,7 @@ pub(crate) struct DeclarationState {
     pub(crate) declared: Option<Declaration>,
     /// The last declaration that this process sent. If the Writer holds a different one, it has
     /// drifted.
-    pub(crate) put: Option<DesiredState>,
+    pub(crate) last_sent: Option<DesiredState>,
 }
 
 /// The declarations of all Writers. The key includes the cluster id, because a recreated Writer
@@ -197,31 +197,31 @@ pub(crate) struct DeclarationCache {
 struct WriterState {
     state: Mutex<CacheState>,
     /// The lock that is held during the first listing, so that concurrent reconciliations share it.
-    reading: AsyncMutex<()>,
+    listing_lock: AsyncMutex<()>,
 }
 
 #[derive(Default)]
 struct CacheState {
     /// Whether a listing has completed.
-    is_read: bool,
+    is_synced: bool,
     entries: HashMap<ObjectKey, CacheEntry>,
     /// The number of local changes so far.
     changes: u64,
     /// The number of listings started so far.
     listings: u64,
-    failed: Option<(Instant, AdminError)>,
+    last_failure: Option<(Instant, AdminError)>,
 }
 
 #[derive(Default)]
 struct CacheEntry {
-    known: DeclarationState,
+    state: DeclarationState,
     /// The value of [`CacheState::changes`] at the last local change of this entry.
-    changed: u64,
+    changed_at_version: u64,
     /// The number of the latest listing that contained this entry.
-    listed: u64,
+    last_listing: u64,
     /// The UID of the Stream that reattached to the records of a previous one. Its condition
     /// records this permanently, but reconciliations in quick succession may see stale conditions.
-    reattached: Option<String>,
+    reattached_uid: Option<String>,
 }
 
 /// A listing in progress.
@@ -234,28 +234,28 @@ struct ActiveListing {
 }
 
 impl CacheState {
-    fn known(&self, name: &ObjectKey) -> DeclarationState {
-        self.entries.get(name).map(|entry| entry.known.clone()).unwrap_or_default()
+    fn lookup(&self, name: &ObjectKey) -> DeclarationState {
+        self.entries.get(name).map(|entry| entry.state.clone()).unwrap_or_default()
     }
 }
 
 impl DeclarationCache {
     /// Returns the cached state of `name`, after reading the Writer's first listing if necessary.
-    pub(crate) async fn known(
+    pub(crate) async fn lookup(
         &self,
-        writers: &writer_client::Writers,
+        writers: &writer_client::WriterPool,
         writer: &WriterTarget,
         name: &ObjectKey,
     ) -> Result<DeclarationState, AdminError> {
-        let view = self.view(writer);
-        let _reading = view.reading.lock().await;
+        let view = self.writer_state(writer);
+        let _reading = view.listing_lock.lock().await;
         {
             let state = view.state.lock();
-            if state.is_read {
-                return Ok(state.known(name));
+            if state.is_synced {
+                return Ok(state.lookup(name));
             }
             if let Some((_, error)) =
-                state.failed.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_CACHE_TTL)
+                state.last_failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_CACHE_TTL)
             {
                 return Err(error.clone());
             }
@@ -264,17 +264,17 @@ impl DeclarationCache {
         read.unwrap_or_else(|_elapsed| {
             let message = "the initial listing has not completed yet".to_owned();
             let error = AdminError::Unreachable { address: writer.name.to_string(), message };
-            view.state.lock().failed = Some((Instant::now(), error.clone()));
+            view.state.lock().last_failure = Some((Instant::now(), error.clone()));
             Err(error)
         })?;
-        Ok(view.state.lock().known(name))
+        Ok(view.state.lock().lookup(name))
     }
 
     /// Refreshes the cache from a listing and returns the names that have drifted. On failure, the
     /// pages received so far are applied and all other entries are kept.
     pub(crate) async fn read(
         &self,
-        writers: &writer_client::Writers,
+        writers: &writer_client::WriterPool,
         writer: &WriterTarget,
     ) -> Result<Vec<ObjectKey>, AdminError> {
         let listing = self.start_listing(writer);
@@ -285,7 +285,8 @@ impl DeclarationCache {
         match listed.await {
             Ok(()) => Ok(self.finish_listing(writer, listing)),
             Err(error) => {
-                self.view(writer).state.lock().failed = Some((Instant::now(), error.clone()));
+                self.writer_state(writer).state.lock().last_failure =
+                    Some((Instant::now(), error.clone()));
                 Err(error)
             }
         }
@@ -295,7 +296,7 @@ impl DeclarationCache {
     pub(crate) fn clear_failure(&self, writer: &WriterName) {
         let writers = self.writers.lock();
         for (_, view) in writers.iter().filter(|(other, _)| other.name == *writer) {
-            view.state.lock().failed = None;
+            view.state.lock().last_failure = None;
         }
     }
 
@@ -305,51 +306,55 @@ impl DeclarationCache {
         writer: &WriterTarget,
         is_wanted: impl Fn(&ObjectKey, &Declaration) -> bool,
     ) -> Vec<ObjectKey> {
-        let view = self.view(writer);
+        let view = self.writer_state(writer);
         let state = view.state.lock();
         let found = state.entries.iter().filter(|(name, entry)| {
-            entry.known.declared.as_ref().is_some_and(|declared| is_wanted(name, declared))
+            entry.state.declared.as_ref().is_some_and(|declared| is_wanted(name, declared))
         });
         found.map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the statistics of a stream if the object with `uid` declared it most recently.
-    pub(crate) fn numbers(
+    pub(crate) fn stream_stats(
         &self,
         writer: &WriterTarget,
         name: &ObjectKey,
         uid: &str,
     ) -> Option<StreamStats> {
-        let declared = self.declared(writer, name)?;
+        let declared = self.declaration(writer, name)?;
         declared.info.filter(|_| declared.object.uid == uid)
     }
 
     /// Returns the oldest [`StreamStats::unshipped_since_ms`] of the Writer's streams, or `None`
     /// before its first listing.
     pub(crate) fn unshipped_since_ms(&self, writer: &WriterTarget) -> Option<u64> {
-        let view = self.view(writer);
+        let view = self.writer_state(writer);
         let state = view.state.lock();
         let streams =
-            state.entries.values().filter_map(|entry| entry.known.declared.as_ref()?.info);
+            state.entries.values().filter_map(|entry| entry.state.declared.as_ref()?.info);
         let oldest = streams.map(|info| info.unshipped_since_ms).filter(|ms| *ms > 0).min();
-        state.is_read.then(|| oldest.unwrap_or(0))
+        state.is_synced.then(|| oldest.unwrap_or(0))
     }
 
-    pub(crate) fn declared(&self, writer: &WriterTarget, name: &ObjectKey) -> Option<Declaration> {
-        self.view(writer).state.lock().known(name).declared
+    pub(crate) fn declaration(
+        &self,
+        writer: &WriterTarget,
+        name: &ObjectKey,
+    ) -> Option<Declaration> {
+        self.writer_state(writer).state.lock().lookup(name).declared
     }
 
-    pub(crate) fn holds(&self, writer: &WriterTarget, name: &ObjectKey) -> bool {
-        self.declared(writer, name).is_some()
+    pub(crate) fn has_declaration(&self, writer: &WriterTarget, name: &ObjectKey) -> bool {
+        self.declaration(writer, name).is_some()
     }
 
     /// Returns those of `writers` that hold a declaration of `name`.
-    pub(crate) fn holders<'a>(
+    pub(crate) fn writers_declaring<'a>(
         &self,
         writers: &'a [WriterTarget],
         name: &ObjectKey,
     ) -> Vec<&'a WriterTarget> {
-        writers.iter().filter(|writer| self.holds(writer, name)).collect()
+        writers.iter().filter(|writer| self.has_declaration(writer, name)).collect()
     }
 
     /// Records a declaration that the Writer has accepted.
@@ -361,15 +366,15 @@ impl DeclarationCache {
         declared: Declaration,
     ) {
         self.change(writer, name, |known| {
-            *known = DeclarationState { declared: Some(declared), put: Some(wanted) };
+            *known = DeclarationState { declared: Some(declared), last_sent: Some(wanted) };
         });
     }
 
     /// Records that the Stream with `uid` reattached to the records of a previous one.
-    pub(crate) fn reattached(&self, writer: &WriterTarget, name: &ObjectKey, uid: String) {
-        let view = self.view(writer);
+    pub(crate) fn mark_reattached(&self, writer: &WriterTarget, name: &ObjectKey, uid: String) {
+        let view = self.writer_state(writer);
         let mut state = view.state.lock();
-        state.entries.entry(name.clone()).or_default().reattached = Some(uid);
+        state.entries.entry(name.clone()).or_default().reattached_uid = Some(uid);
     }
 
     /// Returns whether the Stream with `uid` reattached to previous records in any Writer.
@@ -377,7 +382,7 @@ impl DeclarationCache {
         uid.is_some()
             && self.writers.lock().values().any(|view| {
                 let state = view.state.lock();
-                state.entries.get(name).is_some_and(|entry| entry.reattached.as_deref() == uid)
+                state.entries.get(name).is_some_and(|entry| entry.reattached_uid.as_deref() == uid)
             })
     }
 
@@ -390,13 +395,13 @@ impl DeclarationCache {
             }
             if closed {
                 // No object requests a closed stream, so it must not be reported as drift.
-                known.put = None;
+                known.last_sent = None;
             }
         });
     }
 
     /// Records that the operator deleted the declaration.
-    pub(crate) fn removed(&self, writer: &WriterTarget, name: &ObjectKey) {
+    pub(crate) fn record_removal(&self, writer: &WriterTarget, name: &ObjectKey) {
         self.change(writer, name, |known| *known = DeclarationState::default());
     }
 
@@ -416,17 +421,17 @@ impl DeclarationCache {
         name: &ObjectKey,
         change: impl FnOnce(&mut DeclarationState),
     ) {
-        let view = self.view(writer);
+        let view = self.writer_state(writer);
         let mut state = view.state.lock();
         state.changes += 1;
         let changed = state.changes;
         let entry = state.entries.entry(name.clone()).or_default();
-        entry.changed = changed;
-        change(&mut entry.known);
+        entry.changed_at_version = changed;
+        change(&mut entry.state);
     }
 
     fn start_listing(&self, writer: &WriterTarget) -> ActiveListing {
-        let view = self.view(writer);
+        let view = self.writer_state(writer);
         let mut state = view.state.lock();
         state.listings += 1;
         ActiveListing { number: state.listings, changes_at_start: state.changes }
@@ -438,10 +443,10 @@ impl DeclarationCache {
         listing: ActiveListing,
         page: Vec<pb::ConfiguredObject>,
     ) {
-        let view = self.view(writer);
+        let view = self.writer_state(writer);
         let mut state = view.state.lock();
         for listed in page {
-            let Some(name) = ObjectKey::listed(&listed) else { continue };
+            let Some(name) = ObjectKey::from_listing(&listed) else { continue };
             let pb::ConfiguredObject { object, content_sha256, stream_id, stream, .. } = listed;
             let declared = Declaration {
                 object: object.unwrap_or_default(),
@@ -452,9 +457,9 @@ impl DeclarationCache {
             };
             let entry = state.entries.entry(name).or_default();
             // Two listings may run concurrently.
-            entry.listed = entry.listed.max(listing.number);
-            if entry.changed <= listing.changes_at_start {
-                entry.known.declared = Some(declared);
+            entry.last_listing = entry.last_listing.max(listing.number);
+            if entry.changed_at_version <= listing.changes_at_start {
+                entry.state.declared = Some(declared);
             }
         }
     }
@@ -462,17 +467,17 @@ impl DeclarationCache {
     /// Drops the declarations that were missing from a complete listing, and returns the names that
     /// have drifted.
     fn finish_listing(&self, writer: &WriterTarget, listing: ActiveListing) -> Vec<ObjectKey> {
-        let view = self.view(writer);
+        let view = self.writer_state(writer);
         let mut state = view.state.lock();
         let mut differs = Vec::new();
         state.entries.retain(|name, entry| {
-            if entry.changed > listing.changes_at_start {
+            if entry.changed_at_version > listing.changes_at_start {
                 return true;
             }
-            if entry.listed < listing.number {
-                entry.known.declared = None;
+            if entry.last_listing < listing.number {
+                entry.state.declared = None;
             }
-            let DeclarationState { declared, put } = &entry.known;
+            let DeclarationState { declared, last_sent: put } = &entry.state;
             if let Some(put) = put
                 && !declared
                     .as_ref()
@@ -482,12 +487,12 @@ impl DeclarationCache {
             }
             declared.is_some() || put.is_some()
         });
-        state.is_read = true;
-        state.failed = None;
+        state.is_synced = true;
+        state.last_failure = None;
         differs
     }
 
-    fn view(&self, writer: &WriterTarget) -> Arc<WriterState> {
+    fn writer_state(&self, writer: &WriterTarget) -> Arc<WriterState> {
         // All replicas hold the same declarations, so the ordinal is not part of the key.
         let key = WriterTarget { ordinal: 0, ..writer.clone() };
         Arc::clone(self.writers.lock().entry(key).or_default())
@@ -508,7 +513,7 @@ mod tests {
         pb::ObjectRef { uid: "u".into(), generation, ..Default::default() }
     }
 
-    fn declared(generation: u64, closed: bool) -> Declaration {
+    fn declaration(generation: u64, closed: bool) -> Declaration {
         Declaration {
             object: object(generation),
             content_sha256: Bytes::from_static(b"x"),
@@ -517,11 +522,11 @@ mod tests {
         }
     }
 
-    fn wanted(generation: u64) -> DesiredState {
+    fn desired_state(generation: u64) -> DesiredState {
         DesiredState { object: object(generation), content_sha256: Bytes::from_static(b"x") }
     }
 
-    fn listed(name: &str, declared: &Declaration) -> pb::ConfiguredObject {
+    fn listed_object(name: &str, declared: &Declaration) -> pb::ConfiguredObject {
         pb::ConfiguredObject {
             kind: "stream".into(),
             name: name.into(),
@@ -535,7 +540,10 @@ mod tests {
     }
 
     /// Applies a listing with one object per page.
-    fn read(declarations: &DeclarationCache, objects: Vec<pb::ConfiguredObject>) -> Vec<ObjectKey> {
+    fn apply_listing(
+        declarations: &DeclarationCache,
+        objects: Vec<pb::ConfiguredObject>,
+    ) -> Vec<ObjectKey> {
         let listing = declarations.start_listing(&writer());
         for object in objects {
             declarations.add_page(&writer(), listing, vec![object]);
@@ -543,14 +551,14 @@ mod tests {
         declarations.finish_listing(&writer(), listing)
     }
 
-    fn all(
+    fn all_declarations(
         declarations: &DeclarationCache,
         writer: &WriterTarget,
     ) -> Vec<(ObjectKey, Declaration)> {
         let mut names = declarations.names(writer, |_, _| true);
         names.sort();
         let declared = |name: ObjectKey| {
-            let declared = declarations.declared(writer, &name).unwrap();
+            let declared = declarations.declaration(writer, &name).unwrap();
             (name, declared)
         };
         names.into_iter().map(declared).collect()
@@ -560,14 +568,15 @@ mod tests {
     fn drift_is_reported_by_every_listing() {
         let declarations = DeclarationCache::default();
         let orders = ObjectKey::stream("shop", "orders");
-        declarations.put(&writer(), &orders, wanted(2), declared(2, false));
-        let list = |objects| read(&declarations, objects);
+        declarations.put(&writer(), &orders, desired_state(2), declaration(2, false));
+        let list = |objects| apply_listing(&declarations, objects);
         let none: [ObjectKey; 0] = [];
-        assert_eq!(list(vec![listed("shop/orders", &declared(2, false))]), none);
-        let other = Declaration { content_sha256: Bytes::from_static(b"y"), ..declared(2, false) };
-        for drift in [declared(1, false), declared(2, true), other] {
+        assert_eq!(list(vec![listed_object("shop/orders", &declaration(2, false))]), none);
+        let other =
+            Declaration { content_sha256: Bytes::from_static(b"y"), ..declaration(2, false) };
+        for drift in [declaration(1, false), declaration(2, true), other] {
             assert_eq!(
-                list(vec![listed("shop/orders", &drift)]),
+                list(vec![listed_object("shop/orders", &drift)]),
                 std::slice::from_ref(&orders),
                 "{drift:?}"
             );
@@ -581,16 +590,17 @@ mod tests {
         let declarations = DeclarationCache::default();
         let [orders, bills] = ["orders", "bills"].map(|name| ObjectKey::stream("shop", name));
         let listing = declarations.start_listing(&writer());
-        declarations.put(&writer(), &orders, wanted(2), declared(2, false));
+        declarations.put(&writer(), &orders, desired_state(2), declaration(2, false));
         let old = [("shop/orders", 1), ("shop/bills", 1), ("no-object", 1)];
-        let old = old.map(|(name, generation)| listed(name, &declared(generation, false)));
+        let old =
+            old.map(|(name, generation)| listed_object(name, &declaration(generation, false)));
         let none: [ObjectKey; 0] = [];
         declarations.add_page(&writer(), listing, old.to_vec());
         assert_eq!(declarations.finish_listing(&writer(), listing), none);
-        let expected = [(bills.clone(), declared(1, false)), (orders, declared(2, false))];
-        assert_eq!(all(&declarations, &writer()), expected);
+        let expected = [(bills.clone(), declaration(1, false)), (orders, declaration(2, false))];
+        assert_eq!(all_declarations(&declarations, &writer()), expected);
         assert_eq!(declarations.holders(&[writer()], &bills), [&writer()]);
-        declarations.removed(&writer(), &bills);
+        declarations.record_removal(&writer(), &bills);
         assert_eq!(declarations.holders(&[writer()], &bills), [] as [&WriterTarget; 0]);
     }
 
@@ -598,12 +608,12 @@ mod tests {
     fn reattachment_is_remembered_by_uid() {
         let declarations = DeclarationCache::default();
         let orders = ObjectKey::stream("shop", "orders");
-        declarations.put(&writer(), &orders, wanted(1), declared(1, false));
+        declarations.put(&writer(), &orders, desired_state(1), declaration(1, false));
         assert!(!declarations.is_reattached(&orders, Some("mine")));
-        declarations.reattached(&writer(), &orders, "mine".to_owned());
+        declarations.mark_reattached(&writer(), &orders, "mine".to_owned());
         // The marker survives listings and later declarations.
-        read(&declarations, vec![listed("shop/orders", &declared(1, false))]);
-        declarations.put(&writer(), &orders, wanted(2), declared(2, false));
+        apply_listing(&declarations, vec![listed_object("shop/orders", &declaration(1, false))]);
+        declarations.put(&writer(), &orders, desired_state(2), declaration(2, false));
         assert!(declarations.is_reattached(&orders, Some("mine")));
         assert!(!declarations.is_reattached(&orders, Some("other")));
         assert!(!declarations.is_reattached(&orders, None));
@@ -613,26 +623,26 @@ mod tests {
     fn recreated_writer_has_no_declarations() {
         let declarations = DeclarationCache::default();
         let orders = ObjectKey::stream("shop", "orders");
-        declarations.put(&writer(), &orders, wanted(1), declared(1, false));
+        declarations.put(&writer(), &orders, desired_state(1), declaration(1, false));
         let recreated = WriterTarget { cluster_id: [8; 16], ..writer() };
-        assert!(all(&declarations, &recreated).is_empty());
+        assert!(all_declarations(&declarations, &recreated).is_empty());
         let other_leader = WriterTarget { ordinal: 2, ..writer() };
-        assert_eq!(all(&declarations, &other_leader).len(), 1);
+        assert_eq!(all_declarations(&declarations, &other_leader).len(), 1);
         declarations.retain(&[recreated]);
-        assert!(all(&declarations, &writer()).is_empty());
+        assert!(all_declarations(&declarations, &writer()).is_empty());
     }
 
     #[test]
     fn incomplete_listing_removes_nothing() {
         let declarations = DeclarationCache::default();
         let [orders, bills] =
-            ["shop/orders", "shop/bills"].map(|name| listed(name, &declared(1, false)));
-        read(&declarations, vec![bills.clone(), orders]);
+            ["shop/orders", "shop/bills"].map(|name| listed_object(name, &declaration(1, false)));
+        apply_listing(&declarations, vec![bills.clone(), orders]);
         let broken = declarations.start_listing(&writer());
         declarations.add_page(&writer(), broken, vec![bills.clone()]);
-        assert_eq!(all(&declarations, &writer()).len(), 2);
-        read(&declarations, vec![bills]);
-        assert_eq!(all(&declarations, &writer()).len(), 1);
+        assert_eq!(all_declarations(&declarations, &writer()).len(), 2);
+        apply_listing(&declarations, vec![bills]);
+        assert_eq!(all_declarations(&declarations, &writer()).len(), 1);
     }
 
     #[test]
@@ -645,11 +655,17 @@ mod tests {
         );
         let stream = |name: &str, unshipped_since_ms| {
             let stream = pb::StreamInfo { unshipped_since_ms, ..pb::StreamInfo::default() };
-            pb::ConfiguredObject { stream: Some(stream), ..listed(name, &declared(1, false)) }
+            pb::ConfiguredObject {
+                stream: Some(stream),
+                ..listed_object(name, &declaration(1, false))
+            }
         };
-        read(&declarations, vec![stream("shop/a", 0)]);
+        apply_listing(&declarations, vec![stream("shop/a", 0)]);
         assert_eq!(declarations.unshipped_since_ms(&writer()), Some(0));
-        read(&declarations, vec![stream("shop/a", 0), stream("shop/b", 3), stream("shop/c", 2)]);
+        apply_listing(
+            &declarations,
+            vec![stream("shop/a", 0), stream("shop/b", 3), stream("shop/c", 2)],
+        );
         assert_eq!(declarations.unshipped_since_ms(&writer()), Some(2));
     }
 }

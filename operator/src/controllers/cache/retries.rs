@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use crate::writer_client::AdminError;
 
 /// The delay after the first failure.
-const WAIT_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum delay after a permanent failure.
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// The maximum delay after a transient failure. It stays below 15 seconds including jitter.
-const TRANSIENT_WAIT_MAX: Duration = Duration::from_secs(12);
-/// The number of doublings after which the backoff has always reached [`WAIT_MAX`].
+const TRANSIENT_BACKOFF_MAX: Duration = Duration::from_secs(12);
+/// The number of doublings after which the backoff has always reached [`BACKOFF_MAX`].
 const DOUBLINGS_MAX: u32 = 16;
 /// The maximum jitter that is added to a delay, so that objects that fail together are not retried
 /// together.
@@ -45,10 +45,10 @@ impl FailureClass {
         if is_permanent { Self::Permanent } else { Self::Transient }
     }
 
-    fn wait_max(self) -> Duration {
+    fn backoff_max(self) -> Duration {
         match self {
-            Self::Transient => TRANSIENT_WAIT_MAX,
-            Self::Permanent => WAIT_MAX,
+            Self::Transient => TRANSIENT_BACKOFF_MAX,
+            Self::Permanent => BACKOFF_MAX,
         }
     }
 }
@@ -59,11 +59,11 @@ pub(crate) struct RetryTracker(Mutex<HashMap<String, u32>>);
 
 impl RetryTracker {
     /// Counts a failure of the object and returns the delay before its next attempt.
-    pub(crate) fn failed(&self, object: &str, failure: FailureClass) -> Duration {
+    pub(crate) fn record_failure(&self, object: &str, failure: FailureClass) -> Duration {
         let mut failures = self.0.lock();
         let count = failures.entry(object.to_owned()).or_default();
         *count = count.saturating_add(1);
-        wait(object, *count, failure)
+        retry_delay(object, *count, failure)
     }
 
     /// Resets the backoff after a success, a deletion, or the end of an outage.
@@ -73,14 +73,14 @@ impl RetryTracker {
 }
 
 /// Returns the delay after `count` consecutive failures, including jitter.
-fn wait(object: &str, count: u32, failure: FailureClass) -> Duration {
+fn retry_delay(object: &str, count: u32, failure: FailureClass) -> Duration {
     with_jitter(object, count, backoff(count, failure))
 }
 
 /// Returns the delay after `count` consecutive failures, without jitter.
 pub(crate) fn backoff(count: u32, failure: FailureClass) -> Duration {
     let doublings = count.saturating_sub(1).min(DOUBLINGS_MAX);
-    WAIT_MIN.saturating_mul(1 << doublings).min(failure.wait_max())
+    BACKOFF_MIN.saturating_mul(1 << doublings).min(failure.backoff_max())
 }
 
 /// Extends `wait` by up to 20%. The jitter is derived from `object` and `count`, so it is
@@ -105,8 +105,8 @@ mod tests {
     fn backoff_doubles_up_to_five_minutes() {
         let retries = RetryTracker::default();
         for count in 0..40_u32 {
-            let exact = Duration::from_secs(2_u64.saturating_pow(count)).min(WAIT_MAX);
-            let wait = retries.failed("a", FailureClass::Permanent);
+            let exact = Duration::from_secs(2_u64.saturating_pow(count)).min(BACKOFF_MAX);
+            let wait = retries.record_failure("a", FailureClass::Permanent);
             assert!(wait >= exact && wait <= exact.mul_f64(1.2), "failure {count}: {wait:?}");
         }
     }
@@ -115,37 +115,38 @@ mod tests {
     fn transient_backoff_stays_below_15_seconds() {
         let longest = |failure| {
             let retries = RetryTracker::default();
-            let of = |object: &str| (0..40).map(|_| retries.failed(object, failure)).max();
+            let of = |object: &str| (0..40).map(|_| retries.record_failure(object, failure)).max();
             (0..100).filter_map(|n| of(&format!("object-{n}"))).max().unwrap()
         };
         let transient = longest(FailureClass::Transient);
         assert!(transient > Duration::from_secs(12) && transient < Duration::from_secs(15));
-        assert!(longest(FailureClass::Permanent) >= WAIT_MAX);
+        assert!(longest(FailureClass::Permanent) >= BACKOFF_MAX);
     }
 
     #[test]
     fn failure_count_is_shared_between_classes() {
         let retries = RetryTracker::default();
         for _ in 0..20 {
-            retries.failed("a", FailureClass::Transient);
+            retries.record_failure("a", FailureClass::Transient);
         }
-        assert!(retries.failed("a", FailureClass::Permanent) >= WAIT_MAX);
+        assert!(retries.record_failure("a", FailureClass::Permanent) >= BACKOFF_MAX);
     }
 
     #[test]
     fn reset_affects_only_one_object() {
         let retries = RetryTracker::default();
-        let first = ["a", "b"].map(|name| retries.failed(name, FailureClass::Permanent));
-        let second = retries.failed("b", FailureClass::Permanent);
+        let first = ["a", "b"].map(|name| retries.record_failure(name, FailureClass::Permanent));
+        let second = retries.record_failure("b", FailureClass::Permanent);
         retries.reset("a");
-        assert_eq!(retries.failed("a", FailureClass::Permanent), first[0]);
-        assert!(retries.failed("b", FailureClass::Permanent) > second);
+        assert_eq!(retries.record_failure("a", FailureClass::Permanent), first[0]);
+        assert!(retries.record_failure("b", FailureClass::Permanent) > second);
     }
 
     #[test]
     fn jitter_differs_between_objects() {
-        let waits: std::collections::HashSet<Duration> =
-            (0..100).map(|n| wait(&format!("object-{n}"), 5, FailureClass::Transient)).collect();
+        let waits: std::collections::HashSet<Duration> = (0..100)
+            .map(|n| retry_delay(&format!("object-{n}"), 5, FailureClass::Transient))
+            .collect();
         assert!(waits.len() > 10, "{waits:?}");
     }
 

@@ -27,8 +27,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::declarations::ObjectKey;
 use super::retries::retry_key;
-use super::writers::{StreamBindings, WriterName, WriterTarget, stopped};
-use super::{Cache, Stores, namespaces_of};
+use super::writers::{StreamBindings, WriterName, WriterTarget, outage_reason};
+use super::{Cache, Stores, authorized_namespaces};
 use crate::context::Context;
 use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_config};
 
@@ -66,7 +66,7 @@ struct StreamFingerprint {
 }
 
 impl StreamFingerprint {
-    fn of(guarded: &GuardedObject<Stream>) -> Self {
+    fn new(guarded: &GuardedObject<Stream>) -> Self {
         match &guarded.0 {
             Ok(stream) => {
                 let status = stream.status.as_ref();
@@ -78,7 +78,7 @@ impl StreamFingerprint {
                     .as_ref()
                     .map(|reference| (&reference.namespace, &reference.name));
                 let mut routing = DefaultHasher::new();
-                (writer, namespaces_of(stream)).hash(&mut routing);
+                (writer, authorized_namespaces(stream)).hash(&mut routing);
                 let hash = fingerprint(&stream.metadata, conditions, &id);
                 Self { hash, routing: routing.finish() }
             }
@@ -89,7 +89,7 @@ impl StreamFingerprint {
 
 /// Returns the namespaces whose `pyramid-bootstrap` lists the Stream.
 fn client_namespaces(guarded: &GuardedObject<Stream>) -> BTreeSet<String> {
-    guarded.0.as_ref().map(namespaces_of).unwrap_or_default()
+    guarded.0.as_ref().map(authorized_namespaces).unwrap_or_default()
 }
 
 fn subscription_fingerprint(guarded: &GuardedObject<Subscription>) -> u64 {
@@ -123,7 +123,7 @@ enum WriterChange {
 }
 
 impl WriterFingerprint {
-    fn of(guarded: &GuardedObject<Writer>) -> Self {
+    fn new(guarded: &GuardedObject<Writer>) -> Self {
         match &guarded.0 {
             Ok(writer) => {
                 let status = writer.status.as_ref();
@@ -132,7 +132,7 @@ impl WriterFingerprint {
                     hash: fingerprint(
                         &writer.metadata,
                         &[],
-                        &(WriterTarget::of(writer), stopped(writer)),
+                        &(WriterTarget::from_writer(writer), outage_reason(writer)),
                     ),
                     is_ready: ready.is_some_and(|ready| ready.status == True.as_str()),
                 }
@@ -143,7 +143,7 @@ impl WriterFingerprint {
         }
     }
 
-    fn after(self, before: Option<Self>) -> WriterChange {
+    fn change_since(self, before: Option<Self>) -> WriterChange {
         let was_ready = before.is_some_and(|before| before.is_ready);
         if self.is_ready && !was_ready {
             return WriterChange::BecameReady;
@@ -154,7 +154,7 @@ impl WriterFingerprint {
 }
 
 /// Reconciles everything when the CA changes, so that all namespaces get the new trust bundle.
-async fn trust(cache: Arc<Cache>, shutdown: CancellationToken) {
+async fn watch_trust_bundle(cache: Arc<Cache>, shutdown: CancellationToken) {
     let mut trust = cache.context.trust.clone();
     while let Some(Ok(())) = shutdown.run_until_cancelled(trust.changed()).await {
         cache.enqueue_all();
@@ -172,9 +172,9 @@ impl Cache {
             Event::InitDone => {
                 let before = std::mem::take(previous);
                 let streams = self.stores.streams.state();
-                self.bound.replace(&streams);
+                self.bindings.replace(&streams);
                 for object in streams {
-                    previous.insert(ObjectRef::from_obj(&*object), StreamFingerprint::of(&object));
+                    previous.insert(ObjectRef::from_obj(&*object), StreamFingerprint::new(&object));
                 }
                 // A relist does not report deletions.
                 for deleted in before.keys().filter(|name| !previous.contains_key(name)) {
@@ -184,9 +184,9 @@ impl Cache {
                 self.enqueue_all();
             }
             Event::Apply(guarded) => {
-                self.bound.set(guarded);
+                self.bindings.set(guarded);
                 let reference = ObjectRef::from_obj(guarded);
-                let current = StreamFingerprint::of(guarded);
+                let current = StreamFingerprint::new(guarded);
                 let before = previous.insert(reference.clone(), current);
                 if before == Some(current) {
                     return;
@@ -201,7 +201,7 @@ impl Cache {
             }
             Event::Delete(guarded) => {
                 let reference = ObjectRef::from_obj(guarded);
-                self.bound.remove(&reference);
+                self.bindings.remove(&reference);
                 previous.remove(&reference);
                 self.enqueue_namespaces(&client_namespaces(guarded));
                 let (namespace, name) = key(guarded);
@@ -262,9 +262,9 @@ impl Cache {
                 return;
             }
             Event::Apply(guarded) => {
-                let current = WriterFingerprint::of(guarded);
+                let current = WriterFingerprint::new(guarded);
                 let before = previous.insert(ObjectRef::from_obj(guarded), current);
-                (guarded, current.after(before))
+                (guarded, current.change_since(before))
             }
             Event::Delete(guarded) => {
                 previous.remove(&ObjectRef::from_obj(guarded));
@@ -344,7 +344,7 @@ impl Cache {
     /// enqueues them.
     pub(crate) fn on_writer_reachable(&self, writer: &WriterName) {
         self.declarations.clear_failure(writer);
-        for stream in self.streams_of(writer) {
+        for stream in self.dependent_streams(writer) {
             self.retries.reset(&retry_key(&*stream));
         }
         for subscription in self.stores.subscriptions.state() {
@@ -355,10 +355,10 @@ impl Cache {
     }
 
     /// Returns the Streams that are bound to the Writer or are still unbound.
-    fn streams_of(&self, writer: &WriterName) -> Vec<Arc<GuardedObject<Stream>>> {
+    fn dependent_streams(&self, writer: &WriterName) -> Vec<Arc<GuardedObject<Stream>>> {
         let uses = |guarded: &GuardedObject<Stream>| {
             let Ok(stream) = &guarded.0 else { return false };
-            WriterName::bound_to(stream).is_none_or(|bound| bound == *writer)
+            WriterName::from_stream(stream).is_none_or(|bound| bound == *writer)
         };
         self.stores.streams.state_filter(uses)
     }
@@ -366,12 +366,12 @@ impl Cache {
     /// Enqueues the Writer's Streams and the namespaces that use them. All Subscriptions are
     /// enqueued too, because their Writer depends on their Streams.
     fn enqueue_dependents(&self, writer: &WriterName) {
-        let streams = self.streams_of(writer);
+        let streams = self.dependent_streams(writer);
         self.queues.streams.push_all(&streams);
         let namespaces: BTreeSet<String> = streams
             .iter()
             .filter_map(|object| object.0.as_ref().ok())
-            .flat_map(namespaces_of)
+            .flat_map(authorized_namespaces)
             .collect();
         self.enqueue_namespaces(namespaces.iter());
         let subscriptions = self.stores.subscriptions.state();
@@ -466,7 +466,7 @@ pub(crate) fn start(
         stop(),
         Cache::on_bootstrap,
     ));
-    tasks.spawn(trust(shared(), stop()));
+    tasks.spawn(watch_trust_bundle(shared(), stop()));
     cache
 }
 
@@ -489,35 +489,50 @@ status:
      lastTransitionTime: '2030-01-01T00:00:00Z'}}"
         ))
         .unwrap();
-        WriterFingerprint::of(&DeserializeGuard(Ok(writer)))
+        WriterFingerprint::new(&DeserializeGuard(Ok(writer)))
     }
 
-    const MEMBER: &str = "[{name: w-writer-0, id: '1'}]";
+    const MEMBERS_YAML: &str = "[{name: w-writer-0, id: '1'}]";
 
     #[test]
     fn ready_writer_resets_backoff() {
-        let ready = observe("True", MEMBER, 1);
-        for before in [Some(observe("False", MEMBER, 1)), Some(observe("Unknown", MEMBER, 1)), None]
-        {
-            assert_eq!(ready.after(before), WriterChange::BecameReady, "{before:?}");
+        let ready = observe("True", MEMBERS_YAML, 1);
+        for before in [
+            Some(observe("False", MEMBERS_YAML, 1)),
+            Some(observe("Unknown", MEMBERS_YAML, 1)),
+            None,
+        ] {
+            assert_eq!(ready.change_since(before), WriterChange::BecameReady, "{before:?}");
         }
-        assert_eq!(ready.after(Some(ready)), WriterChange::Unchanged);
+        assert_eq!(ready.change_since(Some(ready)), WriterChange::Unchanged);
     }
 
     #[test]
     fn outage_triggers_streams_but_count_does_not() {
-        let ready = observe("True", MEMBER, 1);
-        let down = observe("False", MEMBER, 1);
-        assert_eq!(down.after(Some(ready)), WriterChange::Changed);
-        assert_eq!(observe("False", MEMBER, 2).after(Some(down)), WriterChange::Unchanged);
-        assert_eq!(observe("Unknown", MEMBER, 1).after(Some(ready)), WriterChange::Changed);
-        assert_eq!(observe("True", MEMBER, 2).after(Some(ready)), WriterChange::Unchanged);
+        let ready = observe("True", MEMBERS_YAML, 1);
+        let down = observe("False", MEMBERS_YAML, 1);
+        assert_eq!(down.change_since(Some(ready)), WriterChange::Changed);
+        assert_eq!(
+            observe("False", MEMBERS_YAML, 2).change_since(Some(down)),
+            WriterChange::Unchanged
+        );
+        assert_eq!(
+            observe("Unknown", MEMBERS_YAML, 1).change_since(Some(ready)),
+            WriterChange::Changed
+        );
+        assert_eq!(
+            observe("True", MEMBERS_YAML, 2).change_since(Some(ready)),
+            WriterChange::Unchanged
+        );
     }
 
     #[test]
     fn bootstrap_triggers_streams_before_ready() {
-        let bootstrapped = observe("False", MEMBER, 0);
-        assert_eq!(bootstrapped.after(Some(observe("False", "[]", 0))), WriterChange::Changed);
-        assert_eq!(bootstrapped.after(None), WriterChange::Changed);
+        let bootstrapped = observe("False", MEMBERS_YAML, 0);
+        assert_eq!(
+            bootstrapped.change_since(Some(observe("False", "[]", 0))),
+            WriterChange::Changed
+        );
+        assert_eq!(bootstrapped.change_since(None), WriterChange::Changed);
     }
 }

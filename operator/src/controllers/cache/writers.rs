@@ -18,13 +18,13 @@ use pyramid_crds::{Stream, annotation};
 use tokio::sync::Notify;
 
 use crate::controllers::status::DesiredCondition;
-use crate::writer_client::{AdminError, Replica, Writers};
+use crate::writer_client::{AdminError, Replica, WriterPool};
 
 /// The length of a cluster id in bytes.
 const CLUSTER_ID_LEN: usize = 16;
 /// The grace period for a Writer restart. Shorter outages are not written to the status of its
 /// Streams, of which there may be thousands.
-const RESTART_MAX: Duration = Duration::from_secs(30);
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The namespace and name of a Writer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -34,20 +34,20 @@ pub(crate) struct WriterName {
 }
 
 impl WriterName {
-    pub(crate) fn of(writer: &Writer) -> Self {
+    pub(crate) fn from_writer(writer: &Writer) -> Self {
         Self { namespace: writer.namespace().unwrap_or_default(), name: writer.name_any() }
     }
 
     /// Resolves the `writerRef` of a Stream in the namespace `own`.
-    pub(crate) fn named(reference: &WriterRef, own: &str) -> Self {
+    pub(crate) fn from_reference(reference: &WriterRef, own: &str) -> Self {
         let namespace = reference.namespace.as_deref().unwrap_or(own);
         Self { namespace: namespace.to_owned(), name: reference.name.clone() }
     }
 
     /// Returns the Writer in the Stream's `spec.writerRef`.
-    pub(crate) fn bound_to(stream: &Stream) -> Option<Self> {
+    pub(crate) fn from_stream(stream: &Stream) -> Option<Self> {
         let namespace = stream.metadata.namespace.as_deref().unwrap_or_default();
-        Some(Self::named(stream.spec.writer_ref.as_ref()?, namespace))
+        Some(Self::from_reference(stream.spec.writer_ref.as_ref()?, namespace))
     }
 }
 
@@ -67,14 +67,14 @@ pub(crate) struct WriterTarget {
 }
 
 impl WriterTarget {
-    pub(crate) fn replica(&self, writers: &Writers) -> Result<Replica, AdminError> {
+    pub(crate) fn replica(&self, writers: &WriterPool) -> Result<Replica, AdminError> {
         writers.replica(&self.name.namespace, &self.name.name, self.ordinal)
     }
 
     /// Returns `None` until the Writer has a member, because an earlier declaration could reach a
     /// cluster that is never bootstrapped. A terminating Writer is included, since it outlives its
     /// Streams.
-    pub(crate) fn of(writer: &Writer) -> Option<Self> {
+    pub(crate) fn from_writer(writer: &Writer) -> Option<Self> {
         let status = writer.status.as_ref()?;
         if status.members.is_empty() {
             return None;
@@ -82,7 +82,7 @@ impl WriterTarget {
         let cluster_id = cluster_id(status.cluster_id.as_deref()?)?;
         let ordinal = status.leader.as_deref().and_then(|pod| pod.rsplit_once('-'));
         let ordinal = ordinal.and_then(|(_, ordinal)| ordinal.parse().ok()).unwrap_or_default();
-        Some(Self { name: WriterName::of(writer), cluster_id, ordinal })
+        Some(Self { name: WriterName::from_writer(writer), cluster_id, ordinal })
     }
 }
 
@@ -101,8 +101,8 @@ pub(crate) enum Availability {
 }
 
 impl Availability {
-    pub(crate) fn of(writer: &Writer, now: Timestamp) -> Self {
-        let Some(reason) = stopped(writer) else { return Self::Up };
+    pub(crate) fn from_status(writer: &Writer, now: Timestamp) -> Self {
+        let Some(reason) = outage_reason(writer) else { return Self::Up };
         let conditions =
             writer.status.as_ref().map(|status| &*status.conditions).unwrap_or_default();
         let ready = find(conditions, types::READY);
@@ -113,8 +113,8 @@ impl Availability {
         let since = ready.into_iter().chain(bucket).map(|c| c.last_transition_time.0).min();
         // A time in the future is caused by clock skew.
         let elapsed = Duration::try_from(now.duration_since(since.unwrap_or(now)));
-        let remaining = RESTART_MAX.saturating_sub(elapsed.unwrap_or_default());
-        let name = WriterName::of(writer);
+        let remaining = RESTART_GRACE_PERIOD.saturating_sub(elapsed.unwrap_or_default());
+        let name = WriterName::from_writer(writer);
         if !remaining.is_zero() {
             Self::Restarting(remaining)
         } else if ready.is_some_and(|ready| ready.status == Unknown.as_str()) {
@@ -142,7 +142,7 @@ impl Availability {
                 Some(DesiredCondition::new(types::READY, Unknown, reasons::ADMIN_UNREACHABLE, text))
             }
             Self::Up | Self::Restarting(_) | Self::Down(_) | Self::Unreachable(_) => {
-                failing.map(|c| c.of(types::READY))
+                failing.map(|c| c.with_type(types::READY))
             }
         }
     }
@@ -159,7 +159,7 @@ impl Availability {
 
 /// Returns the `Ready` reason of a bootstrapped Writer that does not accept appends. A Writer with
 /// a leader still accepts appends if it is only unready because of an unsupported spec.
-pub(crate) fn stopped(writer: &Writer) -> Option<&str> {
+pub(crate) fn outage_reason(writer: &Writer) -> Option<&str> {
     let status = writer.status.as_ref().filter(|status| !status.members.is_empty())?;
     let ready = find(&status.conditions, types::READY)?;
     let has_other_data = [reasons::VOLUME_LOST, reasons::FOREIGN_VOLUME].contains(&&*ready.reason);
@@ -176,7 +176,7 @@ fn cluster_id(text: &str) -> Option<[u8; CLUSTER_ID_LEN]> {
 }
 
 /// Returns whether Streams in `namespace` may bind to the Writer.
-pub(crate) fn allows(writer: &Writer, namespace: &str) -> bool {
+pub(crate) fn allows_namespace(writer: &Writer, namespace: &str) -> bool {
     match writer.spec.allowed_streams.from {
         AllowedFrom::Same => writer.namespace().as_deref() == Some(namespace),
         AllowedFrom::All => true,
@@ -185,17 +185,20 @@ pub(crate) fn allows(writer: &Writer, namespace: &str) -> bool {
 
 /// Returns whether Streams in the namespace with this UID may adopt the records of a deleted
 /// namespace.
-pub(crate) fn approves(writer: &Writer, namespace_uid: &str) -> bool {
-    entries(writer, annotation::APPROVED_NAMESPACES).any(|uid| uid == namespace_uid)
+pub(crate) fn approves_namespace(writer: &Writer, namespace_uid: &str) -> bool {
+    split_annotation(writer, annotation::APPROVED_NAMESPACES).any(|uid| uid == namespace_uid)
 }
 
 /// Returns the ids of the streams that the Writer's owner has marked for purging.
 pub(crate) fn purged_streams(writer: &Writer) -> BTreeSet<u64> {
-    entries(writer, annotation::PURGE_STREAMS).filter_map(|id| id.parse().ok()).collect()
+    split_annotation(writer, annotation::PURGE_STREAMS).filter_map(|id| id.parse().ok()).collect()
 }
 
 /// Splits an annotation at commas and whitespace.
-fn entries<'a>(writer: &'a Writer, annotation: &'static str) -> impl Iterator<Item = &'a str> {
+fn split_annotation<'a>(
+    writer: &'a Writer,
+    annotation: &'static str,
+) -> impl Iterator<Item = &'a str> {
     let text = writer.annotations().get(annotation).map(String::as_str).unwrap_or_default();
     let is_separator = |c: char| c == ',' || c.is_whitespace();
     text.split(is_separator).filter(|entry| !entry.is_empty())
@@ -239,7 +242,7 @@ impl StreamBindings {
         for stream in streams {
             let key = ObjectRef::from_obj(&**stream);
             let writer = match &stream.0 {
-                Ok(stream) => WriterName::bound_to(stream),
+                Ok(stream) => WriterName::from_stream(stream),
                 Err(_) => before.remove(&key),
             };
             state.writers.extend(writer.map(|writer| (key, writer)));
@@ -252,7 +255,7 @@ impl StreamBindings {
     /// Updates one binding. A Stream that cannot be decoded keeps its previous Writer.
     pub(super) fn set(&self, stream: &GuardedStream) {
         let Ok(readable) = &stream.0 else { return };
-        let (key, writer) = (ObjectRef::from_obj(stream), WriterName::bound_to(readable));
+        let (key, writer) = (ObjectRef::from_obj(stream), WriterName::from_stream(readable));
         let mut state = self.state.lock();
         let before = match writer.clone() {
             Some(writer) => state.writers.insert(key, writer),
@@ -302,8 +305,8 @@ mod tests {
   pyramid.dev/approved-namespaces: 'one two,three', pyramid.dev/purge-streams: '7, 8 x 7'}}
 spec: {objectStorage: {bucket: abc}}",
         );
-        let approved =
-            ["one", "two", "three", "", "one two", "thre"].map(|uid| approves(&writer, uid));
+        let approved = ["one", "two", "three", "", "one two", "thre"]
+            .map(|uid| approves_namespace(&writer, uid));
         assert_eq!(approved, [true, true, true, false, false, false]);
         assert_eq!(purged_streams(&writer), [7, 8].into());
     }
@@ -317,9 +320,10 @@ spec: {{objectStorage: {{bucket: abc}}}}
 status: {{clusterID: 00112233445566778899aabbccddeeff, leader: w-writer-2, members: {members}}}"
             ))
         };
-        let bootstrapped = WriterTarget::of(&with("[{name: w-writer-2, id: '1'}]")).unwrap();
+        let bootstrapped =
+            WriterTarget::from_writer(&with("[{name: w-writer-2, id: '1'}]")).unwrap();
         assert_eq!((bootstrapped.name.to_string(), bootstrapped.ordinal), ("a/w".to_owned(), 2));
-        assert_eq!(WriterTarget::of(&with("[]")), None);
+        assert_eq!(WriterTarget::from_writer(&with("[]")), None);
     }
 
     /// Returns a Writer with the given `Ready` condition and leader field.
@@ -336,28 +340,31 @@ status:
         ))
     }
 
-    const LEADER: &str = "leader: w-writer-0";
+    const LEADER_YAML: &str = "leader: w-writer-0";
 
     #[test]
     fn writer_with_a_leader_is_not_stopped() {
-        assert_eq!(stopped(&writer_with_ready("False", "NoLeader", "")), Some("NoLeader"));
-        assert_eq!(stopped(&writer_with_ready("True", "Ready", LEADER)), None);
+        assert_eq!(outage_reason(&writer_with_ready("False", "NoLeader", "")), Some("NoLeader"));
+        assert_eq!(outage_reason(&writer_with_ready("True", "Ready", LEADER_YAML)), None);
         let unreachable = writer_with_ready("Unknown", "AdminUnreachable", "");
-        assert_eq!(stopped(&unreachable), Some("AdminUnreachable"));
-        assert_eq!(stopped(&writer_with_ready("False", "ReplicasNotSupported", LEADER)), None);
+        assert_eq!(outage_reason(&unreachable), Some("AdminUnreachable"));
         assert_eq!(
-            stopped(&writer_with_ready("False", "ForeignVolume", LEADER)),
+            outage_reason(&writer_with_ready("False", "ReplicasNotSupported", LEADER_YAML)),
+            None
+        );
+        assert_eq!(
+            outage_reason(&writer_with_ready("False", "ForeignVolume", LEADER_YAML)),
             Some("ForeignVolume")
         );
         let mut unbootstrapped = writer_with_ready("False", "Bootstrapping", "");
         unbootstrapped.status.as_mut().unwrap().members.clear();
-        assert_eq!(stopped(&unbootstrapped), None);
+        assert_eq!(outage_reason(&unbootstrapped), None);
     }
 
     #[test]
     fn writer_is_down_after_the_grace_period() {
         let at = |time: &str| {
-            Availability::of(
+            Availability::from_status(
                 &writer_with_ready("False", "VolumeLost", ""),
                 time.parse::<Timestamp>().unwrap(),
             )
@@ -372,14 +379,15 @@ status:
         assert_eq!(at("2029-12-31T00:00:00Z"), Availability::Restarting(Duration::from_secs(30)));
         let later = "2030-01-02T00:00:00Z".parse().unwrap();
         assert_eq!(
-            Availability::of(&writer_with_ready("True", "Ready", LEADER), later),
+            Availability::from_status(&writer_with_ready("True", "Ready", LEADER_YAML), later),
             Availability::Up
         );
     }
 
     #[test]
     fn unreachable_writer_makes_readiness_unknown() {
-        let at = |writer: &Writer, time: &str| Availability::of(writer, time.parse().unwrap());
+        let at =
+            |writer: &Writer, time: &str| Availability::from_status(writer, time.parse().unwrap());
         let mut writer = writer_with_ready("Unknown", "AdminUnreachable", "");
         let restart = Availability::Restarting(Duration::from_secs(1));
         assert_eq!(at(&writer, "2030-01-01T00:00:29Z"), restart);
@@ -426,12 +434,12 @@ status:
         .unwrap()
     }
 
-    fn bound_to(name: &str, writer: &str) -> GuardedStream {
+    fn stream_bound_to(name: &str, writer: &str) -> GuardedStream {
         stream(name, &json!({"writerRef": {"name": writer}}))
     }
 
     /// Returns a Stream whose spec cannot be decoded.
-    fn unreadable(name: &str) -> GuardedStream {
+    fn undecodable_stream(name: &str) -> GuardedStream {
         stream(name, &json!({"writerRef": 7}))
     }
 
@@ -439,14 +447,14 @@ status:
         bound.count(&WriterName { namespace: namespace.into(), name: name.into() })
     }
 
-    fn has_changed(bound: &StreamBindings) -> bool {
+    fn take_change(bound: &StreamBindings) -> bool {
         bound.changed().now_or_never().is_some()
     }
 
     #[test]
     fn count_is_unknown_before_sync() {
         let bound = StreamBindings::default();
-        bound.set(&bound_to("orders", "billing"));
+        bound.set(&stream_bound_to("orders", "billing"));
         assert_eq!(count(&bound, "shop", "billing"), None);
         bound.replace(&[]);
         assert_eq!(count(&bound, "shop", "billing"), Some(0));
@@ -456,7 +464,11 @@ status:
     fn streams_are_counted_per_namespaced_writer() {
         let bound = StreamBindings::default();
         let elsewhere = json!({"writerRef": {"name": "billing", "namespace": "bank"}});
-        let all = [bound_to("a", "billing"), bound_to("b", "billing"), stream("c", &elsewhere)];
+        let all = [
+            stream_bound_to("a", "billing"),
+            stream_bound_to("b", "billing"),
+            stream("c", &elsewhere),
+        ];
         bound.replace(&all.map(Arc::new));
         assert_eq!(count(&bound, "shop", "billing"), Some(2));
         assert_eq!(count(&bound, "bank", "billing"), Some(1));
@@ -467,26 +479,29 @@ status:
     fn only_count_changes_notify() {
         let bound = StreamBindings::default();
         bound.replace(&[Arc::new(stream("orders", &json!({})))]);
-        assert!(has_changed(&bound) && !has_changed(&bound));
-        bound.set(&bound_to("orders", "billing"));
-        assert!(has_changed(&bound));
-        bound.set(&bound_to("orders", "billing"));
-        assert!(!has_changed(&bound));
-        let key = ObjectRef::from_obj(&bound_to("orders", "billing"));
+        assert!(take_change(&bound) && !take_change(&bound));
+        bound.set(&stream_bound_to("orders", "billing"));
+        assert!(take_change(&bound));
+        bound.set(&stream_bound_to("orders", "billing"));
+        assert!(!take_change(&bound));
+        let key = ObjectRef::from_obj(&stream_bound_to("orders", "billing"));
         bound.remove(&key);
-        assert!(has_changed(&bound));
+        assert!(take_change(&bound));
         bound.remove(&key);
-        assert!(!has_changed(&bound));
+        assert!(!take_change(&bound));
         assert_eq!(count(&bound, "shop", "billing"), Some(0));
     }
 
     #[test]
     fn undecodable_stream_keeps_its_binding() {
         let bound = StreamBindings::default();
-        bound.replace(&[Arc::new(bound_to("orders", "billing"))]);
-        bound.set(&unreadable("orders"));
+        bound.replace(&[Arc::new(stream_bound_to("orders", "billing"))]);
+        bound.set(&undecodable_stream("orders"));
         assert_eq!(count(&bound, "shop", "billing"), Some(1));
-        bound.replace(&[Arc::new(unreadable("orders")), Arc::new(unreadable("other"))]);
+        bound.replace(&[
+            Arc::new(undecodable_stream("orders")),
+            Arc::new(undecodable_stream("other")),
+        ]);
         assert_eq!(count(&bound, "shop", "billing"), Some(1));
         bound.replace(&[]);
         assert_eq!(count(&bound, "shop", "billing"), Some(0));

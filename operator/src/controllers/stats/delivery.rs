@@ -11,7 +11,7 @@ use crate::controllers::status::DesiredCondition;
 
 /// The aggregated reports of one Subscription's pushers.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Delivery {
+pub(super) struct DeliverySummary {
     pub(super) connected_pushers: usize,
     /// The total lag, or `None` if no pusher has reported a position.
     pub(super) lag_records: Option<i64>,
@@ -30,11 +30,11 @@ struct StreamReport<'a> {
 }
 
 /// Aggregates the reports for `subscription`, which has the form `namespace/name`.
-pub(super) fn delivery(
+pub(super) fn summarize_delivery(
     subscription: &str,
     is_paused: bool,
     pushers: &[pb::AttachedPusher],
-) -> Delivery {
+) -> DeliverySummary {
     let attached: Vec<(&pb::AttachHello, &[pb::AttachedStream])> = pushers
         .iter()
         .filter_map(|pusher| Some((pusher.hello.as_ref()?, &*pusher.streams)))
@@ -53,7 +53,7 @@ pub(super) fn delivery(
             let lag = accepted.zip(stream.next_offset).map(|(at, next)| next.saturating_sub(at));
             let entry = StreamReport { pod: &hello.pod, report, accepted, lag };
             match worst.get(report.stream.as_str()) {
-                Some(other) if rank(other) >= rank(&entry) => {}
+                Some(other) if severity(other) >= severity(&entry) => {}
                 Some(_) | None => {
                     worst.insert(&report.stream, entry);
                 }
@@ -62,23 +62,27 @@ pub(super) fn delivery(
     }
     let lags = || worst.values().filter_map(|report| report.lag);
     let sum = lags().fold(0_u64, u64::saturating_add);
-    Delivery {
+    DeliverySummary {
         connected_pushers: pods.len(),
         lag_records: lags().next().map(|_| to_i64(sum)),
         streams: worst_streams(&worst),
-        delivering: delivering(is_paused, attached.is_empty(), &worst, sum),
+        delivering: delivering_condition(is_paused, attached.is_empty(), &worst, sum),
     }
 }
 
 /// Orders reports by severity: halted first, then retrying, then by lag.
-fn rank(entry: &StreamReport<'_>) -> (bool, bool, Option<u64>) {
-    (halt(entry.report.state()).is_some(), entry.report.state() == PushState::Retrying, entry.lag)
+fn severity(entry: &StreamReport<'_>) -> (bool, bool, Option<u64>) {
+    (
+        halt_reason(entry.report.state()).is_some(),
+        entry.report.state() == PushState::Retrying,
+        entry.lag,
+    )
 }
 
 fn worst_streams(worst: &BTreeMap<&str, StreamReport<'_>>) -> Vec<StreamLag> {
     let mut streams: Vec<(&str, &StreamReport<'_>)> =
         worst.iter().map(|(name, report)| (*name, report)).collect();
-    streams.sort_by_key(|(_, entry)| std::cmp::Reverse(rank(entry)));
+    streams.sort_by_key(|(_, entry)| std::cmp::Reverse(severity(entry)));
     let shown = streams.into_iter().take(STATUS_STREAMS_MAX).filter_map(|(full, report)| {
         let (namespace, name) = full.split_once('/')?;
         Some(StreamLag {
@@ -94,7 +98,7 @@ fn worst_streams(worst: &BTreeMap<&str, StreamReport<'_>>) -> Vec<StreamLag> {
     shown.collect()
 }
 
-fn delivering(
+fn delivering_condition(
     is_paused: bool,
     has_no_pushers: bool,
     worst: &BTreeMap<&str, StreamReport<'_>>,
@@ -114,9 +118,9 @@ fn delivering(
     let describe = |name: &str, report: &StreamReport<'_>| {
         format!("Stream {name} in pod {}: {}", report.pod, report.report.message)
     };
-    let halted = worst
-        .iter()
-        .find_map(|(name, report)| Some((halt(report.report.state())?, describe(name, report))));
+    let halted = worst.iter().find_map(|(name, report)| {
+        Some((halt_reason(report.report.state())?, describe(name, report)))
+    });
     if let Some((reason, text)) = halted {
         return condition(False, reason, text);
     }
@@ -131,7 +135,7 @@ fn delivering(
 }
 
 /// Returns the condition reason if `state` is a halt.
-fn halt(state: PushState) -> Option<&'static str> {
+fn halt_reason(state: PushState) -> Option<&'static str> {
     match state {
         PushState::HaltedStreamReplaced => Some(reasons::STREAM_REPLACED),
         PushState::HaltedEpochChanged => Some(reasons::EPOCH_CHANGED),
@@ -180,7 +184,7 @@ mod tests {
     }
 
     fn outcome(pushers: &[pb::AttachedPusher], is_paused: bool) -> (ConditionStatus, &'static str) {
-        let condition = delivery("shop/s", is_paused, pushers).delivering;
+        let condition = summarize_delivery("shop/s", is_paused, pushers).delivering;
         (condition.status, condition.reason)
     }
 
@@ -201,21 +205,21 @@ mod tests {
             message: Some("m".into()),
         };
         let text = "Records are being delivered";
-        let expected = Delivery {
+        let expected = DeliverySummary {
             connected_pushers: 2,
             lag_records: Some(30),
             streams: vec![lag("a", 70, 30, "p1", "PUSHING"), lag("b", 100, 0, "p0", "WAITING")],
             delivering: DesiredCondition::new("Delivering", True, "Delivering", text),
         };
-        assert_eq!(delivery("shop/s", false, &pushers), expected);
-        assert_eq!(delivery("shop/other", false, &pushers).connected_pushers, 0);
+        assert_eq!(summarize_delivery("shop/s", false, &pushers), expected);
+        assert_eq!(summarize_delivery("shop/other", false, &pushers).connected_pushers, 0);
     }
 
     #[test]
     fn lag_is_unknown_without_a_position() {
         let mut starting = pusher("p", &[("shop/a", 0, PushState::Asking)]);
         starting.streams[0].report.as_mut().unwrap().accepted = None;
-        let delivery = delivery("shop/s", false, &[starting]);
+        let delivery = summarize_delivery("shop/s", false, &[starting]);
         assert_eq!((delivery.lag_records, delivery.streams[0].accepted_offset), (None, None));
     }
 
@@ -249,7 +253,7 @@ mod tests {
             pusher("p0", &[("shop/a", 99, HaltedTrimmed)]),
             pusher("p1", &[("shop/a", 0, Pushing)]),
         ];
-        let delivery = delivery("shop/s", false, &pushers);
+        let delivery = summarize_delivery("shop/s", false, &pushers);
         assert_eq!(delivery.delivering.message, "Stream shop/a in pod p0: m");
         assert_eq!(delivery.streams[0].state.as_deref(), Some("HALTED_TRIMMED"));
     }
@@ -259,7 +263,7 @@ mod tests {
         let names: Vec<String> = (0..10).map(|n| format!("shop/s{n}")).collect();
         let lagging = names.iter().map(|name| (name.as_str(), 0, PushState::Pushing));
         let streams: Vec<_> = lagging.chain([("shop/x", 99, PushState::Retrying)]).collect();
-        let first = delivery("shop/s", false, &[pusher("p", &streams)]).streams.remove(0);
+        let first = summarize_delivery("shop/s", false, &[pusher("p", &streams)]).streams.remove(0);
         let details =
             [&first.state, &first.message].map(|text| text.as_deref().unwrap_or_default());
         assert_eq!((&*first.name, details), ("x", ["RETRYING", "m"]));
@@ -273,7 +277,7 @@ mod tests {
             .zip(0..)
             .map(|(name, at)| (name.as_str(), at, PushState::Pushing))
             .collect();
-        let delivery = delivery("shop/s", false, &[pusher("p", &streams)]);
+        let delivery = summarize_delivery("shop/s", false, &[pusher("p", &streams)]);
         let shown: Vec<&str> = delivery.streams.iter().map(|other| other.name.as_str()).collect();
         assert_eq!(shown, ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9"]);
         assert_eq!(delivery.lag_records, Some((0..12).map(|at| 100 - at).sum()));

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{Declaration, ObjectKey, ObjectKind};
 use crate::controllers::cache::writers::{self, WriterName, WriterTarget};
-use crate::controllers::shell::Error;
+use crate::controllers::reconcile_loop::Error;
 use crate::controllers::status;
 use crate::writer_client::AdminError;
 
@@ -64,7 +64,7 @@ fn purged_streams(cache: &Cache, writer: &WriterTarget) -> BTreeSet<u64> {
 }
 
 /// Returns the streams that the Writer's owner has marked for purging.
-pub(super) fn to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
+pub(super) fn streams_to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
     let ids = purged_streams(cache, writer);
     if ids.is_empty() {
         return Vec::new();
@@ -76,11 +76,11 @@ pub(super) fn to_purge(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
 }
 
 /// Returns the Writer's declarations that have no matching object in the cache.
-pub(super) fn candidates(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
+pub(super) fn orphan_candidates(cache: &Cache, writer: &WriterTarget) -> Vec<ObjectKey> {
     let is_unexplained = |name: &ObjectKey, declared: &Declaration| match name.kind {
         ObjectKind::Stream => {
             let found = cache.stream(&name.namespace, &name.name);
-            let bound = found.map(|guarded| WriterName::bound_to(guarded.0.as_ref().ok()?));
+            let bound = found.map(|guarded| WriterName::from_stream(guarded.0.as_ref().ok()?));
             // A Stream that is undecodable or unbound still counts as existing.
             let is_here = bound.is_some_and(|bound| bound.is_none_or(|other| other == writer.name));
             !is_here && !declared.is_closed()
@@ -96,10 +96,10 @@ pub(super) async fn clean_up(
     writer: &WriterTarget,
     name: &ObjectKey,
 ) -> Result<(), Error> {
-    let Some(declared) = cache.declarations.declared(writer, name) else { return Ok(()) };
+    let Some(declared) = cache.declarations.declaration(writer, name) else { return Ok(()) };
     let live = match name.kind {
-        ObjectKind::Stream => live::<Stream>(cache, name).await,
-        ObjectKind::Subscription => live::<Subscription>(cache, name).await,
+        ObjectKind::Stream => fetch_live_object::<Stream>(cache, name).await,
+        ObjectKind::Subscription => fetch_live_object::<Subscription>(cache, name).await,
     };
     let live = live.map_err(Error::kube("check whether the object exists"))?;
     let declared_by = &declared.object.uid;
@@ -145,20 +145,20 @@ pub(super) async fn clean_up(
     match name.kind {
         ObjectKind::Stream => {
             if is_purged {
-                cache.declarations.removed(writer, name);
+                cache.declarations.record_removal(writer, name);
             } else {
                 cache.declarations.set_closed(writer, name, true);
             }
             // A newly created Stream may have been declared just before the stream was closed.
             cache.queues.streams.push(ObjectRef::new(&name.name).within(&name.namespace));
         }
-        ObjectKind::Subscription => cache.declarations.removed(writer, name),
+        ObjectKind::Subscription => cache.declarations.record_removal(writer, name),
     }
     tracing::info!(writer = %writer.name, name = full_name, reason, "cleaned up orphan");
     if let Some(guarded) = cache.writer(&writer.name)
         && let Ok(object) = &guarded.0
     {
-        let deleted = Some(reference(name));
+        let deleted = Some(object_reference(name));
         cache
             .context
             .publish_event(&object.object_ref(&()), deleted, EventType::Normal, reason, note)
@@ -169,28 +169,28 @@ pub(super) async fn clean_up(
 
 /// Returns a reference to the deleted object. Events about later objects with the same name are
 /// aggregated with its events.
-fn reference(ObjectKey { kind, namespace, name }: &ObjectKey) -> ObjectReference {
+fn object_reference(ObjectKey { kind, namespace, name }: &ObjectKey) -> ObjectReference {
     match kind {
         ObjectKind::Stream => ObjectRef::<Stream>::new(name).within(namespace).into(),
         ObjectKind::Subscription => ObjectRef::<Subscription>::new(name).within(namespace).into(),
     }
 }
 
-async fn live<K: Resource<DynamicType = ()>>(
+async fn fetch_live_object<K: Resource<DynamicType = ()>>(
     cache: &Cache,
     name: &ObjectKey,
 ) -> Result<LiveObject, kube::Error> {
     let api = status::api::<K>(&cache.context.client, &name.namespace);
     let found = api.get_opt(&name.name).await?;
-    Ok(found.map_or(LiveObject::Absent, |found| present(&found, &name.namespace)))
+    Ok(found.map_or(LiveObject::Absent, |found| to_live_object(&found, &name.namespace)))
 }
 
-fn present(found: &DynamicObject, namespace: &str) -> LiveObject {
+fn to_live_object(found: &DynamicObject, namespace: &str) -> LiveObject {
     let reference = found.data.pointer("/spec/writerRef").cloned().unwrap_or(Value::Null);
     let reference: Option<WriterRef> = serde_json::from_value(reference).unwrap_or_default();
     LiveObject::Present {
         uid: found.metadata.uid.clone().unwrap_or_default(),
-        writer: reference.map(|reference| WriterName::named(&reference, namespace)),
+        writer: reference.map(|reference| WriterName::from_reference(&reference, namespace)),
     }
 }
 
@@ -202,7 +202,7 @@ mod tests {
         WriterName { namespace: "a".into(), name: name.into() }
     }
 
-    fn live(uid: &str, bound: Option<&str>) -> LiveObject {
+    fn live_object(uid: &str, bound: Option<&str>) -> LiveObject {
         LiveObject::Present { uid: uid.into(), writer: bound.map(writer) }
     }
 
@@ -211,19 +211,23 @@ mod tests {
         let is = |kind, live: &LiveObject| is_orphan(kind, live, "mine", &writer("w"));
         for kind in [ObjectKind::Stream, ObjectKind::Subscription] {
             assert!(is(kind, &LiveObject::Absent));
-            assert!(!is(kind, &live("mine", Some("w"))));
-            assert!(!is(kind, &live("other", Some("w"))));
-            assert!(!is(kind, &live("other", None)));
+            assert!(!is(kind, &live_object("mine", Some("w"))));
+            assert!(!is(kind, &live_object("other", Some("w"))));
+            assert!(!is(kind, &live_object("other", None)));
         }
-        assert!(is(ObjectKind::Stream, &live("other", Some("v"))));
-        assert!(!is(ObjectKind::Stream, &live("mine", Some("v"))));
-        assert!(!is(ObjectKind::Subscription, &live("other", Some("v"))));
+        assert!(is(ObjectKind::Stream, &live_object("other", Some("v"))));
+        assert!(!is(ObjectKind::Stream, &live_object("mine", Some("v"))));
+        assert!(!is(ObjectKind::Subscription, &live_object("other", Some("v"))));
     }
 
     #[test]
     fn only_the_declaring_object_prevents_a_purge() {
-        let all =
-            [LiveObject::Absent, live("other", Some("w")), live("other", None), live("mine", None)];
+        let all = [
+            LiveObject::Absent,
+            live_object("other", Some("w")),
+            live_object("other", None),
+            live_object("mine", None),
+        ];
         assert_eq!(all.map(|live| is_replaced(&live, "mine")), [true, true, true, false]);
     }
 
@@ -231,7 +235,7 @@ mod tests {
     fn event_references_the_deleted_object() {
         let [stream, subscription] =
             [ObjectKey::stream("shop", "a"), ObjectKey::subscription("shop", "a")]
-                .map(|name| serde_json::json!(reference(&name)));
+                .map(|name| serde_json::json!(object_reference(&name)));
         let expected = |kind: &str| {
             serde_json::json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": kind,
                 "namespace": "shop", "name": "a"})
@@ -245,7 +249,7 @@ mod tests {
         let found = |spec: Value| {
             let object = serde_json::json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Stream",
                 "metadata": {"name": "s", "uid": "u"}, "spec": spec});
-            present(&serde_json::from_value(object).unwrap(), "shop")
+            to_live_object(&serde_json::from_value(object).unwrap(), "shop")
         };
         let here = WriterName { namespace: "shop".into(), name: "w".into() };
         assert_eq!(
@@ -254,8 +258,8 @@ mod tests {
         );
         assert_eq!(
             found(serde_json::json!({"writerRef": {"name": "w", "namespace": "a"}})),
-            live("u", Some("w"))
+            live_object("u", Some("w"))
         );
-        assert_eq!(found(serde_json::json!({})), live("u", None));
+        assert_eq!(found(serde_json::json!({})), live_object("u", None));
     }
 }

@@ -8,14 +8,14 @@ use pyramid_crds::writer::DEFAULT_NAME;
 use pyramid_crds::{Writer, annotation};
 use serde_json::{Map, Value, json};
 
-use crate::controllers::cache::writers::{WriterName, allows};
+use crate::controllers::cache::writers::{WriterName, allows_namespace};
 use crate::settings::DefaultWriter;
 
 /// The outcome of selecting a Writer.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Binding {
     /// Bind the Stream to an existing Writer.
-    To {
+    Existing {
         writer: WriterName,
         /// Other Writers in the same namespace that are also marked as the default.
         ignored: Vec<String>,
@@ -30,7 +30,7 @@ pub(super) enum Binding {
 
 /// Prefers a default Writer in the Stream's namespace, then one in the operator's namespace that
 /// allows the Stream, and otherwise creates one.
-pub(super) fn binding(
+pub(super) fn select_writer(
     namespace: &str,
     writers: &[Arc<Writer>],
     operator_namespace: &str,
@@ -41,12 +41,12 @@ pub(super) fn binding(
             .iter()
             .map(AsRef::as_ref)
             .filter(|writer| writer.namespace().as_deref() == Some(place))
-            .filter(|writer| is_default(writer) && allows(writer, namespace))
+            .filter(|writer| is_default(writer) && allows_namespace(writer, namespace))
             .collect();
-        candidates.sort_by_key(|writer| (age(writer), writer.name_any()));
+        candidates.sort_by_key(|writer| (age_sort_key(writer), writer.name_any()));
         if let [first, others @ ..] = &*candidates {
             let ignored = others.iter().map(|writer| writer.name_any()).collect();
-            return Binding::To { writer: WriterName::of(first), ignored };
+            return Binding::Existing { writer: WriterName::from_writer(first), ignored };
         }
     }
     let own = |writer: &&Arc<Writer>| {
@@ -54,7 +54,7 @@ pub(super) fn binding(
             && writer.name_any() == DEFAULT_NAME
     };
     if let Some(default) = writers.iter().find(own) {
-        return Binding::NoDefault(why_unusable(default, namespace, operator_namespace));
+        return Binding::NoDefault(unusable_reason(default, namespace, operator_namespace));
     }
     if !settings.create {
         return Binding::NoDefault(format!(
@@ -92,15 +92,15 @@ fn is_default(writer: &Writer) -> bool {
 
 /// Returns a sort key that orders Writers from oldest to newest, and those without a timestamp
 /// last.
-fn age(writer: &Writer) -> (bool, Option<&Time>) {
+fn age_sort_key(writer: &Writer) -> (bool, Option<&Time>) {
     let created = writer.metadata.creation_timestamp.as_ref();
     (created.is_none(), created)
 }
 
 /// Explains why the existing Writer named `default` cannot serve this Stream. The operator never
 /// edits that Writer, because any change to it is assumed to be intentional.
-fn why_unusable(default: &Writer, namespace: &str, operator_namespace: &str) -> String {
-    let name = WriterName::of(default);
+fn unusable_reason(default: &Writer, namespace: &str, operator_namespace: &str) -> String {
+    let name = WriterName::from_writer(default);
     if default.metadata.deletion_timestamp.is_some() {
         return format!("Writer {name} is being deleted and will be recreated afterwards");
     }
@@ -132,12 +132,12 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         Arc::new(serde_saphyr::from_str(&yaml).unwrap())
     }
 
-    const DEFAULT: &str = ", annotations: {pyramid.dev/is-default-writer: 'true'}";
-    const OLD: &str = "2030-01-01T00:00:00Z";
-    const NEW: &str = "2030-01-02T00:00:00Z";
+    const DEFAULT_ANNOTATION: &str = ", annotations: {pyramid.dev/is-default-writer: 'true'}";
+    const EARLIER_TIME: &str = "2030-01-01T00:00:00Z";
+    const LATER_TIME: &str = "2030-01-02T00:00:00Z";
 
     fn binding_to(namespace: &str, name: &str, ignored: &[&str]) -> Binding {
-        Binding::To {
+        Binding::Existing {
             writer: WriterName { namespace: namespace.into(), name: name.into() },
             ignored: ignored.iter().map(|name| (*name).to_owned()).collect(),
         }
@@ -147,64 +147,77 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         DefaultWriter { create, spec: Some(spec) }
     }
 
-    fn bound(writers: &[Arc<Writer>]) -> Binding {
-        binding("shop", writers, OPERATOR_NAMESPACE, &DefaultWriter::default())
+    fn select_for_shop(writers: &[Arc<Writer>]) -> Binding {
+        select_writer("shop", writers, OPERATOR_NAMESPACE, &DefaultWriter::default())
     }
 
-    fn is_none(writers: &[Arc<Writer>]) -> bool {
-        matches!(bound(writers), Binding::NoDefault(_))
+    fn is_no_default(writers: &[Arc<Writer>]) -> bool {
+        matches!(select_for_shop(writers), Binding::NoDefault(_))
     }
 
     #[test]
     fn default_in_own_namespace_is_preferred() {
-        let own = writer("shop", "own", NEW, DEFAULT, "Same");
-        let operator_namespace = writer(OPERATOR_NAMESPACE, "big", OLD, DEFAULT, "All");
-        let elsewhere = writer("web", "x", OLD, DEFAULT, "All");
+        let own = writer("shop", "own", LATER_TIME, DEFAULT_ANNOTATION, "Same");
+        let operator_namespace =
+            writer(OPERATOR_NAMESPACE, "big", EARLIER_TIME, DEFAULT_ANNOTATION, "All");
+        let elsewhere = writer("web", "x", EARLIER_TIME, DEFAULT_ANNOTATION, "All");
         assert_eq!(
-            bound(&[operator_namespace.clone(), own.clone(), elsewhere.clone()]),
+            select_for_shop(&[operator_namespace.clone(), own.clone(), elsewhere.clone()]),
             binding_to("shop", "own", &[])
         );
         assert_eq!(
-            bound(&[operator_namespace, elsewhere.clone()]),
+            select_for_shop(&[operator_namespace, elsewhere.clone()]),
             binding_to(OPERATOR_NAMESPACE, "big", &[])
         );
-        assert!(is_none(&[elsewhere]));
+        assert!(is_no_default(&[elsewhere]));
     }
 
     #[test]
     fn default_must_be_annotated_live_and_permissive() {
         assert_eq!(
-            bound(&[writer(OPERATOR_NAMESPACE, "a", OLD, DEFAULT, "All")]),
+            select_for_shop(&[writer(
+                OPERATOR_NAMESPACE,
+                "a",
+                EARLIER_TIME,
+                DEFAULT_ANNOTATION,
+                "All"
+            )]),
             binding_to(OPERATOR_NAMESPACE, "a", &[])
         );
-        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, DEFAULT, "Same")]));
-        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, "", "All")]));
+        assert!(is_no_default(&[writer(
+            OPERATOR_NAMESPACE,
+            "a",
+            EARLIER_TIME,
+            DEFAULT_ANNOTATION,
+            "Same"
+        )]));
+        assert!(is_no_default(&[writer(OPERATOR_NAMESPACE, "a", EARLIER_TIME, "", "All")]));
         let marked_no = ", annotations: {pyramid.dev/is-default-writer: 'false'}";
-        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, marked_no, "All")]));
-        let deleting = format!("{DEFAULT}, deletionTimestamp: '{NEW}'");
-        assert!(is_none(&[writer(OPERATOR_NAMESPACE, "a", OLD, &deleting, "All")]));
+        assert!(is_no_default(&[writer(OPERATOR_NAMESPACE, "a", EARLIER_TIME, marked_no, "All")]));
+        let deleting = format!("{DEFAULT_ANNOTATION}, deletionTimestamp: '{LATER_TIME}'");
+        assert!(is_no_default(&[writer(OPERATOR_NAMESPACE, "a", EARLIER_TIME, &deleting, "All")]));
     }
 
     #[test]
     fn oldest_default_wins_then_first_name() {
-        let [a, b, c] = [("a", NEW), ("b", OLD), ("c", OLD)]
-            .map(|(name, created)| writer("shop", name, created, DEFAULT, "Same"));
-        assert_eq!(bound(&[a, c, b]), binding_to("shop", "b", &["c", "a"]));
+        let [a, b, c] = [("a", LATER_TIME), ("b", EARLIER_TIME), ("c", EARLIER_TIME)]
+            .map(|(name, created)| writer("shop", name, created, DEFAULT_ANNOTATION, "Same"));
+        assert_eq!(select_for_shop(&[a, c, b]), binding_to("shop", "b", &["c", "a"]));
     }
 
     #[test]
     fn default_writer_is_created_if_a_bucket_is_set() {
         let spec = json!({"replicas": 3, "objectStorage": {"bucket": "acme"}});
-        let default = binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
+        let default = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
         let expected = json!({"replicas": 3, "objectStorage": {"bucket": "acme"},
             "allowedStreams": {"from": "All"}});
         assert_eq!(default, Binding::Create(expected.as_object().unwrap().clone()));
-        let off = binding("shop", &[], OPERATOR_NAMESPACE, &settings(false, spec));
+        let off = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(false, spec));
         let advice = "--set defaultWriter.create=true";
         assert!(matches!(&off, Binding::NoDefault(text) if text.contains(advice)));
         for lacking in [json!({}), json!({"objectStorage": {"bucket": ""}}), Value::Null] {
             let Binding::NoObjectStorage(text) =
-                binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, lacking))
+                select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, lacking))
             else {
                 panic!("expected NoObjectStorage");
             };
@@ -220,7 +233,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     #[test]
     fn default_writer_keeps_configured_allowed_streams() {
         let spec = json!({"objectStorage": {"bucket": "acme"}, "allowedStreams": {"from": "Same"}});
-        let default = binding("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
+        let default = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
         assert_eq!(default, Binding::Create(spec.as_object().unwrap().clone()));
     }
 
@@ -228,16 +241,22 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     fn existing_default_writer_is_never_recreated() {
         let settings = settings(true, json!({"objectStorage": {"bucket": "acme"}}));
         let message = |writer: Arc<Writer>| {
-            let bound = binding("shop", &[writer], OPERATOR_NAMESPACE, &settings);
+            let bound = select_writer("shop", &[writer], OPERATOR_NAMESPACE, &settings);
             let Binding::NoDefault(text) = bound else { panic!("{bound:?}") };
             text
         };
-        let text = message(writer(OPERATOR_NAMESPACE, "default", OLD, "", "All"));
+        let text = message(writer(OPERATOR_NAMESPACE, "default", EARLIER_TIME, "", "All"));
         assert!(text.contains("kubectl annotate writers.pyramid.dev default"), "{text}");
-        let text = message(writer(OPERATOR_NAMESPACE, "default", OLD, DEFAULT, "Same"));
+        let text = message(writer(
+            OPERATOR_NAMESPACE,
+            "default",
+            EARLIER_TIME,
+            DEFAULT_ANNOTATION,
+            "Same",
+        ));
         assert!(text.contains("spec.allowedStreams.from to All"), "{text}");
-        let deleting = format!("{DEFAULT}, deletionTimestamp: '{NEW}'");
-        let text = message(writer(OPERATOR_NAMESPACE, "default", OLD, &deleting, "All"));
+        let deleting = format!("{DEFAULT_ANNOTATION}, deletionTimestamp: '{LATER_TIME}'");
+        let text = message(writer(OPERATOR_NAMESPACE, "default", EARLIER_TIME, &deleting, "All"));
         assert!(text.contains("is being deleted"), "{text}");
     }
 }

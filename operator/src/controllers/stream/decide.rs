@@ -10,14 +10,16 @@ use pyramid_crds::{Stream, Writer, annotation, finalizer};
 use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
 use serde_json::{Map, Value};
 
-use super::bind::{Binding, binding};
+use super::bind::{Binding, select_writer};
 use super::declaration::{rights, settings};
-use crate::controllers::bootstrap::no_entry;
+use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::{Declaration, DesiredState};
 use crate::controllers::cache::writers::{
-    Availability, WriterName, WriterTarget, allows, approves,
+    Availability, WriterName, WriterTarget, allows_namespace, approves_namespace,
 };
-use crate::controllers::shell::{DeclarationLookup, failure, with_summary};
+use crate::controllers::reconcile_loop::{
+    DeclarationLookup, failure_condition, summarize_conditions,
+};
 use crate::controllers::status::DesiredCondition;
 use crate::settings::DefaultWriter;
 
@@ -64,7 +66,7 @@ pub(super) enum StreamAction {
     /// Remove the purge finalizer.
     RemoveFinalizer,
     /// Remove the finalizer if the API server confirms that this Writer is deleted.
-    ReleaseWithout(WriterName),
+    ReleaseIfWriterDeleted(WriterName),
     /// Look up the Writer's current declaration.
     LookUp(WriterTarget),
     /// Read the UID of the namespace.
@@ -90,67 +92,78 @@ pub(super) struct StreamDecision {
 pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
     let stream = state.stream;
     if stream.metadata.deletion_timestamp.is_some() {
-        return deletion(state);
+        return decide_deletion(state);
     }
     let pending = |text: &str| {
         let accepted = DesiredCondition::new(types::ACCEPTED, Unknown, reasons::PENDING, text);
-        conditions(state, accepted, not_programmed())
+        conditions(state, accepted, not_programmed_condition())
     };
-    let decision = |step, desired| StreamDecision { step, stream_id: known_id(stream), desired };
+    let decision =
+        |step, desired| StreamDecision { step, stream_id: known_stream_id(stream), desired };
     // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
-    if wants_purge(stream) && !has_finalizer(stream) {
+    if requires_purge(stream) && !has_finalizer(stream) {
         return decision(StreamAction::AddFinalizer, pending("Adding the purge finalizer"));
     }
-    if !wants_purge(stream) && has_finalizer(stream) {
+    if !requires_purge(stream) && has_finalizer(stream) {
         return decision(StreamAction::RemoveFinalizer, pending("Removing the purge finalizer"));
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
     let Some(reference) = &stream.spec.writer_ref else {
-        return match binding(own, state.writers, state.operator_namespace, state.default_writer) {
-            Binding::To { writer, ignored } => {
+        return match select_writer(
+            own,
+            state.writers,
+            state.operator_namespace,
+            state.default_writer,
+        ) {
+            Binding::Existing { writer, ignored } => {
                 let text = format!("Binding to Writer {writer}");
                 decision(StreamAction::Bind { writer, ignored }, pending(&text))
             }
             Binding::Create(spec) => {
                 decision(StreamAction::CreateDefault(spec), pending("Creating the default Writer"))
             }
-            Binding::NoDefault(text) => {
-                decision(StreamAction::Idle, refused(state, reasons::NO_DEFAULT_WRITER, text))
-            }
-            Binding::NoObjectStorage(text) => {
-                decision(StreamAction::Idle, refused(state, reasons::NO_OBJECT_STORAGE, text))
-            }
+            Binding::NoDefault(text) => decision(
+                StreamAction::Idle,
+                rejected_conditions(state, reasons::NO_DEFAULT_WRITER, text),
+            ),
+            Binding::NoObjectStorage(text) => decision(
+                StreamAction::Idle,
+                rejected_conditions(state, reasons::NO_OBJECT_STORAGE, text),
+            ),
         };
     };
-    let name = WriterName::named(reference, own);
-    let Some(writer) = find(state.writers, &name) else {
-        let text = missing_writer(state, &name, own);
-        return decision(StreamAction::Idle, refused(state, reasons::WRITER_NOT_FOUND, text));
+    let name = WriterName::from_reference(reference, own);
+    let Some(writer) = find_writer(state.writers, &name) else {
+        let text = missing_writer_message(state, &name, own);
+        return decision(
+            StreamAction::Idle,
+            rejected_conditions(state, reasons::WRITER_NOT_FOUND, text),
+        );
     };
-    if !allows(writer, own) {
+    if !allows_namespace(writer, own) {
         let text = format!(
             "Writer {name} only allows Streams from its own namespace; set its \
              spec.allowedStreams.from to All, or recreate this Stream with another Writer"
         );
         let step = close_if_open(state, writer);
-        return decision(step, refused(state, reasons::NOT_ALLOWED_BY_WRITER, text));
+        return decision(step, rejected_conditions(state, reasons::NOT_ALLOWED_BY_WRITER, text));
     }
-    let put = match put(stream, state.trust_domain) {
+    let put = match put_request(stream, state.trust_domain) {
         Ok(put) => put,
         Err(error) => {
-            let desired = refused(state, reasons::INVALID_SPEC, error.to_string());
+            let desired = rejected_conditions(state, reasons::INVALID_SPEC, error.to_string());
             return decision(StreamAction::Idle, desired);
         }
     };
     let text = format!("Accepted by Writer {name}");
     let accepted = DesiredCondition::new(types::ACCEPTED, True, reasons::ACCEPTED, text);
-    program(state, writer, put, &accepted)
+    decide_accepted(state, writer, put, &accepted)
 }
 
 /// Closes a stream that its Writer used to allow and that would otherwise keep accepting appends.
 /// The records are retained.
 fn close_if_open(state: &StreamObservation<'_>, writer: &Writer) -> StreamAction {
-    let Some(bootstrapped) = WriterTarget::of(writer) else { return StreamAction::Idle };
+    let Some(bootstrapped) = WriterTarget::from_writer(writer) else { return StreamAction::Idle };
     let known = match state.lookup {
         DeclarationLookup::Pending => return StreamAction::LookUp(bootstrapped),
         DeclarationLookup::Failed(_) => return StreamAction::Retry,
@@ -169,9 +182,10 @@ fn close_if_open(state: &StreamObservation<'_>, writer: &Writer) -> StreamAction
 
 /// Returns the message for a Writer that does not exist. The default Writer is not recreated for
 /// Streams that were bound to it, because it could then never be deleted.
-fn missing_writer(state: &StreamObservation<'_>, name: &WriterName, own: &str) -> String {
+fn missing_writer_message(state: &StreamObservation<'_>, name: &WriterName, own: &str) -> String {
     let is_default = name.namespace == state.operator_namespace && name.name == DEFAULT_NAME;
-    let default = || binding(own, state.writers, state.operator_namespace, state.default_writer);
+    let default =
+        || select_writer(own, state.writers, state.operator_namespace, state.default_writer);
     if is_default && matches!(default(), Binding::Create(_)) {
         format!(
             "Writer {name} not found; create it, or create a Stream without spec.writerRef in \
@@ -183,20 +197,20 @@ fn missing_writer(state: &StreamObservation<'_>, name: &WriterName, own: &str) -
 }
 
 /// Computes the decision for a Stream that its Writer has accepted.
-fn program(
+fn decide_accepted(
     state: &StreamObservation<'_>,
     writer: &Writer,
     mut put: pb::PutStream,
     accepted: &DesiredCondition,
 ) -> StreamDecision {
-    let name = WriterName::of(writer);
-    let known_id = known_id(state.stream);
+    let name = WriterName::from_writer(writer);
+    let known_id = known_stream_id(state.stream);
     let outcome = |step, stream_id, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
         StreamDecision { step, stream_id, desired: conditions(state, accepted.clone(), programmed) }
     };
     let is_deleting = writer.metadata.deletion_timestamp.is_some();
-    let Some(bootstrapped) = WriterTarget::of(writer).filter(|_| !is_deleting) else {
+    let Some(bootstrapped) = WriterTarget::from_writer(writer).filter(|_| !is_deleting) else {
         let text = if is_deleting { "is being deleted" } else { "is not ready yet" };
         let text = format!("Writer {name} {text}");
         return outcome(StreamAction::Idle, known_id, False, reasons::WRITER_NOT_READY, text);
@@ -208,7 +222,7 @@ fn program(
     let known = match state.lookup {
         DeclarationLookup::Pending => return pending(StreamAction::LookUp(bootstrapped)),
         DeclarationLookup::Failed(error) => {
-            let (status, reason, text) = failure(error);
+            let (status, reason, text) = failure_condition(error);
             return outcome(StreamAction::Retry, known_id, status, reason, text);
         }
         DeclarationLookup::Done(known) => known,
@@ -222,9 +236,9 @@ fn program(
         (Some(left), Some(read))
             if left.object.namespace_uid != read
                 && left.object.uid != RECOVERED_UID
-                && !approves(writer, read) =>
+                && !approves_namespace(writer, read) =>
         {
-            return namespace_replaced(state, bootstrapped, left, read);
+            return decide_replaced_namespace(state, bootstrapped, left, read);
         }
         (_, Some(read)) => read.to_owned(),
     };
@@ -234,7 +248,7 @@ fn program(
     let wanted = DesiredState::stream(&put);
     let Some(declared) = known.declared.as_ref().filter(|declared| declared.matches(&wanted))
     else {
-        let is_drift = known.put.as_ref() == Some(&wanted);
+        let is_drift = known.last_sent.as_ref() == Some(&wanted);
         return pending(StreamAction::Put { writer: bootstrapped, put, is_drift });
     };
     let stream_id = declared.stream_id;
@@ -252,7 +266,7 @@ fn program(
 
 /// Computes the decision for a Stream whose name refers to the records of a deleted namespace. A
 /// new namespace with the same name may adopt them only with the approval of the Writer's owner.
-fn namespace_replaced(
+fn decide_replaced_namespace(
     state: &StreamObservation<'_>,
     bootstrapped: WriterTarget,
     left: &Declaration,
@@ -269,7 +283,7 @@ fn namespace_replaced(
         annotation::APPROVED_NAMESPACES,
         annotation::PURGE_STREAMS
     );
-    let desired = refused(state, reasons::NAMESPACE_REPLACED, text);
+    let desired = rejected_conditions(state, reasons::NAMESPACE_REPLACED, text);
     let step = match left.is_closed() {
         true => StreamAction::Idle,
         false => StreamAction::Close { writer: bootstrapped, stream_id },
@@ -278,16 +292,16 @@ fn namespace_replaced(
 }
 
 /// Computes the decision for a Stream that is being deleted.
-fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
+fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
     let stream = state.stream;
     let outcome = |step, stream_id: Option<u64>, reason, text: String| {
         let deleting = DesiredCondition::new(types::DELETING, True, reason, text);
         let others = [types::READY, types::ACCEPTED, types::PROGRAMMED]
-            .map(|r#type| DesiredCondition { status: False, ..deleting.of(r#type) });
+            .map(|r#type| DesiredCondition { status: False, ..deleting.with_type(r#type) });
         let desired = others.into_iter().chain([deleting]).collect();
         StreamDecision { step, stream_id, desired }
     };
-    let known_id = known_id(stream);
+    let known_id = known_stream_id(stream);
     let purging =
         |step, stream_id, text: String| outcome(step, stream_id, reasons::PURGE_PENDING, text);
     let unreachable = |step, text| outcome(step, known_id, reasons::WRITER_UNREACHABLE, text);
@@ -296,17 +310,17 @@ fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
         return purging(StreamAction::Idle, known_id, "The Stream is being deleted".to_owned());
     }
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
-    if forced.is_some_and(|value| value == annotation::TRUE) || !wants_purge(stream) {
+    if forced.is_some_and(|value| value == annotation::TRUE) || !requires_purge(stream) {
         return release("Deleting the Stream without purging its records");
     }
-    let Some(name) = WriterName::bound_to(stream) else {
+    let Some(name) = WriterName::from_stream(stream) else {
         return release("The Stream was never bound to a Writer");
     };
-    let Some(writer) = find(state.writers, &name) else {
+    let Some(writer) = find_writer(state.writers, &name) else {
         let text = format!("Writer {name} no longer exists");
-        return unreachable(StreamAction::ReleaseWithout(name), text);
+        return unreachable(StreamAction::ReleaseIfWriterDeleted(name), text);
     };
-    let Some(bootstrapped) = WriterTarget::of(writer) else {
+    let Some(bootstrapped) = WriterTarget::from_writer(writer) else {
         if known_id.is_none() {
             return release("The Stream has no records to purge");
         }
@@ -352,7 +366,7 @@ fn deletion(state: &StreamObservation<'_>) -> StreamDecision {
 }
 
 /// Builds the request that declares the stream.
-fn put(
+fn put_request(
     stream: &Stream,
     trust_domain: &str,
 ) -> Result<pb::PutStream, super::declaration::InvalidServiceAccount> {
@@ -375,16 +389,16 @@ fn put(
     })
 }
 
-fn refused(
+fn rejected_conditions(
     state: &StreamObservation<'_>,
     reason: &'static str,
     text: String,
 ) -> Vec<DesiredCondition> {
     let accepted = DesiredCondition::new(types::ACCEPTED, False, reason, text);
-    conditions(state, accepted, not_programmed())
+    conditions(state, accepted, not_programmed_condition())
 }
 
-fn not_programmed() -> DesiredCondition {
+fn not_programmed_condition() -> DesiredCondition {
     let text = "The Stream has not been accepted yet";
     DesiredCondition::new(types::PROGRAMMED, Unknown, reasons::PENDING, text)
 }
@@ -397,16 +411,16 @@ fn conditions(
     let ready = if state.is_in_bootstrap {
         DesiredCondition::new(types::READY, True, reasons::READY, "The Stream accepts appends")
     } else {
-        no_entry(state.is_bootstrap_full)
+        missing_entry_condition(state.is_bootstrap_full)
     };
-    with_summary(state.availability, accepted, programmed, ready)
+    summarize_conditions(state.availability, accepted, programmed, ready)
 }
 
-fn find<'a>(writers: &'a [Arc<Writer>], name: &WriterName) -> Option<&'a Writer> {
-    writers.iter().map(AsRef::as_ref).find(|writer| WriterName::of(writer) == *name)
+fn find_writer<'a>(writers: &'a [Arc<Writer>], name: &WriterName) -> Option<&'a Writer> {
+    writers.iter().map(AsRef::as_ref).find(|writer| WriterName::from_writer(writer) == *name)
 }
 
-fn wants_purge(stream: &Stream) -> bool {
+fn requires_purge(stream: &Stream) -> bool {
     match stream.spec.deletion_policy {
         DeletionPolicy::Retain => false,
         DeletionPolicy::Delete => true,
@@ -417,7 +431,7 @@ fn has_finalizer(stream: &Stream) -> bool {
     stream.finalizers().iter().any(|name| name == finalizer::PURGE_STREAM)
 }
 
-pub(super) fn known_id(stream: &Stream) -> Option<u64> {
+pub(super) fn known_stream_id(stream: &Stream) -> Option<u64> {
     stream.status.as_ref()?.stream_id.as_deref()?.parse().ok()
 }
 

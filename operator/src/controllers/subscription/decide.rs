@@ -9,11 +9,13 @@ use pyramid_crds::subscription::{DeliveryMode, StartPosition, State};
 use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 
-use crate::controllers::bootstrap::no_entry;
+use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::DesiredState;
 use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
-use crate::controllers::resolve::Resolution;
-use crate::controllers::shell::{DeclarationLookup, failure, with_summary};
+use crate::controllers::reconcile_loop::{
+    DeclarationLookup, failure_condition, summarize_conditions,
+};
+use crate::controllers::resolve::StreamResolution;
 use crate::controllers::status::DesiredCondition;
 use crate::controllers::stream::declaration::identity;
 
@@ -22,13 +24,13 @@ pub(super) struct SubscriptionObservation<'a> {
     pub(super) subscription: &'a Subscription,
     /// The UID of the Subscription's namespace, or empty if it is not known yet.
     pub(super) namespace_uid: &'a str,
-    pub(super) resolution: &'a Resolution,
+    pub(super) resolution: &'a StreamResolution,
     /// The Writer of the Streams, if it has been bootstrapped.
     pub(super) writer: Option<&'a WriterTarget>,
     /// The availability of that Writer.
     pub(super) availability: &'a Availability,
     /// Other Writers that still hold this Subscription because of Streams that it used to have.
-    pub(super) former: &'a [WriterTarget],
+    pub(super) former_writers: &'a [WriterTarget],
     pub(super) trust_domain: &'a str,
     pub(super) lookup: &'a DeclarationLookup,
     /// Whether the namespace's `pyramid-bootstrap` has an up-to-date entry for the Subscription.
@@ -74,11 +76,11 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
     if state.resolution.is_ambiguous() || is_too_large {
         return pending(SubscriptionAction::Idle, "The Streams could not be resolved");
     }
-    if let Some(former) = state.former.first() {
+    if let Some(former) = state.former_writers.first() {
         let text = format!("Removing the Subscription from Writer {}", former.name);
         return match state.lookup {
             DeclarationLookup::Failed(error) => {
-                let (status, reason, text) = failure(error);
+                let (status, reason, text) = failure_condition(error);
                 outcome(SubscriptionAction::Retry, status, reason, text)
             }
             DeclarationLookup::Pending | DeclarationLookup::Done(_) => {
@@ -98,7 +100,7 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
         let text = format!("Writer {name} is not ready yet");
         return outcome(SubscriptionAction::Idle, False, reasons::STREAM_NOT_READY, text);
     };
-    let put = match put(state, name) {
+    let put = match put_request(state, name) {
         Ok(put) => put,
         Err(text) => {
             return outcome(SubscriptionAction::Idle, False, reasons::INVALID_SPEC, text);
@@ -110,14 +112,14 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
             return pending(SubscriptionAction::LookUp(bootstrapped.clone()), &text);
         }
         DeclarationLookup::Failed(error) => {
-            let (status, reason, text) = failure(error);
+            let (status, reason, text) = failure_condition(error);
             return outcome(SubscriptionAction::Retry, status, reason, text);
         }
         DeclarationLookup::Done(known) => known,
     };
     let wanted = DesiredState::subscription(&put);
     if !known.declared.as_ref().is_some_and(|declared| declared.matches(&wanted)) {
-        let is_drift = known.put.as_ref() == Some(&wanted);
+        let is_drift = known.last_sent.as_ref() == Some(&wanted);
         let text = format!("Configuring Writer {name}");
         return pending(
             SubscriptionAction::Put { writer: bootstrapped.clone(), put, is_drift },
@@ -134,7 +136,7 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
 }
 
 /// Builds the request that declares the subscription with the Streams that are already bound.
-fn put(
+fn put_request(
     state: &SubscriptionObservation<'_>,
     writer: &WriterName,
 ) -> Result<pb::PutSubscription, String> {
@@ -192,7 +194,7 @@ pub(crate) fn is_paused(subscription: &Subscription) -> bool {
     }
 }
 
-fn resolved_refs(resolution: &Resolution) -> DesiredCondition {
+fn resolved_refs(resolution: &StreamResolution) -> DesiredCondition {
     let no =
         |reason, text: String| DesiredCondition::new(types::RESOLVED_REFS, False, reason, text);
     let names = |names: &std::collections::BTreeSet<String>| {
@@ -238,16 +240,16 @@ fn conditions(
 ) -> Vec<DesiredCondition> {
     let ready = if state.is_in_bootstrap {
         let ready = DesiredCondition::new(types::READY, True, reasons::READY, "Pushers can attach");
-        halted(state.subscription).unwrap_or(ready)
+        halted_condition(state.subscription).unwrap_or(ready)
     } else {
-        no_entry(state.is_bootstrap_full)
+        missing_entry_condition(state.is_bootstrap_full)
     };
-    with_summary(state.availability, resolved, programmed, ready)
+    summarize_conditions(state.availability, resolved, programmed, ready)
 }
 
 /// Returns a false `Ready` condition if a pusher has halted. A Subscription without pushers is
 /// ready, because deployment tools wait for it before they start the application.
-fn halted(subscription: &Subscription) -> Option<DesiredCondition> {
+fn halted_condition(subscription: &Subscription) -> Option<DesiredCondition> {
     let conditions = &subscription.status.as_ref()?.conditions;
     let delivering = find(conditions, types::DELIVERING)?;
     let reason = reasons::HALTS.into_iter().find(|reason| *reason == delivering.reason)?;
@@ -265,23 +267,24 @@ mod tests {
     use crate::controllers::resolve::tests::{StreamList, stream, subscription};
     use crate::writer_client::AdminError;
 
-    const BOUND: &str = "{writerRef: {name: w, namespace: a}}";
-    const PROGRAMMED: &str = "conditions: [{type: Programmed, status: 'True', reason: Programmed,
+    const BOUND_SPEC: &str = "{writerRef: {name: w, namespace: a}}";
+    const PROGRAMMED_STATUS: &str =
+        "conditions: [{type: Programmed, status: 'True', reason: Programmed,
     message: '', lastTransitionTime: '2030-01-01T00:00:00Z'}]";
 
-    fn bootstrapped(name: &str) -> WriterTarget {
+    fn writer_target(name: &str) -> WriterTarget {
         let yaml = format!(
             "metadata: {{name: {name}, namespace: a}}
 spec: {{objectStorage: {{bucket: abc}}}}
 status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: '1'}}]}}"
         );
         let writer: Writer = serde_saphyr::from_str(&yaml).unwrap();
-        WriterTarget::of(&writer).unwrap()
+        WriterTarget::from_writer(&writer).unwrap()
     }
 
-    fn programmed(name: &str, spec: &str) -> pyramid_crds::Stream {
+    fn programmed_stream(name: &str, spec: &str) -> pyramid_crds::Stream {
         let yaml = format!(
-            "metadata: {{name: {name}, namespace: shop}}\nspec: {spec}\nstatus: {{{PROGRAMMED}}}"
+            "metadata: {{name: {name}, namespace: shop}}\nspec: {spec}\nstatus: {{{PROGRAMMED_STATUS}}}"
         );
         serde_saphyr::from_str(&yaml).unwrap()
     }
@@ -291,7 +294,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         streams: StreamList,
         writer: Option<WriterTarget>,
         availability: Availability,
-        former: Vec<WriterTarget>,
+        former_writers: Vec<WriterTarget>,
         lookup: DeclarationLookup,
         is_in_bootstrap: bool,
         is_bootstrap_full: bool,
@@ -301,9 +304,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         fn new(streams: Vec<pyramid_crds::Stream>, lookup: DeclarationLookup) -> Self {
             Self {
                 streams: StreamList(streams),
-                writer: Some(bootstrapped("w")),
+                writer: Some(writer_target("w")),
                 availability: Availability::Up,
-                former: Vec::new(),
+                former_writers: Vec::new(),
                 lookup,
                 is_in_bootstrap: true,
                 is_bootstrap_full: false,
@@ -317,7 +320,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 resolution: &resolve(subscription, &self.streams),
                 writer: self.writer.as_ref(),
                 availability: &self.availability,
-                former: &self.former,
+                former_writers: &self.former_writers,
                 trust_domain: "td",
                 lookup: &self.lookup,
                 is_in_bootstrap: self.is_in_bootstrap,
@@ -346,7 +349,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         }
     }
 
-    fn full() -> Subscription {
+    fn full_subscription() -> Subscription {
         subscription(
         "{streams: [{name: orders}, {name: bills}], startFrom: {position: Latest}, state: Paused,
           delivery: {mode: Exclusive, ackTimeoutSeconds: 5}, serviceAccounts: [b, a, b]}",
@@ -354,15 +357,15 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     }
 
     fn two_streams() -> Vec<pyramid_crds::Stream> {
-        vec![programmed("orders", BOUND), programmed("bills", BOUND)]
+        vec![programmed_stream("orders", BOUND_SPEC), programmed_stream("bills", BOUND_SPEC)]
     }
 
-    fn declared() -> DeclarationLookup {
-        let declared = DesiredState::subscription(&declaration()).declared(0, None);
-        DeclarationLookup::Done(DeclarationState { declared: Some(declared), put: None })
+    fn declared_lookup() -> DeclarationLookup {
+        let declared = DesiredState::subscription(&declaration()).to_declaration(0, None);
+        DeclarationLookup::Done(DeclarationState { declared: Some(declared), last_sent: None })
     }
 
-    fn nothing() -> DeclarationLookup {
+    fn empty_lookup() -> DeclarationLookup {
         DeclarationLookup::Done(DeclarationState::default())
     }
 
@@ -373,20 +376,21 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn new_subscription_is_declared_and_ready() {
         let resolved = ("ResolvedRefs", "True", "ResolvedRefs");
-        let looking_up = Fixture::new(two_streams(), DeclarationLookup::Pending).decide(&full());
-        assert_eq!(looking_up.step, SubscriptionAction::LookUp(bootstrapped("w")));
+        let looking_up =
+            Fixture::new(two_streams(), DeclarationLookup::Pending).decide(&full_subscription());
+        assert_eq!(looking_up.step, SubscriptionAction::LookUp(writer_target("w")));
         assert_eq!(
             summary(&looking_up),
             [("Ready", "Unknown", "Pending"), resolved, ("Programmed", "Unknown", "Pending")]
         );
-        let absent = Fixture::new(two_streams(), nothing()).decide(&full());
+        let absent = Fixture::new(two_streams(), empty_lookup()).decide(&full_subscription());
         let put = declaration();
         assert_eq!(
             absent.step,
-            SubscriptionAction::Put { writer: bootstrapped("w"), put, is_drift: false }
+            SubscriptionAction::Put { writer: writer_target("w"), put, is_drift: false }
         );
-        let mut fixture = Fixture::new(two_streams(), declared());
-        let done = fixture.decide(&full());
+        let mut fixture = Fixture::new(two_streams(), declared_lookup());
+        let done = fixture.decide(&full_subscription());
         assert_eq!((done.step, done.stream_count), (SubscriptionAction::Idle, 2));
         assert_eq!(
             done.desired,
@@ -397,19 +401,22 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             ]
         );
         fixture.is_in_bootstrap = false;
-        assert_eq!(summary(&fixture.decide(&full()))[0], ("Ready", "False", "Pending"));
+        assert_eq!(
+            summary(&fixture.decide(&full_subscription()))[0],
+            ("Ready", "False", "Pending")
+        );
         fixture.is_bootstrap_full = true;
-        let when_full = fixture.decide(&full());
+        let when_full = fixture.decide(&full_subscription());
         assert_eq!(summary(&when_full)[0], ("Ready", "False", "BootstrapFull"));
         assert_eq!(summary(&when_full)[3], ("Stalled", "True", "BootstrapFull"));
     }
 
     #[test]
     fn writer_outage_affects_ready_but_not_programmed() {
-        let mut fixture = Fixture::new(two_streams(), declared());
+        let mut fixture = Fixture::new(two_streams(), declared_lookup());
         let mut ready_with = |availability: Availability| {
             fixture.availability = availability;
-            let mut desired = fixture.decide(&full()).desired;
+            let mut desired = fixture.decide(&full_subscription()).desired;
             assert_eq!(desired[2].status, True);
             desired.swap_remove(0)
         };
@@ -429,13 +436,16 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn only_halts_block_readiness() {
         let ready_with = |reason: &str| {
-            let mut subscription = full();
+            let mut subscription = full_subscription();
             let status = format!(
                 "conditions: [{{type: Delivering, status: 'False', reason: {reason}, message: halted,
                 lastTransitionTime: '2030-01-01T00:00:00Z'}}]"
             );
             subscription.status = Some(serde_saphyr::from_str(&status).unwrap());
-            Fixture::new(two_streams(), declared()).decide(&subscription).desired.swap_remove(0)
+            Fixture::new(two_streams(), declared_lookup())
+                .decide(&subscription)
+                .desired
+                .swap_remove(0)
         };
         for halt in ["StreamReplaced", "EpochChanged", "Trimmed", "AheadOfStream", "Rejected"] {
             assert_eq!(ready_with(halt), DesiredCondition::new("Ready", False, halt, "halted"));
@@ -449,7 +459,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn service_accounts_default_to_the_namespace() {
         let bare = subscription("{streams: [{name: orders}]}");
-        let step = Fixture::new(two_streams(), nothing()).decide(&bare).step;
+        let step = Fixture::new(two_streams(), empty_lookup()).decide(&bare).step;
         let SubscriptionAction::Put { put, .. } = step else { panic!("{step:?}") };
         let expected = pb::PutSubscription {
             object: Some(object()),
@@ -467,52 +477,62 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn valid_streams_are_declared_despite_bad_refs() {
         let both = subscription("{streams: [{name: orders}, {name: none}]}");
-        let missing = Fixture::new(two_streams(), nothing()).decide(&both);
+        let missing = Fixture::new(two_streams(), empty_lookup()).decide(&both);
         assert!(matches!(missing.step, SubscriptionAction::Put { .. }));
         assert_eq!(summary(&missing)[0], ("Ready", "False", "StreamNotFound"));
 
-        let elsewhere = stream("web", "clicks", BOUND);
+        let elsewhere = stream("web", "clicks", BOUND_SPEC);
         let named = "{streams: [{name: orders}, {name: clicks, namespace: web}]}";
         let streams = [two_streams(), vec![elsewhere]].concat();
-        let forbidden = Fixture::new(streams, nothing()).decide(&subscription(named));
+        let forbidden = Fixture::new(streams, empty_lookup()).decide(&subscription(named));
         let SubscriptionAction::Put { put, .. } = &forbidden.step else { panic!("{forbidden:?}") };
         assert_eq!(put.streams, ["shop/orders"]);
         assert!(summary(&forbidden).contains(&("Stalled", "True", "RefNotPermitted")));
 
-        let other = programmed("bills", "{writerRef: {name: v, namespace: a}}");
-        let streams = vec![programmed("orders", BOUND), other];
-        let several = Fixture::new(streams, nothing()).decide(&full());
+        let other = programmed_stream("bills", "{writerRef: {name: v, namespace: a}}");
+        let streams = vec![programmed_stream("orders", BOUND_SPEC), other];
+        let several = Fixture::new(streams, empty_lookup()).decide(&full_subscription());
         assert_eq!(several.step, SubscriptionAction::Idle);
         assert!(summary(&several).contains(&("Stalled", "True", "MultipleWriters")));
     }
 
     #[test]
     fn waits_for_unprogrammed_streams() {
-        let unbound = vec![programmed("orders", BOUND), stream("shop", "bills", "{}")];
-        let waiting = Fixture::new(unbound, nothing()).decide(&full());
+        let unbound = vec![programmed_stream("orders", BOUND_SPEC), stream("shop", "bills", "{}")];
+        let waiting = Fixture::new(unbound, empty_lookup()).decide(&full_subscription());
         let SubscriptionAction::Put { put, .. } = &waiting.step else { panic!("{waiting:?}") };
         assert_eq!(put.streams, ["shop/orders"]);
-        let new = vec![programmed("orders", BOUND), stream("shop", "bills", BOUND)];
-        let waiting = Fixture::new(new, declared()).decide(&full());
+        let new =
+            vec![programmed_stream("orders", BOUND_SPEC), stream("shop", "bills", BOUND_SPEC)];
+        let waiting = Fixture::new(new, declared_lookup()).decide(&full_subscription());
         assert_eq!(waiting.step, SubscriptionAction::Idle);
         assert_eq!(summary(&waiting)[2], ("Programmed", "False", "StreamNotReady"));
         let mut fixture = Fixture::new(two_streams(), DeclarationLookup::Pending);
         fixture.writer = None;
-        assert_eq!(summary(&fixture.decide(&full()))[0], ("Ready", "False", "StreamNotReady"));
+        assert_eq!(
+            summary(&fixture.decide(&full_subscription()))[0],
+            ("Ready", "False", "StreamNotReady")
+        );
     }
 
     #[test]
     fn subscription_leaves_former_writers_first() {
-        let mut fixture = Fixture::new(two_streams(), nothing());
-        fixture.former = vec![bootstrapped("v")];
-        assert_eq!(fixture.decide(&full()).step, SubscriptionAction::Remove(bootstrapped("v")));
-        let mut none = Fixture::new(Vec::new(), nothing());
-        assert_eq!(none.decide(&full()).step, SubscriptionAction::Idle);
-        none.former = vec![bootstrapped("w")];
-        assert_eq!(none.decide(&full()).step, SubscriptionAction::Remove(bootstrapped("w")));
+        let mut fixture = Fixture::new(two_streams(), empty_lookup());
+        fixture.former_writers = vec![writer_target("v")];
+        assert_eq!(
+            fixture.decide(&full_subscription()).step,
+            SubscriptionAction::Remove(writer_target("v"))
+        );
+        let mut none = Fixture::new(Vec::new(), empty_lookup());
+        assert_eq!(none.decide(&full_subscription()).step, SubscriptionAction::Idle);
+        none.former_writers = vec![writer_target("w")];
+        assert_eq!(
+            none.decide(&full_subscription()).step,
+            SubscriptionAction::Remove(writer_target("w"))
+        );
         let unreachable = AdminError::Unreachable { address: "v".into(), message: String::new() };
         fixture.lookup = DeclarationLookup::Failed(unreachable);
-        let no_response = fixture.decide(&full());
+        let no_response = fixture.decide(&full_subscription());
         assert_eq!(no_response.step, SubscriptionAction::Retry);
         assert_eq!(summary(&no_response)[0], ("Ready", "Unknown", "AdminUnreachable"));
     }
@@ -520,7 +540,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn changed_content_is_drift_only_after_a_put() {
         let put = Some(DesiredState::subscription(&declaration()));
-        let DeclarationLookup::Done(known) = declared() else {
+        let DeclarationLookup::Done(known) = declared_lookup() else {
             panic!("expected a completed lookup")
         };
         let other = known.declared.map(|declared| Declaration {
@@ -528,8 +548,11 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             ..declared
         });
         for (put, expected) in [(None, false), (put, true)] {
-            let lookup = DeclarationLookup::Done(DeclarationState { declared: other.clone(), put });
-            let step = Fixture::new(two_streams(), lookup).decide(&full()).step;
+            let lookup = DeclarationLookup::Done(DeclarationState {
+                declared: other.clone(),
+                last_sent: put,
+            });
+            let step = Fixture::new(two_streams(), lookup).decide(&full_subscription()).step;
             assert!(
                 matches!(step, SubscriptionAction::Put { is_drift, .. } if is_drift == expected),
                 "{step:?}"
@@ -540,8 +563,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn subscription_has_at_most_1024_streams() {
         let count = |count: usize| {
-            let streams = (0..count).map(|n| programmed(&format!("s{n}"), BOUND)).collect();
-            let decision = Fixture::new(streams, nothing())
+            let streams =
+                (0..count).map(|n| programmed_stream(&format!("s{n}"), BOUND_SPEC)).collect();
+            let decision = Fixture::new(streams, empty_lookup())
                 .decide(&subscription("{selector: {matchLabels: {}}}"));
             (matches!(decision.step, SubscriptionAction::Put { .. }), summary(&decision)[1].2)
         };

@@ -21,26 +21,26 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::children::{self, KEK_BYTES, Parent};
+use super::children::{self, KEK_BYTES, ParentWriter};
 use super::error::Error;
 use super::observe::{LiveObjects, PassProgress};
 use super::plan::{ClusterId, UNKNOWN_NODE, WriterAction};
 use crate::context::Context;
 use crate::controllers::status;
-use crate::kubernetes::MANAGER;
+use crate::kubernetes::FIELD_MANAGER;
 use crate::pki;
 
 /// Executes steps for one Writer.
 pub(crate) struct ActionExecutor<'a> {
     pub(crate) context: &'a Context,
-    pub(crate) parent: Parent<'a>,
+    pub(crate) parent: ParentWriter<'a>,
     pub(crate) live: &'a LiveObjects,
     pub(crate) applied: &'a AppliedChildren,
 }
 
 impl ActionExecutor<'_> {
     /// Executes `step` and records in `pass` what does not need to be repeated.
-    pub(crate) async fn act(
+    pub(crate) async fn execute(
         &self,
         step: &WriterAction,
         pass: &mut PassProgress,
@@ -80,13 +80,13 @@ impl ActionExecutor<'_> {
             WriterAction::RecordMember { node_id, volume_uid } => {
                 self.record_member(*node_id, volume_uid).await
             }
-            WriterAction::StampClaim { uid, cluster_id } => {
-                self.stamp_claim(uid, *cluster_id).await
+            WriterAction::AnnotateClaim { uid, cluster_id } => {
+                self.annotate_claim(uid, *cluster_id).await
             }
-            WriterAction::GrowClaim { uid } => self.grow_claim(uid).await,
+            WriterAction::ExpandClaim { uid } => self.expand_claim(uid).await,
             WriterAction::EvictPod { uid } => self.evict(uid).await,
-            WriterAction::DeleteSet { uid } => {
-                self.delete::<StatefulSet>(&self.parent.names().main(), uid).await
+            WriterAction::DeleteStatefulSet { uid } => {
+                self.delete::<StatefulSet>(&self.parent.names().base(), uid).await
             }
             WriterAction::DeleteClaim { uid } => {
                 self.delete::<PersistentVolumeClaim>(&self.parent.names().claim(), uid).await
@@ -113,7 +113,7 @@ impl ActionExecutor<'_> {
         if self.applied.is_current(object, current) {
             return Ok(());
         }
-        let params = PatchParams::apply(MANAGER).force();
+        let params = PatchParams::apply(FIELD_MANAGER).force();
         let api = self.api::<K>();
         let applied = api.patch(&object.name_any(), &params, &Patch::Apply(object)).await;
         let applied = applied.map_err(Error::kube("apply child object"))?;
@@ -238,20 +238,20 @@ impl ActionExecutor<'_> {
             &context.settings,
             volume,
             replicas,
-            uid(live.set.as_ref()),
+            uid(live.stateful_set.as_ref()),
         );
-        self.apply(&set, live.set.as_ref()).await
+        self.apply(&set, live.stateful_set.as_ref()).await
     }
 
     async fn bootstrap(&self, cluster_id: ClusterId) -> Result<(), Error> {
-        let Parent { namespace, name, .. } = self.parent;
+        let ParentWriter { namespace, name, .. } = self.parent;
         let replica = self.context.writers.replica(namespace, name, 0)?;
         replica.bootstrap(cluster_id.0).await?;
         Ok(())
     }
 
     async fn recover(&self, cluster_id: ClusterId, is_in_place: bool) -> Result<(), Error> {
-        let Parent { namespace, name, .. } = self.parent;
+        let ParentWriter { namespace, name, .. } = self.parent;
         let replica = self.context.writers.replica(namespace, name, 0)?;
         replica.recover(cluster_id.0, !is_in_place).await?;
         let note = format!("Recovering cluster {cluster_id} from the bucket");
@@ -272,12 +272,12 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
-    async fn stamp_claim(&self, uid: &str, cluster_id: ClusterId) -> Result<(), Error> {
+    async fn annotate_claim(&self, uid: &str, cluster_id: ClusterId) -> Result<(), Error> {
         let stamp = json!({ annotation::CLUSTER_ID: cluster_id.to_string() });
         self.patch_claim(uid, json!({"metadata": {"annotations": stamp}})).await
     }
 
-    async fn grow_claim(&self, uid: &str) -> Result<(), Error> {
+    async fn expand_claim(&self, uid: &str) -> Result<(), Error> {
         let size = &self.parent.writer.spec.storage.size;
         let patch = json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": size}}}});
         self.patch_claim(uid, patch).await?;
@@ -339,7 +339,7 @@ fn delete_params(uid: &str) -> DeleteParams {
 /// was read.
 pub(crate) async fn write_status(
     context: &Context,
-    parent: Parent<'_>,
+    parent: ParentWriter<'_>,
     status: &WriterStatus,
 ) -> Result<(), Error> {
     let status = WriterStatus { recovery_point: None, ..status.clone() };
@@ -389,7 +389,7 @@ async fn apply_status(
         "status": status,
     });
     let api = Api::<PartialObjectMeta<Writer>>::namespaced(context.client.clone(), namespace);
-    let params = PatchParams::apply(MANAGER).force();
+    let params = PatchParams::apply(FIELD_MANAGER).force();
     let written = api.patch_status(name, &params, &Patch::Apply(patch)).await;
     written.map_err(Error::kube("update Writer status"))?;
     Ok(())
@@ -405,7 +405,7 @@ pub(crate) struct AppliedChildren(Mutex<HashMap<String, Fingerprints>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Fingerprints {
-    wanted: u64,
+    desired: u64,
     current: u64,
 }
 
@@ -418,7 +418,7 @@ impl AppliedChildren {
     ) -> bool {
         let known = self.0.lock().get(&name(wanted)).copied();
         let now = current.map(|current| Fingerprints {
-            wanted: fingerprint(wanted, true),
+            desired: fingerprint(wanted, true),
             current: fingerprint(current, false),
         });
         known.is_some() && known == now
@@ -431,7 +431,7 @@ impl AppliedChildren {
         current: &K,
     ) {
         let fingerprints = Fingerprints {
-            wanted: fingerprint(wanted, true),
+            desired: fingerprint(wanted, true),
             current: fingerprint(current, false),
         };
         self.0.lock().insert(name(wanted), fingerprints);
@@ -471,11 +471,11 @@ mod tests {
         serde_json::from_value(value.clone()).unwrap()
     }
 
-    fn wanted() -> Value {
+    fn desired_service() -> Value {
         json!({"metadata": {"name": "main-writer"}, "spec": {"ports": [{"port": 7400}]}})
     }
 
-    fn current() -> Value {
+    fn current_service() -> Value {
         json!({
             "metadata": {"name": "main-writer", "uid": "u", "resourceVersion": "7"},
             "spec": {"ports": [{"port": 7400, "protocol": "TCP"}], "clusterIP": "10.0.0.7"},
@@ -484,7 +484,7 @@ mod tests {
 
     fn is_current(wanted_now: &Value, current_now: Option<&Value>) -> bool {
         let applied = AppliedChildren::default();
-        applied.record(&service(&wanted()), &service(&current()));
+        applied.record(&service(&desired_service()), &service(&current_service()));
         applied.is_current(&service(wanted_now), current_now.map(service).as_ref())
     }
 
@@ -498,11 +498,14 @@ mod tests {
 
     #[test]
     fn unchanged_child_is_current() {
-        assert!(is_current(&wanted(), Some(&current())));
-        assert!(is_current(&with_field(wanted(), "/metadata/uid", json!("u")), Some(&current())));
-        let touched = with_field(current(), "/metadata/resourceVersion", json!("8"));
+        assert!(is_current(&desired_service(), Some(&current_service())));
+        assert!(is_current(
+            &with_field(desired_service(), "/metadata/uid", json!("u")),
+            Some(&current_service())
+        ));
+        let touched = with_field(current_service(), "/metadata/resourceVersion", json!("8"));
         let touched = with_field(touched, "/status", json!({"loadBalancer": {}}));
-        assert!(is_current(&wanted(), Some(&touched)));
+        assert!(is_current(&desired_service(), Some(&touched)));
     }
 
     #[test]
@@ -513,23 +516,31 @@ mod tests {
             ("/metadata/uid", json!("other")),
         ] {
             assert!(
-                !is_current(&wanted(), Some(&with_field(current(), pointer, new))),
+                !is_current(&desired_service(), Some(&with_field(current_service(), pointer, new))),
                 "{pointer}"
             );
         }
-        assert!(!is_current(&wanted(), None));
+        assert!(!is_current(&desired_service(), None));
     }
 
     #[test]
     fn changed_desired_child_is_not_current() {
-        assert!(!is_current(&with_field(wanted(), "/spec/ports", json!([])), Some(&current())));
-        assert!(!is_current(&with_field(wanted(), "/metadata/name", json!("x")), Some(&current())));
+        assert!(!is_current(
+            &with_field(desired_service(), "/spec/ports", json!([])),
+            Some(&current_service())
+        ));
+        assert!(!is_current(
+            &with_field(desired_service(), "/metadata/name", json!("x")),
+            Some(&current_service())
+        ));
     }
 
     #[test]
     fn unapplied_child_is_not_current() {
         let applied = AppliedChildren::default();
-        assert!(!applied.is_current(&service(&wanted()), Some(&service(&current()))));
-        assert!(!applied.is_current(&service(&wanted()), None));
+        assert!(
+            !applied.is_current(&service(&desired_service()), Some(&service(&current_service())))
+        );
+        assert!(!applied.is_current(&service(&desired_service()), None));
     }
 }

@@ -42,7 +42,7 @@ pub(crate) const OPS_PORT: i32 = 7403;
 /// The length of a key-encryption key.
 pub(crate) const KEK_BYTES: usize = 32;
 /// The name of the first key in the KEK Secret.
-pub(crate) const FIRST_KEK: &str = "1";
+pub(crate) const FIRST_KEK_ID: &str = "1";
 
 /// The names of a Writer's child objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,12 +51,12 @@ pub(crate) struct ChildNames {
 }
 
 impl ChildNames {
-    pub(crate) fn of(writer: &str) -> Self {
+    pub(crate) fn new(writer: &str) -> Self {
         Self { writer: writer.to_owned() }
     }
 
     /// Returns the name of the `StatefulSet`, the client Service and the `ServiceAccount`.
-    pub(crate) fn main(&self) -> String {
+    pub(crate) fn base(&self) -> String {
         format!("{}-writer", self.writer)
     }
 
@@ -113,15 +113,15 @@ pub(crate) fn labels(writer: &str) -> BTreeMap<String, String> {
 
 /// The Writer that owns the child objects.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Parent<'a> {
+pub(crate) struct ParentWriter<'a> {
     pub(crate) writer: &'a Writer,
     pub(crate) name: &'a str,
     pub(crate) namespace: &'a str,
 }
 
-impl Parent<'_> {
+impl ParentWriter<'_> {
     pub(crate) fn names(&self) -> ChildNames {
-        ChildNames::of(self.name)
+        ChildNames::new(self.name)
     }
 
     fn metadata(&self, name: String, existing_uid: Option<&str>) -> ObjectMeta {
@@ -151,18 +151,21 @@ impl Parent<'_> {
 
 /// Builds the Pods' service account. It has no permissions in the cluster. A cloud provider may
 /// grant it access to the object store through annotations, which the operator preserves.
-pub(crate) fn service_account(parent: Parent<'_>, existing_uid: Option<&str>) -> ServiceAccount {
+pub(crate) fn service_account(
+    parent: ParentWriter<'_>,
+    existing_uid: Option<&str>,
+) -> ServiceAccount {
     ServiceAccount {
-        metadata: parent.metadata(parent.names().main(), existing_uid),
+        metadata: parent.metadata(parent.names().base(), existing_uid),
         automount_service_account_token: Some(false),
         ..ServiceAccount::default()
     }
 }
 
 /// Builds the Service through which clients reach ready replicas.
-pub(crate) fn client_service(parent: Parent<'_>, existing_uid: Option<&str>) -> Service {
+pub(crate) fn client_service(parent: ParentWriter<'_>, existing_uid: Option<&str>) -> Service {
     Service {
-        metadata: parent.metadata(parent.names().main(), existing_uid),
+        metadata: parent.metadata(parent.names().base(), existing_uid),
         spec: Some(ServiceSpec {
             selector: Some(selector(parent.name)),
             ports: Some(vec![port("client", CLIENT_PORT)]),
@@ -173,7 +176,7 @@ pub(crate) fn client_service(parent: Parent<'_>, existing_uid: Option<&str>) -> 
 }
 
 /// Builds the headless Service. It includes unready replicas, because the operator must reach them.
-pub(crate) fn peers_service(parent: Parent<'_>, existing_uid: Option<&str>) -> Service {
+pub(crate) fn peers_service(parent: ParentWriter<'_>, existing_uid: Option<&str>) -> Service {
     Service {
         metadata: parent.metadata(parent.names().peers(), existing_uid),
         spec: Some(ServiceSpec {
@@ -198,7 +201,7 @@ fn port(name: &str, port: i32) -> ServicePort {
 
 /// Builds the Secret for a new key-encryption key. It has no owner and outlives the Writer, because
 /// the data in the bucket is unreadable without it.
-pub(crate) fn kek_secret(parent: Parent<'_>, kek: [u8; KEK_BYTES]) -> Secret {
+pub(crate) fn kek_secret(parent: ParentWriter<'_>, kek: [u8; KEK_BYTES]) -> Secret {
     Secret {
         metadata: ObjectMeta {
             name: Some(parent.names().kek()),
@@ -207,13 +210,13 @@ pub(crate) fn kek_secret(parent: Parent<'_>, kek: [u8; KEK_BYTES]) -> Secret {
             ..ObjectMeta::default()
         },
         type_: Some("Opaque".to_owned()),
-        data: Some([(FIRST_KEK.to_owned(), ByteString(kek.to_vec()))].into()),
+        data: Some([(FIRST_KEK_ID.to_owned(), ByteString(kek.to_vec()))].into()),
         ..Secret::default()
     }
 }
 
 /// Adds the Writer's labels and owner reference to a certificate Secret.
-pub(crate) fn tls_secret(parent: Parent<'_>, secret: Secret) -> Secret {
+pub(crate) fn tls_secret(parent: ParentWriter<'_>, secret: Secret) -> Secret {
     let uid = secret.metadata.uid.clone();
     Secret { metadata: parent.metadata(parent.names().tls(), uid.as_deref()), ..secret }
 }
@@ -221,11 +224,11 @@ pub(crate) fn tls_secret(parent: Parent<'_>, secret: Secret) -> Secret {
 /// Secret files are readable by their owner and by the Pod's group.
 const SECRET_MODE: i32 = 0o440;
 
-const DATA: &str = "/var/lib/pyramid";
-const TLS: &str = "/etc/pyramid/tls";
-const KEK: &str = "/etc/pyramid/kek";
-const S3: &str = "/etc/pyramid/s3";
-const S3_CA: &str = "/etc/pyramid/s3-ca";
+const DATA_PATH: &str = "/var/lib/pyramid";
+const TLS_PATH: &str = "/etc/pyramid/tls";
+const KEK_PATH: &str = "/etc/pyramid/kek";
+const S3_CREDENTIALS_PATH: &str = "/etc/pyramid/s3";
+const S3_CA_PATH: &str = "/etc/pyramid/s3-ca";
 
 /// The name of the claim template, which is also the prefix of the claim's name.
 const DATA_CLAIM: &str = "data";
@@ -237,7 +240,7 @@ const WAL_PERCENT: u64 = 60;
 
 /// The size of each replica's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Volume<'a> {
+pub(crate) struct VolumeSize<'a> {
     /// The size in the claim template. It is immutable, so an existing `StatefulSet` keeps its
     /// value.
     pub(crate) claim_size: &'a str,
@@ -248,16 +251,16 @@ pub(crate) struct Volume<'a> {
 /// Builds the `StatefulSet`. It always sets `replicas`, because an apply would otherwise reset it
 /// to one.
 pub(crate) fn stateful_set(
-    parent: Parent<'_>,
+    parent: ParentWriter<'_>,
     settings: &Settings,
-    volume: Volume<'_>,
+    volume: VolumeSize<'_>,
     replicas: i32,
     existing_uid: Option<&str>,
 ) -> StatefulSet {
     let names = parent.names();
     let retain = || Some("Retain".to_owned());
     StatefulSet {
-        metadata: parent.metadata(names.main(), existing_uid),
+        metadata: parent.metadata(names.base(), existing_uid),
         spec: Some(StatefulSetSpec {
             replicas: Some(replicas),
             service_name: Some(names.peers()),
@@ -301,7 +304,7 @@ fn pod_labels(writer: &str) -> BTreeMap<String, String> {
     labels
 }
 
-fn claim(parent: Parent<'_>, size: &str) -> PersistentVolumeClaim {
+fn claim(parent: ParentWriter<'_>, size: &str) -> PersistentVolumeClaim {
     let requests = [("storage".to_owned(), Quantity(size.to_owned()))].into();
     PersistentVolumeClaim {
         metadata: ObjectMeta { name: Some(DATA_CLAIM.to_owned()), ..ObjectMeta::default() },
@@ -318,7 +321,7 @@ fn claim(parent: Parent<'_>, size: &str) -> PersistentVolumeClaim {
     }
 }
 
-fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
+fn pod(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
     let spec = &parent.writer.spec;
     let scheduling = spec.scheduling.clone().unwrap_or_default();
     let pull_secrets: Vec<_> = settings
@@ -327,7 +330,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
         .map(|name| LocalObjectReference { name: name.clone() })
         .collect();
     PodSpec {
-        service_account_name: Some(parent.names().main()),
+        service_account_name: Some(parent.names().base()),
         automount_service_account_token: Some(false),
         // Service links are disabled because a Service's name could collide with one of the
         // Writer's variables.
@@ -346,7 +349,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
         tolerations: scheduling.tolerations,
         topology_spread_constraints: Some(
             ["topology.kubernetes.io/zone", "kubernetes.io/hostname"]
-                .map(|key| with_jitter(parent.name, key))
+                .map(|key| spread_constraint(parent.name, key))
                 .into(),
         ),
         containers: vec![container(parent, settings, volume_bytes)],
@@ -356,7 +359,7 @@ fn pod(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
 }
 
 /// Builds a soft topology spread constraint, so that a single-node cluster still works.
-fn with_jitter(writer: &str, topology_key: &str) -> TopologySpreadConstraint {
+fn spread_constraint(writer: &str, topology_key: &str) -> TopologySpreadConstraint {
     TopologySpreadConstraint {
         max_skew: 1,
         topology_key: topology_key.to_owned(),
@@ -369,7 +372,7 @@ fn with_jitter(writer: &str, topology_key: &str) -> TopologySpreadConstraint {
     }
 }
 
-fn container(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> Container {
+fn container(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> Container {
     let spec = &parent.writer.spec;
     let resources = spec.resources.clone().map_or_else(default_resources, Into::into);
     Container {
@@ -409,7 +412,7 @@ fn container(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> Cont
 }
 
 /// Returns the image from the spec, or the operator's default.
-pub(crate) fn image<'a>(parent: Parent<'a>, settings: &'a Settings) -> &'a str {
+pub(crate) fn image<'a>(parent: ParentWriter<'a>, settings: &'a Settings) -> &'a str {
     parent.writer.spec.image.as_deref().unwrap_or(&settings.writer_image)
 }
 
@@ -443,7 +446,7 @@ fn probe(path: &str, period_seconds: i32, timeout_seconds: i32, failure_threshol
 /// Returns the Writer's settings as environment variables. Older images ignore unknown variables
 /// but reject unknown flags, which would break Writers with a pinned image after an operator
 /// upgrade.
-fn environment(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> Vec<EnvVar> {
+fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> Vec<EnvVar> {
     let ObjectStorage {
         bucket,
         prefix,
@@ -456,18 +459,18 @@ fn environment(parent: Parent<'_>, settings: &Settings, volume_bytes: u64) -> Ve
     let wal_bytes = (volume_bytes / 100 * WAL_PERCENT).min(WAL_BYTES_MAX);
     let url_life_seconds = settings.waits.chunk_url_seconds;
     let variables = [
-        ("DATA_DIR", Some(DATA.to_owned())),
+        ("DATA_DIR", Some(DATA_PATH.to_owned())),
         ("LISTEN", Some(format!("[::]:{CLIENT_PORT}"))),
         ("ADMIN_LISTEN", Some(format!("[::]:{ADMIN_PORT}"))),
         ("OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
-        ("TLS", Some(TLS.to_owned())),
-        ("KEK_FILE", Some(KEK.to_owned())),
+        ("TLS", Some(TLS_PATH.to_owned())),
+        ("KEK_FILE", Some(KEK_PATH.to_owned())),
         ("OBJECT_STORE", Some(format!("s3://{bucket}"))),
         ("OBJECT_PREFIX", Some(prefix)),
         ("S3_ENDPOINT", endpoint.clone()),
         ("S3_REGION", region.clone()),
-        ("S3_CREDENTIALS", credentials_secret_ref.as_ref().map(|_| S3.to_owned())),
-        ("S3_CA", ca_config_map_ref.as_ref().map(|_| format!("{S3_CA}/{CA_KEY}"))),
+        ("S3_CREDENTIALS", credentials_secret_ref.as_ref().map(|_| S3_CREDENTIALS_PATH.to_owned())),
+        ("S3_CA", ca_config_map_ref.as_ref().map(|_| format!("{S3_CA_PATH}/{CA_KEY}"))),
         ("WAL_BYTES_MAX", Some(wal_bytes.to_string())),
         ("URL_LIFE_SECONDS", Some(url_life_seconds.to_string())),
         ("LOG_FORMAT", Some("json".to_owned())),
@@ -486,14 +489,19 @@ fn mounts(objects: &ObjectStorage) -> Vec<VolumeMount> {
         ..VolumeMount::default()
     };
     // Mount whole directories, because `subPath` mounts are never updated.
-    let mut mounts =
-        vec![mount(DATA_CLAIM, DATA, false), mount("tls", TLS, true), mount("kek", KEK, true)];
-    mounts.extend(objects.credentials_secret_ref.iter().map(|_| mount("s3", S3, true)));
-    mounts.extend(objects.ca_config_map_ref.iter().map(|_| mount("s3-ca", S3_CA, true)));
+    let mut mounts = vec![
+        mount(DATA_CLAIM, DATA_PATH, false),
+        mount("tls", TLS_PATH, true),
+        mount("kek", KEK_PATH, true),
+    ];
+    mounts.extend(
+        objects.credentials_secret_ref.iter().map(|_| mount("s3", S3_CREDENTIALS_PATH, true)),
+    );
+    mounts.extend(objects.ca_config_map_ref.iter().map(|_| mount("s3-ca", S3_CA_PATH, true)));
     mounts
 }
 
-fn volumes(parent: Parent<'_>) -> Vec<PodVolume> {
+fn volumes(parent: ParentWriter<'_>) -> Vec<PodVolume> {
     let spec = &parent.writer.spec;
     let secret = |name: &str, secret: &str| PodVolume {
         name: name.to_owned(),
@@ -535,22 +543,22 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn golden(text: &str) -> Value {
+    fn parse_yaml(text: &str) -> Value {
         serde_saphyr::from_str(text).unwrap()
     }
 
-    fn value<T: serde::Serialize>(object: &T) -> Value {
+    fn to_json<T: serde::Serialize>(object: &T) -> Value {
         serde_json::to_value(object).unwrap()
     }
 
     fn build(writer: &Writer, settings: &Settings) -> Value {
-        let volume = Volume { claim_size: "10Gi", bytes: 10 * GIB };
-        value(&stateful_set(parent(writer), settings, volume, 1, None))
+        let volume = VolumeSize { claim_size: "10Gi", bytes: 10 * GIB };
+        to_json(&stateful_set(parent(writer), settings, volume, 1, None))
     }
 
     #[test]
     fn minimal_stateful_set_matches_golden_file() {
-        let expected = golden(include_str!("../../../tests/golden/writer_plain.yaml"));
+        let expected = parse_yaml(include_str!("../../../tests/golden/writer_plain.yaml"));
         assert_eq!(build(&writer(), &settings()), expected);
     }
 
@@ -577,10 +585,10 @@ mod tests {
             image_pull_secrets: vec!["registry".to_owned()],
             ..settings()
         };
-        let volume = Volume { claim_size: "5Gi", bytes: 100 * GIB };
+        let volume = VolumeSize { claim_size: "5Gi", bytes: 100 * GIB };
         let set = stateful_set(parent(&writer), &settings, volume, 1, Some("s1"));
-        let expected = golden(include_str!("../../../tests/golden/writer_full.yaml"));
-        assert_eq!(value(&set), expected);
+        let expected = parse_yaml(include_str!("../../../tests/golden/writer_full.yaml"));
+        assert_eq!(to_json(&set), expected);
     }
 
     /// `OpenShift` rejects Pods that set `fsGroup`.
@@ -599,11 +607,11 @@ mod tests {
         let writer = writer();
         let parent = parent(&writer);
         let children = json!([
-            value(&service_account(parent, None)),
-            value(&client_service(parent, Some("u1"))),
-            value(&peers_service(parent, None)),
+            to_json(&service_account(parent, None)),
+            to_json(&client_service(parent, Some("u1"))),
+            to_json(&peers_service(parent, None)),
         ]);
-        let expected = golden(include_str!("../../../tests/golden/writer_others.yaml"));
+        let expected = parse_yaml(include_str!("../../../tests/golden/writer_others.yaml"));
         assert_eq!(children, expected);
     }
 
@@ -634,8 +642,8 @@ mod tests {
     fn wal_uses_60_percent_up_to_32_gib() {
         let wal = |bytes: u64| {
             let writer = writer();
-            let volume = Volume { claim_size: "10Gi", bytes };
-            let set = value(&stateful_set(parent(&writer), &settings(), volume, 1, None));
+            let volume = VolumeSize { claim_size: "10Gi", bytes };
+            let set = to_json(&stateful_set(parent(&writer), &settings(), volume, 1, None));
             let container = &set["spec"]["template"]["spec"]["containers"][0];
             let mut variables = container["env"].as_array().unwrap().iter();
             let bytes =
@@ -673,9 +681,9 @@ mod tests {
     #[test]
     fn longest_writer_name_yields_valid_labels() {
         let longest = "w".repeat(pyramid_crds::writer::NAME_LEN_MAX);
-        let names = ChildNames::of(&longest);
+        let names = ChildNames::new(&longest);
         // A Pod's revision label is the name of the StatefulSet plus a ten-character hash.
-        let longest_label = [names.peers(), format!("{}-0123456789", names.main()), names.pod()]
+        let longest_label = [names.peers(), format!("{}-0123456789", names.base()), names.pod()]
             .iter()
             .map(String::len)
             .max();

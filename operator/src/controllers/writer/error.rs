@@ -34,7 +34,7 @@ impl Error {
     /// Returns the API server's message if it rejected the request permanently.
     pub(super) fn rejection(&self) -> Option<&str> {
         let is_permanent =
-            self.failure() == FailureClass::Permanent && !self.is_namespace_terminating();
+            self.failure_class() == FailureClass::Permanent && !self.is_namespace_terminating();
         self.api_status().filter(|_| is_permanent).map(|status| &*status.message)
     }
 
@@ -43,7 +43,7 @@ impl Error {
         self.api_status().is_some_and(kube::core::Status::is_conflict)
     }
 
-    pub(super) fn failure(&self) -> FailureClass {
+    pub(super) fn failure_class(&self) -> FailureClass {
         match self {
             Self::Kube { source, .. } => FailureClass::from_api_error(source),
             Self::Admin(error) => FailureClass::from_writer_error(error),

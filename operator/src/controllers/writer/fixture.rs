@@ -7,15 +7,15 @@ use pyramid_crds::writer::DeletionPolicy;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde_json::{Value, json};
 
-use super::children::Parent;
+use super::children::ParentWriter;
 use super::observe::LiveObjects;
 use super::plan::{
-    ClusterId, DataStatus, KekState, ObservedClaim, ObservedMember, ObservedPod, ObservedSet,
-    ObservedState, SizeState,
+    ClusterId, DataStatus, KekState, ObservedClaim, ObservedMember, ObservedPod, ObservedState,
+    ObservedStatefulSet, SizeState,
 };
 use crate::settings::Settings;
 
-pub(crate) const CLUSTER: &str = "00112233445566778899aabbccddeeff";
+pub(crate) const CLUSTER_ID: &str = "00112233445566778899aabbccddeeff";
 
 /// Returns the Writer shop/billing.
 pub(crate) fn writer() -> Writer {
@@ -32,14 +32,14 @@ pub(crate) fn writer() -> Writer {
             "objectStorage": {"bucket": "acme-events"},
         },
         "status": {
-            "clusterID": CLUSTER,
+            "clusterID": CLUSTER_ID,
             "members": [{"name": "billing-writer-0", "id": "1", "volumeUid": "c1"}],
         },
     }))
 }
 
-pub(crate) fn parent(writer: &Writer) -> Parent<'_> {
-    Parent { writer, name: "billing", namespace: "shop" }
+pub(crate) fn parent(writer: &Writer) -> ParentWriter<'_> {
+    ParentWriter { writer, name: "billing", namespace: "shop" }
 }
 
 pub(crate) fn settings() -> Settings {
@@ -51,7 +51,7 @@ pub(crate) fn settings() -> Settings {
 }
 
 /// Returns a `StatefulSet` whose controller has observed the latest generation.
-pub(crate) fn set() -> StatefulSet {
+pub(crate) fn stateful_set() -> StatefulSet {
     from(json!({
         "metadata": {
             "name": "billing-writer", "uid": "s1", "generation": 2,
@@ -97,7 +97,7 @@ pub(crate) fn claim() -> PersistentVolumeClaim {
     from(json!({
         "metadata": {
             "name": "data-billing-writer-0", "uid": "c1",
-            "annotations": {"pyramid.dev/cluster-id": CLUSTER},
+            "annotations": {"pyramid.dev/cluster-id": CLUSTER_ID},
         },
         "spec": {
             "storageClassName": "fast", "resources": {"requests": {"storage": "10Gi"}},
@@ -111,7 +111,7 @@ pub(crate) fn from<T: serde::de::DeserializeOwned>(value: Value) -> T {
 }
 
 pub(crate) fn info(shipping_error: &str) -> pb::GetInfoResponse {
-    let id: ClusterId = CLUSTER.parse().unwrap();
+    let id: ClusterId = CLUSTER_ID.parse().unwrap();
     pb::GetInfoResponse {
         cluster_id: id.0.to_vec().into(),
         node_id: 1,
@@ -123,11 +123,11 @@ pub(crate) fn info(shipping_error: &str) -> pb::GetInfoResponse {
 }
 
 /// Returns the objects of a running Writer.
-pub(crate) fn live() -> LiveObjects {
+pub(crate) fn live_objects() -> LiveObjects {
     LiveObjects {
         is_enabled: true,
         kek: Some(Secret::default()),
-        set: Some(set()),
+        stateful_set: Some(stateful_set()),
         pod: Some(pod()),
         claim: Some(claim()),
         streams: 2,
@@ -136,9 +136,9 @@ pub(crate) fn live() -> LiveObjects {
     }
 }
 
-/// Returns the state that the planner observes for [`live`].
-pub(crate) fn observed() -> ObservedState {
-    let id = CLUSTER.parse().unwrap();
+/// Returns the state that the planner observes for [`live_objects`].
+pub(crate) fn observed_state() -> ObservedState {
+    let id = CLUSTER_ID.parse().unwrap();
     ObservedState {
         replicas: 1,
         when_deleted: DeletionPolicy::Retain,
@@ -150,12 +150,12 @@ pub(crate) fn observed() -> ObservedState {
         member: Some(ObservedMember { node_id: 1, volume_uid: Some("c1".to_owned()) }),
         recover_from: None,
         is_recovery_approved: false,
-        foreign: None,
+        foreign_child: None,
         kek: KekState::Present,
-        missing: vec![],
+        missing_inputs: vec![],
         are_children_applied: false,
         is_tls_applied: false,
-        set: Some(ObservedSet {
+        set: Some(ObservedStatefulSet {
             uid: "s1".to_owned(),
             is_owned: true,
             is_terminating: false,
@@ -170,7 +170,7 @@ pub(crate) fn observed() -> ObservedState {
         }),
         claim: Some(ObservedClaim {
             uid: "c1".to_owned(),
-            stamp: Some(CLUSTER.to_owned()),
+            cluster_id_annotation: Some(CLUSTER_ID.to_owned()),
             is_bound: true,
             is_terminating: false,
             size: SizeState::Sufficient,

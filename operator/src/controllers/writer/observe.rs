@@ -26,14 +26,14 @@ use pyramid_protocol::pb::v1::{self as pb, DataState};
 use pyramid_protocol::{Clock as _, SystemClock};
 use serde::de::DeserializeOwned;
 
-use super::children::{self, ChildNames, Parent, Volume};
+use super::children::{self, ChildNames, ParentWriter, VolumeSize};
 use super::error::Error;
 use super::plan::{
-    ClusterId, DataStatus, Deletion, ForeignChild, KekState, ObservedClaim, ObservedMember,
-    ObservedPod, ObservedSet, ObservedState, SizeState, UNKNOWN_NODE,
+    ClusterId, DataStatus, DeletionState, ForeignChild, KekState, ObservedClaim, ObservedMember,
+    ObservedPod, ObservedState, ObservedStatefulSet, SizeState, UNKNOWN_NODE,
 };
 use crate::context::Context;
-use crate::controllers::cache::writers::{StreamBindings, WriterName, allows};
+use crate::controllers::cache::writers::{StreamBindings, WriterName, allows_namespace};
 use crate::kubernetes::{PAGE_LEN, quantity};
 use crate::writer_client::AdminError;
 
@@ -45,7 +45,7 @@ pub(crate) struct PassProgress {
 }
 
 /// The time within which a driver that supports online expansion resizes the file system.
-const RESIZE_WAIT: Duration = Duration::from_secs(600);
+const ONLINE_RESIZE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The current objects of one Writer.
 #[derive(Clone, Debug, Default)]
@@ -58,8 +58,8 @@ pub(crate) struct LiveObjects {
     pub(crate) peers_service: Option<Service>,
     pub(crate) tls: Option<Secret>,
     pub(crate) kek: Option<Secret>,
-    pub(crate) missing: Vec<MissingInput>,
-    pub(crate) set: Option<StatefulSet>,
+    pub(crate) missing_inputs: Vec<MissingInput>,
+    pub(crate) stateful_set: Option<StatefulSet>,
     pub(crate) pod: Option<Pod>,
     pub(crate) claim: Option<PersistentVolumeClaim>,
     /// Whether the `StorageClass` allows expansion. It is only read if the claim is too small.
@@ -87,17 +87,17 @@ pub(crate) enum InputKind {
 pub(crate) async fn read(
     context: &Context,
     bound: &StreamBindings,
-    parent: Parent<'_>,
+    parent: ParentWriter<'_>,
 ) -> Result<LiveObjects, Error> {
     let reader = InputReader { context, namespace: parent.namespace };
     let is_deleting = parent.writer.metadata.deletion_timestamp.is_some();
     let is_namespace_terminating = is_deleting && reader.is_namespace_terminating().await?;
-    if !context.settings.enables(parent.namespace) {
+    if !context.settings.allows_writers_in(parent.namespace) {
         // The operator has no permission to read objects in this namespace.
         return Ok(LiveObjects { is_namespace_terminating, ..LiveObjects::default() });
     }
     let names = parent.names();
-    let (main, peers, tls, kek) = (names.main(), names.peers(), names.tls(), names.kek());
+    let (main, peers, tls, kek) = (names.base(), names.peers(), names.tls(), names.kek());
     let (pod, claim) = (names.pod(), names.claim());
     let (service_account, client_service, peers_service, tls, kek) = tokio::try_join!(
         reader.get(&main),
@@ -110,7 +110,7 @@ pub(crate) async fn read(
         reader.get(&main),
         reader.get(&pod),
         reader.get(&claim),
-        reader.missing(parent.writer),
+        reader.find_missing_inputs(parent.writer),
     )?;
     let mut live = LiveObjects {
         read_at: now().0,
@@ -121,15 +121,15 @@ pub(crate) async fn read(
         peers_service,
         tls,
         kek,
-        missing,
-        set,
+        missing_inputs: missing,
+        stateful_set: set,
         pod,
         claim,
         ..LiveObjects::default()
     };
     live.streams = if is_deleting {
         // This count decides whether volumes are deleted, so it must not come from the cache.
-        reader.streams(parent.writer).await?
+        reader.count_bound_streams(parent.writer).await?
     } else {
         displayed_stream_count(bound, parent)
     };
@@ -143,7 +143,7 @@ pub(crate) async fn read(
 }
 
 /// Returns the Writer's Stream count. Until the watch has synced, the previous count is kept.
-fn displayed_stream_count(bound: &StreamBindings, parent: Parent<'_>) -> usize {
+fn displayed_stream_count(bound: &StreamBindings, parent: ParentWriter<'_>) -> usize {
     let writer = WriterName { namespace: parent.namespace.into(), name: parent.name.into() };
     bound.count(&writer).unwrap_or_else(|| {
         let shown = parent.writer.status.as_ref().and_then(|status| status.streams);
@@ -162,7 +162,7 @@ fn is_running(pod: &Pod) -> bool {
 
 async fn get_info(
     context: &Context,
-    parent: Parent<'_>,
+    parent: ParentWriter<'_>,
 ) -> Result<pb::GetInfoResponse, AdminError> {
     context.writers.replica(parent.namespace, parent.name, 0)?.get_info().await
 }
@@ -192,14 +192,15 @@ impl InputReader<'_> {
     }
 
     /// Counts the Streams in all namespaces that block the deletion of this Writer's volume.
-    async fn streams(&self, writer: &Writer) -> Result<usize, Error> {
+    async fn count_bound_streams(&self, writer: &Writer) -> Result<usize, Error> {
         let api = Api::<DeserializeGuard<Stream>>::all(self.context.client.clone());
         let selector = format!("spec.writerRef.name={}", writer.name_any());
         let mut page = ListParams::default().fields(&selector).limit(PAGE_LEN);
         let mut count = 0;
         loop {
             let list = api.list(&page).await.map_err(Error::kube("list Streams"))?;
-            count += list.items.iter().filter(|stream| keeps_volume(stream, writer)).count();
+            count +=
+                list.items.iter().filter(|stream| blocks_volume_deletion(stream, writer)).count();
             match list.metadata.continue_.filter(|token| !token.is_empty()) {
                 Some(token) => page = page.continue_token(&token),
                 None => return Ok(count),
@@ -207,7 +208,7 @@ impl InputReader<'_> {
         }
     }
 
-    async fn missing(&self, writer: &Writer) -> Result<Vec<MissingInput>, Error> {
+    async fn find_missing_inputs(&self, writer: &Writer) -> Result<Vec<MissingInput>, Error> {
         let mut missing = Vec::new();
         let mut miss = |input, text| missing.push(MissingInput { input, text });
         let namespace = self.namespace;
@@ -217,7 +218,7 @@ impl InputReader<'_> {
             if !secret.is_some_and(|secret| has_kek(&secret)) {
                 let text = format!(
                     "Secret {namespace}/{name} with the key \"{}\" of 32 bytes",
-                    children::FIRST_KEK
+                    children::FIRST_KEK_ID
                 );
                 miss(InputKind::Key, text);
             }
@@ -259,7 +260,7 @@ impl InputReader<'_> {
 /// Returns whether a Stream that references this Writer's name blocks the deletion of its volume.
 /// Any tenant can create such a Stream, so a disallowed one counts only if it has records from a
 /// time when it was allowed.
-fn keeps_volume(stream: &DeserializeGuard<Stream>, writer: &Writer) -> bool {
+fn blocks_volume_deletion(stream: &DeserializeGuard<Stream>, writer: &Writer) -> bool {
     let Ok(stream) = &stream.0 else {
         // An undecodable Stream may reference this Writer and have records in it.
         return true;
@@ -268,7 +269,7 @@ fn keeps_volume(stream: &DeserializeGuard<Stream>, writer: &Writer) -> bool {
     let named = stream.spec.writer_ref.as_ref().and_then(|writer| writer.namespace.as_deref());
     let has_records = stream.status.as_ref().is_some_and(|status| status.stream_id.is_some());
     writer.namespace().as_deref() == Some(named.unwrap_or(&own))
-        && (allows(writer, &own) || has_records)
+        && (allows_namespace(writer, &own) || has_records)
 }
 
 /// Returns whether the Secret has a numbered key. The Writer chooses which one to use.
@@ -284,7 +285,7 @@ fn has_keys(secret: &Secret, keys: &[&str]) -> bool {
 /// The sizes of a volume claim in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ClaimSize {
-    wanted: u64,
+    desired: u64,
     requested: u64,
     /// The actual capacity, if it has been reported.
     capacity: Option<u64>,
@@ -292,7 +293,7 @@ struct ClaimSize {
 
 impl ClaimSize {
     fn is_too_small(self) -> bool {
-        self.requested < self.wanted
+        self.requested < self.desired
     }
 }
 
@@ -302,7 +303,7 @@ impl LiveObjects {
         let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
         let capacity = claim.status.as_ref().and_then(|status| status.capacity.as_ref());
         Some(ClaimSize {
-            wanted: quantity::bytes(&writer.spec.storage.size)?,
+            desired: quantity::bytes(&writer.spec.storage.size)?,
             requested: quantity::bytes(&requests.get("storage")?.0)?,
             capacity: capacity.and_then(|of| quantity::bytes(&of.get("storage")?.0)),
         })
@@ -310,9 +311,9 @@ impl LiveObjects {
 
     /// Returns the desired volume of the `StatefulSet`, or `None` if `storage.size` cannot be
     /// parsed. A WAL limit of zero would crash the Writer.
-    pub(crate) fn volume<'a>(&'a self, writer: &'a Writer) -> Option<Volume<'a>> {
+    pub(crate) fn volume<'a>(&'a self, writer: &'a Writer) -> Option<VolumeSize<'a>> {
         let size = &writer.spec.storage.size;
-        let template = self.set.as_ref().and_then(|set| {
+        let template = self.stateful_set.as_ref().and_then(|set| {
             let template = set.spec.as_ref()?.volume_claim_templates.as_ref()?.first()?;
             let requests = template.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
             Some(&*requests.get("storage")?.0)
@@ -327,13 +328,13 @@ impl LiveObjects {
             .or_else(|| quantity::bytes(claim_size))
             .unwrap_or(wanted);
         // A local volume reports the size of the whole disk, which is shared.
-        Some(Volume { claim_size, bytes: current.min(wanted) })
+        Some(VolumeSize { claim_size, bytes: current.min(wanted) })
     }
 
     /// Reduces the objects to the inputs of the planner.
-    pub(crate) fn observed(
+    pub(crate) fn observe(
         &self,
-        parent: Parent<'_>,
+        parent: ParentWriter<'_>,
         pass: PassProgress,
     ) -> Result<ObservedState, Error> {
         let writer = parent.writer;
@@ -341,7 +342,7 @@ impl LiveObjects {
         let annotated = |key: &str| writer.annotations().get(key).map(String::as_str);
         let cluster_id = status.and_then(|status| status.cluster_id.as_deref());
         let recover_from = writer.spec.recover_from.as_ref().map(|lost| &*lost.cluster_id);
-        let deletion = writer.metadata.deletion_timestamp.is_some().then(|| Deletion {
+        let deletion = writer.metadata.deletion_timestamp.is_some().then(|| DeletionState {
             is_namespace_terminating: self.is_namespace_terminating,
             is_forced: annotated(annotation::FORCE_DELETE) == Some(annotation::TRUE),
             streams: self.streams,
@@ -361,10 +362,13 @@ impl LiveObjects {
             recover_from: recover_from.map(parse_cluster_id).transpose()?,
             is_recovery_approved: cluster_id.is_some()
                 && annotated(annotation::RECOVER) == cluster_id,
-            foreign: self.foreign(parent),
+            foreign_child: self.find_foreign_child(parent),
             kek: match (&writer.spec.encryption, &self.kek) {
                 (Some(_), _)
-                    if self.missing.iter().any(|missing| missing.input == InputKind::Key) =>
+                    if self
+                        .missing_inputs
+                        .iter()
+                        .any(|missing| missing.input == InputKind::Key) =>
                 {
                     KekState::UserProvidedMissing
                 }
@@ -372,19 +376,23 @@ impl LiveObjects {
                 (None, Some(_)) => KekState::Present,
                 (None, None) => KekState::Absent,
             },
-            missing: self.missing.iter().map(|missing| missing.text.clone()).collect(),
+            missing_inputs: self
+                .missing_inputs
+                .iter()
+                .map(|missing| missing.text.clone())
+                .collect(),
             are_children_applied: pass.are_children_applied,
             is_tls_applied: pass.is_tls_applied || pass.are_children_applied,
-            set: self.set.as_ref().map(|set| observe_set(set, parent)),
-            pod: self.pod.as_ref().map(|pod| observe_pod(pod, self.set.as_ref())),
+            set: self.stateful_set.as_ref().map(|set| observe_stateful_set(set, parent)),
+            pod: self.pod.as_ref().map(|pod| observe_pod(pod, self.stateful_set.as_ref())),
             claim: self.claim.as_ref().map(|claim| self.observe_claim(claim, writer)),
-            data: self.data(),
+            data: self.data_status(),
         })
     }
 
-    fn foreign(&self, parent: Parent<'_>) -> Option<ForeignChild> {
+    fn find_foreign_child(&self, parent: ParentWriter<'_>) -> Option<ForeignChild> {
         let children = [
-            ("StatefulSet", self.set.as_ref().map(|child| &child.metadata)),
+            ("StatefulSet", self.stateful_set.as_ref().map(|child| &child.metadata)),
             ("Service", self.client_service.as_ref().map(|child| &child.metadata)),
             ("Service", self.peers_service.as_ref().map(|child| &child.metadata)),
             ("ServiceAccount", self.service_account.as_ref().map(|child| &child.metadata)),
@@ -400,13 +408,17 @@ impl LiveObjects {
             Some(size) if size.is_too_small() && self.is_expandable => SizeState::Expandable,
             Some(size) if size.is_too_small() => SizeState::NotExpandable,
             Some(size) if size.capacity.is_some_and(|capacity| capacity < size.requested) => {
-                if self.needs_restart(claim) { SizeState::NeedsRestart } else { SizeState::Growing }
+                if self.needs_restart(claim) {
+                    SizeState::NeedsRestart
+                } else {
+                    SizeState::Expanding
+                }
             }
             Some(_) | None => SizeState::Sufficient,
         };
         ObservedClaim {
             uid: claim.uid().unwrap_or_default(),
-            stamp: claim.annotations().get(annotation::CLUSTER_ID).cloned(),
+            cluster_id_annotation: claim.annotations().get(annotation::CLUSTER_ID).cloned(),
             is_bound,
             is_terminating: claim.metadata.deletion_timestamp.is_some(),
             size,
@@ -414,7 +426,7 @@ impl LiveObjects {
     }
 
     /// Returns whether the file system resize is waiting for a Pod restart. Online expansion gets
-    /// [`RESIZE_WAIT`] to finish, and a Pod that has already restarted is not restarted again.
+    /// [`ONLINE_RESIZE_TIMEOUT`] to finish, and a Pod that has already restarted is not restarted again.
     fn needs_restart(&self, claim: &PersistentVolumeClaim) -> bool {
         let conditions = claim.status.as_ref().and_then(|status| status.conditions.as_ref());
         let pending = conditions.into_iter().flatten().find(|condition| {
@@ -424,10 +436,10 @@ impl LiveObjects {
         let pod = self.pod.as_ref().and_then(|pod| Some(pod.creation_timestamp()?.0));
         let (Some(since), Some(started)) = (since, pod) else { return false };
         let elapsed = Duration::try_from(self.read_at.duration_since(since));
-        started < since && elapsed.unwrap_or_default() >= RESIZE_WAIT
+        started < since && elapsed.unwrap_or_default() >= ONLINE_RESIZE_TIMEOUT
     }
 
-    fn data(&self) -> DataStatus {
+    fn data_status(&self) -> DataStatus {
         let Some(Ok(info)) = &self.response else { return DataStatus::Unknown };
         match info.data_state() {
             DataState::Unspecified => DataStatus::Unknown,
@@ -463,9 +475,13 @@ fn member(status: &WriterStatus, names: &ChildNames) -> Option<ObservedMember> {
 }
 
 /// Returns `None` if this Writer owns the object, or if it is an orphan with this Writer's labels.
-fn foreign_child(kind: &str, metadata: &ObjectMeta, parent: Parent<'_>) -> Option<ForeignChild> {
+fn foreign_child(
+    kind: &str,
+    metadata: &ObjectMeta,
+    parent: ParentWriter<'_>,
+) -> Option<ForeignChild> {
     let child = format!("{kind} {}", metadata.name.as_deref().unwrap_or_default());
-    let controller = controller(metadata);
+    let controller = controller_owner(metadata);
     let Some(owner) = controller else {
         let labels = metadata.labels.as_ref();
         let is = |key: &str, value: &str| {
@@ -492,18 +508,18 @@ fn foreign_child(kind: &str, metadata: &ObjectMeta, parent: Parent<'_>) -> Optio
     })
 }
 
-fn controller(
+fn controller_owner(
     metadata: &ObjectMeta,
 ) -> Option<&k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference> {
     metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
-fn observe_set(set: &StatefulSet, parent: Parent<'_>) -> ObservedSet {
+fn observe_stateful_set(set: &StatefulSet, parent: ParentWriter<'_>) -> ObservedStatefulSet {
     let status = set.status.as_ref();
     let is_current = status
         .and_then(|status| status.observed_generation)
         .is_some_and(|observed| Some(observed) == set.metadata.generation);
-    ObservedSet {
+    ObservedStatefulSet {
         uid: set.uid().unwrap_or_default(),
         is_owned: foreign_child("StatefulSet", &set.metadata, parent).is_none(),
         is_terminating: set.metadata.deletion_timestamp.is_some(),
@@ -516,7 +532,7 @@ fn observe_set(set: &StatefulSet, parent: Parent<'_>) -> ObservedSet {
 }
 
 fn observe_pod(pod: &Pod, set: Option<&StatefulSet>) -> ObservedPod {
-    let owner = controller(&pod.metadata).map(|owner| &owner.uid);
+    let owner = controller_owner(&pod.metadata).map(|owner| &owner.uid);
     ObservedPod {
         uid: pod.uid().unwrap_or_default(),
         is_owned_by_set: owner.is_some() && owner == set.and_then(|set| set.metadata.uid.as_ref()),
@@ -542,28 +558,28 @@ mod tests {
     use pyramid_crds::writer::AllowedFrom;
     use serde_json::json;
 
-    use super::super::fixture::{self, CLUSTER, from, live, parent, writer};
+    use super::super::fixture::{self, CLUSTER_ID, from, live_objects, parent, writer};
     use super::*;
 
-    fn observed(live: &LiveObjects) -> ObservedState {
-        live.observed(parent(&writer()), PassProgress::default()).unwrap()
+    fn observe_fixture(live: &LiveObjects) -> ObservedState {
+        live.observe(parent(&writer()), PassProgress::default()).unwrap()
     }
 
     #[test]
     fn running_writer_is_fully_observed() {
-        assert_eq!(observed(&live()), fixture::observed());
+        assert_eq!(observe_fixture(&live_objects()), fixture::observed_state());
     }
 
     #[test]
     fn stale_update_revision_is_ignored() {
-        let mut live = live();
-        live.set.as_mut().unwrap().metadata.generation = Some(3);
-        assert_eq!(observed(&live).set.unwrap().update_revision, None);
+        let mut live = live_objects();
+        live.stateful_set.as_mut().unwrap().metadata.generation = Some(3);
+        assert_eq!(observe_fixture(&live).set.unwrap().update_revision, None);
     }
 
     #[test]
     fn foreign_child_is_reported_with_its_owner() {
-        let mut live = live();
+        let mut live = live_objects();
         let of = |owner: Option<serde_json::Value>, labels: serde_json::Value| {
             from::<Service>(json!({
                 "metadata": {
@@ -594,20 +610,20 @@ mod tests {
             (of(None, ours), None),
         ] {
             live.client_service = Some(service);
-            assert_eq!(observed(&live).foreign, expected);
+            assert_eq!(observe_fixture(&live).foreign_child, expected);
         }
     }
 
     #[test]
     fn pod_of_previous_set_is_not_owned() {
-        let mut live = live();
-        live.set.as_mut().unwrap().metadata.uid = Some("s2".to_owned());
-        assert!(!observed(&live).pod.unwrap().is_owned_by_set);
+        let mut live = live_objects();
+        live.stateful_set.as_mut().unwrap().metadata.uid = Some("s2".to_owned());
+        assert!(!observe_fixture(&live).pod.unwrap().is_owned_by_set);
     }
 
     #[test]
     fn claim_size_is_compared_with_the_spec() {
-        let mut live = live();
+        let mut live = live_objects();
         let mut writer = writer();
         let mut size = |wanted: &str, requested: &str, capacity: &str, is_expandable| {
             writer.spec.storage.size = wanted.to_owned();
@@ -618,7 +634,7 @@ mod tests {
             claim.status.as_mut().unwrap().capacity = Some(capacity);
             live.claim = Some(claim);
             live.is_expandable = is_expandable;
-            let observed = live.observed(parent(&writer), PassProgress::default()).unwrap();
+            let observed = live.observe(parent(&writer), PassProgress::default()).unwrap();
             (observed.claim.unwrap().size, live.volume(&writer).unwrap().bytes >> 30)
         };
         assert_eq!(size("10Gi", "10Gi", "10Gi", false), (SizeState::Sufficient, 10));
@@ -626,14 +642,14 @@ mod tests {
         assert_eq!(size("10Gi", "10Gi", "900Gi", false), (SizeState::Sufficient, 10));
         assert_eq!(size("20Gi", "10Gi", "10Gi", true), (SizeState::Expandable, 10));
         assert_eq!(size("20Gi", "10Gi", "10Gi", false), (SizeState::NotExpandable, 10));
-        assert_eq!(size("20Gi", "20Gi", "10Gi", true), (SizeState::Growing, 10));
+        assert_eq!(size("20Gi", "20Gi", "10Gi", true), (SizeState::Expanding, 10));
         assert_eq!(size("20Gi", "20Gi", "20Gi", true), (SizeState::Sufficient, 20));
     }
 
     #[test]
     fn offline_expansion_needs_one_restart() {
         let size = |started: &str, now: &str| {
-            let mut live = LiveObjects { read_at: now.parse().unwrap(), ..live() };
+            let mut live = LiveObjects { read_at: now.parse().unwrap(), ..live_objects() };
             live.pod.as_mut().unwrap().metadata.creation_timestamp = Some(from(json!(started)));
             let mut claim = serde_json::to_value(fixture::claim()).unwrap();
             claim["spec"]["resources"]["requests"]["storage"] = json!("20Gi");
@@ -642,12 +658,12 @@ mod tests {
                 "lastTransitionTime": "2030-01-01T12:00:00Z",
             }]);
             live.claim = Some(from(claim));
-            observed(&live).claim.unwrap().size
+            observe_fixture(&live).claim.unwrap().size
         };
         let (before, after) = ("2030-01-01T11:00:00Z", "2030-01-01T12:00:01Z");
-        assert_eq!(size(before, "2030-01-01T12:09:59Z"), SizeState::Growing);
+        assert_eq!(size(before, "2030-01-01T12:09:59Z"), SizeState::Expanding);
         assert_eq!(size(before, "2030-01-01T12:10:00Z"), SizeState::NeedsRestart);
-        assert_eq!(size(after, "2030-01-01T13:00:00Z"), SizeState::Growing);
+        assert_eq!(size(after, "2030-01-01T13:00:00Z"), SizeState::Expanding);
     }
 
     #[test]
@@ -655,13 +671,14 @@ mod tests {
         let mut writer = writer();
         writer.spec.encryption = Some(from(json!({"keySecretRef": {"name": "acme-key"}})));
         let kek = |live: &LiveObjects| {
-            live.observed(parent(&writer), PassProgress::default()).unwrap().kek
+            live.observe(parent(&writer), PassProgress::default()).unwrap().kek
         };
-        assert_eq!(kek(&live()), KekState::UserProvided);
+        assert_eq!(kek(&live_objects()), KekState::UserProvided);
         let missing = |input| vec![MissingInput { input, text: "Secret shop/acme-key".to_owned() }];
-        let gone = LiveObjects { missing: missing(InputKind::Key), ..live() };
+        let gone = LiveObjects { missing_inputs: missing(InputKind::Key), ..live_objects() };
         assert_eq!(kek(&gone), KekState::UserProvidedMissing);
-        let other = LiveObjects { missing: missing(InputKind::Credentials), ..live() };
+        let other =
+            LiveObjects { missing_inputs: missing(InputKind::Credentials), ..live_objects() };
         assert_eq!(kek(&other), KekState::UserProvided);
     }
 
@@ -670,8 +687,12 @@ mod tests {
         let mut writer = writer();
         let mut readable = |size: &str| {
             writer.spec.storage.size = size.to_owned();
-            let observed = live().observed(parent(&writer), PassProgress::default()).unwrap();
-            (observed.is_size_readable, live().volume(&writer).map(|volume| volume.bytes >> 30))
+            let observed =
+                live_objects().observe(parent(&writer), PassProgress::default()).unwrap();
+            (
+                observed.is_size_readable,
+                live_objects().volume(&writer).map(|volume| volume.bytes >> 30),
+            )
         };
         assert_eq!(readable("15Ei"), (true, Some(10)));
         for size in ["16Ei", "99999999Ei", "1073741824000m", "0"] {
@@ -681,7 +702,7 @@ mod tests {
 
     #[test]
     fn zero_capacity_falls_back_to_requested_size() {
-        let mut live = live();
+        let mut live = live_objects();
         let mut bytes = |capacity: &str| {
             let capacity = [("storage".to_owned(), from(json!(capacity)))].into();
             live.claim.as_mut().unwrap().status.as_mut().unwrap().capacity = Some(capacity);
@@ -694,18 +715,18 @@ mod tests {
     fn existing_claim_template_is_preserved() {
         let mut writer = writer();
         writer.spec.storage.size = "20Gi".to_owned();
-        assert_eq!(live().volume(&writer).unwrap().claim_size, "10Gi");
-        let new = LiveObjects { set: None, claim: None, ..live() };
-        let volume = Volume { claim_size: "20Gi", bytes: 20 << 30 };
+        assert_eq!(live_objects().volume(&writer).unwrap().claim_size, "10Gi");
+        let new = LiveObjects { stateful_set: None, claim: None, ..live_objects() };
+        let volume = VolumeSize { claim_size: "20Gi", bytes: 20 << 30 };
         assert_eq!(new.volume(&writer), Some(volume));
     }
 
     #[test]
     fn replica_info_maps_to_data_status() {
-        let mut live = live();
+        let mut live = live_objects();
         let mut data = |response: Result<pb::GetInfoResponse, AdminError>| {
             live.response = Some(response);
-            observed(&live).data
+            observe_fixture(&live).data
         };
         let info = |state: DataState, id: &[u8]| {
             Ok(pb::GetInfoResponse {
@@ -747,13 +768,16 @@ mod tests {
         let mut is_approved = |value: &str| {
             let annotation = ("pyramid.dev/recover".to_owned(), value.to_owned());
             writer.metadata.annotations = Some([annotation].into());
-            live().observed(parent(&writer), PassProgress::default()).unwrap().is_recovery_approved
+            live_objects()
+                .observe(parent(&writer), PassProgress::default())
+                .unwrap()
+                .is_recovery_approved
         };
-        assert!(is_approved(CLUSTER) && !is_approved("true") && !is_approved(""));
+        assert!(is_approved(CLUSTER_ID) && !is_approved("true") && !is_approved(""));
         writer.status = None;
         assert!(
-            !live()
-                .observed(parent(&writer), PassProgress::default())
+            !live_objects()
+                .observe(parent(&writer), PassProgress::default())
                 .unwrap()
                 .is_recovery_approved
         );
@@ -764,14 +788,19 @@ mod tests {
         let mut writer = writer();
         writer.metadata.deletion_timestamp = Some(from(json!("2026-01-01T00:00:00Z")));
         writer.metadata.finalizers = Some(vec!["pyramid.dev/protect-volumes".to_owned()]);
-        let observation =
-            |writer: &Writer| live().observed(parent(writer), PassProgress::default()).unwrap();
-        let deletion = Deletion { is_namespace_terminating: false, is_forced: false, streams: 2 };
+        let observation = |writer: &Writer| {
+            live_objects().observe(parent(writer), PassProgress::default()).unwrap()
+        };
+        let deletion =
+            DeletionState { is_namespace_terminating: false, is_forced: false, streams: 2 };
         let observed = observation(&writer);
         assert_eq!((observed.deletion, observed.has_finalizer), (Some(deletion), true));
         let forced = [("pyramid.dev/force-delete".to_owned(), "true".to_owned())];
         writer.metadata.annotations = Some(forced.into());
-        assert_eq!(observation(&writer).deletion, Some(Deletion { is_forced: true, ..deletion }));
+        assert_eq!(
+            observation(&writer).deletion,
+            Some(DeletionState { is_forced: true, ..deletion })
+        );
     }
 
     #[test]
@@ -793,7 +822,7 @@ mod tests {
         let streams = [own, elsewhere, foreign, taken_before];
         let mut keep = |allowed| {
             writer.spec.allowed_streams.from = allowed;
-            streams.each_ref().map(|stream| keeps_volume(stream, &writer))
+            streams.each_ref().map(|stream| blocks_volume_deletion(stream, &writer))
         };
         assert_eq!(keep(AllowedFrom::Same), [true, false, false, true]);
         assert_eq!(keep(AllowedFrom::All), [true, false, true, true]);
@@ -803,7 +832,7 @@ mod tests {
     fn malformed_cluster_id_is_an_error() {
         let mut writer = writer();
         writer.status.as_mut().unwrap().cluster_id = Some("mine".to_owned());
-        let error = live().observed(parent(&writer), PassProgress::default()).unwrap_err();
+        let error = live_objects().observe(parent(&writer), PassProgress::default()).unwrap_err();
         assert!(matches!(error, Error::ClusterId { .. }), "{error:?}");
     }
 

@@ -26,7 +26,7 @@ pub(crate) struct ObservedState {
     pub(crate) replicas: i32,
     pub(crate) when_deleted: DeletionPolicy,
     /// The deletion state, if the Writer is being deleted.
-    pub(crate) deletion: Option<Deletion>,
+    pub(crate) deletion: Option<DeletionState>,
     /// Whether `storage.size` can be parsed. The WAL limit is derived from it.
     pub(crate) is_size_readable: bool,
     /// Whether the Writer has the finalizer that protects its volumes.
@@ -42,15 +42,15 @@ pub(crate) struct ObservedState {
     /// Whether an annotation approves recovering an empty volume from the bucket.
     pub(crate) is_recovery_approved: bool,
     /// The first child object found that has the expected name but a different owner.
-    pub(crate) foreign: Option<ForeignChild>,
+    pub(crate) foreign_child: Option<ForeignChild>,
     pub(crate) kek: KekState,
     /// Descriptions of the missing Secrets and ConfigMaps that the spec references.
-    pub(crate) missing: Vec<String>,
+    pub(crate) missing_inputs: Vec<String>,
     /// Whether this reconciliation has applied the child objects.
     pub(crate) are_children_applied: bool,
     /// Whether this reconciliation has checked and, if needed, renewed the certificate.
     pub(crate) is_tls_applied: bool,
-    pub(crate) set: Option<ObservedSet>,
+    pub(crate) set: Option<ObservedStatefulSet>,
     pub(crate) pod: Option<ObservedPod>,
     pub(crate) claim: Option<ObservedClaim>,
     pub(crate) data: DataStatus,
@@ -67,7 +67,7 @@ impl ObservedState {
 
 /// The state of a Writer that is being deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Deletion {
+pub(crate) struct DeletionState {
     pub(crate) is_namespace_terminating: bool,
     /// Whether an annotation forces the deletion, which leaves the volumes in place.
     pub(crate) is_forced: bool,
@@ -107,12 +107,12 @@ pub(crate) enum KekState {
     Present,
     /// The Secret that the spec references exists.
     UserProvided,
-    /// The Secret that the spec references is listed in [`ObservedState::missing`].
+    /// The Secret that the spec references is listed in [`ObservedState::missing_inputs`].
     UserProvidedMissing,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ObservedSet {
+pub(crate) struct ObservedStatefulSet {
     pub(crate) uid: String,
     /// Whether this Writer owns the `StatefulSet`.
     pub(crate) is_owned: bool,
@@ -136,7 +136,7 @@ pub(crate) struct ObservedPod {
 pub(crate) struct ObservedClaim {
     pub(crate) uid: String,
     /// The cluster id annotation, which identifies the data on the volume.
-    pub(crate) stamp: Option<String>,
+    pub(crate) cluster_id_annotation: Option<String>,
     pub(crate) is_bound: bool,
     pub(crate) is_terminating: bool,
     pub(crate) size: SizeState,
@@ -148,7 +148,7 @@ pub(crate) enum SizeState {
     /// The volume is large enough.
     Sufficient,
     /// An expansion is in progress.
-    Growing,
+    Expanding,
     /// The volume has been expanded, but resizing its file system requires a Pod restart.
     NeedsRestart,
     /// The volume is too small, and its `StorageClass` allows expansion.
@@ -217,13 +217,13 @@ pub(crate) enum WriterAction {
     /// Write the member to the status, which marks the Writer as bootstrapped.
     RecordMember { node_id: u64, volume_uid: String },
     /// Annotate the volume claim with the cluster id.
-    StampClaim { uid: String, cluster_id: ClusterId },
+    AnnotateClaim { uid: String, cluster_id: ClusterId },
     /// Request the size from the spec for the volume claim.
-    GrowClaim { uid: String },
+    ExpandClaim { uid: String },
     /// Evict the Pod, so that the `StatefulSet` replaces it.
     EvictPod { uid: String },
     /// Delete the `StatefulSet`.
-    DeleteSet { uid: String },
+    DeleteStatefulSet { uid: String },
     /// Delete the volume claim.
     DeleteClaim { uid: String },
 }
@@ -296,15 +296,15 @@ pub(crate) fn plan(state: &ObservedState) -> WriterAction {
         return WriterAction::Stall(StallReason::NamespaceNotEnabled);
     }
     if state.replicas != 1 {
-        return renew_certificate_then(
+        return renew_certificate_first(
             state,
             WriterAction::Stall(StallReason::ReplicasNotSupported),
         );
     }
     if !state.is_size_readable {
-        return renew_certificate_then(state, WriterAction::Stall(StallReason::SizeUnreadable));
+        return renew_certificate_first(state, WriterAction::Stall(StallReason::SizeUnreadable));
     }
-    if let Some(foreign) = &state.foreign {
+    if let Some(foreign) = &state.foreign_child {
         return if foreign.is_from_previous_writer {
             WriterAction::Wait(WaitReason::PreviousWriter)
         } else {
@@ -335,7 +335,8 @@ fn plan_identity(state: &ObservedState) -> WriterAction {
     if claim.is_terminating {
         return WriterAction::Wait(WaitReason::PreviousClaim);
     }
-    let Some(stamp) = claim.stamp.as_ref().filter(|_| recover_from.is_none()) else {
+    let Some(stamp) = claim.cluster_id_annotation.as_ref().filter(|_| recover_from.is_none())
+    else {
         return WriterAction::AssignClusterId { recover_from };
     };
     match stamp.parse() {
@@ -347,13 +348,13 @@ fn plan_identity(state: &ObservedState) -> WriterAction {
 }
 
 fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
-    let stamp = state.claim.as_ref().and_then(|claim| claim.stamp.as_deref());
+    let stamp = state.claim.as_ref().and_then(|claim| claim.cluster_id_annotation.as_deref());
     let is_stamped = stamp == Some(&*cluster_id.to_string());
     if let Some(stamp) = stamp
         && !is_stamped
     {
         let detail = format!("it is annotated with cluster id {stamp}");
-        return renew_certificate_then(
+        return renew_certificate_first(
             state,
             WriterAction::Stall(StallReason::ForeignVolume(detail)),
         );
@@ -364,12 +365,12 @@ fn plan_cluster(state: &ObservedState, cluster_id: ClusterId) -> WriterAction {
         KekState::Absent | KekState::UserProvidedMissing
             if is_bootstrapped || state.recover_from.is_some() =>
         {
-            return renew_certificate_then(state, WriterAction::Stall(StallReason::KekLost));
+            return renew_certificate_first(state, WriterAction::Stall(StallReason::KekLost));
         }
         KekState::Absent => return WriterAction::CreateKek,
         KekState::Present | KekState::UserProvided | KekState::UserProvidedMissing => {}
     }
-    if !state.missing.is_empty() && state.set.is_none() {
+    if !state.missing_inputs.is_empty() && state.set.is_none() {
         // The kubelet retries a failed volume mount only after a delay, so do not start the Pod
         // yet.
         return WriterAction::Wait(WaitReason::MissingInput);
@@ -426,7 +427,7 @@ fn check_data(data: DataStatus, cluster_id: ClusterId, is_lost: bool) -> Option<
 fn plan_replica(
     state: &ObservedState,
     cluster_id: ClusterId,
-    set: &ObservedSet,
+    set: &ObservedStatefulSet,
     pod: Option<&ObservedPod>,
     is_bootstrapped: bool,
 ) -> WriterAction {
@@ -434,8 +435,8 @@ fn plan_replica(
     if let (DataStatus::Member { node_id, .. }, Some(claim)) = (state.data, claim) {
         // Annotate first, so that a volume without the annotation is known to hold no encrypted
         // data.
-        if claim.stamp.is_none() {
-            return WriterAction::StampClaim { uid: claim.uid.clone(), cluster_id };
+        if claim.cluster_id_annotation.is_none() {
+            return WriterAction::AnnotateClaim { uid: claim.uid.clone(), cluster_id };
         }
         let volume_uid = &claim.uid;
         let is_recorded = state.member.as_ref().is_some_and(|member| {
@@ -456,7 +457,7 @@ fn plan_replica(
     // An unready Pod is evicted too, because it may never become ready with its old template.
     if pod.revision.as_ref() != Some(revision) || needs_restart {
         // The replacement Pod would not be able to start.
-        if pod.is_ready && !state.missing.is_empty() {
+        if pod.is_ready && !state.missing_inputs.is_empty() {
             return WriterAction::Wait(WaitReason::MissingInput);
         }
         return WriterAction::EvictPod { uid: pod.uid.clone() };
@@ -469,7 +470,7 @@ fn plan_replica(
         });
     };
     if claim.size == SizeState::Expandable {
-        return WriterAction::GrowClaim { uid: claim.uid.clone() };
+        return WriterAction::ExpandClaim { uid: claim.uid.clone() };
     }
     match state.data {
         DataStatus::Empty if is_bootstrapped || state.recover_from.is_some() => {
@@ -478,7 +479,7 @@ fn plan_replica(
         DataStatus::Empty => WriterAction::Bootstrap { cluster_id },
         DataStatus::Recovering => WriterAction::Wait(WaitReason::Recovery),
         DataStatus::Member { leads: true, .. } if pod.is_ready => match claim.size {
-            SizeState::Growing | SizeState::NeedsRestart => {
+            SizeState::Expanding | SizeState::NeedsRestart => {
                 WriterAction::Wait(WaitReason::Expansion)
             }
             SizeState::Sufficient | SizeState::Expandable | SizeState::NotExpandable => {
@@ -495,21 +496,21 @@ fn plan_replica(
 
 /// Renews the certificate of a running Writer before returning `last`. A blocked Writer must still
 /// be able to authenticate.
-fn renew_certificate_then(state: &ObservedState, last: WriterAction) -> WriterAction {
+fn renew_certificate_first(state: &ObservedState, last: WriterAction) -> WriterAction {
     let is_running = state.set.as_ref().is_some_and(|set| set.is_owned);
-    if is_running && !state.is_tls_applied && state.foreign.is_none() {
+    if is_running && !state.is_tls_applied && state.foreign_child.is_none() {
         WriterAction::ApplyTls
     } else {
         last
     }
 }
 
-fn plan_deletion(state: &ObservedState, deletion: Deletion) -> WriterAction {
+fn plan_deletion(state: &ObservedState, deletion: DeletionState) -> WriterAction {
     if !state.has_finalizer {
         // The garbage collector deletes the owned objects.
         return WriterAction::Deleted;
     }
-    let Deletion { is_namespace_terminating, is_forced, streams } = deletion;
+    let DeletionState { is_namespace_terminating, is_forced, streams } = deletion;
     if is_namespace_terminating || is_forced || state.when_deleted == DeletionPolicy::Retain {
         return WriterAction::RemoveFinalizer;
     }
@@ -517,7 +518,7 @@ fn plan_deletion(state: &ObservedState, deletion: Deletion) -> WriterAction {
         return WriterAction::Stall(StallReason::NamespaceNotEnabled);
     }
     if streams > 0 {
-        return renew_certificate_then(state, WriterAction::Wait(WaitReason::Streams));
+        return renew_certificate_first(state, WriterAction::Wait(WaitReason::Streams));
     }
     let Some(cluster_id) = state.cluster_id else {
         // A Writer without a cluster id never had a volume.
@@ -526,7 +527,7 @@ fn plan_deletion(state: &ObservedState, deletion: Deletion) -> WriterAction {
     match &state.set {
         Some(set) if !set.is_owned => return WriterAction::RemoveFinalizer,
         Some(set) if set.is_terminating => return WriterAction::Wait(WaitReason::Deletion),
-        Some(set) => return WriterAction::DeleteSet { uid: set.uid.clone() },
+        Some(set) => return WriterAction::DeleteStatefulSet { uid: set.uid.clone() },
         None => {}
     }
     if state.pod.is_some() {
@@ -535,7 +536,12 @@ fn plan_deletion(state: &ObservedState, deletion: Deletion) -> WriterAction {
     let is_of_cluster = |stamp: &str| stamp == cluster_id.to_string();
     match &state.claim {
         None => WriterAction::RemoveFinalizer,
-        Some(claim) if claim.stamp.as_deref().is_some_and(|stamp| !is_of_cluster(stamp)) => {
+        Some(claim)
+            if claim
+                .cluster_id_annotation
+                .as_deref()
+                .is_some_and(|stamp| !is_of_cluster(stamp)) =>
+        {
             WriterAction::RemoveFinalizer
         }
         Some(claim) if claim.is_terminating => WriterAction::Wait(WaitReason::Deletion),
@@ -581,15 +587,19 @@ mod tests {
     use super::super::fixture;
     use super::*;
 
-    const CLUSTER: ClusterId =
+    const CLUSTER_ID: ClusterId =
         ClusterId(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff_u128.to_be_bytes());
-    const OTHER: ClusterId = ClusterId([8; 16]);
+    const OTHER_CLUSTER_ID: ClusterId = ClusterId([8; 16]);
 
-    fn stable() -> ObservedState {
-        ObservedState { are_children_applied: true, is_tls_applied: true, ..fixture::observed() }
+    fn stable_state() -> ObservedState {
+        ObservedState {
+            are_children_applied: true,
+            is_tls_applied: true,
+            ..fixture::observed_state()
+        }
     }
 
-    fn member_of(cluster_id: ClusterId) -> DataStatus {
+    fn member_status(cluster_id: ClusterId) -> DataStatus {
         DataStatus::Member { cluster_id, node_id: 1, leads: true }
     }
 
@@ -603,16 +613,16 @@ mod tests {
 
     /// Plans for a stable Writer after applying `change`.
     fn plan_with(change: impl FnOnce(&mut ObservedState)) -> WriterAction {
-        let mut state = stable();
+        let mut state = stable_state();
         change(&mut state);
         plan(&state)
     }
 
     /// Plans for a Writer that is waiting for its bootstrap, after applying `change`.
-    fn unbootstrapped(change: impl FnOnce(&mut ObservedState)) -> WriterAction {
+    fn plan_unbootstrapped(change: impl FnOnce(&mut ObservedState)) -> WriterAction {
         plan_with(|state| {
             state.member = None;
-            claim(state).stamp = None;
+            claim(state).cluster_id_annotation = None;
             state.data = DataStatus::Empty;
             change(state);
         })
@@ -641,39 +651,47 @@ mod tests {
 
     #[test]
     fn empty_replica_is_bootstrapped_only_once() {
-        assert_eq!(unbootstrapped(|_| {}), WriterAction::Bootstrap { cluster_id: CLUSTER });
+        assert_eq!(plan_unbootstrapped(|_| {}), WriterAction::Bootstrap { cluster_id: CLUSTER_ID });
         let lost = WriterAction::Stall(StallReason::VolumeLost);
         let member = ObservedMember { node_id: 1, volume_uid: None };
-        assert_eq!(unbootstrapped(|state| state.member = Some(member)), lost);
-        assert_eq!(unbootstrapped(|state| claim(state).stamp = Some(CLUSTER.to_string())), lost);
-        assert_eq!(unbootstrapped(|state| state.pod = None), WriterAction::Wait(WaitReason::Pod));
+        assert_eq!(plan_unbootstrapped(|state| state.member = Some(member)), lost);
         assert_eq!(
-            unbootstrapped(|state| pod(state).is_owned_by_set = false),
+            plan_unbootstrapped(
+                |state| claim(state).cluster_id_annotation = Some(CLUSTER_ID.to_string())
+            ),
+            lost
+        );
+        assert_eq!(
+            plan_unbootstrapped(|state| state.pod = None),
             WriterAction::Wait(WaitReason::Pod)
         );
         assert_eq!(
-            unbootstrapped(|state| pod(state).is_terminating = true),
+            plan_unbootstrapped(|state| pod(state).is_owned_by_set = false),
             WriterAction::Wait(WaitReason::Pod)
         );
         assert_eq!(
-            unbootstrapped(|state| claim(state).is_bound = false),
+            plan_unbootstrapped(|state| pod(state).is_terminating = true),
+            WriterAction::Wait(WaitReason::Pod)
+        );
+        assert_eq!(
+            plan_unbootstrapped(|state| claim(state).is_bound = false),
             WriterAction::Wait(WaitReason::Empty)
         );
         assert_eq!(
-            unbootstrapped(|state| claim(state).is_terminating = true),
+            plan_unbootstrapped(|state| claim(state).is_terminating = true),
             WriterAction::Wait(WaitReason::Empty)
         );
         assert_eq!(
-            unbootstrapped(|state| state.data = DataStatus::Unknown),
+            plan_unbootstrapped(|state| state.data = DataStatus::Unknown),
             WriterAction::Wait(WaitReason::Response)
         );
     }
 
     #[test]
     fn claim_is_annotated_before_member_is_recorded() {
-        let stamp = WriterAction::StampClaim { uid: "c1".to_owned(), cluster_id: CLUSTER };
-        assert_eq!(unbootstrapped(|state| state.data = member_of(CLUSTER)), stamp);
-        assert_eq!(plan_with(|state| claim(state).stamp = None), stamp);
+        let stamp = WriterAction::AnnotateClaim { uid: "c1".to_owned(), cluster_id: CLUSTER_ID };
+        assert_eq!(plan_unbootstrapped(|state| state.data = member_status(CLUSTER_ID)), stamp);
+        assert_eq!(plan_with(|state| claim(state).cluster_id_annotation = None), stamp);
         let record = WriterAction::RecordMember { node_id: 1, volume_uid: "c1".to_owned() };
         assert_eq!(plan_with(|state| state.member = None), record);
         let other = ObservedMember { node_id: UNKNOWN_NODE, volume_uid: Some("c1".to_owned()) };
@@ -686,13 +704,21 @@ mod tests {
     fn foreign_data_stalls_a_bootstrapped_writer() {
         let stops =
             |step: WriterAction| matches!(step, WriterAction::Stall(StallReason::ForeignVolume(_)));
-        assert!(stops(plan_with(|state| state.data = member_of(OTHER))));
+        assert!(stops(plan_with(|state| state.data = member_status(OTHER_CLUSTER_ID))));
         assert!(stops(plan_with(|state| state.data = DataStatus::Foreign)));
         assert!(stops(plan_with(|state| state.data = DataStatus::Damaged)));
-        assert!(stops(plan_with(|state| claim(state).stamp = Some(OTHER.to_string()))));
+        assert!(stops(plan_with(
+            |state| claim(state).cluster_id_annotation = Some(OTHER_CLUSTER_ID.to_string())
+        )));
         // A Writer that was never bootstrapped adopts the volume instead.
-        let adopt = WriterAction::AdoptCluster { cluster_id: OTHER, volume_uid: "c1".to_owned() };
-        assert_eq!(unbootstrapped(|state| state.data = member_of(OTHER)), adopt);
+        let adopt = WriterAction::AdoptCluster {
+            cluster_id: OTHER_CLUSTER_ID,
+            volume_uid: "c1".to_owned(),
+        };
+        assert_eq!(
+            plan_unbootstrapped(|state| state.data = member_status(OTHER_CLUSTER_ID)),
+            adopt
+        );
     }
 
     #[test]
@@ -704,31 +730,39 @@ mod tests {
                 change(state);
             })
         };
-        let adopt = WriterAction::AdoptCluster { cluster_id: CLUSTER, volume_uid: "c1".to_owned() };
+        let adopt =
+            WriterAction::AdoptCluster { cluster_id: CLUSTER_ID, volume_uid: "c1".to_owned() };
         assert_eq!(new(|_| {}), adopt);
         let draw = WriterAction::AssignClusterId { recover_from: None };
-        assert_eq!(new(|state| claim(state).stamp = None), draw);
+        assert_eq!(new(|state| claim(state).cluster_id_annotation = None), draw);
         assert_eq!(new(|state| state.claim = None), draw);
         assert_eq!(
             new(|state| claim(state).is_terminating = true),
             WriterAction::Wait(WaitReason::PreviousClaim)
         );
-        let odd = new(|state| claim(state).stamp = Some("odd".to_owned()));
+        let odd = new(|state| claim(state).cluster_id_annotation = Some("odd".to_owned()));
         assert!(matches!(odd, WriterAction::Stall(StallReason::ForeignVolume(_))), "{odd:?}");
     }
 
     #[test]
     fn recover_from_restores_cluster_id_and_data() {
         let new = |change: fn(&mut ObservedState)| {
-            unbootstrapped(|state| {
-                state.recover_from = Some(CLUSTER);
+            plan_unbootstrapped(|state| {
+                state.recover_from = Some(CLUSTER_ID);
                 change(state);
             })
         };
-        assert_eq!(new(|_| {}), WriterAction::Recover { cluster_id: CLUSTER, is_in_place: false });
-        let name = WriterAction::AssignClusterId { recover_from: Some(CLUSTER) };
+        assert_eq!(
+            new(|_| {}),
+            WriterAction::Recover { cluster_id: CLUSTER_ID, is_in_place: false }
+        );
+        let name = WriterAction::AssignClusterId { recover_from: Some(CLUSTER_ID) };
         assert_eq!(new(|state| state.cluster_id = None), name);
-        assert_eq!(new(|state| state.cluster_id = Some(OTHER)), name, "the id was corrected");
+        assert_eq!(
+            new(|state| state.cluster_id = Some(OTHER_CLUSTER_ID)),
+            name,
+            "the id was corrected"
+        );
         assert_eq!(
             new(|state| state.kek = KekState::Absent),
             WriterAction::Stall(StallReason::KekLost)
@@ -743,15 +777,15 @@ mod tests {
         );
         // Another volume is never adopted in place of the lost one.
         let others: [fn(&mut ObservedState); 2] = [
-            |state| state.data = member_of(OTHER),
-            |state| claim(state).stamp = Some(OTHER.to_string()),
+            |state| state.data = member_status(OTHER_CLUSTER_ID),
+            |state| claim(state).cluster_id_annotation = Some(OTHER_CLUSTER_ID.to_string()),
         ];
         for other in others {
             let step = new(other);
             assert!(matches!(step, WriterAction::Stall(StallReason::ForeignVolume(_))), "{step:?}");
         }
         assert_eq!(
-            plan_with(|state| state.recover_from = Some(OTHER)),
+            plan_with(|state| state.recover_from = Some(OTHER_CLUSTER_ID)),
             WriterAction::Stable,
             "recoverFrom is ignored after bootstrap"
         );
@@ -765,7 +799,7 @@ mod tests {
             })
         };
         assert_eq!(lost(false), WriterAction::Stall(StallReason::VolumeLost));
-        assert_eq!(lost(true), WriterAction::Recover { cluster_id: CLUSTER, is_in_place: true });
+        assert_eq!(lost(true), WriterAction::Recover { cluster_id: CLUSTER_ID, is_in_place: true });
         assert_eq!(
             plan_with(|state| state.is_recovery_approved = true),
             WriterAction::ClearRecoveryApproval
@@ -774,7 +808,10 @@ mod tests {
 
     #[test]
     fn key_is_never_created_for_existing_data() {
-        assert_eq!(unbootstrapped(|state| state.kek = KekState::Absent), WriterAction::CreateKek);
+        assert_eq!(
+            plan_unbootstrapped(|state| state.kek = KekState::Absent),
+            WriterAction::CreateKek
+        );
         assert_eq!(
             plan_with(|state| state.kek = KekState::Absent),
             WriterAction::Stall(StallReason::KekLost)
@@ -784,8 +821,8 @@ mod tests {
             plan_with(|state| state.kek = KekState::UserProvidedMissing),
             WriterAction::Stall(StallReason::KekLost)
         );
-        let unbootstrapped = unbootstrapped(|state| state.kek = KekState::UserProvidedMissing);
-        assert_eq!(unbootstrapped, WriterAction::Bootstrap { cluster_id: CLUSTER });
+        let unbootstrapped = plan_unbootstrapped(|state| state.kek = KekState::UserProvidedMissing);
+        assert_eq!(unbootstrapped, WriterAction::Bootstrap { cluster_id: CLUSTER_ID });
     }
 
     #[test]
@@ -810,7 +847,8 @@ mod tests {
                 (false, false, false);
         };
         assert_eq!(plan_with(old), WriterAction::ApplyTls);
-        let deletion = Deletion { is_namespace_terminating: false, is_forced: false, streams: 0 };
+        let deletion =
+            DeletionState { is_namespace_terminating: false, is_forced: false, streams: 0 };
         let deleted =
             plan_with(|state| (state.is_size_readable, state.deletion) = (false, Some(deletion)));
         assert_eq!(deleted, WriterAction::Deleted);
@@ -824,10 +862,10 @@ mod tests {
             is_from_previous_writer: false,
         };
         let stall = WriterAction::Stall(StallReason::ForeignChild(foreign.clone()));
-        assert_eq!(plan_with(|state| state.foreign = Some(foreign.clone())), stall);
+        assert_eq!(plan_with(|state| state.foreign_child = Some(foreign.clone())), stall);
         let earlier = ForeignChild { is_from_previous_writer: true, ..foreign };
         assert_eq!(
-            plan_with(|state| state.foreign = Some(earlier)),
+            plan_with(|state| state.foreign_child = Some(earlier)),
             WriterAction::Wait(WaitReason::PreviousWriter)
         );
     }
@@ -843,15 +881,15 @@ mod tests {
     #[test]
     fn missing_input_blocks_only_a_new_stateful_set() {
         let missing = || vec!["Secret shop/acme-s3".to_owned()];
-        assert_eq!(plan_with(|state| state.missing = missing()), WriterAction::Stable);
-        let new = plan_with(|state| (state.missing, state.set) = (missing(), None));
+        assert_eq!(plan_with(|state| state.missing_inputs = missing()), WriterAction::Stable);
+        let new = plan_with(|state| (state.missing_inputs, state.set) = (missing(), None));
         assert_eq!(new, WriterAction::Wait(WaitReason::MissingInput));
     }
 
     #[test]
     fn missing_input_blocks_eviction_of_a_ready_pod() {
         let old = |state: &mut ObservedState| {
-            state.missing = vec!["Secret shop/acme-s3".to_owned()];
+            state.missing_inputs = vec!["Secret shop/acme-s3".to_owned()];
             pod(state).revision = Some("r0".to_owned());
         };
         assert_eq!(plan_with(old), WriterAction::Wait(WaitReason::MissingInput));
@@ -888,15 +926,15 @@ mod tests {
     #[test]
     fn volume_is_expanded_if_possible() {
         let size = |size| plan_with(|state| claim(state).size = size);
-        assert_eq!(size(SizeState::Expandable), WriterAction::GrowClaim { uid: "c1".to_owned() });
-        assert_eq!(size(SizeState::Growing), WriterAction::Wait(WaitReason::Expansion));
+        assert_eq!(size(SizeState::Expandable), WriterAction::ExpandClaim { uid: "c1".to_owned() });
+        assert_eq!(size(SizeState::Expanding), WriterAction::Wait(WaitReason::Expansion));
         assert_eq!(size(SizeState::NotExpandable), WriterAction::Stable);
         assert_eq!(size(SizeState::NeedsRestart), WriterAction::EvictPod { uid: "p1".to_owned() });
     }
 
     #[test]
     fn waits_for_a_ready_leader() {
-        let follows = DataStatus::Member { cluster_id: CLUSTER, node_id: 1, leads: false };
+        let follows = DataStatus::Member { cluster_id: CLUSTER_ID, node_id: 1, leads: false };
         assert_eq!(plan_with(|state| state.data = follows), WriterAction::Wait(WaitReason::Leader));
         assert_eq!(
             plan_with(|state| pod(state).is_ready = false),
@@ -915,8 +953,9 @@ mod tests {
 
     #[test]
     fn claim_is_deleted_after_streams_set_and_pod() {
-        let deletion = Deletion { is_namespace_terminating: false, is_forced: false, streams: 0 };
-        let deleting = |deletion: Deletion, change: fn(&mut ObservedState)| {
+        let deletion =
+            DeletionState { is_namespace_terminating: false, is_forced: false, streams: 0 };
+        let deleting = |deletion: DeletionState, change: fn(&mut ObservedState)| {
             plan_with(|state| {
                 state.when_deleted = DeletionPolicy::Delete;
                 state.has_finalizer = true;
@@ -931,16 +970,19 @@ mod tests {
             WriterAction::RemoveFinalizer
         );
         assert_eq!(
-            deleting(Deletion { is_forced: true, ..deletion }, keep),
+            deleting(DeletionState { is_forced: true, ..deletion }, keep),
             WriterAction::RemoveFinalizer
         );
-        let terminating = Deletion { is_namespace_terminating: true, ..deletion };
+        let terminating = DeletionState { is_namespace_terminating: true, ..deletion };
         assert_eq!(deleting(terminating, keep), WriterAction::RemoveFinalizer);
         assert_eq!(
-            deleting(Deletion { streams: 1, ..deletion }, keep),
+            deleting(DeletionState { streams: 1, ..deletion }, keep),
             WriterAction::Wait(WaitReason::Streams)
         );
-        assert_eq!(deleting(deletion, keep), WriterAction::DeleteSet { uid: "s1".to_owned() });
+        assert_eq!(
+            deleting(deletion, keep),
+            WriterAction::DeleteStatefulSet { uid: "s1".to_owned() }
+        );
         assert_eq!(
             deleting(deletion, |state| state.set = None),
             WriterAction::Wait(WaitReason::Deletion)
@@ -957,7 +999,7 @@ mod tests {
         assert_eq!(going, WriterAction::Wait(WaitReason::Deletion));
         let foreign = deleting(deletion, |state| {
             (state.set, state.pod) = (None, None);
-            claim(state).stamp = Some(OTHER.to_string());
+            claim(state).cluster_id_annotation = Some(OTHER_CLUSTER_ID.to_string());
         });
         assert_eq!(foreign, WriterAction::RemoveFinalizer);
         let gone =

@@ -10,7 +10,7 @@ use pyramid_crds::writer::{Recovered, RecoveredStream, WriterStatus};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::text::truncate;
 
-use super::children::{self, Parent};
+use super::children::{self, ParentWriter};
 use super::observe::{self, InputKind, LiveObjects};
 use super::plan::{
     DataStatus, ObservedState, SizeState, StallReason, UNKNOWN_NODE, WaitReason, WriterAction,
@@ -25,7 +25,7 @@ const DETAIL_BYTES_MAX: usize = 512;
 /// The inputs from which the status is computed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StatusInputs<'a> {
-    pub(crate) parent: Parent<'a>,
+    pub(crate) parent: ParentWriter<'a>,
     pub(crate) settings: &'a Settings,
     pub(crate) live: &'a LiveObjects,
     pub(crate) observed: &'a ObservedState,
@@ -42,7 +42,7 @@ impl StatusInputs<'_> {
         let writer = self.parent.writer;
         let previous = writer.status.clone().unwrap_or_default();
         let generation = writer.metadata.generation.unwrap_or_default();
-        let set = self.live.set.as_ref().and_then(|set| set.status.as_ref());
+        let set = self.live.stateful_set.as_ref().and_then(|set| set.status.as_ref());
         let conditions = self.conditions(&ConditionContext {
             previous: &previous.conditions,
             generation,
@@ -54,13 +54,13 @@ impl StatusInputs<'_> {
             replicas: Some(set.map_or(0, |set| set.replicas)),
             ready_replicas: Some(set.and_then(|set| set.ready_replicas).unwrap_or(0)),
             selector: Some(children::selector_text(self.parent.name)),
-            leader: self.leads().then(|| self.parent.names().pod()),
+            leader: self.is_leader().then(|| self.parent.names().pod()),
             streams: Some(streams),
             cluster_id: previous.cluster_id,
             image: Some(self.image()),
             members: previous.members,
             recovery_point: previous.recovery_point,
-            recovery: self.recovered().or(previous.recovery),
+            recovery: self.recovery_result().or(previous.recovery),
             conditions,
         }
     }
@@ -74,7 +74,7 @@ impl StatusInputs<'_> {
         running.unwrap_or_else(|| children::image(self.parent, self.settings).to_owned())
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         matches!(self.observed.data, DataStatus::Member { leads: true, .. })
     }
 
@@ -84,7 +84,7 @@ impl StatusInputs<'_> {
     }
 
     /// Returns the result of a finished recovery. The replica forgets it on restart.
-    fn recovered(&self) -> Option<Recovered> {
+    fn recovery_result(&self) -> Option<Recovered> {
         let finished =
             |recovery: &&pb::Recovery| recovery.step.is_empty() && recovery.error.is_empty();
         let recovery = self.recovery().filter(finished)?;
@@ -105,7 +105,7 @@ impl StatusInputs<'_> {
         let recovery = self.recovery().cloned().unwrap_or_default();
         let pb::Recovery { step, error, .. } = recovery;
         let failed = if error.is_empty() { error } else { format!("; last error: {error}") };
-        format!("Recovering from the bucket: {step}{}", truncated(&failed))
+        format!("Recovering from the bucket: {step}{}", truncate_detail(&failed))
     }
 
     /// Returns whether a serving Pod is being replaced. The rollout lasts until the Writer is
@@ -118,12 +118,12 @@ impl StatusInputs<'_> {
 
     fn conditions(&self, observation: &ConditionContext<'_>) -> Vec<Condition> {
         let summary = [
-            (types::READY, Some(self.ready())),
-            (types::PROGRESSING, Some(self.progressing())),
-            (types::STORAGE_READY, Some(self.storage_ready())),
-            (types::OBJECT_STORAGE_READY, Some(self.object_storage_ready())),
-            (types::STALLED, self.stalled()),
-            (types::DELETING, self.deleting()),
+            (types::READY, Some(self.ready_condition())),
+            (types::PROGRESSING, Some(self.progressing_condition())),
+            (types::STORAGE_READY, Some(self.storage_condition())),
+            (types::OBJECT_STORAGE_READY, Some(self.object_storage_condition())),
+            (types::STALLED, self.stalled_condition()),
+            (types::DELETING, self.deleting_condition()),
         ];
         summary
             .into_iter()
@@ -134,11 +134,11 @@ impl StatusInputs<'_> {
             .collect()
     }
 
-    fn ready(&self) -> ConditionValue {
+    fn ready_condition(&self) -> ConditionValue {
         if let WriterAction::Stall(stall) = self.step
             && !(stall.keeps_serving() && self.observed.is_serving())
         {
-            let (reason, message) = self.stall(stall);
+            let (reason, message) = self.describe_stall(stall);
             return (False, reason, message);
         }
         if self.observed.data == DataStatus::Recovering {
@@ -153,7 +153,11 @@ impl StatusInputs<'_> {
         }
         if self.step == &WriterAction::Wait(WaitReason::MissingInput) && !self.observed.is_serving()
         {
-            return (False, reasons::INPUT_MISSING, format!("Missing {}", self.missing()));
+            return (
+                False,
+                reasons::INPUT_MISSING,
+                format!("Missing {}", self.describe_missing_inputs()),
+            );
         }
         let Some(member) = &self.observed.member else {
             let message = format!("Waiting for the first replica{}", self.pod_problem());
@@ -179,7 +183,7 @@ impl StatusInputs<'_> {
         (False, reasons::NO_LEADER, message)
     }
 
-    fn progressing(&self) -> ConditionValue {
+    fn progressing_condition(&self) -> ConditionValue {
         let yes = |reason, message: &str| (True, reason, message.to_owned());
         match self.step {
             // This reason prevents other Writers from being updated to the same template.
@@ -202,11 +206,11 @@ impl StatusInputs<'_> {
                 "User action is required; see the Stalled condition".to_owned(),
             ),
             WriterAction::Stable | WriterAction::Deleted => (False, reasons::STABLE, String::new()),
-            WriterAction::Wait(WaitReason::Expansion) | WriterAction::GrowClaim { .. } => {
+            WriterAction::Wait(WaitReason::Expansion) | WriterAction::ExpandClaim { .. } => {
                 yes(reasons::EXPANDING_VOLUMES, "Expanding the volume")
             }
             WriterAction::Wait(WaitReason::Streams | WaitReason::Deletion)
-            | WriterAction::DeleteSet { .. }
+            | WriterAction::DeleteStatefulSet { .. }
             | WriterAction::DeleteClaim { .. } => {
                 yes(reasons::DELETING, "The Writer is being deleted")
             }
@@ -216,7 +220,7 @@ impl StatusInputs<'_> {
             WriterAction::Wait(WaitReason::MissingInput) if self.observed.is_serving() => {
                 let message = format!(
                     "Missing {}; the Pod will be replaced once all required objects exist",
-                    self.missing()
+                    self.describe_missing_inputs()
                 );
                 (True, reasons::INPUT_MISSING, message)
             }
@@ -232,7 +236,7 @@ impl StatusInputs<'_> {
             | WriterAction::Recover { .. }
             | WriterAction::ClearRecoveryApproval
             | WriterAction::RecordMember { .. }
-            | WriterAction::StampClaim { .. }
+            | WriterAction::AnnotateClaim { .. }
             | WriterAction::EvictPod { .. } => match &self.observed.member {
                 _ if self.is_rolling() => {
                     yes(reasons::ROLLING_UPDATE, "Replacing the Pod with the latest template")
@@ -246,12 +250,12 @@ impl StatusInputs<'_> {
         }
     }
 
-    fn storage_ready(&self) -> ConditionValue {
+    fn storage_condition(&self) -> ConditionValue {
         if let WriterAction::Stall(
             stall @ (StallReason::VolumeLost | StallReason::ForeignVolume(_)),
         ) = self.step
         {
-            let (reason, message) = self.stall(stall);
+            let (reason, message) = self.describe_stall(stall);
             return (False, reason, message);
         }
         let name = self.parent.names().claim();
@@ -271,15 +275,16 @@ impl StatusInputs<'_> {
                 (False, reasons::EXPANSION_UNSUPPORTED, message)
             }
             SizeState::Sufficient
-            | SizeState::Growing
+            | SizeState::Expanding
             | SizeState::NeedsRestart
             | SizeState::Expandable => (True, reasons::VOLUMES_BOUND, String::new()),
         }
     }
 
-    fn object_storage_ready(&self) -> ConditionValue {
+    fn object_storage_condition(&self) -> ConditionValue {
         let inputs = [InputKind::Credentials, InputKind::CaBundle];
-        let missing = self.live.missing.iter().find(|missing| inputs.contains(&missing.input));
+        let missing =
+            self.live.missing_inputs.iter().find(|missing| inputs.contains(&missing.input));
         if let Some(missing) = missing {
             let reason = match missing.input {
                 InputKind::Credentials => reasons::CREDENTIALS_MISSING,
@@ -291,24 +296,24 @@ impl StatusInputs<'_> {
             Some(Ok(info)) if !info.shipping_error.is_empty() => {
                 let message = format!(
                     "Chunk uploads are failing and will be retried: {}",
-                    truncated(&info.shipping_error)
+                    truncate_detail(&info.shipping_error)
                 );
                 (False, reasons::UNREACHABLE, message)
             }
-            Some(Ok(_)) if self.leads() => (True, reasons::REACHABLE, String::new()),
+            Some(Ok(_)) if self.is_leader() => (True, reasons::REACHABLE, String::new()),
             Some(_) | None => (Unknown, reasons::PENDING, "No replica is the leader".to_owned()),
         }
     }
 
-    fn stalled(&self) -> Option<ConditionValue> {
+    fn stalled_condition(&self) -> Option<ConditionValue> {
         let WriterAction::Stall(stall) = self.step else {
             return None;
         };
-        let (reason, message) = self.stall(stall);
+        let (reason, message) = self.describe_stall(stall);
         Some((True, reason, message))
     }
 
-    fn deleting(&self) -> Option<ConditionValue> {
+    fn deleting_condition(&self) -> Option<ConditionValue> {
         let deletion = self.observed.deletion?;
         if deletion.streams > 0 {
             let message = format!(
@@ -322,7 +327,7 @@ impl StatusInputs<'_> {
     }
 
     /// Returns the condition reason and a message with the required action.
-    fn stall(&self, stall: &StallReason) -> (&'static str, String) {
+    fn describe_stall(&self, stall: &StallReason) -> (&'static str, String) {
         let namespace = self.parent.namespace;
         let names = self.parent.names();
         match stall {
@@ -354,7 +359,7 @@ impl StatusInputs<'_> {
                 format!(
                     "The API server rejected a change, which will be retried; fix the spec or the \
                      policy that forbids it: {}",
-                    truncated(detail)
+                    truncate_detail(detail)
                 ),
             ),
             StallReason::ForeignChild(foreign) => (
@@ -371,7 +376,7 @@ impl StatusInputs<'_> {
                      restore it from your backup, and do not restart the Pod until then: the \
                      running Pod still holds the key, and a new key cannot decrypt the existing \
                      data",
-                    self.kek()
+                    self.kek_secret_name()
                 ),
             ),
             StallReason::VolumeLost => (reasons::VOLUME_LOST, self.volume_loss()),
@@ -392,7 +397,7 @@ impl StatusInputs<'_> {
     }
 
     fn volume_loss(&self) -> String {
-        let Parent { name, namespace, .. } = self.parent;
+        let ParentWriter { name, namespace, .. } = self.parent;
         format!(
             "PersistentVolumeClaim {namespace}/{} is empty, but it held the log of this Writer; \
              restore the volume, or abandon the unshipped records and recover the rest from the \
@@ -409,29 +414,30 @@ impl StatusInputs<'_> {
             "Failed to recover cluster {} from the bucket: {}; fix the cause, then delete the Pod \
              {} to try again",
             self.cluster_id(),
-            truncated(error),
+            truncate_detail(error),
             self.parent.names().pod()
         )
     }
 
     /// Returns the name of the KEK Secret.
-    fn kek(&self) -> String {
+    fn kek_secret_name(&self) -> String {
         let encryption = self.parent.writer.spec.encryption.as_ref();
         encryption.map_or_else(|| self.parent.names().kek(), |of| of.key_secret_ref.name.clone())
     }
 
-    fn missing(&self) -> String {
-        self.observed.missing.join(", and ")
+    fn describe_missing_inputs(&self) -> String {
+        self.observed.missing_inputs.join(", and ")
     }
 
     /// Returns why the Pod is not ready, prefixed with a colon, or an empty string if that is
     /// unknown.
     fn pod_problem(&self) -> String {
-        if !self.observed.missing.is_empty() {
-            return format!(": missing {}", self.missing());
+        if !self.observed.missing_inputs.is_empty() {
+            return format!(": missing {}", self.describe_missing_inputs());
         }
         let pod_problem = self.live.pod.as_ref().and_then(pod_problem);
-        pod_problem.map_or_else(String::new, |pod_problem| format!(": {}", truncated(&pod_problem)))
+        pod_problem
+            .map_or_else(String::new, |pod_problem| format!(": {}", truncate_detail(&pod_problem)))
     }
 }
 
@@ -473,7 +479,7 @@ fn last_log_message(log: &str) -> String {
     if detail.is_empty() { last.to_owned() } else { detail.join(": ") }
 }
 
-fn truncated(text: &str) -> &str {
+fn truncate_detail(text: &str) -> &str {
     truncate(text, DETAIL_BYTES_MAX)
 }
 
@@ -525,7 +531,7 @@ mod tests {
     use pyramid_protocol::pb::v1::DataState;
     use serde_json::json;
 
-    use super::super::fixture::{CLUSTER, from, info, live, parent, settings, writer};
+    use super::super::fixture::{CLUSTER_ID, from, info, live_objects, parent, settings, writer};
     use super::super::observe::{MissingInput, PassProgress};
     use super::super::plan::ForeignChild;
     use super::*;
@@ -534,9 +540,9 @@ mod tests {
 
     const NOW: &str = "2026-03-01T00:00:00Z";
 
-    fn status_of(writer: &Writer, live: &LiveObjects, step: &WriterAction) -> WriterStatus {
+    fn compute_status(writer: &Writer, live: &LiveObjects, step: &WriterAction) -> WriterStatus {
         let parent = parent(writer);
-        let observed = live.observed(parent, PassProgress::default()).unwrap();
+        let observed = live.observe(parent, PassProgress::default()).unwrap();
         let inputs =
             StatusInputs { parent, settings: &settings(), live, observed: &observed, step };
         inputs.status(&from(json!(NOW)))
@@ -554,7 +560,7 @@ mod tests {
 
     #[test]
     fn serving_writer_has_a_complete_status() {
-        let status = status_of(&writer(), &live(), &WriterAction::Stable);
+        let status = compute_status(&writer(), &live_objects(), &WriterAction::Stable);
         let condition = |r#type: &str, status: &str, reason: &str, message: &str| {
             json!({
                 "type": r#type, "status": status, "reason": reason, "message": message,
@@ -568,7 +574,7 @@ mod tests {
             "selector": "app.kubernetes.io/instance=billing,app.kubernetes.io/name=pyramid-writer",
             "leader": "billing-writer-0",
             "streams": 2,
-            "clusterID": CLUSTER,
+            "clusterID": CLUSTER_ID,
             "image": "running:1",
             "members": [{"name": "billing-writer-0", "id": "1", "volumeUid": "c1"}],
             "conditions": [
@@ -583,7 +589,7 @@ mod tests {
         let mut later = writer();
         later.status = Some(status.clone());
         later.metadata.generation = Some(4);
-        let requeue = status_of(&later, &live(), &WriterAction::Stable);
+        let requeue = compute_status(&later, &live_objects(), &WriterAction::Stable);
         let times = |status: &WriterStatus| {
             status.conditions.iter().map(|of| of.last_transition_time.clone()).collect::<Vec<_>>()
         };
@@ -595,7 +601,7 @@ mod tests {
     fn new_writer_reports_why_it_is_waiting() {
         let mut writer = writer();
         writer.status = None;
-        let mut live = LiveObjects { claim: None, response: None, ..live() };
+        let mut live = LiveObjects { claim: None, response: None, ..live_objects() };
         live.pod = Some(from(json!({
             "metadata": {"name": "billing-writer-0"},
             "status": {
@@ -605,7 +611,7 @@ mod tests {
                 }],
             },
         })));
-        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Pod));
+        let status = compute_status(&writer, &live, &WriterAction::Wait(WaitReason::Pod));
         assert_eq!(
             summary(&status),
             [
@@ -625,7 +631,7 @@ mod tests {
     fn lost_volume_stalls_and_emits_one_event() {
         let step = WriterAction::Stall(StallReason::VolumeLost);
         let mut writer = writer();
-        let status = status_of(&writer, &live(), &step);
+        let status = compute_status(&writer, &live_objects(), &step);
         assert_eq!(
             summary(&status),
             [
@@ -641,8 +647,11 @@ mod tests {
         assert_eq!(events.len(), 1);
         assert_eq!((events[0].type_, &*events[0].reason), (EventType::Warning, "VolumeLost"));
         writer.status = Some(status.clone());
-        assert_eq!(status_events(&status, &status_of(&writer, &live(), &step)), []);
-        let healed = status_events(&status, &status_of(&writer, &live(), &WriterAction::Stable));
+        assert_eq!(status_events(&status, &compute_status(&writer, &live_objects(), &step)), []);
+        let healed = status_events(
+            &status,
+            &compute_status(&writer, &live_objects(), &WriterAction::Stable),
+        );
         assert_eq!(healed.len(), 1);
         assert_eq!((healed[0].type_, &*healed[0].reason), (EventType::Normal, "Ready"));
     }
@@ -684,8 +693,8 @@ mod tests {
                 "does not belong to this Writer: odd",
             ),
         ] {
-            let silent = LiveObjects { response: None, ..live() };
-            let status = status_of(&writer(), &silent, &WriterAction::Stall(stall));
+            let silent = LiveObjects { response: None, ..live_objects() };
+            let status = compute_status(&writer(), &silent, &WriterAction::Stall(stall));
             for r#type in ["Ready", "Stalled"] {
                 let condition = find(&status.conditions, r#type).unwrap();
                 assert_eq!(condition.reason, reason, "{type}", type = r#type);
@@ -699,7 +708,7 @@ mod tests {
         live: &LiveObjects,
         stall: StallReason,
     ) -> (Vec<(String, String)>, String) {
-        let status = status_of(&writer(), live, &WriterAction::Stall(stall));
+        let status = compute_status(&writer(), live, &WriterAction::Stall(stall));
         assert_eq!(status.observed_generation, Some(3));
         let reported =
             summary(&status).into_iter().map(|(r#type, is, _)| (r#type.into(), is.into()));
@@ -720,19 +729,23 @@ mod tests {
             .to_vec()
         };
         let refused = || StallReason::Refused("requests: must be less than the limit".to_owned());
-        let (conditions, detail) = stalled_conditions(&live(), refused());
+        let (conditions, detail) = stalled_conditions(&live_objects(), refused());
         assert_eq!(conditions, reported("True", "True"));
         assert!(detail.ends_with(": requests: must be less than the limit"), "{detail}");
-        let silent = LiveObjects { response: None, ..live() };
+        let silent = LiveObjects { response: None, ..live_objects() };
         assert_eq!(stalled_conditions(&silent, refused()).0, reported("False", "Unknown"));
         assert_eq!(
-            stalled_conditions(&live(), StallReason::SizeUnreadable).0,
+            stalled_conditions(&live_objects(), StallReason::SizeUnreadable).0,
             reported("True", "True")
         );
-        assert_eq!(stalled_conditions(&live(), StallReason::KekLost).0, reported("False", "True"));
+        assert_eq!(
+            stalled_conditions(&live_objects(), StallReason::KekLost).0,
+            reported("False", "True")
+        );
         let long = "x".repeat(2 * DETAIL_BYTES_MAX);
         assert!(
-            stalled_conditions(&live(), StallReason::Refused(long)).1.len() < 2 * DETAIL_BYTES_MAX
+            stalled_conditions(&live_objects(), StallReason::Refused(long)).1.len()
+                < 2 * DETAIL_BYTES_MAX
         );
     }
 
@@ -745,7 +758,7 @@ mod tests {
                 recovery: Some(recovery),
                 ..info("")
             };
-            LiveObjects { response: Some(Ok(info)), ..live() }
+            LiveObjects { response: Some(Ok(info)), ..live_objects() }
         };
         let running = pb::Recovery {
             step: "listing the objects".to_owned(),
@@ -753,7 +766,7 @@ mod tests {
             ..pb::Recovery::default()
         };
         let running = response(DataState::Empty, running);
-        let status = status_of(&writer, &running, &WriterAction::Wait(WaitReason::Recovery));
+        let status = compute_status(&writer, &running, &WriterAction::Wait(WaitReason::Recovery));
         assert_eq!(
             summary(&status)[..2],
             [("Ready", "False", "Recovering"), ("Progressing", "True", "Recovering")]
@@ -772,7 +785,7 @@ mod tests {
         let finished =
             pb::Recovery { stream_count: 2, streams: vec![stream], ..pb::Recovery::default() };
         let status =
-            status_of(&writer, &response(DataState::Member, finished), &WriterAction::Stable);
+            compute_status(&writer, &response(DataState::Member, finished), &WriterAction::Stable);
         let expected = json!({"streamCount": 2, "streams": [{
             "name": "shop/orders", "firstOffset": 3, "nextOffset": 9,
             "newestTime": "2030-01-01T00:00:00Z", "loss": "offsets 4 to below 5 are missing",
@@ -787,13 +800,16 @@ mod tests {
         assert_eq!(events, [(EventType::Normal, "Ready"), (EventType::Warning, "Recovered")]);
         // The status keeps the result after a restarted replica has forgotten it.
         writer.status = Some(status.clone());
-        assert_eq!(status_of(&writer, &live(), &WriterAction::Stable).recovery, status.recovery);
+        assert_eq!(
+            compute_status(&writer, &live_objects(), &WriterAction::Stable).recovery,
+            status.recovery
+        );
     }
 
     #[test]
     fn bucket_errors_do_not_affect_readiness() {
-        let live = LiveObjects { response: Some(Ok(info("connection refused"))), ..live() };
-        let status = status_of(&writer(), &live, &WriterAction::Stable);
+        let live = LiveObjects { response: Some(Ok(info("connection refused"))), ..live_objects() };
+        let status = compute_status(&writer(), &live, &WriterAction::Stable);
         assert_eq!(
             summary(&status)[..4],
             [
@@ -810,9 +826,15 @@ mod tests {
     fn missing_credentials_are_reported() {
         let missing =
             MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
-        let live =
-            LiveObjects { missing: vec![missing], set: None, pod: None, response: None, ..live() };
-        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::MissingInput));
+        let live = LiveObjects {
+            missing_inputs: vec![missing],
+            stateful_set: None,
+            pod: None,
+            response: None,
+            ..live_objects()
+        };
+        let status =
+            compute_status(&writer(), &live, &WriterAction::Wait(WaitReason::MissingInput));
         let [ready, _, _, objects] = summary(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "False", "InputMissing"));
         assert_eq!(objects, ("ObjectStorageReady", "False", "CredentialsMissing"));
@@ -823,8 +845,9 @@ mod tests {
     fn missing_input_leaves_serving_replica_ready() {
         let missing =
             MissingInput { input: InputKind::Credentials, text: "Secret shop/acme-s3".to_owned() };
-        let live = LiveObjects { missing: vec![missing], ..live() };
-        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::MissingInput));
+        let live = LiveObjects { missing_inputs: vec![missing], ..live_objects() };
+        let status =
+            compute_status(&writer(), &live, &WriterAction::Wait(WaitReason::MissingInput));
         let [ready, progressing, _, objects] = summary(&status)[..] else { panic!("{status:?}") };
         assert_eq!(ready, ("Ready", "True", "Ready"));
         assert_eq!(progressing, ("Progressing", "True", "InputMissing"));
@@ -836,11 +859,11 @@ mod tests {
         let message = "timed out".to_owned();
         let address = "a:1".to_owned();
         let response = Some(Err(AdminError::Unreachable { address, message }));
-        let mut live = LiveObjects { response, ..live() };
-        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::Response));
+        let mut live = LiveObjects { response, ..live_objects() };
+        let status = compute_status(&writer(), &live, &WriterAction::Wait(WaitReason::Response));
         assert_eq!(summary(&status)[0], ("Ready", "Unknown", "AdminUnreachable"));
         live.pod.as_mut().unwrap().status = None;
-        let status = status_of(&writer(), &live, &WriterAction::Wait(WaitReason::Response));
+        let status = compute_status(&writer(), &live, &WriterAction::Wait(WaitReason::Response));
         assert_eq!(summary(&status)[0], ("Ready", "False", "NoLeader"));
         assert_eq!(summary(&status)[1], ("Progressing", "True", "Starting"));
     }
@@ -849,16 +872,16 @@ mod tests {
     fn rolling_update_lasts_until_stable() {
         let mut writer = writer();
         let mut progressing = |live: &LiveObjects, step: &WriterAction| {
-            let status = status_of(&writer, live, step);
+            let status = compute_status(&writer, live, step);
             let (_, status_text, reason) = summary(&status)[1];
             let reported = format!("{status_text}/{reason}");
             writer.status = Some(status);
             reported
         };
         let evict = WriterAction::EvictPod { uid: "p1".to_owned() };
-        let mut starting = LiveObjects { response: None, ..live() };
+        let mut starting = LiveObjects { response: None, ..live_objects() };
         starting.pod.as_mut().unwrap().status = None;
-        assert_eq!(progressing(&live(), &evict), "True/RollingUpdate");
+        assert_eq!(progressing(&live_objects(), &evict), "True/RollingUpdate");
         assert_eq!(
             progressing(&starting, &WriterAction::Wait(WaitReason::Pod)),
             "True/RollingUpdate"
@@ -877,7 +900,7 @@ mod tests {
             progressing(&starting, &WriterAction::Wait(WaitReason::Pod)),
             "True/RollingUpdate"
         );
-        assert_eq!(progressing(&live(), &WriterAction::Stable), "False/Stable");
+        assert_eq!(progressing(&live_objects(), &WriterAction::Stable), "False/Stable");
         // Evicting an unready Pod outside a rollout does not start one.
         assert_eq!(progressing(&starting, &evict), "True/Starting");
     }
@@ -885,9 +908,9 @@ mod tests {
     #[test]
     fn blocked_rollout_names_the_blocking_writer() {
         let first = WriterName { namespace: "bank".to_owned(), name: "main".to_owned() };
-        let status = status_of(
+        let status = compute_status(
             &writer(),
-            &live(),
+            &live_objects(),
             &WriterAction::Wait(WaitReason::Rollout { writer: first }),
         );
         assert_eq!(
@@ -902,8 +925,8 @@ mod tests {
     fn adoption_lasts_until_the_replica_serves() {
         let mut writer = writer();
         writer.status.as_mut().unwrap().members[0].id = UNKNOWN_NODE.to_string();
-        let live = LiveObjects { response: None, ..live() };
-        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Response));
+        let live = LiveObjects { response: None, ..live_objects() };
+        let status = compute_status(&writer, &live, &WriterAction::Wait(WaitReason::Response));
         assert_eq!(
             summary(&status)[..2],
             [("Ready", "False", "AdoptingVolumes"), ("Progressing", "True", "AdoptingVolumes")]
@@ -914,7 +937,7 @@ mod tests {
     fn unsupported_expansion_does_not_affect_readiness() {
         let mut writer = writer();
         writer.spec.storage.size = "20Gi".to_owned();
-        let status = status_of(&writer, &live(), &WriterAction::Stable);
+        let status = compute_status(&writer, &live_objects(), &WriterAction::Stable);
         assert_eq!(summary(&status)[0], ("Ready", "True", "Ready"));
         assert_eq!(summary(&status)[2], ("StorageReady", "False", "ExpansionUnsupported"));
     }
@@ -923,12 +946,12 @@ mod tests {
     fn deletion_reports_bound_streams() {
         let mut writer = writer();
         writer.metadata.deletion_timestamp = Some(from(json!(NOW)));
-        let mut live = live();
-        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Streams));
+        let mut live = live_objects();
+        let status = compute_status(&writer, &live, &WriterAction::Wait(WaitReason::Streams));
         let deleting = *summary(&status).last().unwrap();
         assert_eq!(deleting, ("Deleting", "False", "StreamsBound"));
         live.streams = 0;
-        let status = status_of(&writer, &live, &WriterAction::Wait(WaitReason::Deletion));
+        let status = compute_status(&writer, &live, &WriterAction::Wait(WaitReason::Deletion));
         assert_eq!(*summary(&status).last().unwrap(), ("Deleting", "True", "Deleting"));
     }
 

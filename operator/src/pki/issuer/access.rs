@@ -29,10 +29,10 @@ pub struct AccessCache {
 }
 
 /// The watch that keeps the Streams of an [`AccessCache`] up to date.
-pub struct Watch {
+pub struct AccessWatch {
     streams: Arc<Mutex<StreamAccessState>>,
     /// The Streams received so far while a list is in progress.
-    listed: StreamAccessLists,
+    listed_streams: StreamAccessLists,
 }
 
 /// The access lists of Streams, by namespace and name. Every replica caches them for the whole
@@ -54,7 +54,7 @@ struct AccessList {
 }
 
 impl AccessList {
-    fn of(stream: Stream) -> Self {
+    fn from_stream(stream: Stream) -> Self {
         let spec = stream.spec;
         // An omitted `managers` list grants no access, unlike the other two.
         let has_own_namespace = spec.appenders.is_none() || spec.subscribers.is_none();
@@ -75,9 +75,10 @@ impl AccessCache {
     /// Creates the cache from an existing Subscription store. The returned watch fills in the
     /// Streams.
     #[must_use]
-    pub fn new(subscriptions: Store<GuardedObject<Subscription>>) -> (Self, Watch) {
+    pub fn new(subscriptions: Store<GuardedObject<Subscription>>) -> (Self, AccessWatch) {
         let streams = Arc::<Mutex<StreamAccessState>>::default();
-        let watch = Watch { streams: Arc::clone(&streams), listed: StreamAccessLists::new() };
+        let watch =
+            AccessWatch { streams: Arc::clone(&streams), listed_streams: StreamAccessLists::new() };
         (Self { streams, subscriptions }, watch)
     }
 
@@ -89,7 +90,7 @@ impl AccessCache {
 
     /// Returns a synced cache with the given objects.
     #[cfg(test)]
-    pub(crate) fn filled(streams: Vec<Stream>, subscriptions: Vec<Subscription>) -> Self {
+    pub(crate) fn with_objects(streams: Vec<Stream>, subscriptions: Vec<Subscription>) -> Self {
         let (store, mut writer) = kube::runtime::reflector::store();
         let (access, mut watch) = Self::new(store);
         watch.apply(Event::Init);
@@ -126,7 +127,7 @@ impl AccessCache {
     }
 }
 
-impl Watch {
+impl AccessWatch {
     /// Watches Streams until `shutdown`.
     pub async fn run(mut self, client: Client, shutdown: CancellationToken) {
         let api = Api::<GuardedObject<Stream>>::all(client);
@@ -146,20 +147,21 @@ impl Watch {
             (guarded.namespace().unwrap_or_default(), guarded.name_any())
         };
         match event {
-            Event::Init => self.listed = StreamAccessLists::new(),
+            Event::Init => self.listed_streams = StreamAccessLists::new(),
             Event::InitApply(guarded) => {
                 let key = key(&guarded);
-                self.listed.extend(guarded.0.ok().map(|stream| (key, AccessList::of(stream))));
+                self.listed_streams
+                    .extend(guarded.0.ok().map(|stream| (key, AccessList::from_stream(stream))));
             }
             Event::InitDone => {
-                let lists = std::mem::take(&mut self.listed);
+                let lists = std::mem::take(&mut self.listed_streams);
                 *self.streams.lock() = StreamAccessState { lists, is_synced: true };
             }
             Event::Apply(guarded) => {
                 let key = key(&guarded);
                 let mut streams = self.streams.lock();
                 match guarded.0 {
-                    Ok(stream) => streams.lists.insert(key, AccessList::of(stream)),
+                    Ok(stream) => streams.lists.insert(key, AccessList::from_stream(stream)),
                     Err(_) => streams.lists.remove(&key),
                 };
             }
@@ -224,7 +226,7 @@ mod tests {
                 "shop/web",
             ),
         ] {
-            let access = AccessCache::filled(vec![stream(&spec)], Vec::new());
+            let access = AccessCache::with_objects(vec![stream(&spec)], Vec::new());
             let all = ["shop/web", "shop/other", "bank/web", "bank/other"];
             let found: Vec<&str> = all
                 .into_iter()
@@ -241,7 +243,8 @@ mod tests {
     fn subscription_allows_accounts_of_its_namespace() {
         let streams = json!([{"name": "orders"}]);
         let allows = |spec: &Value, namespace: &str, account: &str| {
-            AccessCache::filled(Vec::new(), vec![subscription(spec)]).allows(namespace, account)
+            AccessCache::with_objects(Vec::new(), vec![subscription(spec)])
+                .allows(namespace, account)
         };
         let open = json!({"streams": streams});
         assert!(allows(&open, "shop", "web"));

@@ -37,7 +37,7 @@ pub(super) struct BoundPod {
 
 /// The kind of certificate to issue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Grant {
+pub(super) enum CertificateGrant {
     /// The certificate for a Pod that requests a pusher.
     Pod,
     /// The short-lived certificate for any other authorized holder.
@@ -48,8 +48,10 @@ impl TokenHolder {
     /// Extracts the holder from the result of a token review.
     pub(super) fn read(status: TokenReviewStatus) -> Result<Self, Error> {
         let TokenReviewStatus { audiences, authenticated, error, user } = status;
-        let refused =
-            |reason: &str| Error::Token { reason: reason.to_owned(), outcome: classify(reason) };
+        let refused = |reason: &str| Error::Token {
+            reason: reason.to_owned(),
+            outcome: classify_token_error(reason),
+        };
         // `authenticated` is omitted when the review fails.
         if authenticated != Some(true) {
             return Err(refused(
@@ -87,7 +89,7 @@ impl TokenHolder {
 }
 
 /// Classifies a token error by its message, because the API server has no error codes for this.
-fn classify(reason: &str) -> IssueOutcome {
+fn classify_token_error(reason: &str) -> IssueOutcome {
     let words = [
         ("audience", IssueOutcome::OtherAudience),
         ("expired", IssueOutcome::ExpiredToken),
@@ -108,7 +110,10 @@ fn single_value(extra: &BTreeMap<String, Vec<String>>, key: &str) -> Option<Stri
 }
 
 /// Returns the grant that the holder's Pod justifies, or `None` if an access list has to decide.
-pub(super) fn grant(holder: &TokenHolder, found: Option<&Pod>) -> Result<Option<Grant>, Error> {
+pub(super) fn grant(
+    holder: &TokenHolder,
+    found: Option<&Pod>,
+) -> Result<Option<CertificateGrant>, Error> {
     let Some(bound) = &holder.pod else { return Ok(None) };
     let names = || (holder.namespace.clone(), bound.name.clone());
     // A Pod with the same name may be a different one, for example in a StatefulSet.
@@ -128,7 +133,7 @@ pub(super) fn grant(holder: &TokenHolder, found: Option<&Pod>) -> Result<Option<
     let is_annotated = [annotation::SUBSCRIPTIONS, annotation::APPEND]
         .iter()
         .any(|name| annotations.is_some_and(|annotations| annotations.contains_key(*name)));
-    Ok(is_annotated.then_some(Grant::Pod))
+    Ok(is_annotated.then_some(CertificateGrant::Pod))
 }
 
 /// The tolerated clock skew between the operator and the API server. Within this margin, the API
@@ -152,10 +157,10 @@ struct Claims {
 /// The claims are unverified, so they never grant anything. They only avoid pointless reviews and
 /// identify the namespace whose UID is read before the review. The token's issuer is not checked,
 /// because a cluster that changes its issuer accepts two for a while.
-pub(super) fn check(token: &str, now_ms: u64) -> Result<String, Error> {
+pub(super) fn precheck_token(token: &str, now_ms: u64) -> Result<String, Error> {
     let refused = |reason: &str, outcome| Err(Error::Token { reason: reason.to_owned(), outcome });
     let other = "it is not a service account token";
-    let Some(Claims { aud, exp, sub }) = read(token) else {
+    let Some(Claims { aud, exp, sub }) = decode_claims(token) else {
         return refused(other, IssueOutcome::BadToken);
     };
     let audiences = aud.as_array().map_or(slice::from_ref(&aud), Vec::as_slice);
@@ -173,7 +178,7 @@ pub(super) fn check(token: &str, now_ms: u64) -> Result<String, Error> {
 }
 
 /// Decodes the payload of a JSON Web Token.
-fn read(token: &str) -> Option<Claims> {
+fn decode_claims(token: &str) -> Option<Claims> {
     let mut parts = token.split('.');
     let (_header, claims, _signature) = (parts.next()?, parts.next()?, parts.next()?);
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
@@ -217,7 +222,7 @@ mod tests {
         TokenHolder::read(status).map_err(|error| error.to_string())
     }
 
-    fn extra(status: &mut TokenReviewStatus) -> &mut BTreeMap<String, Vec<String>> {
+    fn user_extra(status: &mut TokenReviewStatus) -> &mut BTreeMap<String, Vec<String>> {
         status.user.as_mut().unwrap().extra.as_mut().unwrap()
     }
 
@@ -231,13 +236,13 @@ mod tests {
     fn unbound_token_identifies_the_account() {
         let unbound = TokenHolder { pod: None, ..holder() };
         assert_eq!(unbound.key(), "shop/web");
-        assert_eq!(read_with(|status| extra(status).clear()), Ok(unbound));
+        assert_eq!(read_with(|status| user_extra(status).clear()), Ok(unbound));
     }
 
     #[test]
     fn failed_review_is_refused_with_its_reason() {
-        type Change = fn(&mut TokenReviewStatus);
-        let changes: [(Change, &str); 7] = [
+        type StatusMutation = fn(&mut TokenReviewStatus);
+        let changes: [(StatusMutation, &str); 7] = [
             (|it| it.authenticated = None, "the API server does not recognize the token"),
             (|it| it.authenticated = Some(false), "the API server does not recognize the token"),
             (
@@ -255,7 +260,7 @@ mod tests {
             ),
             (
                 |it| {
-                    extra(it).remove(POD_UID);
+                    user_extra(it).remove(POD_UID);
                 },
                 "the token's pod binding is incomplete",
             ),
@@ -313,17 +318,17 @@ mod tests {
         Pod { metadata, status, ..Pod::default() }
     }
 
-    fn granted(pod: Option<&Pod>) -> Result<Option<Grant>, String> {
+    fn grant_for(pod: Option<&Pod>) -> Result<Option<CertificateGrant>, String> {
         grant(&holder(), pod).map_err(|error| error.to_string())
     }
 
     #[test]
     fn annotated_pod_is_granted_a_certificate() {
         for name in ["pyramid.dev/subscriptions", "pyramid.dev/append"] {
-            assert_eq!(granted(Some(&pod(&[name]))), Ok(Some(Grant::Pod)), "{name}");
+            assert_eq!(grant_for(Some(&pod(&[name]))), Ok(Some(CertificateGrant::Pod)), "{name}");
         }
         for names in [&[][..], &["pyramid.dev/readiness"]] {
-            assert_eq!(granted(Some(&pod(names))), Ok(None), "{names:?}");
+            assert_eq!(grant_for(Some(&pod(names))), Ok(None), "{names:?}");
         }
         let unbound = TokenHolder { pod: None, ..holder() };
         assert!(matches!(grant(&unbound, None), Ok(None)));
@@ -334,10 +339,10 @@ mod tests {
         let gone =
             Err("the pod shop/web-0 that this token is bound to no longer exists".to_owned());
         let mut replaced = pod(&[annotation::APPEND]);
-        assert_eq!(granted(Some(&replaced)), Ok(Some(Grant::Pod)));
+        assert_eq!(grant_for(Some(&replaced)), Ok(Some(CertificateGrant::Pod)));
         replaced.metadata.uid = Some("uid-2".to_owned());
-        assert_eq!(granted(Some(&replaced)), gone);
-        assert_eq!(granted(None), gone);
+        assert_eq!(grant_for(Some(&replaced)), gone);
+        assert_eq!(grant_for(None), gone);
     }
 
     #[test]
@@ -345,24 +350,24 @@ mod tests {
         let in_phase = |phase: &str| {
             let mut pod = pod(&[annotation::APPEND]);
             pod.status.as_mut().unwrap().phase = Some(phase.to_owned());
-            granted(Some(&pod))
+            grant_for(Some(&pod))
         };
         let finished =
             Err("the pod shop/web-0 that this token is bound to has finished".to_owned());
         assert_eq!(in_phase("Succeeded"), finished);
         assert_eq!(in_phase("Failed"), finished);
-        assert_eq!(in_phase("Pending"), Ok(Some(Grant::Pod)));
+        assert_eq!(in_phase("Pending"), Ok(Some(CertificateGrant::Pod)));
         let mut terminating = pod(&[annotation::APPEND]);
         terminating.metadata.deletion_timestamp = Some(Time(jiff::Timestamp::UNIX_EPOCH));
-        assert_eq!(granted(Some(&terminating)), Ok(Some(Grant::Pod)));
+        assert_eq!(grant_for(Some(&terminating)), Ok(Some(CertificateGrant::Pod)));
     }
 
     /// Checks a token for the service account `shop/web` with these additional claims.
-    fn checked(claims: &Value, now_seconds: u64) -> Result<(), IssueOutcome> {
+    fn check_claims(claims: &Value, now_seconds: u64) -> Result<(), IssueOutcome> {
         let mut claims = claims.clone();
         claims["sub"] = json!("system:serviceaccount:shop:web");
         let claims = URL_SAFE_NO_PAD.encode(claims.to_string());
-        let checked = check(&format!("e30.{claims}.c2ln"), now_seconds * 1000);
+        let checked = precheck_token(&format!("e30.{claims}.c2ln"), now_seconds * 1000);
         checked.map(|namespace| assert_eq!(namespace, "shop")).map_err(|error| error.result())
     }
 
@@ -370,7 +375,7 @@ mod tests {
     fn token_of_a_regular_user_is_refused() {
         let claims = json!({"aud": ISSUER_AUDIENCE, "sub": "kubernetes-admin"});
         let claims = URL_SAFE_NO_PAD.encode(claims.to_string());
-        let error = check(&format!("e30.{claims}.c2ln"), 0).unwrap_err();
+        let error = precheck_token(&format!("e30.{claims}.c2ln"), 0).unwrap_err();
         assert_eq!(error.result(), IssueOutcome::BadToken);
     }
 
@@ -383,22 +388,26 @@ mod tests {
             (json!([]), Err(IssueOutcome::OtherAudience)),
             (json!(null), Err(IssueOutcome::OtherAudience)),
         ] {
-            assert_eq!(checked(&json!({"aud": audience}), 0), expected, "{audience}");
+            assert_eq!(check_claims(&json!({"aud": audience}), 0), expected, "{audience}");
         }
-        assert_eq!(checked(&json!({}), 0), Err(IssueOutcome::OtherAudience));
+        assert_eq!(check_claims(&json!({}), 0), Err(IssueOutcome::OtherAudience));
     }
 
     #[test]
     fn long_expired_token_is_refused_without_review() {
         let claims = json!({"aud": [ISSUER_AUDIENCE], "exp": 1000, "iss": "any"});
-        assert_eq!(checked(&claims, 1300), Ok(()));
-        assert_eq!(checked(&claims, 1301), Err(IssueOutcome::ExpiredToken));
+        assert_eq!(check_claims(&claims, 1300), Ok(()));
+        assert_eq!(check_claims(&claims, 1301), Err(IssueOutcome::ExpiredToken));
     }
 
     #[test]
     fn malformed_token_is_refused() {
         for token in ["", "junk", "a.b", "a.!.c", "a.e30", "e30.W10.c2ln", "e30.e.c2ln"] {
-            assert_eq!(check(token, 0).unwrap_err().result(), IssueOutcome::BadToken, "{token}");
+            assert_eq!(
+                precheck_token(token, 0).unwrap_err().result(),
+                IssueOutcome::BadToken,
+                "{token}"
+            );
         }
     }
 }

@@ -9,13 +9,13 @@ use pyramid_crds::annotation::{
 };
 use strsim::levenshtein;
 
-use super::refusal::{APPENDS_MAX, PORTS, Refusal, SUBSCRIPTIONS_MAX};
+use super::refusal::{APPEND_STREAMS_MAX, RESERVED_PORTS, Refusal, SUBSCRIPTIONS_MAX};
 use crate::kubernetes::quantity::Quantity;
 
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
 /// The annotations that users may set.
-pub(super) const KNOWN: [&str; 9] = [
+pub(super) const KNOWN_ANNOTATIONS: [&str; 9] = [
     SUBSCRIPTIONS,
     APPEND,
     INJECT,
@@ -32,7 +32,7 @@ const NAME_LEN_MAX: usize = 63;
 /// The container runtime cannot start the pusher with a lower memory limit.
 const MEMORY_LIMIT_MIN: &str = "16Mi";
 /// The maximum number of warnings about unknown annotations.
-const UNKNOWN_MAX: usize = 8;
+const UNKNOWN_WARNINGS_MAX: usize = 8;
 /// The number of characters of an invalid value that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 64;
 
@@ -59,8 +59,8 @@ pub(super) struct InjectionRequest {
     pub(super) readiness: Readiness,
     pub(super) cpu: ResourceOverride,
     pub(super) memory: ResourceOverride,
-    /// Up to [`UNKNOWN_MAX`] unknown annotations with the Pyramid prefix.
-    pub(super) unknown: Vec<String>,
+    /// Up to [`UNKNOWN_WARNINGS_MAX`] unknown annotations with the Pyramid prefix.
+    pub(super) unknown_annotations: Vec<String>,
 }
 
 /// The condition under which the pusher reports ready.
@@ -130,10 +130,10 @@ impl InjectionRequest {
                     .transpose()?,
                 limit: value(MEMORY_LIMIT).map(read_memory_limit).transpose()?,
             },
-            unknown: annotations
+            unknown_annotations: annotations
                 .keys()
                 .filter(|name| is_unknown(name))
-                .take(UNKNOWN_MAX)
+                .take(UNKNOWN_WARNINGS_MAX)
                 .map(|name| (*name).to_owned())
                 .collect(),
         };
@@ -158,18 +158,20 @@ fn abbreviate(value: &str) -> String {
 }
 
 fn is_unknown(annotation: &str) -> bool {
-    annotation.starts_with(PREFIX) && annotation != INJECTED_BY && !KNOWN.contains(&annotation)
+    annotation.starts_with(PREFIX)
+        && annotation != INJECTED_BY
+        && !KNOWN_ANNOTATIONS.contains(&annotation)
 }
 
 /// Splits a comma-separated list. An empty string has no elements.
-fn elements(text: &str) -> Vec<&str> {
+fn split_list(text: &str) -> Vec<&str> {
     if text.is_empty() { Vec::new() } else { text.split(',').map(str::trim).collect() }
 }
 
 fn read_subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
-    let names = elements(text);
+    let names = split_list(text);
     let hint = "use a comma-separated list of Subscriptions in the pod's namespace";
-    check_names(SUBSCRIPTIONS, &names, name_problem, hint)?;
+    check_names(SUBSCRIPTIONS, &names, name_error, hint)?;
     check_unique(SUBSCRIPTIONS, &names)?;
     if names.len() > SUBSCRIPTIONS_MAX {
         return Err(Refusal::TooManySubscriptions { count: names.len() });
@@ -178,19 +180,19 @@ fn read_subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
 }
 
 fn read_append(text: &str) -> Result<Vec<String>, Refusal> {
-    let names = elements(text);
+    let names = split_list(text);
     if names == ["*"] {
         return Ok(vec!["*".to_owned()]);
     }
     let stream_problem = |text: &str| match text.split_once('/') {
         Some((namespace, _)) if namespace.contains('.') => Some("has a dot in its namespace"),
-        Some((namespace, name)) => name_problem(namespace).or_else(|| name_problem(name)),
-        None => name_problem(text),
+        Some((namespace, name)) => name_error(namespace).or_else(|| name_error(name)),
+        None => name_error(text),
     };
     let hint = "use a comma-separated list of Streams (name or namespace/name), or just \"*\"";
     check_names(APPEND, &names, stream_problem, hint)?;
     check_unique(APPEND, &names)?;
-    if names.len() > APPENDS_MAX {
+    if names.len() > APPEND_STREAMS_MAX {
         return Err(Refusal::TooManyAppends { count: names.len() });
     }
     Ok(names.into_iter().map(str::to_owned).collect())
@@ -223,7 +225,7 @@ fn check_names(
 }
 
 /// Returns why `name` is not a valid object name, which consists of dot-separated DNS labels.
-fn name_problem(name: &str) -> Option<&'static str> {
+fn name_error(name: &str) -> Option<&'static str> {
     let is_known = |byte: u8| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.'
     };
@@ -245,7 +247,7 @@ fn read_port(text: &str) -> Result<u16, Refusal> {
     let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
     let port = text.parse().ok().filter(|port| is_number && *port != 0);
     let port: u16 = port.ok_or_else(|| refusal(APP_PORT, text, hint))?;
-    if PORTS.contains(&port.into()) {
+    if RESERVED_PORTS.contains(&port.into()) {
         let hint = "the pusher reserves this port; use a different one";
         return Err(refusal(APP_PORT, text, hint));
     }
@@ -284,9 +286,10 @@ fn read_memory_limit(text: &str) -> Result<String, Refusal> {
 const EDIT_DISTANCE_MAX: usize = 3;
 
 /// Returns the warning for an unknown annotation, with a suggestion if one is close.
-pub(super) fn warning(annotation: &str) -> String {
+pub(super) fn unknown_annotation_warning(annotation: &str) -> String {
     let suffix = annotation.strip_prefix(PREFIX).unwrap_or(annotation);
-    let known = || KNOWN.into_iter().map(|name| name.strip_prefix(PREFIX).unwrap_or(name));
+    let known =
+        || KNOWN_ANNOTATIONS.into_iter().map(|name| name.strip_prefix(PREFIX).unwrap_or(name));
     let nearest = known().map(|name| (levenshtein(suffix, name), name)).min();
     let text = format!("annotation {annotation} is unknown and ignored");
     match nearest.filter(|(distance, _)| *distance <= EDIT_DISTANCE_MAX) {
@@ -303,17 +306,17 @@ mod tests {
         InjectionRequest::read(&annotations.iter().copied().collect())
     }
 
-    fn requested(mode: InjectionMode) -> InjectionRequest {
+    fn expect_request(mode: InjectionMode) -> InjectionRequest {
         let InjectionMode::Inject(requested) = mode else { panic!("{mode:?}") };
         requested
     }
 
     fn parse_with(name: &'static str, value: &str) -> Result<InjectionRequest, Refusal> {
-        Ok(requested(read(&[(SUBSCRIPTIONS, "orders"), (name, value)])?))
+        Ok(expect_request(read(&[(SUBSCRIPTIONS, "orders"), (name, value)])?))
     }
 
     fn subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
-        Ok(requested(read(&[(SUBSCRIPTIONS, text), (APPEND, "*")])?).subscriptions)
+        Ok(expect_request(read(&[(SUBSCRIPTIONS, text), (APPEND, "*")])?).subscriptions)
     }
 
     fn append(text: &str) -> Result<Vec<String>, Refusal> {
@@ -543,11 +546,14 @@ mod tests {
     #[test]
     fn only_pyramid_annotations_are_reported_unknown() {
         let requested = parse_with("pyramid.dev/subscription", "a").unwrap();
-        assert_eq!(requested.unknown, ["pyramid.dev/subscription"]);
-        assert_eq!(parse_with("example.org/subscription", "a").unwrap().unknown, [""; 0]);
-        for known in KNOWN.into_iter().chain([INJECTED_BY]) {
+        assert_eq!(requested.unknown_annotations, ["pyramid.dev/subscription"]);
+        assert_eq!(
+            parse_with("example.org/subscription", "a").unwrap().unknown_annotations,
+            [""; 0]
+        );
+        for known in KNOWN_ANNOTATIONS.into_iter().chain([INJECTED_BY]) {
             assert!(known.starts_with(PREFIX));
-            assert_eq!(parse_with(INJECTED_BY, known).unwrap().unknown, [""; 0]);
+            assert_eq!(parse_with(INJECTED_BY, known).unwrap().unknown_annotations, [""; 0]);
         }
     }
 
@@ -556,8 +562,8 @@ mod tests {
         let unknown = |count: usize| {
             let names: Vec<String> = (0..count).map(|n| format!("pyramid.dev/a{n}")).collect();
             let names = names.iter().map(|name| (name.as_str(), ""));
-            requested(InjectionRequest::read(&names.chain([(APPEND, "*")]).collect()).unwrap())
-                .unknown
+            expect_request(InjectionRequest::read(&names.chain([(APPEND, "*")]).collect()).unwrap())
+                .unknown_annotations
                 .len()
         };
         assert_eq!([unknown(7), unknown(8), unknown(9)], [7, 8, 8]);
@@ -575,11 +581,11 @@ mod tests {
                 "annotation pyramid.dev/{typo} is unknown and ignored; did you mean \
                  pyramid.dev/{suggested}?"
             );
-            assert_eq!(warning(&format!("pyramid.dev/{typo}")), expected);
+            assert_eq!(unknown_annotation_warning(&format!("pyramid.dev/{typo}")), expected);
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
              subscriptions, append, inject, app-port, readiness, pusher-cpu-request, \
              pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
-        assert_eq!(warning("pyramid.dev/appendwxyz"), all);
+        assert_eq!(unknown_annotation_warning("pyramid.dev/appendwxyz"), all);
     }
 }

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::annotations::{InjectionRequest, ResourceOverride};
-use super::refusal::{APPEND_PORT, CONTAINER, OPS_PORT, Refusal};
+use super::refusal::{APPEND_PORT, OPS_PORT, PUSHER_CONTAINER, Refusal};
 use crate::kubernetes::quantity::Quantity;
 use crate::settings;
 
 /// The URL at which the application appends.
 pub(super) const APPEND_ENDPOINT: &str = "http://127.0.0.1:7410";
 /// The Kubernetes default for `terminationGracePeriodSeconds`.
-pub(super) const GRACE_SECONDS: u64 = 30;
+pub(super) const DEFAULT_GRACE_SECONDS: u64 = 30;
 
 const BOOTSTRAP_VOLUME: &str = "pyramid-bootstrap";
 const TOKEN_VOLUME: &str = "pyramid-token";
@@ -31,25 +31,28 @@ pub(super) const VOLUMES: [&str; 4] =
 pub(super) const LOCAL_VOLUMES: [&str; 2] = [IDENTITY_VOLUME, NO_TOKEN_VOLUME];
 
 /// The user ID of the pusher image.
-const USER: u32 = 65_532;
+const PUSHER_UID: u32 = 65_532;
 
 /// The lifetime of the token for the issuer. The kubelet renews it.
-const TOKEN_SECONDS: u64 = 3_600;
+const TOKEN_LIFETIME_SECONDS: u64 = 3_600;
 
 /// The chart's settings for all pushers.
 #[derive(Clone, Debug)]
-pub(crate) struct Template {
+pub(crate) struct PusherTemplate {
     pusher: settings::PusherSettings,
     injected_by: String,
 }
 
-impl Template {
+impl PusherTemplate {
     /// Creates the template. `version` is the operator's version.
     pub(crate) fn new(version: &str, pusher: settings::PusherSettings) -> Self {
         let mut template = Self { pusher, injected_by: String::new() };
         let resources = template.pusher.resources.clone();
-        let blank =
-            template.container_with(&InjectionRequest::default(), GRACE_SECONDS, &resources);
+        let blank = template.build_container(
+            &InjectionRequest::default(),
+            DEFAULT_GRACE_SECONDS,
+            &resources,
+        );
         let secrets = &template.pusher.image_pull_secrets;
         let all = json!({ "container": blank, "volumes": volumes(), "secrets": secrets });
         let digest = Sha256::digest(all.to_string().as_bytes());
@@ -82,15 +85,15 @@ impl Template {
         let mut resources = self.pusher.resources.clone();
         apply_override(&mut resources, "cpu", &requested.cpu)?;
         apply_override(&mut resources, "memory", &requested.memory)?;
-        let mut container = self.container_with(requested, grace_seconds, &resources);
+        let mut container = self.build_container(requested, grace_seconds, &resources);
         let security = container.get_mut("securityContext").and_then(Value::as_object_mut);
         if let Some(security) = security.filter(|_| pod_runs_as_root) {
-            security.insert("runAsUser".to_owned(), json!(USER));
+            security.insert("runAsUser".to_owned(), json!(PUSHER_UID));
         }
         Ok(container)
     }
 
-    fn container_with(
+    fn build_container(
         &self,
         requested: &InjectionRequest,
         grace_seconds: u64,
@@ -104,7 +107,7 @@ impl Template {
             image_pull_secrets: _,
         } = &self.pusher;
         json!({
-            "name": CONTAINER,
+            "name": PUSHER_CONTAINER,
             "image": image,
             "imagePullPolicy": pull_policy,
             "restartPolicy": "Always",
@@ -234,7 +237,7 @@ pub(super) fn volumes() -> Vec<Value> {
                 "sources": [{
                     "serviceAccountToken": {
                         "audience": ISSUER_AUDIENCE,
-                        "expirationSeconds": TOKEN_SECONDS,
+                        "expirationSeconds": TOKEN_LIFETIME_SECONDS,
                         "path": "token",
                     },
                 }],

@@ -39,7 +39,7 @@ pub(super) struct Pod<'a> {
 pub(super) struct Container<'a> {
     pub(super) name: Option<&'a str>,
     /// Whether this is a native sidecar. Only meaningful for init containers.
-    pub(super) native: bool,
+    pub(super) is_native_sidecar: bool,
     /// The names of the volumes that the container mounts.
     pub(super) mounts: Vec<&'a str>,
     /// The TCP ports that the container declares.
@@ -56,23 +56,24 @@ impl<'a> Pod<'a> {
     ///
     /// Returns [`Refusal::Malformed`] if a field has the wrong type.
     pub(super) fn read(pod: &'a Value) -> Result<Self, Refusal> {
-        let pod = pod.as_object().ok_or_else(|| malformed("", "an object"))?;
-        let metadata = object(pod, "metadata", "metadata")?;
-        let spec = object(pod, "spec", "spec")?.ok_or_else(|| malformed("spec", "an object"))?;
-        let member = |name| metadata.map_or(Ok(None), |metadata| object(metadata, name, name));
+        let pod = pod.as_object().ok_or_else(|| malformed_field("", "an object"))?;
+        let metadata = get_object(pod, "metadata", "metadata")?;
+        let spec =
+            get_object(pod, "spec", "spec")?.ok_or_else(|| malformed_field("spec", "an object"))?;
+        let member = |name| metadata.map_or(Ok(None), |metadata| get_object(metadata, name, name));
         let init_containers = containers(spec, "initContainers")?;
-        let volumes = list(spec, "volumes", "spec.volumes")?;
-        let secrets = list(spec, "imagePullSecrets", "spec.imagePullSecrets")?;
+        let volumes = get_list(spec, "volumes", "spec.volumes")?;
+        let secrets = get_list(spec, "imagePullSecrets", "spec.imagePullSecrets")?;
         Ok(Self {
-            annotations: texts(member("annotations")?)?,
+            annotations: get_string_map(member("annotations")?)?,
             has_labels: member("labels")?.is_some(),
             host_network: spec.get("hostNetwork").and_then(Value::as_bool) == Some(true),
             windows: is_windows(spec)?,
             runs_as_root: spec.get("securityContext").and_then(|of| of.get("runAsUser"))
                 == Some(&Value::from(0)),
             // The deprecated `serviceAccount` field still works in manifests.
-            service_account: text(spec, "serviceAccountName")
-                .or_else(|| text(spec, "serviceAccount"))
+            service_account: get_string(spec, "serviceAccountName")
+                .or_else(|| get_string(spec, "serviceAccount"))
                 .unwrap_or("default"),
             grace_seconds: spec.get("terminationGracePeriodSeconds").and_then(Value::as_u64),
             has_init_containers: init_containers.is_some(),
@@ -94,42 +95,44 @@ impl<'a> Pod<'a> {
     }
 }
 
-fn malformed(path: &str, expected: &'static str) -> Refusal {
+fn malformed_field(path: &str, expected: &'static str) -> Refusal {
     Refusal::Malformed { path: path.to_owned(), expected }
 }
 
-fn member<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a Value> {
+fn get_field<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a Value> {
     parent.get(name).filter(|value| !value.is_null())
 }
 
-fn object<'a>(
+fn get_object<'a>(
     parent: &'a JsonObject,
     name: &str,
     path: &str,
 ) -> Result<Option<&'a JsonObject>, Refusal> {
-    member(parent, name)
-        .map(|value| value.as_object().ok_or_else(|| malformed(path, "an object")))
+    get_field(parent, name)
+        .map(|value| value.as_object().ok_or_else(|| malformed_field(path, "an object")))
         .transpose()
 }
 
-fn list<'a>(
+fn get_list<'a>(
     parent: &'a JsonObject,
     name: &str,
     path: &str,
 ) -> Result<Option<&'a [Value]>, Refusal> {
-    member(parent, name)
-        .map(|value| value.as_array().map(Vec::as_slice).ok_or_else(|| malformed(path, "a list")))
+    get_field(parent, name)
+        .map(|value| {
+            value.as_array().map(Vec::as_slice).ok_or_else(|| malformed_field(path, "a list"))
+        })
         .transpose()
 }
 
-fn text<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a str> {
+fn get_string<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a str> {
     parent.get(name).and_then(Value::as_str).filter(|text| !text.is_empty())
 }
 
-fn texts(object: Option<&JsonObject>) -> Result<BTreeMap<&str, &str>, Refusal> {
+fn get_string_map(object: Option<&JsonObject>) -> Result<BTreeMap<&str, &str>, Refusal> {
     let read = |(name, value): (&'_ String, &'_ Value)| match value.as_str() {
         Some(_) => Ok(()),
-        None => Err(malformed(&format!("metadata.annotations[{name:?}]"), "a string")),
+        None => Err(malformed_field(&format!("metadata.annotations[{name:?}]"), "a string")),
     };
     object.into_iter().flatten().try_for_each(read)?;
     let texts = object.into_iter().flatten();
@@ -143,24 +146,24 @@ fn names(elements: Option<&[Value]>) -> Vec<&str> {
 }
 
 fn is_windows(spec: &JsonObject) -> Result<bool, Refusal> {
-    let os = object(spec, "os", "spec.os")?.and_then(|os| text(os, "name"));
-    let node = object(spec, "nodeSelector", "spec.nodeSelector")?
-        .and_then(|labels| text(labels, "kubernetes.io/os"));
+    let os = get_object(spec, "os", "spec.os")?.and_then(|os| get_string(os, "name"));
+    let node = get_object(spec, "nodeSelector", "spec.nodeSelector")?
+        .and_then(|labels| get_string(labels, "kubernetes.io/os"));
     Ok(os == Some("windows") || node == Some("windows"))
 }
 
 fn containers<'a>(spec: &'a JsonObject, name: &str) -> Result<Option<Vec<Container<'a>>>, Refusal> {
     let path = format!("spec.{name}");
-    let Some(elements) = list(spec, name, &path)? else { return Ok(None) };
+    let Some(elements) = get_list(spec, name, &path)? else { return Ok(None) };
     let read = |(index, element): (usize, &'a Value)| {
         let path = format!("{path}[{index}]");
-        let container = element.as_object().ok_or_else(|| malformed(&path, "an object"))?;
-        let env = list(container, "env", &format!("{path}.env"))?;
-        let ports = list(container, "ports", &format!("{path}.ports"))?;
-        let mounts = list(container, "volumeMounts", &format!("{path}.volumeMounts"))?;
+        let container = element.as_object().ok_or_else(|| malformed_field(&path, "an object"))?;
+        let env = get_list(container, "env", &format!("{path}.env"))?;
+        let ports = get_list(container, "ports", &format!("{path}.ports"))?;
+        let mounts = get_list(container, "volumeMounts", &format!("{path}.volumeMounts"))?;
         Ok(Container {
-            name: text(container, "name"),
-            native: text(container, "restartPolicy") == Some("Always"),
+            name: get_string(container, "name"),
+            is_native_sidecar: get_string(container, "restartPolicy") == Some("Always"),
             mounts: names(mounts),
             ports: ports.into_iter().flatten().filter_map(tcp_port).collect(),
             has_env: env.is_some(),

@@ -6,17 +6,17 @@ use pyramid_crds::annotation::{APPEND, SUBSCRIPTIONS};
 use crate::metrics::ReviewOutcome;
 
 /// The name of the pusher container, which no other container may use.
-pub(crate) const CONTAINER: &str = "pyramid-pusher";
+pub(crate) const PUSHER_CONTAINER: &str = "pyramid-pusher";
 /// The loopback port on which the application appends and reads.
 pub(super) const APPEND_PORT: u64 = 7410;
 /// The port for health probes and metrics, on the Pod's address.
 pub(super) const OPS_PORT: u64 = 7411;
 /// The ports that no other container in the Pod may use.
-pub(super) const PORTS: [u64; 2] = [APPEND_PORT, OPS_PORT];
+pub(super) const RESERVED_PORTS: [u64; 2] = [APPEND_PORT, OPS_PORT];
 /// The maximum number of Subscriptions per Pod.
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 16;
 /// The maximum number of Streams in the append annotation. A Pod that needs more uses `*`.
-pub(super) const APPENDS_MAX: usize = 64;
+pub(super) const APPEND_STREAMS_MAX: usize = 64;
 
 /// The reason why a Pod is refused. The text is returned to the client that creates the Pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,7 +39,7 @@ pub(crate) enum Refusal {
     )]
     Port { container: String, port: u64 },
     /// Another container uses the pusher's name.
-    #[error("container {CONTAINER:?} was not injected by the operator; rename it")]
+    #[error("container {PUSHER_CONTAINER:?} was not injected by the operator; rename it")]
     ContainerName,
     /// A volume has the same name as an injected one.
     #[error("volume {name:?} conflicts with an injected volume; rename it")]
@@ -79,7 +79,7 @@ pub(crate) enum Refusal {
     TooManySubscriptions { count: usize },
     /// The Pod lists too many Streams to append to.
     #[error(
-        "annotation {APPEND} lists {count} Streams, but the limit is {APPENDS_MAX}; use \"*\" for \
+        "annotation {APPEND} lists {count} Streams, but the limit is {APPEND_STREAMS_MAX}; use \"*\" for \
          all Streams that the pod's service account may append to"
     )]
     TooManyAppends { count: usize },

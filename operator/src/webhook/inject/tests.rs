@@ -15,9 +15,9 @@ use crate::settings;
 
 /// A cache with two Subscriptions in the namespace `shop`: `orders-projector` allows every service
 /// account, and `audit` allows only `auditor`.
-struct Shop;
+struct FakeSubscriptions;
 
-impl Subscriptions for Shop {
+impl Subscriptions for FakeSubscriptions {
     fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         match (namespace, name, account) {
             ("shop", "orders-projector", _) | ("shop", "audit", "auditor") => {
@@ -48,12 +48,12 @@ fn template() -> Template {
     Template::new("0.1.0", pusher())
 }
 
-fn inject_shop(pod: &Value) -> Result<Injection, Refusal> {
-    inject(pod, "shop", &Shop, &template())
+fn inject_shop(pod: &Value) -> Result<InjectionResult, Refusal> {
+    inject(pod, "shop", &FakeSubscriptions, &template())
 }
 
 /// Returns the patch, and panics if the Pod was not injected.
-fn patch_of(injection: Injection) -> Patch {
+fn expect_patch(injection: InjectionResult) -> Patch {
     let InjectionOutcome::Injected(patch) = injection.outcome else {
         panic!("{:?}", injection.outcome)
     };
@@ -61,8 +61,8 @@ fn patch_of(injection: Injection) -> Patch {
 }
 
 /// Returns the Pod after injection.
-fn injected(pod: &Value) -> Value {
-    let patch = patch_of(inject_shop(pod).unwrap());
+fn injected_pod(pod: &Value) -> Value {
+    let patch = expect_patch(inject_shop(pod).unwrap());
     let mut after = pod.clone();
     json_patch::patch(&mut after, &patch).unwrap();
     after
@@ -80,7 +80,7 @@ fn pod(annotations: &Value, spec: &Value) -> Value {
     pod
 }
 
-fn subscriber() -> Value {
+fn subscriber_annotations() -> Value {
     json!({ "pyramid.dev/subscriptions": "orders-projector" })
 }
 
@@ -110,15 +110,15 @@ fn pusher_follows_the_last_native_sidecar() {
         ),
     ];
     for (before, after) in cases {
-        let pod = pod(&subscriber(), &json!({ "initContainers": before }));
-        assert_eq!(names(&injected(&pod)["spec"]["initContainers"]), after);
+        let pod = pod(&subscriber_annotations(), &json!({ "initContainers": before }));
+        assert_eq!(names(&injected_pod(&pod)["spec"]["initContainers"]), after);
     }
 }
 
 #[test]
 fn mesh_proxy_injected_later_keeps_the_order() {
-    let pod = pod(&subscriber(), &json!({ "initContainers": [{ "name": "migrate" }] }));
-    let mut meshed = injected(&pod);
+    let pod = pod(&subscriber_annotations(), &json!({ "initContainers": [{ "name": "migrate" }] }));
+    let mut meshed = injected_pod(&pod);
     let mesh = json!({ "name": "linkerd-proxy", "restartPolicy": "Always" });
     meshed["spec"]["initContainers"].as_array_mut().unwrap().insert(0, mesh);
     let again = inject_shop(&meshed);
@@ -130,8 +130,8 @@ fn mesh_proxy_injected_later_keeps_the_order() {
 #[test]
 fn patch_tests_the_neighboring_container() {
     let init = json!([{ "name": "mesh", "restartPolicy": "Always" }, { "name": "migrate" }]);
-    let before = pod(&subscriber(), &json!({ "initContainers": init }));
-    let patch = patch_of(inject_shop(&before).unwrap());
+    let before = pod(&subscriber_annotations(), &json!({ "initContainers": init }));
+    let patch = expect_patch(inject_shop(&before).unwrap());
     let mut other = before.clone();
     other["spec"]["initContainers"][0]["name"] = json!("proxy");
     assert!(json_patch::patch(&mut before.clone(), &patch).is_ok());
@@ -141,17 +141,17 @@ fn patch_tests_the_neighboring_container() {
 
 #[test]
 fn pusher_of_another_version_is_kept_with_a_warning() {
-    let before = pod(&subscriber(), &json!({}));
+    let before = pod(&subscriber_annotations(), &json!({}));
     let older = Template::new("0.0.9", pusher());
     let mut after = before.clone();
-    let patch = patch_of(inject(&before, "shop", &Shop, &older).unwrap());
+    let patch = expect_patch(inject(&before, "shop", &FakeSubscriptions, &older).unwrap());
     json_patch::patch(&mut after, &patch).unwrap();
     let by = older.injected_by();
     let warning = format!(
         "the pod already has a pusher injected by {by} and keeps it; to use the current version, \
          remove annotation pyramid.dev/injected-by and container pyramid-pusher"
     );
-    let expected = Injection { outcome: InjectionOutcome::Present, warnings: vec![warning] };
+    let expected = InjectionResult { outcome: InjectionOutcome::Present, warnings: vec![warning] };
     assert_eq!(inject_shop(&after), Ok(expected));
 }
 
@@ -190,8 +190,8 @@ fn chart_pull_secrets_are_merged_into_the_pod() {
     ];
     for (before, after) in cases {
         let spec = if before.is_array() { json!({ "imagePullSecrets": before }) } else { before };
-        let mut pod = pod(&subscriber(), &spec);
-        let patch = patch_of(inject(&pod, "shop", &Shop, &template).unwrap());
+        let mut pod = pod(&subscriber_annotations(), &spec);
+        let patch = expect_patch(inject(&pod, "shop", &FakeSubscriptions, &template).unwrap());
         json_patch::patch(&mut pod, &patch).unwrap();
         assert_eq!(pod["spec"]["imagePullSecrets"], after);
     }
@@ -200,7 +200,7 @@ fn chart_pull_secrets_are_merged_into_the_pod() {
 // These property tests check that injection never panics and never removes anything from a Pod.
 
 /// Keys and values that are significant in a Pod.
-const WORDS: [&str; 24] = [
+const POD_KEYWORDS: [&str; 24] = [
     "metadata",
     "annotations",
     "labels",
@@ -227,8 +227,8 @@ const WORDS: [&str; 24] = [
     "pyramid-pusher",
 ];
 
-fn word() -> impl Strategy<Value = String> {
-    prop_oneof![9 => select(&WORDS[..]).prop_map(str::to_owned), 1 => any::<String>()]
+fn arbitrary_keyword() -> impl Strategy<Value = String> {
+    prop_oneof![9 => select(&POD_KEYWORDS[..]).prop_map(str::to_owned), 1 => any::<String>()]
 }
 
 /// Generates arbitrary JSON that is biased towards significant keys.
@@ -238,12 +238,12 @@ fn arbitrary_json() -> impl Strategy<Value = Value> {
         any::<bool>().prop_map(Value::from),
         any::<i64>().prop_map(Value::from),
         Just(json!(7410)),
-        word().prop_map(Value::from),
+        arbitrary_keyword().prop_map(Value::from),
     ];
     leaf.prop_recursive(5, 64, 6, |inner| {
         prop_oneof![
             vec(inner.clone(), 0..4).prop_map(Value::from),
-            hash_map(word(), inner, 0..6)
+            hash_map(arbitrary_keyword(), inner, 0..6)
                 .prop_map(|members| Value::from(members.into_iter().collect::<Map<_, _>>())),
         ]
     })
@@ -387,13 +387,13 @@ fn containment_check_detects_removals() {
 //
 // `UPDATE_GENERATED=1 cargo test --workspace golden` regenerates the results.
 
-fn directory() -> PathBuf {
+fn golden_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/injection")
 }
 
 /// Returns the base names of the input files and of the result files.
 fn files() -> (BTreeSet<String>, BTreeSet<String>) {
-    let entries = fs::read_dir(directory()).unwrap();
+    let entries = fs::read_dir(golden_dir()).unwrap();
     let files = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let (after, before): (Vec<String>, Vec<String>) =
         files.partition(|file| file.ends_with(".injected.yaml"));
@@ -404,7 +404,7 @@ fn files() -> (BTreeSet<String>, BTreeSet<String>) {
 }
 
 fn read(file: &str) -> String {
-    fs::read_to_string(directory().join(file)).unwrap_or_default()
+    fs::read_to_string(golden_dir().join(file)).unwrap_or_default()
 }
 
 fn golden_pod(name: &str) -> Value {
@@ -436,7 +436,7 @@ fn golden_files_match() {
         let text = serde_saphyr::to_string(&outcome(&golden_pod(&name)).0).unwrap();
         let file = format!("{name}.injected.yaml");
         if std::env::var_os("UPDATE_GENERATED").is_some() {
-            fs::write(directory().join(&file), &text).unwrap();
+            fs::write(golden_dir().join(&file), &text).unwrap();
         }
         assert_eq!(text, read(&file), "{file} does not match the injection result for {name}.yaml");
         // The comparison above is only meaningful if the YAML round-trips.
@@ -466,7 +466,7 @@ fn injection_is_idempotent() {
 
 // Each refusal test checks the full message and a similar Pod that is admitted.
 
-fn refused(pod: &Value) -> String {
+fn refusal_message(pod: &Value) -> String {
     inject_shop(pod).unwrap_err().to_string()
 }
 
@@ -479,18 +479,23 @@ fn host_network_is_refused() {
     let text = "the pod uses the host network, where any process on the node could append through \
         the pusher; set hostNetwork to false, or remove the annotations pyramid.dev/subscriptions \
         and pyramid.dev/append";
-    assert_eq!(refused(&pod(&subscriber(), &json!({ "hostNetwork": true }))), text);
-    assert!(is_injected(&pod(&subscriber(), &json!({ "hostNetwork": false }))));
+    assert_eq!(
+        refusal_message(&pod(&subscriber_annotations(), &json!({ "hostNetwork": true }))),
+        text
+    );
+    assert!(is_injected(&pod(&subscriber_annotations(), &json!({ "hostNetwork": false }))));
 }
 
 #[test]
 fn windows_is_refused() {
     let text = "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or \
         remove the annotations pyramid.dev/subscriptions and pyramid.dev/append";
-    let os = |name| pod(&subscriber(), &json!({ "os": { "name": name } }));
-    let node = |name| pod(&subscriber(), &json!({ "nodeSelector": { "kubernetes.io/os": name } }));
-    assert_eq!(refused(&os("windows")), text);
-    assert_eq!(refused(&node("windows")), text);
+    let os = |name| pod(&subscriber_annotations(), &json!({ "os": { "name": name } }));
+    let node = |name| {
+        pod(&subscriber_annotations(), &json!({ "nodeSelector": { "kubernetes.io/os": name } }))
+    };
+    assert_eq!(refusal_message(&os("windows")), text);
+    assert_eq!(refusal_message(&node("windows")), text);
     assert!(is_injected(&os("linux")));
     assert!(is_injected(&node("linux")));
 }
@@ -500,7 +505,7 @@ fn reserved_port_is_refused() {
     let with = |list: &str, port: u32, protocol: &str| {
         let ports =
             json!([{ "containerPort": 80 }, { "containerPort": port, "protocol": protocol }]);
-        pod(&subscriber(), &json!({ list: [{ "name": "app", "ports": ports }] }))
+        pod(&subscriber_annotations(), &json!({ list: [{ "name": "app", "ports": ports }] }))
     };
     for list in ["containers", "initContainers"] {
         for port in [7410, 7411] {
@@ -508,7 +513,7 @@ fn reserved_port_is_refused() {
                 "container \"app\" uses port {port}, which the pusher reserves; use a different \
                  port"
             );
-            assert_eq!(refused(&with(list, port, "TCP")), text);
+            assert_eq!(refusal_message(&with(list, port, "TCP")), text);
             assert!(is_injected(&with(list, port, "UDP")));
         }
         for port in [7409, 7412] {
@@ -516,36 +521,41 @@ fn reserved_port_is_refused() {
         }
     }
     let without_protocol = json!([{ "name": "app", "ports": [{ "containerPort": 7410 }] }]);
-    assert!(inject_shop(&pod(&subscriber(), &json!({ "containers": without_protocol }))).is_err());
+    assert!(
+        inject_shop(&pod(&subscriber_annotations(), &json!({ "containers": without_protocol })))
+            .is_err()
+    );
 }
 
 #[test]
 fn reserved_container_name_is_refused() {
     let text = "container \"pyramid-pusher\" was not injected by the operator; rename it";
     for list in ["containers", "initContainers"] {
-        let named = |name| pod(&subscriber(), &json!({ list: [{ "name": name }] }));
-        assert_eq!(refused(&named("pyramid-pusher")), text);
+        let named = |name| pod(&subscriber_annotations(), &json!({ list: [{ "name": name }] }));
+        assert_eq!(refusal_message(&named("pyramid-pusher")), text);
         assert!(is_injected(&named("pyramid-pushers")));
     }
     // The annotation alone does not turn an application container into a pusher.
-    let mut claimed = pod(&subscriber(), &json!({ "containers": [{ "name": "pyramid-pusher" }] }));
+    let mut claimed =
+        pod(&subscriber_annotations(), &json!({ "containers": [{ "name": "pyramid-pusher" }] }));
     claimed["metadata"]["annotations"]["pyramid.dev/injected-by"] = json!("me");
-    assert_eq!(refused(&claimed), text);
+    assert_eq!(refusal_message(&claimed), text);
 }
 
 #[test]
 fn reserved_volume_name_is_refused() {
     let names = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
-    let named =
-        |name: &str| pod(&subscriber(), &json!({ "volumes": [{ "name": name, "emptyDir": {} }] }));
+    let named = |name: &str| {
+        pod(&subscriber_annotations(), &json!({ "volumes": [{ "name": name, "emptyDir": {} }] }))
+    };
     for name in names {
         let text = format!("volume \"{name}\" conflicts with an injected volume; rename it");
-        assert_eq!(refused(&named(name)), text);
+        assert_eq!(refusal_message(&named(name)), text);
     }
     assert!(is_injected(&named("pyramid-data")));
     // No other volumes are injected.
-    let before = pod(&subscriber(), &json!({}));
-    assert_eq!(self::names(&injected(&before)["spec"]["volumes"]), names);
+    let before = pod(&subscriber_annotations(), &json!({}));
+    assert_eq!(self::names(&injected_pod(&before)["spec"]["volumes"]), names);
 }
 
 #[test]
@@ -553,7 +563,10 @@ fn mount_of_a_pusher_volume_is_refused() {
     let names = ["pyramid-bootstrap", "pyramid-token", "pyramid-identity", "pyramid-no-token"];
     let with = |list: &str, name: &str| {
         let mounts = json!([{ "name": name, "mountPath": "/x" }]);
-        pod(&subscriber(), &json!({ list: [{ "name": "app", "volumeMounts": mounts }] }))
+        pod(
+            &subscriber_annotations(),
+            &json!({ list: [{ "name": "app", "volumeMounts": mounts }] }),
+        )
     };
     for list in ["containers", "initContainers"] {
         for name in names {
@@ -561,26 +574,27 @@ fn mount_of_a_pusher_volume_is_refused() {
                 "container \"app\" mounts volume \"{name}\", which is reserved for the pusher; \
                  remove the mount"
             );
-            assert_eq!(refused(&with(list, name)), text);
+            assert_eq!(refusal_message(&with(list, name)), text);
         }
         assert!(is_injected(&with(list, "pyramid-data")));
     }
     // The check also applies to a Pod that already has a pusher.
-    let mut present = injected(&with("containers", "pyramid-data"));
+    let mut present = injected_pod(&with("containers", "pyramid-data"));
     assert_eq!(inject_shop(&present).unwrap().outcome, InjectionOutcome::Present);
     present["spec"]["containers"][0]["volumeMounts"][0]["name"] = json!("pyramid-identity");
-    assert!(refused(&present).contains("\"pyramid-identity\""));
+    assert!(refusal_message(&present).contains("\"pyramid-identity\""));
 }
 
 #[test]
 fn invalid_annotations_are_refused() {
     let with = |name: &str, value: &str| {
-        let mut annotations = subscriber();
+        let mut annotations = subscriber_annotations();
         annotations[format!("pyramid.dev/{name}")] = json!(value);
         pod(&annotations, &json!({}))
     };
     let many: Vec<String> = (0..65).map(|n| format!("a{n}")).collect();
-    let check = |name, value: &str, message| assert_eq!(refused(&with(name, value)), message);
+    let check =
+        |name, value: &str, message| assert_eq!(refusal_message(&with(name, value)), message);
     let message = "annotation pyramid.dev/subscriptions contains the name \"Orders\", which has \
         characters other than a-z, 0-9, \"-\" and \".\"; use a comma-separated list of \
         Subscriptions in the pod's namespace";
@@ -628,7 +642,7 @@ fn invalid_annotations_are_refused() {
 
 #[test]
 fn malformed_pod_is_refused() {
-    let metadata = json!({ "annotations": subscriber() });
+    let metadata = json!({ "annotations": subscriber_annotations() });
     let cases = [
         (json!(null), "\"\" of the pod is not an object; expected a v1 Pod"),
         (json!({}), "\"spec\" of the pod is not an object; expected a v1 Pod"),
@@ -646,12 +660,12 @@ fn malformed_pod_is_refused() {
         ),
     ];
     for (pod, text) in cases {
-        assert_eq!(refused(&pod), text);
+        assert_eq!(refusal_message(&pod), text);
     }
     assert!(is_injected(&json!({ "metadata": metadata, "spec": { "containers": [] } })));
 }
 
-fn with_resources(amounts: &[(&str, &str)]) -> Value {
+fn pod_with_resources(amounts: &[(&str, &str)]) -> Value {
     let mut annotations = json!({ "pyramid.dev/subscriptions": "orders-projector" });
     for (name, amount) in amounts {
         annotations[format!("pyramid.dev/pusher-{name}")] = json!(amount);
@@ -660,7 +674,7 @@ fn with_resources(amounts: &[(&str, &str)]) -> Value {
 }
 
 fn resources(amounts: &[(&str, &str)]) -> Value {
-    injected(&with_resources(amounts))["spec"]["initContainers"][0]["resources"].clone()
+    injected_pod(&pod_with_resources(amounts))["spec"]["initContainers"][0]["resources"].clone()
 }
 
 #[test]
@@ -685,15 +699,16 @@ fn annotations_override_chart_resources() {
 
 #[test]
 fn request_above_the_limit_is_refused() {
-    let refused = inject_shop(&with_resources(&[("memory-request", "129Mi")])).unwrap_err();
+    let refused = inject_shop(&pod_with_resources(&[("memory-request", "129Mi")])).unwrap_err();
     let expected = Refusal::RequestAboveLimit {
         resource: "memory",
         request: "129Mi".to_owned(),
         limit: "128Mi".to_owned(),
     };
     assert_eq!(refused, expected);
-    assert!(inject_shop(&with_resources(&[("memory-request", "128Mi")])).is_ok());
-    let cpu = |limit| inject_shop(&with_resources(&[("cpu-request", "1"), ("cpu-limit", limit)]));
+    assert!(inject_shop(&pod_with_resources(&[("memory-request", "128Mi")])).is_ok());
+    let cpu =
+        |limit| inject_shop(&pod_with_resources(&[("cpu-request", "1"), ("cpu-limit", limit)]));
     assert!(cpu("999m").is_err());
     assert!(cpu("1000m").is_ok());
 }
@@ -707,8 +722,8 @@ fn annotations_apply_without_chart_resources() {
         (&[][..], json!({})),
         (&[("cpu-limit", "1")], json!({ "requests": { "cpu": "1" }, "limits": { "cpu": "1" } })),
     ] {
-        let mut pod = with_resources(amounts);
-        let patch = patch_of(inject(&pod, "shop", &Shop, &template).unwrap());
+        let mut pod = pod_with_resources(amounts);
+        let patch = expect_patch(inject(&pod, "shop", &FakeSubscriptions, &template).unwrap());
         json_patch::patch(&mut pod, &patch).unwrap();
         assert_eq!(pod["spec"]["initContainers"][0]["resources"], expected);
     }

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::fake_writer::{DEADLINE, FakeWriter};
-use crate::{FREE, POLL_INTERVAL, Pusher, TIMING, eventually};
+use crate::{ANY_LOOPBACK_PORT, POLL_INTERVAL, Pusher, TIMING, eventually};
 
 pub(crate) const TRUST_DOMAIN: &str = "test.local";
 pub(crate) const TOKEN: &str = "the token of shop/projector";
@@ -45,7 +45,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 pub(crate) struct TestClock(AtomicU64);
 
 impl TestClock {
-    pub(crate) fn forward(&self, by: Duration) {
+    pub(crate) fn advance(&self, by: Duration) {
         self.0.fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::Relaxed);
     }
 }
@@ -61,11 +61,11 @@ pub(crate) fn authority() -> Arc<Authority> {
 }
 
 /// Returns the identity of the test pod's service account.
-pub(crate) fn projector() -> SpiffeId {
+pub(crate) fn pod_identity() -> SpiffeId {
     SpiffeId::service_account(TRUST_DOMAIN, "shop", "projector").unwrap()
 }
 
-fn wanted(identity: SpiffeId, usage: LeafUsage, life: Duration) -> CertificateRequest {
+fn certificate_request(identity: SpiffeId, usage: LeafUsage, life: Duration) -> CertificateRequest {
     let dns_names = match usage {
         LeafUsage::ServerAndClient => vec!["localhost".to_owned()],
         LeafUsage::Client => vec![],
@@ -106,12 +106,12 @@ impl TestEnv {
     /// configuration.
     pub(crate) async fn writer(&mut self, name: &str, streams: &[&str]) -> FakeWriter {
         let identity = SpiffeId::writer(TRUST_DOMAIN, "system", name).unwrap();
-        let wanted = wanted(identity, LeafUsage::ServerAndClient, 10 * DAY);
+        let wanted = certificate_request(identity, LeafUsage::ServerAndClient, 10 * DAY);
         let issued = self.authority.issue(&wanted, &*self.clock).unwrap();
         let directory = self.path(&format!("writer-{name}"));
         write_directory(&directory, &issued, self.authority.bundle_pem()).unwrap();
         let tls = Tls::open_writer(&directory, self.clock.clone()).unwrap();
-        let tcp = TcpAccept::bind(FREE).await.unwrap();
+        let tcp = TcpAccept::bind(ANY_LOOPBACK_PORT).await.unwrap();
         let address = tcp.local_address().unwrap();
         let writer =
             FakeWriter::start_on(tls.accept(tcp), address, streams, ConnectionAge::default());
@@ -137,11 +137,11 @@ impl TestEnv {
 
     /// Publishes the configuration to the pod.
     pub(crate) fn publish(&self) {
-        self.publish_with(self.authority.bundle_pem());
+        self.publish_with_bundle(self.authority.bundle_pem());
     }
 
     /// Publishes the configuration with this bundle by switching a symlink, as the kubelet does.
-    pub(crate) fn publish_with(&self, bundle_pem: &str) {
+    pub(crate) fn publish_with_bundle(&self, bundle_pem: &str) {
         let directory = self.path("bootstrap");
         let version = format!("..{}", self.versions.fetch_add(1, Ordering::Relaxed));
         let files = directory.join(&version);
@@ -165,8 +165,8 @@ impl TestEnv {
             subscriptions: subscriptions.iter().map(|name| (*name).to_owned()).collect(),
             append: vec!["orders".to_owned()],
             app_port: None,
-            local: FREE,
-            ops: FREE,
+            local: ANY_LOOPBACK_PORT,
+            ops: ANY_LOOPBACK_PORT,
             readiness: Readiness::CaughtUp,
             bootstrap: self.path("bootstrap"),
             token: self.path("token"),
@@ -194,20 +194,20 @@ impl TestEnv {
     }
 
     /// Returns the certificate and the bundle in the pod's directory.
-    pub(crate) fn stored(&self) -> Option<(String, String)> {
+    pub(crate) fn read_identity_files(&self) -> Option<(String, String)> {
         let read = |name: &str| fs::read_to_string(self.path("identity").join(name)).ok();
         read("tls.crt").zip(read("ca.crt"))
     }
 
     /// Waits until the certificate and the bundle in the pod's directory satisfy the predicate.
-    pub(crate) async fn wait_for_stored(
+    pub(crate) async fn wait_for_identity_files(
         &self,
         what: &str,
         predicate: impl Fn(&str, &str) -> bool,
     ) -> (String, String) {
         let found = async {
             loop {
-                if let Some((certificate, bundle)) = self.stored()
+                if let Some((certificate, bundle)) = self.read_identity_files()
                     && predicate(&certificate, &bundle)
                 {
                     return (certificate, bundle);
@@ -230,9 +230,9 @@ pub(crate) struct IssuerState {
     /// The CA that signs certificates.
     pub(crate) authority: Arc<Authority>,
     /// The lifetime of issued certificates.
-    pub(crate) life: Duration,
+    pub(crate) lifetime: Duration,
     /// The number of requests per token.
-    pub(crate) requests_with: BTreeMap<String, usize>,
+    pub(crate) requests_by_token: BTreeMap<String, usize>,
     clock: Arc<TestClock>,
 }
 
@@ -240,13 +240,13 @@ pub(crate) struct IssuerState {
 struct Service(Arc<Mutex<IssuerState>>);
 
 /// A TLS listener that does not require client certificates.
-struct OpenAccept {
+struct AnonymousTlsAccept {
     tcp: TcpAccept,
     tls: TlsAcceptor,
 }
 
 #[tonic::async_trait]
-impl Accept for OpenAccept {
+impl Accept for AnonymousTlsAccept {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
         let stream = self.tls.accept(self.tcp.accept().await?).await?;
         Ok(AcceptedConnection::new(Box::new(stream), Peer::default()))
@@ -256,14 +256,16 @@ impl Accept for OpenAccept {
 impl FakeIssuer {
     /// Starts an issuer with the operator's identity and puts its address into the configuration.
     pub(crate) async fn start(world: &mut TestEnv) -> Self {
-        let issuer = Self::start_as(world, SpiffeId::operator(TRUST_DOMAIN).unwrap(), FREE).await;
+        let issuer =
+            Self::start_as(world, SpiffeId::operator(TRUST_DOMAIN).unwrap(), ANY_LOOPBACK_PORT)
+                .await;
         world.bootstrap.issuer = format!("localhost:{}", issuer.address.port());
         issuer
     }
 
     /// Starts an issuer with the given identity.
     pub(crate) async fn start_as(world: &TestEnv, identity: SpiffeId, address: SocketAddr) -> Self {
-        let wanted = wanted(identity, LeafUsage::ServerAndClient, 10 * DAY);
+        let wanted = certificate_request(identity, LeafUsage::ServerAndClient, 10 * DAY);
         let issued = world.authority.issue(&wanted, &*world.clock).unwrap();
         let chain = vec![CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
@@ -279,12 +281,12 @@ impl FakeIssuer {
         let address = tcp.local_address().unwrap();
         let state = Arc::new(Mutex::new(IssuerState {
             authority: Arc::clone(&world.authority),
-            life: DAY,
-            requests_with: BTreeMap::new(),
+            lifetime: DAY,
+            requests_by_token: BTreeMap::new(),
             clock: world.clock.clone(),
         }));
         let service = IssuerServer::new(Service(Arc::clone(&state)));
-        let accept = OpenAccept { tcp, tls: TlsAcceptor::from(Arc::new(tls)) };
+        let accept = AnonymousTlsAccept { tcp, tls: TlsAcceptor::from(Arc::new(tls)) };
         let mut server = JoinSet::new();
         server.spawn(async move {
             let serving = net::server().add_service(service);
@@ -297,12 +299,12 @@ impl FakeIssuer {
         change(&mut self.state.lock().unwrap());
     }
 
-    pub(crate) fn requests_with(&self, token: &str) -> usize {
-        self.state.lock().unwrap().requests_with.get(token).copied().unwrap_or(0)
+    pub(crate) fn request_count(&self, token: &str) -> usize {
+        self.state.lock().unwrap().requests_by_token.get(token).copied().unwrap_or(0)
     }
 
     pub(crate) async fn wait_for_requests(&self, token: &str, times: usize) {
-        eventually(token, async || self.requests_with(token) >= times).await;
+        eventually(token, async || self.request_count(token) >= times).await;
     }
 
     pub(crate) async fn stop(mut self) {
@@ -318,11 +320,11 @@ impl Issuer for Service {
     ) -> Result<Response<pb::IssueResponse>, Status> {
         let pb::IssueRequest { token, csr_pem } = request.into_inner();
         let mut state = self.0.lock().unwrap();
-        *state.requests_with.entry(token.clone()).or_default() += 1;
+        *state.requests_by_token.entry(token.clone()).or_default() += 1;
         if token != TOKEN {
             return Err(Status::unauthenticated("the token is not for this issuer"));
         }
-        let wanted = wanted(projector(), LeafUsage::Client, state.life);
+        let wanted = certificate_request(pod_identity(), LeafUsage::Client, state.lifetime);
         let issued = state
             .authority
             .issue_csr(&csr_pem, &wanted, &*state.clock)

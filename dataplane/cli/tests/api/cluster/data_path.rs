@@ -33,19 +33,19 @@ use tonic::{Response, Status};
 use super::TestCluster;
 use crate::harness::DevProcess;
 
-const SYSTEM: &str = "pyramid-system";
-const NODE: &str = "here";
-const WRITER: &str = "default-writer-0.default-writer-peers.pyramid-system.svc";
-const ISSUER: &str = "pyramid-operator.pyramid-system.svc";
+const SYSTEM_NAMESPACE: &str = "pyramid-system";
+const NODE_NAME: &str = "here";
+const WRITER_HOST: &str = "default-writer-0.default-writer-peers.pyramid-system.svc";
+const ISSUER_HOST: &str = "pyramid-operator.pyramid-system.svc";
 const DAY: Duration = Duration::from_secs(86_400);
 
-pub(super) struct DataPath {
+pub(super) struct DataPathFixture {
     _dev: DevProcess,
-    _kubelet: Kubelet,
+    _kubelet: FakeKubelet,
     _issuer: JoinSet<()>,
 }
 
-impl DataPath {
+impl DataPathFixture {
     /// Sets up the stream `orders` for the `default` service account of the test's namespace.
     pub(super) async fn open(cluster: &TestCluster) -> Self {
         let dev = DevProcess::start();
@@ -55,12 +55,12 @@ impl DataPath {
         let account = format!("spiffe://{trust_domain}/ns/{}/sa/default", cluster.namespace);
         let stream = format!("{}/orders", cluster.namespace);
         dev.run(["stream", "create", &stream, "--append", &account, "--read", &account]).ok();
-        reissue_for_host(&authority, &tls.join("writer"), WRITER);
+        reissue_for_host(&authority, &tls.join("writer"), WRITER_HOST);
         let all = format!("{}/*", cluster.namespace);
         let bootstrap = json!({
             "trustDomain": trust_domain,
-            "issuer": format!("{ISSUER}:8443"),
-            "writers": {"pyramid-system/default": {"replicas": [format!("{WRITER}:7400")]}},
+            "issuer": format!("{ISSUER_HOST}:8443"),
+            "writers": {"pyramid-system/default": {"replicas": [format!("{WRITER_HOST}:7400")]}},
             "streams": {all: "pyramid-system/default"},
         });
         let data =
@@ -69,7 +69,7 @@ impl DataPath {
         create::<ConfigMap>(cluster, cluster.namespace, map).await;
 
         let operator = tls.join("issuer");
-        issue(&authority, &operator, SpiffeId::operator(&trust_domain).unwrap(), ISSUER);
+        issue(&authority, &operator, SpiffeId::operator(&trust_domain).unwrap(), ISSUER_HOST);
         let operator = Tls::open(&operator, Arc::new(SystemClock)).unwrap();
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
         let address = tcp.local_address().unwrap();
@@ -80,9 +80,10 @@ impl DataPath {
             net::server().add_service(service).serve_with_incoming(incoming).await.unwrap();
         });
         let writer: SocketAddr = dev.ready["writer"].as_str().unwrap().parse().unwrap();
-        let kubelet = Kubelet::start(&operator, HashMap::from([(7400, writer), (8443, address)]));
+        let kubelet =
+            FakeKubelet::start(&operator, HashMap::from([(7400, writer), (8443, address)]));
         let kubelet = kubelet.await;
-        node(cluster, kubelet.port).await;
+        create_node(cluster, kubelet.port).await;
         Self { _dev: dev, _kubelet: kubelet, _issuer: issuer }
     }
 }
@@ -106,31 +107,32 @@ fn issue(authority: &Authority, directory: &Path, identity: SpiffeId, host: &str
 }
 
 /// Creates a node with the Writer and operator Pods.
-async fn node(cluster: &TestCluster, kubelet_port: u16) {
+async fn create_node(cluster: &TestCluster, kubelet_port: u16) {
     let nodes: Api<Node> = Api::all(cluster.client.clone());
-    let node_object = serde_json::from_value(json!({"metadata": {"name": NODE}})).unwrap();
+    let node_object = serde_json::from_value(json!({"metadata": {"name": NODE_NAME}})).unwrap();
     nodes.create(&PostParams::default(), &node_object).await.unwrap();
     let status = Patch::Merge(json!({"status": {
         "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}},
     }}));
-    nodes.patch_status(NODE, &PatchParams::default(), &status).await.unwrap();
+    nodes.patch_status(NODE_NAME, &PatchParams::default(), &status).await.unwrap();
     let namespaces: Api<Namespace> = Api::all(cluster.client.clone());
-    let system = serde_json::from_value(json!({"metadata": {"name": SYSTEM}})).unwrap();
+    let system = serde_json::from_value(json!({"metadata": {"name": SYSTEM_NAMESPACE}})).unwrap();
     namespaces.create(&PostParams::default(), &system).await.unwrap();
-    create::<ServiceAccount>(cluster, SYSTEM, json!({"metadata": {"name": "default"}})).await;
+    create::<ServiceAccount>(cluster, SYSTEM_NAMESPACE, json!({"metadata": {"name": "default"}}))
+        .await;
     for (name, program) in
         [("default-writer-0", "pyramid-writer"), ("pyramid-operator-1", "pyramid-operator")]
     {
         let pod = json!({
             "metadata": {"name": name, "labels": {"app.kubernetes.io/name": program}},
-            "spec": {"nodeName": NODE, "containers": [{"name": program, "image": "none"}]},
+            "spec": {"nodeName": NODE_NAME, "containers": [{"name": program, "image": "none"}]},
         });
-        create::<Pod>(cluster, SYSTEM, pod).await;
+        create::<Pod>(cluster, SYSTEM_NAMESPACE, pod).await;
         let ready =
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         let status = Patch::Merge(json!({"status": ready}));
-        let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), SYSTEM);
+        let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), SYSTEM_NAMESPACE);
         pods.patch_status(name, &PatchParams::default(), &status).await.unwrap();
     }
 }
@@ -186,7 +188,7 @@ impl Issuer for FakeIssuer {
 }
 
 /// Returns the path of the key that the CLI has cached.
-pub(super) fn key(cache: &Path) -> PathBuf {
+pub(super) fn cached_key_path(cache: &Path) -> PathBuf {
     let certificates = cache.join("pyramid/certificates");
     let cluster = std::fs::read_dir(certificates).unwrap().next().unwrap().unwrap().path();
     cluster.join("ns/shop/sa/default/tls.key")
@@ -196,12 +198,12 @@ pub(super) fn key(cache: &Path) -> PathBuf {
 const CHANNELS: [u8; 2] = [0, 1];
 
 /// A fake kubelet that only forwards Pod ports to ports on localhost.
-struct Kubelet {
+struct FakeKubelet {
     port: u16,
     _tasks: JoinSet<()>,
 }
 
-impl Kubelet {
+impl FakeKubelet {
     /// `ports` maps Pod ports to local addresses.
     async fn start(tls: &Tls, ports: HashMap<u16, SocketAddr>) -> Self {
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();

@@ -11,13 +11,13 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
-use super::{HEALED_WITHIN, ScheduledAction, SimEnv};
+use super::{HEALED_REQUEST_TIMEOUT, ScheduledAction, SimEnv};
 use crate::simulation::admin::{self, ORDERS, POLL_INTERVAL};
 use crate::simulation::machine::Crash;
 use crate::simulation::network::Host;
 
 /// The maximum duration of a pause, a stall or a network fault. It allows for several elections.
-const FAULT_MAX: Duration = Duration::from_secs(5);
+const FAULT_DURATION_MAX: Duration = Duration::from_secs(5);
 
 /// The steady producer's delay between appends.
 const STEADY_INTERVAL: Duration = Duration::from_millis(400);
@@ -28,7 +28,7 @@ impl SimEnv {
     pub(super) fn start_steady_producer(&mut self) -> anyhow::Result<()> {
         let timeout = append::Options::default().timeout;
         let client = Client::new(connection::Options {
-            connect: self.network.from(Host::Clients),
+            connect: self.network.connector(Host::Clients),
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             call_timeout: timeout,
             ..connection::Options::tcp(self.writer.addresses())
@@ -62,12 +62,12 @@ impl SimEnv {
 
     pub(super) fn pause(&mut self, index: usize) {
         self.writer[index].set_paused(true);
-        self.schedule(FAULT_MAX, ScheduledAction::Resume(index));
+        self.schedule(FAULT_DURATION_MAX, ScheduledAction::Resume(index));
     }
 
     pub(super) fn stall_disk(&mut self, index: usize) {
         self.writer[index].disk.set_stalled(true);
-        self.schedule(FAULT_MAX, ScheduledAction::Resume(index));
+        self.schedule(FAULT_DURATION_MAX, ScheduledAction::Resume(index));
     }
 
     /// Cuts a replica off from some or all of the others. With five, it may keep one companion that
@@ -83,30 +83,30 @@ impl SimEnv {
         let near = (0..replicas).filter(|one| *one == index || is_complete && !far.contains(one));
         for near in near {
             far.iter()
-                .for_each(|far| self.network.separate(Host::Writer(near), Host::Writer(*far)));
+                .for_each(|far| self.network.partition(Host::Writer(near), Host::Writer(*far)));
         }
         if self.rng.random() {
             for client in (0..self.plan.pods).map(Host::Pusher).chain([Host::Clients]) {
-                self.network.separate(Host::Writer(index), client);
+                self.network.partition(Host::Writer(index), client);
             }
         }
-        self.schedule(FAULT_MAX, ScheduledAction::HealNetwork);
+        self.schedule(FAULT_DURATION_MAX, ScheduledAction::HealNetwork);
     }
 
-    pub(super) fn lose_one_way(&mut self, index: usize) {
+    pub(super) fn drop_one_way(&mut self, index: usize) {
         let is_outgoing = self.rng.random();
         for other in self.pick_others(index, self.plan.replicas - 1) {
             let (from, to) = if is_outgoing { (index, other) } else { (other, index) };
             self.network.block(Host::Writer(from), Host::Writer(to));
         }
-        self.schedule(FAULT_MAX, ScheduledAction::HealNetwork);
+        self.schedule(FAULT_DURATION_MAX, ScheduledAction::HealNetwork);
     }
 
     /// Routes the Raft address of another replica to this one.
     pub(super) fn misroute(&mut self, index: usize) {
         let other = self.pick_others(index, 1)[0];
         self.writer.route_raft(other, index);
-        self.schedule(FAULT_MAX, ScheduledAction::RestoreAddress(other));
+        self.schedule(FAULT_DURATION_MAX, ScheduledAction::RestoreAddress(other));
     }
 
     /// Requests a leadership transfer to a random replica, even to one that is down. Returns
@@ -126,8 +126,8 @@ impl SimEnv {
             return Ok(());
         }
         let leader = self.writer.leader().context("the Writer has no leader")?;
-        self.load.allowance.add_permits(self.plan.records_per_step);
-        let time = self.up_to(POLL_INTERVAL / 10);
+        self.load.record_permits.add_permits(self.plan.records_per_step);
+        let time = self.random_duration(POLL_INTERVAL / 10);
         self.advance(time).await?;
         self.writer[leader].crash(Crash::PowerCut);
         self.wait_for("another replica leads", |world| world.leader_changes() > 0).await?;
@@ -143,17 +143,17 @@ impl SimEnv {
         let from = self.writer.leader().context("the Writer has no leader")?;
         let network = self.network.clone();
         let transfer = admin::transfer(&network, from, index);
-        self.run_until(HEALED_WITHIN, "the leadership is transferred", transfer).await
+        self.run_until(HEALED_REQUEST_TIMEOUT, "the leadership is transferred", transfer).await
     }
 
     /// Waits until all replicas are up and have applied the leader's whole log.
     pub(super) async fn converge(&mut self) -> anyhow::Result<()> {
-        let is_stable = |world: &Self| world.due.is_empty() && world.writer.has_converged();
+        let is_stable = |world: &Self| world.scheduled.is_empty() && world.writer.has_converged();
         self.wait_for("the replicas converge", is_stable).await
     }
 
     async fn wait_for(&mut self, what: &str, is_met: impl Fn(&Self) -> bool) -> anyhow::Result<()> {
-        let end = Instant::now() + HEALED_WITHIN;
+        let end = Instant::now() + HEALED_REQUEST_TIMEOUT;
         while !is_met(self) {
             ensure!(Instant::now() < end, "{what}: timed out{}", self.writer.describe());
             self.advance(POLL_INTERVAL / 3).await?;

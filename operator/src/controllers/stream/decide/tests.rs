@@ -7,7 +7,7 @@ use super::*;
 use crate::controllers::cache::declarations::{DeclarationState, StreamStats};
 use crate::writer_client::AdminError;
 
-const WRITER: &str = "
+const WRITER_YAML: &str = "
 metadata: {name: w, namespace: pyramid-system}
 spec: {objectStorage: {bucket: abc}, allowedStreams: {from: All}}
 status:
@@ -15,7 +15,7 @@ status:
   leader: w-writer-0
   members: [{name: w-writer-0, id: '1'}]";
 
-const BOUND: &str = "writerRef: {name: w, namespace: pyramid-system}";
+const BOUND_SPEC: &str = "writerRef: {name: w, namespace: pyramid-system}";
 
 fn stream(metadata: &str, spec: &str, status: &str) -> Stream {
     let yaml = format!(
@@ -47,7 +47,7 @@ struct Fixture {
 impl Fixture {
     fn new(lookup: DeclarationLookup) -> Self {
         Self {
-            writers: vec![writer(WRITER)],
+            writers: vec![writer(WRITER_YAML)],
             availability: Availability::Up,
             settings: DefaultWriter::default(),
             lookup,
@@ -79,8 +79,8 @@ impl Fixture {
     }
 }
 
-fn bootstrapped() -> WriterTarget {
-    WriterTarget::of(&writer(WRITER)).unwrap()
+fn writer_target() -> WriterTarget {
+    WriterTarget::from_writer(&writer(WRITER_YAML)).unwrap()
 }
 
 fn object(uid: &str, generation: u64) -> pb::ObjectRef {
@@ -98,18 +98,19 @@ fn declaration() -> pb::PutStream {
     }
 }
 
-fn declared(uid: &str, generation: u64, closed: bool) -> DeclarationLookup {
+fn declared_lookup(uid: &str, generation: u64, closed: bool) -> DeclarationLookup {
     let wanted = DesiredState::stream(&declaration());
     let info = Some(StreamStats { closed, ..StreamStats::default() });
-    let declared = Declaration { object: object(uid, generation), ..wanted.declared(7, info) };
-    DeclarationLookup::Done(DeclarationState { declared: Some(declared), put: None })
+    let declared =
+        Declaration { object: object(uid, generation), ..wanted.to_declaration(7, info) };
+    DeclarationLookup::Done(DeclarationState { declared: Some(declared), last_sent: None })
 }
 
-fn nothing() -> DeclarationLookup {
+fn empty_lookup() -> DeclarationLookup {
     DeclarationLookup::Done(DeclarationState::default())
 }
 
-fn unreachable() -> DeclarationLookup {
+fn failed_lookup() -> DeclarationLookup {
     DeclarationLookup::Failed(AdminError::Unreachable {
         address: "w:1".into(),
         message: "gone".into(),
@@ -124,7 +125,7 @@ fn summary(decision: &StreamDecision) -> Vec<(&'static str, &'static str, &'stat
 #[test]
 fn new_stream_is_bound_declared_and_ready() {
     let mut fixture = Fixture::new(DeclarationLookup::Pending);
-    let default = WRITER.replace(
+    let default = WRITER_YAML.replace(
         "pyramid-system}\nspec",
         "pyramid-system, annotations: {pyramid.dev/is-default-writer: 'true'}}\nspec",
     );
@@ -135,17 +136,17 @@ fn new_stream_is_bound_declared_and_ready() {
     let unknown = |r#type| (r#type, "Unknown", "Pending");
     assert_eq!(summary(&bare), [unknown("Ready"), unknown("Accepted"), unknown("Programmed")]);
 
-    let bound = stream("", BOUND, "");
+    let bound = stream("", BOUND_SPEC, "");
     let accepted = ("Accepted", "True", "Accepted");
     let looking_up = fixture.decide(&bound);
-    assert_eq!(looking_up.step, StreamAction::LookUp(bootstrapped()));
+    assert_eq!(looking_up.step, StreamAction::LookUp(writer_target()));
     assert_eq!(summary(&looking_up), [unknown("Ready"), accepted, unknown("Programmed")]);
 
-    let absent = Fixture::new(nothing()).decide(&bound);
+    let absent = Fixture::new(empty_lookup()).decide(&bound);
     let put = declaration();
-    assert_eq!(absent.step, StreamAction::Put { writer: bootstrapped(), put, is_drift: false });
+    assert_eq!(absent.step, StreamAction::Put { writer: writer_target(), put, is_drift: false });
 
-    let done = Fixture::new(declared("mine", 2, false)).decide(&bound);
+    let done = Fixture::new(declared_lookup("mine", 2, false)).decide(&bound);
     let text = "Stored as stream 7 in Writer pyramid-system/w";
     let expected = StreamDecision {
         step: StreamAction::Idle,
@@ -166,9 +167,9 @@ fn new_stream_is_bound_declared_and_ready() {
 
 #[test]
 fn ready_requires_a_bootstrap_entry() {
-    let mut fixture = Fixture::new(declared("mine", 2, false));
+    let mut fixture = Fixture::new(declared_lookup("mine", 2, false));
     fixture.is_in_bootstrap = false;
-    let decision = fixture.decide(&stream("", BOUND, ""));
+    let decision = fixture.decide(&stream("", BOUND_SPEC, ""));
     assert_eq!(
         summary(&decision),
         [
@@ -178,14 +179,14 @@ fn ready_requires_a_bootstrap_entry() {
         ]
     );
     fixture.is_bootstrap_full = true;
-    let decision = fixture.decide(&stream("", BOUND, ""));
+    let decision = fixture.decide(&stream("", BOUND_SPEC, ""));
     assert_eq!(summary(&decision)[0], ("Ready", "False", "BootstrapFull"));
     assert_eq!(summary(&decision)[3], ("Stalled", "True", "BootstrapFull"));
 }
 
 #[test]
 fn writer_outage_affects_ready_but_not_programmed() {
-    let bound = stream("", BOUND, "");
+    let bound = stream("", BOUND_SPEC, "");
     let ready_of = |availability: Availability, lookup: DeclarationLookup| {
         let mut fixture = Fixture::new(lookup);
         fixture.availability = availability;
@@ -197,7 +198,7 @@ fn writer_outage_affects_ready_but_not_programmed() {
     let accepted = (True, "Accepted");
     let programmed = (True, "Programmed");
     let not_ready = (False, "WriterNotReady");
-    let declared = || declared("mine", 2, false);
+    let declared = || declared_lookup("mine", 2, false);
     assert_eq!(
         ready_of(down(), declared()),
         ("Writer a/w is down".to_owned(), vec![not_ready, accepted, programmed])
@@ -205,48 +206,51 @@ fn writer_outage_affects_ready_but_not_programmed() {
     let restarting = ready_of(Availability::Restarting(Duration::from_secs(1)), declared());
     assert_eq!(restarting.1, [(True, "Ready"), accepted, programmed]);
     let no_response = (Unknown, "AdminUnreachable");
-    assert_eq!(ready_of(down(), unreachable()).1, [not_ready, accepted, no_response]);
+    assert_eq!(ready_of(down(), failed_lookup()).1, [not_ready, accepted, no_response]);
     let refused = DeclarationLookup::Failed(AdminError::Invalid { message: "no".into() });
     assert_eq!(ready_of(down(), refused).1[0], (False, "RejectedByWriter"));
 }
 
 #[test]
 fn mismatch_is_redeclared_and_drift_is_detected() {
-    let bound = stream("", BOUND, "");
-    for lookup in [declared("mine", 1, false), declared("other", 2, false), nothing()] {
+    let bound = stream("", BOUND_SPEC, "");
+    for lookup in
+        [declared_lookup("mine", 1, false), declared_lookup("other", 2, false), empty_lookup()]
+    {
         let step = Fixture::new(lookup.clone()).decide(&bound).step;
         assert!(matches!(step, StreamAction::Put { is_drift: false, .. }), "{step:?}");
         let DeclarationLookup::Done(known) = lookup else { panic!("expected a completed lookup") };
         let put = Some(DesiredState::stream(&declaration()));
-        let step = Fixture::new(DeclarationLookup::Done(DeclarationState { put, ..known }))
-            .decide(&bound)
-            .step;
+        let step =
+            Fixture::new(DeclarationLookup::Done(DeclarationState { last_sent: put, ..known }))
+                .decide(&bound)
+                .step;
         assert!(matches!(step, StreamAction::Put { is_drift: true, .. }), "{step:?}");
     }
 }
 
 #[test]
 fn recreated_stream_is_reopened_and_reattached() {
-    let bound = stream("", BOUND, "");
-    let closed = Fixture::new(declared("mine", 2, true)).decide(&bound);
-    assert_eq!(closed.step, StreamAction::Open { writer: bootstrapped(), stream_id: 7 });
-    let mut fixture = Fixture::new(declared("mine", 2, false));
+    let bound = stream("", BOUND_SPEC, "");
+    let closed = Fixture::new(declared_lookup("mine", 2, true)).decide(&bound);
+    assert_eq!(closed.step, StreamAction::Open { writer: writer_target(), stream_id: 7 });
+    let mut fixture = Fixture::new(declared_lookup("mine", 2, false));
     fixture.is_reattached = true;
     assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Reattached"));
     let later = stream(
         "",
-        BOUND,
+        BOUND_SPEC,
         "conditions: [{type: Programmed, status: 'True', reason: Reattached, message: '',
             lastTransitionTime: '2030-01-01T00:00:00Z'}]",
     );
-    let fixture = Fixture::new(declared("mine", 2, false));
+    let fixture = Fixture::new(declared_lookup("mine", 2, false));
     assert_eq!(summary(&fixture.decide(&later))[2], ("Programmed", "True", "Reattached"));
     assert_eq!(summary(&fixture.decide(&bound))[2], ("Programmed", "True", "Programmed"));
 }
 
 #[test]
 fn unusable_writers_have_distinct_reasons() {
-    let bound = stream("", BOUND, "");
+    let bound = stream("", BOUND_SPEC, "");
     let with = |writers: Vec<Arc<Writer>>| {
         let mut fixture = Fixture::new(DeclarationLookup::Pending);
         fixture.writers = writers;
@@ -259,37 +263,39 @@ fn unusable_writers_have_distinct_reasons() {
         (all[0].2, stalled, decision.step)
     };
     assert_eq!(with(Vec::new()), ("WriterNotFound", false, StreamAction::Idle));
-    let closed = WRITER.replace("from: All", "from: Same");
-    let looking_up = StreamAction::LookUp(bootstrapped());
+    let closed = WRITER_YAML.replace("from: All", "from: Same");
+    let looking_up = StreamAction::LookUp(writer_target());
     assert_eq!(with(vec![writer(&closed)]), ("NotAllowedByWriter", true, looking_up));
-    let empty = WRITER.replace("[{name: w-writer-0, id: '1'}]", "[]");
+    let empty = WRITER_YAML.replace("[{name: w-writer-0, id: '1'}]", "[]");
     assert_eq!(with(vec![writer(&empty)]), ("WriterNotReady", false, StreamAction::Idle));
-    let deleting = WRITER.replace(
+    let deleting = WRITER_YAML.replace(
         "pyramid-system}\nspec",
         "pyramid-system, deletionTimestamp: '2030-01-01T00:00:00Z'}\nspec",
     );
     assert_eq!(with(vec![writer(&deleting)]), ("WriterNotReady", false, StreamAction::Idle));
-    let pending = with(vec![writer(WRITER)]);
-    assert_eq!(pending, ("Pending", false, StreamAction::LookUp(bootstrapped())));
+    let pending = with(vec![writer(WRITER_YAML)]);
+    assert_eq!(pending, ("Pending", false, StreamAction::LookUp(writer_target())));
 }
 
 #[test]
 fn disallowed_stream_is_closed() {
-    let bound = stream("", BOUND, "");
+    let bound = stream("", BOUND_SPEC, "");
     let step = |lookup: DeclarationLookup| {
         let mut fixture = Fixture::new(lookup);
-        fixture.writers = vec![writer(&WRITER.replace("from: All", "from: Same"))];
+        fixture.writers = vec![writer(&WRITER_YAML.replace("from: All", "from: Same"))];
         let decision = fixture.decide(&bound);
         assert_eq!(summary(&decision)[1], ("Accepted", "False", "NotAllowedByWriter"));
         decision.step
     };
-    let close = StreamAction::Close { writer: bootstrapped(), stream_id: 7 };
-    assert_eq!(step(declared("mine", 2, false)), close);
-    assert_eq!(step(declared(RECOVERED_UID, 0, false)), close);
-    for idle in [declared("mine", 2, true), declared("other", 2, false), nothing()] {
+    let close = StreamAction::Close { writer: writer_target(), stream_id: 7 };
+    assert_eq!(step(declared_lookup("mine", 2, false)), close);
+    assert_eq!(step(declared_lookup(RECOVERED_UID, 0, false)), close);
+    for idle in
+        [declared_lookup("mine", 2, true), declared_lookup("other", 2, false), empty_lookup()]
+    {
         assert_eq!(step(idle), StreamAction::Idle);
     }
-    assert_eq!(step(unreachable()), StreamAction::Retry);
+    assert_eq!(step(failed_lookup()), StreamAction::Retry);
 }
 
 #[test]
@@ -320,8 +326,8 @@ fn missing_default_writer_message_has_advice() {
 
 #[test]
 fn rejection_stalls_and_timeout_is_unknown() {
-    let bound = stream("", BOUND, "");
-    let no_response = Fixture::new(unreachable()).decide(&bound);
+    let bound = stream("", BOUND_SPEC, "");
+    let no_response = Fixture::new(failed_lookup()).decide(&bound);
     assert_eq!(no_response.step, StreamAction::Retry);
     assert_eq!(
         summary(&no_response),
@@ -370,45 +376,52 @@ fn missing_bucket_stalls_with_a_helm_command() {
 
 #[test]
 fn finalizer_follows_the_deletion_policy() {
-    let fixture = Fixture::new(nothing());
+    let fixture = Fixture::new(empty_lookup());
     let finalizer = ", finalizers: [pyramid.dev/purge-stream]";
     let delete = "deletionPolicy: Delete";
     assert_eq!(fixture.decide(&stream("", delete, "")).step, StreamAction::AddFinalizer);
-    assert_eq!(fixture.decide(&stream(finalizer, BOUND, "")).step, StreamAction::RemoveFinalizer);
-    let both = stream(finalizer, &format!("{delete}, {BOUND}"), "");
+    assert_eq!(
+        fixture.decide(&stream(finalizer, BOUND_SPEC, "")).step,
+        StreamAction::RemoveFinalizer
+    );
+    let both = stream(finalizer, &format!("{delete}, {BOUND_SPEC}"), "");
     assert!(matches!(fixture.decide(&both).step, StreamAction::Put { .. }));
-    let mut terminating = Fixture::new(nothing());
+    let mut terminating = Fixture::new(empty_lookup());
     terminating.is_terminating = true;
     assert_eq!(terminating.decide(&stream("", delete, "")).step, StreamAction::AddFinalizer);
 }
 
-const DELETING: &str =
+const DELETION_METADATA: &str =
     ", deletionTimestamp: '2030-01-01T00:00:00Z', finalizers: [pyramid.dev/purge-stream]";
 
-fn deleting(more: &str, status: &str) -> Stream {
-    stream(&format!("{DELETING} {more}"), &format!("deletionPolicy: Delete, {BOUND}"), status)
+fn terminating_stream(more: &str, status: &str) -> Stream {
+    stream(
+        &format!("{DELETION_METADATA} {more}"),
+        &format!("deletionPolicy: Delete, {BOUND_SPEC}"),
+        status,
+    )
 }
 
 #[test]
 fn deleted_stream_is_purged_until_empty() {
     let mut fixture = Fixture::new(DeclarationLookup::Pending);
-    let stream = deleting("", "streamID: '7'");
-    assert_eq!(fixture.decide(&stream).step, StreamAction::LookUp(bootstrapped()));
-    fixture.lookup = declared("mine", 1, false);
+    let stream = terminating_stream("", "streamID: '7'");
+    assert_eq!(fixture.decide(&stream).step, StreamAction::LookUp(writer_target()));
+    fixture.lookup = declared_lookup("mine", 1, false);
     let purge = fixture.decide(&stream);
-    assert_eq!(purge.step, StreamAction::Purge { writer: bootstrapped(), stream_id: 7 });
+    assert_eq!(purge.step, StreamAction::Purge { writer: writer_target(), stream_id: 7 });
     assert!(summary(&purge).contains(&("Deleting", "True", "PurgePending")));
     // The Writer has dropped the stream, but its objects are still in the bucket.
-    fixture.lookup = nothing();
+    fixture.lookup = empty_lookup();
     assert_eq!(
         fixture.decide(&stream).step,
-        StreamAction::Purge { writer: bootstrapped(), stream_id: 7 }
+        StreamAction::Purge { writer: writer_target(), stream_id: 7 }
     );
     fixture.objects_left = Some(1);
     assert_eq!(fixture.decide(&stream).step, StreamAction::Requeue);
     fixture.objects_left = Some(0);
     assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
-    fixture.lookup = unreachable();
+    fixture.lookup = failed_lookup();
     let no_response = fixture.decide(&stream);
     assert_eq!(no_response.step, StreamAction::Retry);
     assert!(summary(&no_response).contains(&("Deleting", "True", "WriterUnreachable")));
@@ -416,58 +429,61 @@ fn deleted_stream_is_purged_until_empty() {
 
 #[test]
 fn deletion_skips_an_impossible_or_forced_purge() {
-    let known = || declared("mine", 2, false);
+    let known = || declared_lookup("mine", 2, false);
     let step = |change: &dyn Fn(&mut Fixture), stream: &Stream| {
         let mut fixture = Fixture::new(known());
         change(&mut fixture);
         fixture.decide(stream).step
     };
     let keep = |_: &mut Fixture| {};
-    assert!(matches!(step(&keep, &deleting("", "")), StreamAction::Purge { .. }));
-    let forced = deleting(", annotations: {pyramid.dev/force-delete: 'true'}", "");
+    assert!(matches!(step(&keep, &terminating_stream("", "")), StreamAction::Purge { .. }));
+    let forced = terminating_stream(", annotations: {pyramid.dev/force-delete: 'true'}", "");
     assert_eq!(step(&keep, &forced), StreamAction::RemoveFinalizer);
-    let not_forced = deleting(", annotations: {pyramid.dev/force-delete: 'false'}", "");
+    let not_forced = terminating_stream(", annotations: {pyramid.dev/force-delete: 'false'}", "");
     assert!(matches!(step(&keep, &not_forced), StreamAction::Purge { .. }));
     let name = WriterName { namespace: "pyramid-system".into(), name: "w".into() };
-    let gone = step(&|fixture| fixture.writers.clear(), &deleting("", ""));
-    assert_eq!(gone, StreamAction::ReleaseWithout(name));
-    assert_eq!(step(&keep, &stream(DELETING, BOUND, "")), StreamAction::RemoveFinalizer);
+    let gone = step(&|fixture| fixture.writers.clear(), &terminating_stream("", ""));
+    assert_eq!(gone, StreamAction::ReleaseIfWriterDeleted(name));
     assert_eq!(
-        step(&keep, &stream(DELETING, "deletionPolicy: Delete", "")),
+        step(&keep, &stream(DELETION_METADATA, BOUND_SPEC, "")),
+        StreamAction::RemoveFinalizer
+    );
+    assert_eq!(
+        step(&keep, &stream(DELETION_METADATA, "deletionPolicy: Delete", "")),
         StreamAction::RemoveFinalizer
     );
     let no_finalizer = ", deletionTimestamp: '2030-01-01T00:00:00Z'";
-    assert_eq!(step(&keep, &stream(no_finalizer, BOUND, "")), StreamAction::Idle);
+    assert_eq!(step(&keep, &stream(no_finalizer, BOUND_SPEC, "")), StreamAction::Idle);
 }
 
 #[test]
 fn terminating_namespace_waits_only_for_the_call() {
-    let stream = deleting("", "streamID: '7'");
-    let mut fixture = Fixture::new(declared("mine", 2, false));
+    let stream = terminating_stream("", "streamID: '7'");
+    let mut fixture = Fixture::new(declared_lookup("mine", 2, false));
     fixture.is_terminating = true;
     assert_eq!(
         fixture.decide(&stream).step,
-        StreamAction::Purge { writer: bootstrapped(), stream_id: 7 }
+        StreamAction::Purge { writer: writer_target(), stream_id: 7 }
     );
-    fixture.lookup = unreachable();
+    fixture.lookup = failed_lookup();
     assert_eq!(fixture.decide(&stream).step, StreamAction::Retry);
-    fixture.lookup = nothing();
+    fixture.lookup = empty_lookup();
     fixture.objects_left = Some(9);
     assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
 }
 
 #[test]
 fn adoption_across_namespaces_needs_approval() {
-    let bound = stream("", BOUND, "");
-    let mut fixture = Fixture::new(declared("other", 2, false));
+    let bound = stream("", BOUND_SPEC, "");
+    let mut fixture = Fixture::new(declared_lookup("other", 2, false));
     fixture.namespace_uid = None;
     assert_eq!(fixture.decide(&bound).step, StreamAction::ReadNamespace);
     fixture.namespace_uid = Some("new");
     assert_eq!(
         fixture.decide(&bound).step,
-        StreamAction::Close { writer: bootstrapped(), stream_id: 7 }
+        StreamAction::Close { writer: writer_target(), stream_id: 7 }
     );
-    fixture.lookup = declared("other", 2, true);
+    fixture.lookup = declared_lookup("other", 2, true);
     let refused = fixture.decide(&bound);
     assert_eq!((refused.step.clone(), refused.stream_id), (StreamAction::Idle, None));
     assert_eq!(summary(&refused)[1], ("Accepted", "False", "NamespaceReplaced"));
@@ -476,7 +492,7 @@ fn adoption_across_namespaces_needs_approval() {
     let commands = ["w -n pyramid-system", "approved-namespaces=new", "purge-streams=7"];
     assert!(commands.iter().all(|command| text.contains(command)), "{text}");
 
-    let approving = WRITER.replace(
+    let approving = WRITER_YAML.replace(
         "pyramid-system}\nspec",
         "pyramid-system, annotations: {pyramid.dev/approved-namespaces: 'old new'}}\nspec",
     );
@@ -489,9 +505,9 @@ fn adoption_across_namespaces_needs_approval() {
 
 #[test]
 fn recovered_records_are_adopted_without_approval() {
-    let mut fixture = Fixture::new(declared(RECOVERED_UID, 0, true));
+    let mut fixture = Fixture::new(declared_lookup(RECOVERED_UID, 0, true));
     fixture.namespace_uid = Some("new");
-    let StreamAction::Put { put, .. } = fixture.decide(&stream("", BOUND, "")).step else {
+    let StreamAction::Put { put, .. } = fixture.decide(&stream("", BOUND_SPEC, "")).step else {
         panic!("expected StreamAction::Put")
     };
     assert_eq!(put.object.unwrap().namespace_uid, "new");
@@ -499,14 +515,14 @@ fn recovered_records_are_adopted_without_approval() {
 
 #[test]
 fn records_of_another_stream_are_never_purged() {
-    let stream = deleting("", "streamID: '7'");
+    let stream = terminating_stream("", "streamID: '7'");
     assert!(matches!(
-        Fixture::new(declared("mine", 2, false)).decide(&stream).step,
+        Fixture::new(declared_lookup("mine", 2, false)).decide(&stream).step,
         StreamAction::Purge { .. }
     ));
-    let others = Fixture::new(declared("other", 2, false)).decide(&stream);
+    let others = Fixture::new(declared_lookup("other", 2, false)).decide(&stream);
     assert_eq!(others.step, StreamAction::RemoveFinalizer);
-    let never = Fixture::new(nothing()).decide(&deleting("", ""));
+    let never = Fixture::new(empty_lookup()).decide(&terminating_stream("", ""));
     assert_eq!(never.step, StreamAction::RemoveFinalizer);
 }
 
@@ -515,17 +531,17 @@ mod any_state {
 
     use super::*;
 
-    fn lookup() -> impl Strategy<Value = DeclarationLookup> {
+    fn arbitrary_lookup() -> impl Strategy<Value = DeclarationLookup> {
         prop_oneof![
             Just(DeclarationLookup::Pending),
-            Just(nothing()),
-            Just(unreachable()),
+            Just(empty_lookup()),
+            Just(failed_lookup()),
             Just(DeclarationLookup::Failed(AdminError::Unavailable {
                 message: "later".into(),
                 retry_after: Duration::ZERO
             })),
             ("(mine|other)", 1..4_u64, any::<bool>())
-                .prop_map(|(uid, generation, closed)| declared(&uid, generation, closed)),
+                .prop_map(|(uid, generation, closed)| declared_lookup(&uid, generation, closed)),
             Just(DeclarationLookup::Done(DeclarationState {
                 declared: Some(Declaration {
                     object: object("mine", 2),
@@ -533,7 +549,7 @@ mod any_state {
                     stream_id: 7,
                     info: None,
                 }),
-                put: None,
+                last_sent: None,
             })),
         ]
     }
@@ -544,7 +560,7 @@ mod any_state {
         /// entry.
         #[test]
         fn purge_and_ready_require_their_preconditions(
-            lookup in lookup(),
+            lookup in arbitrary_lookup(),
             is_deleting in any::<bool>(),
             has_finalizer in any::<bool>(),
             wants_purge in any::<bool>(),
@@ -558,7 +574,7 @@ mod any_state {
             let finalizer =
                 if has_finalizer { ", finalizers: [pyramid.dev/purge-stream]" } else { "" };
             let policy = if wants_purge { "Delete" } else { "Retain" };
-            let bound = if is_bound { BOUND } else { "" };
+            let bound = if is_bound { BOUND_SPEC } else { "" };
             let stream = stream(
                 &format!("{deletion}{finalizer}"),
                 &format!("deletionPolicy: {policy}, {bound}"),
@@ -583,7 +599,7 @@ mod any_state {
                 prop_assert!(!is_deleting && is_bound);
             }
             let is_ready = summary(&decision)[0] == ("Ready", "True", "Ready");
-            let is_as_declared = lookup == declared("mine", 2, false);
+            let is_as_declared = lookup == declared_lookup("mine", 2, false);
             let is_settled = wants_purge == has_finalizer;
             let should_be_ready =
                 is_as_declared && is_bound && is_in_bootstrap && !is_deleting && is_settled;

@@ -15,8 +15,8 @@ fn event_pair(events: Vec<ModelEvent>) -> impl Strategy<Value = (ModelEvent, Opt
     let event = proptest::sample::select(events);
     // Most events are normal progress of the operator or the cluster.
     let what = prop_oneof![
-        4 => Just(ModelEvent::Operate),
-        2 => Just(ModelEvent::Controllers),
+        4 => Just(ModelEvent::OperatorStep),
+        2 => Just(ModelEvent::ControllerStep),
         2 => event.clone(),
     ];
     (what, proptest::option::weighted(0.2, event))
@@ -26,8 +26,8 @@ fn run_events(events: &[(ModelEvent, Option<ModelEvent>)]) -> ClusterModel {
     let mut world = ClusterModel::default();
     world.apply_event(ModelEvent::CreateWriter);
     for (event, interleaved) in events {
-        if *event == ModelEvent::Operate {
-            world.operate(*interleaved);
+        if *event == ModelEvent::OperatorStep {
+            world.run_operator_step(*interleaved);
         } else {
             world.apply_event(*event);
         }
@@ -36,14 +36,14 @@ fn run_events(events: &[(ModelEvent, Option<ModelEvent>)]) -> ClusterModel {
 }
 
 /// Restores a single Writer that has one replica and is not being deleted.
-fn settle_user(world: &mut ClusterModel) {
+fn restore_valid_spec(world: &mut ClusterModel) {
     for event in [ModelEvent::Rejoin, ModelEvent::ScaleToOne] {
         world.apply_event(event);
     }
     if world.writer.as_ref().is_some_and(|writer| writer.is_deleting) {
         world.streams = 0;
         world.run_until_idle();
-        assert!(world.writer.is_none(), "the Writer was not deleted: {:?}", world.done);
+        assert!(world.writer.is_none(), "the Writer was not deleted: {:?}", world.executed_steps);
     }
     world.apply_event(ModelEvent::CreateWriter);
 }
@@ -58,28 +58,28 @@ proptest! {
     #[test]
     fn losses_never_cause_a_second_bootstrap(
         events in proptest::collection::vec(
-            event_pair([&HARMLESS[..], &LOSSES[..]].concat()), 0..120,
+            event_pair([&HARMLESS_EVENTS[..], &DATA_LOSS_EVENTS[..]].concat()), 0..120,
         )
     ) {
         let mut world = run_events(&events);
-        settle_user(&mut world);
+        restore_valid_spec(&mut world);
         let last = world.run_until_idle();
         // The Writer either serves its original data or stalls for the user.
-        prop_assert!(matches!(last, Some(WriterAction::Stable | WriterAction::Stall(_))), "{:?}", world.done);
+        prop_assert!(matches!(last, Some(WriterAction::Stable | WriterAction::Stall(_))), "{:?}", world.executed_steps);
     }
 
     #[test]
     fn writer_with_healthy_volume_becomes_stable(
-        events in proptest::collection::vec(event_pair(HARMLESS.to_vec()), 0..120)
+        events in proptest::collection::vec(event_pair(HARMLESS_EVENTS.to_vec()), 0..120)
     ) {
         let mut world = run_events(&events);
-        settle_user(&mut world);
-        prop_assert_eq!(world.run_until_idle(), Some(WriterAction::Stable), "{:?}", world.done);
-        let steps = world.done.len();
-        world.operate(None);
+        restore_valid_spec(&mut world);
+        prop_assert_eq!(world.run_until_idle(), Some(WriterAction::Stable), "{:?}", world.executed_steps);
+        let steps = world.executed_steps.len();
+        world.run_operator_step(None);
         // A stable Writer only has its children reapplied.
-        prop_assert_eq!(world.operate(None), Some(WriterAction::Stable));
-        prop_assert_eq!(&world.done[steps..], [WriterAction::ApplyChildren, WriterAction::Stable]);
+        prop_assert_eq!(world.run_operator_step(None), Some(WriterAction::Stable));
+        prop_assert_eq!(&world.executed_steps[steps..], [WriterAction::ApplyChildren, WriterAction::Stable]);
     }
 }
 
@@ -88,7 +88,7 @@ fn new_writer_takes_steps_in_order() {
     let mut world = ClusterModel::default();
     world.apply_event(ModelEvent::CreateWriter);
     assert_eq!(world.run_until_idle(), Some(WriterAction::Stable));
-    let mut acts = world.done;
+    let mut acts = world.executed_steps;
     acts.retain(|step| {
         !matches!(step, WriterAction::Wait(_) | WriterAction::Stable | WriterAction::ApplyChildren)
     });
@@ -98,7 +98,7 @@ fn new_writer_takes_steps_in_order() {
     for (name, prefix) in names.iter().zip(prefixes) {
         assert!(name.starts_with(prefix), "{names:?}");
     }
-    assert_eq!(world.bootstrapped.len(), 1);
+    assert_eq!(world.bootstrapped_clusters.len(), 1);
 }
 
 /// Whether the operator crashes just before or just after a step takes effect.
@@ -110,12 +110,12 @@ enum CrashPoint {
 
 /// Returns the model after `steps` steps for a new Writer, or `None` if it is stable sooner. The
 /// Kubernetes controllers run whenever the operator waits.
-fn world_after(steps: usize) -> Option<ClusterModel> {
+fn model_after_steps(steps: usize) -> Option<ClusterModel> {
     let mut world = ClusterModel::default();
     world.apply_event(ModelEvent::CreateWriter);
     for _ in 0..steps {
-        match world.operate(None) {
-            Some(WriterAction::Wait(_)) => world.apply_event(ModelEvent::Controllers),
+        match world.run_operator_step(None) {
+            Some(WriterAction::Wait(_)) => world.apply_event(ModelEvent::ControllerStep),
             Some(WriterAction::Stable) => return None,
             Some(_) => {}
             None => unreachable!("the Writer is never deleted"),
@@ -128,7 +128,7 @@ fn world_after(steps: usize) -> Option<ClusterModel> {
 /// Kubernetes controllers have made progress.
 #[test]
 fn crash_at_any_step_bootstraps_one_cluster() {
-    let worlds = (0..).map_while(|steps| Some((steps, world_after(steps)?)));
+    let worlds = (0..).map_while(|steps| Some((steps, model_after_steps(steps)?)));
     let mut crashed_at = Vec::new();
     for (steps, world) in worlds {
         crashed_at.extend(world.observe().map(|state| plan(&state)));
@@ -139,11 +139,11 @@ fn crash_at_any_step_bootstraps_one_cluster() {
             let mut world = world.clone();
             match crash_point {
                 CrashPoint::Before => {}
-                CrashPoint::After => drop(world.operate(None)),
+                CrashPoint::After => drop(world.run_operator_step(None)),
             }
             world.apply_event(ModelEvent::Crash);
             if is_late {
-                world.apply_event(ModelEvent::Controllers);
+                world.apply_event(ModelEvent::ControllerStep);
             }
             let named = world.observe().and_then(|state| state.cluster_id);
             let what = format!("{crash_point:?} step {steps}, late: {is_late}");
@@ -151,21 +151,31 @@ fn crash_at_any_step_bootstraps_one_cluster() {
                 world.run_until_idle(),
                 Some(WriterAction::Stable),
                 "{what}: {:?}",
-                world.done
+                world.executed_steps
             );
             let state = world.observe().expect("the Writer exists");
             let cluster_id = state.cluster_id.expect("the Writer has a cluster id");
-            assert_eq!(named.unwrap_or(cluster_id), cluster_id, "{what}: {:?}", world.done);
             assert_eq!(
-                world.bootstrapped,
+                named.unwrap_or(cluster_id),
+                cluster_id,
+                "{what}: {:?}",
+                world.executed_steps
+            );
+            assert_eq!(
+                world.bootstrapped_clusters,
                 [cluster_id.to_string()].into(),
                 "{what}: {:?}",
-                world.done
+                world.executed_steps
             );
             let claim = state.claim.expect("the Writer has a claim");
-            assert_eq!(claim.stamp, Some(cluster_id.to_string()), "{what}: {:?}", world.done);
+            assert_eq!(
+                claim.cluster_id_annotation,
+                Some(cluster_id.to_string()),
+                "{what}: {:?}",
+                world.executed_steps
+            );
             let member = ObservedMember { node_id: 1, volume_uid: Some(claim.uid) };
-            assert_eq!(state.member, Some(member), "{what}: {:?}", world.done);
+            assert_eq!(state.member, Some(member), "{what}: {:?}", world.executed_steps);
         }
     }
     let crashed_at: Vec<_> = crashed_at.iter().map(|step| format!("{step:?}")).collect();
@@ -184,9 +194,9 @@ fn crash_at_any_step_bootstraps_one_cluster() {
 fn lost_key_of_retained_volume_is_not_replaced() {
     let mut world = ClusterModel::default();
     world.apply_event(ModelEvent::CreateWriter);
-    while !matches!(world.done.last(), Some(WriterAction::RecordMember { .. })) {
-        world.operate(None);
-        world.apply_event(ModelEvent::Controllers);
+    while !matches!(world.executed_steps.last(), Some(WriterAction::RecordMember { .. })) {
+        world.run_operator_step(None);
+        world.apply_event(ModelEvent::ControllerStep);
     }
     world.apply_event(ModelEvent::DeleteWriter);
     world.apply_event(ModelEvent::LoseKek);
@@ -201,16 +211,17 @@ fn key_lost_before_first_use_is_regenerated() {
     let mut world = ClusterModel::default();
     for last in ["Bootstrap", "AdoptCluster"] {
         world.apply_event(ModelEvent::CreateWriter);
-        while !world.done.last().is_some_and(|step| format!("{step:?}").starts_with(last)) {
-            world.operate(None);
-            world.apply_event(ModelEvent::Controllers);
+        while !world.executed_steps.last().is_some_and(|step| format!("{step:?}").starts_with(last))
+        {
+            world.run_operator_step(None);
+            world.apply_event(ModelEvent::ControllerStep);
         }
         world.apply_event(ModelEvent::DeleteWriter);
         world.apply_event(ModelEvent::LoseKek);
     }
     world.apply_event(ModelEvent::CreateWriter);
-    assert_eq!(world.run_until_idle(), Some(WriterAction::Stable), "{:?}", world.done);
-    assert_eq!(world.bootstrapped.len(), 1);
+    assert_eq!(world.run_until_idle(), Some(WriterAction::Stable), "{:?}", world.executed_steps);
+    assert_eq!(world.bootstrapped_clusters.len(), 1);
 }
 
 #[test]
@@ -242,7 +253,7 @@ struct WriterObject {
 }
 
 #[derive(Clone, Debug)]
-struct SetObject {
+struct StatefulSetObject {
     uid: u64,
     owner: u64,
     template: u64,
@@ -261,7 +272,7 @@ struct PodObject {
 #[derive(Clone, Debug)]
 struct ClaimObject {
     uid: u64,
-    stamp: Option<ClusterId>,
+    cluster_id_annotation: Option<ClusterId>,
     is_bound: bool,
     is_terminating: bool,
     /// The cluster whose data is on the volume, or `None` if it is empty.
@@ -271,45 +282,45 @@ struct ClaimObject {
 #[derive(Clone, Debug, Default)]
 struct ClusterModel {
     writer: Option<WriterObject>,
-    set: Option<SetObject>,
+    set: Option<StatefulSetObject>,
     pod: Option<PodObject>,
     claim: Option<ClaimObject>,
     kek: Option<u64>,
     streams: usize,
-    is_cut_off: bool,
-    next: u64,
+    is_partitioned: bool,
+    last_uid: u64,
     are_children_applied: bool,
     is_tls_applied: bool,
     /// The key that was in use when each cluster was recorded as bootstrapped.
     keys_by_cluster: BTreeMap<String, u64>,
     /// Every cluster that has been bootstrapped.
-    bootstrapped: BTreeSet<String>,
+    bootstrapped_clusters: BTreeSet<String>,
     /// The executed steps, for failure messages.
-    done: Vec<WriterAction>,
+    executed_steps: Vec<WriterAction>,
 }
 
 /// An action of the user or the cluster, or a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ModelEvent {
     /// The operator plans and executes one step.
-    Operate,
+    OperatorStep,
     /// The operator restarts.
     Crash,
     /// The operator restarts after applying the children but before it sees the result.
-    CrashAmongChildren,
+    CrashDuringApply,
     /// The Kubernetes controllers make progress.
-    Controllers,
+    ControllerStep,
     CreateWriter,
     DeleteWriter,
     ForceDelete,
     ChangeTemplate,
-    KeepVolumes,
-    DropVolumes,
+    RetainVolumes,
+    DeleteVolumes,
     ScaleToThree,
     ScaleToOne,
     Bind,
     Unbind,
-    CutOff,
+    Partition,
     Rejoin,
     KillPod,
     DeleteSet,
@@ -321,26 +332,26 @@ enum ModelEvent {
     ApproveRecovery,
 }
 
-const HARMLESS: [ModelEvent; 17] = [
+const HARMLESS_EVENTS: [ModelEvent; 17] = [
     ModelEvent::Crash,
-    ModelEvent::CrashAmongChildren,
-    ModelEvent::Controllers,
+    ModelEvent::CrashDuringApply,
+    ModelEvent::ControllerStep,
     ModelEvent::CreateWriter,
     ModelEvent::DeleteWriter,
     ModelEvent::ForceDelete,
     ModelEvent::ChangeTemplate,
-    ModelEvent::KeepVolumes,
-    ModelEvent::DropVolumes,
+    ModelEvent::RetainVolumes,
+    ModelEvent::DeleteVolumes,
     ModelEvent::ScaleToThree,
     ModelEvent::ScaleToOne,
     ModelEvent::Bind,
     ModelEvent::Unbind,
-    ModelEvent::CutOff,
+    ModelEvent::Partition,
     ModelEvent::Rejoin,
     ModelEvent::KillPod,
     ModelEvent::DeleteSet,
 ];
-const LOSSES: [ModelEvent; 4] = [
+const DATA_LOSS_EVENTS: [ModelEvent; 4] = [
     ModelEvent::WipeVolume,
     ModelEvent::ReplaceClaim,
     ModelEvent::LoseKek,
@@ -348,16 +359,16 @@ const LOSSES: [ModelEvent; 4] = [
 ];
 
 impl ClusterModel {
-    fn uid(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_uid(&mut self) -> u64 {
+        self.last_uid += 1;
+        self.last_uid
     }
 
     fn observe(&self) -> Option<ObservedState> {
         let writer = self.writer.as_ref()?;
         let set = self.set.as_ref();
-        let is_owned = |set: &SetObject| set.owner == writer.uid;
-        let deletion = writer.is_deleting.then_some(Deletion {
+        let is_owned = |set: &StatefulSetObject| set.owner == writer.uid;
+        let deletion = writer.is_deleting.then_some(DeletionState {
             is_namespace_terminating: false,
             is_forced: writer.is_forced,
             streams: self.streams,
@@ -378,12 +389,12 @@ impl ClusterModel {
             member: writer.member.clone(),
             recover_from: None,
             is_recovery_approved: writer.is_recovery_approved,
-            foreign,
+            foreign_child: foreign,
             kek: if self.kek.is_some() { KekState::Present } else { KekState::Absent },
-            missing: Vec::new(),
+            missing_inputs: Vec::new(),
             are_children_applied: self.are_children_applied,
             is_tls_applied: self.is_tls_applied || self.are_children_applied,
-            set: set.map(|set| ObservedSet {
+            set: set.map(|set| ObservedStatefulSet {
                 uid: set.uid.to_string(),
                 is_owned: is_owned(set),
                 is_terminating: false,
@@ -401,7 +412,7 @@ impl ClusterModel {
             }),
             claim: self.claim.as_ref().map(|claim| ObservedClaim {
                 uid: claim.uid.to_string(),
-                stamp: claim.stamp.map(|id| id.to_string()),
+                cluster_id_annotation: claim.cluster_id_annotation.map(|id| id.to_string()),
                 is_bound: claim.is_bound,
                 is_terminating: claim.is_terminating,
                 size: SizeState::Sufficient,
@@ -413,7 +424,7 @@ impl ClusterModel {
     fn data(&self) -> DataStatus {
         let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up);
         match &self.claim {
-            Some(claim) if is_up && !self.is_cut_off => match claim.data {
+            Some(claim) if is_up && !self.is_partitioned => match claim.data {
                 None => DataStatus::Empty,
                 Some(cluster_id) => DataStatus::Member { cluster_id, node_id: 1, leads: true },
             },
@@ -422,7 +433,7 @@ impl ClusterModel {
     }
 
     /// Runs one step. The `interleaved` event occurs between planning and execution.
-    fn operate(&mut self, interleaved: Option<ModelEvent>) -> Option<WriterAction> {
+    fn run_operator_step(&mut self, interleaved: Option<ModelEvent>) -> Option<WriterAction> {
         let state = self.observe()?;
         let version = self.writer.as_ref().map(|writer| (writer.uid, writer.version));
         let step = plan(&state);
@@ -430,15 +441,15 @@ impl ClusterModel {
         if let Some(event) = interleaved {
             self.apply_event(event);
         }
-        self.act(&step, version);
-        self.done.push(step.clone());
+        self.execute(&step, version);
+        self.executed_steps.push(step.clone());
         Some(step)
     }
 
     /// Asserts the safety invariants for `step`.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps have no invariant")]
     fn check(&self, state: &ObservedState, step: &WriterAction) {
-        let done = &self.done;
+        let done = &self.executed_steps;
         match step {
             WriterAction::Bootstrap { cluster_id } => assert!(
                 !self.keys_by_cluster.contains_key(&cluster_id.to_string()),
@@ -454,7 +465,7 @@ impl ClusterModel {
                 let id = state.cluster_id.map(|id| id.to_string()).unwrap_or_default();
                 assert!(!self.keys_by_cluster.contains_key(&id), "key created twice: {done:?}");
             }
-            WriterAction::DeleteClaim { .. } | WriterAction::DeleteSet { .. } => {
+            WriterAction::DeleteClaim { .. } | WriterAction::DeleteStatefulSet { .. } => {
                 let deletion = state.deletion.expect("the Writer is being deleted");
                 assert_eq!((deletion.streams, deletion.is_forced), (0, false), "{done:?}");
                 assert!(
@@ -481,9 +492,9 @@ impl ClusterModel {
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each step")]
-    fn act(&mut self, step: &WriterAction, version: Option<(u64, u64)>) {
+    fn execute(&mut self, step: &WriterAction, version: Option<(u64, u64)>) {
         let kek = self.kek;
-        let fresh = self.uid();
+        let fresh = self.next_uid();
         let is_same = self.writer.as_ref().map(|writer| (writer.uid, writer.version)) == version;
         let writer = self.writer.as_mut().filter(|_| is_same);
         match step {
@@ -521,7 +532,11 @@ impl ClusterModel {
                     let (id, kek) = (cluster_id.to_string(), kek.unwrap_or_default());
                     // A volume without the annotation holds no data that was encrypted with a lost
                     // key.
-                    if self.claim.as_ref().is_some_and(|claim| claim.stamp.is_none()) {
+                    if self
+                        .claim
+                        .as_ref()
+                        .is_some_and(|claim| claim.cluster_id_annotation.is_none())
+                    {
                         self.keys_by_cluster.insert(id, kek);
                     } else {
                         self.keys_by_cluster.entry(id).or_insert(kek);
@@ -541,16 +556,16 @@ impl ClusterModel {
             WriterAction::ApplyTls => self.is_tls_applied = true,
             WriterAction::ApplyChildren => self.apply_children(fresh),
             WriterAction::Bootstrap { cluster_id } => {
-                let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up) && !self.is_cut_off;
+                let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up) && !self.is_partitioned;
                 if let Some(claim) = self.claim.as_mut().filter(|_| is_up)
                     && claim.data.is_none()
                 {
                     claim.data = Some(*cluster_id);
-                    self.bootstrapped.insert(cluster_id.to_string());
+                    self.bootstrapped_clusters.insert(cluster_id.to_string());
                 }
             }
             WriterAction::Recover { cluster_id, .. } => {
-                let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up) && !self.is_cut_off;
+                let is_up = self.pod.as_ref().is_some_and(|pod| pod.is_up) && !self.is_partitioned;
                 if let Some(claim) = self.claim.as_mut().filter(|_| is_up) {
                     claim.data.get_or_insert(*cluster_id);
                 }
@@ -561,18 +576,18 @@ impl ClusterModel {
                     writer.version += 1;
                 }
             }
-            WriterAction::StampClaim { uid, cluster_id } => {
+            WriterAction::AnnotateClaim { uid, cluster_id } => {
                 if let Some(claim) = self.claim.as_mut().filter(|c| c.uid.to_string() == *uid) {
-                    claim.stamp = Some(*cluster_id);
+                    claim.cluster_id_annotation = Some(*cluster_id);
                 }
             }
-            WriterAction::GrowClaim { .. } => unreachable!("sizes do not change in this model"),
+            WriterAction::ExpandClaim { .. } => unreachable!("sizes do not change in this model"),
             WriterAction::EvictPod { uid } => {
                 if let Some(pod) = self.pod.as_mut().filter(|pod| pod.uid.to_string() == *uid) {
                     pod.is_terminating = true;
                 }
             }
-            WriterAction::DeleteSet { uid } => {
+            WriterAction::DeleteStatefulSet { uid } => {
                 self.set.take_if(|set| set.uid.to_string() == *uid);
             }
             WriterAction::DeleteClaim { uid } => {
@@ -590,7 +605,7 @@ impl ClusterModel {
             match &mut self.set {
                 Some(set) if set.owner == owner => set.template = template,
                 Some(_) => {}
-                None => self.set = Some(SetObject { uid, owner, template, observed: None }),
+                None => self.set = Some(StatefulSetObject { uid, owner, template, observed: None }),
             }
         }
         self.are_children_applied = true;
@@ -603,8 +618,8 @@ impl ClusterModel {
 
     /// Simulates the garbage collector, the `StatefulSet` controller, the scheduler, storage and
     /// the kubelet.
-    fn controllers(&mut self) {
-        let fresh = (self.uid(), self.uid());
+    fn run_controllers(&mut self) {
+        let fresh = (self.next_uid(), self.next_uid());
         let owner = self.writer.as_ref().map(|writer| writer.uid);
         self.set.take_if(|set| Some(set.owner) != owner);
         let set = self.set.as_ref().map(|set| set.uid);
@@ -624,7 +639,7 @@ impl ClusterModel {
             set.observed = Some(set.template);
             self.claim.get_or_insert(ClaimObject {
                 uid: fresh.0,
-                stamp: None,
+                cluster_id_annotation: None,
                 is_bound: false,
                 is_terminating: false,
                 data: None,
@@ -640,7 +655,7 @@ impl ClusterModel {
     }
 
     fn apply_event(&mut self, event: ModelEvent) {
-        let fresh = self.uid();
+        let fresh = self.next_uid();
         let change = |writer: Option<&mut WriterObject>, how: fn(&mut WriterObject)| {
             if let Some(writer) = writer {
                 how(writer);
@@ -648,16 +663,16 @@ impl ClusterModel {
             }
         };
         match event {
-            ModelEvent::Operate => drop(self.operate(None)),
+            ModelEvent::OperatorStep => drop(self.run_operator_step(None)),
             ModelEvent::Crash => self.end_pass(),
-            ModelEvent::CrashAmongChildren => {
+            ModelEvent::CrashDuringApply => {
                 let decided = self.observe().map(|state| plan(&state));
                 if decided == Some(WriterAction::ApplyChildren) {
                     self.apply_children(fresh);
                     self.end_pass();
                 }
             }
-            ModelEvent::Controllers => self.controllers(),
+            ModelEvent::ControllerStep => self.run_controllers(),
             ModelEvent::CreateWriter => {
                 self.writer.get_or_insert(WriterObject {
                     uid: fresh,
@@ -683,18 +698,18 @@ impl ClusterModel {
             ModelEvent::ChangeTemplate => {
                 change(self.writer.as_mut(), |writer| writer.template += 1);
             }
-            ModelEvent::KeepVolumes => {
+            ModelEvent::RetainVolumes => {
                 change(self.writer.as_mut(), |writer| writer.when_deleted = DeletionPolicy::Retain);
             }
-            ModelEvent::DropVolumes => {
+            ModelEvent::DeleteVolumes => {
                 change(self.writer.as_mut(), |writer| writer.when_deleted = DeletionPolicy::Delete);
             }
             ModelEvent::ScaleToThree => change(self.writer.as_mut(), |writer| writer.replicas = 3),
             ModelEvent::ScaleToOne => change(self.writer.as_mut(), |writer| writer.replicas = 1),
             ModelEvent::Bind => self.streams += 1,
             ModelEvent::Unbind => self.streams = self.streams.saturating_sub(1),
-            ModelEvent::CutOff => self.is_cut_off = true,
-            ModelEvent::Rejoin => self.is_cut_off = false,
+            ModelEvent::Partition => self.is_partitioned = true,
+            ModelEvent::Rejoin => self.is_partitioned = false,
             ModelEvent::KillPod => self.pod = None,
             ModelEvent::DeleteSet => self.set = None,
             ModelEvent::WipeVolume => {
@@ -715,7 +730,7 @@ impl ClusterModel {
         let mut last = None;
         for _ in 0..80 {
             for _ in 0..24 {
-                last = self.operate(None);
+                last = self.run_operator_step(None);
                 let is_final = |step| {
                     matches!(
                         step,
@@ -726,7 +741,7 @@ impl ClusterModel {
                     break;
                 }
             }
-            self.controllers();
+            self.run_controllers();
         }
         last
     }

@@ -24,7 +24,7 @@ use crate::controllers::cache::retries::{FailureClass, retry_key};
 use crate::controllers::cache::writers::{Availability, WriterTarget};
 use crate::controllers::cache::{Cache, WorkQueue};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
-use crate::kubernetes::MANAGER;
+use crate::kubernetes::FIELD_MANAGER;
 use crate::metrics::Controller;
 use crate::writer_client::AdminError;
 
@@ -54,7 +54,7 @@ impl Error {
         move |source| Self::Kube { action: action.into(), source: Box::new(source) }
     }
 
-    pub(super) fn failure(&self) -> FailureClass {
+    pub(super) fn failure_class(&self) -> FailureClass {
         match self {
             Self::Kube { source, .. } => FailureClass::from_api_error(source),
             Self::Writer(error) => FailureClass::from_writer_error(error),
@@ -87,13 +87,13 @@ fn error_policy<K: Resource<DynamicType = ()>>(
     cache: Arc<Cache>,
 ) -> Action {
     let name = retry_key(&*object);
-    let wait = cache.retries.failed(&name, error.failure());
+    let wait = cache.retries.record_failure(&name, error.failure_class());
     tracing::warn!(name, ?wait, error = error_chain(error), "reconciliation failed, retrying");
     Action::requeue(wait)
 }
 
 /// Runs one reconciliation, records its metrics, and resets the object's backoff if it succeeds.
-pub(super) async fn track(
+pub(super) async fn run_instrumented(
     cache: &Cache,
     controller: Controller,
     object: &impl Resource<DynamicType = ()>,
@@ -101,7 +101,7 @@ pub(super) async fn track(
 ) -> Result<Action, Error> {
     let start = Instant::now();
     let result = reconciliation.await;
-    cache.context.metrics.reconciled(controller, result.is_ok(), start.elapsed());
+    cache.context.metrics.record_reconcile(controller, result.is_ok(), start.elapsed());
     if result.is_ok() {
         cache.retries.reset(&retry_key(object));
     }
@@ -121,7 +121,7 @@ pub(super) async fn look_up(
     writer: &WriterTarget,
     name: &ObjectKey,
 ) -> DeclarationLookup {
-    let known = cache.declarations.known(&cache.context.writers, writer, name).await;
+    let known = cache.declarations.lookup(&cache.context.writers, writer, name).await;
     known.map_or_else(DeclarationLookup::Failed, DeclarationLookup::Done)
 }
 
@@ -143,8 +143,8 @@ pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
     let text = format!("Invalid spec: {error}");
     let accepted = DesiredCondition::new(accepted_type, False, reasons::INVALID_SPEC, text);
     let desired = [
-        accepted.of(types::READY),
-        DesiredCondition { status: True, ..accepted.of(types::STALLED) },
+        accepted.with_type(types::READY),
+        DesiredCondition { status: True, ..accepted.with_type(types::STALLED) },
         DesiredCondition::new(types::PROGRAMMED, Unknown, reasons::PENDING, "The spec is invalid"),
         accepted,
     ];
@@ -154,13 +154,13 @@ pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
     let (status, conditions) = current.map_err(Error::kube("read status"))?;
     let current = CurrentStatus { object, status, conditions: &conditions };
     let fields = vec![("observedGeneration", json!(object.meta().generation))];
-    let update = StatusUpdate { manager: MANAGER, fields, types: owned, desired: &desired };
+    let update = StatusUpdate { manager: FIELD_MANAGER, fields, types: owned, desired: &desired };
     status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
     Ok(Action::requeue(cache.context.settings.waits.resync()))
 }
 
 /// Returns the status, reason and message of `Programmed` after a failed call to the Writer.
-pub(super) fn failure(error: &AdminError) -> (ConditionStatus, &'static str, String) {
+pub(super) fn failure_condition(error: &AdminError) -> (ConditionStatus, &'static str, String) {
     if error.is_transient() {
         (Unknown, reasons::ADMIN_UNREACHABLE, error.to_string())
     } else {
@@ -170,7 +170,7 @@ pub(super) fn failure(error: &AdminError) -> (ConditionStatus, &'static str, Str
 
 /// Returns `Ready`, `accepted`, `programmed` and, if a user has to intervene, `Stalled`. The value
 /// of `ready` applies unless one of the other two conditions or the Writer blocks readiness.
-pub(super) fn with_summary(
+pub(super) fn summarize_conditions(
     availability: &Availability,
     accepted: DesiredCondition,
     programmed: DesiredCondition,
@@ -182,6 +182,6 @@ pub(super) fn with_summary(
         .filter(|condition| {
             condition.status == False && STALLED_REASONS.contains(&condition.reason)
         })
-        .map(|c| DesiredCondition { status: True, ..c.of(types::STALLED) });
+        .map(|c| DesiredCondition { status: True, ..c.with_type(types::STALLED) });
     [ready, accepted, programmed].into_iter().chain(stalled).collect()
 }
