@@ -44,12 +44,12 @@ fn identity(bytes: &[u8]) {
     }
 }
 
-// WAL targets: blocks with valid checksums and arbitrary content.
+// The WAL fuzz targets use blocks with valid checksums and arbitrary content.
 
 const IDENTITY: WalIdentity =
     WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
 
-/// A segment holds six pages.
+/// The segment size, which is six pages.
 const SEGMENT_BYTES: u64 = 24 << 10;
 static ZEROS: [u8; 24 << 10] = [0; 24 << 10];
 const CONFIG: Config = Config {
@@ -296,7 +296,8 @@ impl<'a> BlockWriter<'a> {
     }
 }
 
-// Entry and checkpoint targets: whatever decodes can be applied, and the result can be decoded.
+// The entry and checkpoint fuzz targets check that any decoded input can be applied, and that the
+// result can be decoded again.
 
 const CLUSTER: [u8; 16] = [7; 16];
 const ORDERS: u64 = 11;

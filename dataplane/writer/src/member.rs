@@ -91,7 +91,7 @@ pub struct Member {
     pub metrics: Arc<Metrics>,
     /// The source of random ids and keys.
     pub entropy: Arc<dyn Entropy>,
-    /// Cancelled on shutdown, which closes streaming calls.
+    /// The token that is cancelled on shutdown, which closes streaming calls.
     pub shutdown: CancellationToken,
 }
 

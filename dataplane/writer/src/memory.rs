@@ -270,7 +270,7 @@ pub struct Account {
     memory: Arc<ClientMemory>,
     ip: IpAddr,
     address: Arc<str>,
-    /// Cancelled when the connection is evicted.
+    /// The token that is cancelled when the connection is evicted.
     closed: CancellationToken,
 }
 

@@ -1,5 +1,5 @@
-//! Everything that is stored outside the log: chunks, keys, checkpoints and snapshots. Also
-//! recovery from them.
+//! Manages everything that is stored outside the log (chunks, keys, checkpoints and snapshots), and
+//! recovers a Writer from it.
 
 pub mod bucket;
 pub mod checkpoint;

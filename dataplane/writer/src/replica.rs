@@ -6,8 +6,8 @@
 //! directory waits for `Admin.Bootstrap`, or for `Admin.Recover` if the cluster has lost its
 //! volume. It never guesses its identity.
 //!
-//! One of several replicas does not wait for an election. It redirects requests until it leads. All
-//! but the first of them get their identity from `Admin.Adopt`.
+//! A replica of a replicated Writer does not wait for an election. It redirects requests until it
+//! is the leader. All replicas but the first get their identity from `Admin.Adopt`.
 //!
 //! At shutdown, a leader first transfers its leadership. Then streaming calls are closed, the appender completes in-flight work and refuses the
 //! rest, and the shipper abandons its uploads, whose intents stay open. Then Raft stops, a final
@@ -73,8 +73,8 @@ pub async fn run(
     run_until(config, environment, on_ready, shutdown, CancellationToken::new()).await
 }
 
-/// Like [`run`], but cancelling `stopping` shuts down without transferring leadership. That is
-/// faster if all replicas stop together.
+/// Works like [`run`], but cancelling `stopping` shuts down without transferring leadership. That
+/// is faster if all replicas stop together.
 ///
 /// # Errors
 ///

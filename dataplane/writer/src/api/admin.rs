@@ -163,7 +163,7 @@ impl Admin for AdminService {
             };
             pb::PutStreamResult { result: Some(result), created }
         });
-        // Proposing several streams concurrently keeps the log busy.
+        // Propose several streams concurrently, so that they share log flushes.
         let results = results.buffered(CONCURRENT_PUTS).collect().await;
         Ok(Response::new(pb::PutStreamsResponse { results }))
     }

@@ -87,7 +87,7 @@ pub(super) fn responses(
         if call.is_closed {
             return None;
         }
-        // A former leader must not renew a lease, so the interruption is checked first.
+        // A former leader must not renew a lease, so the end of leadership is checked first.
         let next = tokio::select! {
             biased;
             refusal = &mut interrupted => Err(refusal),

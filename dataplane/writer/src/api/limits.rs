@@ -602,7 +602,7 @@ mod tests {
         assert_eq!(sent.iter().map(Bytes::len).sum::<usize>(), 100_005);
         assert_eq!(sent.iter().map(Bytes::len).max(), Some(PART_BYTES));
         assert!(parts.next().await.is_none(), "the trailers must be the last frame");
-        // The parts are still referenced, as they would be by the connection.
+        // The test keeps the parts alive, as the connection would.
         assert_eq!(used_bytes(&memory), [CALL_BYTES, 100_005]);
         drop(sent);
         drop(parts);

@@ -108,7 +108,7 @@ struct ReadSession {
     member: Arc<Member>,
     caller: Caller,
     account: Account,
-    /// The period of leadership with which the read ends, or `None` for a stale read.
+    /// The period of leadership in which the read runs, or `None` for a stale read.
     leadership: Option<Leadership>,
     /// Signals configuration changes, which may revoke the read permission.
     configuration: watch::Receiver<u64>,
@@ -179,8 +179,8 @@ fn needs_exact_end(request: &pb::ReadRequest) -> bool {
     is_limited && matches!(request.start, Some(Start::LastRecords(count)) if count != u64::MAX)
 }
 
-/// Replaces a permanent refusal of a stale read, because the leader may decide otherwise. A trim is
-/// the exception, since it is never undone.
+/// Replaces a permanent refusal of a stale read with a retryable one, because the leader may decide
+/// differently. A `TRIMMED` refusal is kept, because a trim is never undone.
 fn stale_refusal(member: &Member, refusal: Refusal) -> Refusal {
     if refusal.retry || refusal.reason() == Reason::Trimmed { refusal } else { member.not_leader() }
 }
@@ -301,7 +301,7 @@ fn chunk_refusal(error: &ReadError) -> Refusal {
 }
 
 impl ReadSession {
-    /// Returns the next item, unless the role in which the replica started the read has changed.
+    /// Returns the next item, unless the replica's role has changed since the read started.
     async fn next_item(&mut self) -> Result<Option<Item>, Refusal> {
         let Some(ended) = self.leadership.as_ref().map(|leadership| leadership.ended.clone())
         else {
@@ -346,8 +346,9 @@ impl ReadSession {
                     if let Some(item) = self.send(ReadSource::Live, batches)? {
                         return Ok(Some(item));
                     }
-                    // The replica may have purged these records, and not have applied the entry
-                    // that locates their chunk since its restart. It cannot without a leader.
+                    // The replica may have purged these records without having applied, since its
+                    // restart, the entry that locates their chunk. It cannot apply that entry
+                    // without a leader.
                     if self.leadership.is_none() {
                         return Err(self.member.not_leader());
                     }

@@ -218,7 +218,8 @@ struct Session {
     in_flight_bytes: usize,
     held_bytes: usize,
     streams: HashMap<String, StreamState>,
-    /// The hashed names of streams for which an append was refused before it reached the appender.
+    /// The name hashes of the streams for which an append was refused before it reached the
+    /// appender.
     broken: HashSet<u64>,
     hasher: RandomState,
 }
@@ -248,7 +249,8 @@ struct IncomingAppend {
     number: usize,
     arrived: Instant,
     request: pb::AppendRequest,
-    /// Accounts for the append while it is held back. Once it is queued, admission does that.
+    /// The memory reservation of the append while it is held back. Once the append is queued,
+    /// admission accounts for it.
     memory: Option<Reservation>,
 }
 

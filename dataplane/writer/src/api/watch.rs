@@ -28,7 +28,7 @@ struct Watcher {
     configuration: watch::Receiver<u64>,
     /// The last value seen in `configuration`.
     config_version: u64,
-    /// This is `None` until the first response.
+    /// The streams that are being watched. This is `None` until the first response.
     following: Option<WatchedStreams>,
     /// The names to check for the next response.
     dirty: BTreeSet<usize>,

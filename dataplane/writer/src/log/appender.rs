@@ -46,7 +46,8 @@ const QUEUE_LEN_MAX: usize = 16_384;
 /// leader resumes running time from the newest entry.
 const SAVE_TIME_AFTER: Duration = Duration::from_secs(3_600);
 
-/// The equivalent of [`SAVE_TIME_AFTER`] for a graceful shutdown.
+/// The age of the newest entry at which a graceful shutdown writes a time-only entry. See
+/// [`SAVE_TIME_AFTER`].
 const SAVE_TIME_AT_STOP_AFTER: Duration = Duration::from_secs(60);
 
 /// The delay before a command is retried while the log is full.
@@ -124,7 +125,7 @@ pub struct Leadership {
     pub term: u64,
     /// The applied index at the start. It covers every entry that earlier leaders committed.
     pub applied_index: u64,
-    /// Cancelled when the period ends.
+    /// The token that is cancelled when the period ends.
     pub ended: CancellationToken,
 }
 
@@ -265,7 +266,8 @@ pub struct Appender {
     status: watch::Receiver<RaftStatus>,
     progress: watch::Receiver<Option<LogId>>,
     gate: ProposalGate,
-    /// Set while this replica is the leader and has applied an entry of its own term.
+    /// The current term. It is set while this replica is the leader and has applied an entry of its
+    /// own term.
     term: Option<LeaderTerm>,
     in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = EntryResult> + Send>>>,
     /// The waiters of each entry in flight, or `None` if they were answered when leadership ended.
@@ -280,7 +282,7 @@ struct LeaderTerm {
     next_number: u64,
     /// The running time of the newest entry.
     saved_ms: u64,
-    /// Set when Raft has dropped an entry. Later entries are void and must complete before the next
+    /// Whether Raft has dropped an entry. Later entries are void and must complete before the next
     /// proposal.
     draining: bool,
     /// Whether the cluster id is in the log. It must precede every other entry.
@@ -651,7 +653,8 @@ fn refuse(work: AppenderRequest, failure: AppenderFailure) {
 struct PendingAppend {
     session: SessionStream,
     reply: oneshot::Sender<AppendResult>,
-    /// Released just before the result is sent, so that the client's next append is admitted.
+    /// The admission permit. It is released just before the result is sent, so that the client's
+    /// next append is admitted.
     permit: Permit,
 }
 

@@ -214,7 +214,7 @@ fn config(timing: Timing, has_peers: bool) -> openraft::Config {
     openraft::Config {
         cluster_name: "pyramid".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
-        // Acknowledged entries prove the same as a heartbeat.
+        // An acknowledgement of entries also counts as a heartbeat response.
         heartbeat_min_interval: Some(millis(timing.heartbeat / 2)),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
@@ -223,14 +223,16 @@ fn config(timing: Timing, has_peers: bool) -> openraft::Config {
         // appender numbers its entries within a term.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::Never,
-        // Purge only on request, because the checkpointer knows how far it is safe.
+        // Purge only on request, because only the checkpointer knows which entries are safe to
+        // purge.
         max_in_snapshot_log_to_keep: u64::MAX,
         max_append_entries: Some(APPEND_ENTRIES_MAX),
         quorum_loss_probe_interval: Some(millis(timing.election_max) * 2),
         // Send entries to followers before handling other messages.
         broadcast_submitted_on_append: Some(has_peers),
         backoff: PEER_BACKOFF.to_owned(),
-        // Otherwise a follower that was restored from a backup would stop the leader.
+        // Allow a follower's log to shrink. Otherwise a follower that was restored from a backup
+        // would stop the leader.
         allow_log_reversion: Some(true),
         ..openraft::Config::default()
     }

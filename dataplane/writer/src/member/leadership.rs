@@ -25,7 +25,7 @@ impl Member {
                 elected = self.wait_for_election() => elected.ok_or_else(|| self.not_leader())?,
             },
         };
-        // A token has a lock, which the calls should not share.
+        // Give each call its own token, so that calls do not contend for the lock of a shared one.
         Ok(Leadership { ended: leadership.ended.child_token(), ..leadership })
     }
 
@@ -72,7 +72,7 @@ impl Member {
     /// address, or else it names the replicas that are missing.
     pub(crate) fn not_leader(&self) -> Refusal {
         if !self.consensus.is_replicated() {
-            // A single replica leads until it stops.
+            // A single replica is the leader until it stops.
             return refusals::shutting_down();
         }
         if let Some(address) = self.consensus.leader_address() {
@@ -99,8 +99,8 @@ impl Member {
     }
 }
 
-/// Returns whether a peer counts as missing. A leader gives up slightly before its followers count
-/// as unreachable, so it applies a shorter limit. Only a leader knows `matched_index`.
+/// Returns whether a peer counts as missing. A leader steps down slightly before its followers
+/// count as unreachable, so it applies a shorter limit. Only a leader knows `matched_index`.
 fn is_missing(peer: &PeerStatus, timing: Timing) -> bool {
     let is_late = peer.last_contact.is_none_or(|age| age >= timing.election_min);
     !peer.is_reachable || (peer.matched_index.is_some() && is_late)

@@ -58,7 +58,7 @@ pub(crate) const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between claim attempts during startup.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Timeout for one read or write of `cluster.json`. It is half the challenge timeout, so that a
+/// The timeout for one read or write of `cluster.json`. It is half the challenge timeout, so that a
 /// request that hung during an outage does not keep the holder from responding afterwards.
 const FILE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -82,11 +82,11 @@ pub struct BucketParts {
     pub appender: AppenderHandle,
     /// Confirms leadership.
     pub consensus: Consensus,
-    /// The objects.
+    /// The handle to the object store.
     pub chunks: ChunkStore,
     /// The source of random ids, object names and keys.
     pub entropy: Arc<dyn Entropy>,
-    /// This process.
+    /// The identity with which this process claims the objects.
     pub claimant: Claimant,
     /// Receives the reason once this Writer must not modify any more objects.
     pub stop: watch::Sender<Option<StopReason>>,
@@ -104,11 +104,12 @@ pub struct Bucket {
 /// The process that claims the objects.
 #[derive(Clone, Copy, Debug)]
 pub struct Claimant {
-    /// See [`ClusterHolder::place`].
+    /// The hash that identifies this data directory and machine; see [`ClusterHolder::place`].
     pub place: [u8; 32],
     /// Whether the Writer was started with `--take-over`.
     pub take_over: bool,
-    /// See [`crate::log::wal::InitialState::opened_at`].
+    /// The last index at the first open since the last verification; see
+    /// [`crate::log::wal::InitialState::opened_at`].
     pub opened_at: Option<u64>,
 }
 
@@ -293,7 +294,8 @@ impl Bucket {
     }
 
     /// Claims the objects if necessary, verifies that this Writer still owns them, and responds to
-    /// a pending challenge. Called every few seconds, and before each snapshot and each sweep.
+    /// a pending challenge. It is called every few seconds, and before each snapshot and each
+    /// sweep.
     ///
     /// # Errors
     ///
@@ -389,8 +391,8 @@ impl Bucket {
                     Ok(_) | Err(AppenderFailure::LogFull) => Ok(()),
                     Err(error) => Err(Error::Log(error)),
                 },
-                // On a slow disk the new entry may queue too long after others. A flush of any of
-                // them proves the same.
+                // On a slow disk the new entry may queue behind others for too long. A flush of any
+                // of them also proves that the volume is writable.
                 Ok(()) = flushed.changed() => Ok(()),
             }
         });
@@ -404,8 +406,8 @@ impl Bucket {
         timeout(CHALLENGE_TIMEOUT - LOG_TIMEOUT, written).await.unwrap_or(Err(Error::LogTimeout))
     }
 
-    /// Calls [`Self::check`] unless a recent check succeeded. Used before each DELETE of a series,
-    /// which may take hours.
+    /// Calls [`Self::check`] unless a recent check succeeded. It is used before each DELETE of a
+    /// series, which may take hours.
     pub(super) async fn check_again(&self) -> Result<(), Error> {
         let checked = *self.checked.borrow();
         let is_recent = checked.is_some_and(|at| at.elapsed() < CHECK_VALID_FOR);
@@ -417,7 +419,8 @@ impl Bucket {
     /// claims the objects before it first needs them.
     pub(crate) async fn claim_within(&self, wait: Duration) {
         let mut deadline = Instant::now() + wait;
-        // Only the first response has a deadline. On a slow network the whole claim takes longer.
+        // Only the object store's first response has a deadline, because the whole claim takes
+        // longer on a slow network.
         let has_responded = timeout_at(deadline, self.read_once()).await.is_ok();
         while has_responded && Instant::now() < deadline {
             match self.claim().await {
@@ -436,8 +439,8 @@ impl Bucket {
     /// Records in `cluster.json` that this Writer has stopped, so the next one need not wait for a
     /// challenge to time out. Must be called after the last change to any object.
     ///
-    /// One of several replicas records nothing. The Writer runs on without it, and a copy of the
-    /// volumes must still be challenged.
+    /// A replica of a replicated Writer records nothing, because the Writer keeps running without
+    /// it, and a copy of the volumes must still be challenged.
     pub(crate) async fn release(&self) {
         if self.parts.consensus.is_replicated() {
             return;
@@ -471,8 +474,8 @@ impl Bucket {
         }
     }
 
-    /// Stops the Writer and never returns, unless this replica no longer leads. In that case it may
-    /// have found the work of its successor.
+    /// Stops the Writer and never returns, unless this replica is no longer the leader. In that
+    /// case the conflicting objects may come from the next leader.
     async fn stop<T>(&self, why: StopReason) -> Result<T, Error> {
         self.read_barrier().await?;
         self.parts.stop.send_replace(Some(why));
@@ -544,8 +547,9 @@ impl Bucket {
                 ClaimStep::Write(incarnation) => {
                     let mut own = self.own_file(incarnation);
                     if claim.generated != Some(incarnation) {
-                        // A copy may know this incarnation and be in contact with a leader of the
-                        // same term, so the term must not exceed the one that generated it.
+                        // A copy of the volume may know this incarnation and be in contact with a
+                        // leader of the same term. The recorded term must therefore not exceed the
+                        // term that generated the incarnation.
                         own.holder.term = file.and_then(|file| file.holder.term);
                     }
                     found = self.write(own, found.map(|(_, version)| version)).await?;
@@ -609,7 +613,7 @@ impl Bucket {
 
     /// Writes a challenge to find out whether the holder is still running.
     async fn challenge(&self, claim: &mut Claim, found: FileVersion) -> Result<FileVersion, Error> {
-        // A file that is missing has no holder.
+        // If the file is missing, there is no holder to challenge.
         let Some((file, version)) = found else { return self.read().await };
         tracing::warn!(
             "checking whether the Writer that last used the objects of this cluster is still \
@@ -624,7 +628,7 @@ impl Bucket {
     /// Compares the volume with the snapshots. Runs once per claim.
     async fn compare(&self) -> Result<(), Error> {
         let newer = self.newer_snapshots().await?;
-        // The snapshots of a later leader are newer too.
+        // The snapshots of a later leader are also newer than this log, without any rollback.
         self.read_barrier().await?;
         if let Some(newest) = newer.last().filter(|_| !self.parts.claimant.take_over) {
             let (key, log_end) = (newest.clone(), self.describe_log_end());
@@ -674,7 +678,8 @@ impl Bucket {
     }
 
     /// Returns the index that no snapshot exceeded when this leader started. A single replica uses
-    /// the end of its log at startup. The log of a follower has grown since, and so have snapshots.
+    /// the end of its log at startup. A former follower cannot, because both its log and the
+    /// snapshots have grown since then.
     fn log_end(&self) -> Option<u64> {
         if self.parts.consensus.is_replicated() {
             Some(self.leadership.applied_index)

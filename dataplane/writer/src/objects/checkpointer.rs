@@ -88,7 +88,7 @@ pub struct Checkpointer {
     kept: Vec<CheckpointInfo>,
     last: LastCheckpoint,
     write_retry: RetryTimer,
-    /// This is `None` unless the replica leads.
+    /// The snapshot publisher, or `None` unless this replica is the leader.
     publisher: Option<Publisher>,
 }
 
@@ -102,7 +102,7 @@ struct Publisher {
     task: JoinSet<Option<Result<u64, Error>>>,
     /// When the snapshots in the object store were last listed.
     listed: Instant,
-    /// The object store has lost the newest snapshot, and another one must replace it.
+    /// Whether the object store has lost the newest snapshot, so that another one must replace it.
     is_newest_lost: bool,
     retry: RetryTimer,
 }
@@ -279,7 +279,8 @@ impl Checkpointer {
             && self.last.at.elapsed() >= NEXT_ENTRY_TIMEOUT;
         let mut upto =
             if is_stuck { self.kept.last().and_then(purgeable) } else { self.purgeable() };
-        // Appends are throttled only well above half of the budget, so never for an absent replica.
+        // Appends are throttled only well above half of the budget, so retaining the log for an
+        // absent replica never throttles them.
         if let Some(needed_from) = consensus.needed_from().filter(|_| !wal.usage().is_half_full()) {
             upto = upto.min(needed_from.checked_sub(1));
         }
@@ -291,9 +292,9 @@ impl Checkpointer {
 }
 
 impl CheckpointerParts {
-    /// Returns whether to publish a snapshot without waiting for the log to grow, which a full log
-    /// does not. Several replicas start earlier: a follower's log may grow faster than the
-    /// leader's, and each new leader starts without a candidate.
+    /// Returns whether to publish a snapshot without waiting for the log to grow, because a full
+    /// log cannot grow. A replicated Writer publishes earlier: a follower's log may grow faster
+    /// than the leader's, and each new leader starts without a candidate.
     fn needs_space(&self) -> bool {
         let usage = self.shipper.usage(&self.wal);
         usage.refuses_appends() || (self.consensus.is_replicated() && usage.is_under_pressure())
@@ -491,9 +492,9 @@ struct LogActivity {
     /// The size of the last checkpoint.
     len_bytes: u64,
     age: Duration,
-    /// Some change is missing from the checkpoints or from the snapshots.
+    /// Whether some change is missing from the checkpoints or from the snapshots.
     is_unsaved: bool,
-    /// Purging the log or deleting an object is blocked until there is another checkpoint.
+    /// Whether purging the log or deleting an object is blocked until there is another checkpoint.
     is_blocking: bool,
 }
 

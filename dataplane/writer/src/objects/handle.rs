@@ -1,5 +1,6 @@
 //! [`ShipperHandle`] holds the state that the shipper's tasks share, and seals streams on request.
-//! What a leader has learned about the objects is in a [`LeaderPeriod`], and ends with it.
+//! The leader's knowledge of the objects is kept in a [`LeaderPeriod`], and is dropped when
+//! leadership ends.
 
 use std::cmp;
 use std::collections::BTreeMap;
@@ -118,8 +119,8 @@ impl ShipperHandle {
         }
     }
 
-    /// Returns whether only newer snapshots are missing before objects can be deleted or an older
-    /// KEK can be retired.
+    /// Returns whether the deletion of objects, or the retirement of an older KEK, is waiting only
+    /// for newer snapshots.
     #[must_use]
     pub(super) fn waits_for_snapshots(&self, snapshots: &SnapshotRetention) -> bool {
         let Some(running_ms) = self.appender.running_ms() else { return false };
@@ -135,7 +136,8 @@ impl ShipperHandle {
         })
     }
 
-    /// Returns whether nothing in the object store needs this KEK. Only the leader can tell.
+    /// Returns whether nothing in the object store needs this KEK. Only the leader can determine
+    /// that.
     #[must_use]
     pub fn is_unused(&self, kek_id: &str) -> bool {
         let Some(period) = self.period() else { return false };

@@ -29,7 +29,7 @@ use crate::state::view::View;
 /// How often the key file is reloaded.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often one of several replicas announces its KEKs and chooses the one that wraps.
+/// How often a replica of a replicated Writer announces its KEKs and chooses the active one.
 const AGREE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The KEKs currently in use. Clones share the same keys.
@@ -119,8 +119,8 @@ impl SharedKeks {
         self.is_refused.load(Ordering::Relaxed) || self.is_incomplete.load(Ordering::Relaxed)
     }
 
-    /// Reports for as long as the keys in use cannot unwrap the stream keys that other replicas
-    /// have wrapped. Never returns.
+    /// Reports an error for as long as the keys in use cannot unwrap the stream keys that other
+    /// replicas have wrapped. Never returns.
     pub(crate) async fn watch_stream_keys(self, view: Arc<View>) {
         let (mut log_limiter, mut has_failed) = (LogLimiter::new(), false);
         loop {
@@ -198,8 +198,8 @@ impl SharedKeks {
     }
 }
 
-/// Returns whether a majority is in contact, and all replicas that are have the KEK. A replica that
-/// is gone for good must not block a rotation.
+/// Returns whether a majority of the replicas is reachable and all reachable replicas have the KEK.
+/// A replica that is permanently lost must not block a rotation.
 fn is_shared(id: &str, peers: &[PeerStatus]) -> bool {
     let reachable: Vec<_> = peers.iter().filter(|peer| peer.is_reachable).collect();
     !reachable.is_empty()

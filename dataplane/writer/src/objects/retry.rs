@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// How often a recurring failure is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Timeout for an object store request without a payload.
+/// The timeout for an object store request without a payload.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The lowest transfer rate that the timeout allows for, in bytes per second.

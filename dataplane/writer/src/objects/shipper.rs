@@ -40,7 +40,8 @@ const UPLOADS_MAX: usize = 4;
 /// Seals, uploads and deletes whenever this replica leads, until `shutdown`. Uploads in flight are
 /// cancelled when leadership ends; their seals stay open and are uploaded later.
 pub async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, shutdown: CancellationToken) {
-    // The budget outlives a period, because a build that has started cannot be cancelled.
+    // The memory budget outlives a period of leadership, because a build that has started cannot be
+    // cancelled.
     let ShipperSettings { chunk_memory_bytes_max, chunk_bytes_max, .. } = handle.defaults;
     let memory = ChunkMemory::new(chunk_memory_bytes_max, chunk_bytes_max);
     let shipping = async {
@@ -172,7 +173,7 @@ impl Shipper {
                     if let Some(now_ms) = self.handle.appender.log_time_ms()
                         && self.seal_due(now_ms).await
                     {
-                        // More may be due. The new seals are uploaded before the next tick.
+                        // More streams may be due. The new seals are uploaded before the next tick.
                         tick.reset_immediately();
                     }
                 }

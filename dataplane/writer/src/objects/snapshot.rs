@@ -275,7 +275,7 @@ async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T,
     timeout(call_timeout(len), call).await.map_err(|_| Error::Timeout)
 }
 
-/// The snapshot indexes that hold back the deletion of objects, as one leader knows them.
+/// The snapshot indexes that block the deletion of objects, as known to the current leader.
 ///
 /// A snapshot refers to the objects that existed when it was taken. A recovery from it needs them,
 /// so they are kept until every snapshot is newer than their deletion.

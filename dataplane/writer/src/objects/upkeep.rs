@@ -223,13 +223,13 @@ impl ObjectCleaner {
     async fn delete_orphans(&mut self, now: Instant) -> Result<(), Error> {
         let names = self.deleter.chunks.names.clone();
         let mut suspects = BTreeMap::new();
-        // Streams whose key object is in the listing.
+        // This set collects the streams whose key object is in the listing.
         let mut with_key = HashSet::new();
         let mut unlisted = self.handle.view.read(|state, _| UnlistedChunks::new(state));
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
             let mut pages = ListPaginator::new(&*self.deleter.chunks.store, &prefix);
             while let Some(keys) = Deleter::next_keys(&mut pages).await? {
-                // State is read after the listing, so its verdict holds for every listed object.
+                // State is read after the listing, so it accounts for every listed object.
                 self.handle.view.read(|state, _| {
                     for key in keys {
                         with_key.extend(stream_with_key(state, &names, &key));
@@ -353,8 +353,9 @@ impl ObjectCleaner {
         let Some(stream) = found else { return Ok(()) };
         let chunks = &self.deleter.chunks;
         if stream.replaced_key_r.is_some() {
-            // On this leader only this task stores key objects for the stream now, so all others
-            // are stale. The deleter ensures that the listing has none of a later leader.
+            // On this leader, only this task stores key objects for the stream now, so all other
+            // key objects are stale. The deleter ensures that the listing contains none from a
+            // later leader.
             let newest = stream.key_object_r.map(|r| chunks.names.key_object(stream_id, r));
             let mut older =
                 self.deleter.list_all(&chunks.names.key_objects_prefix(stream_id)).await?;

@@ -185,7 +185,7 @@ impl Uploader {
         queue: mpsc::Sender<ChunkBuild>,
         progress: &Notify,
     ) -> Result<(), Error> {
-        // The end offset and digest of the newest chunk.
+        // This holds the end offset and digest of the newest chunk.
         let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
         loop {
             let found = self.handle.view.read(|state, _| {
@@ -289,7 +289,8 @@ impl Uploader {
         let started = Instant::now();
         self.prepare(&stream).await?;
         within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await??;
-        // No timeout here: the log may be full for hours, and a retry would upload the chunk again.
+        // There is no timeout here, because the log may be full for hours, and a retry would upload
+        // the chunk again.
         self.commit(stream_id, seal, sealed).await?;
         self.metrics.upload_latency.observe(started.elapsed());
         Ok(UploadResult::Shipped)
@@ -418,7 +419,8 @@ impl Uploader {
                 );
                 Ok(())
             }
-            // Another leader was faster, or the stream was deleted. The object is now an orphan.
+            // Another leader committed its chunk first, or the stream was deleted. The object is
+            // now an orphan.
             Err(Error::Refused(ControlRefusal::IntentClosed | ControlRefusal::NotFound)) => Ok(()),
             Err(error) => Err(error),
         }

@@ -42,7 +42,8 @@ struct StateSample {
     streams_deleting: u64,
     /// The running time of the oldest seal that is waiting to be uploaded.
     oldest_sealed_ms: Option<u64>,
-    /// This is empty if there are more than [`SERIES_MAX`] streams.
+    /// The next offset of each stream. The list is empty if there are more than [`SERIES_MAX`]
+    /// streams.
     next_offsets: Vec<(StreamName, Offset)>,
     /// The [`SERIES_MAX`] largest closed streams, in descending order.
     closed_streams: Vec<ClosedStream>,

@@ -104,14 +104,14 @@ fn ready(sample: &HealthSample) -> ProbeResult {
 pub(crate) struct HealthSampler {
     phase: watch::Receiver<MemberPhase>,
     shutdown: CancellationToken,
-    /// Beats on every disk read.
+    /// The heartbeat that advances on every disk read.
     pub(crate) reads: HeartbeatCounter,
     /// Tracks the progress of disk reads and of the applied index.
     recovery: StallMonitor,
     runtime: Heartbeat,
-    /// Set once the log is open.
+    /// The state of the log, which is set once the log is open.
     opened: OnceLock<OpenLog>,
-    /// Set once Raft is running.
+    /// The Raft handle and its heartbeat, which are set once Raft is running.
     raft: OnceLock<(Consensus, Heartbeat)>,
     leader: OutageTimer,
 }
@@ -168,15 +168,16 @@ impl HealthSampler {
         self.opened.get_or_init(|| OpenLog { committed, applied, disk });
     }
 
-    /// Records that Raft has started, and returns the pulse that its thread must beat.
+    /// Records that Raft has started, and returns the heartbeat counter that its thread must
+    /// advance.
     pub(crate) fn raft_started(&self, consensus: Consensus) -> HeartbeatCounter {
         let pulse = HeartbeatCounter::default();
         self.raft.get_or_init(|| (consensus, Heartbeat::new(pulse.clone())));
         pulse
     }
 
-    /// Beats the runtime's pulse forever, and samples the inputs so that changes between two probes
-    /// are not missed.
+    /// Sends the runtime's heartbeat forever, and samples the inputs so that changes between two
+    /// probes are not missed.
     pub(crate) async fn sample_forever(self: Arc<Self>) {
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

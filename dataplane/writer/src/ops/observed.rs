@@ -20,7 +20,7 @@ use crate::metrics::{Metrics, StoreCall, StoreResult};
 #[derive(Debug)]
 pub(crate) struct ObservedDisk {
     pub(crate) disk: Arc<dyn Disk>,
-    /// Beats on every read.
+    /// The heartbeat that advances on every read.
     pub(crate) reads: HeartbeatCounter,
     pub(crate) syncs: Histogram,
 }
@@ -29,7 +29,7 @@ pub(crate) struct ObservedDisk {
 struct ObservedFile {
     file: Arc<dyn File>,
     reads: HeartbeatCounter,
-    /// This is `None` for files whose syncs are not timed.
+    /// The histogram of sync durations, or `None` for files whose syncs are not timed.
     syncs: Option<Histogram>,
 }
 
@@ -128,7 +128,7 @@ impl ObservedStore {
             Ok(_) => StoreResult::Ok,
             Err(Error::NotFound { .. }) => StoreResult::NotFound,
             Err(Error::ConditionFailed { .. }) => StoreResult::ConditionFailed,
-            // Only readers of URLs see an expiry, and requesting a new URL fixes it.
+            // Only readers that fetch a URL see an expiry, and they fix it by requesting a new URL.
             Err(Error::Unavailable { .. } | Error::StorageFull { .. } | Error::Expired { .. }) => {
                 StoreResult::Unavailable
             }

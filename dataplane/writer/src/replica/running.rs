@@ -41,7 +41,8 @@ use crate::state::view::View;
 /// How long startup waits for the object store.
 const BUCKET_WAIT: Duration = Duration::from_secs(5);
 
-/// The wait for a new log, which cannot have been rolled back and whose bootstrap call is waiting.
+/// How long startup waits for the object store if the log is new. Such a log cannot have been
+/// rolled back, and its bootstrap call is waiting.
 const NEW_LOG_BUCKET_WAIT: Duration = Duration::from_secs(1);
 
 /// How long shutdown waits for the log to write its queued entries and votes.
@@ -54,7 +55,7 @@ const SIMULATED_FLUSH_TIME: Duration = Duration::from_millis(1);
 pub(super) struct MemberParts {
     pub(super) config: Config,
     pub(super) wal: wal::Config,
-    /// See [`crate::log::disk::Lock::location`].
+    /// The id of the directory lock; see [`crate::log::disk::Lock::location`].
     pub(super) lock_location: String,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) store: Arc<dyn ObjectStore>,
@@ -314,8 +315,8 @@ impl RunningMember {
     }
 
     /// Waits until a single replica is the leader, the cluster is bootstrapped in its log, and the
-    /// bucket is claimed or has not responded within `bucket_wait`. One of several replicas serves
-    /// at once, as a follower.
+    /// bucket is claimed or has not responded within `bucket_wait`. A replica of a replicated
+    /// Writer serves immediately, as a follower.
     async fn serve(
         &mut self,
         has_raft_port: bool,
@@ -347,8 +348,8 @@ impl RunningMember {
     /// go unnoticed until shipping or reading fails, and would wrap the keys of new streams until
     /// then.
     ///
-    /// One of several replicas starts anyway: its State may predate a rotation whose old KEK is
-    /// gone. See [`SharedKeks::watch_stream_keys`].
+    /// A replica of a replicated Writer starts anyway: its State may predate a rotation whose old
+    /// KEK is gone. See [`SharedKeks::watch_stream_keys`].
     fn check_keys(&self, config: &Config) -> Result<(), Error> {
         if self.consensus.is_replicated() {
             return Ok(());

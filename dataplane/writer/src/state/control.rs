@@ -472,8 +472,9 @@ pub(super) const fn invalid(what: &'static str) -> ControlRefusal {
     ControlRefusal::Invalid { what }
 }
 
-// Retention. Trimming advances the first offset, and marks the chunks that are entirely below it.
-// Readers no longer get the locations of marked chunks, and their objects are deleted later.
+// This section implements retention. Trimming advances the first offset, and marks the chunks that
+// are entirely below it. Readers no longer get the locations of marked chunks, and their objects
+// are deleted later.
 
 impl State {
     pub(super) fn trim(
@@ -593,7 +594,7 @@ impl Stream {
     }
 }
 
-// KEK rotation.
+// This section implements KEK rotation.
 
 impl State {
     /// Returns the id of the active KEK, or an empty string if none has been recorded yet.
@@ -681,7 +682,7 @@ impl Stream {
     }
 }
 
-// Ownership of `cluster.json`.
+// This section tracks the ownership of `cluster.json`.
 //
 // Every start of a Writer generates a new incarnation. It is committed to the log first and written
 // to the object store afterwards. If the Writer crashes in between, the log accepts both the old

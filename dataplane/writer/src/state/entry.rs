@@ -673,7 +673,7 @@ mod tests {
         records
     }
 
-    /// The batch of the golden file.
+    /// Returns the batch that the golden file contains.
     fn batch() -> Bytes {
         let mut builder = BatchBuilder::default();
         let one = records(&[b"one"]);

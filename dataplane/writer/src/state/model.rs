@@ -45,7 +45,8 @@ pub(super) struct ModelStream {
     pub(super) first: u64,
     pub(super) batches: Vec<ModelBatch>,
     pub(super) seals: Vec<ModelSeal>,
-    /// The `r` of each key object, newest last, and whether it was deleted.
+    /// The random name suffix (`r`) of each key object, newest last, and whether the object was
+    /// deleted.
     pub(super) key_objects: Vec<(u64, bool)>,
     /// The KEKs of the stream key and of the key object.
     pub(super) keks: (String, String),

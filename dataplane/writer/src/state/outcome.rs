@@ -15,13 +15,14 @@ pub struct ApplyResult {
     /// Whether the entry was voided, because its stamp has another term than the log or an earlier
     /// entry was dropped. Its appends or its command are then refused and may be resent.
     pub voided: bool,
-    /// One outcome per append, in order. Empty unless the entry is a batch.
+    /// One outcome per append, in order. The list is empty unless the entry is a batch.
     pub outcomes: Vec<AppendOutcome>,
-    /// The outcome of the command. Set if and only if this is a control entry.
+    /// The outcome of the command. It is set if and only if this is a control entry.
     pub control: Option<ControlOutcome>,
     /// The batches that this entry wrote, in order. The live index stores these.
     pub written: Vec<WrittenBatch>,
-    /// The streams that grew, sorted by id and without duplicates. Used to wake their readers.
+    /// The streams that grew, sorted by id and without duplicates. The view uses them to wake their
+    /// readers.
     pub grown: Vec<GrownStream>,
     /// The change that the entry's command made, if any.
     pub change: Option<StateChange>,
@@ -46,7 +47,8 @@ impl ApplyResult {
 pub enum AppendOutcome {
     /// This entry wrote the append.
     Appended(AppendPosition),
-    /// An earlier entry wrote the append. `None` if its offsets are no longer remembered.
+    /// An earlier entry wrote the append. The position is `None` if its offsets are no longer
+    /// remembered.
     Duplicate(Option<AppendPosition>),
     /// The append was not written.
     Refused(AppendRefusal),

@@ -55,11 +55,12 @@ pub struct Stream {
     pub rights: Arc<StreamRights>,
     /// The stream key, wrapped by a KEK.
     pub wrapped_key: WrappedKey,
-    /// The `r` of the key object. If `None`, it must be stored before the first chunk.
+    /// The random name suffix (`r`) of the key object. If it is `None`, the key object must be
+    /// stored before the first chunk.
     pub key_object_r: Option<u64>,
     /// The KEK that encrypts the key object. If empty, it is the KEK of `wrapped_key`.
     pub key_object_kek_id: String,
-    /// The `r` of the previous key object, until that object is deleted.
+    /// The random name suffix (`r`) of the previous key object, until that object is deleted.
     pub replaced_key_r: Option<u64>,
     /// The committed chunks.
     pub chunks: Chunks,

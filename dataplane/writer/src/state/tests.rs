@@ -1,4 +1,4 @@
-//! Tests for each rule of State, each with the closest case that is refused.
+//! These tests cover each rule of State, together with the closest case that is refused.
 
 mod append;
 mod control;

@@ -45,7 +45,7 @@ struct RecentChanges {
 
 /// The scope of a configuration change.
 enum ConfigChange {
-    /// A stream that was created, deleted or changed.
+    /// One stream was created, deleted or changed.
     Stream(StreamId, StreamName),
     /// Any stream may be affected, because subscriptions grant read access.
     Any,

@@ -1,4 +1,4 @@
-//! The Admin service.
+//! Tests of the Admin service.
 
 use pyramid_protocol::OperatorTerm;
 use pyramid_protocol::pb::v1 as pb;

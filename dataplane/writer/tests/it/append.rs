@@ -1,4 +1,4 @@
-//! Append sessions: ordering, validation, broken sessions, and idempotent producers.
+//! Tests of append sessions: ordering, validation, broken sessions, and idempotent producers.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -327,7 +327,7 @@ async fn held_back_appends_count_against_memory() {
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
     session.send(expecting("a", &["0"], 0)).await;
-    // Only two of these fit in memory.
+    // Only two of these appends fit in memory.
     let large = append("a", &[&"x".repeat(400_000)]);
     for _ in 0..3 {
         session.send(large.clone()).await;
@@ -700,7 +700,7 @@ async fn producer_limit_refusal_includes_advice() {
     writer.stop().await;
 }
 
-// Exactly-once appends.
+// The following tests cover exactly-once appends.
 
 fn from_producer(
     producer: &pb::InitProducerResponse,

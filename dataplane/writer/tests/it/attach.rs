@@ -1,4 +1,4 @@
-//! The Watch and Attach calls, through which a pusher learns about its streams and leases.
+//! Tests of the Watch and Attach calls, through which a pusher learns about its streams and leases.
 
 use std::time::Duration;
 
@@ -342,7 +342,7 @@ async fn stats_include_pusher_reports_and_stream_offsets() {
     writer.stop().await;
 }
 
-// Leases of Exclusive subscriptions.
+// The following tests cover the leases of Exclusive subscriptions.
 
 /// How long a lease lasts.
 const LEASE: Duration = Duration::from_secs(3);

@@ -1,4 +1,5 @@
-//! Authorization: permissions are enforced, revoked immediately, and leak nothing to outsiders.
+//! Tests that permissions are enforced, are revoked immediately, and leak nothing to unauthorized
+//! clients.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -54,8 +55,9 @@ async fn with_a() -> (TestDir, Writer, Tenants) {
     (dir, writer, tenants)
 }
 
-/// Row A8: for an outsider, every response about B's stream or subscription is byte for byte the
-/// same as before it existed. The responses differ for B, and for A once it is authorized.
+/// This test covers attack A8 of `docs/security.md`: for an outsider, every response about B's
+/// stream or subscription is byte for byte the same as before it existed. The responses differ for
+/// B, and for A once it is authorized.
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthorized_stream_looks_nonexistent() {
     let (_dir, mut writer, tenants) = with_a().await;
@@ -117,8 +119,8 @@ async fn read_reason(tenant: &mut Tenant, request: pb::ReadRequest) -> Reason {
     if let Item::Refused(refusal) = first { refusal.reason() } else { Reason::Unspecified }
 }
 
-/// Row A8: A learns nothing when its stream's name is reused by B. If A reuses it, A gets the new
-/// id.
+/// This test covers attack A8 of `docs/security.md`: A learns nothing when its stream's name is
+/// reused by B. If A reuses it, A gets the new id.
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_name_is_hidden_from_previous_owner() {
     for (new, expected) in [(B, Reason::NotFound), (A, Reason::StreamRecreated)] {
@@ -189,8 +191,8 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
     ]
 }
 
-/// Row A9: only the operator may call the Admin service, and it needs no stream permissions for
-/// that.
+/// This test covers attack A9 of `docs/security.md`: only the operator may call the Admin service,
+/// and it needs no stream permissions for that.
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_service_is_restricted_to_the_operator() {
     let (_dir, writer, tenants) = with_a().await;
@@ -217,7 +219,8 @@ async fn init(tenant: &mut Tenant, stream: &str) -> Result<pb::InitProducerRespo
     tenant.calls.init_producer(request).await.map(Response::into_inner).map_err(refusal)
 }
 
-/// Row A9: a refusal names the missing permission, and granting it makes the call succeed.
+/// This test covers attack A9 of `docs/security.md`: a refusal names the missing permission, and
+/// granting it makes the call succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_may_not_append_or_manage() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
@@ -250,7 +253,8 @@ async fn reader_may_not_append_or_manage() {
     writer.stop().await;
 }
 
-/// Row A9: a producer's name and id belong to the identity that created it.
+/// This test covers attack A9 of `docs/security.md`: a producer's name and id belong to the
+/// identity that created it.
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_are_scoped_by_identity() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
@@ -355,7 +359,7 @@ async fn session_closes_after_refusals_for_256_streams() {
     writer.stop().await;
 }
 
-// Helpers that capture every response of the Writer service about one name, byte for byte.
+// The following helpers capture every response of the Writer service about one name, byte for byte.
 
 /// Pairs of a call description and its response: the first message, or the status with its refusal.
 type CallResponses = Vec<(String, Vec<u8>)>;
@@ -472,7 +476,7 @@ fn differing(left: &CallResponses, right: &CallResponses) -> Vec<String> {
     differ.map(|((what, _), _)| what.clone()).collect()
 }
 
-// Permission changes while calls are open.
+// The following tests change permissions while calls are open.
 
 /// A read that follows its stream.
 struct Follower(Streaming<pb::ReadResponse>);
@@ -578,8 +582,8 @@ fn reasons(reason: Reason) -> (Reason, Effect, bool) {
     (reason, Effect::NoEffect, false)
 }
 
-/// Row A11: each of the four long-lived calls ends for the revoked stream and continues for the
-/// other.
+/// This test covers attack A11 of `docs/security.md`: each of the four long-lived calls ends for
+/// the revoked stream and continues for the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_ends_only_the_affected_calls() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
@@ -640,8 +644,8 @@ async fn revocation_ends_only_the_affected_calls() {
     writer.stop().await;
 }
 
-/// Row A11: a read that a subscription authorizes ends when the subscription drops the stream or is
-/// deleted.
+/// This test covers attack A11 of `docs/security.md`: a read that a subscription authorizes ends
+/// when the subscription drops the stream or is deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_subscription_ends_dependent_reads() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
@@ -667,7 +671,8 @@ async fn deleted_subscription_ends_dependent_reads() {
     writer.stop().await;
 }
 
-/// Row A11: the subscription is unchanged, and the stream in another namespace revokes access.
+/// This test covers attack A11 of `docs/security.md`: the subscription is unchanged, and the stream
+/// in another namespace revokes access.
 #[tokio::test(flavor = "multi_thread")]
 async fn cross_namespace_subscription_needs_stream_grant() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
@@ -688,7 +693,8 @@ async fn cross_namespace_subscription_needs_stream_grant() {
     writer.stop().await;
 }
 
-/// Row A11: a caller that keeps another permission learns which one was revoked.
+/// This test covers attack A11 of `docs/security.md`: a caller that keeps another permission learns
+/// which one was revoked.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_revocation_names_the_missing_permission() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
@@ -756,7 +762,8 @@ async fn pipelined(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> (u64, V
     (written, refused)
 }
 
-/// Row A11: every append in flight during a revocation gets an accurate response, in order.
+/// This test covers attack A11 of `docs/security.md`: every append in flight during a revocation
+/// gets an accurate response, in order.
 #[tokio::test(flavor = "multi_thread")]
 async fn in_flight_appends_get_accurate_responses_on_revocation() {
     for revoke in [false, true] {
@@ -808,7 +815,8 @@ async fn grant_takes_effect_without_reconnecting() {
     writer.stop().await;
 }
 
-/// Row A11: a namespace-wide permission is revoked as promptly as that of a single identity.
+/// This test covers attack A11 of `docs/security.md`: a namespace-wide permission is revoked as
+/// promptly as that of a single identity.
 #[tokio::test(flavor = "multi_thread")]
 async fn namespace_grant_and_revocation_apply_to_open_calls() {
     const EVERY: &str = "spiffe://td/ns/a/sa/*";

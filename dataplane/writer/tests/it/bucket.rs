@@ -1,4 +1,4 @@
-//! Ownership of the bucket: conflicts with other Writers, copied volumes and wrong stores.
+//! Tests of bucket ownership: conflicts with other Writers, copied volumes and wrong stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::harness::{CLUSTER, Writer, wait_until};
 use crate::machine::Machine;
 use crate::store::{STORE_DOWN, names};
 
-/// Separates a start that waits for a challenge to time out from one that does not.
+/// The maximum duration of a start that does not wait for a challenge to time out.
 const FAST_START_MAX: Duration = Duration::from_secs(5);
 
 /// Flags that make unreferenced objects eligible for deletion within seconds.

@@ -596,7 +596,7 @@ impl Session {
     }
 }
 
-// In-memory connections that carry a client identity.
+// The following types provide in-memory connections that carry a client identity.
 
 /// The buffer size of each direction of a connection.
 const PIPE_BYTES: usize = 1 << 16;
@@ -620,7 +620,8 @@ pub(crate) struct Tenant {
 }
 
 impl Tenants {
-    /// Also returns the receivers of incoming connections for the Writer and Admin ports.
+    /// Creates the connector, and the receivers of incoming connections for the Writer and Admin
+    /// ports.
     pub(crate) fn new()
     -> (Self, mpsc::Receiver<IncomingConnection>, mpsc::Receiver<IncomingConnection>) {
         let (writer, writers) = mpsc::channel(16);

@@ -1,4 +1,5 @@
-//! Clients that attack both ports. They have all permissions, which is the worst case.
+//! Tests with clients that attack both ports. The clients have all permissions, which is the worst
+//! case.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ const GET_INFO: &str = "/pyramid.v1.Admin/GetInfo";
 /// The memory growth that an attack may cause. Without limits, each one would cause far more.
 const GROWN_KIB_MAX: u64 = 256 << 10;
 
-/// The error `ENHANCE_YOUR_CALM`.
+/// The HTTP/2 error code `ENHANCE_YOUR_CALM`.
 const CALM: [u8; 4] = [0, 0, 0, 11];
 
 /// The HPACK encoding of `:status 200`.
@@ -65,7 +66,8 @@ async fn request_succeeds(raw: &mut RawConnection, path: &str, stream: u32, more
     raw.first(HEADERS, stream).is_some_and(|headers| headers.payload.first() == Some(&STATUS_200))
 }
 
-/// Row A17: thousands of calls that are opened and reset immediately.
+/// This test covers attack A17 of `docs/security.md`: a client opens thousands of calls and resets
+/// them immediately.
 #[tokio::test(flavor = "multi_thread")]
 async fn rapid_reset_closes_the_connection() {
     const RESETS: u32 = 50_000;
@@ -102,7 +104,8 @@ async fn rapid_reset_closes_the_connection() {
     process.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: unbounded headers, as one list or as a flood of frames.
+/// This test covers attack A17 of `docs/security.md`: a client sends unbounded headers, as one list
+/// or as a flood of frames.
 #[tokio::test(flavor = "multi_thread")]
 async fn header_size_and_frame_count_are_limited() {
     let dir = TestDir::new();
@@ -143,7 +146,8 @@ async fn header_size_and_frame_count_are_limited() {
     process.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: a connection may have at most 4,096 concurrent calls.
+/// This test covers attack A17 of `docs/security.md`: a connection may have at most 4,096
+/// concurrent calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_beyond_4096_per_connection_are_refused() {
     const CALLS_MAX: usize = 4_096;
@@ -172,7 +176,8 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     process.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: a stalled reader pins only the data that is in flight to it.
+/// This test covers attack A17 of `docs/security.md`: a stalled reader pins only the data that is
+/// in flight to it.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_readers_do_not_block_other_clients() {
     let dir = TestDir::new();
@@ -220,7 +225,8 @@ async fn stalled_readers_do_not_block_other_clients() {
     process.check(GROWN_KIB_MAX);
 }
 
-/// Row A17: maximum-size requests whose last byte never arrives.
+/// This test covers attack A17 of `docs/security.md`: a client sends maximum-size requests without
+/// their last byte.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_requests_are_refused_and_use_only_received_bytes() {
     /// Together these calls would need 400 MiB.
@@ -254,7 +260,8 @@ async fn partial_requests_are_refused_and_use_only_received_bytes() {
     drop(connections);
 }
 
-/// Row A17: calls that stay open after a large request.
+/// This test covers attack A17 of `docs/security.md`: a client keeps calls open after a large
+/// request.
 #[tokio::test(flavor = "multi_thread")]
 async fn open_calls_release_request_memory() {
     const CALLS: usize = 100;
@@ -280,7 +287,8 @@ async fn open_calls_release_request_memory() {
     drop(sessions);
 }
 
-/// Row A17: calls whose responses the client does not read, so the Writer stops reading requests.
+/// This test covers attack A17 of `docs/security.md`: a client does not read its responses, so the
+/// Writer stops reading requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_requests_stay_within_their_memory_share() {
     const CONNECTIONS: usize = 40;
@@ -307,7 +315,8 @@ async fn unread_requests_stay_within_their_memory_share() {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
             let mut raw = RawConnection::open(&process.writer, &[(INITIAL_WINDOW_SIZE, 0)]).await;
-            // The Writer may close the connection at any time: the bystander needs memory.
+            // The Writer may close the connection at any time to free memory for the well-behaved
+            // client.
             raw.send(&calls).await;
             let started = usize::try_from(CALLS).unwrap();
             let have_started = |raw: &RawConnection| raw.responded() >= started || raw.is_closed();
@@ -328,7 +337,8 @@ async fn unread_requests_stay_within_their_memory_share() {
     drop(connections);
 }
 
-/// Row A19: random bytes, from the start of the connection or after a valid preface.
+/// This test covers attack A19 of `docs/security.md`: a client sends random bytes, from the start
+/// of the connection or after a valid preface.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_bytes_do_no_harm() {
     let dir = TestDir::new();
@@ -346,7 +356,7 @@ async fn random_bytes_do_no_harm() {
                 let prefix: Vec<u8> = match number % 3 {
                     0 => vec![],
                     1 => [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat(),
-                    // One frame of a random type with a valid header.
+                    // Send one frame of a random type with a valid header.
                     _ => {
                         let (kind, flags) = (random.random_range(0..12), random.random());
                         let body = frame(kind, flags, random.random_range(0..4), &bytes);
@@ -441,7 +451,8 @@ fn random_message(random: &mut StdRng, depth: u32) -> Vec<u8> {
     bytes
 }
 
-/// Row A19: random well-formed messages on every method, one or more per call.
+/// This test covers attack A19 of `docs/security.md`: a client sends random well-formed messages to
+/// every method, one or more per call.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_messages_on_every_method_do_no_harm() {
     const MESSAGES: u32 = 50;
@@ -475,15 +486,17 @@ async fn random_messages_on_every_method_do_no_harm() {
     process.check(GROWN_KIB_MAX);
 }
 
-// The real binary, which aborts on any panic, and a bystander that uses it during attacks.
+// The following fixture runs the real binary, which aborts on any panic, and a well-behaved client
+// that uses it during attacks.
 
-/// The stream that the bystander uses.
+/// The stream that the well-behaved client uses.
 const STREAM: &str = "bystander";
 
-/// The minimum number of rounds that the bystander completes during an attack.
+/// The minimum number of rounds that the well-behaved client completes during an attack.
 const ROUNDS_MIN: u32 = 3;
 
-/// A bootstrapped Writer process with a stream for the bystander. Dropping it kills the process.
+/// A bootstrapped Writer process with a stream for the well-behaved client. Dropping it kills the
+/// process.
 struct WriterProcess {
     child: Child,
     errors: PathBuf,
@@ -527,7 +540,7 @@ impl WriterProcess {
         Self { child, errors, writer, admin, calls, rss_before_kib }
     }
 
-    /// Runs an attack while the bystander appends and reads, and checks that it still can
+    /// Runs an attack while a well-behaved client appends and reads, and checks that it still can
     /// afterwards.
     async fn run_attack<T>(&self, what: &str, attack: impl Future<Output = T>) -> T {
         let rounds = AtomicU32::new(0);
@@ -598,7 +611,7 @@ fn rss_kib(child: &Child) -> u64 {
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-// A hand-written HTTP/2 client that can violate the protocol.
+// The following hand-written HTTP/2 client can violate the protocol.
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;

@@ -1,4 +1,4 @@
-//! Behavior under overload: limits on bytes in flight, the WAL budget, and a full disk.
+//! Tests of behavior under overload: limits on bytes in flight, the WAL budget, and a full disk.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex};

@@ -1,4 +1,5 @@
-//! Health checks and metrics of a replica, through the port that the kubelet and Prometheus use.
+//! Tests of the health checks and metrics of a replica, through the port that the kubelet and
+//! Prometheus use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

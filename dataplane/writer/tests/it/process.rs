@@ -1,4 +1,5 @@
-//! The Writer as a process: startup failures, exit codes, signals, mounted Secrets and logging.
+//! Tests of the Writer as a process: startup failures, exit codes, signals, mounted Secrets and
+//! logging.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, BufReader, Read};
@@ -288,8 +289,8 @@ async fn sigterm_shuts_down_cleanly() {
     writer.stop().await;
 }
 
-// The binary as it runs in a pod: keys and certificates are mounted as Secrets, both ports use TLS,
-// the operator bootstraps it, and a signal stops it.
+// The following tests run the binary as in a pod: keys and certificates are mounted as Secrets,
+// both ports use TLS, the operator bootstraps it, and a signal stops it.
 
 /// A mounted Secret, with the symlink layout that the kubelet uses for atomic updates.
 struct Secret {

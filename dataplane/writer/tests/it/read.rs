@@ -1,4 +1,4 @@
-//! Reads of live records, of chunks, across both, and while records move into chunks.
+//! Tests that read live records, chunks, both together, and records that are moving into chunks.
 
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_request::Start;

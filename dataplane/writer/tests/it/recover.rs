@@ -1,4 +1,4 @@
-//! Recovery of a Writer from its bucket.
+//! Tests of recovering a Writer from its bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -422,7 +422,7 @@ async fn plan_matches_recovery_and_changes_nothing() {
     assert_eq!(recover(&replacement(&machine), Options::default()).await.unwrap(), planned);
 }
 
-// Recovery from buckets with missing objects, and from faulty stores.
+// The following tests recover from buckets with missing objects, and from faulty stores.
 
 /// Returns the chunks of a stream in offset order.
 fn chunks(store: &MemoryStore, stream_id: StreamId) -> Vec<ObjectKey> {
@@ -710,7 +710,7 @@ async fn recovered_directory_is_durable() {
     assert_serves(&machine, &["0", "1", "2"]).await;
 }
 
-// A bucket with many streams and no snapshot.
+// The following test uses a bucket with many streams and no snapshot.
 
 const STREAMS: u64 = 1_000;
 const CHUNKS: u64 = 10;

@@ -1,4 +1,4 @@
-//! Deletion of objects: trimmed chunks, orphans, and the objects of deleted streams.
+//! Tests of object deletion: trimmed chunks, orphans, and the objects of deleted streams.
 
 use std::time::Duration;
 
@@ -301,7 +301,7 @@ async fn lost_chunk_is_reported_until_restored() {
     writer.stop().await;
 }
 
-// The objects of deleted streams.
+// The following tests cover the objects of deleted streams.
 
 const DELETION_FLAGS: [&str; 2] = ["--url-life-seconds", "10"];
 

@@ -1,4 +1,5 @@
-//! Shipping: sealing and uploading chunks, key files and key objects, checkpoints and snapshots.
+//! Tests of shipping: sealing and uploading chunks, key files and key objects, checkpoints and
+//! snapshots.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -284,7 +285,7 @@ async fn damaged_chunk_is_reported_and_returns_no_records() {
     writer.stop().await;
 }
 
-// Changes to the key file while a replica is running.
+// The following tests change the key file while a replica is running.
 
 /// The reload interval of the key file.
 const READ_EVERY: Duration = Duration::from_secs(5);
@@ -470,7 +471,8 @@ async fn last_readable_key_object_is_never_deleted() {
     }
 }
 
-// Checkpoints and snapshots: what a replica reads at startup, and what it purges from its log.
+// The following tests cover checkpoints and snapshots: what a replica reads at startup, and what it
+// purges from its log.
 
 /// The size of a record value. Eight records fill a WAL segment.
 const VALUE_BYTES: usize = 250_000;

@@ -36,7 +36,7 @@ fn cases(usual: u64, full: u64) -> u64 {
     (full * workloads / WORKLOADS_FULL).max(1)
 }
 
-// The golden segment. Any changed byte is a format change.
+// The following test compares a segment with the golden file. Any changed byte is a format change.
 
 const FIRST: &str = "wal/0000000000000000.wal";
 
@@ -173,7 +173,7 @@ fn acknowledged_comparison_survives_power_cut() {
     assert_eq!(disk.operations(), operations);
 }
 
-// The driver as a single task on a paused clock, as the simulation runs it.
+// The following tests run the driver as a single task on a paused clock, as the simulation does.
 
 fn small_entry(index: u64) -> LogEntry {
     LogEntry { id: LogId { term: 1, index }, payload: Bytes::from_static(b"payload") }
@@ -232,7 +232,7 @@ async fn failed_sync_is_reported_to_all_waiters() {
     assert!(wal.close().is_err());
 }
 
-// The log in a real directory, with its own threads.
+// The following tests run the log in a real directory, with its own threads.
 
 /// Each entry has its own write and sync.
 const ENTRIES: u64 = 400;

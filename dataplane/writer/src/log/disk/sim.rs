@@ -36,19 +36,19 @@ pub struct Operation {
 /// The kinds of mutating calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OperationKind {
-    /// [`Disk::create`]
+    /// A call of [`Disk::create`].
     Create,
-    /// [`Disk::create_dir`]
+    /// A call of [`Disk::create_dir`].
     CreateDir,
-    /// [`Disk::rename`]
+    /// A call of [`Disk::rename`].
     Rename,
-    /// [`Disk::remove`]
+    /// A call of [`Disk::remove`].
     Remove,
-    /// [`Disk::sync_dir`]
+    /// A call of [`Disk::sync_dir`].
     SyncDir,
-    /// [`File::write_at`]
+    /// A call of [`File::write_at`].
     Write,
-    /// [`File::sync`]
+    /// A call of [`File::sync`].
     Sync,
 }
 
@@ -78,7 +78,7 @@ struct SimDiskState {
     copies_on_write: bool,
     is_stalled: watch::Sender<bool>,
     locked: bool,
-    /// Distinguishes the copies of a disk.
+    /// The number that distinguishes the copies of a disk.
     copy: u64,
 }
 

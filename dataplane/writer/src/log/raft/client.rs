@@ -65,7 +65,7 @@ impl ClientFactory {
 
 /// Keeps the connections to the peers open across terms.
 struct ConnectionPool {
-    /// This is `None` for a single replica without a Raft port.
+    /// The connector, or `None` for a single replica without a Raft port.
     connect: Option<Arc<dyn Connect>>,
     by_address: Mutex<HashMap<String, Connections>>,
 }
@@ -349,7 +349,7 @@ impl<'s> Pipeline<'s> {
         self.delayed = None;
         if request.entries.is_empty() {
             self.window.note_commit();
-            // The window holds back an acknowledgement until the next response, which delays no
+            // The window withholds an acknowledgement until the next response. That delays no
             // append if the whole log is committed.
             if request.leader_commit >= request.prev_log_id {
                 self.delayed = Some((request, Instant::now() + COMMIT_DELAY));

@@ -1,4 +1,4 @@
-//! What a replica knows about its peers: their identity, last contact, clock and free space.
+//! Tracks the peers of a replica: their identity, last contact, clock and free space.
 //!
 //! Every Raft message starts with a header. [`Peers`] writes the headers of outgoing messages, and
 //! checks and records those of incoming ones.
@@ -43,11 +43,11 @@ pub(super) struct Peers {
     needed_from: AtomicU64,
     /// The last log index that this replica has asked openraft to purge.
     purge_upto: AtomicU64,
-    /// See [`RaftHeader::kek_ids`].
+    /// The KEK ids that this replica announces; see [`RaftHeader::kek_ids`].
     kek_ids: Mutex<Bytes>,
 }
 
-/// The latest news of one replica.
+/// The last known state of one replica.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerRecord {
     pub(super) contact: Option<Contact>,

@@ -30,7 +30,7 @@ pub enum Role {
     Leaderless,
 }
 
-/// What a replica knows about leadership.
+/// The leadership state as seen by one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
     /// The role of this replica.
@@ -47,7 +47,7 @@ pub struct RaftStatus {
     leaderless_since: Option<Instant>,
 }
 
-/// What a replica knows about another replica.
+/// The state of a peer as seen by this replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The Raft node id.
@@ -74,7 +74,7 @@ pub struct PeerStatus {
 }
 
 impl Consensus {
-    /// Returns the role of this replica and its knowledge of the leader.
+    /// Returns the role of this replica and the leader that it knows.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         *self.shared.status.borrow()
@@ -229,7 +229,8 @@ impl Consensus {
             let contact = self.shared.peers.record(*node_id).contact;
             contact.is_some_and(|it| it.at.elapsed() < timing.heartbeat * MISSED_HEARTBEATS_MAX)
         };
-        // The stored vote outlives a restart, and the former leader's vote requests prove nothing.
+        // The stored vote survives a restart, so it does not prove that the former leader is alive.
+        // Neither do its vote requests.
         let has_led = |id: &u64| self.shared.peers.record(*id).leader_term == Some(vote.term);
         let transfer = self.shared.transfer.lock().filter(|(term, _)| *term == vote.term);
         let leader = match transfer {
@@ -301,7 +302,8 @@ impl RaftStatus {
     }
 }
 
-/// Logs whom a replica follows, and when it loses contact. The appender logs its own leadership.
+/// Logs which leader this replica follows, and when it loses contact. The appender logs this
+/// replica's own leadership.
 fn log_change(before: &RaftStatus, now: &RaftStatus) {
     let (term, is_same_term) = (now.term, now.term == before.term);
     match (before.role, now.role) {

@@ -13,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct RaftThread {
     runtime: Handle,
     stop: CancellationToken,
-    /// This is `None` in a simulation, where the tasks run on the caller's runtime.
+    /// The thread handle. It is `None` in a simulation, where the tasks run on the caller's
+    /// runtime.
     thread: Option<JoinHandle<()>>,
     tasks: Mutex<Vec<AbortHandle>>,
 }

@@ -32,9 +32,9 @@ struct SentRequest {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Acknowledgement {
     Whole,
-    /// Only the log up to this entry, which precedes the request.
+    /// Report only the log up to this entry, which precedes the request.
     UpTo(Option<LogId>),
-    /// Not at all, because a later response acknowledges the same entries.
+    /// Report nothing, because a later response acknowledges the same entries.
     Skip,
 }
 

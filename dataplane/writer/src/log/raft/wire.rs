@@ -171,7 +171,8 @@ mod tests {
         }
     }
 
-    /// A leader once sent entries without their `prev`, which corrupted followers (openraft #1795).
+    /// This is a regression test for openraft #1795, in which a leader sent entries without their
+    /// `prev` and corrupted its followers.
     #[test]
     fn entries_that_do_not_continue_prev_are_refused() {
         let gaps = [request(None, &[5]), request(Some(4), &[6]), request(Some(4), &[5, 7])];

@@ -127,7 +127,8 @@ pub struct LogTail {
     pub purged: Option<PurgeMark>,
     /// The last entry.
     pub last: Option<LogId>,
-    /// See [`SegmentHead::opened_at`].
+    /// The last index at the first open since the last verification; see
+    /// [`SegmentHead::opened_at`].
     pub opened_at: Option<u64>,
 }
 
@@ -305,7 +306,7 @@ impl WalCore {
         }
         let idle_at = self.idle_at.filter(|_| self.in_flight.is_none());
         let retry_at = self.retry.as_ref().map(|(at, _)| *at);
-        // Work that is overdue is waiting for an event, so it needs no timer.
+        // Overdue work is waiting for an event, so it needs no timer.
         let wakes = [idle_at, retry_at, self.files.retry_at()].into_iter().flatten();
         output.wake_at = wakes.filter(|at| *at > now).min();
         output

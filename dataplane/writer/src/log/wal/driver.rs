@@ -42,7 +42,8 @@ pub(crate) struct WalShared {
     pub(crate) fatal: watch::Sender<Option<FatalError>>,
     pub(crate) used_bytes: AtomicU64,
     pub(crate) is_disk_full: AtomicBool,
-    /// Notifies only when the space grows or its exhaustion changes.
+    /// The free space in the log. Watchers are notified only when it grows or its exhaustion
+    /// changes.
     pub(crate) space: watch::Sender<AvailableSpace>,
     /// Throttles the thread that fills spares.
     throttle: Throttle,

@@ -98,9 +98,9 @@ pub struct Files {
     retry_work: Option<FileWork>,
     /// When to retry the operation in `retry_work`.
     retry_work_at: Option<Duration>,
-    /// Set when a write to a preallocated file found the disk full, as happens on copy-on-write
-    /// file systems. Segments are then removed instead of recycled until a new file can be created,
-    /// because recycling would not free their space.
+    /// This is set when a write to a preallocated file found the disk full, as happens on
+    /// copy-on-write file systems. Segments are then removed instead of recycled until a new file
+    /// can be created, because recycling would not free their space.
     skips_recycling: bool,
     /// Whether a block that cannot be refused is waiting for a spare, even one beyond the budget.
     is_spare_needed: bool,
@@ -117,7 +117,7 @@ impl Files {
         Self {
             segments: segments.into_iter().collect(),
             freed: VecDeque::new(),
-            // The history of these spares is unknown, so treat them as recycled.
+            // It is unknown whether these spares were used before, so treat them as recycled.
             ready: spares
                 .iter()
                 .map(|number| SpareSegment { number: *number, is_recycled: true })

@@ -82,7 +82,8 @@ pub struct SegmentHead {
     pub committed: Option<LogId>,
     /// The last purge mark before this frame.
     pub purged: Option<PurgeMark>,
-    /// See [`crate::log::wal::InitialState::opened_at`].
+    /// The last index at the first open since the last verification; see
+    /// [`crate::log::wal::InitialState::opened_at`].
     pub opened_at: Option<u64>,
     /// The number of times that the log has been opened.
     pub open_count: u32,

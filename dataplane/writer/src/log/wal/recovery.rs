@@ -174,7 +174,7 @@ struct RecoveryScan<'a> {
     heads: BTreeMap<u64, Option<BlockHeader>>,
     before: SkippedSegments,
     spares: Vec<u64>,
-    /// The segments that contain a valid header, at its own LSN, after X.
+    /// The segments that contain a valid header, at its own LSN, after the last valid block.
     written_after_end: BTreeSet<u64>,
     unfinished: Vec<String>,
     log: Log,
@@ -375,7 +375,8 @@ impl<'a> RecoveryScan<'a> {
                 let path = segment::segment_path(self.segment_start(header.lsn));
                 return Err(OpenError::OtherReplica { path });
             }
-            // Only a leading head counts, because `mark_verified` can add another to any block.
+            // Only a segment head in the first frame counts, because `mark_verified` can add
+            // another one to any block.
             if let Frame::SegmentHead(head) = &frame
                 && position == 0
                 && self.last.is_none()
@@ -517,8 +518,8 @@ impl<'a> RecoveryScan<'a> {
             .collect()
     }
 
-    /// Inspects everything after X. Returns the end of a torn tail if there is one, and fails if
-    /// acknowledged data is damaged.
+    /// Inspects everything after the last valid block. Returns the end of a torn tail if there is
+    /// one, and fails if acknowledged data is damaged.
     fn inspect_tail(&mut self, x: u64) -> Result<Option<u64>, OpenError> {
         let mut end = None;
         let starts: Vec<u64> = self.files.keys().copied().collect();
@@ -586,7 +587,8 @@ impl<'a> RecoveryScan<'a> {
         last: &Block,
         torn: Option<TornTail>,
     ) -> Result<(), OpenError> {
-        // This comes first because it can yield spares, which the loop may remove for space.
+        // Remove the leftovers first, because that can yield spares, which the loop may remove to
+        // free space.
         self.remove_leftovers(position)?;
         loop {
             let torn_end = torn.map_or(position, |torn| position + torn.truncated_bytes);

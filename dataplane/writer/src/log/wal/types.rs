@@ -23,7 +23,7 @@ pub struct WalIdentity {
     pub wal_id: [u8; 16],
 }
 
-/// Called once, when the request is durable or the log has failed.
+/// A callback that is called once, when the request is durable or the log has failed.
 pub type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The vote that this replica has cast.

@@ -19,7 +19,7 @@ pub(crate) const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The inputs of the next step, other than `cluster.json`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClaimState {
-    /// Where this process runs.
+    /// The hash that identifies this process's data directory and machine.
     pub(crate) place: [u8; 32],
     /// Whether an administrator assigned the objects to this Writer with `--take-over`.
     pub(crate) take_over: bool,
@@ -94,7 +94,8 @@ impl ClaimState {
                 return Err(Conflict::NoFile);
             }
             return Ok(match own {
-                // An earlier process may have logged it and written nothing.
+                // An earlier process may have logged the incarnation without writing it to
+                // `cluster.json`.
                 Some(own) if is_generated || !has_objects => ClaimStep::Write(own.current),
                 Some(_) | None => ClaimStep::Generate { before: None, take_over },
             });
@@ -112,7 +113,7 @@ impl ClaimState {
         }
         if holder.place != place && !take_over && !self.is_predecessor(holder) {
             match (challenge, file.challenger) {
-                // A clean shutdown leaves the challenge in place, so this is a response.
+                // A clean shutdown leaves the challenge in place, so its removal is a response.
                 (Some((open, _)), found) if found != Some(open) => {
                     return Err(Conflict::HolderResponded);
                 }
@@ -154,7 +155,7 @@ mod tests {
         Some(Incarnation { current: id(current), before: before.map(id) })
     }
 
-    /// Returns the situation of a process that has just started.
+    /// Returns the claim state of a process that has just started.
     fn started(own: Option<Incarnation>, has_objects: bool) -> ClaimState {
         let (place, generated, live_terms, challenge) = (HERE, None, None, None);
         ClaimState { place, take_over: false, own, has_objects, generated, live_terms, challenge }
@@ -298,7 +299,7 @@ mod tests {
             let own = Some(Incarnation { current: id(6), before });
             let generated = ClaimState { own, generated: Some(id(6)), ..copy };
             assert_eq!(generated.next_step(file.as_ref()), Ok(ClaimStep::Write(id(6))));
-            // Another Writer was faster.
+            // Another Writer replaced the file first.
             let other = held_elsewhere(7);
             assert_eq!(generated.next_step(Some(&other)), Err(Conflict::InUse));
         }

@@ -34,7 +34,7 @@ pub(super) struct PlanInputs<'a> {
     pub(super) newest: LogId,
     pub(super) keks: &'a Keks,
     pub(super) entropy: &'a dyn Entropy,
-    /// See [`super::Options::release_streams`].
+    /// Whether to detach the streams from their objects; see [`super::Options::release_streams`].
     pub(super) release_streams: bool,
 }
 
@@ -64,7 +64,8 @@ struct ExtendedStream {
     stream: stored::Stream,
     missing: Vec<Range<Offset>>,
     known_offset: u64,
-    /// The stream is not in the snapshot, so it was created after all streams that are.
+    /// Whether the stream is missing from the snapshot, which means that it is newer than all
+    /// streams in it.
     is_new: bool,
 }
 
@@ -178,7 +179,7 @@ impl<'a> Planner<'a> {
         };
         for ChainLink { chunk, after, .. } in chain::follow(end, objects.links()) {
             if is_new && stream.chunks.is_empty() {
-                // Earlier records may have been trimmed, which the bucket does not show.
+                // Earlier records may have been trimmed, but the bucket does not record that.
                 (stream.first_offset, end.next) = (chunk.base_offset, chunk.base_offset);
             }
             if end.next < chunk.base_offset {

@@ -52,16 +52,16 @@ pub struct RecoveryProgress {
 /// A phase of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecoveryPhase {
-    /// Verifying that the key file decrypts the objects.
+    /// The recovery is verifying that the key file decrypts the objects.
     #[default]
     VerifyingKey,
-    /// Claiming the objects, which may include waiting for their Writer to respond.
+    /// The recovery is claiming the objects, which may include waiting for their Writer to respond.
     Claiming,
-    /// Listing all objects.
+    /// The recovery is listing all objects.
     Listing,
-    /// Reading key objects and chunk heads.
+    /// The recovery is reading key objects and chunk heads.
     Reading,
-    /// Writing the snapshot and the data directory.
+    /// The recovery is writing the snapshot and the data directory.
     Writing,
 }
 

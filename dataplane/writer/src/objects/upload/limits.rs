@@ -86,7 +86,7 @@ impl ChunkPermit {
     }
 }
 
-/// What the result of an upload indicates about the available bandwidth.
+/// The result of an upload, classified by what it indicates about the available bandwidth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UploadResult {
     /// The chunk was shipped.
@@ -133,7 +133,8 @@ struct UploadLimit {
     max: usize,
     /// The current limit, from 1 to `max`.
     current: usize,
-    /// Used plus free permits. While more than `current` uploads are running, this is their number.
+    /// The number of used and free permits. It exceeds `current` only while more uploads than that
+    /// are still running.
     permits: usize,
 }
 
@@ -200,7 +201,7 @@ mod tests {
 
     #[test]
     fn building_ahead_leaves_memory_for_other_streams() {
-        // Two of the largest chunks fit, or only one.
+        // The budget fits two of the largest chunks in one case, and only one in the other.
         for largest in [10, 16] {
             let memory = ChunkMemory::new(60 * MIB, largest * MIB);
             let built_ahead = || {

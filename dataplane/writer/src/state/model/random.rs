@@ -17,7 +17,7 @@ use crate::state::{ApplyResult, Incarnation, State};
 /// The default number of histories. `PYRAMID_HISTORIES` overrides it.
 const HISTORIES: u64 = 200;
 const ENTRIES_PER_CASE: u64 = 60;
-/// In one of this many histories, a stream reaches the producer limit and the commands of
+/// The interval, in histories, at which a stream reaches the producer limit and the commands of
 /// [`Generator::rare`] follow.
 const CROWDED_EVERY: u64 = 100;
 
@@ -383,8 +383,8 @@ fn kind(shown: &str) -> String {
     if nested { format!("{first}({}", parts.next().unwrap()) } else { first.into() }
 }
 
-// The entry generator. It mostly produces what a correct appender and shipper would, plus all kinds
-// of near misses.
+// The entry generator mostly produces what a correct appender and shipper would, plus all kinds of
+// near misses.
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const DAY_MS: u64 = 86_400_000;
@@ -393,7 +393,7 @@ pub(super) struct Generator {
     entropy: SeededEntropy,
     pub(super) time_ms: u64,
     pub(super) running_ms: u64,
-    /// If set, nothing is deleted, closed or lost, so that streams and producers grow old.
+    /// Whether nothing is deleted, closed or lost, so that streams and producers live long.
     pub(super) is_calm: bool,
 }
 

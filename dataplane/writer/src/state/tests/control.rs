@@ -83,7 +83,7 @@ fn names_are_unique_and_ids_are_never_reused() {
     assert_eq!(log.refused(delete(ORDERS)), ControlRefusal::NotFound);
     assert_eq!(log.state.stream_by_name(&name("orders")), None);
     assert!(log.state.is_id_used(id(ORDERS)));
-    // The name is free again, the id is not.
+    // The name can be reused, but the id cannot.
     assert_eq!(log.refused(create("orders", ORDERS)), ControlRefusal::IdUsed);
     assert_eq!(log.command(create("orders", 12)), ControlOutcome::Created);
     assert_eq!((log.state.stream_count(), log.offsets(12)), (1, (0, 0, 0)));

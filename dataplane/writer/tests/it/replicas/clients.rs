@@ -1,4 +1,4 @@
-//! What clients see when leadership changes or the majority is lost.
+//! Tests of what clients observe when leadership changes or the majority is lost.
 //!
 //! The clock is paused, so the durations are exact and do not depend on the machine.
 
@@ -230,7 +230,7 @@ async fn call_during_an_election_waits_for_its_outcome() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let old = cluster.leader().await;
     cluster.kill(old).await;
-    // The followers have noticed by now, but may not vote yet.
+    // The followers have detected the loss of the leader by now, but may not vote yet.
     sleep(SECOND).await;
     let call = async |replica: usize| cluster[replica].calls.clone().get_stream(get("a")).await;
     let results = join_all(others(old).map(call)).await;
@@ -424,7 +424,8 @@ fn pause(cluster: &Cluster, replica: usize) {
 async fn paused_leader_is_left_before_the_keep_alive_expires() {
     let cluster = Cluster::with_stream_a(&[]).await;
     let old = cluster.leader().await;
-    // Each call has its own client, so that none of them helps another.
+    // Each call has its own client, so that no call benefits from the leader that another one has
+    // found.
     let mut producer = producer(&client_of(&cluster, &ALL)).await;
     let mut reader = follow(&client_of(&cluster, &ALL));
     let streams = ["a".parse().unwrap()];

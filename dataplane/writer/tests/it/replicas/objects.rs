@@ -1,4 +1,4 @@
-//! Shipping, the claim on the objects, deletions and purging while leadership changes.
+//! Tests of shipping, bucket ownership, deletions and purging while leadership changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::store::{STORE_DOWN, chunk_bases, names};
 
 const MIB: u64 = 1 << 20;
 
-/// Separates a claim that waits for a challenge to time out from one that does not.
+/// The maximum duration of a claim that does not wait for a challenge to time out.
 const FAST_CLAIM_MAX: Duration = Duration::from_secs(10);
 
 /// Flags with which records are shipped, and garbage is deleted, within seconds.
@@ -259,7 +259,7 @@ async fn copy_of_all_volumes_is_refused() {
     for replica in ALL {
         copy.start(replica).await;
     }
-    // A failover among the copies must not pass for a failover of the owner.
+    // A failover among the copied replicas must not be mistaken for a failover of the owner.
     let first = copy.leader().await;
     copy.make_leader(others(first)[0]).await;
 
@@ -329,7 +329,7 @@ async fn absent_replica_catches_up_from_a_followers_log() {
     for replica in [old, follower] {
         assert!(cluster.wal_bytes(replica).await > 4 * MIB);
     }
-    // Retaining the log causes no work.
+    // Retaining the log for the absent replica causes no extra work.
     let idle = (cluster.store().changes(), cluster.machines[follower].disk.operations());
     sleep(Duration::from_secs(10)).await;
     assert_eq!((cluster.store().changes(), cluster.machines[follower].disk.operations()), idle);
@@ -428,7 +428,7 @@ async fn leader_makes_room_on_followers_that_are_fuller() {
     let refusal = eventually("a refusal", async || cluster.append_large(0).await.err()).await;
     assert_eq!(refusal, Reason::WalFull);
 
-    // No append gives the followers an entry for a second checkpoint.
+    // No further append gives the followers the entry that a second checkpoint needs.
     cluster.store().clear_faults();
     for follower in others(0) {
         wait_until("the purge", async || cluster.wal_bytes(follower).await < 4 * MIB).await;
@@ -449,7 +449,7 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
     let new_key = cluster.add_kek(&[old]);
     sleep(Duration::from_secs(15)).await;
     cluster[old].put_stream("b").await;
-    // The order and the flags are what `pyramid keys rotate` waits for.
+    // `pyramid keys rotate` waits for this order and these flags.
     let keks = cluster[old].get_info().await.keks;
     let keks: Vec<_> = keks.iter().map(|kek| (&*kek.id, kek.stream_count, kek.unused)).collect();
     assert_eq!(keks, [("kek-1", 2, false), ("second", 0, false)]);

@@ -1,4 +1,4 @@
-//! Bootstrap, elections, transfers, identities and clocks.
+//! Tests of bootstrap, elections, leadership transfers, replica identities and clocks.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{ALL, Cluster, node_id, others, raft_address, writer_address};
 use crate::harness::{CLUSTER, append, refusal, wait_until};
 use crate::machine::Machine;
 
-/// Long enough for several elections.
+/// A duration that is long enough for several elections.
 const ELECTIONS: Duration = Duration::from_secs(10);
 
 fn texts(values: Vec<(u64, String)>) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! Crash tests. They crash at every operation of many workloads, with every subset of the unsynced
+//! These tests crash at every operation of many workloads, with every subset of the unsynced
 //! writes, and also while the log is being reopened.
 
 use std::sync::Arc;

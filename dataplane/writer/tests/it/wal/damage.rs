@@ -1,4 +1,4 @@
-//! Corruption at rest. Each class of bytes must lead to a specific verdict.
+//! Tests of corruption at rest. Damage to each class of bytes must lead to a specific outcome.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -159,7 +159,7 @@ fn every_flipped_bit_gets_its_verdict() {
 fn entry_is_read_without_earlier_blocks() {
     let disk = whole_log();
     let (wal, _, _driver) = open(&disk).unwrap();
-    // The payload of entry 1, in block A.
+    // This range is the payload of entry 1, in block A.
     disk.damage(FIRST, |bytes| bytes[4416] ^= 1).unwrap();
     assert!(wal.entry(entry(1).id).is_err());
     assert_eq!(wal.entry(entry(3).id).unwrap(), entry(3));

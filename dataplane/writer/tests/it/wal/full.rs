@@ -1,4 +1,4 @@
-//! The WAL on a full disk and with an exhausted budget.
+//! Tests of the WAL on a full disk and with an exhausted budget.
 
 use std::io;
 use std::sync::Arc;

@@ -305,7 +305,7 @@ fn payload(number: usize, len: usize) -> Bytes {
     (0..len).map(|at| 1 + seed.wrapping_add(u8::try_from(at % 50).unwrap()) % 255).collect()
 }
 
-// The reference model of the log.
+// This section is the reference model of the log.
 //
 // Requests are split into an ordered list of atoms, one per frame. After any crash the log must
 // equal some prefix of the atoms, and that prefix must include everything that was acknowledged.
