@@ -32,7 +32,7 @@ use pyramid_sidecar::health::Readiness;
 use pyramid_storage::ClusterId;
 use pyramid_telemetry::logs::{self, LogFormat};
 use pyramid_tls::Tls;
-use pyramid_writer::config::{ClaimArgs, Config, LimitArgs, RaftArgs, ReplicaArgs, WaitArgs};
+use pyramid_writer::config::{ClaimArgs, Config, DeletionArgs, LimitArgs, RaftArgs, ReplicaArgs};
 use pyramid_writer::log::disk::Volume;
 use pyramid_writer::log::{data_dir, wal};
 use pyramid_writer::memory::{MEMORY_BYTES_MIN, memory_limit};
@@ -143,7 +143,7 @@ pub(crate) struct Args {
     limits: LimitArgs,
 
     #[command(flatten)]
-    waits: WaitArgs,
+    waits: DeletionArgs,
 
     #[command(flatten)]
     claim: ClaimArgs,

@@ -188,7 +188,7 @@ impl RecoveryJob {
         let disk = RealDisk::open(path).context("open the data directory")?;
         let mut directory = DataDir::open(Arc::new(disk)).map_err(Error::DataDir)?;
         if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
-            return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }).into());
+            return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }).into());
         }
         with_progress(|progress| async move {
             let recovery = self.open(store, progress).await?;

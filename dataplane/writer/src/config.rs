@@ -10,10 +10,10 @@ use pyramid_storage::{ClusterId, ObjectNames};
 use pyramid_telemetry::logs;
 
 use crate::log::admission;
-use crate::log::raft::Timing;
+use crate::log::raft::RaftTiming;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::checkpointer::CHECKPOINT_BYTES;
-use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY, ShipperSettings};
+use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, ShipperSettings};
 
 /// The maximum bytes in flight per stream.
 const STREAM_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
@@ -93,7 +93,7 @@ pub struct ReplicaArgs {
 
     /// Delays before objects are deleted.
     #[command(flatten)]
-    pub waits: WaitArgs,
+    pub waits: DeletionArgs,
 
     /// Ownership of the objects.
     #[command(flatten)]
@@ -222,7 +222,7 @@ pub struct LimitArgs {
 
 /// Delays before unreferenced objects are deleted.
 #[derive(Clone, Copy, Debug, ClapArgs)]
-pub struct WaitArgs {
+pub struct DeletionArgs {
     /// Lifetime of the chunk URLs that are given to readers (1 to 604800 seconds).
     #[arg(long, env = "PYRAMID_URL_LIFE_SECONDS", default_value_t = 300, value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..=604_800))]
@@ -281,11 +281,11 @@ pub struct Config {
     /// The size of the entry cache that serves readers.
     pub cache_bytes_max: u64,
     /// The limits on bytes in flight, per process and per stream.
-    pub admission: admission::Limits,
+    pub admission: admission::AdmissionLimits,
     /// The division of the memory limit.
     pub memory: MemoryShares,
     /// The Raft heartbeat interval and election timeouts.
-    pub timing: Timing,
+    pub timing: RaftTiming,
     /// The listen address for the other replicas.
     pub raft_listen: Option<SocketAddr>,
 }
@@ -325,7 +325,7 @@ impl ReplicaArgs {
     pub fn into_config(self) -> Result<Config, Error> {
         let Self { data_dir, object_store, objects, kek_file, tls, limits, waits, claim, raft } =
             self;
-        let WaitArgs { url_life_seconds, delete_wait_seconds, orphan_age_seconds } = waits;
+        let DeletionArgs { url_life_seconds, delete_wait_seconds, orphan_age_seconds } = waits;
         let wait_seconds_min = 2 * url_life_seconds;
         let wait_seconds = delete_wait_seconds.unwrap_or(wait_seconds_min);
         if wait_seconds < wait_seconds_min {
@@ -359,12 +359,12 @@ impl ReplicaArgs {
             segment_bytes,
             checkpoint_bytes: CHECKPOINT_BYTES,
             cache_bytes_max: memory.cache,
-            admission: admission::Limits {
+            admission: admission::AdmissionLimits {
                 process_bytes_max,
                 stream_bytes_max: process_bytes_max.min(STREAM_IN_FLIGHT_BYTES_MAX),
             },
             memory,
-            timing: Timing::new(Duration::from_millis(raft.election_timeout_ms)),
+            timing: RaftTiming::new(Duration::from_millis(raft.election_timeout_ms)),
             raft_listen: raft.raft_listen,
         })
     }
@@ -389,7 +389,7 @@ impl LimitArgs {
 /// Returns the maximum chunk size of any stream. Two such chunks can be built concurrently in
 /// `memory_bytes`, unless the default chunk size needs more than half.
 fn chunk_bytes_max(memory_bytes: u64, chunk_bytes: u64) -> u64 {
-    let fits_alone = memory_bytes / CHUNK_MEMORY;
+    let fits_alone = memory_bytes / CHUNK_MEMORY_FACTOR;
     (fits_alone / 2).max(fits_alone.min(chunk_bytes)).min(CHUNK_BYTES_MAX)
 }
 

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use crate::log::data_dir::WalIdentity;
 use crate::log::disk::Disk;
 use crate::log::disk::sim::SimDisk;
-use crate::log::wal::block::{self, BlockHeader, Placement};
+use crate::log::wal::block::{self, BlockHeader, BlockPlacement};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::{self, Config, LogEntry, PurgeMark, Vote, Wal};
 use crate::objects::checkpoint::{self, Checkpoint};
@@ -31,7 +31,7 @@ pub type FuzzTarget = fn(&[u8]);
 pub const TARGETS: [(&str, FuzzTarget); 5] = [
     ("entry", entry),
     ("checkpoint", checkpoint),
-    ("wal", written),
+    ("wal", fuzz_wal),
     ("frames", frames),
     ("identity", identity),
 ];
@@ -69,7 +69,7 @@ fn frames(bytes: &[u8]) {
     while let Ok(frame) = Frame::decode(&mut rest) {
         frames.push(frame);
     }
-    let place = Placement {
+    let place = BlockPlacement {
         lsn: 0,
         prev_header_crc: 0,
         open_count: 0,
@@ -104,10 +104,10 @@ fn with_checksums(bytes: &[u8]) -> Bytes {
 
 /// Fuzzes a log whose blocks the input chooses. Opening it must either fail, or yield the same log
 /// as the next open.
-fn written(bytes: &[u8]) {
+fn fuzz_wal(bytes: &[u8]) {
     let disk = Arc::new(SimDisk::new());
     wal::create(&*disk, &CONFIG, &IDENTITY).expect("the disk is empty and has space");
-    BlockWriter::new(&disk, bytes).all();
+    BlockWriter::new(&disk, bytes).write_blocks();
     let open = |base| Wal::open_driven(Arc::clone(&disk) as Arc<dyn Disk>, CONFIG, &IDENTITY, base);
     let Ok((wal, opened, _driver)) = open(None) else { return };
     let (state, entries) = read(&wal);
@@ -186,7 +186,7 @@ impl<'a> BlockWriter<'a> {
         LogId { term: self.number(), index: self.number() }
     }
 
-    fn all(&mut self) {
+    fn write_blocks(&mut self) {
         while !self.input.is_empty() && self.position < 4 * SEGMENT_BYTES {
             let form = self.byte();
             if form & 1 != 0 {
@@ -264,7 +264,7 @@ impl<'a> BlockWriter<'a> {
     }
 
     fn block(&mut self, frames: &[Frame], form: u8) {
-        let place = Placement {
+        let place = BlockPlacement {
             lsn: self.position,
             prev_header_crc: self.prev_header_crc,
             open_count: self.open_count,
@@ -320,14 +320,14 @@ fn entry(bytes: &[u8]) {
     // Fix the stamp, because the entry would otherwise be voided.
     let entry = match entry {
         Entry::Batch { stamp, ops, data } => {
-            Entry::Batch { stamp: next_stamp(&BEFORE, stamp), ops, data }
+            Entry::Batch { stamp: next_stamp(&INITIAL_STATE, stamp), ops, data }
         }
         Entry::Control { stamp, command } => {
-            Entry::Control { stamp: next_stamp(&BEFORE, stamp), command }
+            Entry::Control { stamp: next_stamp(&INITIAL_STATE, stamp), command }
         }
         other @ (Entry::Blank | Entry::Membership(_)) => other,
     };
-    let mut state = BEFORE.clone();
+    let mut state = INITIAL_STATE.clone();
     state.apply(next_id(&state), &entry);
     assert_eq!(
         State::decode(&state.encode()),
@@ -337,7 +337,7 @@ fn entry(bytes: &[u8]) {
 }
 
 /// A bootstrapped cluster with a stream that has a producer, and shipped, sealed and live ranges.
-static BEFORE: LazyLock<State> = LazyLock::new(|| {
+static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::default();
     let cluster_id = Bytes::from_static(&CLUSTER);
     command(&mut state, Command::Bootstrap(stored::Bootstrap { cluster_id }));

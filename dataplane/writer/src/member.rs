@@ -32,7 +32,7 @@ use crate::state::ControlOutcome;
 use crate::state::view::View;
 
 /// How often the free space of the volume is sampled.
-const FREE_DISK_EVERY: Duration = Duration::from_secs(10);
+const FREE_DISK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The lifecycle phase of a replica.
 #[derive(Clone, Default)]
@@ -119,7 +119,7 @@ impl Member {
     /// Samples the free space until shutdown. An unresponsive volume only blocks the sampling
     /// thread.
     pub(crate) async fn sample_free_disk(self: Arc<Self>, threads: Threads) {
-        while timeout(FREE_DISK_EVERY, self.shutdown.cancelled()).await.is_err() {
+        while timeout(FREE_DISK_INTERVAL, self.shutdown.cancelled()).await.is_err() {
             let disk = Arc::clone(&self.disk);
             let sampling = threads.spawn_blocking(move || free_bytes(&*disk));
             tokio::select! {
@@ -152,7 +152,7 @@ impl Member {
     /// Panics if the state machine returns no outcome for the command.
     pub async fn outcome(&self, command: Command) -> Result<ControlOutcome, Refusal> {
         let usage = self.usage();
-        if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::Growing {
+        if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::AddsData {
             return Err(wal_full(usage));
         }
         // Concurrent commands pass the same check, so they may exceed the limit by their own size.

@@ -206,7 +206,7 @@ const CONNECTION_BYTES: usize = 64 << 10;
 const RETRY_AFTER_MS: u32 = 1_000;
 
 /// The minimum interval between log messages about evicted connections.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A share of the memory limit that clients use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -237,28 +237,28 @@ struct ShareBytes {
 #[derive(Debug)]
 pub struct ClientMemory {
     bytes_max: ShareBytes,
-    state: Mutex<Ledger>,
+    state: Mutex<MemoryLedger>,
 }
 
 #[derive(Debug, Default)]
-struct Ledger {
+struct MemoryLedger {
     used: ShareBytes,
-    clients: HashMap<IpAddr, Client>,
+    clients: HashMap<IpAddr, ClientUsage>,
     /// When an eviction was last logged.
     logged_at: Option<Instant>,
 }
 
 /// The connections of one IP address.
 #[derive(Debug, Default)]
-struct Client {
+struct ClientUsage {
     /// The total of the connections that have no authorized call.
     unauthorized: ShareBytes,
     /// The connections, keyed by address and port.
-    connections: HashMap<Arc<str>, Connection>,
+    connections: HashMap<Arc<str>, ConnectionUsage>,
 }
 
 #[derive(Debug)]
-struct Connection {
+struct ConnectionUsage {
     used: ShareBytes,
     is_authorized: bool,
     closed: CancellationToken,
@@ -266,7 +266,7 @@ struct Connection {
 
 /// The memory account of one connection. Clones share the account.
 #[derive(Clone, Debug)]
-pub struct Account {
+pub struct MemoryAccount {
     memory: Arc<ClientMemory>,
     ip: IpAddr,
     address: Arc<str>,
@@ -277,7 +277,7 @@ pub struct Account {
 /// A reservation of client memory, which is released on drop.
 #[derive(Debug)]
 pub struct Reservation {
-    account: Account,
+    account: MemoryAccount,
     share: MemoryShare,
     bytes: usize,
 }
@@ -314,10 +314,10 @@ impl fmt::Display for MemoryShare {
 
 impl ShareBytes {
     fn of(mut self, share: MemoryShare) -> usize {
-        *self.of_mut(share)
+        *self.share_mut(share)
     }
 
-    fn of_mut(&mut self, share: MemoryShare) -> &mut usize {
+    fn share_mut(&mut self, share: MemoryShare) -> &mut usize {
         match share {
             MemoryShare::Calls => &mut self.calls,
             MemoryShare::Reads => &mut self.reads,
@@ -370,7 +370,7 @@ impl ClientMemory {
 
     /// Returns the account of a connection.
     #[must_use]
-    pub fn account(self: &Arc<Self>, peer: &Peer) -> Account {
+    pub fn account(self: &Arc<Self>, peer: &Peer) -> MemoryAccount {
         let ip = peer.source();
         let state = self.state.lock();
         let connections = state.clients.get(&ip).map(|client| &client.connections);
@@ -379,11 +379,11 @@ impl ClientMemory {
             Some((address, connection)) => (Arc::clone(address), connection.closed.clone()),
             None => (peer.address.as_str().into(), CancellationToken::new()),
         };
-        Account { memory: Arc::clone(self), ip, address, closed }
+        MemoryAccount { memory: Arc::clone(self), ip, address, closed }
     }
 }
 
-impl Account {
+impl MemoryAccount {
     /// Returns the account of the connection that carried a request.
     ///
     /// # Errors
@@ -428,7 +428,7 @@ impl Account {
         let reservation = self.track(MemoryShare::Responses, bytes);
         let mut state = self.memory.state.lock();
         while state.used.responses > self.memory.bytes_max.responses
-            && let Some((ip, address)) = state.slowest()
+            && let Some((ip, address)) = state.slowest_connection()
         {
             state.evict(ip, &address, MemoryShare::Responses);
         }
@@ -489,33 +489,33 @@ impl Drop for Reservation {
     }
 }
 
-impl Ledger {
-    fn add(&mut self, account: &Account, share: MemoryShare, bytes: usize) {
+impl MemoryLedger {
+    fn add(&mut self, account: &MemoryAccount, share: MemoryShare, bytes: usize) {
         if bytes == 0 {
             return;
         }
         let client = self.clients.entry(account.ip).or_default();
         let connection = client.connections.entry(Arc::clone(&account.address));
-        let connection = connection.or_insert_with(|| Connection {
+        let connection = connection.or_insert_with(|| ConnectionUsage {
             used: ShareBytes::default(),
             is_authorized: false,
             closed: account.closed.clone(),
         });
-        *connection.used.of_mut(share) += bytes;
+        *connection.used.share_mut(share) += bytes;
         if !connection.is_authorized {
-            *client.unauthorized.of_mut(share) += bytes;
+            *client.unauthorized.share_mut(share) += bytes;
         }
-        *self.used.of_mut(share) += bytes;
+        *self.used.share_mut(share) += bytes;
     }
 
-    fn remove(&mut self, account: &Account, share: MemoryShare, bytes: usize) {
+    fn remove(&mut self, account: &MemoryAccount, share: MemoryShare, bytes: usize) {
         let Some(client) = self.clients.get_mut(&account.ip) else { return };
         let Some(connection) = client.connections.get_mut(&account.address) else { return };
-        *connection.used.of_mut(share) -= bytes;
+        *connection.used.share_mut(share) -= bytes;
         if !connection.is_authorized {
-            *client.unauthorized.of_mut(share) -= bytes;
+            *client.unauthorized.share_mut(share) -= bytes;
         }
-        *self.used.of_mut(share) -= bytes;
+        *self.used.share_mut(share) -= bytes;
         if connection.used == ShareBytes::default() {
             client.connections.remove(&account.address);
         }
@@ -527,7 +527,7 @@ impl Ledger {
     /// Evicts unauthorized connections until `bytes` more fit in the share.
     fn make_space(
         &mut self,
-        account: &Account,
+        account: &MemoryAccount,
         share: MemoryShare,
         bytes: usize,
     ) -> Result<(), MemoryExhausted> {
@@ -550,7 +550,7 @@ impl Ledger {
     /// Otherwise, clients with equal needs would evict each other repeatedly.
     fn eviction_candidate(
         &self,
-        account: &Account,
+        account: &MemoryAccount,
         share: MemoryShare,
         bytes: usize,
     ) -> Option<(IpAddr, Arc<str>)> {
@@ -575,7 +575,7 @@ impl Ledger {
     }
 
     /// Returns the connection with the most unsent response bytes.
-    fn slowest(&self) -> Option<(IpAddr, Arc<str>)> {
+    fn slowest_connection(&self) -> Option<(IpAddr, Arc<str>)> {
         let all = self.clients.iter().flat_map(|(ip, client)| {
             client.connections.iter().map(move |(address, connection)| (ip, address, connection))
         });
@@ -595,7 +595,7 @@ impl Ledger {
         }
         connection.closed.cancel();
         let now = Instant::now();
-        if self.logged_at.is_none_or(|at| now.saturating_duration_since(at) >= LOG_EVERY) {
+        if self.logged_at.is_none_or(|at| now.saturating_duration_since(at) >= LOG_INTERVAL) {
             self.logged_at = Some(now);
             tracing::warn!(
                 client = address,
@@ -685,7 +685,7 @@ mod tests {
     }
 
     /// Returns the account of a connection from this address and port.
-    fn connection(memory: &Arc<ClientMemory>, address: &str) -> Account {
+    fn connection(memory: &Arc<ClientMemory>, address: &str) -> MemoryAccount {
         memory.account(&Peer { address: address.to_owned(), ..Peer::default() })
     }
 

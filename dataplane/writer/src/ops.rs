@@ -31,7 +31,7 @@ pub(crate) struct Ops {
     /// The metrics that components update directly.
     pub(crate) metrics: Arc<Metrics>,
     /// The inputs of the health probes.
-    pub(crate) vitals: Arc<HealthSampler>,
+    pub(crate) health_sampler: Arc<HealthSampler>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
 }
@@ -45,27 +45,27 @@ impl Ops {
         shutdown: &CancellationToken,
     ) -> Self {
         let metrics = Arc::new(Metrics::default());
-        let vitals = HealthSampler::new(phase.clone(), shutdown.clone());
+        let health_sampler = HealthSampler::new(phase.clone(), shutdown.clone());
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         if let Some(accept) = accept {
-            let collected = ReplicaCollector { phase, vitals: Arc::clone(&vitals) };
+            let collected = ReplicaCollector { phase, health_sampler: Arc::clone(&health_sampler) };
             let mut registry = Registry::with_prefix(metrics::PREFIX);
             metrics.register(&mut registry);
             register(&mut registry, collected);
-            register(&mut registry, Handshakes(tls.clone()));
+            register(&mut registry, HandshakeCollector(tls.clone()));
             register_certificate(&mut registry, Arc::new(move || tls.as_ref().map(certificate)));
-            let health = Arc::clone(&vitals);
-            tasks.spawn(Arc::clone(&vitals).sample_forever());
+            let health = Arc::clone(&health_sampler);
+            tasks.spawn(Arc::clone(&health_sampler).sample_forever());
             let stop = stop.clone();
             tasks.spawn(ops::serve(accept, health, registry, stop));
         }
-        Self { metrics, vitals, tasks, stop }
+        Self { metrics, health_sampler, tasks, stop }
     }
 
     /// Wraps a disk to record its metrics.
     pub(crate) fn observed_disk(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
-        let (reads, syncs) = (self.vitals.reads.clone(), self.metrics.wal_sync.clone());
+        let (reads, syncs) = (self.health_sampler.reads.clone(), self.metrics.wal_sync.clone());
         Arc::new(ObservedDisk { disk, reads, syncs })
     }
 
@@ -75,7 +75,7 @@ impl Ops {
     }
 
     /// Wraps a listener to count its open connections.
-    pub(crate) fn counted(&self, port: Port, accept: Box<dyn Accept>) -> Box<dyn Accept> {
+    pub(crate) fn count_connections(&self, port: Port, accept: Box<dyn Accept>) -> Box<dyn Accept> {
         Box::new(CountedAccept { accept, port, open: self.metrics.connections.clone() })
     }
 
@@ -96,9 +96,9 @@ fn certificate(tls: &Tls) -> Certificate {
 }
 
 /// Collects the TLS handshake counts of both ports. All counts are 0 without TLS.
-struct Handshakes(Option<Tls>);
+struct HandshakeCollector(Option<Tls>);
 
-impl Collector for Handshakes {
+impl Collector for HandshakeCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let status = self.0.as_ref().map(Tls::status);
         let (done, refused) = status.map_or_else(

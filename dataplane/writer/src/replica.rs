@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::Error;
 use self::error::settings;
-use self::running::{MemberParts, RunningMember, failed};
+use self::running::{MemberParts, RunningMember, io_error};
 use crate::api::admin::{BootstrapCall, BootstrapKind, Bootstrapper, FIRST_NODE_ID};
 use crate::api::ports;
 use crate::config::Config;
@@ -141,7 +141,7 @@ async fn serve(
         entropy,
         threads,
         metrics: Arc::clone(&ops.metrics),
-        vitals: Arc::clone(&ops.vitals),
+        health_sampler: Arc::clone(&ops.health_sampler),
         raft_port: Mutex::new(raft),
     };
 
@@ -159,7 +159,7 @@ async fn serve(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break Ok(()),
-            error = failed(running.as_mut()) => break Err(error),
+            error = io_error(running.as_mut()) => break Err(error),
             Some(served) = servers.join_next() => break server_exited(served),
             Some(BootstrapCall { cluster_id, kind, reply }) = bootstrap_calls.recv() => {
                 let result = bootstrap(&mut directory, &mut to_recover, cluster_id, kind, &parts);
@@ -424,7 +424,7 @@ fn bootstrap(
             BootstrapKind::Adopt(node_id) if node_id != identity.node_id => {
                 format!("this replica is already node {}", identity.node_id)
             }
-            BootstrapKind::Found(_) | BootstrapKind::Adopt(_) | BootstrapKind::Recover(_) => {
+            BootstrapKind::NewCluster(_) | BootstrapKind::Adopt(_) | BootstrapKind::Recover(_) => {
                 return Ok(Ok(Some(identity)));
             }
         };
@@ -436,7 +436,7 @@ fn bootstrap(
             *to_recover = Some((cluster_id, options));
             return Ok(Ok(None));
         }
-        BootstrapKind::Found(voters) => (FIRST_NODE_ID, voters),
+        BootstrapKind::NewCluster(voters) => (FIRST_NODE_ID, voters),
         BootstrapKind::Adopt(node_id) => (node_id, Vec::new()),
     };
     let has_peers = node_id != FIRST_NODE_ID || !voters.is_empty();

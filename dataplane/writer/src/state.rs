@@ -192,7 +192,7 @@ impl State {
                 append_time_ms: time_ms,
                 records_crc32c: op.records_crc32c,
             };
-            Arc::make_mut(&mut stream.producers).remember(producer.id(), op, batch, running_ms);
+            Arc::make_mut(&mut stream.producers).record_batch(producer.id(), op, batch, running_ms);
         }
         AppendOutcome::Appended(AppendPosition { first, next, epoch, time_ms })
     }
@@ -203,7 +203,7 @@ fn verdict(stream: &Stream, op: &Op, epoch: u32) -> AppendCheck {
     if let Some(producer) = op.producer {
         match stream.producers.check_duplicate(producer, op) {
             DuplicateCheck::Recent(batch) => return AppendCheck::Duplicate(Some(batch)),
-            DuplicateCheck::Old => return AppendCheck::Duplicate(None),
+            DuplicateCheck::Expired => return AppendCheck::Duplicate(None),
             DuplicateCheck::New => {}
         }
     }

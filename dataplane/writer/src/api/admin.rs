@@ -21,12 +21,12 @@ use tonic::codegen::http::uri::Authority;
 use tonic::{Request, Response, Status};
 
 use crate::api::limits::until_interrupted;
-use crate::api::streams::{ID_ATTEMPTS_MAX, page_len, stream_info, unexpected};
+use crate::api::streams::{ID_ATTEMPTS_MAX, page_len, stream_info, unexpected_outcome};
 use crate::log::appender::TransferError;
 use crate::log::data_dir::WalIdentity;
 use crate::log::handover;
 use crate::log::raft::PeerStatus;
-use crate::member::refusals::{control_refusal, invalid, recreated};
+use crate::member::refusals::{control_refusal, invalid_request, stream_recreated};
 use crate::member::{Member, MemberPhase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
@@ -44,7 +44,7 @@ pub struct BootstrapCall {
 /// The ways in which an empty replica becomes a member.
 pub enum BootstrapKind {
     /// The replica starts a new cluster with these voters, or alone if there are none.
-    Found(Vec<stored::Node>),
+    NewCluster(Vec<stored::Node>),
     /// The replica takes this node id and waits for a leader.
     Adopt(u64),
     /// The cluster already exists, and the replica recovers its data from the object store.
@@ -92,8 +92,9 @@ impl AdminService {
         cluster_id: &[u8],
         kind: BootstrapKind,
     ) -> Result<Option<WalIdentity>, Refusal> {
-        let cluster_id: [u8; 16] =
-            cluster_id.try_into().map_err(|_| invalid("the cluster id must be 16 bytes long"))?;
+        let cluster_id: [u8; 16] = cluster_id
+            .try_into()
+            .map_err(|_| invalid_request("the cluster id must be 16 bytes long"))?;
         let (reply, result) = oneshot::channel();
         let stopped = || Refusal::unknown(Reason::Unavailable, "the Writer is shutting down");
         let call = BootstrapCall { cluster_id, kind, reply };
@@ -134,7 +135,7 @@ impl Admin for AdminService {
         request: Request<pb::BootstrapRequest>,
     ) -> Result<Response<pb::BootstrapResponse>, Status> {
         let pb::BootstrapRequest { cluster_id, replicas } = request.into_inner();
-        let kind = BootstrapKind::Found(parse_voters(replicas)?);
+        let kind = BootstrapKind::NewCluster(parse_voters(replicas)?);
         let identity = self.request_bootstrap(&cluster_id, kind).await?;
         let node_id = identity.map_or(0, |identity| identity.node_id);
         Ok(Response::new(pb::BootstrapResponse { node_id }))
@@ -184,7 +185,7 @@ impl Admin for AdminService {
                 rights: Some((*stream.rights).clone()),
             })
         });
-        let found = found.ok_or_else(|| no_stream(&name))?;
+        let found = found.ok_or_else(|| stream_not_found(&name))?;
         Ok(Response::new(found))
     }
 
@@ -235,7 +236,9 @@ impl Admin for AdminService {
             state.subscription(&name).and_then(|subscription| subscription.object.clone())
         });
         if declared.is_some_and(|declared| declared.uid != deleted.uid) {
-            return Err(invalid("the subscription is now declared by another object").into());
+            return Err(
+                invalid_request("the subscription is now declared by another object").into()
+            );
         }
         let command = Command::DeleteSubscription(stored::DeleteSubscription { name });
         member.command(command).await?;
@@ -272,7 +275,9 @@ impl Admin for AdminService {
     ) -> Result<Response<pb::AdoptResponse>, Status> {
         let pb::AdoptRequest { cluster_id, node_id } = request.into_inner();
         if node_id <= FIRST_NODE_ID || node_id == u64::MAX {
-            return Err(invalid(format!("node_id: {node_id} is reserved; use 2 or more")).into());
+            return Err(
+                invalid_request(format!("node_id: {node_id} is reserved; use 2 or more")).into()
+            );
         }
         let identity = self.request_bootstrap(&cluster_id, BootstrapKind::Adopt(node_id)).await?;
         let recovering = || Refusal::new(Reason::Foreign, "this replica is being recovered");
@@ -284,14 +289,14 @@ impl Admin for AdminService {
         &self,
         _request: Request<pb::AddLearnerRequest>,
     ) -> Result<Response<pb::AddLearnerResponse>, Status> {
-        Err(fixed_voters().into())
+        Err(fixed_voters_error().into())
     }
 
     async fn change_membership(
         &self,
         _request: Request<pb::ChangeMembershipRequest>,
     ) -> Result<Response<pb::ChangeMembershipResponse>, Status> {
-        Err(fixed_voters().into())
+        Err(fixed_voters_error().into())
     }
 
     async fn transfer_leadership(
@@ -303,7 +308,7 @@ impl Admin for AdminService {
         let target = (to != 0).then_some(to);
         let transferred = handover::transfer(&member.consensus, &member.appender, target).await;
         let leader_id = transferred.map_err(|error| match error {
-            TransferError::UnknownReplica { .. } => invalid(error.to_string()),
+            TransferError::UnknownReplica { .. } => invalid_request(error.to_string()),
             TransferError::NotLeader => member.not_leader(),
             TransferError::NoSuccessor | TransferError::NotElected { .. } => {
                 Refusal::new(Reason::Unavailable, error.to_string())
@@ -313,7 +318,7 @@ impl Admin for AdminService {
     }
 }
 
-fn fixed_voters() -> Refusal {
+fn fixed_voters_error() -> Refusal {
     Refusal::new(Reason::Unimplemented, "this version of the Writer cannot change its voters")
 }
 
@@ -321,11 +326,13 @@ fn fixed_voters() -> Refusal {
 fn parse_voters(replicas: Vec<pb::Replica>) -> Result<Vec<stored::Node>, Refusal> {
     if ![0, 3, 5].contains(&replicas.len()) {
         let count = replicas.len();
-        return Err(invalid(format!("replicas: list 3 or 5, or none for one; got {count}")));
+        return Err(invalid_request(format!(
+            "replicas: list 3 or 5, or none for one; got {count}"
+        )));
     }
     let (mut ids, mut addresses) = (HashSet::new(), HashSet::new());
     for pb::Replica { node_id, disk_id, raft_address, writer_address } in &replicas {
-        let refuse = |what: String| Err(invalid(format!("replica {node_id}: {what}")));
+        let refuse = |what: String| Err(invalid_request(format!("replica {node_id}: {what}")));
         if *node_id == 0 || *node_id == u64::MAX || !ids.insert(*node_id) {
             return refuse("the node id is reserved or listed twice".to_owned());
         }
@@ -343,7 +350,7 @@ fn parse_voters(replicas: Vec<pb::Replica>) -> Result<Vec<stored::Node>, Refusal
         }
     }
     if !ids.is_empty() && !ids.contains(&FIRST_NODE_ID) {
-        return Err(invalid("replicas: node 1, which is this replica, is missing"));
+        return Err(invalid_request("replicas: node 1, which is this replica, is missing"));
     }
     let node = |pb::Replica { node_id, disk_id, raft_address, writer_address }| stored::Node {
         id: node_id,
@@ -361,8 +368,8 @@ fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), 
     let found = member.view.read(|state, _| state.stream_by_name(&name).map(|s| s.id.get()));
     match found {
         Some(id) if id == stream_id => Ok(()),
-        Some(id) => Err(recreated(name.as_str(), id)),
-        None => Err(no_stream(&name)),
+        Some(id) => Err(stream_recreated(name.as_str(), id)),
+        None => Err(stream_not_found(&name)),
     }
 }
 
@@ -370,7 +377,7 @@ fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), 
 /// repeat the request to poll the progress of the deletion.
 async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u64, Refusal> {
     let id = StreamId::new(stream_id)
-        .ok_or_else(|| invalid("stream_id: the id of the stream to delete is required"))?;
+        .ok_or_else(|| invalid_request("stream_id: the id of the stream to delete is required"))?;
     if member.view.read(|state, _| state.stream(id).is_some()) {
         check_name_and_id(member, name, stream_id)?;
         let command = Command::DeleteStream(stored::DeleteStream { stream_id });
@@ -382,7 +389,7 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
         );
         if !is_deleted {
             let ControlOutcome::Refused(refused) = &outcome else {
-                return Err(unexpected(&outcome));
+                return Err(unexpected_outcome(&outcome));
             };
             return Err(control_refusal(refused));
         }
@@ -391,22 +398,24 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
 }
 
 fn parse_name(name: &str) -> Result<StreamName, Refusal> {
-    name.parse().map_err(|error| invalid(format!("name: {error}")))
+    name.parse().map_err(|error| invalid_request(format!("name: {error}")))
 }
 
-fn no_stream(name: &StreamName) -> Refusal {
+fn stream_not_found(name: &StreamName) -> Refusal {
     Refusal::new(Reason::NotFound, format!("there is no stream {name}"))
 }
 
 fn check_identities(field: &str, identities: &[String]) -> Result<(), Refusal> {
     if identities.len() > IDENTITIES_MAX {
-        return Err(invalid(format!("{field}: at most {IDENTITIES_MAX} identities are allowed")));
+        return Err(invalid_request(format!(
+            "{field}: at most {IDENTITIES_MAX} identities are allowed"
+        )));
     }
     for identity in identities {
         let parsed: Result<Grantee, _> = identity.parse();
         parsed.map_err(|error| {
             let quoted = truncate(identity, QUOTED_BYTES_MAX);
-            invalid(format!("{field}: invalid identity {quoted:?}: {error}"))
+            invalid_request(format!("{field}: invalid identity {quoted:?}: {error}"))
         })?;
     }
     Ok(())
@@ -417,7 +426,7 @@ fn check_whitespace(name: &str) -> Result<(), Refusal> {
     if name.trim() == name {
         return Ok(());
     }
-    Err(invalid(format!("the name {name:?} starts or ends with a space; remove it")))
+    Err(invalid_request(format!("the name {name:?} starts or ends with a space; remove it")))
 }
 
 async fn put_stream(
@@ -429,7 +438,9 @@ async fn put_stream(
     check_whitespace(name.as_str())?;
     let (settings, rights) = (settings.unwrap_or_default(), rights.unwrap_or_default());
     if settings.chunk_bytes > CHUNK_BYTES_MAX {
-        return Err(invalid(format!("settings: chunk_bytes must be at most {CHUNK_BYTES_MAX}")));
+        return Err(invalid_request(format!(
+            "settings: chunk_bytes must be at most {CHUNK_BYTES_MAX}"
+        )));
     }
     check_identities("appenders", &rights.appenders)?;
     check_identities("readers", &rights.readers)?;
@@ -456,11 +467,11 @@ async fn put_stream(
                 member.outcome(command).await
             }
             None if expected.as_ref().is_some_and(|expected| !expected.uid.is_empty()) => {
-                return Err(no_stream(&name));
+                return Err(stream_not_found(&name));
             }
             None => {
                 attempts += 1;
-                let put = create(member, &declared, &name, settings, &rights).await;
+                let put = create_stream(member, &declared, &name, settings, &rights).await;
                 created = matches!(put, Ok(ControlOutcome::Created));
                 put
             }
@@ -476,7 +487,9 @@ async fn put_stream(
             })?;
             return Ok((info, created));
         }
-        let ControlOutcome::Refused(refused) = &outcome else { return Err(unexpected(&outcome)) };
+        let ControlOutcome::Refused(refused) = &outcome else {
+            return Err(unexpected_outcome(&outcome));
+        };
         // Retry after a race: the stream was created or deleted concurrently, the random id is in
         // use, or the KEK has changed.
         let changed = matches!(
@@ -484,7 +497,7 @@ async fn put_stream(
             ControlRefusal::NameTaken { .. }
                 | ControlRefusal::NotFound
                 | ControlRefusal::IdUsed
-                | ControlRefusal::OtherKek
+                | ControlRefusal::KekMismatch
         );
         if !changed {
             return Err(control_refusal(refused));
@@ -493,7 +506,7 @@ async fn put_stream(
     Err(Refusal::new(Reason::Unavailable, "the stream is being modified concurrently; retry"))
 }
 
-async fn create(
+async fn create_stream(
     member: &Member,
     declared: &stored::ObjectRef,
     name: &StreamName,
@@ -532,7 +545,7 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
         pb::DeliveryMode::Exclusive => stored::StoredDeliveryMode::Exclusive,
     };
     if put.name.is_empty() || put.name.len() > NAME_BYTES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_request(format!(
             "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }
@@ -541,13 +554,13 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     streams.sort_unstable();
     streams.dedup();
     if streams.is_empty() || streams.len() > SUBSCRIPTION_STREAMS_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_request(format!(
             "a subscription must list 1 to {SUBSCRIPTION_STREAMS_MAX} streams"
         )));
     }
     for stream in &streams {
         let parsed: Result<StreamName, _> = stream.parse();
-        parsed.map_err(|error| invalid(format!("stream {stream:?}: {error}")))?;
+        parsed.map_err(|error| invalid_request(format!("stream {stream:?}: {error}")))?;
     }
     let mut service_accounts = put.service_accounts;
     check_identities("service_accounts", &service_accounts)?;
@@ -599,7 +612,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
     let log = member.wal.log_state();
     let raft = member.consensus.status();
     let peers = member.consensus.peers().into_iter().map(peer_info).collect();
-    let keks = keks(member);
+    let keks = kek_infos(member);
     let shipping_error = member.shipper.last_error();
     member.view.read(|state, _| {
         let applied = state.applied();
@@ -641,7 +654,7 @@ fn peer_info(peer: PeerStatus) -> pb::PeerInfo {
     }
 }
 
-fn keks(member: &Member) -> Vec<pb::KekInfo> {
+fn kek_infos(member: &Member) -> Vec<pb::KekInfo> {
     let keks = member.chunks.keks.loaded();
     let keks = keks.ids().map(|id| {
         let stream_count = member
@@ -653,14 +666,14 @@ fn keks(member: &Member) -> Vec<pb::KekInfo> {
     keks.collect()
 }
 
-const STREAM: &str = "stream";
-const SUBSCRIPTION: &str = "subscription";
+const KIND_STREAM: &str = "stream";
+const KIND_SUBSCRIPTION: &str = "subscription";
 
 /// Validates the reference to the Kubernetes object that declares a stream or subscription.
 fn parse_object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
     match declared {
         Some(object) if !object.uid.is_empty() => Ok(stored_object(object)),
-        Some(_) | None => Err(invalid("the object uid is required")),
+        Some(_) | None => Err(invalid_request("the object uid is required")),
     }
 }
 
@@ -678,10 +691,10 @@ fn list_page(
 ) -> Result<pb::ListConfigResponse, Refusal> {
     let start = match after.split_once('/') {
         None if after.is_empty() => PageStart::Streams(None),
-        Some((STREAM, name)) => {
+        Some((KIND_STREAM, name)) => {
             PageStart::Streams(Some(name.parse().map_err(|_| invalid_page_token(after))?))
         }
-        Some((SUBSCRIPTION, name)) => PageStart::Subscriptions(name),
+        Some((KIND_SUBSCRIPTION, name)) => PageStart::Subscriptions(name),
         Some(_) | None => return Err(invalid_page_token(after)),
     };
     let (after_stream, after_subscription) = match &start {
@@ -713,7 +726,7 @@ enum PageStart<'a> {
 }
 
 fn invalid_page_token(after: &str) -> Refusal {
-    invalid(format!(
+    invalid_request(format!(
         "invalid page token {after:?}; pass the `next` value of the previous page, or omit the \
          token"
     ))
@@ -728,7 +741,7 @@ fn configured_stream(state: &State, live: &LiveIndex, stream: &Stream) -> pb::Co
         expected: None,
     };
     pb::ConfiguredObject {
-        kind: STREAM.to_owned(),
+        kind: KIND_STREAM.to_owned(),
         name: stream.name.to_string(),
         object: Some(wire_object(&stream.object)),
         content_sha256: sha256(&declared),
@@ -740,7 +753,7 @@ fn configured_stream(state: &State, live: &LiveIndex, stream: &Stream) -> pb::Co
 fn configured_subscription(found: &stored::Subscription) -> pb::ConfiguredObject {
     let declared = stored::Subscription { object: None, ..found.clone() };
     pb::ConfiguredObject {
-        kind: SUBSCRIPTION.to_owned(),
+        kind: KIND_SUBSCRIPTION.to_owned(),
         name: found.name.clone(),
         object: found.object.as_ref().map(wire_object),
         content_sha256: sha256(&declared),

@@ -21,7 +21,7 @@ use crate::log::appender::Leadership;
 use crate::member::attachments::{AttachGuard, LeaseStatus};
 use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{Account, MemoryShare, Reservation};
+use crate::memory::{MemoryAccount, MemoryShare, Reservation};
 use crate::metrics::Call;
 use crate::state::State;
 
@@ -38,7 +38,7 @@ const UNKNOWN_RETRY_AFTER_MS: u32 = 1_000;
 struct AttachCall {
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     /// Accounts for the last assignment and for the pusher's reports.
     memory: Option<Reservation>,
     requests: MessageStream<RawRequest>,
@@ -47,7 +47,7 @@ struct AttachCall {
     config_version: u64,
     attached: Option<Registration>,
     last_sent: Option<pb::Assignment>,
-    last_heard: Instant,
+    last_message_at: Instant,
     /// When the assignment is resent even if it has not changed.
     resend_at: Option<Instant>,
     is_closed: bool,
@@ -63,7 +63,7 @@ struct Registration {
 pub(super) fn responses(
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     requests: MessageStream<RawRequest>,
     leadership: &Leadership,
 ) -> impl Stream<Item = Result<pb::AttachResponse, Status>> + use<> {
@@ -79,7 +79,7 @@ pub(super) fn responses(
         config_version: 0,
         attached: None,
         last_sent: None,
-        last_heard: Instant::now(),
+        last_message_at: Instant::now(),
         resend_at: None,
         is_closed: false,
     };
@@ -125,7 +125,7 @@ impl AttachCall {
                 let has_changed = self
                     .last_sent
                     .as_ref()
-                    .is_none_or(|last_sent| !is_same(last_sent, &assignment));
+                    .is_none_or(|last_sent| !is_same_assignment(last_sent, &assignment));
                 if is_due || has_changed {
                     registration.attached.retain_reports(|stream| has_stream(&assignment, stream));
                     self.resend_at = is_exclusive.then(|| Instant::now() + RESEND_INTERVAL);
@@ -140,19 +140,20 @@ impl AttachCall {
             let last_sent = self.last_sent.as_ref();
             let (configuration, config_version) =
                 (&mut self.configuration, &mut self.config_version);
-            let reconfigured = reconfigured(&self.member, configuration, config_version, last_sent);
+            let reconfigured =
+                wait_for_config_change(&self.member, configuration, config_version, last_sent);
             tokio::select! {
                 may_differ = reconfigured, if is_attached => {
                     if !may_differ {
                         return Ok(None);
                     }
                 }
-                () = lease_changed(leases) => {}
-                () = until(wake_at) => {}
-                request = timeout_at(self.last_heard + IDLE_TIMEOUT, self.requests.message()) => {
+                () = wait_for_lease_change(leases) => {}
+                () = sleep_until_deadline(wake_at) => {}
+                request = timeout_at(self.last_message_at + IDLE_TIMEOUT, self.requests.message()) => {
                     match request {
                         Ok(Ok(Some((request, _memory)))) => {
-                            self.last_heard = Instant::now();
+                            self.last_message_at = Instant::now();
                             self.handle(request)?;
                             // Reports are frequent, and only affect leases.
                             is_current = self.last_sent.as_ref().is_some_and(is_broadcast);
@@ -184,20 +185,20 @@ impl AttachCall {
         match (request.message, &self.attached) {
             (Some(attach_request::Message::Hello(hello)), None) => {
                 if hello.subscription.is_empty() || hello.subscription.len() > NAME_BYTES_MAX {
-                    return Err(refusals::invalid(format!(
+                    return Err(refusals::invalid_request(format!(
                         "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
                     )));
                 }
                 if !is_sha256(&hello.trust_bundle_sha256) {
-                    return Err(refusals::invalid(
+                    return Err(refusals::invalid_request(
                         "trust_bundle_sha256 must be 64 hexadecimal digits, or empty without TLS",
                     ));
                 }
                 // Authorize first, so that the operator never sees an unauthorized pusher as
                 // attached.
-                self.member
-                    .view
-                    .read(|state, _| find(state, &self.caller, &hello.subscription).map(drop))?;
+                self.member.view.read(|state, _| {
+                    find_subscription(state, &self.caller, &hello.subscription).map(drop)
+                })?;
                 let subscription = hello.subscription.clone();
                 let attached = self.member.attachments.attach(hello, self.caller.clone());
                 let attached = attached.map_err(refusals::attachments_full)?;
@@ -217,10 +218,10 @@ impl AttachCall {
                 Ok(())
             }
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
-                Err(refusals::invalid("the hello message may be sent only once"))
+                Err(refusals::invalid_request("the hello message may be sent only once"))
             }
             (Some(attach_request::Message::Report(_)), None) | (None, _) => {
-                Err(refusals::invalid("the first message must be a hello"))
+                Err(refusals::invalid_request("the first message must be a hello"))
             }
         }
     }
@@ -232,7 +233,7 @@ impl AttachCall {
 /// # Cancel safety
 ///
 /// No change is missed if the future is dropped.
-async fn reconfigured(
+async fn wait_for_config_change(
     member: &Member,
     configuration: &mut watch::Receiver<u64>,
     config_version: &mut u64,
@@ -241,7 +242,7 @@ async fn reconfigured(
     while configuration.changed().await.is_ok() {
         let before = std::mem::replace(config_version, *configuration.borrow_and_update());
         let changed = member.view.configured_since(before);
-        if changed.is_none_or(|changed| affects(&changed, assignment)) {
+        if changed.is_none_or(|changed| affects_assignment(&changed, assignment)) {
             return true;
         }
     }
@@ -249,7 +250,10 @@ async fn reconfigured(
 }
 
 /// Returns whether the assignment contains any of the changed streams.
-fn affects(changed: &[(StreamId, StreamName)], assignment: Option<&pb::Assignment>) -> bool {
+fn affects_assignment(
+    changed: &[(StreamId, StreamName)],
+    assignment: Option<&pb::Assignment>,
+) -> bool {
     let is_assigned = |name: &StreamName| {
         assignment.is_none_or(|assignment| has_stream(assignment, name.as_str()))
     };
@@ -257,14 +261,14 @@ fn affects(changed: &[(StreamId, StreamName)], assignment: Option<&pb::Assignmen
 }
 
 /// Returns the subscription if it exists and the caller may attach to it.
-fn find<'a>(
+fn find_subscription<'a>(
     state: &'a State,
     caller: &Caller,
     subscription: &str,
 ) -> Result<&'a Arc<stored::Subscription>, Refusal> {
     let found = state.subscription(subscription).filter(|one| caller.can_attach(one));
     found.ok_or_else(|| {
-        let refusal = caller.no_subscription(subscription);
+        let refusal = caller.subscription_not_found(subscription);
         refusal.with_retry_after_ms(UNKNOWN_RETRY_AFTER_MS)
     })
 }
@@ -276,7 +280,7 @@ fn assignment(
     registration: &Registration,
 ) -> Result<(pb::Assignment, Option<Instant>), Refusal> {
     let (found, ids) = member.view.read(|state, _| {
-        let found = find(state, caller, &registration.subscription)?;
+        let found = find_subscription(state, caller, &registration.subscription)?;
         // A stream that the caller may not read is reported as nonexistent.
         let id = |name: &String| {
             let stream = state.stream_by_name(&name.parse().ok()?)?;
@@ -324,7 +328,7 @@ fn is_broadcast(assignment: &pb::Assignment) -> bool {
 }
 
 /// Compares two assignments, ignoring the remaining lease times.
-fn is_same(one: &pb::Assignment, other: &pb::Assignment) -> bool {
+fn is_same_assignment(one: &pb::Assignment, other: &pb::Assignment) -> bool {
     let without_lease_times = |assignment: &pb::Assignment| {
         let mut assignment = assignment.clone();
         for stream in &mut assignment.streams {
@@ -335,7 +339,7 @@ fn is_same(one: &pb::Assignment, other: &pb::Assignment) -> bool {
     without_lease_times(one) == without_lease_times(other)
 }
 
-async fn lease_changed(leases: Option<&mut watch::Receiver<()>>) {
+async fn wait_for_lease_change(leases: Option<&mut watch::Receiver<()>>) {
     // The sender exists as long as the pusher is attached.
     if let Some(leases) = leases
         && leases.changed().await.is_ok()
@@ -345,7 +349,7 @@ async fn lease_changed(leases: Option<&mut watch::Receiver<()>>) {
     std::future::pending::<()>().await;
 }
 
-async fn until(at: Option<Instant>) {
+async fn sleep_until_deadline(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,
         None => std::future::pending().await,
@@ -387,7 +391,7 @@ mod tests {
             let id = StreamId::new(1).unwrap();
             let changed = names.iter().map(|name| (id, name.parse::<StreamName>().unwrap()));
             let changed: Vec<_> = changed.collect();
-            affects(&changed, Some(&assignment))
+            affects_assignment(&changed, Some(&assignment))
         };
         assert!(!concerns(&[]) && !concerns(&["b"]) && !concerns(&["b", "d"]));
         assert!(concerns(&["c"]) && concerns(&["b", "a"]));

@@ -33,7 +33,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::memory::{Account, ClientMemory, MemoryExhausted, MemoryShare, Reservation};
+use crate::memory::{ClientMemory, MemoryAccount, MemoryExhausted, MemoryShare, Reservation};
 
 /// The memory of an open call: its HTTP/2 state, its service state and its tasks.
 const CALL_BYTES: usize = 8 << 10;
@@ -55,10 +55,10 @@ const PART_BYTES: usize = 16 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The bidirectional streaming methods.
-const SESSIONS: [&str; 2] = ["/pyramid.v1.Writer/Append", "/pyramid.v1.Writer/Attach"];
+const SESSION_METHODS: [&str; 2] = ["/pyramid.v1.Writer/Append", "/pyramid.v1.Writer/Attach"];
 
 /// The server streaming methods.
-const READS: [&str; 2] = ["/pyramid.v1.Writer/Read", "/pyramid.v1.Writer/Watch"];
+const READ_METHODS: [&str; 2] = ["/pyramid.v1.Writer/Read", "/pyramid.v1.Writer/Watch"];
 
 #[derive(Clone)]
 pub(super) struct LimitedService<S> {
@@ -85,9 +85,12 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
-        let is_session = SESSIONS.contains(&parts.uri.path());
-        let share =
-            if READS.contains(&parts.uri.path()) { MemoryShare::Reads } else { MemoryShare::Calls };
+        let is_session = SESSION_METHODS.contains(&parts.uri.path());
+        let share = if READ_METHODS.contains(&parts.uri.path()) {
+            MemoryShare::Reads
+        } else {
+            MemoryShare::Calls
+        };
         // The service refuses calls without a peer.
         let peer = parts.extensions.get::<Peer>().cloned().unwrap_or_default();
         let account = self.memory.account(&peer);
@@ -118,7 +121,7 @@ where
                 }
                 None => body,
             };
-            let responses = ResponseBody { body, rest: Bytes::new(), account, _open: open };
+            let responses = ResponseBody { body, remainder: Bytes::new(), account, _open: open };
             Ok(Response::from_parts(parts, Body::new(responses)))
         })
     }
@@ -166,8 +169,8 @@ fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
 struct ResponseBody {
     body: Body,
     /// The unsent remainder of the current frame.
-    rest: Bytes,
-    account: Account,
+    remainder: Bytes,
+    account: MemoryAccount,
     _open: Reservation,
 }
 
@@ -191,7 +194,7 @@ impl http_body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.rest.is_empty() {
+        if self.remainder.is_empty() {
             let frame = match std::task::ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => frame,
                 end => return Poll::Ready(end),
@@ -199,17 +202,18 @@ impl http_body::Body for ResponseBody {
             match frame.into_data() {
                 Ok(data) => {
                     let reservation = self.account.track_response(data.len());
-                    self.rest = Bytes::from_owner(UnsentBytes { data, _reservation: reservation });
+                    self.remainder =
+                        Bytes::from_owner(UnsentBytes { data, _reservation: reservation });
                 }
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
-        let part_len = self.rest.len().min(PART_BYTES);
-        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(part_len)))))
+        let part_len = self.remainder.len().min(PART_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(self.remainder.split_to(part_len)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.remainder.is_empty() && self.body.is_end_stream()
     }
 }
 
@@ -217,8 +221,8 @@ impl http_body::Body for ResponseBody {
 struct RequestReader {
     frames: BodyStream<Body>,
     is_session: bool,
-    started: Instant,
-    account: Account,
+    started_at: Instant,
+    account: MemoryAccount,
     /// The reservation for receiving requests, or `None` until the first byte arrives.
     memory: Option<Reservation>,
     /// Received bytes that have not been copied into a message yet.
@@ -232,11 +236,11 @@ struct RequestReader {
 }
 
 impl RequestReader {
-    fn new(body: Body, is_session: bool, account: Account) -> Self {
+    fn new(body: Body, is_session: bool, account: MemoryAccount) -> Self {
         Self {
             frames: BodyStream::new(body),
             is_session,
-            started: Instant::now(),
+            started_at: Instant::now(),
             account,
             memory: None,
             data: Bytes::new(),
@@ -266,7 +270,7 @@ impl RequestReader {
             let frame = match self.deadline() {
                 Some(deadline) => match timeout_at(deadline, self.frames.next()).await {
                     Ok(frame) => frame,
-                    Err(_elapsed) => return Some(Err(self.abort(timed_out().into()))),
+                    Err(_elapsed) => return Some(Err(self.abort(timeout_refusal().into()))),
                 },
                 None => self.frames.next().await,
             };
@@ -297,7 +301,7 @@ impl RequestReader {
     /// Returns the deadline for the next bytes. A session may be idle between two requests.
     fn deadline(&self) -> Option<Instant> {
         if !self.is_session {
-            Some(self.started + REQUEST_TIMEOUT)
+            Some(self.started_at + REQUEST_TIMEOUT)
         } else if !self.message.is_empty() {
             Some(Instant::now() + REQUEST_TIMEOUT)
         } else {
@@ -368,7 +372,7 @@ impl RequestReader {
 }
 
 /// Returns the refusal for a timed-out request. It is retryable because the request had no effect.
-fn timed_out() -> Refusal {
+fn timeout_refusal() -> Refusal {
     Refusal::new(
         Reason::ResourceExhausted,
         format!("the request was not received completely within {REQUEST_TIMEOUT:?}; retry"),
@@ -495,7 +499,7 @@ mod tests {
     use crate::memory::MemoryShares;
 
     /// Returns a gRPC-framed message with `len` bytes of payload.
-    fn framed(len: usize) -> Vec<u8> {
+    fn framed_message(len: usize) -> Vec<u8> {
         let mut bytes = vec![0];
         bytes.extend(u32::try_from(len).unwrap().to_be_bytes());
         bytes.resize(bytes.len() + len, 7);
@@ -513,7 +517,7 @@ mod tests {
     }
 
     /// Returns a reader that receives `bytes` in frames of at most `len` bytes and then stalls.
-    fn sent(
+    fn reader_with_input(
         memory: &Arc<ClientMemory>,
         is_session: bool,
         bytes: &[u8],
@@ -528,17 +532,22 @@ mod tests {
     }
 
     async fn refusal(memory: &Arc<ClientMemory>, is_session: bool, bytes: &[u8]) -> Refusal {
-        let status = sent(memory, is_session, bytes, 16_000).next().await.unwrap().err().unwrap();
+        let status = reader_with_input(memory, is_session, bytes, 16_000)
+            .next()
+            .await
+            .unwrap()
+            .err()
+            .unwrap();
         Refusal::from_trailer(&status).unwrap()
     }
 
     #[tokio::test]
     async fn requests_are_reassembled_from_any_fragmentation() {
-        let all = [framed(0), framed(300), framed(2)];
+        let all = [framed_message(0), framed_message(300), framed_message(2)];
         let bytes = all.concat();
         let memory = memory();
         for part_len in 1..bytes.len() {
-            let mut requests = sent(&memory, true, &bytes, part_len);
+            let mut requests = reader_with_input(&memory, true, &bytes, part_len);
             for expected in &all {
                 let request = requests.next().await.unwrap().ok().unwrap();
                 assert_eq!(request.bytes, expected, "{part_len}");
@@ -550,7 +559,7 @@ mod tests {
     #[tokio::test]
     async fn request_is_charged_until_it_is_processed() {
         let memory = memory();
-        let mut requests = sent(&memory, true, &framed(500_000), 16_000);
+        let mut requests = reader_with_input(&memory, true, &framed_message(500_000), 16_000);
         let request = requests.next().await.unwrap().ok().unwrap();
         let session = SMALL_REQUEST_BYTES + RECEIVE_WINDOW_BYTES;
         assert_eq!(used_bytes(&memory), [session + PREFIX_LEN + 500_000 - SMALL_REQUEST_BYTES, 0]);
@@ -562,10 +571,10 @@ mod tests {
     async fn partial_request_times_out_after_ten_seconds() {
         let memory = memory();
         for is_session in [false, true] {
-            let started = Instant::now();
-            let refusal = refusal(&memory, is_session, &framed(300)[..100]).await;
+            let started_at = Instant::now();
+            let refusal = refusal(&memory, is_session, &framed_message(300)[..100]).await;
             assert_eq!((refusal.reason(), refusal.retry), (Reason::ResourceExhausted, true));
-            assert_eq!(started.elapsed().as_secs(), REQUEST_TIMEOUT.as_secs());
+            assert_eq!(started_at.elapsed().as_secs(), REQUEST_TIMEOUT.as_secs());
             assert_eq!(used_bytes(&memory), [0, 0], "the memory must be released");
         }
     }
@@ -573,17 +582,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn oversized_and_compressed_requests_are_refused() {
         let memory = memory();
-        let started = Instant::now();
-        let long = framed(REQUEST_BYTES_MAX + 1);
+        let started_at = Instant::now();
+        let long = framed_message(REQUEST_BYTES_MAX + 1);
         assert_eq!(refusal(&memory, false, &long[..100]).await.reason(), Reason::Invalid);
-        let mut compressed = framed(1);
+        let mut compressed = framed_message(1);
         compressed[0] = 1;
         assert_eq!(refusal(&memory, true, &compressed).await.reason(), Reason::Invalid);
         // Only received bytes are charged, and these already exceed the limit.
-        let large = framed(MESSAGE_BYTES_MAX);
+        let large = framed_message(MESSAGE_BYTES_MAX);
         let refused = refusal(&memory, true, &large[..1 << 20]).await;
         assert_eq!(refused.reason(), Reason::ResourceExhausted);
-        assert_eq!(started.elapsed(), Duration::ZERO, "all must be refused immediately");
+        assert_eq!(started_at.elapsed(), Duration::ZERO, "all must be refused immediately");
     }
 
     #[tokio::test]
@@ -593,7 +602,7 @@ mod tests {
         let responses = stream::iter([vec![7; 10], vec![7; 99_990], vec![7; 5]].map(Ok));
         let body = Body::new(StreamBody::new(frames(EncodedResponses::new(responses), PART_BYTES)));
         let open = account.reserve(MemoryShare::Calls, CALL_BYTES).unwrap();
-        let responses = ResponseBody { body, rest: Bytes::new(), account, _open: open };
+        let responses = ResponseBody { body, remainder: Bytes::new(), account, _open: open };
         let mut parts = BodyStream::new(responses);
         let mut sent = Vec::new();
         while let Ok(part) = parts.next().await.unwrap().unwrap().into_data() {

@@ -64,7 +64,7 @@ pub(crate) fn serve(
     let reporting = report_health(phase.clone(), health, shutdown.clone());
     let admin_service = AdminServer::new(AdminService::new(phase, bootstrapper, tls))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let fence = permissions::Fence::default();
+    let fence = permissions::OperatorFence::default();
     let authorize = move |request: tonic::Request<()>| {
         let request = permissions::operator_only(request)?;
         fence.check(request.metadata())?;
@@ -72,7 +72,8 @@ pub(crate) fn serve(
     };
     let admin_service = InterceptedService::new(admin_service, authorize);
     let metrics = Arc::clone(&ops.metrics);
-    let (writer, admin) = (ops.counted(Port::Writer, writer), ops.counted(Port::Admin, admin));
+    let (writer, admin) =
+        (ops.count_connections(Port::Writer, writer), ops.count_connections(Port::Admin, admin));
     let writer_service = CountRefusals { service: writer_service, metrics: Arc::clone(&metrics) };
     let admin_service = CountRefusals { service: admin_service, metrics };
     let incoming = |accept: Box<dyn Accept>| {

@@ -24,12 +24,12 @@ use pyramid_storage::object_store;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::api::streams::{existing_stream, parse_name, resolve, wait_for};
+use crate::api::streams::{existing_stream, parse_name, resolve, wait_for_offset};
 use crate::log::appender::Leadership;
 use crate::log::live;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{Account, MemoryShare, Reservation};
+use crate::memory::{MemoryAccount, MemoryShare, Reservation};
 use crate::metrics::{Call, ReadSource};
 use crate::state::view::Subscription;
 use crate::state::{State, Stream as StreamState};
@@ -55,7 +55,7 @@ const OPEN_CHUNK_BYTES: usize = 2 << 20;
 pub(super) fn items(
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     request: pb::ReadRequest,
 ) -> impl Stream<Item = Result<pb::ReadResponse, Status>> {
     let (shutdown, metrics) = (member.shutdown.clone(), Arc::clone(&member.metrics));
@@ -77,7 +77,7 @@ pub(super) fn items(
 }
 
 enum ReadState {
-    Starting(Arc<Member>, Caller, Account, pb::ReadRequest),
+    Starting(Arc<Member>, Caller, MemoryAccount, pb::ReadRequest),
     Reading(Box<ReadSession>),
     Finished,
 }
@@ -107,7 +107,7 @@ impl ReadState {
 struct ReadSession {
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     /// The period of leadership in which the read runs, or `None` for a stale read.
     leadership: Option<Leadership>,
     /// Signals configuration changes, which may revoke the read permission.
@@ -153,7 +153,7 @@ enum NextSource {
 async fn start_read(
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     request: pb::ReadRequest,
 ) -> Result<(pb::ReadStart, ReadSession), Refusal> {
     let name = parse_name(&request.stream)?;
@@ -188,7 +188,7 @@ fn stale_refusal(member: &Member, refusal: Refusal) -> Refusal {
 async fn open_session(
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     request: pb::ReadRequest,
     name: StreamName,
     leadership: Option<Leadership>,
@@ -198,7 +198,7 @@ async fn open_session(
     let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
     account.mark_authorized();
     if let Some(leadership) = &leadership {
-        wait_for(&member, leadership, stream.id, request.min_next_offset).await?;
+        wait_for_offset(&member, leadership, stream.id, request.min_next_offset).await?;
     }
     let subscription = member.view.subscribe([stream.id].into());
     let (stream, epoch) = member.view.read(|state, _| {
@@ -246,7 +246,7 @@ async fn open_session(
     Ok((start, reader))
 }
 
-fn trimmed(stream: &StreamState, offset: Offset) -> Refusal {
+fn trimmed_refusal(stream: &StreamState, offset: Offset) -> Refusal {
     Refusal::new(
         Reason::Trimmed,
         format!("offset {offset} is trimmed; the first retained offset is {}", stream.first),
@@ -256,7 +256,7 @@ fn trimmed(stream: &StreamState, offset: Offset) -> Refusal {
 
 fn open(
     member: &Member,
-    account: &Account,
+    account: &MemoryAccount,
     stream: &StreamState,
     chunk: ChunkRef,
     start: ChunkStart,
@@ -386,12 +386,12 @@ impl ReadSession {
     fn step(&self, state: &State) -> Result<NextSource, Refusal> {
         let stream = existing_stream(state, &self.caller, self.name.as_str(), self.stream_id)?;
         if self.position < stream.first {
-            return Err(trimmed(stream, self.position));
+            return Err(trimmed_refusal(stream, self.position));
         }
         if self.position < stream.shipped {
             let chunk = stream.chunks.from(self.position).next();
             let chunk = chunk.filter(|chunk| chunk.base_offset <= self.position.get());
-            let chunk = chunk.ok_or_else(|| self.missing_record())?;
+            let chunk = chunk.ok_or_else(|| self.gap_refusal())?;
             return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone()));
         }
         if self.position < stream.next {
@@ -483,13 +483,13 @@ impl ReadSession {
                 continue;
             }
             let batch = if batch.base_offset < self.position {
-                batch.skip_to(self.position).map_err(|error| self.damaged(&error))?
+                batch.skip_to(self.position).map_err(|error| self.corruption_refusal(&error))?
             } else {
-                batch.verify().map_err(|error| self.damaged(&error))?;
+                batch.verify().map_err(|error| self.corruption_refusal(&error))?;
                 batch
             };
             if batch.base_offset != self.position {
-                return Err(self.missing_record());
+                return Err(self.gap_refusal());
             }
             let bytes = u64::try_from(batch.encoded_len()).unwrap_or(u64::MAX);
             if !self.limit.allows(u64::from(batch.record_count), bytes) {
@@ -508,7 +508,7 @@ impl ReadSession {
 
     /// Reports a gap in the offsets, which indicates a bug. Only this read fails; the process
     /// continues to serve other streams.
-    fn missing_record(&self) -> Refusal {
+    fn gap_refusal(&self) -> Refusal {
         tracing::error!(
             stream = %self.stream_id,
             offset = %self.position,
@@ -521,7 +521,7 @@ impl ReadSession {
         )
     }
 
-    fn damaged(&self, error: &pyramid_protocol::batch::Error) -> Refusal {
+    fn corruption_refusal(&self, error: &pyramid_protocol::batch::Error) -> Refusal {
         tracing::error!(stream = %self.stream_id, %error, "records do not match their checksum");
         Refusal::new(Reason::Damaged, error.to_string())
     }
@@ -553,7 +553,7 @@ impl ReadLimit {
 async fn start_offset(
     member: &Member,
     caller: &Caller,
-    account: &Account,
+    account: &MemoryAccount,
     stream: &StreamState,
     epoch: u32,
     request: &pb::ReadRequest,
@@ -608,7 +608,7 @@ fn check_epoch(
 
 fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
     if offset < stream.first {
-        return Err(trimmed(stream, offset));
+        return Err(trimmed_refusal(stream, offset));
     }
     if offset > stream.next {
         return Err(Refusal::new(
@@ -624,7 +624,7 @@ fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
 async fn offset_at_time(
     member: &Member,
     caller: &Caller,
-    account: &Account,
+    account: &MemoryAccount,
     stream: &StreamState,
     time_ms: u64,
 ) -> Result<Offset, Refusal> {

@@ -20,13 +20,13 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::limits::{MessageStream, RawRequest, respond, until_interrupted};
-use crate::api::streams::{self, deleted, existing_stream, parse_name};
+use crate::api::streams::{self, deleted_refusal, existing_stream, parse_name};
 use crate::api::{attach, read};
 use crate::log::admission::Permit;
 use crate::log::appender::{Append, AppendResult, AppenderFailure, Leadership, SessionStream};
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, MemberPhase, refusals};
-use crate::memory::{Account, MemoryShare, Reservation};
+use crate::memory::{MemoryAccount, MemoryShare, Reservation};
 use crate::metrics::Call;
 use crate::state::entry::{Expectation, Producer};
 use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream};
@@ -68,7 +68,7 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (Account::of(&request)?, MessageStream::of(&mut request)?);
+        let (account, requests) = (MemoryAccount::of(&request)?, MessageStream::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Append);
         let leadership = member.leadership().await?;
         let session = Session::new(member, caller, account, requests, leadership);
@@ -83,7 +83,7 @@ impl Writer for WriterService {
         request: Request<pb::ReadRequest>,
     ) -> Result<Response<Self::ReadStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let account = Account::of(&request)?;
+        let account = MemoryAccount::of(&request)?;
         let open = member.metrics.open_calls.hold(Call::Read);
         Ok(respond(read::items(member, caller, account, request.into_inner()), open))
     }
@@ -96,7 +96,7 @@ impl Writer for WriterService {
         let interrupted = member.interrupted(&member.ensure_leader().await?);
         // Requests with more streams are refused by `responses`.
         let streams = request.get_ref().streams.len().min(WATCH_STREAMS_MAX);
-        let account = Account::of(&request)?;
+        let account = MemoryAccount::of(&request)?;
         let held = account.reserve(MemoryShare::Reads, streams * WATCHED_STREAM_BYTES);
         let held = held.map_err(Refusal::from)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
@@ -109,7 +109,7 @@ impl Writer for WriterService {
         mut request: Request<Streaming<pb::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
-        let (account, requests) = (Account::of(&request)?, MessageStream::of(&mut request)?);
+        let (account, requests) = (MemoryAccount::of(&request)?, MessageStream::of(&mut request)?);
         let open = member.metrics.open_calls.hold(Call::Attach);
         let leadership = member.ensure_leader().await?;
         Ok(respond(attach::responses(member, caller, account, requests, &leadership), open))
@@ -195,7 +195,7 @@ const SESSION_REFUSED_STREAMS_MAX: usize = 256;
 struct Session {
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     leadership: Leadership,
     /// Completes when the session must close. It is not polled once `is_closing` is set.
     interrupted: BoxFuture<'static, Refusal>,
@@ -212,7 +212,7 @@ struct Session {
     responses: VecDeque<Option<pb::AppendResponse>>,
     /// The number of responses returned so far, which is also the request number of the first
     /// element of `responses`.
-    returned: usize,
+    returned_count: usize,
     /// The appends that were passed to the appender, in that order.
     queued: VecDeque<QueuedAppend>,
     in_flight_bytes: usize,
@@ -220,7 +220,7 @@ struct Session {
     streams: HashMap<String, StreamState>,
     /// The name hashes of the streams for which an append was refused before it reached the
     /// appender.
-    broken: HashSet<u64>,
+    broken_streams: HashSet<u64>,
     hasher: RandomState,
 }
 
@@ -247,7 +247,7 @@ struct StreamState {
 struct IncomingAppend {
     /// The zero-based number of the request within the session.
     number: usize,
-    arrived: Instant,
+    arrived_at: Instant,
     request: pb::AppendRequest,
     /// The memory reservation of the append while it is held back. Once the append is queued,
     /// admission accounts for it.
@@ -257,7 +257,7 @@ struct IncomingAppend {
 /// An append that was passed to the appender.
 struct QueuedAppend {
     number: usize,
-    arrived: Instant,
+    arrived_at: Instant,
     stream: String,
     has_producer: bool,
     bytes: usize,
@@ -268,7 +268,7 @@ impl Session {
     fn new(
         member: Arc<Member>,
         caller: Caller,
-        account: Account,
+        account: MemoryAccount,
         requests: MessageStream<RawRequest>,
         leadership: Leadership,
     ) -> Self {
@@ -286,12 +286,12 @@ impl Session {
             is_closing: false,
             final_status: None,
             responses: VecDeque::new(),
-            returned: 0,
+            returned_count: 0,
             queued: VecDeque::new(),
             in_flight_bytes: 0,
             held_bytes: 0,
             streams: HashMap::new(),
-            broken: HashSet::new(),
+            broken_streams: HashSet::new(),
             hasher: RandomState::new(),
         }
     }
@@ -300,7 +300,7 @@ impl Session {
     async fn next_response(&mut self) -> Option<Result<pb::AppendResponse, Status>> {
         loop {
             if let Some(result) = self.responses.pop_front_if(|result| result.is_some()).flatten() {
-                self.returned += 1;
+                self.returned_count += 1;
                 // A deposed leader must not refuse an append permanently because of its old State.
                 if is_refused_by_state(&result)
                     && self.member.consensus.is_replicated()
@@ -347,7 +347,7 @@ impl Session {
         };
         let refusal = if refusal.reason() == Reason::Invalid {
             let text = refusal.message;
-            refusals::invalid(format!(
+            refusals::invalid_request(format!(
                 "{text}; an append may contain at most {APPEND_BYTES_MAX} bytes of records"
             ))
         } else {
@@ -363,19 +363,19 @@ impl Session {
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
     fn complete(&mut self, result: AppendResult) {
         let Some(queued) = self.queued.pop_front() else { return };
-        let QueuedAppend { number, arrived, stream, has_producer, bytes, result: _ } = queued;
+        let QueuedAppend { number, arrived_at, stream, has_producer, bytes, result: _ } = queued;
         if let Some(state) = self.streams.get_mut(&stream) {
             state.complete(&result);
         }
         let epoch = self.member.view.read(|state, _| state.epoch());
         let result = match result {
             Ok(AppendOutcome::Refused(AppendRefusal::NoStream)) => {
-                Err(self.member.view.read(|state, _| deleted(state, &self.caller, &stream)))
+                Err(self.member.view.read(|state, _| deleted_refusal(state, &self.caller, &stream)))
             }
-            Ok(outcome) => refusals::appended(outcome, epoch),
+            Ok(outcome) => refusals::append_result(outcome, epoch),
             Err(failure) => Err(self.member.refusal(failure).for_append(has_producer)),
         };
-        self.member.metrics.record_append(&result, bytes, arrived.elapsed());
+        self.member.metrics.record_append(&result, bytes, arrived_at.elapsed());
         self.set_response(number, bytes, result);
         while let Some(held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
             self.held_bytes -= held.request.records.len();
@@ -385,10 +385,10 @@ impl Session {
 
     /// Submits an append, or holds it back until earlier appends to its stream complete.
     fn receive(&mut self, request: pb::AppendRequest, memory: Option<Reservation>) {
-        let (number, bytes) = (self.returned + self.responses.len(), request.records.len());
+        let (number, bytes) = (self.returned_count + self.responses.len(), request.records.len());
         self.responses.push_back(None);
         self.in_flight_bytes += bytes;
-        let mut incoming = IncomingAppend { number, arrived: Instant::now(), request, memory };
+        let mut incoming = IncomingAppend { number, arrived_at: Instant::now(), request, memory };
         match self.streams.get_mut(&incoming.request.stream) {
             Some(state) if !state.held.is_empty() || state.must_wait(&incoming.request) => {
                 let memory = || self.account.track(MemoryShare::Calls, bytes);
@@ -402,19 +402,20 @@ impl Session {
 
     /// Queues an append. If it is refused, all later appends to its stream are refused as well.
     fn admit(&mut self, incoming: IncomingAppend) {
-        let IncomingAppend { number, arrived, request, memory: _ } = incoming;
+        let IncomingAppend { number, arrived_at, request, memory: _ } = incoming;
         let stream = request.stream.clone();
         let (has_producer, bytes) = (request.producer.is_some(), request.records.len());
         match self.enqueue(request) {
             Ok(result) => {
-                let queued = QueuedAppend { number, arrived, stream, has_producer, bytes, result };
+                let queued =
+                    QueuedAppend { number, arrived_at, stream, has_producer, bytes, result };
                 self.queued.push_back(queued);
             }
             Err(refusal) => {
                 self.member.metrics.refused(Call::Append, &refusal);
-                self.broken.insert(self.hasher.hash_one(&stream));
+                self.broken_streams.insert(self.hasher.hash_one(&stream));
                 self.set_response(number, bytes, Err(refusal));
-                if self.broken.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
+                if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
                     let text = format!(
                         "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} \
                          streams were refused; send later appends in a new session"
@@ -427,7 +428,7 @@ impl Session {
 
     fn set_response(&mut self, number: usize, bytes: usize, result: Result<pb::Appended, Refusal>) {
         self.in_flight_bytes -= bytes;
-        if let Some(slot) = self.responses.get_mut(number - self.returned) {
+        if let Some(slot) = self.responses.get_mut(number - self.returned_count) {
             *slot = Some(refusals::append_response(result));
         }
     }
@@ -445,15 +446,15 @@ impl Session {
             producer,
             records_crc32c,
         } = request;
-        if self.broken.contains(&self.hasher.hash_one(&stream)) {
-            return Err(refusals::failure(AppenderFailure::SessionBroken));
+        if self.broken_streams.contains(&self.hasher.hash_one(&stream)) {
+            return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
         }
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
         }
         let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
         if !self.streams.contains_key(&stream) && self.streams.len() >= SESSION_STREAMS_MAX {
-            return Err(refusals::invalid(format!(
+            return Err(refusals::invalid_request(format!(
                 "a session may append to at most {SESSION_STREAMS_MAX} streams; start another \
                  session"
             )));
@@ -477,10 +478,10 @@ impl Session {
             state.checked_version = version;
         }
         if state.shared.is_broken() {
-            return Err(refusals::failure(AppenderFailure::SessionBroken));
+            return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
         }
         if stream_id.is_some_and(|id| id != state.stream_id.get()) {
-            return Err(refusals::recreated(&stream, state.stream_id.get()));
+            return Err(refusals::stream_recreated(&stream, state.stream_id.get()));
         }
         let records = validate_records(records, records_crc32c)?;
         let expectation =
@@ -524,7 +525,8 @@ impl StreamState {
             return Err(member.refusal(AppenderFailure::NotLeader));
         }
         let (stream_id, revision) = member.view.read(|state, _| -> Result<_, Refusal> {
-            let stream = state.stream_by_name(&stream).ok_or_else(|| caller.no_stream(name))?;
+            let stream =
+                state.stream_by_name(&stream).ok_or_else(|| caller.stream_not_found(name))?;
             caller.check(Permission::Append, stream, state)?;
             Ok((stream.id, stream.revision))
         })?;
@@ -599,14 +601,18 @@ fn reserve(member: &Member, stream_id: StreamId, bytes: usize) -> Result<Permit,
         return Err(refusals::wal_full(usage));
     }
     member.memory.shares.check_append(member.view.read(|state, _| state.memory_bytes()))?;
-    member.admission.admit(stream_id, bytes, usage.admitted_permille()).map_err(refusals::exhausted)
+    member
+        .admission
+        .admit(stream_id, bytes, usage.admitted_permille())
+        .map_err(refusals::resource_exhausted)
 }
 
 /// Validates the encoded records. This is the only place on the append path that parses them.
 fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refusal> {
-    let records = Records::check(records).map_err(|error| refusals::invalid(error.to_string()))?;
+    let records =
+        Records::check(records).map_err(|error| refusals::invalid_request(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
-        return Err(refusals::invalid(
+        return Err(refusals::invalid_request(
             "the records do not match records_crc32c and were damaged in transit; send them again",
         ));
     }
@@ -615,13 +621,13 @@ fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Recor
 
 fn parse_expectation(epoch: u32, offset: u64) -> Result<Expectation, Refusal> {
     Expectation::new(epoch, Offset::new(offset))
-        .ok_or_else(|| refusals::invalid("expected_next_offset is out of range"))
+        .ok_or_else(|| refusals::invalid_request("expected_next_offset is out of range"))
 }
 
 fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
     let pb::Producer { id, epoch, sequence } = producer;
     Producer::new(id, epoch, sequence)
-        .ok_or_else(|| refusals::invalid("the producer id must be between 1 and 2^53 - 1"))
+        .ok_or_else(|| refusals::invalid_request("the producer id must be between 1 and 2^53 - 1"))
 }
 
 fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
@@ -638,7 +644,7 @@ fn check_open(
     producer_id: Option<u64>,
 ) -> Result<(), Refusal> {
     let Some(producer_id) = producer_id else {
-        return if stream.closed { Err(refusals::closed()) } else { Ok(()) };
+        return if stream.closed { Err(refusals::stream_closed()) } else { Ok(()) };
     };
     match stream.producers.by_id(producer_id) {
         Some(producer) if !caller.owns(&producer.identity) => {

@@ -52,7 +52,7 @@ pub(super) fn page_len(limit: u32) -> usize {
 }
 
 pub(super) fn parse_name(name: &str) -> Result<StreamName, Refusal> {
-    name.parse().map_err(|error| refusals::invalid(format!("stream: {error}")))
+    name.parse().map_err(|error| refusals::invalid_request(format!("stream: {error}")))
 }
 
 /// Looks up a stream by name and checks the caller's permission. If `stream_id` is given, it must
@@ -65,13 +65,14 @@ pub(super) fn resolve(
     stream_id: Option<u64>,
 ) -> Result<Arc<Stream>, Refusal> {
     let stream = member.view.read(|state, _| -> Result<_, Refusal> {
-        let stream = state.stream_by_name(name).ok_or_else(|| caller.no_stream(name.as_str()))?;
+        let stream =
+            state.stream_by_name(name).ok_or_else(|| caller.stream_not_found(name.as_str()))?;
         caller.check(right, stream, state)?;
         Ok(Arc::clone(stream))
     })?;
     match stream_id {
         Some(id) if id != stream.id.get() => {
-            Err(refusals::recreated(name.as_str(), stream.id.get()))
+            Err(refusals::stream_recreated(name.as_str(), stream.id.get()))
         }
         Some(_) | None => Ok(stream),
     }
@@ -84,20 +85,20 @@ pub(super) fn existing_stream<'a>(
     name: &str,
     id: StreamId,
 ) -> Result<&'a Arc<Stream>, Refusal> {
-    state.stream(id).ok_or_else(|| deleted(state, caller, name))
+    state.stream(id).ok_or_else(|| deleted_refusal(state, caller, name))
 }
 
 /// Returns the refusal for a stream that was deleted, and possibly recreated, during a call.
-pub(super) fn deleted(state: &State, caller: &Caller, name: &str) -> Refusal {
+pub(super) fn deleted_refusal(state: &State, caller: &Caller, name: &str) -> Refusal {
     let other = name.parse().ok().and_then(|name| state.stream_by_name(&name));
     match other.filter(|other| caller.can_see(other, state)) {
-        Some(other) => refusals::recreated(name, other.id.get()),
-        None => caller.no_stream(name),
+        Some(other) => refusals::stream_recreated(name, other.id.get()),
+        None => caller.stream_not_found(name),
     }
 }
 
 /// Waits until the stream's next offset reaches `min_next`, if given.
-pub(super) async fn wait_for(
+pub(super) async fn wait_for_offset(
     member: &Member,
     leadership: &Leadership,
     stream_id: StreamId,
@@ -134,14 +135,14 @@ pub(super) async fn get(
     // Any permission on a stream allows the caller to see its offsets.
     let describe = |state: &State, live: &LiveIndex| {
         let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
-        let stream = stream.ok_or_else(|| caller.no_stream(name.as_str()))?;
+        let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
         Ok::<_, Refusal>((stream.id, stream_info(state, live, stream)))
     };
     let (id, info) = member.view.read(describe)?;
     if request.min_next_offset.is_none() {
         return Ok(info);
     }
-    wait_for(member, &leadership, id, request.min_next_offset).await?;
+    wait_for_offset(member, &leadership, id, request.min_next_offset).await?;
     member.view.read(describe).map(|(_, info)| info)
 }
 
@@ -191,7 +192,7 @@ pub(super) async fn init_producer(
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Append, &name, None)?;
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
-        return Err(refusals::invalid(format!(
+        return Err(refusals::invalid_request(format!(
             "a producer name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }
@@ -214,7 +215,7 @@ pub(super) async fn init_producer(
                     written_crc32c: ready.written_crc32c,
                 });
             }
-            Ok(other) => return Err(unexpected(&other)),
+            Ok(other) => return Err(unexpected_outcome(&other)),
             Err(refusal) if refusal.reason() == Reason::Dropped => {}
             Err(refusal) => return Err(refusal),
         }
@@ -235,7 +236,9 @@ pub(super) async fn trim(
         first_offset: request.first_offset,
     });
     let outcome = member.command(command).await?;
-    let ControlOutcome::Trimmed { first } = outcome else { return Err(unexpected(&outcome)) };
+    let ControlOutcome::Trimmed { first } = outcome else {
+        return Err(unexpected_outcome(&outcome));
+    };
     Ok(pb::TrimResponse { first_offset: first.get() })
 }
 
@@ -253,6 +256,6 @@ pub(super) async fn seal(
     Ok(pb::SealResponse { sealed_offset: Offset::get(sealed) })
 }
 
-pub(crate) fn unexpected(outcome: &ControlOutcome) -> Refusal {
+pub(crate) fn unexpected_outcome(outcome: &ControlOutcome) -> Refusal {
     Refusal::new(Reason::Internal, format!("the command had the unexpected outcome {outcome:?}"))
 }

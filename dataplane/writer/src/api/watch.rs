@@ -16,20 +16,20 @@ use tonic::Status;
 use crate::api::streams::parse_name;
 use crate::member::permissions::Caller;
 use crate::member::{Member, refusals};
-use crate::memory::Account;
+use crate::memory::MemoryAccount;
 use crate::state::view::Subscription;
 
 struct Watcher {
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     /// The watched names, sorted and deduplicated. The other fields hold indexes into this slice.
     names: Box<[StreamName]>,
     configuration: watch::Receiver<u64>,
     /// The last value seen in `configuration`.
     config_version: u64,
     /// The streams that are being watched. This is `None` until the first response.
-    following: Option<WatchedStreams>,
+    watched_streams: Option<WatchedStreams>,
     /// The names to check for the next response.
     dirty: BTreeSet<usize>,
     /// The position that was last sent for each name.
@@ -45,11 +45,11 @@ struct WatchedStreams {
 pub(super) fn responses(
     member: Arc<Member>,
     caller: Caller,
-    account: Account,
+    account: MemoryAccount,
     request: &pb::WatchRequest,
 ) -> Result<impl Stream<Item = Result<pb::WatchResponse, Status>> + use<>, Refusal> {
     if request.streams.len() > WATCH_STREAMS_MAX {
-        return Err(refusals::invalid(format!(
+        return Err(refusals::invalid_request(format!(
             "a call may watch at most {WATCH_STREAMS_MAX} streams"
         )));
     }
@@ -66,7 +66,7 @@ pub(super) fn responses(
         names,
         configuration,
         config_version,
-        following: None,
+        watched_streams: None,
         last_sent: BTreeMap::new(),
     };
     Ok(stream::unfold(watcher, |mut watcher| async move {
@@ -80,14 +80,14 @@ impl Watcher {
     /// Returns `None` when the process shuts down.
     async fn next(&mut self) -> Option<Vec<pb::WatchedStream>> {
         loop {
-            if self.following.is_none() {
-                self.following = Some(self.follow());
+            if self.watched_streams.is_none() {
+                self.watched_streams = Some(self.follow());
             }
             let changes = self.changes();
             if !changes.is_empty() {
                 return Some(changes);
             }
-            let Some(following) = &self.following else { continue };
+            let Some(watched_streams) = &self.watched_streams else { continue };
             tokio::select! {
                 changed = self.configuration.changed() => {
                     changed.ok()?;
@@ -98,8 +98,8 @@ impl Watcher {
                         None => self.refresh_all(),
                     }
                 }
-                grown = following.subscription.changed() => {
-                    let grown = grown.iter().filter_map(|id| following.indexes.get(id));
+                grown = watched_streams.subscription.changed() => {
+                    let grown = grown.iter().filter_map(|id| watched_streams.indexes.get(id));
                     self.dirty.extend(grown);
                 }
             }
@@ -108,7 +108,7 @@ impl Watcher {
 
     /// Refreshes the watched streams that were created, deleted or reconfigured.
     fn refresh(&mut self, changed: &[(StreamId, StreamName)]) {
-        let Some(following) = &mut self.following else { return };
+        let Some(watched_streams) = &mut self.watched_streams else { return };
         for (stream_id, name) in changed {
             let Ok(index) = self.names.binary_search(name) else { continue };
             let is_visible = self.member.view.read(|state, _| {
@@ -116,11 +116,11 @@ impl Watcher {
                 stream.is_some_and(|stream| self.caller.can_see(stream, state))
             });
             if is_visible {
-                following.indexes.insert(*stream_id, index);
-                following.subscription.add(*stream_id);
+                watched_streams.indexes.insert(*stream_id, index);
+                watched_streams.subscription.add(*stream_id);
             } else {
-                following.indexes.remove(stream_id);
-                following.subscription.remove(*stream_id);
+                watched_streams.indexes.remove(stream_id);
+                watched_streams.subscription.remove(*stream_id);
             }
             self.dirty.insert(index);
         }
@@ -130,8 +130,12 @@ impl Watcher {
     /// nothing needs to be sent.
     fn refresh_all(&mut self) {
         let indexes = self.indexes();
-        if self.following.as_ref().is_none_or(|following| following.indexes != indexes) {
-            self.following = Some(self.follow());
+        if self
+            .watched_streams
+            .as_ref()
+            .is_none_or(|watched_streams| watched_streams.indexes != indexes)
+        {
+            self.watched_streams = Some(self.follow());
             self.dirty.extend(0..self.names.len());
         }
     }

@@ -18,7 +18,7 @@ const APPEND_OVERHEAD_BYTES: usize = 512;
 
 /// The budgets for bytes in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct AdmissionLimits {
     /// The budget of the whole process.
     pub process_bytes_max: usize,
     /// The budget of each stream.
@@ -28,7 +28,7 @@ pub struct Limits {
 /// Tracks the bytes in flight.
 #[derive(Debug)]
 pub struct Admission {
-    limits: Limits,
+    limits: AdmissionLimits,
     used: Mutex<InFlight>,
 }
 
@@ -67,7 +67,7 @@ pub struct Permit {
 impl Admission {
     /// Creates an admission controller with no bytes in flight.
     #[must_use]
-    pub fn new(limits: Limits) -> Arc<Self> {
+    pub fn new(limits: AdmissionLimits) -> Arc<Self> {
         Arc::new(Self { limits, used: Mutex::default() })
     }
 
@@ -134,7 +134,10 @@ mod tests {
     const ONE: usize = 1_000 + APPEND_OVERHEAD_BYTES;
 
     fn admission(process: usize, stream: usize) -> Arc<Admission> {
-        Admission::new(Limits { process_bytes_max: process * ONE, stream_bytes_max: stream * ONE })
+        Admission::new(AdmissionLimits {
+            process_bytes_max: process * ONE,
+            stream_bytes_max: stream * ONE,
+        })
     }
 
     fn stream(id: u64) -> StreamId {

@@ -32,7 +32,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::log::admission::Permit;
-use crate::log::log_time::{LogTime, RESYNC_EVERY};
+use crate::log::log_time::{LogTime, RESYNC_INTERVAL};
 use crate::log::raft::{Consensus, ProposeError, RaftStatus};
 use crate::log::wal;
 use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Stamp};
@@ -271,7 +271,7 @@ pub struct Appender {
     term: Option<LeaderTerm>,
     in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = EntryResult> + Send>>>,
     /// The waiters of each entry in flight, or `None` if they were answered when leadership ended.
-    waiters: VecDeque<Option<Waiters>>,
+    waiters: VecDeque<Option<EntryWaiters>>,
     /// Work that was dequeued but has not been added to an entry yet.
     carried_over: Option<AppenderRequest>,
 }
@@ -292,7 +292,7 @@ struct LeaderTerm {
 /// The result of proposing an entry.
 type EntryResult = Result<(LogId, Arc<ApplyResult>), ProposeError>;
 
-enum Waiters {
+enum EntryWaiters {
     Appends(Vec<PendingAppend>),
     Command(oneshot::Sender<CommandResult>),
 }
@@ -338,7 +338,7 @@ impl Appender {
     /// Runs until `shutdown`, then refuses queued work and waits for in-flight entries.
     pub async fn run(mut self, shutdown: CancellationToken) {
         self.follow_leadership();
-        let mut tick = interval(RESYNC_EVERY);
+        let mut tick = interval(RESYNC_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.propose_queued().await;
@@ -478,7 +478,7 @@ impl Appender {
                 return;
             }
             let now = Instant::now();
-            let Some(time) = self.resynced(now) else { return };
+            let Some(time) = self.resync_clock(now) else { return };
             let stamp = Stamp {
                 term: term.term,
                 number: term.next_number,
@@ -491,7 +491,7 @@ impl Appender {
                 Some(self.bootstrap(stamp))
             };
             let Some((payload, waiters)) = entry else { return };
-            self.gate.proposed(stamp.number, payload.len());
+            self.gate.record_proposed(stamp.number, payload.len());
             term.next_number += 1;
             term.saved_ms = stamp.running_ms;
             term.is_bootstrapped = true;
@@ -503,15 +503,15 @@ impl Appender {
     }
 
     /// Builds the entry that records the cluster id.
-    fn bootstrap(&self, stamp: Stamp) -> (Bytes, Waiters) {
+    fn bootstrap(&self, stamp: Stamp) -> (Bytes, EntryWaiters) {
         let command = Command::Bootstrap(Bootstrap { cluster_id: self.cluster_id.to_vec().into() });
         // The result is not needed. If the entry is dropped, it is built again.
-        (Entry::Control { stamp, command }.encode(), Waiters::Command(oneshot::channel().0))
+        (Entry::Control { stamp, command }.encode(), EntryWaiters::Command(oneshot::channel().0))
     }
 
     /// Returns the leader's clock, after resynchronizing it with the wall clock if that is due. The
     /// handles observe the same clock.
-    fn resynced(&self, now: Instant) -> Option<LogTime> {
+    fn resync_clock(&self, now: Instant) -> Option<LogTime> {
         let before = (*self.time.borrow())?;
         let time = before.resync(now, || self.consensus.wall_ms());
         if time != before {
@@ -527,7 +527,7 @@ impl Appender {
         let unsaved_ms = time.running_ms(Instant::now()).saturating_sub(term.saved_ms);
         let is_due = Duration::from_millis(unsaved_ms) >= age
             && self.carried_over.is_none()
-            && self.gate.fits_append(0) == CapacityCheck::Now;
+            && self.gate.fits_append(0) == CapacityCheck::Fits;
         if is_due {
             // The result is not needed.
             let (reply, _) = oneshot::channel();
@@ -547,23 +547,23 @@ impl Appender {
             AppenderRequest::Append(append) if !append.session.is_broken() => {
                 self.gate.fits_append(before_bytes + append.records.bytes().len())
             }
-            AppenderRequest::Append(_) => CapacityCheck::Now,
+            AppenderRequest::Append(_) => CapacityCheck::Fits,
             AppenderRequest::Command { command, .. } => self.gate.fits_command(command),
         }
     }
 
     /// Builds the next entry from as many queued appends as fit, or from a single command.
-    fn next_entry(&mut self, stamp: Stamp) -> Option<(Bytes, Waiters)> {
+    fn next_entry(&mut self, stamp: Stamp) -> Option<(Bytes, EntryWaiters)> {
         let mut batch = BatchBuilder::default();
         let mut pending = Vec::new();
         while let Some(work) = self.next_work() {
             match self.fits(&work, batch.encoded_len()) {
-                CapacityCheck::Now => {}
-                CapacityCheck::Later => {
+                CapacityCheck::Fits => {}
+                CapacityCheck::FitsLater => {
                     self.carried_over = Some(work);
                     break;
                 }
-                CapacityCheck::Never => {
+                CapacityCheck::LogFull => {
                     refuse(work, AppenderFailure::LogFull);
                     continue;
                 }
@@ -592,11 +592,11 @@ impl Appender {
                 }
                 AppenderRequest::Command { command, reply } => {
                     let entry = Entry::Control { stamp, command };
-                    return Some((entry.encode(), Waiters::Command(reply)));
+                    return Some((entry.encode(), EntryWaiters::Command(reply)));
                 }
             }
         }
-        batch.finish(stamp).map(|payload| (payload, Waiters::Appends(pending)))
+        batch.finish(stamp).map(|payload| (payload, EntryWaiters::Appends(pending)))
     }
 
     /// Delivers the result of the oldest entry in flight to its waiters.
@@ -619,7 +619,7 @@ impl Appender {
     }
 }
 
-impl Waiters {
+impl EntryWaiters {
     fn complete(self, result: CommandResult) {
         match (self, result) {
             (Self::Appends(pending), Ok((_, applied))) => {
@@ -685,13 +685,13 @@ const UNFLUSHED_MAX: usize = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryClass {
     /// The entry adds data: an append, or a new stream, producer or subscription.
-    Growing,
+    AddsData,
     /// The entry frees space in an object store on the same volume, but never in the log. Repeated
     /// trims must leave space for the entries that ship chunks.
-    Trimming,
+    Trim,
     /// The entry frees space only after further entries have been written.
-    Sealing,
-    Freeing,
+    Seal,
+    FreesSpace,
     /// The entry bootstraps the cluster and must always be accepted.
     Bootstrap,
 }
@@ -700,7 +700,7 @@ impl EntryClass {
     pub(crate) fn of(command: &Command) -> Self {
         match command {
             Command::Bootstrap(_) => Self::Bootstrap,
-            Command::Seal(_) => Self::Sealing,
+            Command::Seal(_) => Self::Seal,
             Command::DeleteStream(_)
             | Command::SetClosed(_)
             | Command::ChunkCommitted(_)
@@ -715,22 +715,22 @@ impl EntryClass {
             | Command::DeleteSubscription(_)
             | Command::SetFeatureLevel(_)
             | Command::SetIncarnation(_)
-            | Command::SetTime(_) => Self::Freeing,
-            Command::Trim(_) | Command::Retain(_) => Self::Trimming,
+            | Command::SetTime(_) => Self::FreesSpace,
+            Command::Trim(_) | Command::Retain(_) => Self::Trim,
             Command::CreateStream(_)
             | Command::PutStream(_)
             | Command::InitProducer(_)
-            | Command::PutSubscription(_) => Self::Growing,
+            | Command::PutSubscription(_) => Self::AddsData,
         }
     }
 
     /// Returns how many sixteenths of the reserve an entry of this class must leave unused.
     fn reserve_left(self) -> u64 {
         match self {
-            Self::Growing => 16,
-            Self::Trimming => 15,
-            Self::Sealing => 13,
-            Self::Freeing => 4,
+            Self::AddsData => 16,
+            Self::Trim => 15,
+            Self::Seal => 13,
+            Self::FreesSpace => 4,
             Self::Bootstrap => 0,
         }
     }
@@ -752,11 +752,11 @@ struct ProposalGate {
 /// Whether an entry fits in the log.
 #[derive(Debug, PartialEq, Eq)]
 enum CapacityCheck {
-    Now,
+    Fits,
     /// The entry may fit after a flush, or once the next segment has been created.
-    Later,
+    FitsLater,
     /// The entry does not fit until space is freed.
-    Never,
+    LogFull,
 }
 
 impl ProposalGate {
@@ -765,7 +765,7 @@ impl ProposalGate {
     }
 
     /// Records that an entry was proposed.
-    fn proposed(&mut self, number: u64, len_bytes: usize) {
+    fn record_proposed(&mut self, number: u64, len_bytes: usize) {
         self.unflushed.push_back((number, len_bytes as u64));
     }
 
@@ -785,13 +785,13 @@ impl ProposalGate {
     }
 
     fn fits_append(&self, len_bytes: usize) -> CapacityCheck {
-        self.fits(EntryClass::Growing, len_bytes)
+        self.fits(EntryClass::AddsData, len_bytes)
     }
 
     fn fits_command(&self, command: &Command) -> CapacityCheck {
         let class = EntryClass::of(command);
         if class == EntryClass::Bootstrap {
-            CapacityCheck::Now
+            CapacityCheck::Fits
         } else {
             self.fits(class, command.encoded_len())
         }
@@ -800,14 +800,14 @@ impl ProposalGate {
     fn fits(&self, class: EntryClass, len_bytes: usize) -> CapacityCheck {
         let log = *self.log.borrow();
         let reserved_bytes = log.reserve_bytes / 16 * class.reserve_left();
-        let bytes = if class == EntryClass::Growing { log.append_bytes } else { log.bytes };
+        let bytes = if class == EntryClass::AddsData { log.append_bytes } else { log.bytes };
         let unflushed: u64 = self.unflushed.iter().map(|(_, len_bytes)| len_bytes).sum();
         if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
-            CapacityCheck::Now
+            CapacityCheck::Fits
         } else if log.is_exhausted && unflushed == 0 {
-            CapacityCheck::Never
+            CapacityCheck::LogFull
         } else {
-            CapacityCheck::Later
+            CapacityCheck::FitsLater
         }
     }
 }
@@ -827,19 +827,19 @@ mod tests {
         let (files, receiver) = watch::channel(log(180, true));
         let mut gate = ProposalGate::new(receiver);
         let fits = |gate: &ProposalGate, len: [usize; 2]| len.map(|len| gate.fits_append(len));
-        assert_eq!(fits(&gate, [100, 101]), [CapacityCheck::Now, CapacityCheck::Never]);
-        gate.proposed(7, 60);
-        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Now, CapacityCheck::Later]);
-        gate.proposed(8, 10);
+        assert_eq!(fits(&gate, [100, 101]), [CapacityCheck::Fits, CapacityCheck::LogFull]);
+        gate.record_proposed(7, 60);
+        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
+        gate.record_proposed(8, 10);
         assert!(!gate.has_capacity());
-        assert_eq!(fits(&gate, [30, 31]), [CapacityCheck::Now, CapacityCheck::Later]);
+        assert_eq!(fits(&gate, [30, 31]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         gate.flushed(7);
-        assert_eq!(fits(&gate, [90, 91]), [CapacityCheck::Now, CapacityCheck::Later]);
+        assert_eq!(fits(&gate, [90, 91]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         gate.flushed(8);
         files.send_replace(log(120, false));
-        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Now, CapacityCheck::Later]);
+        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::FitsLater]);
         files.send_replace(log(120, true));
-        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Now, CapacityCheck::Never]);
+        assert_eq!(fits(&gate, [40, 41]), [CapacityCheck::Fits, CapacityCheck::LogFull]);
     }
 
     #[test]
@@ -856,7 +856,7 @@ mod tests {
         let reserve_left = commands.map(|command| {
             let least = (0..=100).find(|bytes| {
                 files.send_replace(log(*bytes, true));
-                gate.fits_command(&command) == CapacityCheck::Now
+                gate.fits_command(&command) == CapacityCheck::Fits
             });
             least.unwrap().saturating_sub(command.encoded_len() as u64)
         });
@@ -870,8 +870,8 @@ mod tests {
         let gate = ProposalGate::new(receiver);
         assert_eq!(
             [10, 11].map(|len| gate.fits_append(len)),
-            [CapacityCheck::Now, CapacityCheck::Never]
+            [CapacityCheck::Fits, CapacityCheck::LogFull]
         );
-        assert_eq!(gate.fits_command(&Command::Trim(stored::Trim::default())), CapacityCheck::Now);
+        assert_eq!(gate.fits_command(&Command::Trim(stored::Trim::default())), CapacityCheck::Fits);
     }
 }

@@ -43,7 +43,7 @@ pub(crate) const CHECKPOINT_DIR: &str = "checkpoint";
 
 const MAGIC: &[u8; 8] = b"PYRAMID1";
 const VERSION: u32 = 3;
-const FILE: &str = "identity";
+const IDENTITY_FILE: &str = "identity";
 const TEMP_FILE: &str = "identity.tmp";
 const VOTERS_FILE: &str = "voters";
 
@@ -102,7 +102,7 @@ pub enum Error {
 
     /// The directory already belongs to another node or cluster.
     #[error("the data directory already belongs to node {node_id}, possibly of another cluster")]
-    OtherNode { node_id: u64 },
+    NodeMismatch { node_id: u64 },
 }
 
 /// A data directory that is locked by this process.
@@ -118,7 +118,7 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// Returns any error except [`Error::OtherNode`] and [`Error::NoSpace`]. Nothing is written.
+    /// Returns any error except [`Error::NodeMismatch`] and [`Error::NoSpace`]. Nothing is written.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, Error> {
         let lock = disk.lock().map_err(|source| {
             if source.kind() == io::ErrorKind::WouldBlock {
@@ -130,7 +130,7 @@ impl DataDir {
             Some(bytes) => {
                 let identity = WalIdentity::decode(&bytes)?;
                 // A previous process may have been killed before it synced the rename.
-                disk.sync_dir("").map_err(failed("sync", "the data directory"))?;
+                disk.sync_dir("").map_err(io_error("sync", "the data directory"))?;
                 DataDirState::Member(identity)
             }
             None if has_used_log(disk.as_ref())? => {
@@ -167,7 +167,7 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::OtherNode`], without writing, if the directory belongs to another node, and
+    /// Returns [`Error::NodeMismatch`], without writing, if the directory belongs to another node, and
     /// [`Error::NoSpace`] if the volume is too small. After [`Error::Io`], a new process may retry.
     pub fn bootstrap(
         &mut self,
@@ -180,13 +180,13 @@ impl DataDir {
             if (identity.cluster_id, identity.node_id) == (cluster_id, node_id) {
                 return Ok(identity);
             }
-            return Err(Error::OtherNode { node_id: identity.node_id });
+            return Err(Error::NodeMismatch { node_id: identity.node_id });
         }
         let identity = WalIdentity::generate(cluster_id, node_id, entropy);
         let disk = self.disk.as_ref();
         create_log(disk, config, || wal::create(disk, config, &identity))?;
         // An interrupted recovery may have left a checkpoint, which must not apply to the new log.
-        retain_checkpoints(disk, &[]).map_err(failed("remove", "checkpoint"))?;
+        retain_checkpoints(disk, &[]).map_err(io_error("remove", "checkpoint"))?;
         self.write_identity(identity)?;
         Ok(identity)
     }
@@ -215,7 +215,7 @@ impl DataDir {
             }
             disk.sync_dir("")
         };
-        write().map_err(failed("write", VOTERS_FILE))
+        write().map_err(io_error("write", VOTERS_FILE))
     }
 
     /// Restores an empty directory from a checkpoint that ends at `covers`, and creates a log that
@@ -233,12 +233,12 @@ impl DataDir {
         write_checkpoint: impl FnOnce(&dyn Disk) -> io::Result<u64>,
     ) -> Result<(), Error> {
         if let DataDirState::Member(WalIdentity { node_id, .. }) = self.contents {
-            return Err(Error::OtherNode { node_id });
+            return Err(Error::NodeMismatch { node_id });
         }
         let disk = self.disk.as_ref();
         create_log(disk, config, || wal::create_after(disk, config, identity, covers))?;
-        write_checkpoint(disk).map_err(failed("write", "checkpoint"))?;
-        retain_checkpoints(disk, &[covers.index]).map_err(failed("remove", "checkpoint"))
+        write_checkpoint(disk).map_err(io_error("write", "checkpoint"))?;
+        retain_checkpoints(disk, &[covers.index]).map_err(io_error("remove", "checkpoint"))
     }
 
     /// Writes the identity, which commits a bootstrap or recovery.
@@ -252,10 +252,10 @@ impl DataDir {
             let file = disk.create(TEMP_FILE)?;
             file.write_at(&identity.encode(), 0)?;
             file.sync()?;
-            disk.rename(TEMP_FILE, FILE)?;
+            disk.rename(TEMP_FILE, IDENTITY_FILE)?;
             disk.sync_dir("")
         };
-        write().map_err(failed("write", FILE))?;
+        write().map_err(io_error("write", IDENTITY_FILE))?;
         self.contents = DataDirState::Member(identity);
         Ok(())
     }
@@ -284,23 +284,23 @@ impl WalIdentity {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        const DAMAGED: Error = Error::Quarantined { what: "damaged" };
-        let (checked, crc) = bytes.split_at_checked(CHECKED_LEN).ok_or(DAMAGED)?;
+        const DAMAGED_ERROR: Error = Error::Quarantined { what: "damaged" };
+        let (checked, crc) = bytes.split_at_checked(CHECKED_LEN).ok_or(DAMAGED_ERROR)?;
         if crc != crc32c::crc32c(checked).to_le_bytes() {
-            return Err(DAMAGED);
+            return Err(DAMAGED_ERROR);
         }
-        let mut fields = checked.strip_prefix(MAGIC.as_slice()).ok_or(DAMAGED)?;
-        let version = fields.try_get_u32_le().map_err(|_| DAMAGED)?;
-        let zero = fields.try_get_u32_le().map_err(|_| DAMAGED)?;
+        let mut fields = checked.strip_prefix(MAGIC.as_slice()).ok_or(DAMAGED_ERROR)?;
+        let version = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
+        let zero = fields.try_get_u32_le().map_err(|_| DAMAGED_ERROR)?;
         if version != VERSION || zero != 0 {
             return Err(Error::Unsupported { version });
         }
         let mut identity =
             Self { cluster_id: [0; 16], node_id: 0, disk_id: [0; 16], wal_id: [0; 16] };
-        fields.try_copy_to_slice(&mut identity.cluster_id).map_err(|_| DAMAGED)?;
-        identity.node_id = fields.try_get_u64_le().map_err(|_| DAMAGED)?;
-        fields.try_copy_to_slice(&mut identity.disk_id).map_err(|_| DAMAGED)?;
-        fields.try_copy_to_slice(&mut identity.wal_id).map_err(|_| DAMAGED)?;
+        fields.try_copy_to_slice(&mut identity.cluster_id).map_err(|_| DAMAGED_ERROR)?;
+        identity.node_id = fields.try_get_u64_le().map_err(|_| DAMAGED_ERROR)?;
+        fields.try_copy_to_slice(&mut identity.disk_id).map_err(|_| DAMAGED_ERROR)?;
+        fields.try_copy_to_slice(&mut identity.wal_id).map_err(|_| DAMAGED_ERROR)?;
         Ok(identity)
     }
 }
@@ -321,7 +321,7 @@ pub(crate) fn initial_voters(disk: &dyn Disk, identity: &WalIdentity) -> Result<
                 let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
                 file.read_at(&mut bytes, 0).map(|_| bytes)
             });
-            let bytes = read.map_err(failed("read", VOTERS_FILE))?;
+            let bytes = read.map_err(io_error("read", VOTERS_FILE))?;
             let intact = bytes
                 .split_first_chunk()
                 .filter(|(crc, encoded)| u32::from_le_bytes(**crc) == crc32c::crc32c(encoded));
@@ -354,7 +354,7 @@ pub fn check_free_space(volume: Option<Volume>, config: &wal::Config) -> Result<
 /// # Errors
 ///
 /// Returns the file system error. Safe to retry.
-pub fn retain_checkpoints(disk: &dyn Disk, kept: &[u64]) -> io::Result<()> {
+pub fn retain_checkpoints(disk: &dyn Disk, retained: &[u64]) -> io::Result<()> {
     let names = match disk.list(CHECKPOINT_DIR) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         names => names?,
@@ -362,7 +362,7 @@ pub fn retain_checkpoints(disk: &dyn Disk, kept: &[u64]) -> io::Result<()> {
     let mut removed = false;
     for name in names {
         let is_ours = name.ends_with(".ckpt") || name.ends_with(".ckpt.tmp");
-        if is_ours && !kept.iter().any(|index| name == checkpoint_file_name(*index)) {
+        if is_ours && !retained.iter().any(|index| name == checkpoint_file_name(*index)) {
             disk.remove(&format!("{CHECKPOINT_DIR}/{name}"))?;
             removed = true;
         }
@@ -385,17 +385,17 @@ fn create_log(
     if disk::is_full(&source) {
         check_free_space(volume, config)?;
     }
-    Err(failed("create", "wal")(source))
+    Err(io_error("create", "wal")(source))
 }
 
 fn read(disk: &dyn Disk) -> Result<Option<Vec<u8>>, Error> {
-    let file = match disk.open(FILE) {
+    let file = match disk.open(IDENTITY_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other.map_err(failed("open", FILE))?,
+        other => other.map_err(io_error("open", IDENTITY_FILE))?,
     };
     // Read one extra byte to detect an overlong file.
     let mut bytes = vec![0; IDENTITY_LEN + 1];
-    let read = file.read_at(&mut bytes, 0).map_err(failed("read", FILE))?;
+    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", IDENTITY_FILE))?;
     bytes.truncate(read);
     Ok(Some(bytes))
 }
@@ -404,12 +404,12 @@ fn read(disk: &dyn Disk) -> Result<Option<Vec<u8>>, Error> {
 fn has_used_log(disk: &dyn Disk) -> Result<bool, Error> {
     let names = match disk.list(wal::DIR) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        other => other.map_err(failed("list", wal::DIR))?,
+        other => other.map_err(io_error("list", wal::DIR))?,
     };
-    wal::is_used(disk, &names).map_err(failed("read", wal::DIR))
+    wal::is_used(disk, &names).map_err(io_error("read", wal::DIR))
 }
 
-fn failed(action: &'static str, path: &'static str) -> impl FnOnce(io::Error) -> Error {
+fn io_error(action: &'static str, path: &'static str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Io { action, path, source }
 }
 
@@ -464,7 +464,7 @@ mod tests {
         for (cluster_id, node_id) in [([8; 16], 3), (CLUSTER, 4)] {
             let mut dir = open(&disk).unwrap();
             let refused = dir.bootstrap(cluster_id, node_id, &SeededEntropy::new(2), &config());
-            assert!(matches!(refused, Err(Error::OtherNode { node_id: 3 })), "{refused:?}");
+            assert!(matches!(refused, Err(Error::NodeMismatch { node_id: 3 })), "{refused:?}");
         }
         assert_eq!(disk.contents("identity").unwrap(), before);
         assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
@@ -537,7 +537,7 @@ mod tests {
         let disk = disk.after_power_cut(|_| false);
         assert_eq!(open(&disk).unwrap().contents(), DataDirState::Member(identity));
         let found = checkpoint::find(&disk, &CLUSTER).unwrap();
-        assert_eq!(found.kept.iter().map(|kept| kept.index).collect::<Vec<_>>(), [covers.index]);
+        assert_eq!(found.on_disk.iter().map(|info| info.index).collect::<Vec<_>>(), [covers.index]);
         let base = found.newest.unwrap().base;
         let (wal, opened, _driver) =
             wal::Wal::open_driven(Arc::new(disk), config(), &identity, Some(&base)).unwrap();

@@ -16,7 +16,7 @@ use crate::log::wal::Wal;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The disk counts as stalled when a flush takes this long.
-const STALLED_AFTER: Duration = Duration::from_secs(3);
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// The minimum time between two attempts. Each one pauses appends.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ pub async fn watch_disk(consensus: Consensus, appender: AppenderHandle, wal: Wal
         if last_flushed != progress.0 || last_flushed == wal.log_state().last {
             progress = (last_flushed, Instant::now());
         }
-        let is_stalled = progress.1.elapsed() >= STALLED_AFTER;
+        let is_stalled = progress.1.elapsed() >= STALL_THRESHOLD;
         let is_full = wal.usage().is_disk_full;
         if !(is_stalled || is_full) || consensus.leader_term().is_none() {
             continue;

@@ -42,7 +42,7 @@ pub async fn read(
     end: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, Error> {
-    let locations = find(view, stream_id, from, end, bytes_max)?;
+    let locations = find_batches(view, stream_id, from, end, bytes_max)?;
     let cached = |index| {
         let entry = wal.cached(index);
         entry.map(|entry| entry.payload).ok_or(wal::ReadError::Moved { index })
@@ -70,26 +70,31 @@ pub async fn read_many(
     end: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, Error> {
-    let locations = find(view, stream_id, from, end, bytes_max)?;
+    let locations = find_batches(view, stream_id, from, end, bytes_max)?;
     read_log(view, wal, stream_id, locations).await
 }
 
 /// Looks up the batches of a read in the live index.
-fn find(
+fn find_batches(
     view: &View,
     stream_id: StreamId,
     from: Offset,
     end: Offset,
     bytes_max: usize,
 ) -> Result<Vec<LiveBatch>, Error> {
-    let locations = view.read(|_, live| select(live.batches(stream_id, from), end, bytes_max));
+    let locations =
+        view.read(|_, live| select_batches(live.batches(stream_id, from), end, bytes_max));
     match locations.first() {
         Some(first) if first.base > from => Err(Error::Moved),
         Some(_) | None => Ok(locations),
     }
 }
 
-fn select(live: impl Iterator<Item = LiveBatch>, end: Offset, bytes_max: usize) -> Vec<LiveBatch> {
+fn select_batches(
+    live: impl Iterator<Item = LiveBatch>,
+    end: Offset,
+    bytes_max: usize,
+) -> Vec<LiveBatch> {
     let mut bytes = 0;
     let mut locations: Vec<LiveBatch> = Vec::new();
     for location in live.take_while(|location| location.base < end) {
@@ -212,7 +217,7 @@ mod tests {
     }
 
     /// Returns an endless sequence of single-record batches.
-    fn stream_of(value_bytes: usize) -> impl Iterator<Item = LiveBatch> {
+    fn endless_batches(value_bytes: usize) -> impl Iterator<Item = LiveBatch> {
         let len_bytes = u32::try_from(batch_of(value_bytes).len() - FIXED_LEN).unwrap();
         (0..).map(move |base| LiveBatch {
             base: Offset::new(base),
@@ -227,7 +232,8 @@ mod tests {
     #[test]
     fn size_limit_includes_per_batch_overhead() {
         for value_bytes in [0, 1, 100, 10_000] {
-            let locations = select(stream_of(value_bytes), Offset::new(u64::MAX), 1 << 20);
+            let locations =
+                select_batches(endless_batches(value_bytes), Offset::new(u64::MAX), 1 << 20);
             let batches = vec![batch_of(value_bytes); locations.len()];
             let encoded_len = pb::ReadBatches { batches }.encoded_len();
             assert!((900_000..=1 << 20).contains(&encoded_len), "{value_bytes}: {encoded_len}");
@@ -262,7 +268,7 @@ mod tests {
             appends.push(id(ORDERS), 1, None, None, &records).unwrap();
         }
         let payload = appends.finish(Stamp::default()).unwrap();
-        let location = stream_of(100).next().unwrap();
+        let location = endless_batches(100).next().unwrap();
         let small = compact_batch(&payload, location).unwrap();
         assert!(payload.is_unique(), "a small batch must be copied");
         assert_eq!(small.records.len(), usize::try_from(location.len_bytes).unwrap());
@@ -273,7 +279,7 @@ mod tests {
 
     #[test]
     fn oversized_batch_is_still_returned() {
-        let locations = select(stream_of(10_000), Offset::new(u64::MAX), 1);
+        let locations = select_batches(endless_batches(10_000), Offset::new(u64::MAX), 1);
         assert_eq!(locations.len(), 1);
     }
 }

@@ -14,16 +14,16 @@ use pyramid_protocol::millis;
 use tokio::time::Instant;
 
 /// How often log time is compared with the wall clock.
-pub const RESYNC_EVERY: Duration = Duration::from_secs(600);
+pub const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Differences between log time and the wall clock are logged above this threshold.
-const LOGGED_DIFFERENCE: Duration = Duration::from_secs(60);
+const SKEW_LOG_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The leader's source of log time and running time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogTime {
     /// The instant at which the three values below were sampled.
-    set_at: Instant,
+    sampled_at: Instant,
     log_ms: u64,
     wall_ms: u64,
     running_ms: u64,
@@ -38,7 +38,7 @@ impl LogTime {
             tracing::info!(wall_ms, log_ms, "advancing log time to the wall clock");
         }
         warn_if_ahead(log_ms, wall_ms);
-        Self { set_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
+        Self { sampled_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
     }
 
     /// Returns the log time in milliseconds since the Unix epoch.
@@ -58,7 +58,7 @@ impl LogTime {
     /// Resynchronizes log time with the wall clock if that is due.
     #[must_use]
     pub fn resync(self, now: Instant, wall_ms: impl FnOnce() -> u64) -> Self {
-        if now.saturating_duration_since(self.set_at) < RESYNC_EVERY {
+        if now.saturating_duration_since(self.sampled_at) < RESYNC_INTERVAL {
             return self;
         }
         let (log_ms, wall_ms) = (self.log_ms(now), wall_ms());
@@ -67,11 +67,11 @@ impl LogTime {
         }
         warn_if_ahead(log_ms, wall_ms);
         let running_ms = self.running_ms(now);
-        Self { set_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
+        Self { sampled_at: now, log_ms: log_ms.max(wall_ms), wall_ms, running_ms }
     }
 
     fn elapsed_ms(&self, now: Instant) -> u64 {
-        millis(now.saturating_duration_since(self.set_at))
+        millis(now.saturating_duration_since(self.sampled_at))
     }
 }
 
@@ -87,7 +87,7 @@ fn warn_if_ahead(log_ms: u64, wall_ms: u64) {
 }
 
 fn is_far_ahead(time_ms: u64, other_ms: u64) -> bool {
-    Duration::from_millis(time_ms.saturating_sub(other_ms)) > LOGGED_DIFFERENCE
+    Duration::from_millis(time_ms.saturating_sub(other_ms)) > SKEW_LOG_THRESHOLD
 }
 
 #[cfg(test)]
@@ -132,16 +132,16 @@ mod tests {
     async fn resync_is_periodic_and_never_moves_log_time_back() {
         let start = Instant::now();
         let time = LogTime::start(0, 0, 1_000, start);
-        let early = start + RESYNC_EVERY - Duration::from_millis(1);
+        let early = start + RESYNC_INTERVAL - Duration::from_millis(1);
         assert_eq!(time.resync(early, || panic!("the wall clock was read too early")), time);
-        let due = start + RESYNC_EVERY;
+        let due = start + RESYNC_INTERVAL;
         assert_eq!(time.resync(due, || 0).log_ms(due), 601_000);
         assert_eq!(time.resync(due, || 700_000).log_ms(due), 700_000);
     }
 
     #[tokio::test(start_paused = true)]
     async fn wall_clock_jumps_do_not_affect_running_time() {
-        let (start, due) = (Instant::now(), Instant::now() + RESYNC_EVERY);
+        let (start, due) = (Instant::now(), Instant::now() + RESYNC_INTERVAL);
         for wall_ms in [0, DAY_MS, 9 * DAY_MS, 9_000 * DAY_MS] {
             let time = LogTime::start(4 * DAY_MS, 70, wall_ms, start);
             assert_eq!(time.running_ms(start), 70);

@@ -64,7 +64,7 @@ const PEER_BACKOFF: &str = "50ms 100ms ...400ms";
 
 /// The Raft timers, with a resolution of 1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
+pub struct RaftTiming {
     /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
     /// The lower bound of the randomized election timeout.
@@ -73,7 +73,7 @@ pub struct Timing {
     pub election_max: Duration,
 }
 
-impl Timing {
+impl RaftTiming {
     /// Derives the timers from the shortest election timeout.
     #[must_use]
     pub fn new(election_min: Duration) -> Self {
@@ -102,7 +102,7 @@ pub(crate) struct RaftParts {
     pub(crate) wal: Wal,
     pub(crate) view: Arc<View>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) timing: Timing,
+    pub(crate) timing: RaftTiming,
     /// The seed of the election timeouts.
     pub(crate) seed: u64,
 }
@@ -155,7 +155,7 @@ pub struct Consensus {
 /// The state that all clones of a [`Consensus`] share.
 struct SharedStatus {
     peers: Arc<Peers>,
-    timing: Timing,
+    timing: RaftTiming,
     is_replicated: bool,
     status: watch::Sender<RaftStatus>,
     majority_usage: Mutex<Option<WalUsage>>,
@@ -210,7 +210,7 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
     Ok(consensus)
 }
 
-fn config(timing: Timing, has_peers: bool) -> openraft::Config {
+fn config(timing: RaftTiming, has_peers: bool) -> openraft::Config {
     openraft::Config {
         cluster_name: "pyramid".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
@@ -301,7 +301,7 @@ impl Consensus {
 
     /// Returns the Raft timers.
     #[must_use]
-    pub fn timing(&self) -> Timing {
+    pub fn timing(&self) -> RaftTiming {
         self.shared.timing
     }
 

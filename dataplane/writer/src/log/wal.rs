@@ -39,7 +39,7 @@ pub mod recovery;
 mod segment;
 mod types;
 
-pub use driver::{Driver, TurnOutcome};
+pub use driver::{TurnOutcome, WalDriver};
 pub use handle::{InitialState, LogState, Wal, WriteThread};
 pub use read::ReadError;
 pub use recovery::{OpenError, ScanReport};

@@ -37,10 +37,10 @@ pub struct TooManyPushers;
 
 /// The registry of attached pushers.
 #[derive(Clone, Default)]
-pub struct Attachments(Arc<Mutex<Registry>>);
+pub struct Attachments(Arc<Mutex<PusherRegistry>>);
 
 #[derive(Default)]
-struct Registry {
+struct PusherRegistry {
     pushers: BTreeMap<u64, Pusher>,
     next_id: u64,
     /// The subscriptions that have a pusher or an unexpired lease.
@@ -70,7 +70,7 @@ pub struct Pusher {
     /// Whether the pusher is retrying or halted on any stream.
     pub is_failing: bool,
     /// When the pusher last sent a message.
-    pub last_heard: Instant,
+    pub last_message_at: Instant,
 }
 
 /// A guard that keeps a pusher attached until it is dropped.
@@ -106,7 +106,7 @@ impl Attachments {
         }
         let now = Instant::now();
         let mut registry = self.0.lock();
-        let Registry { pushers, next_id, subscriptions, leadership: _ } = &mut *registry;
+        let PusherRegistry { pushers, next_id, subscriptions, leadership: _ } = &mut *registry;
         // Drop subscriptions that have no pushers and whose leases have expired.
         subscriptions.retain(|_, group| {
             !group.ids.is_empty() || group.leases.next_expiry().is_some_and(|end| now < end)
@@ -121,7 +121,8 @@ impl Attachments {
         group.leases.take_over(&hello.pod, id, now);
         let (subscription, changes) = (hello.subscription.clone(), group.changes.subscribe());
         let reports = BTreeMap::new();
-        pushers.insert(id, Pusher { caller, hello, reports, is_failing: false, last_heard: now });
+        pushers
+            .insert(id, Pusher { caller, hello, reports, is_failing: false, last_message_at: now });
         Ok(AttachGuard { attachments: self.clone(), subscription, id, changes })
     }
 
@@ -137,7 +138,7 @@ impl Attachments {
         if registry.leadership.map(|(term, _)| term) == term {
             return;
         }
-        registry.leadership = term.map(|term| (term, Instant::now() + LEASE));
+        registry.leadership = term.map(|term| (term, Instant::now() + LEASE_DURATION));
         for group in registry.subscriptions.values_mut() {
             group.leases.clear();
             group.changes.send_replace(());
@@ -160,7 +161,7 @@ impl AttachGuard {
     pub fn report(&self, report: pb::AttachReport) {
         let mut registry = self.attachments.0.lock();
         let Some(pusher) = registry.pushers.get_mut(&self.id) else { return };
-        pusher.last_heard = Instant::now();
+        pusher.last_message_at = Instant::now();
         for mut stream in report.streams {
             stream.message.truncate(stream.message.floor_char_boundary(MESSAGE_BYTES_MAX));
             if stream.stream.len() > STREAM_NAME_BYTES_MAX {
@@ -198,15 +199,19 @@ impl AttachGuard {
     pub(crate) fn leases(&self, streams: &[String]) -> LeaseStatus {
         let now = Instant::now();
         let mut registry = self.attachments.0.lock();
-        let Registry { pushers, subscriptions, leadership, next_id: _ } = &mut *registry;
+        let PusherRegistry { pushers, subscriptions, leadership, next_id: _ } = &mut *registry;
         let none = || LeaseStatus { leased: vec![None; streams.len()], recheck_at: None };
         let Some(group) = subscriptions.get_mut(&self.subscription) else { return none() };
         let candidates: Vec<_> = group
             .ids
             .iter()
             .filter_map(|id| {
-                let Pusher { is_failing, last_heard, .. } = pushers.get(id)?;
-                Some(LeaseCandidate { id: *id, last_heard: *last_heard, is_failing: *is_failing })
+                let Pusher { is_failing, last_message_at, .. } = pushers.get(id)?;
+                Some(LeaseCandidate {
+                    id: *id,
+                    last_message_at: *last_message_at,
+                    is_failing: *is_failing,
+                })
             })
             .collect();
         let grants_from = leadership.map(|(_, from)| from);
@@ -280,20 +285,20 @@ impl Drop for AttachGuard {
 /// A leader that is cut off stops renewing leases when its Raft lease expires, and no other replica
 /// can be elected before that. The pause cannot be shorter, because a leader may renew a lease
 /// immediately before it transfers leadership.
-pub const LEASE: Duration = Duration::from_secs(3);
+pub const LEASE_DURATION: Duration = Duration::from_secs(3);
 
 /// A pusher that is eligible for leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LeaseCandidate {
     /// Pushers that attached earlier have smaller ids.
     id: u64,
-    last_heard: Instant,
+    last_message_at: Instant,
     is_failing: bool,
 }
 
 /// The leases of one Exclusive subscription, which assign each stream to one pusher.
 ///
-/// A lease expires [`LEASE`] after its holder's last message, whatever the state of the connection.
+/// A lease expires [`LEASE_DURATION`] after its holder's last message, whatever the state of the connection.
 /// A free stream goes to the pusher with the fewest leases, and ties go to the one that attached
 /// first. Failing pushers come last. A held lease is never rebalanced, because the new holder has
 /// not yet shown that its application responds.
@@ -327,7 +332,7 @@ impl Leases {
         self.0.retain(|stream, lease| {
             let place = candidates.binary_search_by_key(&lease.holder, |candidate| candidate.id);
             if let Some(holder) = place.ok().and_then(|place| candidates.get(place)) {
-                lease.until = holder.last_heard + LEASE;
+                lease.until = holder.last_message_at + LEASE_DURATION;
             }
             now < lease.until && streams.binary_search(stream).is_ok()
         });
@@ -341,7 +346,7 @@ impl Leases {
         }
         let mut eligible: Vec<_> = candidates
             .iter()
-            .filter(|candidate| now < candidate.last_heard + LEASE)
+            .filter(|candidate| now < candidate.last_message_at + LEASE_DURATION)
             .map(|one| (one.is_failing, loads.get(&one.id).copied().unwrap_or(0), one))
             .collect();
         for stream in streams {
@@ -355,7 +360,7 @@ impl Leases {
             let lease = Lease {
                 holder: one.id,
                 pod: pod_of(one.id).to_owned(),
-                until: one.last_heard + LEASE,
+                until: one.last_message_at + LEASE_DURATION,
             };
             self.0.insert(stream.clone(), lease);
             changed = true;
@@ -365,13 +370,13 @@ impl Leases {
 
     /// Transfers the leases of a reconnecting pod to its new attachment. A pusher without a pod
     /// name is always treated as new.
-    fn take_over(&mut self, pod: &str, id: u64, last_heard: Instant) {
+    fn take_over(&mut self, pod: &str, id: u64, last_message_at: Instant) {
         if pod.is_empty() {
             return;
         }
         for lease in self.0.values_mut().filter(|lease| lease.pod == pod) {
             lease.holder = id;
-            lease.until = last_heard + LEASE;
+            lease.until = last_message_at + LEASE_DURATION;
         }
     }
 
@@ -423,9 +428,9 @@ mod tests {
         let report = pb::StreamReport { stream: "orders".into(), ..Default::default() };
         attached.report(pb::AttachReport { streams: vec![report.clone()] });
         let reports = [("orders".to_owned(), report)].into();
-        let last_heard = attachments.pushers()[0].last_heard;
+        let last_message_at = attachments.pushers()[0].last_message_at;
         let caller = Caller::Local;
-        let pusher = Pusher { caller, hello, reports, is_failing: false, last_heard };
+        let pusher = Pusher { caller, hello, reports, is_failing: false, last_message_at };
         assert_eq!(attachments.pushers(), [pusher]);
         drop(attached);
         assert_eq!(attachments.pushers(), []);
@@ -456,7 +461,7 @@ mod tests {
         );
     }
 
-    fn exclusive(attachments: &Attachments, pod: &str) -> AttachGuard {
+    fn attach_exclusive(attachments: &Attachments, pod: &str) -> AttachGuard {
         let (subscription, pod) = ("s".to_owned(), pod.to_owned());
         let hello = pb::AttachHello { subscription, pod, ..Default::default() };
         attachments.attach(hello, Caller::Local).unwrap()
@@ -480,16 +485,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_leader_grants_no_leases_for_three_seconds() {
         let attachments = Attachments::default();
-        let (one, other) = (exclusive(&attachments, "1"), exclusive(&attachments, "2"));
+        let (one, other) =
+            (attach_exclusive(&attachments, "1"), attach_exclusive(&attachments, "2"));
         assert_eq!(
             one.leases(&["a".to_owned()]),
             LeaseStatus { leased: vec![None], recheck_at: None }
         );
         attachments.set_leader_term(Some(1));
-        let from = Instant::now() + LEASE;
+        let from = Instant::now() + LEASE_DURATION;
         let nothing = LeaseStatus { leased: vec![None], recheck_at: Some(from) };
         assert_eq!(one.leases(&["a".to_owned()]), nothing);
-        advance(LEASE - Duration::from_millis(1)).await;
+        advance(LEASE_DURATION - Duration::from_millis(1)).await;
         heartbeat(&[&one, &other]);
         assert_eq!(leased([&one, &other]), [[false; 2]; 2]);
         advance(Duration::from_millis(1)).await;
@@ -508,8 +514,9 @@ mod tests {
     async fn standby_pushers_are_woken_when_a_lease_is_released() {
         let attachments = Attachments::default();
         attachments.set_leader_term(Some(1));
-        advance(LEASE).await;
-        let (one, other) = (exclusive(&attachments, "1"), exclusive(&attachments, "2"));
+        advance(LEASE_DURATION).await;
+        let (one, other) =
+            (attach_exclusive(&attachments, "1"), attach_exclusive(&attachments, "2"));
         let mut changes = other.changes();
         one.leases(&["a".to_owned(), "b".to_owned()]);
         assert_eq!(leased([&one, &other]), [[true, false], [false, true]]);
@@ -526,28 +533,31 @@ mod tests {
     async fn disconnected_pusher_keeps_its_leases_until_they_expire() {
         let attachments = Attachments::default();
         attachments.set_leader_term(Some(1));
-        advance(LEASE).await;
-        let one = exclusive(&attachments, "1");
+        advance(LEASE_DURATION).await;
+        let one = attach_exclusive(&attachments, "1");
         assert_eq!(leased([&one]), [[true; 2]]);
         drop(one);
-        advance(LEASE / 2).await;
-        let other = exclusive(&attachments, "2");
+        advance(LEASE_DURATION / 2).await;
+        let other = attach_exclusive(&attachments, "2");
         let status = other.leases(&["a".to_owned()]);
         assert_eq!(
             status,
-            LeaseStatus { leased: vec![None], recheck_at: Some(Instant::now() + LEASE / 2) }
+            LeaseStatus {
+                leased: vec![None],
+                recheck_at: Some(Instant::now() + LEASE_DURATION / 2)
+            }
         );
-        advance(LEASE / 2).await;
+        advance(LEASE_DURATION / 2).await;
         assert_eq!(leased([&other]), [[true; 2]]);
 
         // The same pod keeps its leases on a new connection.
         drop(other);
-        let other = exclusive(&attachments, "2");
+        let other = attach_exclusive(&attachments, "2");
         assert_eq!(leased([&other]), [[true; 2]]);
         // A subscription without pushers is dropped once its leases expire.
         drop(other);
         assert_eq!(attachments.0.lock().subscriptions.len(), 1);
-        advance(LEASE).await;
+        advance(LEASE_DURATION).await;
         attachments.attach(pb::AttachHello::default(), Caller::Local).map(drop).unwrap();
         assert_eq!(attachments.0.lock().subscriptions.len(), 0);
     }
@@ -556,10 +566,10 @@ mod tests {
     async fn leaving_exclusive_mode_clears_the_leases() {
         let attachments = Attachments::default();
         attachments.set_leader_term(Some(1));
-        advance(LEASE).await;
-        let one = exclusive(&attachments, "1");
+        advance(LEASE_DURATION).await;
+        let one = attach_exclusive(&attachments, "1");
         assert_eq!(leased([&one]), [[true; 2]]);
-        let other = exclusive(&attachments, "2");
+        let other = attach_exclusive(&attachments, "2");
         assert_eq!(leased([&other]), [[false; 2]]);
         one.clear_leases();
         assert_eq!(leased([&other]), [[false, true]], "the streams must be reassigned");
@@ -575,7 +585,7 @@ mod tests {
     fn candidates(start: Instant, all: &[(u64, u32)]) -> Vec<LeaseCandidate> {
         let candidate = |&(id, after)| LeaseCandidate {
             id,
-            last_heard: start + SECOND * after,
+            last_message_at: start + SECOND * after,
             is_failing: false,
         };
         all.iter().map(candidate).collect()
@@ -614,9 +624,9 @@ mod tests {
         let (start, mut leases) = (Instant::now(), Leases::default());
         update(&mut leases, start, "a", &candidates(start, &[(1, 0)]));
         let all = candidates(start, &[(1, 0), (2, 2)]);
-        let just_before = start + LEASE - Duration::from_nanos(1);
+        let just_before = start + LEASE_DURATION - Duration::from_nanos(1);
         assert_eq!(update(&mut leases, just_before, "a", &all), (false, "a1 ".into()));
-        assert_eq!(update(&mut leases, start + LEASE, "a", &all), (true, "a2 ".into()));
+        assert_eq!(update(&mut leases, start + LEASE_DURATION, "a", &all), (true, "a2 ".into()));
         let all = candidates(start, &[(1, 4), (2, 4)]);
         let later = start + SECOND * 5;
         assert_eq!(

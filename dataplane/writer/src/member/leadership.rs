@@ -9,7 +9,7 @@ use pyramid_protocol::pb::v1::Refusal;
 use tokio::time::timeout;
 
 use crate::log::appender::{AppenderFailure, Leadership};
-use crate::log::raft::{PeerStatus, Timing};
+use crate::log::raft::{PeerStatus, RaftTiming};
 use crate::member::{Member, refusals};
 
 impl Member {
@@ -88,20 +88,20 @@ impl Member {
         match failure {
             AppenderFailure::NotLeader if self.consensus.is_replicated() => self.not_leader(),
             AppenderFailure::Unknown if self.consensus.is_replicated() => {
-                refusals::in_flight(self.not_leader())
+                refusals::with_unknown_effect(self.not_leader())
             }
             AppenderFailure::NotLeader
             | AppenderFailure::Unknown
             | AppenderFailure::SessionBroken
             | AppenderFailure::Dropped
-            | AppenderFailure::LogFull => refusals::failure(failure),
+            | AppenderFailure::LogFull => refusals::appender_refusal(failure),
         }
     }
 }
 
 /// Returns whether a peer counts as missing. A leader steps down slightly before its followers
 /// count as unreachable, so it applies a shorter limit. Only a leader knows `matched_index`.
-fn is_missing(peer: &PeerStatus, timing: Timing) -> bool {
+fn is_missing(peer: &PeerStatus, timing: RaftTiming) -> bool {
     let is_late = peer.last_contact.is_none_or(|age| age >= timing.election_min);
     !peer.is_reachable || (peer.matched_index.is_some() && is_late)
 }

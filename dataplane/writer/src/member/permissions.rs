@@ -24,7 +24,7 @@ use crate::state::{State, Stream};
 
 /// The owner of producers that are created without TLS. It is not a valid SPIFFE id, so it cannot
 /// collide with one.
-const LOCAL: &str = "local";
+const LOCAL_IDENTITY: &str = "local";
 
 /// The client of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Caller {
     #[must_use]
     pub fn identity(&self) -> &str {
         match self {
-            Self::Local => LOCAL,
+            Self::Local => LOCAL_IDENTITY,
             Self::Authenticated { identity, .. } => identity.as_str(),
         }
     }
@@ -170,7 +170,7 @@ impl Caller {
 
     /// Returns the refusal for a stream that does not exist or is hidden from the caller.
     #[must_use]
-    pub fn no_stream(&self, name: &str) -> Refusal {
+    pub fn stream_not_found(&self, name: &str) -> Refusal {
         let message = match self {
             Self::Local => format!("stream {name:?} does not exist"),
             Self::Authenticated { identity, .. } => {
@@ -182,7 +182,7 @@ impl Caller {
 
     /// Returns the refusal for a subscription that does not exist or is hidden from the caller.
     #[must_use]
-    pub fn no_subscription(&self, name: &str) -> Refusal {
+    pub fn subscription_not_found(&self, name: &str) -> Refusal {
         let message = match self {
             Self::Local => format!("there is no subscription {name:?}; declare it first"),
             Self::Authenticated { identity, .. } => format!(
@@ -212,7 +212,7 @@ impl Caller {
                     format!("{identity} lacks the {permission} permission on stream {name:?}");
                 Err(Refusal::new(Reason::Denied, message))
             }
-            AccessDecision::Hidden => Err(self.no_stream(stream.name.as_str())),
+            AccessDecision::Hidden => Err(self.stream_not_found(stream.name.as_str())),
         }
     }
 }
@@ -246,9 +246,9 @@ pub(crate) fn operator_only(request: Request<()>) -> Result<Request<()>, Status>
 /// The term is not persisted. After a restart the first call sets it, and object generations still
 /// protect against stale updates.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Fence(Arc<AtomicU64>);
+pub(crate) struct OperatorFence(Arc<AtomicU64>);
 
-impl Fence {
+impl OperatorFence {
     /// Admits a call that carries the latest term or no term.
     ///
     /// # Errors
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
     use crate::state::entry::{Entry, LogId, Stamp};
 
-    fn calls(fence: &Fence, number: u64) -> Result<(), Reason> {
+    fn call_with_term(fence: &OperatorFence, number: u64) -> Result<(), Reason> {
         let mut metadata = MetadataMap::new();
         OperatorTerm::new(number).put(&mut metadata);
         fence.check(&metadata).map_err(|refusal| refusal.reason())
@@ -288,28 +288,28 @@ mod tests {
 
     #[test]
     fn stale_term_is_refused_once_a_newer_one_was_seen() {
-        let fence = Fence::default();
-        assert_eq!(calls(&fence, 5), Ok(()));
-        assert_eq!(calls(&fence.clone(), 5), Ok(()));
-        assert_eq!(calls(&fence, 6), Ok(()));
-        assert_eq!(calls(&fence, 5), Err(Reason::Fenced));
-        assert_eq!(calls(&fence, 6), Ok(()));
+        let fence = OperatorFence::default();
+        assert_eq!(call_with_term(&fence, 5), Ok(()));
+        assert_eq!(call_with_term(&fence.clone(), 5), Ok(()));
+        assert_eq!(call_with_term(&fence, 6), Ok(()));
+        assert_eq!(call_with_term(&fence, 5), Err(Reason::Fenced));
+        assert_eq!(call_with_term(&fence, 6), Ok(()));
         assert_eq!(fence.check(&MetadataMap::new()), Ok(()), "a call without a term must pass");
     }
 
     #[test]
     fn malformed_term_is_refused_and_has_no_effect() {
-        let fence = Fence::default();
+        let fence = OperatorFence::default();
         let mut metadata = MetadataMap::new();
         metadata.insert("pyramid-operator-term", "later".parse().unwrap());
         assert_eq!(fence.check(&metadata).map_err(|one| one.reason()), Err(Reason::Invalid));
-        assert_eq!(calls(&fence, 0), Ok(()));
+        assert_eq!(call_with_term(&fence, 0), Ok(()));
     }
 
-    const WEB: &str = "spiffe://td/ns/a/sa/web";
+    const WEB_IDENTITY: &str = "spiffe://td/ns/a/sa/web";
 
     fn all_permissions() -> StreamRights {
-        let list = || vec![WEB.to_owned()];
+        let list = || vec![WEB_IDENTITY.to_owned()];
         StreamRights { appenders: list(), readers: list(), managers: list() }
     }
 
@@ -375,20 +375,20 @@ mod tests {
     fn permissions_are_independent_and_none_hides_the_stream() {
         use AccessDecision::{Allowed, Denied, Hidden};
 
-        let list = || vec!["spiffe://td/ns/other/sa/x".to_owned(), WEB.to_owned()];
+        let list = || vec!["spiffe://td/ns/other/sa/x".to_owned(), WEB_IDENTITY.to_owned()];
         let rights = |appends: bool, reads: bool, manages: bool| StreamRights {
             appenders: if appends { list() } else { vec![] },
             readers: if reads { list() } else { vec![] },
             managers: if manages { list() } else { vec![] },
         };
-        let with = |rights| access(&authenticated(WEB), &state(rights, vec![]), "a");
+        let with = |rights| access(&authenticated(WEB_IDENTITY), &state(rights, vec![]), "a");
         assert_eq!(with(rights(false, false, false)), [Hidden; 3]);
         assert_eq!(with(rights(true, false, false)), [Allowed, Denied, Denied]);
         assert_eq!(with(rights(false, true, false)), [Denied, Allowed, Denied]);
         assert_eq!(with(rights(false, false, true)), [Denied, Denied, Allowed]);
         assert_eq!(with(rights(true, true, true)), [Allowed; 3]);
         let all = state(rights(true, true, true), vec![]);
-        assert_eq!(access(&authenticated(WEB), &all, "b"), [Hidden; 3], "another stream");
+        assert_eq!(access(&authenticated(WEB_IDENTITY), &all, "b"), [Hidden; 3], "another stream");
         for other in ["spiffe://td/ns/a/sa/webb", "spiffe://td/ns/a/sa/we", "spiffe://td/operator"]
         {
             assert_eq!(access(&authenticated(other), &all, "a"), [Hidden; 3], "{other}");
@@ -405,14 +405,17 @@ mod tests {
 
         let other = "spiffe://td/ns/a/sa/other";
         let subscriptions =
-            vec![subscription("s", &["a"], &[WEB]), subscription("t", &["b"], &[other])];
+            vec![subscription("s", &["a"], &[WEB_IDENTITY]), subscription("t", &["b"], &[other])];
         let state = state(StreamRights::default(), subscriptions);
-        assert_eq!(access(&authenticated(WEB), &state, "a"), [Denied, Allowed, Denied]);
-        assert_eq!(access(&authenticated(WEB), &state, "b"), [Hidden; 3]);
+        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [Denied, Allowed, Denied]);
+        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "b"), [Hidden; 3]);
         let attaches =
             |caller: &Caller, name: &str| caller.can_attach(state.subscription(name).unwrap());
         assert_eq!(
-            (attaches(&authenticated(WEB), "s"), attaches(&authenticated(WEB), "t")),
+            (
+                attaches(&authenticated(WEB_IDENTITY), "s"),
+                attaches(&authenticated(WEB_IDENTITY), "t")
+            ),
             (true, false)
         );
         assert_eq!(
@@ -432,7 +435,7 @@ mod tests {
         let state = state(rights, subscriptions);
         let can_attach =
             |caller: &str| authenticated(caller).can_attach(state.subscription("s").unwrap());
-        for inside in [WEB, "spiffe://td/ns/a/sa/other"] {
+        for inside in [WEB_IDENTITY, "spiffe://td/ns/a/sa/other"] {
             assert_eq!(
                 access(&authenticated(inside), &state, "a"),
                 [Allowed, Denied, Denied],
@@ -461,27 +464,28 @@ mod tests {
     #[test]
     fn closed_stream_is_hidden_from_every_identity() {
         let rights = all_permissions();
-        let mut state = state(rights, vec![subscription("s", &["a"], &[WEB])]);
-        assert_eq!(access(&authenticated(WEB), &state, "a"), [AccessDecision::Allowed; 3]);
+        let mut state = state(rights, vec![subscription("s", &["a"], &[WEB_IDENTITY])]);
+        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [AccessDecision::Allowed; 3]);
         let number = state.last_number(1) + 1;
         let stamp = Stamp { term: 1, number, time_ms: 1, running_ms: 1 };
         let command = Command::SetClosed(stored::SetClosed { stream_id: 1, closed: true });
         state.apply(LogId { term: 1, index: number }, &Entry::Control { stamp, command });
-        assert_eq!(access(&authenticated(WEB), &state, "a"), [AccessDecision::Hidden; 3]);
+        assert_eq!(access(&authenticated(WEB_IDENTITY), &state, "a"), [AccessDecision::Hidden; 3]);
         assert_eq!(access(&Caller::Local, &state, "a"), [AccessDecision::Allowed; 3]);
     }
 
     #[test]
     fn old_certificate_has_no_access_to_a_recreated_namespace() {
         let rights = all_permissions();
-        let state = state(rights, vec![subscription("a/s", &["a"], &[WEB])]);
+        let state = state(rights, vec![subscription("a/s", &["a"], &[WEB_IDENTITY])]);
         let object = |namespace_uid: &str| ObjectRef {
             namespace_uid: namespace_uid.into(),
             ..ObjectRef::default()
         };
         let access = |certificate: Option<&str>, declared: &str, name: &str| {
             let namespace_uid = certificate.map(Arc::from);
-            let caller = Caller::Authenticated { identity: WEB.parse().unwrap(), namespace_uid };
+            let caller =
+                Caller::Authenticated { identity: WEB_IDENTITY.parse().unwrap(), namespace_uid };
             let mut stream = Stream::clone(state.stream_by_name(&"a".parse().unwrap()).unwrap());
             stream.name = name.parse().unwrap();
             stream.object = object(declared);
@@ -504,17 +508,17 @@ mod tests {
 
     #[test]
     fn refusal_names_the_caller_and_the_missing_permission() {
-        let rights = StreamRights { readers: vec![WEB.into()], ..Default::default() };
+        let rights = StreamRights { readers: vec![WEB_IDENTITY.into()], ..Default::default() };
         let state = state(rights, vec![]);
         let a = state.stream_by_name(&"a".parse().unwrap()).unwrap();
-        let denied = authenticated(WEB).check(Permission::Append, a, &state).unwrap_err();
+        let denied = authenticated(WEB_IDENTITY).check(Permission::Append, a, &state).unwrap_err();
         let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"";
         assert_eq!(denied, Refusal::new(Reason::Denied, text));
         let b = state.stream_by_name(&"b".parse().unwrap()).unwrap();
-        let hidden = authenticated(WEB).check(Permission::Append, b, &state).unwrap_err();
-        assert_eq!(hidden, authenticated(WEB).no_stream("b"));
+        let hidden = authenticated(WEB_IDENTITY).check(Permission::Append, b, &state).unwrap_err();
+        assert_eq!(hidden, authenticated(WEB_IDENTITY).stream_not_found("b"));
         assert!(hidden.message.contains("or spiffe://td/ns/a/sa/web has no permission on it"));
-        assert_eq!(authenticated(WEB).check(Permission::Read, a, &state), Ok(()));
+        assert_eq!(authenticated(WEB_IDENTITY).check(Permission::Read, a, &state), Ok(()));
     }
 
     #[test]
@@ -530,7 +534,7 @@ mod tests {
         assert_eq!(call(peer("spiffe://td/operator")), Ok(()));
         assert_eq!(call(Some(Peer::default())), Ok(()));
         for other in [
-            WEB,
+            WEB_IDENTITY,
             "spiffe://td/ns/a/writer/operator",
             "spiffe://td/operator/x",
             "spiffe://td/x/operator",
@@ -542,9 +546,9 @@ mod tests {
 
     #[test]
     fn producer_belongs_to_its_creator() {
-        assert!(authenticated(WEB).owns(authenticated(WEB).identity()));
-        assert!(!authenticated(WEB).owns(Caller::Local.identity()));
-        assert!(!authenticated(WEB).owns("spiffe://td/ns/a/sa/web2"));
-        assert!(Caller::Local.owns(WEB));
+        assert!(authenticated(WEB_IDENTITY).owns(authenticated(WEB_IDENTITY).identity()));
+        assert!(!authenticated(WEB_IDENTITY).owns(Caller::Local.identity()));
+        assert!(!authenticated(WEB_IDENTITY).owns("spiffe://td/ns/a/sa/web2"));
+        assert!(Caller::Local.owns(WEB_IDENTITY));
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::Appe
 
 /// Converts the outcome of an append. `epoch` is the current epoch, which is reported for
 /// duplicates whose offsets are no longer known.
-pub(crate) fn appended(outcome: AppendOutcome, epoch: u32) -> Result<pb::Appended, Refusal> {
+pub(crate) fn append_result(outcome: AppendOutcome, epoch: u32) -> Result<pb::Appended, Refusal> {
     match outcome {
         AppendOutcome::Appended(appended) => Ok(with_offsets(appended, false)),
         AppendOutcome::Duplicate(Some(appended)) => Ok(with_offsets(appended, true)),
@@ -49,7 +49,7 @@ fn with_offsets(appended: AppendPosition, duplicate: bool) -> pb::Appended {
 
 pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
     match refused {
-        AppendRefusal::Voided => failure(AppenderFailure::Dropped),
+        AppendRefusal::Voided => appender_refusal(AppenderFailure::Dropped),
         AppendRefusal::NoStream => {
             Refusal::new(Reason::NotFound, "the stream was deleted while the append was in flight")
         }
@@ -57,7 +57,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             Reason::StaleRevision,
             "the stream was closed or reopened during this session; start a new session",
         ),
-        AppendRefusal::Closed => closed(),
+        AppendRefusal::Closed => stream_closed(),
         AppendRefusal::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
             "unknown producer; read the end of the stream, then call InitProducer",
@@ -77,7 +77,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             ),
         )
         .with_detail(Detail::ExpectedSequence(expected)),
-        AppendRefusal::OtherRecords { expected } => Refusal::new(
+        AppendRefusal::RecordsMismatch { expected } => Refusal::new(
             Reason::OutOfOrder,
             format!(
                 "this producer has written other records with this sequence; its next sequence is \
@@ -113,7 +113,7 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
     }
 }
 
-pub(crate) fn failure(failure: AppenderFailure) -> Refusal {
+pub(crate) fn appender_refusal(failure: AppenderFailure) -> Refusal {
     let message = failure.to_string();
     match failure {
         AppenderFailure::SessionBroken => Refusal::new(Reason::SessionBroken, message),
@@ -150,12 +150,12 @@ pub(crate) fn no_leader(node_id: u64, missing: &[PeerStatus]) -> Refusal {
 }
 
 /// Adapts a `NOT_LEADER` refusal to an entry that was in flight when leadership ended.
-pub(crate) fn in_flight(not_leader: Refusal) -> Refusal {
+pub(crate) fn with_unknown_effect(not_leader: Refusal) -> Refusal {
     let message = format!("{}; {}", AppenderFailure::Unknown, not_leader.message);
     Refusal { effect: Effect::Unknown.into(), message, ..not_leader }
 }
 
-pub(crate) fn exhausted(exhausted: AdmissionError) -> Refusal {
+pub(crate) fn resource_exhausted(exhausted: AdmissionError) -> Refusal {
     Refusal::new(Reason::ResourceExhausted, exhausted.to_string())
         .with_retry_after_ms(admission::RETRY_AFTER_MS)
 }
@@ -165,7 +165,7 @@ pub(crate) fn queue_full(full: QueueFull) -> Refusal {
         .with_retry_after_ms(admission::RETRY_AFTER_MS)
 }
 
-pub(crate) fn closed() -> Refusal {
+pub(crate) fn stream_closed() -> Refusal {
     Refusal::new(
         Reason::Closed,
         "the stream is closed for appends, usually because its Stream object was deleted; \
@@ -204,7 +204,7 @@ pub(crate) fn shutting_down() -> Refusal {
     Refusal::new(Reason::Unavailable, "the Writer is shutting down; retry")
 }
 
-pub(crate) fn recreated(name: &str, id: u64) -> Refusal {
+pub(crate) fn stream_recreated(name: &str, id: u64) -> Refusal {
     Refusal::new(
         Reason::StreamRecreated,
         format!(
@@ -215,19 +215,19 @@ pub(crate) fn recreated(name: &str, id: u64) -> Refusal {
     .with_detail(Detail::NewStreamId(id))
 }
 
-pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
+pub(crate) fn invalid_request(message: impl Into<String>) -> Refusal {
     Refusal::new(Reason::Invalid, message)
 }
 
 /// Converts the state machine's reason for rejecting a command.
 pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
     match refused {
-        ControlRefusal::Voided => failure(AppenderFailure::Dropped),
-        ControlRefusal::Invalid { what } => invalid(*what),
+        ControlRefusal::Voided => appender_refusal(AppenderFailure::Dropped),
+        ControlRefusal::Invalid { what } => invalid_request(*what),
         ControlRefusal::NotBootstrapped => {
             Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
         }
-        ControlRefusal::OtherCluster => {
+        ControlRefusal::ClusterMismatch => {
             Refusal::new(Reason::Foreign, "this replica belongs to another cluster")
         }
         ControlRefusal::NotFound => {
@@ -241,10 +241,10 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         ControlRefusal::IdUsed => {
             Refusal::new(Reason::Dropped, "the generated id is already in use; retry")
         }
-        ControlRefusal::OtherKek => {
+        ControlRefusal::KekMismatch => {
             Refusal::new(Reason::Dropped, "the key-encryption key has just changed; retry")
         }
-        ControlRefusal::OlderGeneration { generation } => Refusal::new(
+        ControlRefusal::StaleGeneration { generation } => Refusal::new(
             Reason::AlreadyExists,
             format!(
                 "generation {generation} of this object is already stored; send a newer \
@@ -273,22 +273,24 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
                  producer"
             ),
         ),
-        ControlRefusal::LowerLevel { level } => Refusal::new(
+        ControlRefusal::FeatureLevelDowngrade { level } => Refusal::new(
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),
         ),
-        ControlRefusal::Overflow => invalid("a stream counter has reached its maximum value"),
+        ControlRefusal::Overflow => {
+            invalid_request("a stream counter has reached its maximum value")
+        }
         // Only the shipper's commands can get these refusals, and it handles them itself.
         ControlRefusal::NotContiguous { .. }
         | ControlRefusal::KeyNotStored
-        | ControlRefusal::OtherKeyObject
+        | ControlRefusal::KeyObjectMismatch
         | ControlRefusal::IntentClosed
-        | ControlRefusal::OtherRange
-        | ControlRefusal::AboveShipped { .. }
-        | ControlRefusal::OtherDigest
-        | ControlRefusal::StreamAlive
-        | ControlRefusal::OlderSnapshot { .. }
-        | ControlRefusal::OtherIncarnation => {
+        | ControlRefusal::RangeMismatch
+        | ControlRefusal::PreviousChunkMissing { .. }
+        | ControlRefusal::DigestMismatch
+        | ControlRefusal::StreamExists
+        | ControlRefusal::StaleSnapshot { .. }
+        | ControlRefusal::IncarnationMismatch => {
             Refusal::new(Reason::Internal, format!("the command was refused: {refused:?}"))
         }
     }

@@ -50,7 +50,7 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long an ownership check stays valid during a series of DELETEs. The next check usually comes
 /// sooner.
-pub(crate) const CHECK_VALID_FOR: Duration = Duration::from_secs(10);
+pub(crate) const CHECK_TTL: Duration = Duration::from_secs(10);
 
 /// How often a challenger polls `cluster.json` for the response.
 pub(crate) const CHALLENGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,7 +98,7 @@ pub struct Bucket {
     pub(super) leadership: Leadership,
     claim: Mutex<Claim>,
     /// When the last successful ownership check started.
-    checked: watch::Sender<Option<Instant>>,
+    last_checked_at: watch::Sender<Option<Instant>>,
 }
 
 /// The process that claims the objects.
@@ -275,7 +275,12 @@ impl BucketParts {
 impl Bucket {
     /// Creates the tracker for a leader that has not claimed the objects yet.
     pub(super) fn new(parts: Arc<BucketParts>, leadership: Leadership) -> Self {
-        Self { parts, leadership, claim: Mutex::default(), checked: watch::Sender::new(None) }
+        Self {
+            parts,
+            leadership,
+            claim: Mutex::default(),
+            last_checked_at: watch::Sender::new(None),
+        }
     }
 
     /// Ensures, before the first upload, that this Writer owns the objects and that its volume was
@@ -317,7 +322,7 @@ impl Bucket {
                 return self.stop_for_other_writer(is_running).await;
             }
             if file.challenger.is_none() {
-                self.checked.send_replace(Some(started));
+                self.last_checked_at.send_replace(Some(started));
                 return Ok(());
             }
             self.ensure_volume().await?;
@@ -408,9 +413,9 @@ impl Bucket {
 
     /// Calls [`Self::check`] unless a recent check succeeded. It is used before each DELETE of a
     /// series, which may take hours.
-    pub(super) async fn check_again(&self) -> Result<(), Error> {
-        let checked = *self.checked.borrow();
-        let is_recent = checked.is_some_and(|at| at.elapsed() < CHECK_VALID_FOR);
+    pub(super) async fn check_if_expired(&self) -> Result<(), Error> {
+        let last_checked_at = *self.last_checked_at.borrow();
+        let is_recent = last_checked_at.is_some_and(|at| at.elapsed() < CHECK_TTL);
         if is_recent { Ok(()) } else { self.check().await }
     }
 
@@ -530,7 +535,7 @@ impl Bucket {
                 !matches!(step, ClaimStep::Challenge | ClaimStep::Wait(_))
             };
             if is_ready && !claim.is_compared {
-                self.compare().await?;
+                self.compare_with_snapshots().await?;
                 claim.is_compared = true;
             }
             match step {
@@ -542,7 +547,7 @@ impl Bucket {
                 ClaimStep::Generate { before, take_over } => {
                     let current = self.generate();
                     claim.generated = Some(current);
-                    self.log(Incarnation { current, before }, take_over).await?;
+                    self.log_incarnation(Incarnation { current, before }, take_over).await?;
                 }
                 ClaimStep::Write(incarnation) => {
                     let mut own = self.own_file(incarnation);
@@ -554,7 +559,7 @@ impl Bucket {
                     }
                     found = self.write(own, found.map(|(_, version)| version)).await?;
                 }
-                ClaimStep::Confirm(incarnation) => self.log(incarnation, false).await?,
+                ClaimStep::Confirm(incarnation) => self.log_incarnation(incarnation, false).await?,
                 ClaimStep::Done => {
                     claim.is_done = true;
                     return Ok(());
@@ -605,7 +610,8 @@ impl Bucket {
             Err(Conflict::HolderResponded) => {
                 // This incarnation is never written to cluster.json, so from now on the log does
                 // not match the file.
-                self.log(Incarnation { current: self.generate(), before: None }, true).await?;
+                self.log_incarnation(Incarnation { current: self.generate(), before: None }, true)
+                    .await?;
                 self.stop_for_other_writer(true).await
             }
         }
@@ -626,7 +632,7 @@ impl Bucket {
     }
 
     /// Compares the volume with the snapshots. Runs once per claim.
-    async fn compare(&self) -> Result<(), Error> {
+    async fn compare_with_snapshots(&self) -> Result<(), Error> {
         let newer = self.newer_snapshots().await?;
         // The snapshots of a later leader are also newer than this log, without any rollback.
         self.read_barrier().await?;
@@ -642,7 +648,7 @@ impl Bucket {
                  --take-over"
             );
             let deletion = self.parts.chunks.store.delete(key);
-            within(call_timeout(0), deletion).await?.map_err(Error::Compare)?;
+            with_timeout(call_timeout(0), deletion).await?.map_err(Error::Compare)?;
         }
         if self.parts.consensus.is_replicated() {
             return Ok(());
@@ -670,7 +676,7 @@ impl Bucket {
         let (prefix, mut newer) = (names.snapshots_prefix(), Vec::new());
         let mut pages = ListPaginator::new(&**store, &prefix);
         while let Some(page) =
-            within(call_timeout(0), pages.next()).await?.map_err(Error::Compare)?
+            with_timeout(call_timeout(0), pages.next()).await?.map_err(Error::Compare)?
         {
             newer.extend(page.into_iter().map(|object| object.key).filter(is_newer));
         }
@@ -740,7 +746,7 @@ impl Bucket {
     }
 
     async fn read_once(&self) -> Result<FileVersion, Error> {
-        within(FILE_TIMEOUT, read_file(&self.parts.chunks)).await?.map_err(Error::ClusterFile)
+        with_timeout(FILE_TIMEOUT, read_file(&self.parts.chunks)).await?.map_err(Error::ClusterFile)
     }
 
     /// Prevents a log without objects from taking over the objects of a missing volume.
@@ -748,7 +754,7 @@ impl Bucket {
         let ChunkStore { store, names, .. } = &self.parts.chunks;
         let prefix = names.root_prefix();
         let listing = store.list(&prefix, None);
-        let page = within(call_timeout(0), listing).await?.map_err(Error::Compare)?;
+        let page = with_timeout(call_timeout(0), listing).await?.map_err(Error::Compare)?;
         let is_known = |key: &ObjectKey| {
             let chunk_stream = names.parse_chunk(key).map(|chunk| chunk.stream_id);
             // An upload attempt that crashed before its commit leaves such an object.
@@ -763,7 +769,7 @@ impl Bucket {
     }
 
     /// Commits an incarnation to the log. With `force`, it replaces any other incarnation.
-    async fn log(&self, incarnation: Incarnation, force: bool) -> Result<(), Error> {
+    async fn log_incarnation(&self, incarnation: Incarnation, force: bool) -> Result<(), Error> {
         let (incarnation, before) = incarnation.to_bytes();
         let set = stored::SetIncarnation { incarnation, before, force };
         let command = Command::SetIncarnation(set);
@@ -775,7 +781,7 @@ impl Bucket {
     /// succeeds and the other reads the winner's file.
     async fn write(&self, file: ClusterFile, read: Option<Version>) -> Result<FileVersion, Error> {
         let writing = write_file(&self.parts.chunks, &file, read.as_ref());
-        match within(FILE_TIMEOUT, writing).await?.map_err(Error::ClusterFile)? {
+        match with_timeout(FILE_TIMEOUT, writing).await?.map_err(Error::ClusterFile)? {
             Some(version) => Ok(Some((file, version))),
             // The conflict may be with this Writer's own put, whose response was lost.
             None => self.read().await,
@@ -809,6 +815,6 @@ pub(crate) async fn write_file(
     }
 }
 
-async fn within<T>(limit: Duration, call: impl Future<Output = T>) -> Result<T, Error> {
+async fn with_timeout<T>(limit: Duration, call: impl Future<Output = T>) -> Result<T, Error> {
     timeout(limit, call).await.map_err(|_| Error::Timeout)
 }

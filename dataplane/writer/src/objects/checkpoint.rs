@@ -91,7 +91,7 @@ pub struct CheckpointScan {
     /// The newest intact checkpoint.
     pub newest: Option<Checkpoint>,
     /// All checkpoints that appear usable, oldest first.
-    pub kept: Vec<CheckpointInfo>,
+    pub on_disk: Vec<CheckpointInfo>,
 }
 
 impl Checkpoint {
@@ -227,7 +227,7 @@ pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<CheckpointScan, Er
     for index in indexes(disk)?.into_iter().rev() {
         let path = path(index);
         if found.newest.is_some() {
-            found.kept.extend(header(disk, &path)?.map(|header| CheckpointInfo {
+            found.on_disk.extend(header(disk, &path)?.map(|header| CheckpointInfo {
                 index,
                 purgeable: header.purgeable,
                 flushed_lsn: header.lsn,
@@ -236,11 +236,11 @@ pub fn find(disk: &dyn Disk, cluster_id: &[u8; 16]) -> Result<CheckpointScan, Er
         }
         found.newest = open(disk, cluster_id, index)?;
         match &found.newest {
-            Some(checkpoint) => found.kept.push(checkpoint.info()),
+            Some(checkpoint) => found.on_disk.push(checkpoint.info()),
             None => tracing::error!(path, "a checkpoint is damaged; trying an older one"),
         }
     }
-    found.kept.reverse();
+    found.on_disk.reverse();
     Ok(found)
 }
 
@@ -255,10 +255,10 @@ pub fn open(
     index: u64,
 ) -> Result<Option<Checkpoint>, Error> {
     let path = &path(index);
-    let file = disk.open(path).map_err(failed("open", path))?;
-    let len = file.len().map_err(failed("measure", path))?;
+    let file = disk.open(path).map_err(io_error("open", path))?;
+    let len = file.len().map_err(io_error("measure", path))?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    let read = file.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
     bytes.truncate(read);
     let is_newer = bytes.strip_prefix(MAGIC.as_slice()).is_some_and(|mut rest| {
         rest.try_get_u32_le().is_ok_and(|version| version > VERSION) && strip_hash(&bytes).is_some()
@@ -277,7 +277,7 @@ fn path(index: u64) -> String {
 fn indexes(disk: &dyn Disk) -> Result<Vec<u64>, Error> {
     let names = match disk.list(DIR) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        names => names.map_err(failed("list", DIR))?,
+        names => names.map_err(io_error("list", DIR))?,
     };
     let indexes = names.iter().filter_map(|name| {
         let index = u64::from_str_radix(name.strip_suffix(".ckpt")?, 16).ok()?;
@@ -289,9 +289,9 @@ fn indexes(disk: &dyn Disk) -> Result<Vec<u64>, Error> {
 }
 
 fn header(disk: &dyn Disk, path: &str) -> Result<Option<CheckpointHeader>, Error> {
-    let file = disk.open(path).map_err(failed("open", path))?;
+    let file = disk.open(path).map_err(io_error("open", path))?;
     let mut bytes = [0; HEADER_LEN];
-    let read = file.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
     Ok(CheckpointHeader::decode(bytes.get(..read).unwrap_or_default()))
 }
 
@@ -301,7 +301,7 @@ fn strip_hash(bytes: &[u8]) -> Option<&[u8]> {
     (Sha256::digest(checked).as_slice() == hash).then_some(checked)
 }
 
-fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Error {
+fn io_error(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::Io { action, path, source }
 }
@@ -346,7 +346,7 @@ mod tests {
         stored::command::Command::ChunkCommitted(commit(intent, 0, next, (0, 1)))
     }
 
-    fn found(disk: &SimDisk) -> Option<Checkpoint> {
+    fn newest_checkpoint(disk: &SimDisk) -> Option<Checkpoint> {
         find(disk, &CLUSTER).unwrap().newest
     }
 
@@ -361,14 +361,14 @@ mod tests {
     #[test]
     fn written_checkpoint_survives_power_cut() {
         let disk = SimDisk::new();
-        assert!(found(&disk).is_none());
+        assert!(newest_checkpoint(&disk).is_none());
         let (first, second) = (checkpoint(400), checkpoint(500));
         first.write(&disk, &CLUSTER).unwrap();
         second.write(&disk, &CLUSTER).unwrap();
         let disk = disk.after_power_cut(|_| false);
-        assert_same(found(&disk).as_ref(), &second);
+        assert_same(newest_checkpoint(&disk).as_ref(), &second);
         let found = find(&disk, &CLUSTER).unwrap();
-        assert_eq!(found.kept, [first.info(), second.info()]);
+        assert_eq!(found.on_disk, [first.info(), second.info()]);
         assert_same(open(&disk, &CLUSTER, first.base.covers.index).unwrap().as_ref(), &first);
     }
 
@@ -383,12 +383,12 @@ mod tests {
         for byte in 0..len {
             let disk = disk.after_kill();
             disk.damage(&path, |bytes| bytes[byte] ^= 1).unwrap();
-            assert_same(found(&disk).as_ref(), &first);
+            assert_same(newest_checkpoint(&disk).as_ref(), &first);
         }
         for cut in [0, 1, HEADER_LEN, len - 1] {
             let disk = disk.after_kill();
             disk.damage(&path, |bytes| bytes.truncate(cut)).unwrap();
-            assert_same(found(&disk).as_ref(), &first);
+            assert_same(newest_checkpoint(&disk).as_ref(), &first);
         }
         assert!(
             find(&disk, &[9; 16]).unwrap().newest.is_none(),
@@ -408,9 +408,9 @@ mod tests {
             let disk = before.after_power_cut(|_| false);
             disk.crash_at(at);
             second.write(&disk, &CLUSTER).unwrap_err();
-            for kept in 0..1 << disk.pending().min(8) {
-                let disk = disk.after_power_cut(|piece| kept >> (piece % 8) & 1 == 1);
-                let found = found(&disk);
+            for mask in 0..1 << disk.pending().min(8) {
+                let disk = disk.after_power_cut(|piece| mask >> (piece % 8) & 1 == 1);
+                let found = newest_checkpoint(&disk);
                 let is_new = found.as_ref().is_some_and(|item| item.base == second.base);
                 assert_same(found.as_ref(), if is_new { &second } else { &first });
                 *if is_new { &mut newer } else { &mut older } += 1;

@@ -39,7 +39,7 @@ use crate::state::view::{StateImage, View};
 const TICK: Duration = Duration::from_millis(250);
 
 /// The number of checkpoints retained besides the candidate. The newest one may be damaged.
-const RETAINED: usize = 2;
+const RETAINED_CHECKPOINTS: usize = 2;
 
 /// The default minimum number of log bytes between two checkpoints.
 pub const CHECKPOINT_BYTES: u64 = 64 << 20;
@@ -52,7 +52,7 @@ const BUDGET_DIVISOR: u64 = 8;
 
 /// Records that hold up the candidate are sealed when the log has grown by its budget divided by
 /// this.
-const LATE_DIVISOR: u64 = 4;
+const FORCE_SEAL_DIVISOR: u64 = 4;
 
 /// How long a checkpoint waits for the local log, which may be stalled while others commit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,7 +85,7 @@ pub struct Checkpointer {
     parts: CheckpointerParts,
     limits: CheckpointLimits,
     /// The checkpoints on disk, oldest first.
-    kept: Vec<CheckpointInfo>,
+    on_disk: Vec<CheckpointInfo>,
     last: LastCheckpoint,
     write_retry: RetryTimer,
     /// The snapshot publisher, or `None` unless this replica is the leader.
@@ -101,7 +101,7 @@ struct Publisher {
     /// the period ends first.
     task: JoinSet<Option<Result<u64, Error>>>,
     /// When the snapshots in the object store were last listed.
-    listed: Instant,
+    listed_at: Instant,
     /// Whether the object store has lost the newest snapshot, so that another one must replace it.
     is_newest_lost: bool,
     retry: RetryTimer,
@@ -116,17 +116,17 @@ struct LastCheckpoint {
 }
 
 impl Checkpointer {
-    /// Creates a checkpointer. `kept` lists the checkpoints on disk, oldest first.
+    /// Creates a checkpointer. `on_disk` lists the checkpoints on disk, oldest first.
     #[must_use]
     pub fn new(
         parts: CheckpointerParts,
         limits: CheckpointLimits,
-        kept: Vec<CheckpointInfo>,
+        on_disk: Vec<CheckpointInfo>,
     ) -> Self {
         // The log that was replayed at startup counts towards the next checkpoint.
-        let lsn = kept.last().map_or(0, |newest| newest.flushed_lsn);
+        let lsn = on_disk.last().map_or(0, |newest| newest.flushed_lsn);
         let last = LastCheckpoint { at: Instant::now(), lsn, len_bytes: 0 };
-        Self { parts, limits, kept, last, write_retry: RetryTimer::READY, publisher: None }
+        Self { parts, limits, on_disk, last, write_retry: RetryTimer::READY, publisher: None }
     }
 
     /// Runs until `shutdown`, which cancels a snapshot upload in flight.
@@ -167,7 +167,7 @@ impl Checkpointer {
     }
 
     fn newest_index(&self) -> Option<u64> {
-        self.kept.last().map(|kept| kept.index)
+        self.on_disk.last().map(|info| info.index)
     }
 
     /// Replaces the publisher when a period of leadership ends or starts.
@@ -239,21 +239,21 @@ impl Checkpointer {
         if is_candidate && written.is_err() {
             self.set_candidate(None);
         }
-        let (kept, len_bytes) = written?;
-        tracing::debug!(index = kept.index, len_bytes, is_candidate, "wrote a checkpoint");
+        let (info, len_bytes) = written?;
+        tracing::debug!(index = info.index, len_bytes, is_candidate, "wrote a checkpoint");
         if let Some(publisher) = self.publisher.as_mut().filter(|_| is_candidate) {
-            publisher.candidate_lsn = kept.flushed_lsn;
+            publisher.candidate_lsn = info.flushed_lsn;
         }
-        self.last = LastCheckpoint { at: Instant::now(), lsn: kept.flushed_lsn, len_bytes };
-        self.kept.push(kept);
+        self.last = LastCheckpoint { at: Instant::now(), lsn: info.flushed_lsn, len_bytes };
+        self.on_disk.push(info);
         self.remove_old().await
     }
 
     /// Removes all checkpoints except the newest ones and the candidate.
     async fn remove_old(&mut self) -> io::Result<()> {
-        let old = self.kept.len().saturating_sub(RETAINED);
-        self.kept.drain(..old);
-        let retained = self.kept.iter().map(|kept| kept.index).chain(self.candidate());
+        let old = self.on_disk.len().saturating_sub(RETAINED_CHECKPOINTS);
+        self.on_disk.drain(..old);
+        let retained = self.on_disk.iter().map(|info| info.index).chain(self.candidate());
         let (disk, retained) = (Arc::clone(&self.parts.disk), retained.collect::<Vec<_>>());
         let threads = self.parts.threads;
         let removing = threads.spawn_blocking(move || retain_checkpoints(&*disk, &retained));
@@ -262,8 +262,8 @@ impl Checkpointer {
 
     /// Returns the last log index that none of the retained checkpoints needs.
     fn purgeable(&self) -> Option<u64> {
-        let each = self.kept.iter().map(purgeable);
-        if self.kept.len() < RETAINED { None } else { each.min().flatten() }
+        let each = self.on_disk.iter().map(purgeable);
+        if self.on_disk.len() < RETAINED_CHECKPOINTS { None } else { each.min().flatten() }
     }
 
     async fn purge(&self) {
@@ -278,7 +278,7 @@ impl Checkpointer {
             && applied == self.newest_index()
             && self.last.at.elapsed() >= NEXT_ENTRY_TIMEOUT;
         let mut upto =
-            if is_stuck { self.kept.last().and_then(purgeable) } else { self.purgeable() };
+            if is_stuck { self.on_disk.last().and_then(purgeable) } else { self.purgeable() };
         // Appends are throttled only well above half of the budget, so retaining the log for an
         // absent replica never throttles them.
         if let Some(needed_from) = consensus.needed_from().filter(|_| !wal.usage().is_half_full()) {
@@ -328,7 +328,7 @@ impl Publisher {
             period,
             candidate_lsn: 0,
             task: JoinSet::new(),
-            listed: Instant::now(),
+            listed_at: Instant::now(),
             is_newest_lost: false,
             retry: RetryTimer::READY,
         }
@@ -350,7 +350,8 @@ impl Publisher {
         let snapshots = &self.period.snapshots;
         let Some(candidate) = snapshots.candidate() else {
             // List the snapshots after an election, and periodically to detect lost ones.
-            let is_due = !snapshots.is_known() || self.listed.elapsed() >= shipper.sweep_interval();
+            let is_due =
+                !snapshots.is_known() || self.listed_at.elapsed() >= shipper.sweep_interval();
             if is_due && view.snapshot().is_some() {
                 let period = Arc::clone(&self.period);
                 self.spawn(async move { snapshot::remove_old(&period.bucket).await });
@@ -394,7 +395,7 @@ impl Publisher {
     async fn join(publisher: Option<&mut Self>, view: &View) {
         let Some(publisher) = publisher else { return pending().await };
         match publisher.task.join_next().await {
-            Some(Ok(Some(published))) => publisher.published(published, view),
+            Some(Ok(Some(published))) => publisher.handle_published(published, view),
             Some(Ok(None)) => {}
             // The panic hook terminates the process, so only tests get here.
             Some(Err(error)) => tracing::error!(%error, "publishing a snapshot panicked"),
@@ -402,12 +403,12 @@ impl Publisher {
         }
     }
 
-    fn published(&mut self, published: Result<u64, Error>, view: &View) {
+    fn handle_published(&mut self, published: Result<u64, Error>, view: &View) {
         let snapshots = &self.period.snapshots;
         let is_given_up = published.as_ref().is_err_and(Error::is_final);
         let newest = view.snapshot().map(|newest| newest.index);
         let is_published = newest >= snapshots.candidate();
-        self.listed = Instant::now();
+        self.listed_at = Instant::now();
         self.is_newest_lost = matches!(published, Err(Error::Missing { .. }));
         match published {
             Ok(oldest) => {
@@ -507,7 +508,7 @@ impl CheckpointLimits {
 
     /// Returns whether the candidate holds back too much log, given the log bytes written since.
     fn is_late(&self, log_bytes: u64) -> bool {
-        log_bytes >= self.wal_bytes_max / LATE_DIVISOR
+        log_bytes >= self.wal_bytes_max / FORCE_SEAL_DIVISOR
     }
 }
 
@@ -574,7 +575,7 @@ mod tests {
     const LIMITS: CheckpointLimits =
         CheckpointLimits { log_bytes_min: 64 * MIB, age: AGE, wal_bytes_max: 8 * 1024 * MIB };
 
-    const QUIET: LogActivity = LogActivity {
+    const NO_ACTIVITY: LogActivity = LogActivity {
         log_bytes: 0,
         len_bytes: 0,
         age: Duration::from_secs(1 << 20),
@@ -585,22 +586,27 @@ mod tests {
     #[test]
     fn checkpoint_interval_scales_with_checkpoint_size() {
         for (len_bytes, due) in [(0, 64), (16 * MIB, 64), (17 * MIB, 68), (500 * MIB, 1024)] {
-            let at = |log_bytes| LIMITS.is_due(&LogActivity { log_bytes, len_bytes, ..QUIET });
+            let at =
+                |log_bytes| LIMITS.is_due(&LogActivity { log_bytes, len_bytes, ..NO_ACTIVITY });
             assert_eq!([at(due * MIB - 1), at(due * MIB)], [false, true], "{len_bytes}");
         }
         let small = CheckpointLimits { wal_bytes_max: 80 * MIB, ..LIMITS };
         assert!(
-            small.is_due(&LogActivity { log_bytes: 10 * MIB, ..QUIET }),
+            small.is_due(&LogActivity { log_bytes: 10 * MIB, ..NO_ACTIVITY }),
             "an eighth of the budget"
         );
     }
 
     #[test]
     fn age_triggers_checkpoint_only_after_a_change() {
-        let at = |age, is_unsaved| LIMITS.is_due(&LogActivity { age, is_unsaved, ..QUIET });
+        let at = |age, is_unsaved| LIMITS.is_due(&LogActivity { age, is_unsaved, ..NO_ACTIVITY });
         assert_eq!([at(AGE, true), at(AGE - Duration::from_millis(1), true)], [true, false]);
         assert!(!at(AGE * 100, false));
-        assert!(LIMITS.is_due(&LogActivity { is_blocking: true, age: Duration::ZERO, ..QUIET }));
+        assert!(LIMITS.is_due(&LogActivity {
+            is_blocking: true,
+            age: Duration::ZERO,
+            ..NO_ACTIVITY
+        }));
     }
 
     #[test]

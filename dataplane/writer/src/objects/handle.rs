@@ -312,7 +312,7 @@ impl RemainingObjects {
         self.0.lock().insert(stream_id, remaining);
     }
 
-    pub(super) fn forget(&self, stream_id: StreamId) {
+    pub(super) fn remove(&self, stream_id: StreamId) {
         self.0.lock().remove(&stream_id);
     }
 }
@@ -370,7 +370,7 @@ mod tests {
         assert_eq!(remaining.get(id, &deleting), 1);
         remaining.decrement(id, &deleting);
         assert_eq!(remaining.get(id, &deleting), 1);
-        remaining.forget(id);
+        remaining.remove(id);
         assert_eq!(remaining.get(id, &deleting), 2);
         let deleting = DeletingStream { object_count: 0, ..deleting };
         assert_eq!(remaining.get(id, &deleting), 1, "an abandoned upload may have left an object");

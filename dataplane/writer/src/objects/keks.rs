@@ -30,7 +30,7 @@ use crate::state::view::View;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a replica of a replicated Writer announces its KEKs and chooses the active one.
-const AGREE_INTERVAL: Duration = Duration::from_secs(1);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The KEKs currently in use. Clones share the same keys.
 #[derive(Clone, Debug)]
@@ -101,7 +101,7 @@ impl SharedKeks {
                 Some(_) | None => &in_use,
             };
             self.set_agreed(agreed);
-            sleep(AGREE_INTERVAL).await;
+            sleep(ANNOUNCE_INTERVAL).await;
         }
     }
 

@@ -46,7 +46,7 @@ pub(super) async fn verify(
             // If a bit was flipped in transit, the stored object is intact.
             let again = read(chunks, &name).await.map_err(Error::Store)?;
             if again.bytes != found.bytes {
-                return Err(damaged(&name));
+                return Err(damaged_error(&name));
             }
             Ok(Some(again.version.map_or(Condition::None, Condition::Unchanged)))
         }
@@ -88,7 +88,7 @@ async fn put(
 ) -> Result<(), Error> {
     chunks.store.put(name, bytes.clone(), condition).await.map_err(Error::Store)?;
     let stored = read(chunks, name).await.map_err(Error::Store)?;
-    if stored.bytes == bytes { Ok(()) } else { Err(damaged(name)) }
+    if stored.bytes == bytes { Ok(()) } else { Err(damaged_error(name)) }
 }
 
 async fn read(chunks: &ChunkStore, name: &ObjectKey) -> Result<Object, object_store::Error> {
@@ -96,6 +96,6 @@ async fn read(chunks: &ChunkStore, name: &ObjectKey) -> Result<Object, object_st
     chunks.store.get(name, 0..KEY_OBJECT_BYTES_MAX + 1).await
 }
 
-fn damaged(name: &ObjectKey) -> Error {
+fn damaged_error(name: &ObjectKey) -> Error {
     Error::Damaged(DamagedError { object: name.to_string() })
 }

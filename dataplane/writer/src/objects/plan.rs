@@ -17,11 +17,11 @@ pub(crate) const CHUNK_BYTES_MAX: u64 = 64 << 20;
 pub(super) const TICK: Duration = Duration::from_millis(100);
 
 /// While the log is under pressure, the size and age thresholds are divided by this factor.
-const PRESSURE: u64 = 8;
+const PRESSURE_DIVISOR: u64 = 8;
 
 /// The memory needed to build a chunk, as a multiple of its record bytes: one part for the object
 /// and two for the batches, each of which may pin twice its length of log in memory.
-pub const CHUNK_MEMORY: u64 = 3;
+pub const CHUNK_MEMORY_FACTOR: u64 = 3;
 
 /// Shipper settings, including the defaults for streams that do not override them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl SealThresholds {
             0 => millis(defaults.chunk_age),
             age_ms => age_ms,
         };
-        let part = if is_under_pressure { PRESSURE } else { 1 };
+        let part = if is_under_pressure { PRESSURE_DIVISOR } else { 1 };
         Self { chunk_bytes, seal_bytes: chunk_bytes / part, seal_age_ms: age_ms / part }
     }
 
@@ -133,7 +133,7 @@ mod tests {
         orphan_age: Duration::from_secs(60),
     };
 
-    fn unsealed(len_bytes: u64) -> UnsealedTail {
+    fn unsealed_tail(len_bytes: u64) -> UnsealedTail {
         UnsealedTail { base: Offset::new(5), next: Offset::new(25), len_bytes, oldest_ms: 1_000 }
     }
 
@@ -144,7 +144,7 @@ mod tests {
         now_ms: u64,
     ) -> Option<SealExtent> {
         SealThresholds::new(&settings, DEFAULTS, is_under_pressure)
-            .due(&unsealed(len_bytes), now_ms)
+            .due(&unsealed_tail(len_bytes), now_ms)
     }
 
     #[test]

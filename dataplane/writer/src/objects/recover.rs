@@ -12,7 +12,7 @@
 //! objects and all chunk heads. From these it builds the new State (`chain`, `plan`). The State is
 //! stored as a snapshot, then as the checkpoint of an empty log, and the identity file of the
 //! directory is written last. A recovery that is killed at any point can therefore be run again. Of
-//! two concurrent recoveries, one fails with [`Error::Overtaken`].
+//! two concurrent recoveries, one fails with [`Error::Superseded`].
 
 mod chain;
 mod plan;
@@ -34,14 +34,14 @@ use tokio::time::{Instant, sleep};
 pub use self::plan::{LostStream, RecoveredStream, RecoveryReport};
 use self::plan::{PlanInputs, RecoveryPlan};
 pub use self::scan::UnreadableSnapshot;
-use self::scan::{Scanner, Snapshots, StreamObjects};
+use self::scan::{BucketScanner, SnapshotScan, StreamObjects};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use crate::log::disk::Disk;
 use crate::log::wal;
 use crate::objects::bucket::claim::{ClaimState, ClaimStep, Conflict, RandomId};
 use crate::objects::bucket::{
-    self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_VALID_FOR, FileVersion,
+    self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_TTL, FileVersion,
 };
 use crate::objects::checkpoint::Checkpoint;
 use crate::objects::chunks::ChunkStore;
@@ -68,7 +68,7 @@ pub struct Recovery {
     entropy: Arc<dyn Entropy>,
     options: Options,
     progress: watch::Sender<RecoveryProgress>,
-    scanner: Scanner,
+    scanner: BucketScanner,
     /// The id of a KEK that has successfully decrypted an object.
     verified_kek: String,
     /// The epoch of the newest snapshot, even if that snapshot is unreadable.
@@ -94,7 +94,7 @@ impl Recovery {
             url_life: Duration::ZERO,
             threads,
         };
-        let scanner = Scanner::new(chunks.clone(), options, progress.clone());
+        let scanner = BucketScanner::new(chunks.clone(), options, progress.clone());
         let (verified_kek, epoch_max) = (String::new(), 0);
         let mut recovery =
             Self { chunks, entropy, options, progress, scanner, verified_kek, epoch_max };
@@ -120,7 +120,7 @@ impl Recovery {
     /// Fails if the objects cannot be read or decrypted, or contradict each other.
     pub async fn plan(&self) -> Result<(RecoveryReport, WriterView), Error> {
         let epoch = self.read_file().await?.map_or(0, |(file, _)| file.epoch).max(self.epoch_max);
-        let fence = Fence { incarnation: self.generate(), epoch: epoch.saturating_add(1) };
+        let fence = RecoveryFence { incarnation: self.generate(), epoch: epoch.saturating_add(1) };
         let (plan, snapshots) = self.read(&fence, self.identity(&fence)).await?;
         let expected = plan::expected(&plan.state);
         Ok((to_report(plan, snapshots), expected))
@@ -137,7 +137,7 @@ impl Recovery {
         wal: &wal::Config,
     ) -> Result<RecoveryReport, Error> {
         if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
-            return Err(Error::DataDir(data_dir::Error::OtherNode { node_id }));
+            return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }));
         }
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
         let fence = self.fence().await?;
@@ -160,7 +160,7 @@ impl Recovery {
 
     /// Generates an identity that no earlier log can have had: bootstrapped nodes have small ids,
     /// and no other recovery has this epoch.
-    fn identity(&self, fence: &Fence) -> WalIdentity {
+    fn identity(&self, fence: &RecoveryFence) -> WalIdentity {
         let node_id = (u64::from(fence.epoch) << 32) | 1;
         WalIdentity::generate(*self.chunks.names.cluster_id().as_bytes(), node_id, &*self.entropy)
     }
@@ -171,9 +171,9 @@ impl Recovery {
     /// listed until nothing is missing and a listing adds no object. Each head is read only once.
     async fn read(
         &self,
-        fence: &Fence,
+        fence: &RecoveryFence,
         identity: WalIdentity,
-    ) -> Result<(RecoveryPlan, Snapshots), Error> {
+    ) -> Result<(RecoveryPlan, SnapshotScan), Error> {
         let snapshots = self.scanner.snapshots(Some(&self.verified_kek)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
         let keks = self.chunks.keks.current();
@@ -244,7 +244,7 @@ impl Recovery {
     }
 }
 
-fn to_report(plan: RecoveryPlan, snapshots: Snapshots) -> RecoveryReport {
+fn to_report(plan: RecoveryPlan, snapshots: SnapshotScan) -> RecoveryReport {
     RecoveryReport {
         epoch: plan.state.epoch(),
         snapshot: snapshots.newest.map(|newest| newest.key),
@@ -262,7 +262,7 @@ const READS_MAX: u32 = 10;
 
 /// The new owner of the objects.
 #[derive(Clone, Copy, Debug)]
-struct Fence {
+struct RecoveryFence {
     incarnation: RandomId,
     epoch: u32,
 }
@@ -270,7 +270,7 @@ struct Fence {
 impl Recovery {
     /// Claims the objects with a new epoch. A Writer that may still be running is challenged first,
     /// unless the administrator passed `--take-over`.
-    async fn fence(&self) -> Result<Fence, Error> {
+    async fn fence(&self) -> Result<RecoveryFence, Error> {
         let (place, incarnation) = (self.generate(), self.generate());
         let (mut first, mut challenge, mut may_run) = (None, None::<(RandomId, Instant)>, false);
         self.set_phase(RecoveryPhase::Claiming);
@@ -286,9 +286,9 @@ impl Recovery {
             if let Some(own) = file.filter(|file| file.incarnation == incarnation) {
                 if may_run {
                     // The other Writer may delete objects until its last check expires.
-                    sleep(CHECK_VALID_FOR).await;
+                    sleep(CHECK_TTL).await;
                 }
-                return Ok(Fence { incarnation, epoch: own.epoch });
+                return Ok(RecoveryFence { incarnation, epoch: own.epoch });
             }
             if *first.get_or_insert(held_by) != held_by {
                 return Err(self.superseded_error());
@@ -342,7 +342,7 @@ impl Recovery {
     }
 
     /// Checks that no other recovery or Writer has taken over since the claim.
-    async fn check(&self, fence: &Fence) -> Result<(), Error> {
+    async fn check(&self, fence: &RecoveryFence) -> Result<(), Error> {
         match self.read_file().await? {
             Some((file, _)) if file.incarnation == fence.incarnation => Ok(()),
             Some(_) | None => Err(self.superseded_error()),
@@ -350,7 +350,7 @@ impl Recovery {
     }
 
     fn superseded_error(&self) -> Error {
-        Error::Overtaken { key: self.chunks.names.cluster_file() }
+        Error::Superseded { key: self.chunks.names.cluster_file() }
     }
 
     /// Reads the file until two reads agree, because a bit may be flipped in transit.

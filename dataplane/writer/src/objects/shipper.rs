@@ -29,7 +29,7 @@ pub use crate::objects::handle::ShipperHandle;
 use crate::objects::handle::{LeaderPeriod, is_due, is_unreferenced};
 pub(crate) use crate::objects::plan::CHUNK_BYTES_MAX;
 use crate::objects::plan::{self, TICK};
-pub use crate::objects::plan::{CHUNK_MEMORY, ShipperSettings};
+pub use crate::objects::plan::{CHUNK_MEMORY_FACTOR, ShipperSettings};
 use crate::objects::retry::LogLimiter;
 use crate::objects::upkeep::{Deleter, ObjectCleaner};
 use crate::objects::upload::{ChunkMemory, UploadSlots, Uploader};

@@ -31,7 +31,7 @@ use crate::state::entry::LogId;
 use crate::state::{ControlRefusal, State};
 
 /// The number of snapshots retained in the object store.
-const RETAINED: usize = 3;
+const RETAINED_SNAPSHOTS: usize = 3;
 
 /// An error from publishing a snapshot. The checkpointer retries.
 #[derive(Debug, thiserror::Error)]
@@ -143,7 +143,7 @@ pub(super) async fn remove_old(bucket: &Bucket) -> Result<u64, Error> {
     if !names.iter().any(|(stored_name, _)| *stored_name == key) {
         return Err(Error::Missing { key });
     }
-    let oldest = oldest_kept(names.iter().map(|(_, name)| name), &newest);
+    let oldest = oldest_retained(names.iter().map(|(_, name)| name), &newest);
     for (key, name) in &names {
         if is_obsolete(name, &newest, oldest, applied) {
             within_timeout(0, chunks.store.delete(key)).await?.map_err(Error::Store)?;
@@ -232,7 +232,7 @@ async fn put(store: &dyn ObjectStore, key: &ObjectKey, bytes: Bytes) -> Result<(
 
 /// Returns the epoch and index of the oldest snapshot to retain. `names` is sorted oldest first. An
 /// abandoned attempt may share its position with another snapshot, and is counted once.
-fn oldest_kept<'a>(
+fn oldest_retained<'a>(
     names: impl Iterator<Item = &'a SnapshotName>,
     newest: &stored::SnapshotDescriptor,
 ) -> (u32, u64) {
@@ -241,7 +241,7 @@ fn oldest_kept<'a>(
     // An unreferenced snapshot may be newer than the published one. It is not counted.
     positions.retain(|place| *place <= published);
     positions.dedup();
-    let oldest = positions.len().saturating_sub(RETAINED);
+    let oldest = positions.len().saturating_sub(RETAINED_SNAPSHOTS);
     positions.get(oldest).copied().unwrap_or(published)
 }
 
@@ -280,10 +280,10 @@ async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T,
 /// A snapshot refers to the objects that existed when it was taken. A recovery from it needs them,
 /// so they are kept until every snapshot is newer than their deletion.
 #[derive(Debug, Default)]
-pub struct SnapshotRetention(Mutex<Indexes>);
+pub struct SnapshotRetention(Mutex<SnapshotIndexes>);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Indexes {
+struct SnapshotIndexes {
     /// The index of the checkpoint that is waiting to be published.
     candidate: Option<u64>,
     /// The index of the oldest snapshot in the store. `None` if there is none or it is unknown.
@@ -295,7 +295,7 @@ impl SnapshotRetention {
     /// entry may be deleted.
     #[must_use]
     pub fn all_at_or_after(&self, index: u64) -> bool {
-        let Indexes { candidate, oldest } = *self.0.lock();
+        let SnapshotIndexes { candidate, oldest } = *self.0.lock();
         oldest.is_some_and(|oldest| oldest >= index)
             && candidate.is_none_or(|candidate| candidate >= index)
     }
@@ -334,7 +334,7 @@ mod tests {
         let names: Vec<_> = stored_name.iter().copied().map(name).collect();
         let (index, r) = newest;
         let newest = stored::SnapshotDescriptor { epoch: 1, index, r, ..Default::default() };
-        let oldest = oldest_kept(names.iter(), &newest);
+        let oldest = oldest_retained(names.iter(), &newest);
         let retained = names.iter().filter(|name| !is_obsolete(name, &newest, oldest, (1, 9)));
         (oldest.1, retained.map(|name| (name.index, name.r)).collect())
     }

@@ -36,19 +36,19 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay before the first sweep. A Writer in a crash loop should not list a large bucket on
 /// every start, but a short-lived one should still repair and report lost objects.
-const FIRST_SWEEP_AFTER: Duration = Duration::from_secs(60);
+const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(60);
 
 /// The maximum pause after a failed round.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of failures or lost chunks that one round logs.
-const LOGGED_MAX: usize = 10;
+const LOGGED_FAILURES_MAX: usize = 10;
 
 /// The number of marked chunks per stream that one round deletes and then reports to the log.
 const DELETES_PER_ROUND_MAX: usize = 100;
 
 /// The maximum number of suspected orphans tracked. Others are found once these are deleted.
-const SUSPECTS_MAX: usize = 100_000;
+const ORPHAN_CANDIDATES_MAX: usize = 100_000;
 
 /// The maximum number of streams rewrapped in one round.
 const REWRAPS_PER_ROUND_MAX: usize = 1_000;
@@ -58,7 +58,7 @@ pub(super) struct ObjectCleaner {
     handle: ShipperHandle,
     deleter: Arc<Deleter>,
     /// Unreferenced objects, and when each was first seen.
-    suspects: BTreeMap<ObjectKey, Instant>,
+    orphan_candidates: BTreeMap<ObjectKey, Instant>,
     next_sweep: Instant,
     /// The failures of the current round, each with its stream if it has one.
     failures: Vec<(Option<StreamId>, Error)>,
@@ -67,11 +67,11 @@ pub(super) struct ObjectCleaner {
 
 impl ObjectCleaner {
     pub(super) fn new(handle: ShipperHandle, deleter: Arc<Deleter>) -> Self {
-        let next_sweep = Instant::now() + FIRST_SWEEP_AFTER.min(handle.sweep_interval());
+        let next_sweep = Instant::now() + FIRST_SWEEP_DELAY.min(handle.sweep_interval());
         Self {
             handle,
             deleter,
-            suspects: BTreeMap::new(),
+            orphan_candidates: BTreeMap::new(),
             next_sweep,
             failures: Vec::new(),
             lost_log_limiter: LogLimiter::new(),
@@ -83,7 +83,7 @@ impl ObjectCleaner {
         loop {
             sleep(wait).await;
             let Some(running_ms) = self.handle.appender.running_ms() else { continue };
-            if let Err(error) = self.round(running_ms).await {
+            if let Err(error) = self.run_round(running_ms).await {
                 self.failures.push((None, error));
             }
             let failures = std::mem::take(&mut self.failures);
@@ -100,7 +100,7 @@ impl ObjectCleaner {
     }
 
     fn log(&self, failures: &[(Option<StreamId>, Error)]) {
-        for (stream_id, error) in failures.iter().take(LOGGED_MAX) {
+        for (stream_id, error) in failures.iter().take(LOGGED_FAILURES_MAX) {
             tracing::warn!(
                 stream = stream_id.map(|id| self.stream_name(id)),
                 error = error_chain(error),
@@ -132,7 +132,7 @@ impl ObjectCleaner {
         }
     }
 
-    async fn round(&mut self, running_ms: u64) -> Result<(), Error> {
+    async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
         self.trim(running_ms).await?;
         self.delete_marked(running_ms).await?;
         // Rewrapping uses log space and frees none.
@@ -167,9 +167,9 @@ impl ObjectCleaner {
 
     async fn delete_marked(&mut self, running_ms: u64) -> Result<(), Error> {
         let due: Vec<_> = self.handle.view.read(|state, _| {
-            let due = state
-                .streams()
-                .filter_map(|stream| Some((stream.id, self.due(stream, running_ms)?)));
+            let due = state.streams().filter_map(|stream| {
+                Some((stream.id, self.last_deletable_chunk(stream, running_ms)?))
+            });
             due.collect()
         });
         for (stream_id, last) in due {
@@ -204,7 +204,7 @@ impl ObjectCleaner {
     }
 
     /// Returns the base offset of the last marked chunk that may be deleted now.
-    fn due(&self, stream: &Stream, running_ms: u64) -> Option<u64> {
+    fn last_deletable_chunk(&self, stream: &Stream, running_ms: u64) -> Option<u64> {
         let (wait, snapshots) = (self.handle.defaults.delete_wait, &self.deleter.period.snapshots);
         let due = stream.marked.iter().take(DELETES_PER_ROUND_MAX).take_while(|item| {
             has_elapsed(item.marked_ms, running_ms, wait) && snapshots.all_at_or_after(item.index)
@@ -222,7 +222,7 @@ impl ObjectCleaner {
 
     async fn delete_orphans(&mut self, now: Instant) -> Result<(), Error> {
         let names = self.deleter.chunks.names.clone();
-        let mut suspects = BTreeMap::new();
+        let mut orphan_candidates = BTreeMap::new();
         // This set collects the streams whose key object is in the listing.
         let mut with_key = HashSet::new();
         let mut unlisted = self.handle.view.read(|state, _| UnlistedChunks::new(state));
@@ -234,20 +234,22 @@ impl ObjectCleaner {
                     for key in keys {
                         with_key.extend(stream_with_key(state, &names, &key));
                         if let Some(chunk) = names.parse_chunk(&key) {
-                            unlisted.listed(state, &chunk);
+                            unlisted.record_listed(state, &chunk);
                         }
-                        if is_orphan(state, &names, &key) && suspects.len() < SUSPECTS_MAX {
-                            let since = self.suspects.get(&key).copied().unwrap_or(now);
-                            suspects.insert(key, since);
+                        if is_orphan(state, &names, &key)
+                            && orphan_candidates.len() < ORPHAN_CANDIDATES_MAX
+                        {
+                            let since = self.orphan_candidates.get(&key).copied().unwrap_or(now);
+                            orphan_candidates.insert(key, since);
                         }
                     }
                 });
             }
         }
-        self.suspects = suspects;
+        self.orphan_candidates = orphan_candidates;
         let is_old =
             |since: &Instant| now.duration_since(*since) >= self.handle.defaults.orphan_age;
-        let old = self.suspects.iter().filter(|(_, since)| is_old(since));
+        let old = self.orphan_candidates.iter().filter(|(_, since)| is_old(since));
         let mut old: Vec<ObjectKey> = old.map(|(key, _)| key.clone()).collect();
         let mut unverified: BTreeSet<StreamId> = self.handle.view.read(|state, _| {
             let stored = state.streams().filter(|stream| stream.key_object_r.is_some());
@@ -382,7 +384,7 @@ impl ObjectCleaner {
         let rewrap = stored::RewrapStreamKey { stream_id, wrapped_key, key_object_r };
         match self.commit(Command::RewrapStreamKey(rewrap)).await {
             // The first key object was stored concurrently. The next round retries.
-            Err(Error::Refused(ControlRefusal::OtherKeyObject)) => Ok(()),
+            Err(Error::Refused(ControlRefusal::KeyObjectMismatch)) => Ok(()),
             result => result,
         }
     }
@@ -411,7 +413,7 @@ impl UnlistedChunks {
     }
 
     /// Counts a chunk that was listed.
-    fn listed(&mut self, state: &State, chunk: &ChunkName) {
+    fn record_listed(&mut self, state: &State, chunk: &ChunkName) {
         let ChunkName { stream_id, base_offset, intent, r } = *chunk;
         if let Some(committed) = self.0.get_mut(&stream_id)
             && base_offset < committed.upto
@@ -445,7 +447,7 @@ impl ObjectCleaner {
         if lost.is_empty() || !self.lost_log_limiter.admit(()) {
             return Ok(());
         }
-        for (stream_id, chunk) in lost.iter().take(LOGGED_MAX) {
+        for (stream_id, chunk) in lost.iter().take(LOGGED_FAILURES_MAX) {
             tracing::error!(
                 stream = self.stream_name(*stream_id),
                 first_offset = chunk.base_offset,

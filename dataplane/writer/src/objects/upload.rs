@@ -46,10 +46,10 @@ use crate::state::{ControlRefusal, Stream};
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 /// The delay before a failed object store check is repeated for confirmation.
-const CONFIRM_AFTER: Duration = Duration::from_secs(1);
+const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of built chunks per stream that wait for upload, regardless of size.
-const BUILT_MAX: usize = 64;
+const BUILT_CHUNKS_MAX: usize = 64;
 
 /// The maximum number of batch bytes per read from the log.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -133,7 +133,7 @@ impl Uploader {
         if self.period.bucket.check().await.is_ok() {
             return None;
         }
-        sleep(CONFIRM_AFTER).await;
+        sleep(CONFIRM_DELAY).await;
         match self.period.bucket.check().await {
             Ok(()) | Err(bucket::Error::Challenged) => None,
             Err(error) => Some(error_chain(&error)),
@@ -166,7 +166,7 @@ impl Uploader {
         // A failure discards the chunks that were built ahead, so after a failure probe with a
         // single chunk first.
         let builds_ahead = backoff.failures() == 0;
-        let (queue, built) = mpsc::channel(BUILT_MAX);
+        let (queue, built) = mpsc::channel(BUILT_CHUNKS_MAX);
         let progress = Notify::new();
         let building = self.build_open(stream_id, builds_ahead, queue, &progress);
         // If a build fails, the chunks before it are still uploaded.

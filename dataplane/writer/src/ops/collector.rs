@@ -25,7 +25,7 @@ const SERIES_MAX: usize = 1_000;
 /// Collects the gauges of a replica.
 pub(crate) struct ReplicaCollector {
     pub(crate) phase: watch::Receiver<MemberPhase>,
-    pub(crate) vitals: Arc<HealthSampler>,
+    pub(crate) health_sampler: Arc<HealthSampler>,
 }
 
 /// The values that are read under the state lock.
@@ -47,7 +47,7 @@ struct StateSample {
     next_offsets: Vec<(StreamName, Offset)>,
     /// The [`SERIES_MAX`] largest closed streams, in descending order.
     closed_streams: Vec<ClosedStream>,
-    lags: Lags,
+    lags: LagSummary,
 }
 
 /// A stream whose Kubernetes object is gone but whose records are retained.
@@ -59,15 +59,15 @@ struct ClosedStream {
 
 /// The lag of applications, as totals and as the largest individual lags.
 #[derive(Debug, Default, PartialEq)]
-struct Lags {
+struct LagSummary {
     /// The [`SERIES_MAX`] largest lags, in descending order.
-    largest: Vec<Lag>,
+    largest: Vec<ConsumerLag>,
     records: u64,
     max_records: u64,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Lag {
+struct ConsumerLag {
     subscription: String,
     stream: String,
     pod: String,
@@ -85,7 +85,7 @@ impl Collector for ReplicaCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         let member = self.phase.borrow().member().ok();
         let member = member.as_deref();
-        let consensus = self.vitals.consensus();
+        let consensus = self.health_sampler.consensus();
         scrape.info("build", "Version of the Writer", &[("version", env!("CARGO_PKG_VERSION"))])?;
         gauges! { scrape;
             "serving" = Some(u64::from(member.is_some())),
@@ -97,7 +97,7 @@ impl Collector for ReplicaCollector {
             "term" = consensus.map(Consensus::term), "Current Raft term";
             "committed_index" = consensus.and_then(Consensus::committed),
                 "Highest log index that this replica knows to be committed";
-            "applied_index" = self.vitals.applied(), "Highest log index applied on this replica";
+            "applied_index" = self.health_sampler.applied(), "Highest log index applied on this replica";
         }
         write_replication(scrape, member)?;
         write_storage(scrape, member)?;
@@ -346,7 +346,7 @@ fn closed_streams(state: &State, live: &LiveIndex) -> Vec<ClosedStream> {
 
 /// Computes one lag per subscription, stream and pod. A reconnecting pusher briefly appears twice,
 /// but series must be unique, so the newer attachment wins.
-fn lags(state: &State, pushers: &[Pusher]) -> Lags {
+fn lags(state: &State, pushers: &[Pusher]) -> LagSummary {
     let mut lags: BTreeMap<(&str, &str, &str), u64> = BTreeMap::new();
     for Pusher { hello, reports, .. } in pushers {
         for report in reports.values() {
@@ -355,13 +355,13 @@ fn lags(state: &State, pushers: &[Pusher]) -> Lags {
             }
         }
     }
-    Lags::of(lags.into_iter().collect())
+    LagSummary::of(lags.into_iter().collect())
 }
 
 /// A subscription, stream and pod, with the lag in records.
 type LagEntry<'a> = ((&'a str, &'a str, &'a str), u64);
 
-impl Lags {
+impl LagSummary {
     /// Keeps the largest lags, so that a subscription with many pushers cannot hide the others.
     fn of(mut all: Vec<LagEntry<'_>>) -> Self {
         let records = all.iter().fold(0_u64, |sum, (_, records)| sum.saturating_add(*records));
@@ -371,7 +371,7 @@ impl Lags {
         let largest =
             all.into_iter().take(SERIES_MAX).map(|((subscription, stream, pod), records)| {
                 let [subscription, stream, pod] = [subscription, stream, pod].map(str::to_owned);
-                Lag { subscription, stream, pod, records }
+                ConsumerLag { subscription, stream, pod, records }
             });
         Self { largest: largest.collect(), records, max_records }
     }
@@ -406,7 +406,7 @@ mod tests {
     #[test]
     fn large_subscription_does_not_hide_larger_lags() {
         let pods: Vec<String> = (0..SERIES_MAX).map(|number| format!("{number:04}")).collect();
-        let series = |(subscription, pod, records): (&str, &str, u64)| Lag {
+        let series = |(subscription, pod, records): (&str, &str, u64)| ConsumerLag {
             subscription: subscription.into(),
             stream: "s".into(),
             pod: pod.into(),
@@ -415,20 +415,20 @@ mod tests {
         let of_crowd = |count| pods.iter().take(count).map(|pod| series(("crowd", pod, 1)));
         let full = u64::try_from(SERIES_MAX).unwrap();
 
-        let lags = Lags::of(lags_for_pods(&pods));
+        let lags = LagSummary::of(lags_for_pods(&pods));
         let expected =
-            Lags { largest: of_crowd(SERIES_MAX).collect(), records: full, max_records: 1 };
+            LagSummary { largest: of_crowd(SERIES_MAX).collect(), records: full, max_records: 1 };
         assert_eq!(lags, expected, "all series must fit");
 
         let mut all = lags_for_pods(&pods);
         all.extend([(("late", "s", "p"), 7), (("prompt", "s", "p"), 0)]);
         let mut largest = vec![series(("late", "p", 7))];
         largest.extend(of_crowd(SERIES_MAX - 1));
-        assert_eq!(Lags::of(all), Lags { largest, records: full + 7, max_records: 7 });
+        assert_eq!(LagSummary::of(all), LagSummary { largest, records: full + 7, max_records: 7 });
     }
 
     #[test]
     fn lag_is_zero_without_pushers() {
-        assert_eq!(Lags::of(Vec::new()), Lags::default());
+        assert_eq!(LagSummary::of(Vec::new()), LagSummary::default());
     }
 }

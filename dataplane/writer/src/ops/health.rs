@@ -108,21 +108,21 @@ pub(crate) struct HealthSampler {
     pub(crate) reads: HeartbeatCounter,
     /// Tracks the progress of disk reads and of the applied index.
     recovery: StallMonitor,
-    runtime: Heartbeat,
+    runtime: MonitoredHeartbeat,
     /// The state of the log, which is set once the log is open.
     opened: OnceLock<OpenLog>,
     /// The Raft handle and its heartbeat, which are set once Raft is running.
-    raft: OnceLock<(Consensus, Heartbeat)>,
+    raft: OnceLock<(Consensus, MonitoredHeartbeat)>,
     leader: OutageTimer,
 }
 
 /// A heartbeat together with its stall monitor.
-struct Heartbeat {
+struct MonitoredHeartbeat {
     pulse: HeartbeatCounter,
     monitor: StallMonitor,
 }
 
-impl Heartbeat {
+impl MonitoredHeartbeat {
     fn new(pulse: HeartbeatCounter) -> Self {
         Self { monitor: StallMonitor::new(pulse.beats()), pulse }
     }
@@ -136,7 +136,7 @@ struct OpenLog {
     /// The commit index when the log was opened. The replay is complete once it is applied.
     committed: Option<u64>,
     applied: watch::Receiver<Option<LogId>>,
-    disk: Heartbeat,
+    disk: MonitoredHeartbeat,
 }
 
 impl HealthSampler {
@@ -149,7 +149,7 @@ impl HealthSampler {
             shutdown,
             reads: HeartbeatCounter::default(),
             recovery: StallMonitor::new(0),
-            runtime: Heartbeat::new(HeartbeatCounter::default()),
+            runtime: MonitoredHeartbeat::new(HeartbeatCounter::default()),
             opened: OnceLock::new(),
             raft: OnceLock::new(),
             leader: OutageTimer::default(),
@@ -157,22 +157,22 @@ impl HealthSampler {
     }
 
     /// Records that the log has been opened.
-    pub(crate) fn opened(
+    pub(crate) fn record_log_opened(
         &self,
         wal: &Wal,
         committed: Option<u64>,
         applied: watch::Receiver<Option<LogId>>,
     ) {
-        let disk = Heartbeat::new(wal.pulse());
+        let disk = MonitoredHeartbeat::new(wal.heartbeat());
         // A replica opens its log only once.
         self.opened.get_or_init(|| OpenLog { committed, applied, disk });
     }
 
     /// Records that Raft has started, and returns the heartbeat counter that its thread must
     /// advance.
-    pub(crate) fn raft_started(&self, consensus: Consensus) -> HeartbeatCounter {
+    pub(crate) fn record_raft_started(&self, consensus: Consensus) -> HeartbeatCounter {
         let pulse = HeartbeatCounter::default();
-        self.raft.get_or_init(|| (consensus, Heartbeat::new(pulse.clone())));
+        self.raft.get_or_init(|| (consensus, MonitoredHeartbeat::new(pulse.clone())));
         pulse
     }
 

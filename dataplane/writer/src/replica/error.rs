@@ -60,7 +60,7 @@ impl Error {
                 data_dir::Error::Locked => 73,
                 data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => 74,
                 data_dir::Error::Quarantined { .. } => 75,
-                data_dir::Error::OtherNode { .. } => 76,
+                data_dir::Error::NodeMismatch { .. } => 76,
                 data_dir::Error::Unsupported { .. } => 78,
             },
             Self::OpenCheckpoint(error) => match error {

@@ -64,7 +64,7 @@ pub(super) struct MemberParts {
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) threads: Threads,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) vitals: Arc<HealthSampler>,
+    pub(super) health_sampler: Arc<HealthSampler>,
     pub(super) memory: Memory,
     /// The Raft port, until the member starts and takes it.
     pub(super) raft_port: Mutex<Option<RaftPort>>,
@@ -199,18 +199,26 @@ impl RunningMember {
         identity: WalIdentity,
         shutdown: &CancellationToken,
     ) -> Result<Self, Error> {
-        let MemberParts { config, wal, disk, entropy, threads, metrics, vitals, .. } = parts;
+        let MemberParts { config, wal, disk, entropy, threads, metrics, health_sampler, .. } =
+            parts;
         drop(threads.spawn_blocking(raft::prepare));
         let LoadedData { checkpoints, wal, opened, wal_task } =
             load(Arc::clone(disk), *wal, identity, *threads).await?;
         let chunks = chunks(parts, identity, &wal)?;
         let image = checkpoints.newest.map(|newest| newest.image).unwrap_or_default();
         let view = Arc::new(View::new(image));
-        vitals.opened(&wal, opened.committed.map(|committed| committed.index), view.progress());
+        health_sampler.record_log_opened(
+            &wal,
+            opened.committed.map(|committed| committed.index),
+            view.progress(),
+        );
         let has_raft_port = parts.raft_port.lock().is_some();
         let (raft_thread, consensus) = start_raft(parts, &wal, &view, identity).await?;
         // The heartbeat task stops with the thread.
-        drop(raft_thread.spawn(vitals.raft_started(consensus.clone()).run_heartbeat()));
+        drop(
+            raft_thread
+                .spawn(health_sampler.record_raft_started(consensus.clone()).run_heartbeat()),
+        );
         let (appender, handle) =
             Appender::new(identity.cluster_id, consensus.clone(), Arc::clone(&view), wal.space());
         let appender = raft_thread.spawn(appender.run(shutdown.clone()));
@@ -261,7 +269,7 @@ impl RunningMember {
             drop(running.stop().await);
             return Err(error);
         }
-        running.spawn_tasks(parts, checkpoints.kept, shutdown);
+        running.spawn_tasks(parts, checkpoints.on_disk, shutdown);
         Ok(running)
     }
 
@@ -269,7 +277,7 @@ impl RunningMember {
     fn spawn_tasks(
         &mut self,
         parts: &MemberParts,
-        kept: Vec<CheckpointInfo>,
+        on_disk: Vec<CheckpointInfo>,
         shutdown: &CancellationToken,
     ) {
         let MemberParts { config, wal, keks, threads, .. } = parts;
@@ -294,7 +302,7 @@ impl RunningMember {
             age: config.chunks.chunk_age,
             wal_bytes_max: wal.wal_bytes_max,
         };
-        let checkpointer = Checkpointer::new(self.checkpointer_parts(), limits, kept);
+        let checkpointer = Checkpointer::new(self.checkpointer_parts(), limits, on_disk);
         self.checkpointer.spawn(checkpointer.run(shutdown.clone()));
         let (handle, metrics) = (member.shipper.clone(), Arc::clone(&member.metrics));
         self.tasks.spawn(shipper::run(handle, metrics, shutdown.clone()));

@@ -80,7 +80,7 @@ impl State {
                 *change = Some(StateChange::Cluster);
             }
             Some(existing) if existing == cluster_id => {}
-            Some(_) => return Err(ControlRefusal::OtherCluster),
+            Some(_) => return Err(ControlRefusal::ClusterMismatch),
         }
         Ok(ControlOutcome::Bootstrapped)
     }
@@ -105,7 +105,7 @@ impl State {
         }
         // The older KEK may have been removed from the key file since the command was proposed.
         if !self.kek_id.is_empty() && wrapped_key.kek_id != self.kek_id {
-            return Err(ControlRefusal::OtherKek);
+            return Err(ControlRefusal::KekMismatch);
         }
         self.streams.insert(Stream {
             id,
@@ -140,7 +140,7 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let object = object(command.object.as_ref())?;
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         if command.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
             return Err(ControlRefusal::DeclarationChanged);
         }
@@ -193,13 +193,13 @@ impl State {
         command: &stored::SetClosed,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         if stream.closed == command.closed {
             return Ok(ControlOutcome::ClosedSet { revision: stream.revision });
         }
         let revision = stream.revision.checked_add(1).ok_or(ControlRefusal::Overflow)?;
         let id = stream.id;
-        let stream = self.existing_mut(id)?;
+        let stream = self.existing_stream_mut(id)?;
         stream.closed = command.closed;
         stream.revision = revision;
         *change = Some(StateChange::StreamChanged { stream_id: id });
@@ -213,7 +213,7 @@ impl State {
         command: &stored::Seal,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         let (base, next) = (Offset::new(command.base_offset), Offset::new(command.next_offset));
         if base >= next {
             return Err(invalid("an empty range"));
@@ -225,7 +225,7 @@ impl State {
             return Err(ControlRefusal::BeyondNext { next: stream.next });
         }
         let (id, intent, sealed_running_ms) = (stream.id, at.index, self.running_ms);
-        self.existing_mut(id)?.open_seals.push(stored::OpenSeal {
+        self.existing_stream_mut(id)?.open_seals.push(stored::OpenSeal {
             base_offset: base.get(),
             next_offset: next.get(),
             intent,
@@ -242,7 +242,7 @@ impl State {
         command: &stored::ChunkCommitted,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         let chunk = command.chunk.as_ref().ok_or(invalid("no chunk"))?;
         let digest_before = digest(&command.digest_before)?;
         let digest_after = digest(&command.digest_after)?;
@@ -255,16 +255,16 @@ impl State {
         let seal = stream.open_seal(command.intent).ok_or(ControlRefusal::IntentClosed)?;
         let sealed_range = (seal.base_offset, seal.next_offset, seal.intent);
         if (chunk.base_offset, chunk.next_offset, chunk.intent) != sealed_range {
-            return Err(ControlRefusal::OtherRange);
+            return Err(ControlRefusal::RangeMismatch);
         }
         let is_next = chunk.base_offset == stream.shipped.get();
         // The canary is a deliberate bug for `make canaries`: it commits chunks out of order. It is
         // never active in a normal build.
         if !is_next && !Canary::CommitsOutOfOrder.is_planted() {
-            return Err(ControlRefusal::AboveShipped { shipped: stream.shipped });
+            return Err(ControlRefusal::PreviousChunkMissing { shipped: stream.shipped });
         }
         if digest_before != stream.last_digest {
-            return Err(ControlRefusal::OtherDigest);
+            return Err(ControlRefusal::DigestMismatch);
         }
         let (id, next) = (stream.id, Offset::new(chunk.next_offset));
         let chunk = stored::ChunkRef { sealed_running_ms: seal.sealed_running_ms, ..chunk.clone() };
@@ -280,7 +280,7 @@ impl State {
 
     /// Changes nothing, because a deleted stream has no open seals.
     fn seal_abandoned(&self, command: &stored::SealAbandoned) -> Result {
-        self.deleted(command.stream_id).map(|_| ControlOutcome::Abandoned)
+        self.deleted_stream_id(command.stream_id).map(|_| ControlOutcome::Abandoned)
     }
 
     /// The proposer ensures that the deletion delays have passed.
@@ -289,7 +289,7 @@ impl State {
         command: &stored::StreamObjectsDeleted,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream_id = self.deleted(command.stream_id)?;
+        let stream_id = self.deleted_stream_id(command.stream_id)?;
         if self.streams.objects_deleted(stream_id) {
             *change = Some(StateChange::ObjectsDeleted { stream_id });
         }
@@ -297,10 +297,10 @@ impl State {
     }
 
     /// Returns the id if it belongs to a deleted stream.
-    fn deleted(&self, id: u64) -> Result<StreamId> {
+    fn deleted_stream_id(&self, id: u64) -> Result<StreamId> {
         let id = StreamId::new(id).ok_or(ControlRefusal::NotFound)?;
         if self.streams.stream(id).is_some() {
-            return Err(ControlRefusal::StreamAlive);
+            return Err(ControlRefusal::StreamExists);
         }
         if self.streams.is_deleted(id) { Ok(id) } else { Err(ControlRefusal::NotFound) }
     }
@@ -311,12 +311,12 @@ impl State {
         command: &stored::StreamKeyStored,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         if let Some(r) = stream.key_object_r {
             return Ok(ControlOutcome::KeyStored { r });
         }
         let id = stream.id;
-        let stream = self.existing_mut(id)?;
+        let stream = self.existing_stream_mut(id)?;
         stream.key_object_r = Some(command.r);
         stream.key_object_kek_id.clone_from(&command.kek_id);
         *change = Some(StateChange::KeyStored { stream_id: id });
@@ -334,7 +334,7 @@ impl State {
             return Err(invalid("the producer id is out of range"));
         }
         let running_ms = self.running_ms;
-        let id = self.existing(command.stream_id)?.id;
+        let id = self.existing_stream(command.stream_id)?.id;
         let request = InitProducerArgs {
             identity: &command.identity,
             name: &command.name,
@@ -385,7 +385,7 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         if command.level < self.feature_level {
-            return Err(ControlRefusal::LowerLevel { level: self.feature_level });
+            return Err(ControlRefusal::FeatureLevelDowngrade { level: self.feature_level });
         }
         if command.level > self.feature_level {
             self.feature_level = command.level;
@@ -394,11 +394,11 @@ impl State {
         Ok(ControlOutcome::FeatureLevelSet)
     }
 
-    pub(super) fn existing(&self, id: u64) -> Result<&Arc<Stream>> {
+    pub(super) fn existing_stream(&self, id: u64) -> Result<&Arc<Stream>> {
         StreamId::new(id).and_then(|id| self.streams.stream(id)).ok_or(ControlRefusal::NotFound)
     }
 
-    pub(super) fn existing_mut(&mut self, id: StreamId) -> Result<&mut Stream> {
+    pub(super) fn existing_stream_mut(&mut self, id: StreamId) -> Result<&mut Stream> {
         self.streams.stream_mut(id).ok_or(ControlRefusal::NotFound)
     }
 
@@ -459,7 +459,7 @@ pub(super) fn object(object: Option<&stored::ObjectRef>) -> Result<&stored::Obje
 /// name, whose generations start over.
 fn check_generation(existing: &stored::ObjectRef, put: &stored::ObjectRef) -> Result<()> {
     if existing.uid == put.uid && put.generation < existing.generation {
-        return Err(ControlRefusal::OlderGeneration { generation: existing.generation });
+        return Err(ControlRefusal::StaleGeneration { generation: existing.generation });
     }
     Ok(())
 }
@@ -483,7 +483,7 @@ impl State {
         command: &stored::Trim,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         let first = Offset::new(command.first_offset);
         if first > stream.next {
             return Err(ControlRefusal::BeyondNext { next: stream.next });
@@ -497,7 +497,7 @@ impl State {
         command: &stored::Retain,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         let first = stream.retained_from(self.running_ms);
         self.trim_to(at, stream.id, first, change)
     }
@@ -510,7 +510,7 @@ impl State {
         change: &mut Option<StateChange>,
     ) -> Result {
         let running_ms = self.running_ms;
-        let stream = self.existing(id.get())?;
+        let stream = self.existing_stream(id.get())?;
         if first <= stream.first {
             return Ok(ControlOutcome::Trimmed { first: stream.first });
         }
@@ -528,7 +528,7 @@ impl State {
         command: &stored::ChunksDeleted,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         let id = stream.id;
         let deleted = stream.marked.partition_point(|item| item.base_offset <= command.base_offset);
         if deleted > 0 {
@@ -618,7 +618,7 @@ impl State {
             self.kek_id.clone_from(&command.kek_id);
             self.keys_changed_index = at.index;
         }
-        Ok(ControlOutcome::KekUsed)
+        Ok(ControlOutcome::KekActivated)
     }
 
     pub(super) fn rewrap_stream_key(
@@ -626,7 +626,7 @@ impl State {
         at: LogId,
         command: &stored::RewrapStreamKey,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
         if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
             return Err(invalid("the wrapped key has an invalid length"));
@@ -634,10 +634,10 @@ impl State {
         // Refuse if a key object was stored concurrently, or the replaced one still exists.
         let is_same_kind = stream.key_object_r.is_some() == command.key_object_r.is_some();
         if !is_same_kind || stream.replaced_key_r.is_some() {
-            return Err(ControlRefusal::OtherKeyObject);
+            return Err(ControlRefusal::KeyObjectMismatch);
         }
         let id = stream.id;
-        let stream = self.existing_mut(id)?;
+        let stream = self.existing_stream_mut(id)?;
         stream.replaced_key_r = stream.key_object_r;
         stream.key_object_r = command.key_object_r;
         stream.key_object_kek_id.clear();
@@ -651,10 +651,10 @@ impl State {
         command: &stored::KeyObjectDeleted,
         change: &mut Option<StateChange>,
     ) -> Result {
-        let stream = self.existing(command.stream_id)?;
+        let stream = self.existing_stream(command.stream_id)?;
         let id = stream.id;
         if stream.replaced_key_r.is_some() {
-            self.existing_mut(id)?.replaced_key_r = None;
+            self.existing_stream_mut(id)?.replaced_key_r = None;
             *change = Some(StateChange::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)
@@ -700,7 +700,7 @@ impl State {
                 || (current.before.is_none() && new.before == Some(current.current))
         });
         if !follows && !command.force {
-            return Err(ControlRefusal::OtherIncarnation);
+            return Err(ControlRefusal::IncarnationMismatch);
         }
         self.incarnation = Some(new);
         Ok(ControlOutcome::IncarnationSet)
@@ -743,7 +743,7 @@ impl State {
         if let Some(newest) = self.snapshot.as_deref()
             && (snapshot.epoch, snapshot.index) <= (newest.epoch, newest.index)
         {
-            return Err(ControlRefusal::OlderSnapshot { newest: newest.index });
+            return Err(ControlRefusal::StaleSnapshot { newest: newest.index });
         }
         self.snapshot = Some(Arc::new(snapshot.clone()));
         Ok(ControlOutcome::SnapshotPublished)

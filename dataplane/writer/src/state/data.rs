@@ -8,7 +8,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{SpiffeId, StreamId, StreamName};
 
 use super::entry::LogId;
-use super::stream::{DeletingStream, Shards, Stream};
+use super::stream::{DeletingStream, Stream, StreamShards};
 use super::subscriptions::Subscriptions;
 
 /// The length of a cluster id in bytes.
@@ -31,7 +31,7 @@ pub struct State {
     pub(super) applied: Option<LogId>,
     pub(super) membership: Option<(LogId, Arc<stored::Membership>)>,
     pub(super) removed_node_ids: Arc<BTreeSet<u64>>,
-    pub(super) streams: Shards,
+    pub(super) streams: StreamShards,
     pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) snapshot: Option<Arc<stored::SnapshotDescriptor>>,
     pub(super) incarnation: Option<Incarnation>,
@@ -52,7 +52,7 @@ impl Default for State {
             applied: None,
             membership: None,
             removed_node_ids: Arc::default(),
-            streams: Shards::default(),
+            streams: StreamShards::default(),
             subscriptions: Arc::default(),
             snapshot: None,
             incarnation: None,

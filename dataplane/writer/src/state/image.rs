@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use super::control::{WRAPPED_KEY_LEN, check_snapshot, check_subscription, object};
 use super::data::{Incarnation, State};
 use super::producers::{Producer, Producers};
-use super::stream::{Chunks, DIGEST_LEN, DeletingStream, Shards, Stream};
+use super::stream::{Chunks, DIGEST_LEN, DeletingStream, Stream, StreamShards};
 use super::subscriptions::Subscriptions;
 use crate::state::entry::{FEATURE_LEVEL_MAX, LogId};
 
@@ -72,11 +72,11 @@ impl State {
         let mut deleting_streams: Vec<_> =
             self.streams.all_deleting().map(|(id, item)| item.to_image(id)).collect();
         deleting_streams.sort_unstable_by_key(|item| item.stream_id);
-        let (applied_term, applied_index) = to_numbers(self.applied);
+        let (applied_term, applied_index) = encode_log_id(self.applied);
         let (incarnation, incarnation_before) =
             self.incarnation.map(Incarnation::to_bytes).unwrap_or_default();
         let membership_id = self.membership.as_ref().map(|(at, _)| *at);
-        let (membership_term, membership_index) = to_numbers(membership_id);
+        let (membership_term, membership_index) = encode_log_id(membership_id);
         stored::State {
             cluster_id: self.cluster_id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id)),
             epoch: self.epoch,
@@ -119,7 +119,7 @@ impl State {
                 image.feature_level
             )
         })?;
-        let membership_id = from_numbers(image.membership_term, image.membership_index);
+        let membership_id = decode_log_id(image.membership_term, image.membership_index);
         let membership = match (membership_id, image.membership) {
             (Some(at), Some(membership)) => Some((at, Arc::new(membership))),
             (None, None) => None,
@@ -133,7 +133,7 @@ impl State {
             ),
         };
         let mut streams = streams(image.streams, &image.used_stream_ids, image.epoch)?;
-        deleting(&mut streams, image.deleting_streams)?;
+        restore_deleting_streams(&mut streams, image.deleting_streams)?;
         let mut subscriptions = Subscriptions::default();
         check(image.subscriptions.is_sorted_by(|a, b| a.name < b.name), || {
             "subscriptions are not sorted".into()
@@ -158,7 +158,7 @@ impl State {
             running_ms: image.running_ms,
             entry_term: image.entry_term,
             entry_number: image.entry_number,
-            applied: from_numbers(image.applied_term, image.applied_index),
+            applied: decode_log_id(image.applied_term, image.applied_index),
             membership,
             removed_node_ids: Arc::new(removed_node_ids),
             streams,
@@ -171,8 +171,8 @@ impl State {
     }
 }
 
-fn streams(images: Vec<stored::Stream>, deleted: &[u64], epoch: u32) -> Result<Shards> {
-    let mut streams = Shards::default();
+fn streams(images: Vec<stored::Stream>, deleted: &[u64], epoch: u32) -> Result<StreamShards> {
+    let mut streams = StreamShards::default();
     check(images.is_sorted_by(|a, b| a.id < b.id), || "streams are not sorted".into())?;
     for image in images {
         let id = image.id;
@@ -189,12 +189,15 @@ fn streams(images: Vec<stored::Stream>, deleted: &[u64], epoch: u32) -> Result<S
         check(streams.stream(id).is_none(), || {
             format!("stream {id} is listed as both existing and deleted")
         })?;
-        streams.remember_deleted(id);
+        streams.insert_deleted(id);
     }
     Ok(streams)
 }
 
-fn deleting(streams: &mut Shards, images: Vec<stored::DeletingStream>) -> Result<()> {
+fn restore_deleting_streams(
+    streams: &mut StreamShards,
+    images: Vec<stored::DeletingStream>,
+) -> Result<()> {
     check(images.is_sorted_by(|a, b| a.stream_id < b.stream_id), || {
         "streams that are being deleted are not sorted".into()
     })?;
@@ -208,7 +211,7 @@ fn deleting(streams: &mut Shards, images: Vec<stored::DeletingStream>) -> Result
             ))
         })?;
         streams
-            .remember_deleting(id, DeletingStream { index, deleted_ms, object_count, had_uploads });
+            .insert_deleting(id, DeletingStream { index, deleted_ms, object_count, had_uploads });
     }
     Ok(())
 }
@@ -393,11 +396,11 @@ impl Producer {
     }
 }
 
-fn to_numbers(id: Option<LogId>) -> (u64, u64) {
+fn encode_log_id(id: Option<LogId>) -> (u64, u64) {
     id.map_or((0, NO_INDEX), |id| (id.term, id.index))
 }
 
-fn from_numbers(term: u64, index: u64) -> Option<LogId> {
+fn decode_log_id(term: u64, index: u64) -> Option<LogId> {
     (index != NO_INDEX).then_some(LogId { term, index })
 }
 

@@ -105,14 +105,14 @@ struct StreamIndex {
     /// The total record bytes since this stream's index was created.
     end_bytes: u64,
     /// The first live batch. The first block may also hold earlier, shipped batches.
-    live: Boundary,
+    live: BatchBoundary,
     /// The first unsealed batch, or `None` if all are sealed.
-    unsealed: Option<Boundary>,
+    unsealed: Option<BatchBoundary>,
 }
 
 /// The start of a batch.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Boundary {
+struct BatchBoundary {
     batch: LiveBatch,
     /// The record bytes before the batch, counted since this stream's index was created.
     bytes_before: u64,
@@ -312,7 +312,7 @@ impl LiveIndex {
 
 impl StreamIndex {
     fn new(batch: LiveBatch) -> Self {
-        let boundary = Boundary { batch, bytes_before: 0 };
+        let boundary = BatchBoundary { batch, bytes_before: 0 };
         Self {
             blocks: VecDeque::from([Block::new(boundary)]),
             last: batch,
@@ -323,7 +323,7 @@ impl StreamIndex {
     }
 
     fn push(&mut self, batch: LiveBatch) {
-        let boundary = Boundary { batch, bytes_before: self.end_bytes };
+        let boundary = BatchBoundary { batch, bytes_before: self.end_bytes };
         match self.blocks.back_mut() {
             Some(block) if !block.is_full() => block.push(&self.last, &batch),
             Some(_) | None => self.blocks.push_back(Block::new(boundary)),
@@ -334,7 +334,7 @@ impl StreamIndex {
     }
 
     /// Returns the live batches, starting with the one that holds `offset`.
-    fn boundaries(&self, offset: Offset) -> impl Iterator<Item = Boundary> + '_ {
+    fn boundaries(&self, offset: Offset) -> impl Iterator<Item = BatchBoundary> + '_ {
         let offset = offset.max(self.live.batch.base);
         let later = self.blocks.partition_point(|block| block.first().base <= offset);
         self.blocks
@@ -345,7 +345,7 @@ impl StreamIndex {
 
     /// Returns the first batch at or after `next`. Seals and chunks end at batch boundaries. If an
     /// invalid one did not, the batch that it splits would stay whole.
-    fn boundary_at(&self, next: Offset) -> Option<Boundary> {
+    fn boundary_at(&self, next: Offset) -> Option<BatchBoundary> {
         let boundary = self.boundaries(next).next();
         debug_assert!(
             boundary.is_none_or(|boundary| boundary.batch.base >= next),
@@ -370,7 +370,7 @@ impl StreamIndex {
     }
 
     fn unsealed(&self) -> Option<UnsealedTail> {
-        let Boundary { batch, bytes_before } = self.unsealed?;
+        let BatchBoundary { batch, bytes_before } = self.unsealed?;
         Some(UnsealedTail {
             base: batch.base,
             next: self.last.next(),
@@ -381,7 +381,7 @@ impl StreamIndex {
 
     /// The range ends at the last boundary within `bytes_max`, whose block is found by skip points.
     fn seal_range(&self, bytes_max: u64) -> Option<SealRange> {
-        let Boundary { batch: first, bytes_before } = self.unsealed?;
+        let BatchBoundary { batch: first, bytes_before } = self.unsealed?;
         let base = first.base;
         let limit = bytes_before.saturating_add(bytes_max);
         let blocks_before = self.blocks.partition_point(|block| block.first().base <= base);
@@ -447,13 +447,13 @@ const BLOCK_LEN: u32 = 128;
 /// Up to [`BLOCK_LEN`] batches of one stream: the first in full, the others as packed rows.
 #[derive(Clone, Debug, PartialEq)]
 struct Block {
-    first: Boundary,
+    first: BatchBoundary,
     rows: Arc<Vec<u8>>,
     count: u32,
 }
 
 impl Block {
-    fn new(first: Boundary) -> Self {
+    fn new(first: BatchBoundary) -> Self {
         Self { first, rows: Arc::default(), count: 1 }
     }
 
@@ -461,7 +461,7 @@ impl Block {
         &self.first.batch
     }
 
-    fn first_boundary(&self) -> &Boundary {
+    fn first_boundary(&self) -> &BatchBoundary {
         &self.first
     }
 
@@ -473,15 +473,15 @@ impl Block {
     fn push(&mut self, last: &LiveBatch, batch: &LiveBatch) {
         let index_step = batch.index - last.index;
         let rows = Arc::make_mut(&mut self.rows);
-        put(rows, index_step);
+        put_varint(rows, index_step);
         if index_step == 0 {
-            put(rows, u64::from(batch.op - last.op - 1));
+            put_varint(rows, u64::from(batch.op - last.op - 1));
         } else {
-            put(rows, batch.time_ms - last.time_ms);
-            put(rows, batch.op.into());
+            put_varint(rows, batch.time_ms - last.time_ms);
+            put_varint(rows, batch.op.into());
         }
-        put(rows, batch.record_count.into());
-        put(rows, batch.len_bytes.into());
+        put_varint(rows, batch.record_count.into());
+        put_varint(rows, batch.len_bytes.into());
         self.count += 1;
         if self.count == BLOCK_LEN {
             rows.shrink_to_fit();
@@ -489,7 +489,7 @@ impl Block {
     }
 
     fn to_image(&self) -> LiveBlock {
-        let Boundary { batch, bytes_before } = self.first;
+        let BatchBoundary { batch, bytes_before } = self.first;
         LiveBlock {
             base_offset: batch.base.get(),
             record_count: batch.record_count,
@@ -513,15 +513,15 @@ impl Block {
             time_ms: image.time_ms,
             len_bytes: image.len_bytes,
         };
-        let first = Boundary { batch, bytes_before: image.bytes_before };
+        let first = BatchBoundary { batch, bytes_before: image.bytes_before };
         let block = Self { first, rows: Arc::new(image.rows.to_vec()), count: image.batch_count };
         let count = u32::try_from(block.boundaries().count()).ok()?;
         (count == image.batch_count && count <= BLOCK_LEN).then_some(block)
     }
 
     /// Returns all batches in order.
-    fn boundaries(&self) -> Boundaries<'_> {
-        Boundaries { next: Some(self.first), rows: &self.rows }
+    fn boundaries(&self) -> BoundaryIter<'_> {
+        BoundaryIter { next: Some(self.first), rows: &self.rows }
     }
 
     /// Returns the heap memory of the block.
@@ -531,47 +531,47 @@ impl Block {
 }
 
 /// An iterator over the batches of a block.
-struct Boundaries<'a> {
-    next: Option<Boundary>,
+struct BoundaryIter<'a> {
+    next: Option<BatchBoundary>,
     rows: &'a [u8],
 }
 
-impl Iterator for Boundaries<'_> {
-    type Item = Boundary;
+impl Iterator for BoundaryIter<'_> {
+    type Item = BatchBoundary;
 
-    fn next(&mut self) -> Option<Boundary> {
+    fn next(&mut self) -> Option<BatchBoundary> {
         let boundary = self.next?;
-        self.next = self.row(&boundary);
+        self.next = self.decode_row(&boundary);
         Some(boundary)
     }
 }
 
-impl Boundaries<'_> {
+impl BoundaryIter<'_> {
     /// Decodes the batch that follows `before`.
-    fn row(&mut self, before: &Boundary) -> Option<Boundary> {
+    fn decode_row(&mut self, before: &BatchBoundary) -> Option<BatchBoundary> {
         let rows = &mut self.rows;
         let last = &before.batch;
-        let index_step = take(rows)?;
+        let index_step = take_varint(rows)?;
         let (time_step, op) = if index_step == 0 {
-            (0, (u64::from(last.op) + 1).checked_add(take(rows)?)?)
+            (0, (u64::from(last.op) + 1).checked_add(take_varint(rows)?)?)
         } else {
-            (take(rows)?, take(rows)?)
+            (take_varint(rows)?, take_varint(rows)?)
         };
         let batch = LiveBatch {
             base: Offset::new(last.next().get()),
-            record_count: take(rows)?.try_into().ok()?,
+            record_count: take_varint(rows)?.try_into().ok()?,
             index: last.index.checked_add(index_step)?,
             op: op.try_into().ok()?,
             time_ms: last.time_ms.checked_add(time_step)?,
-            len_bytes: take(rows)?.try_into().ok()?,
+            len_bytes: take_varint(rows)?.try_into().ok()?,
         };
         let bytes_before = before.bytes_before.checked_add(last.len_bytes.into())?;
-        Some(Boundary { batch, bytes_before })
+        Some(BatchBoundary { batch, bytes_before })
     }
 }
 
 /// Writes a number as LEB128: seven bits per byte, least significant first.
-fn put(rows: &mut Vec<u8>, mut number: u64) {
+fn put_varint(rows: &mut Vec<u8>, mut number: u64) {
     loop {
         let [low, ..] = number.to_le_bytes();
         number >>= 7;
@@ -584,7 +584,7 @@ fn put(rows: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Reads a LEB128 number. Returns `None` at the end of the rows or if it is unterminated.
-fn take(rows: &mut &[u8]) -> Option<u64> {
+fn take_varint(rows: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for shift in (0..u64::BITS).step_by(7) {
         let (byte, rest) = rows.split_first()?;

@@ -22,7 +22,7 @@ pub(super) struct Model {
     pub(super) epoch: u32,
     pub(super) level: u32,
     /// The stamps of the accepted entries, each with the resulting log time.
-    pub(super) taken: Vec<(Stamp, u64)>,
+    pub(super) accepted_stamps: Vec<(Stamp, u64)>,
     /// All streams, including deleted ones.
     pub(super) streams: Vec<ModelStream>,
     pub(super) subscriptions: Vec<stored::Subscription>,
@@ -38,10 +38,10 @@ pub(super) struct Model {
 pub(super) struct ModelStream {
     pub(super) id: u64,
     pub(super) name: String,
-    pub(super) alive: bool,
+    pub(super) is_alive: bool,
     pub(super) object: stored::ObjectRef,
     /// How often the stream was closed or reopened. An odd number means that it is closed.
-    pub(super) toggles: u32,
+    pub(super) close_toggles: u32,
     pub(super) first: u64,
     pub(super) batches: Vec<ModelBatch>,
     pub(super) seals: Vec<ModelSeal>,
@@ -97,7 +97,7 @@ pub(super) struct ModelSeal {
 pub(super) struct ModelProducer {
     pub(super) id: u64,
     pub(super) number: usize,
-    pub(super) who: (String, String),
+    pub(super) owner: (String, String),
     pub(super) epoch: u32,
     pub(super) used_ms: u64,
 }
@@ -112,17 +112,17 @@ pub(super) enum EntryResult {
 
 impl Model {
     pub(super) fn time_ms(&self) -> u64 {
-        self.taken.iter().map(|(_, time)| *time).max().unwrap_or(0)
+        self.accepted_stamps.iter().map(|(_, time)| *time).max().unwrap_or(0)
     }
 
     pub(super) fn running_ms(&self) -> u64 {
-        self.taken.iter().map(|(stamp, _)| stamp.running_ms).max().unwrap_or(0)
+        self.accepted_stamps.iter().map(|(stamp, _)| stamp.running_ms).max().unwrap_or(0)
     }
 
     pub(super) fn apply(&mut self, at: LogId, entry: &Entry) -> EntryResult {
         match entry {
             Entry::Batch { stamp, ops, .. } => {
-                if !self.accepts(at, *stamp) {
+                if !self.accept_entry(at, *stamp) {
                     return EntryResult::Appends(vec![
                         AppendOutcome::Refused(AppendRefusal::Voided);
                         ops.len()
@@ -135,7 +135,7 @@ impl Model {
                 EntryResult::Appends(outcomes)
             }
             Entry::Control { stamp, command } => {
-                let outcome = if self.accepts(at, *stamp) {
+                let outcome = if self.accept_entry(at, *stamp) {
                     self.command(at.index, command)
                 } else {
                     Err(ControlRefusal::Voided)
@@ -146,20 +146,22 @@ impl Model {
         }
     }
 
-    fn accepts(&mut self, at: LogId, stamp: Stamp) -> bool {
-        let of_term = self.taken.iter().filter(|(taken, _)| taken.term == at.term).count() as u64;
+    fn accept_entry(&mut self, at: LogId, stamp: Stamp) -> bool {
+        let of_term =
+            self.accepted_stamps.iter().filter(|(stamp, _)| stamp.term == at.term).count() as u64;
         let right = stamp.term == at.term && stamp.number == of_term + 1;
         if right {
             let time = stamp.time_ms.max(self.time_ms());
-            self.taken.push((stamp, time));
+            self.accepted_stamps.push((stamp, time));
         }
         right
     }
 
     fn append(&mut self, index: u64, place: usize, op: &Op) -> AppendOutcome {
         let (epoch, time_ms, running_ms) = (self.epoch, self.time_ms(), self.running_ms());
-        let alive = |stream: &&mut ModelStream| stream.alive && stream.id == op.stream_id.get();
-        let Some(stream) = self.streams.iter_mut().find(alive) else {
+        let is_alive =
+            |stream: &&mut ModelStream| stream.is_alive && stream.id == op.stream_id.get();
+        let Some(stream) = self.streams.iter_mut().find(is_alive) else {
             return AppendOutcome::Refused(AppendRefusal::NoStream);
         };
         if let Some(duplicate) = stream.duplicate(op, epoch) {
@@ -186,7 +188,7 @@ impl Model {
             crc32c: op.records_crc32c,
             producer,
         };
-        let outcome = AppendOutcome::Appended(batch.appended(epoch));
+        let outcome = AppendOutcome::Appended(batch.append_position(epoch));
         stream.batches.push(batch);
         stream.last_time_ms = time_ms;
         outcome
@@ -194,7 +196,7 @@ impl Model {
 }
 
 impl ModelBatch {
-    fn appended(&self, epoch: u32) -> AppendPosition {
+    fn append_position(&self, epoch: u32) -> AppendPosition {
         AppendPosition {
             first: Offset::new(self.base),
             next: Offset::new(self.base + self.count),
@@ -256,7 +258,7 @@ impl ModelStream {
 
     /// Returns the first offset after applying the retention settings.
     pub(super) fn retained_from(&self, running_ms: u64) -> u64 {
-        if self.closed() {
+        if self.is_closed() {
             return self.first;
         }
         let kept: Vec<&ModelSeal> = self
@@ -274,8 +276,8 @@ impl ModelStream {
         gone.map_or(self.first, |last| kept[last].next.max(self.first))
     }
 
-    pub(super) fn closed(&self) -> bool {
-        self.toggles % 2 == 1
+    pub(super) fn is_closed(&self) -> bool {
+        self.close_toggles % 2 == 1
     }
 
     /// Returns all batches that a producer has written, oldest first.
@@ -300,7 +302,7 @@ impl ModelStream {
             let may_resend = by.epoch() == epoch_then || by.epoch() == producer.epoch;
             let requested = (by.first_sequence(), u64::from(op.record_count));
             if may_resend && is_same && (sequence, batch.count) == requested {
-                return Some(AppendOutcome::Duplicate(Some(batch.appended(epoch))));
+                return Some(AppendOutcome::Duplicate(Some(batch.append_position(epoch))));
             }
         }
         let forgotten: u64 = forgotten.iter().map(|batch| batch.count).sum();
@@ -310,10 +312,10 @@ impl ModelStream {
     }
 
     fn refusal(&self, op: &Op, epoch: u32) -> Option<AppendRefusal> {
-        if op.stream_revision != 1 + self.toggles {
-            return Some(AppendRefusal::StaleRevision { revision: 1 + self.toggles });
+        if op.stream_revision != 1 + self.close_toggles {
+            return Some(AppendRefusal::StaleRevision { revision: 1 + self.close_toggles });
         }
-        if self.closed() {
+        if self.is_closed() {
             return Some(AppendRefusal::Closed);
         }
         if let Some(by) = op.producer {
@@ -335,7 +337,7 @@ impl ModelStream {
                             .is_some_and(|(.., sequence)| (sequence, batch.count) == requested)
                     });
                     return Some(if is_used {
-                        AppendRefusal::OtherRecords { expected }
+                        AppendRefusal::RecordsMismatch { expected }
                     } else {
                         AppendRefusal::OutOfOrder { expected }
                     });
@@ -366,8 +368,11 @@ const DAY_MS: u64 = 86_400_000;
 type Result = std::result::Result<ControlOutcome, ControlRefusal>;
 
 impl Model {
-    fn existing(&mut self, id: u64) -> std::result::Result<&mut ModelStream, ControlRefusal> {
-        let found = self.streams.iter_mut().find(|stream| stream.alive && stream.id == id);
+    fn existing_stream(
+        &mut self,
+        id: u64,
+    ) -> std::result::Result<&mut ModelStream, ControlRefusal> {
+        let found = self.streams.iter_mut().find(|stream| stream.is_alive && stream.id == id);
         found.ok_or(ControlRefusal::NotFound)
     }
 
@@ -381,7 +386,7 @@ impl Model {
             Command::Bootstrap(bootstrap)
                 if self.is_bootstrapped && bootstrap.cluster_id[0] != 7 =>
             {
-                Err(ControlRefusal::OtherCluster)
+                Err(ControlRefusal::ClusterMismatch)
             }
             Command::Bootstrap(_) => {
                 self.is_bootstrapped = true;
@@ -391,13 +396,14 @@ impl Model {
             Command::CreateStream(create) => self.create(create),
             Command::PutStream(put) => {
                 let put_object = put.object.clone().unwrap();
-                let stream = self.existing(put.stream_id)?;
+                let stream = self.existing_stream(put.stream_id)?;
                 if put.expected.as_ref().is_some_and(|expected| *expected != stream.object) {
                     return Err(ControlRefusal::DeclarationChanged);
                 }
-                older(&stream.object, &put_object)?;
+                check_generation(&stream.object, &put_object)?;
                 let is_another = stream.object.uid != put_object.uid;
-                stream.toggles += u32::from(put.opens_for_another && is_another && stream.closed());
+                stream.close_toggles +=
+                    u32::from(put.opens_for_another && is_another && stream.is_closed());
                 stream.object = put_object;
                 let settings = put.settings.unwrap_or_default();
                 stream.retention = (settings.retention_ms, settings.retention_bytes);
@@ -405,8 +411,8 @@ impl Model {
             }
             Command::DeleteStream(delete) => {
                 let kek_id = self.kek_id.clone();
-                let stream = self.existing(delete.stream_id)?;
-                stream.alive = false;
+                let stream = self.existing_stream(delete.stream_id)?;
+                stream.is_alive = false;
                 stream.deleting = Some((index, running_ms));
                 let (wrapping, sealing) = &stream.keks;
                 let is_older = *wrapping != kek_id || (!sealing.is_empty() && *sealing != kek_id);
@@ -416,12 +422,12 @@ impl Model {
                 Ok(ControlOutcome::Deleted)
             }
             Command::SetClosed(set) => {
-                let stream = self.existing(set.stream_id)?;
-                stream.toggles += u32::from(stream.closed() != set.closed);
-                Ok(ControlOutcome::ClosedSet { revision: 1 + stream.toggles })
+                let stream = self.existing_stream(set.stream_id)?;
+                stream.close_toggles += u32::from(stream.is_closed() != set.closed);
+                Ok(ControlOutcome::ClosedSet { revision: 1 + stream.close_toggles })
             }
             Command::Trim(trim) => {
-                let stream = self.existing(trim.stream_id)?;
+                let stream = self.existing_stream(trim.stream_id)?;
                 let next = stream.next();
                 if trim.first_offset > next {
                     return Err(ControlRefusal::BeyondNext { next: Offset::new(next) });
@@ -430,12 +436,12 @@ impl Model {
                 Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
             }
             Command::Retain(retain) => {
-                let stream = self.existing(retain.stream_id)?;
+                let stream = self.existing_stream(retain.stream_id)?;
                 stream.trim(stream.retained_from(running_ms), index, running_ms);
                 Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
             }
             Command::ChunksDeleted(deleted) => {
-                let stream = self.existing(deleted.stream_id)?;
+                let stream = self.existing_stream(deleted.stream_id)?;
                 for seal in &mut stream.seals {
                     seal.is_deleted |= seal.marked.is_some() && seal.base <= deleted.base_offset;
                 }
@@ -446,7 +452,7 @@ impl Model {
             Command::SealAbandoned(abandoned) => {
                 let mut same = self.streams.iter().filter(|item| item.id == abandoned.stream_id);
                 match same.next_back() {
-                    Some(stream) if stream.alive => Err(ControlRefusal::StreamAlive),
+                    Some(stream) if stream.is_alive => Err(ControlRefusal::StreamExists),
                     Some(_) => Ok(ControlOutcome::Abandoned),
                     None => Err(ControlRefusal::NotFound),
                 }
@@ -454,7 +460,7 @@ impl Model {
             Command::StreamObjectsDeleted(deleted) => {
                 let mut same = self.streams.iter_mut().filter(|item| item.id == deleted.stream_id);
                 match same.next_back() {
-                    Some(stream) if stream.alive => Err(ControlRefusal::StreamAlive),
+                    Some(stream) if stream.is_alive => Err(ControlRefusal::StreamExists),
                     Some(stream) => {
                         stream.deleting = None;
                         Ok(ControlOutcome::ObjectsDeleted)
@@ -470,13 +476,13 @@ impl Model {
                 }
                 let place = (snapshot.epoch, snapshot.index);
                 if let Some(newest) = self.snapshot.filter(|newest| place <= *newest) {
-                    return Err(ControlRefusal::OlderSnapshot { newest: newest.1 });
+                    return Err(ControlRefusal::StaleSnapshot { newest: newest.1 });
                 }
                 self.snapshot = Some(place);
                 Ok(ControlOutcome::SnapshotPublished)
             }
             Command::StreamKeyStored(stored) => {
-                let stream = self.existing(stored.stream_id)?;
+                let stream = self.existing_stream(stored.stream_id)?;
                 if let Some(r) = stream.key_r() {
                     return Ok(ControlOutcome::KeyStored { r });
                 }
@@ -488,13 +494,13 @@ impl Model {
                 if self.kek_id != kek.kek_id {
                     (self.kek_id, self.keys_changed_index) = (kek.kek_id.clone(), index);
                 }
-                Ok(ControlOutcome::KekUsed)
+                Ok(ControlOutcome::KekActivated)
             }
             Command::RewrapStreamKey(rewrap) => {
-                let stream = self.existing(rewrap.stream_id)?;
+                let stream = self.existing_stream(rewrap.stream_id)?;
                 let is_replaced = stream.replaced_key_r().is_some();
                 if is_replaced || stream.key_r().is_some() != rewrap.key_object_r.is_some() {
-                    return Err(ControlRefusal::OtherKeyObject);
+                    return Err(ControlRefusal::KeyObjectMismatch);
                 }
                 stream.key_objects.extend(rewrap.key_object_r.map(|r| (r, false)));
                 stream.keks = (rewrap.wrapped_key.clone().unwrap().kek_id, String::new());
@@ -502,7 +508,7 @@ impl Model {
                 Ok(ControlOutcome::KeyRewrapped)
             }
             Command::KeyObjectDeleted(deleted) => {
-                let objects = &mut self.existing(deleted.stream_id)?.key_objects;
+                let objects = &mut self.existing_stream(deleted.stream_id)?.key_objects;
                 if let Some(before) = objects.iter_mut().rev().nth(1) {
                     before.1 = true;
                 }
@@ -512,7 +518,7 @@ impl Model {
             Command::PutSubscription(put) => self.put_subscription(put),
             Command::DeleteSubscription(delete) => self.delete_subscription(&delete.name),
             Command::SetFeatureLevel(set) if set.level < self.level => {
-                Err(ControlRefusal::LowerLevel { level: self.level })
+                Err(ControlRefusal::FeatureLevelDowngrade { level: self.level })
             }
             Command::SetFeatureLevel(set) => {
                 self.level = set.level;
@@ -528,23 +534,24 @@ impl Model {
             return Err(ControlRefusal::Invalid { what: "no wrapped key" });
         };
         assert_eq!(key.wrapped.len(), 40);
-        if let Some(taken) = self.streams.iter().find(|item| item.alive && item.name == create.name)
+        if let Some(existing) =
+            self.streams.iter().find(|item| item.is_alive && item.name == create.name)
         {
-            let stream_id = StreamId::new(taken.id).unwrap();
+            let stream_id = StreamId::new(existing.id).unwrap();
             return Err(ControlRefusal::NameTaken { stream_id });
         }
         if self.streams.iter().any(|stream| stream.id == create.stream_id) {
             return Err(ControlRefusal::IdUsed);
         }
         if ![key.kek_id.as_str(), ""].contains(&self.kek_id.as_str()) {
-            return Err(ControlRefusal::OtherKek);
+            return Err(ControlRefusal::KekMismatch);
         }
         self.streams.push(ModelStream {
             id: create.stream_id,
             name: create.name.clone(),
-            alive: true,
+            is_alive: true,
             object: create.object.clone().unwrap(),
-            toggles: 0,
+            close_toggles: 0,
             first: 0,
             batches: vec![],
             seals: vec![],
@@ -562,7 +569,7 @@ impl Model {
 
     fn seal(&mut self, index: u64, seal: &stored::Seal) -> Result {
         let sealed_ms = self.running_ms();
-        let stream = self.existing(seal.stream_id)?;
+        let stream = self.existing_stream(seal.stream_id)?;
         if seal.next_offset <= seal.base_offset {
             return Err(ControlRefusal::Invalid { what: "an empty range" });
         }
@@ -589,7 +596,7 @@ impl Model {
 
     fn commit(&mut self, index: u64, commit: &stored::ChunkCommitted) -> Result {
         let running_ms = self.running_ms();
-        let stream = self.existing(commit.stream_id)?;
+        let stream = self.existing_stream(commit.stream_id)?;
         if stream.key_r().is_none() {
             return Err(ControlRefusal::KeyNotStored);
         }
@@ -605,13 +612,13 @@ impl Model {
             || chunk.next_offset != seal.next
             || chunk.intent != seal.intent
         {
-            return Err(ControlRefusal::OtherRange);
+            return Err(ControlRefusal::RangeMismatch);
         }
         if seal.base > shipped {
-            return Err(ControlRefusal::AboveShipped { shipped: Offset::new(shipped) });
+            return Err(ControlRefusal::PreviousChunkMissing { shipped: Offset::new(shipped) });
         }
         if commit.digest_before != digest {
-            return Err(ControlRefusal::OtherDigest);
+            return Err(ControlRefusal::DigestMismatch);
         }
         seal.committed = Some(commit.digest_after.to_vec());
         seal.len = chunk.total_len;
@@ -621,10 +628,10 @@ impl Model {
 
     fn init(&mut self, init: &stored::InitProducer) -> Result {
         let running_ms = self.running_ms();
-        let stream = self.existing(init.stream_id)?;
-        let who = (init.identity.clone(), init.name.clone());
+        let stream = self.existing_stream(init.stream_id)?;
+        let owner = (init.identity.clone(), init.name.clone());
         for place in 0..stream.producers.len() {
-            if stream.producers[place].who == who {
+            if stream.producers[place].owner == owner {
                 let producer = &mut stream.producers[place];
                 producer.epoch += 1;
                 producer.used_ms = running_ms;
@@ -659,7 +666,7 @@ impl Model {
         }
         let (number, id) = (stream.producers_created, init.new_id);
         stream.producers_created += 1;
-        stream.producers.push(ModelProducer { id, number, who, epoch: 1, used_ms: running_ms });
+        stream.producers.push(ModelProducer { id, number, owner, epoch: 1, used_ms: running_ms });
         let ready = ProducerSession {
             id,
             epoch: 1,
@@ -681,7 +688,7 @@ impl Model {
             let is_read_back = set.before.is_empty() && set.incarnation == last.incarnation;
             let is_next = last.before.is_empty() && set.before == last.incarnation;
             if !is_again && !is_read_back && !is_next {
-                return Err(ControlRefusal::OtherIncarnation);
+                return Err(ControlRefusal::IncarnationMismatch);
             }
         }
         self.incarnations.push(set);
@@ -702,7 +709,10 @@ impl Model {
         if let Some(present) =
             self.subscriptions.iter_mut().find(|present| present.name == subscription.name)
         {
-            older(present.object.as_ref().unwrap(), subscription.object.as_ref().unwrap())?;
+            check_generation(
+                present.object.as_ref().unwrap(),
+                subscription.object.as_ref().unwrap(),
+            )?;
             *present = subscription;
         } else {
             self.subscriptions.push(subscription);
@@ -711,13 +721,13 @@ impl Model {
     }
 }
 
-fn older(
+fn check_generation(
     present: &stored::ObjectRef,
     put: &stored::ObjectRef,
 ) -> std::result::Result<(), ControlRefusal> {
     let generation = present.generation;
     if present.uid == put.uid && put.generation < generation {
-        Err(ControlRefusal::OlderGeneration { generation })
+        Err(ControlRefusal::StaleGeneration { generation })
     } else {
         Ok(())
     }

@@ -96,7 +96,7 @@ pub enum AppendRefusal {
         expected: u64,
     },
     /// The producer has written other records with this sequence. Maps to `OUT_OF_ORDER`.
-    OtherRecords {
+    RecordsMismatch {
         /// The sequence that is expected next.
         expected: u64,
     },
@@ -244,7 +244,7 @@ pub enum ControlOutcome {
         r: u64,
     },
     /// The given KEK is the active one.
-    KekUsed,
+    KekActivated,
     /// The stream key was rewrapped.
     KeyRewrapped,
     /// The deletion of chunks, a key object, or all objects of a stream was recorded.
@@ -298,7 +298,7 @@ pub enum ControlRefusal {
     /// The cluster has not been bootstrapped.
     NotBootstrapped,
     /// `Bootstrap`: the cluster already has a different id.
-    OtherCluster,
+    ClusterMismatch,
     /// No stream has this id, or no subscription has this name.
     NotFound,
     /// `CreateStream`: the name is in use.
@@ -309,9 +309,9 @@ pub enum ControlRefusal {
     /// `CreateStream`, `InitProducer`: the random id was used before. Generate another one.
     IdUsed,
     /// `CreateStream`: the stream key is not wrapped by the active KEK. Wrap it again.
-    OtherKek,
+    KekMismatch,
     /// `PutStream`, `PutSubscription`: a newer generation of the same object was put before.
-    OlderGeneration {
+    StaleGeneration {
         /// The stored generation.
         generation: u64,
     },
@@ -331,23 +331,23 @@ pub enum ControlRefusal {
     KeyNotStored,
     /// `RewrapStreamKey`: a key object was stored concurrently, or the previously replaced one has
     /// not been deleted. Retry with the current state.
-    OtherKeyObject,
+    KeyObjectMismatch,
     /// `ChunkCommitted`: the intent is unknown or already committed. Discard the chunk.
     IntentClosed,
     /// `ChunkCommitted`: the chunk does not match the range of its seal. Rebuild it.
-    OtherRange,
+    RangeMismatch,
     /// `ChunkCommitted`: the previous chunk is not committed yet. Wait for it.
-    AboveShipped {
+    PreviousChunkMissing {
         /// The shipped offset of the stream.
         shipped: Offset,
     },
     /// `ChunkCommitted`: the chunk does not continue the stream digest. Rebuild it.
-    OtherDigest,
+    DigestMismatch,
     /// `SealAbandoned`, `StreamObjectsDeleted`: the stream still exists, so its ranges must be
     /// shipped and its objects kept.
-    StreamAlive,
+    StreamExists,
     /// `SnapshotPublished`: a snapshot at least as new was already published. Discard this one.
-    OlderSnapshot {
+    StaleSnapshot {
         /// The index of the newest snapshot.
         newest: u64,
     },
@@ -356,12 +356,12 @@ pub enum ControlRefusal {
     /// `InitProducer`: the stream is at its producer limit, and none is idle enough to evict.
     TooManyProducers,
     /// `SetFeatureLevel`: the level is already higher.
-    LowerLevel {
+    FeatureLevelDowngrade {
         /// The current level.
         level: u32,
     },
     /// `SetIncarnation`: the incarnation does not follow the current one. Reread both.
-    OtherIncarnation,
+    IncarnationMismatch,
     /// A counter would overflow.
     Overflow,
 }

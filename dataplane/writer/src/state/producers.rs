@@ -43,7 +43,7 @@ pub(super) enum DuplicateCheck {
     /// The append was already written as this batch.
     Recent(ProducerBatch),
     /// The append was already written, too long ago for its offsets to be remembered.
-    Old,
+    Expired,
     /// The append is not a known duplicate.
     New,
 }
@@ -93,7 +93,9 @@ impl Producers {
         // An append that overlaps the remembered batches without matching one is not a duplicate.
         let end = append.first_sequence().saturating_add(op.record_count.into());
         match producer.batches.front() {
-            Some(oldest) if is_current_epoch && end <= oldest.first_sequence => DuplicateCheck::Old,
+            Some(oldest) if is_current_epoch && end <= oldest.first_sequence => {
+                DuplicateCheck::Expired
+            }
             Some(_) | None => DuplicateCheck::New,
         }
     }
@@ -114,14 +116,14 @@ impl Producers {
         // It is not a duplicate, so a batch at the same position holds other records.
         let is_used = producer.batches.iter().any(|batch| has_position_of(batch, append, op));
         Err(if is_used {
-            AppendRefusal::OtherRecords { expected }
+            AppendRefusal::RecordsMismatch { expected }
         } else {
             AppendRefusal::OutOfOrder { expected }
         })
     }
 
     /// Records a batch of the producer `id`. The caller has checked its sequence.
-    pub(super) fn remember(&mut self, id: u64, op: &Op, batch: ProducerBatch, running_ms: u64) {
+    pub(super) fn record_batch(&mut self, id: u64, op: &Op, batch: ProducerBatch, running_ms: u64) {
         let Some(producer) = self.by_id.get_mut(&id).map(Arc::make_mut) else { return };
         if producer.batches.len() == PRODUCER_BATCHES_MAX {
             producer.batches.pop_front();

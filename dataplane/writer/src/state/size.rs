@@ -51,7 +51,7 @@ impl State {
             STREAM_BYTES + create.rights.as_ref().map_or(0, rights_bytes)
         } else if let Command::PutStream(PutStream { stream_id, rights: Some(rights), .. }) =
             command
-            && let Ok(stream) = self.existing(*stream_id)
+            && let Ok(stream) = self.existing_stream(*stream_id)
         {
             rights_bytes(rights).saturating_sub(rights_bytes(&stream.rights))
         } else if let Command::PutSubscription(put) = command
@@ -60,7 +60,7 @@ impl State {
             let before = self.subscription(&new.name).map_or(0, |old| subscription_bytes(old));
             subscription_bytes(new).saturating_sub(before)
         } else if let Command::InitProducer(init) = command
-            && self.existing(init.stream_id).is_ok_and(|stream| adds_producer(stream, init))
+            && self.existing_stream(init.stream_id).is_ok_and(|stream| adds_producer(stream, init))
         {
             PRODUCER_BYTES
         } else {
@@ -111,12 +111,12 @@ mod tests {
         ORDERS, TestLog, commit, create, delete, init_producer, key_stored, object, seal, trim,
     };
 
-    fn texts(texts: &[&str]) -> Vec<String> {
+    fn to_strings(texts: &[&str]) -> Vec<String> {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
     fn put_readers(readers: &[&str]) -> Command {
-        let rights = Some(StreamRights { readers: texts(readers), ..StreamRights::default() });
+        let rights = Some(StreamRights { readers: to_strings(readers), ..StreamRights::default() });
         let put = PutStream { object: object(1), stream_id: ORDERS, rights, ..Default::default() };
         Command::PutStream(put)
     }
@@ -125,8 +125,8 @@ mod tests {
         let subscription = Subscription {
             object: object(1),
             name: "s".into(),
-            streams: texts(streams),
-            service_accounts: texts(&["x"]),
+            streams: to_strings(streams),
+            service_accounts: to_strings(&["x"]),
             start_from: 1,
             mode: 1,
             ..Subscription::default()

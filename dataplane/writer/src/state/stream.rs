@@ -225,14 +225,14 @@ pub struct DeletingStream {
 
 /// All streams by id and by name, and the ids of deleted streams, in copy-on-write shards.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Shards {
-    shards: Vec<Arc<Shard>>,
+pub(super) struct StreamShards {
+    shards: Vec<Arc<StreamShard>>,
     /// The estimated memory of all streams and deleted ids.
     memory_bytes: usize,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Shard {
+struct StreamShard {
     /// The streams whose id maps to this shard.
     streams: BTreeMap<StreamId, Arc<Stream>>,
     /// The ids of deleted streams that map to this shard.
@@ -243,19 +243,22 @@ struct Shard {
     names: BTreeMap<StreamName, StreamId>,
 }
 
-impl Default for Shards {
+impl Default for StreamShards {
     fn default() -> Self {
-        Self { shards: (0..SHARDS).map(|_| Arc::new(Shard::default())).collect(), memory_bytes: 0 }
+        Self {
+            shards: (0..SHARDS).map(|_| Arc::new(StreamShard::default())).collect(),
+            memory_bytes: 0,
+        }
     }
 }
 
-impl Shards {
+impl StreamShards {
     pub(super) fn stream(&self, id: StreamId) -> Option<&Arc<Stream>> {
         self.shard(id).streams.get(&id)
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
-    /// Changes to its permissions, chunks or number of producers must use [`Shards::resize`].
+    /// Changes to its permissions, chunks or number of producers must use [`StreamShards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }
@@ -306,7 +309,7 @@ impl Shards {
         let stream = self.shard_mut(id).streams.remove(&id)?;
         self.memory_bytes -= stream_bytes(&stream);
         self.names_mut(&stream.name).remove(&stream.name);
-        self.remember_deleted(id);
+        self.insert_deleted(id);
         let chunks = stream.chunks.len() + stream.marked.len();
         let objects = chunks + usize::from(stream.key_object_r.is_some());
         let deleting = DeletingStream {
@@ -315,11 +318,11 @@ impl Shards {
             object_count: u64::try_from(objects).unwrap_or(u64::MAX),
             had_uploads: objects > 0 || !stream.open_seals.is_empty(),
         };
-        self.remember_deleting(id, deleting);
+        self.insert_deleting(id, deleting);
         Some(stream)
     }
 
-    pub(super) fn remember_deleting(&mut self, id: StreamId, deleting: DeletingStream) {
+    pub(super) fn insert_deleting(&mut self, id: StreamId, deleting: DeletingStream) {
         self.shard_mut(id).deleting.insert(id, deleting);
     }
 
@@ -337,7 +340,7 @@ impl Shards {
         self.shards.iter().flat_map(|shard| shard.deleting.iter().map(|(id, item)| (*id, item)))
     }
 
-    pub(super) fn remember_deleted(&mut self, id: StreamId) {
+    pub(super) fn insert_deleted(&mut self, id: StreamId) {
         self.memory_bytes += DELETED_STREAM_BYTES;
         self.shard_mut(id).deleted.insert(id);
     }
@@ -390,11 +393,11 @@ impl Shards {
         .filter_map(|(_, id)| self.stream(id))
     }
 
-    fn shard(&self, id: StreamId) -> &Shard {
+    fn shard(&self, id: StreamId) -> &StreamShard {
         self.shards.get(id_shard(id)).expect("there is a shard for every number below SHARDS")
     }
 
-    fn shard_mut(&mut self, id: StreamId) -> &mut Shard {
+    fn shard_mut(&mut self, id: StreamId) -> &mut StreamShard {
         let shard = self.shards.get_mut(id_shard(id));
         Arc::make_mut(shard.expect("there is a shard for every number below SHARDS"))
     }

@@ -97,12 +97,12 @@ mod tests {
         }
     }
 
-    const X: &str = "spiffe://td/ns/a/sa/x";
-    const Y: &str = "spiffe://td/ns/a/sa/y";
-    const OTHER: &str = "spiffe://td/ns/b/sa/x";
+    const IDENTITY_X: &str = "spiffe://td/ns/a/sa/x";
+    const IDENTITY_Y: &str = "spiffe://td/ns/a/sa/y";
+    const FOREIGN_IDENTITY: &str = "spiffe://td/ns/b/sa/x";
 
     /// Returns which of the streams a to d an identity may read.
-    fn reads(all: &Subscriptions, identity: &str) -> String {
+    fn readable_streams(all: &Subscriptions, identity: &str) -> String {
         let identity = identity.parse().unwrap();
         let names = ["a", "b", "c", "d"];
         names.into_iter().filter(|n| all.allows_read(&identity, &n.parse().unwrap())).collect()
@@ -111,11 +111,14 @@ mod tests {
     #[test]
     fn subscription_grants_read_access_while_it_exists() {
         let mut all = Subscriptions::default();
-        all.insert(subscription("s", &["a", "b"], &[X, Y]));
-        all.insert(subscription("t", &["b", "c"], &[X]));
-        let all_read = |all: &Subscriptions| [X, Y, OTHER].map(|identity| reads(all, identity));
+        all.insert(subscription("s", &["a", "b"], &[IDENTITY_X, IDENTITY_Y]));
+        all.insert(subscription("t", &["b", "c"], &[IDENTITY_X]));
+        let all_read = |all: &Subscriptions| {
+            [IDENTITY_X, IDENTITY_Y, FOREIGN_IDENTITY]
+                .map(|identity| readable_streams(all, identity))
+        };
         assert_eq!(all_read(&all), ["abc", "ab", ""]);
-        all.insert(subscription("s", &["d"], &[Y]));
+        all.insert(subscription("s", &["d"], &[IDENTITY_Y]));
         assert_eq!(all_read(&all), ["bc", "d", ""]);
         all.remove("t");
         all.remove("t");
@@ -127,18 +130,21 @@ mod tests {
     #[test]
     fn subscription_grants_nothing_across_namespaces() {
         let mut all = Subscriptions::default();
-        all.insert(subscription("a/s", &["a/own", "b/other", "none"], &[X]));
-        let identity = X.parse().unwrap();
+        all.insert(subscription("a/s", &["a/own", "b/other", "none"], &[IDENTITY_X]));
+        let identity = IDENTITY_X.parse().unwrap();
         let reads = |stream: &str| all.allows_read(&identity, &stream.parse().unwrap());
-        assert_eq!(["a/own", "b/other", "none"].map(reads), [true, false, false]);
+        assert_eq!(["a/own", "b/other", "none"].map(readable_streams), [true, false, false]);
     }
 
     #[test]
     fn namespace_wildcard_grants_read_access() {
         let mut all = Subscriptions::default();
         all.insert(subscription("s", &["a"], &["spiffe://td/ns/a/sa/*"]));
-        all.insert(subscription("t", &["b"], &[X]));
-        let all_read = |all: &Subscriptions| [X, Y, OTHER].map(|identity| reads(all, identity));
+        all.insert(subscription("t", &["b"], &[IDENTITY_X]));
+        let all_read = |all: &Subscriptions| {
+            [IDENTITY_X, IDENTITY_Y, FOREIGN_IDENTITY]
+                .map(|identity| readable_streams(all, identity))
+        };
         assert_eq!(all_read(&all), ["ab", "a", ""]);
         all.insert(subscription("s", &["c"], &["spiffe://td/ns/b/sa/*"]));
         assert_eq!(all_read(&all), ["b", "", "c"]);

@@ -20,7 +20,7 @@ use crate::state::{ApplyResult, State, StateChange};
 
 /// The number of configuration changes that the view remembers. A watcher that misses more than
 /// this rescans everything.
-const RECENT_MAX: usize = 1024;
+const RECENT_CHANGES_MAX: usize = 1024;
 
 /// The applied state, shared between tasks.
 pub struct View {
@@ -29,7 +29,7 @@ pub struct View {
     progress: watch::Sender<Option<LogId>>,
     configuration: watch::Sender<u64>,
     subscriptions: watch::Sender<()>,
-    recent: Mutex<RecentChanges>,
+    recent_changes: Mutex<RecentChanges>,
 }
 
 type Subscribers = HashMap<StreamId, Vec<Arc<Subscriber>>>;
@@ -39,7 +39,7 @@ type Subscribers = HashMap<StreamId, Vec<Arc<Subscriber>>>;
 struct RecentChanges {
     /// The total number of changes since startup.
     count: u64,
-    /// The last [`RECENT_MAX`] changes, oldest first.
+    /// The last [`RECENT_CHANGES_MAX`] changes, oldest first.
     newest: VecDeque<ConfigChange>,
 }
 
@@ -55,7 +55,7 @@ struct ViewContents {
     state: State,
     live: LiveIndex,
     /// The snapshot that this replica started from, which State may not refer to yet.
-    installed: Option<Arc<SnapshotDescriptor>>,
+    installed_snapshot: Option<Arc<SnapshotDescriptor>>,
     changed_index: Option<u64>,
 }
 
@@ -82,15 +82,15 @@ impl View {
     /// Creates a view that starts from `image`.
     #[must_use]
     pub fn new(image: StateImage) -> Self {
-        let StateImage { state, live, snapshot: installed, changed_index } = image;
+        let StateImage { state, live, snapshot: installed_snapshot, changed_index } = image;
         let applied = state.applied();
         Self {
-            applied: RwLock::new(ViewContents { state, live, installed, changed_index }),
+            applied: RwLock::new(ViewContents { state, live, installed_snapshot, changed_index }),
             subscribers: Mutex::default(),
             progress: watch::Sender::new(applied),
             configuration: watch::Sender::new(0),
             subscriptions: watch::Sender::new(()),
-            recent: Mutex::default(),
+            recent_changes: Mutex::default(),
         }
     }
 
@@ -105,13 +105,13 @@ impl View {
                 contents.changed_index = Some(at.index);
             }
             let change = applied.change.as_ref();
-            let configured = change.and_then(|change| configured(change, &contents.state));
+            let configured = change.and_then(|change| config_change(change, &contents.state));
             (applied, configured)
         };
         self.progress.send_replace(Some(at));
         if let Some(configured) = configured {
             let concerns_any_stream = matches!(configured, ConfigChange::Any);
-            let count = self.recent.lock().push(configured);
+            let count = self.recent_changes.lock().push(configured);
             self.configuration.send_replace(count);
             if concerns_any_stream {
                 self.subscriptions.send_replace(());
@@ -133,11 +133,11 @@ impl View {
     #[must_use]
     pub fn image(&self) -> StateImage {
         let contents = self.applied.read();
-        let ViewContents { state, live, installed, changed_index } = &*contents;
+        let ViewContents { state, live, installed_snapshot, changed_index } = &*contents;
         StateImage {
             state: state.clone(),
             live: live.clone(),
-            snapshot: newest(state, installed.as_ref()),
+            snapshot: newest(state, installed_snapshot.as_ref()),
             changed_index: *changed_index,
         }
     }
@@ -146,7 +146,7 @@ impl View {
     #[must_use]
     pub fn snapshot(&self) -> Option<Arc<SnapshotDescriptor>> {
         let contents = self.applied.read();
-        newest(&contents.state, contents.installed.as_ref())
+        newest(&contents.state, contents.installed_snapshot.as_ref())
     }
 
     /// Returns the index of the last entry with a user-visible change.
@@ -180,10 +180,10 @@ impl View {
     /// this value. `None` means that any stream may be affected.
     #[must_use]
     pub fn configured_since(&self, count: u64) -> Option<Vec<(StreamId, StreamName)>> {
-        let recent = self.recent.lock();
-        let missed = usize::try_from(recent.count.saturating_sub(count)).ok()?;
-        let known = recent.newest.len().checked_sub(missed)?;
-        let missed = recent.newest.iter().skip(known).map(|configured| match configured {
+        let recent_changes = self.recent_changes.lock();
+        let missed = usize::try_from(recent_changes.count.saturating_sub(count)).ok()?;
+        let known = recent_changes.newest.len().checked_sub(missed)?;
+        let missed = recent_changes.newest.iter().skip(known).map(|configured| match configured {
             ConfigChange::Stream(stream_id, name) => Some((*stream_id, name.clone())),
             ConfigChange::Any => None,
         });
@@ -220,7 +220,7 @@ impl View {
 impl RecentChanges {
     /// Adds a change and returns the total number of changes.
     fn push(&mut self, configured: ConfigChange) -> u64 {
-        if self.newest.len() == RECENT_MAX {
+        if self.newest.len() == RECENT_CHANGES_MAX {
             self.newest.pop_front();
         }
         self.newest.push_back(configured);
@@ -231,9 +231,9 @@ impl RecentChanges {
 
 fn newest(
     state: &State,
-    installed: Option<&Arc<SnapshotDescriptor>>,
+    installed_snapshot: Option<&Arc<SnapshotDescriptor>>,
 ) -> Option<Arc<SnapshotDescriptor>> {
-    let known = state.snapshot().into_iter().chain(installed);
+    let known = state.snapshot().into_iter().chain(installed_snapshot);
     known.max_by_key(|snapshot| (snapshot.epoch, snapshot.index)).cloned()
 }
 
@@ -250,7 +250,7 @@ fn is_change(entry: &Entry) -> bool {
 
 /// Returns what configuration watchers must reread. Trims are excluded, because they recur for
 /// every stream with a retention limit and would keep all pushers busy.
-fn configured(change: &StateChange, state: &State) -> Option<ConfigChange> {
+fn config_change(change: &StateChange, state: &State) -> Option<ConfigChange> {
     match change {
         StateChange::StreamCreated { stream_id, name }
         | StateChange::StreamDeleted { stream_id, name } => {
@@ -449,10 +449,10 @@ mod tests {
             let expected = expected.into_iter().map(|(id, name)| (id, name.parse().unwrap()));
             assert_eq!(view.configured_since(count), Some(expected.collect()), "{count}");
         }
-        for change in 0..RECENT_MAX {
+        for change in 0..RECENT_CHANGES_MAX {
             apply(&mut log, &view, set_closed(ORDERS, change % 2 == 1));
         }
         assert_eq!(view.configured_since(4), None);
-        assert_eq!(view.configured_since(5).map(|changed| changed.len()), Some(RECENT_MAX));
+        assert_eq!(view.configured_since(5).map(|changed| changed.len()), Some(RECENT_CHANGES_MAX));
     }
 }

@@ -21,9 +21,9 @@ use crate::harness::{
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 
-const BROKEN: (Reason, Effect, bool) = (Reason::SessionBroken, Effect::NoEffect, true);
+const SESSION_BROKEN: (Reason, Effect, bool) = (Reason::SessionBroken, Effect::NoEffect, true);
 
-fn expecting(stream: &str, values: &[&str], next_offset: u64) -> pb::AppendRequest {
+fn conditional_append(stream: &str, values: &[&str], next_offset: u64) -> pb::AppendRequest {
     pb::AppendRequest { expected_next_offset: Some(next_offset), ..append(stream, values) }
 }
 
@@ -59,17 +59,17 @@ async fn responses_are_in_request_order() {
 async fn failed_expectation_writes_nothing() {
     let (_dir, mut writer) = with_stream_a().await;
     let mut session = writer.session().await;
-    assert_eq!(offsets(session.append(expecting("a", &["x", "y"], 0)).await), (0, 2));
-    assert_eq!(offsets(session.append(expecting("a", &["z"], 2)).await), (2, 3));
+    assert_eq!(offsets(session.append(conditional_append("a", &["x", "y"], 0)).await), (0, 2));
+    assert_eq!(offsets(session.append(conditional_append("a", &["z"], 2)).await), (2, 3));
     for wrong in [0, 2, 4] {
         let mut session = writer.session().await;
-        let refusal = session.append(expecting("a", &["no"], wrong)).await.unwrap_err();
+        let refusal = session.append(conditional_append("a", &["no"], wrong)).await.unwrap_err();
         assert_eq!(
             (refusal.reason(), refusal.effect(), refusal.detail),
             (Reason::WrongOffset, Effect::NoEffect, Some(Detail::NextOffset(3)))
         );
     }
-    let of_later_epoch = pb::AppendRequest { epoch: 1, ..expecting("a", &["no"], 3) };
+    let of_later_epoch = pb::AppendRequest { epoch: 1, ..conditional_append("a", &["no"], 3) };
     let response = writer.session().await.append(of_later_epoch).await;
     assert_eq!(refusal_kind(response), (Reason::Unavailable, Effect::NoEffect, true));
     assert_eq!(writer.info("a").await.next_offset, 3);
@@ -82,9 +82,9 @@ async fn appends_wait_for_an_earlier_expectation() {
     writer.put_stream("b").await;
     let mut session = writer.session().await;
     session.send(append("a", &["0"])).await;
-    session.send(expecting("a", &["1"], 1)).await;
+    session.send(conditional_append("a", &["1"], 1)).await;
     session.send(append("a", &["2"])).await;
-    session.send(expecting("a", &["no"], 7)).await;
+    session.send(conditional_append("a", &["no"], 7)).await;
     session.send(append("a", &["never"])).await;
     session.send(append("b", &["0"])).await;
     assert_eq!(offsets(session.response().await), (0, 1));
@@ -94,7 +94,7 @@ async fn appends_wait_for_an_earlier_expectation() {
         refusal_kind(session.response().await),
         (Reason::WrongOffset, Effect::NoEffect, false)
     );
-    assert_eq!(refusal_kind(session.response().await), BROKEN);
+    assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
     assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
@@ -143,7 +143,7 @@ async fn creating_the_stream_does_not_repair_a_session() {
     let response = session.append(append("missing", &["first"])).await;
     assert_eq!(refusal_kind(response), (Reason::NotFound, Effect::NoEffect, false));
     writer.put_stream("missing").await;
-    assert_eq!(refusal_kind(session.append(append("missing", &["second"])).await), BROKEN);
+    assert_eq!(refusal_kind(session.append(append("missing", &["second"])).await), SESSION_BROKEN);
     assert_eq!(offsets(session.append(append("there", &["x"])).await), (0, 1));
     assert_eq!(writer.info("missing").await.next_offset, 0);
     assert_eq!(offsets(writer.session().await.append(append("missing", &["x"])).await), (0, 1));
@@ -161,7 +161,7 @@ async fn reopened_stream_needs_a_new_session() {
     writer.set_closed("a", false).await;
     let response = before.append(append("a", &["y"])).await;
     assert_eq!(refusal_kind(response), (Reason::StaleRevision, Effect::NoEffect, true));
-    assert_eq!(refusal_kind(before.append(append("a", &["z"])).await), BROKEN);
+    assert_eq!(refusal_kind(before.append(append("a", &["z"])).await), SESSION_BROKEN);
     assert_eq!(offsets(writer.session().await.append(append("a", &["y"])).await), (1, 2));
     writer.stop().await;
 }
@@ -218,7 +218,7 @@ async fn invalid_appends_are_refused_on_admission() {
             "{request:?}"
         );
         let again = refusal_kind(session.append(request.clone()).await);
-        assert_eq!(again, BROKEN);
+        assert_eq!(again, SESSION_BROKEN);
         assert!(session.append(append("b", &["x"])).await.is_ok(), "the session stays open");
     }
     assert_eq!(writer.info("a").await.next_offset, 0);
@@ -258,7 +258,7 @@ fn append_bytes(stream: &str, len: usize) -> pb::AppendRequest {
 }
 
 /// A limit below the grace period after which Kubernetes kills a pod.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_responds_to_appends_in_flight() {
@@ -289,7 +289,7 @@ async fn shutdown_responds_to_appends_in_flight() {
     };
     let ((), written) =
         timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
-    assert!(started.elapsed() < STOP_MAX, "{:?}", started.elapsed());
+    assert!(started.elapsed() < SHUTDOWN_TIME_MAX, "{:?}", started.elapsed());
     let writer = machine.start(&[]).await;
     assert_eq!(writer.info("a").await.next_offset, written);
     writer.stop().await;
@@ -301,7 +301,7 @@ async fn held_back_append_does_not_block_other_streams() {
     writer.put_stream("b").await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
-    for request in [expecting("a", &["0"], 0), append("a", &["1"]), append("b", &["0"])] {
+    for request in [conditional_append("a", &["0"], 0), append("a", &["1"]), append("b", &["0"])] {
         session.send(request).await;
     }
     sleep(Duration::from_secs(1)).await;
@@ -326,7 +326,7 @@ async fn held_back_appends_count_against_memory() {
     writer.put_stream("a").await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
-    session.send(expecting("a", &["0"], 0)).await;
+    session.send(conditional_append("a", &["0"], 0)).await;
     // Only two of these appends fit in memory.
     let large = append("a", &[&"x".repeat(400_000)]);
     for _ in 0..3 {
@@ -353,7 +353,7 @@ async fn held_back_appends_share_flushes_across_streams() {
     let mut session = writer.session().await;
     let started = Instant::now();
     for name in &names {
-        session.send(expecting(name, &["0"], 0)).await;
+        session.send(conditional_append(name, &["0"], 0)).await;
         session.send(append(name, &["1"])).await;
     }
     for _ in &names {
@@ -371,7 +371,7 @@ async fn shutdown_refuses_held_back_appends_without_effect() {
     let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     let mut session = writer.session().await;
     machine.disk.set_stalled(true);
-    session.send(expecting("a", &["0"], 0)).await;
+    session.send(conditional_append("a", &["0"], 0)).await;
     session.send(append("a", &["1"])).await;
     session.send(append("a", &["2"])).await;
     // The first sleep lets the Writer read all requests, and the second lets it start to shut down.
@@ -383,7 +383,7 @@ async fn shutdown_refuses_held_back_appends_without_effect() {
         assert_eq!(offsets(session.response().await), (0, 1));
         let refused = session.response().await;
         assert_eq!(refusal_kind(refused), (Reason::NotLeader, Effect::NoEffect, true));
-        assert_eq!(refusal_kind(session.response().await), BROKEN);
+        assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
         assert_closed_without_effect(&mut session).await;
     };
     timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
@@ -392,7 +392,7 @@ async fn shutdown_refuses_held_back_appends_without_effect() {
 // After a refusal, a session writes nothing more to that stream, even if it was already sent.
 
 /// Returns a producer's append of `count` records.
-fn numbered(
+fn producer_append(
     stream: &str,
     (id, epoch): (u64, u32),
     sequence: u64,
@@ -404,7 +404,7 @@ fn numbered(
 
 /// Returns test cases: a reason, an append that is refused for it, and a valid append. The stream
 /// must have one record, and a producer in its second epoch that has written nothing.
-fn refusals(
+fn refusal_cases(
     stream: &str,
     stream_id: u64,
     producer_id: u64,
@@ -417,15 +417,15 @@ fn refusals(
     };
     let other_id = pb::AppendRequest { stream_id: Some(stream_id ^ 1), ..plain.clone() };
     let damaged = pb::AppendRequest { records_crc32c: Some(1), ..plain.clone() };
-    let of = |epoch, sequence| numbered(stream, (producer_id, epoch), sequence, 1);
+    let of = |epoch, sequence| producer_append(stream, (producer_id, epoch), sequence, 1);
     vec![
         (Reason::OutOfOrder, of(2, 5), of(2, 0)),
         (Reason::Fenced, of(1, 0), of(2, 0)),
         (Reason::UnknownProducer, of(3, 0), of(2, 0)),
         (Reason::OutOfOrder, of(2, 5), plain.clone()),
-        (Reason::WrongOffset, expecting(0, 7), plain.clone()),
-        (Reason::WrongOffset, expecting(0, 7), expecting(0, 1)),
-        (Reason::Unavailable, expecting(9, 1), plain.clone()),
+        (Reason::WrongOffset, conditional_append(0, 7), plain.clone()),
+        (Reason::WrongOffset, conditional_append(0, 7), conditional_append(0, 1)),
+        (Reason::Unavailable, conditional_append(9, 1), plain.clone()),
         (Reason::StreamRecreated, other_id, plain.clone()),
         (Reason::Invalid, damaged, plain),
     ]
@@ -441,7 +441,7 @@ async fn nothing_sent_after_a_refused_append_is_written() {
         writer.append(&stream, &["first"]).await;
         writer.init_producer(&stream, "p", None).await.unwrap();
         let producer = writer.init_producer(&stream, "p", None).await.unwrap();
-        let case = refusals(&stream, stream_id, producer.id).into_iter().nth(number);
+        let case = refusal_cases(&stream, stream_id, producer.id).into_iter().nth(number);
         let Some((reason, refused, later)) = case else { break };
         let what = format!("{refused:?}, then {later:?}");
 
@@ -453,7 +453,7 @@ async fn nothing_sent_after_a_refused_append_is_written() {
         for _ in 0..2 {
             let response = session.response().await;
             assert!(response.is_err(), "written: {what}");
-            assert_eq!(refusal_kind(response), BROKEN, "{what}");
+            assert_eq!(refusal_kind(response), SESSION_BROKEN, "{what}");
         }
         assert_eq!(writer.info(&stream).await.next_offset, 1, "{what}");
         let again = writer.session().await.append(later).await;
@@ -466,7 +466,7 @@ async fn nothing_sent_after_a_refused_append_is_written() {
 async fn retry_with_different_batching_leaves_no_gap() {
     let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
-    let of = |sequence, count| numbered("a", (producer.id, producer.epoch), sequence, count);
+    let of = |sequence, count| producer_append("a", (producer.id, producer.epoch), sequence, count);
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(of(0, 2)).await), (0, 2));
     assert_eq!(offsets(session.append(of(2, 2)).await), (2, 4));
@@ -480,8 +480,8 @@ async fn retry_with_different_batching_leaves_no_gap() {
         refusal_kind(session.response().await),
         (Reason::OutOfOrder, Effect::NoEffect, false)
     );
-    assert_eq!(refusal_kind(session.response().await), BROKEN);
-    assert_eq!(refusal_kind(session.response().await), BROKEN);
+    assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
+    assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
     assert_eq!(writer.info("a").await.next_offset, 4);
     writer.stop().await;
 }
@@ -494,7 +494,7 @@ async fn session_stays_broken_after_the_cause_is_gone() {
         writer.put_stream(stream).await;
     }
     let producer = writer.init_producer("numbered", "p", None).await.unwrap();
-    let numbered = numbered("numbered", (producer.id, producer.epoch), 0, 1);
+    let numbered = producer_append("numbered", (producer.id, producer.epoch), 0, 1);
     let requests = [append("plain", &["x"]), numbered, append("deleted", &["x"])];
     let mut session = writer.session().await;
     assert_eq!(offsets(session.append(requests[2].clone()).await), (0, 1));
@@ -511,7 +511,7 @@ async fn session_stays_broken_after_the_cause_is_gone() {
     writer.set_closed("numbered", false).await;
     writer.put_stream("deleted").await;
     for request in &requests {
-        assert_eq!(refusal_kind(session.append(request.clone()).await), BROKEN);
+        assert_eq!(refusal_kind(session.append(request.clone()).await), SESSION_BROKEN);
         assert_eq!(writer.info(&request.stream).await.next_offset, 0);
     }
     writer.stop().await;
@@ -525,7 +525,7 @@ const FLAGS: [&str; 4] = ["--segment-bytes", "16777216", "--chunk-bytes", "67108
 const STREAMS: [&str; 4] = ["a", "b", "c", "d"];
 
 /// The number of 1 MB appends that exceeds what the Writer reads ahead plus the HTTP/2 window.
-const FILLING: usize = 30;
+const APPENDS_TO_FILL_BUFFERS: usize = 30;
 
 /// An append in flight. Its value is unique within its stream.
 struct SentAppend {
@@ -572,12 +572,14 @@ async fn append_reported_as_unsent_is_never_written() {
     let response = session.append(first).await;
     let mut sent = vec![SentAppend { stream: "a", value: "first".to_owned(), response }];
     sent.extend(send(&session, "a", 0..1, "").await);
-    sent.extend(send(&session, "b", 0..FILLING, &large).await);
+    sent.extend(send(&session, "b", 0..APPENDS_TO_FILL_BUFFERS, &large).await);
     sent.extend(send(&session, "c", 0..3, "").await);
     // These appends still have time for a new call when the earlier ones time out.
     sleep(Duration::from_secs(1)).await;
     sent.extend(send(&session, "d", 0..3, "").await);
-    sent.extend(send(&session, "b", FILLING..FILLING + 4, &large).await);
+    sent.extend(
+        send(&session, "b", APPENDS_TO_FILL_BUFFERS..APPENDS_TO_FILL_BUFFERS + 4, &large).await,
+    );
     sleep(timeout - Duration::from_millis(500)).await;
     machine.disk.set_stalled(false);
 
@@ -618,7 +620,7 @@ async fn append_reported_as_unsent_is_never_written() {
 // Refusal messages explain what to do.
 
 /// Encodes `count` records, each with a value of `len` bytes.
-fn encoded(count: usize, len: usize) -> Bytes {
+fn encode_records(count: usize, len: usize) -> Bytes {
     let value = [&[0x0a][..], &varint(len), &vec![b'x'; len]].concat();
     [&[0x2a][..], &varint(value.len()), &value].concat().repeat(count).into()
 }
@@ -651,16 +653,20 @@ async fn append_refusals_include_advice() {
             "the stream ends at 1, not at the expected offset; read the new records",
         ),
         (
-            with_records(encoded(1, 1 << 20)),
+            with_records(encode_records(1, 1 << 20)),
             Reason::Invalid,
             "record 0 is 1048580 bytes, but the limit is 1048576 bytes; split it, or store",
         ),
         (
-            with_records(encoded(3, 1_000_000)),
+            with_records(encode_records(3, 1_000_000)),
             Reason::Invalid,
             "3000024 bytes, but the limit is 2097152 bytes; split it",
         ),
-        (with_records(encoded(4097, 1)), Reason::Invalid, "more than 4096 records; split it"),
+        (
+            with_records(encode_records(4097, 1)),
+            Reason::Invalid,
+            "more than 4096 records; split it",
+        ),
         (
             with_records(Bytes::from_static(b"tea")),
             Reason::Invalid,

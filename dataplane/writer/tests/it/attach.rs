@@ -113,15 +113,16 @@ async fn watch_calls_share_a_memory_limit() {
 }
 
 struct Pusher {
-    to: mpsc::Sender<pb::AttachRequest>,
-    from: Streaming<pb::AttachResponse>,
+    to_writer: mpsc::Sender<pb::AttachRequest>,
+    from_writer: Streaming<pb::AttachResponse>,
 }
 
 impl Pusher {
     async fn new(writer: &mut Writer) -> Self {
-        let (to, requests) = mpsc::channel(8);
-        let from = writer.calls.attach(ReceiverStream::new(requests)).await.unwrap().into_inner();
-        Self { to, from }
+        let (to_writer, requests) = mpsc::channel(8);
+        let from_writer =
+            writer.calls.attach(ReceiverStream::new(requests)).await.unwrap().into_inner();
+        Self { to_writer, from_writer }
     }
 
     async fn hello(writer: &mut Writer) -> Self {
@@ -131,15 +132,16 @@ impl Pusher {
     }
 
     async fn send(&self, message: ToWriter) {
-        self.to.send(pb::AttachRequest { message: Some(message) }).await.unwrap();
+        self.to_writer.send(pb::AttachRequest { message: Some(message) }).await.unwrap();
     }
 
     async fn receive(&mut self) -> Option<FromWriter> {
-        let response = timeout(DEADLINE, self.from.message()).await.expect("a response arrives");
+        let response =
+            timeout(DEADLINE, self.from_writer.message()).await.expect("a response arrives");
         response.unwrap().map(|response| response.message.unwrap())
     }
 
-    async fn refused(&mut self) -> (Reason, Effect, bool) {
+    async fn expect_refusal(&mut self) -> (Reason, Effect, bool) {
         let Some(FromWriter::Refused(refusal)) = self.receive().await else {
             panic!("not refused")
         };
@@ -163,7 +165,7 @@ fn report_on(stream: &str) -> ToWriter {
 }
 
 /// Waits until a pusher has reported `stream`, and returns all reported streams.
-async fn reported(writer: &mut Writer, stream: &str) -> Vec<String> {
+async fn wait_for_report(writer: &mut Writer, stream: &str) -> Vec<String> {
     let request = pb::WatchStatsRequest { interval_ms: 100 };
     let mut responses = writer.admin.watch_stats(request).await.unwrap().into_inner();
     let reported = async {
@@ -179,7 +181,7 @@ async fn reported(writer: &mut Writer, stream: &str) -> Vec<String> {
     timeout(DEADLINE, reported).await.expect("the report arrives")
 }
 
-fn assigned(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
+fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
     let streams = streams.iter().map(|(stream, stream_id)| pb::AssignedStream {
         stream: (*stream).to_owned(),
         stream_id: *stream_id,
@@ -206,17 +208,17 @@ async fn assignment_follows_streams_and_subscription() {
     };
     writer.put_subscription(put(1, &["b", "a"], false)).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
-    let expected = assigned(&[("a", Some(a)), ("b", None)], false);
+    let expected = assignment(&[("a", Some(a)), ("b", None)], false);
     assert_eq!(pusher.receive().await, Some(expected));
     pusher.send(report()).await;
     let b = writer.put_stream("b").await.stream_id;
-    let expected = assigned(&[("a", Some(a)), ("b", Some(b))], false);
+    let expected = assignment(&[("a", Some(a)), ("b", Some(b))], false);
     assert_eq!(pusher.receive().await, Some(expected));
     writer.put_stream("not in it").await;
     writer.put_subscription(put(2, &["b"], true)).await.unwrap();
-    assert_eq!(pusher.receive().await, Some(assigned(&[("b", Some(b))], true)));
+    assert_eq!(pusher.receive().await, Some(assignment(&[("b", Some(b))], true)));
     writer.delete_stream("b").await;
-    assert_eq!(pusher.receive().await, Some(assigned(&[("b", None)], true)));
+    assert_eq!(pusher.receive().await, Some(assignment(&[("b", None)], true)));
     let object = subscription("s", 2, &["b"]).object;
     let gone = |object| pb::DeleteSubscriptionRequest {
         cluster_id: CLUSTER.to_vec().into(),
@@ -229,7 +231,7 @@ async fn assignment_follows_streams_and_subscription() {
         assert_eq!(pb::Refusal::from_status(&refused).reason(), Reason::Invalid);
     }
     writer.admin.delete_subscription(gone(object)).await.unwrap();
-    assert_eq!(pusher.refused().await, (Reason::NotFound, Effect::NoEffect, true));
+    assert_eq!(pusher.expect_refusal().await, (Reason::NotFound, Effect::NoEffect, true));
     writer.stop().await;
 }
 
@@ -241,13 +243,13 @@ async fn report_is_dropped_when_stream_leaves_subscription() {
     let mut pusher = Pusher::hello(&mut writer).await;
     pusher.receive().await;
     pusher.send(report_on("a")).await;
-    assert_eq!(reported(&mut writer, "a").await, ["a"]);
+    assert_eq!(wait_for_report(&mut writer, "a").await, ["a"]);
     writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
     // This report races with the new assignment.
     pusher.send(report_on("a")).await;
     pusher.receive().await;
     pusher.send(report_on("b")).await;
-    assert_eq!(reported(&mut writer, "b").await, ["b"]);
+    assert_eq!(wait_for_report(&mut writer, "b").await, ["b"]);
     writer.stop().await;
 }
 
@@ -255,16 +257,16 @@ async fn report_is_dropped_when_stream_leaves_subscription() {
 async fn hello_must_be_first_and_sent_once() {
     let (_dir, mut writer) = new_cluster().await;
     let mut pusher = Pusher::hello(&mut writer).await;
-    let unknown = pusher.refused().await;
+    let unknown = pusher.expect_refusal().await;
     assert_eq!(unknown, (Reason::NotFound, Effect::NoEffect, true), "it may be declared later");
     let mut pusher = Pusher::new(&mut writer).await;
     pusher.send(report()).await;
-    assert_eq!(pusher.refused().await, (Reason::Invalid, Effect::NoEffect, false));
+    assert_eq!(pusher.expect_refusal().await, (Reason::Invalid, Effect::NoEffect, false));
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))));
     pusher.send(hello()).await;
-    assert_eq!(pusher.refused().await, (Reason::Invalid, Effect::NoEffect, false));
+    assert_eq!(pusher.expect_refusal().await, (Reason::Invalid, Effect::NoEffect, false));
     writer.stop().await;
 }
 
@@ -287,7 +289,7 @@ async fn trust_bundle_hash_must_be_valid_or_empty() {
         if is_good {
             assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))), "{hash}");
         } else {
-            let refused = pusher.refused().await;
+            let refused = pusher.expect_refusal().await;
             assert_eq!(refused, (Reason::Invalid, Effect::NoEffect, false), "{hash}");
         }
     }
@@ -301,7 +303,7 @@ async fn pusher_is_notified_of_shutdown() {
     writer.put_subscription(subscription("s", 1, &["a"])).await.unwrap();
     let mut pusher = Pusher::hello(&mut writer).await;
     assert!(matches!(pusher.receive().await, Some(FromWriter::Assignment(_))));
-    let ((), refused) = tokio::join!(writer.stop(), pusher.refused());
+    let ((), refused) = tokio::join!(writer.stop(), pusher.expect_refusal());
     assert_eq!(refused, (Reason::Unavailable, Effect::NoEffect, true));
 }
 
@@ -345,12 +347,12 @@ async fn stats_include_pusher_reports_and_stream_offsets() {
 // The following tests cover the leases of Exclusive subscriptions.
 
 /// How long a lease lasts.
-const LEASE: Duration = Duration::from_secs(3);
+const LEASE_DURATION: Duration = Duration::from_secs(3);
 
 /// The longest takeover time: the rest of a lease plus the time until the next message.
 const TAKEOVER_MAX: Duration = Duration::from_secs(5);
 
-fn exclusive(generation: u64, streams: &[&str]) -> pb::PutSubscription {
+fn exclusive_subscription(generation: u64, streams: &[&str]) -> pb::PutSubscription {
     let mode = pb::DeliveryMode::Exclusive.into();
     pb::PutSubscription { mode, ..subscription("s", generation, streams) }
 }
@@ -419,11 +421,14 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
     let bootstrapped = Instant::now();
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
-    writer.put_subscription(exclusive(1, &["a"])).await.unwrap();
+    writer.put_subscription(exclusive_subscription(1, &["a"])).await.unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     let mut second = attach(&mut writer, "pod-2").await;
     while_reporting(&mut second, first.wait_for_leases("a")).await;
-    assert!(bootstrapped.elapsed() >= LEASE, "leases of a previous leader may still be valid");
+    assert!(
+        bootstrapped.elapsed() >= LEASE_DURATION,
+        "leases of a previous leader may still be valid"
+    );
     for _ in 0..2 {
         let received = while_reporting(&mut first, second.renew()).await;
         assert_eq!(received, [], "the second pusher stands by while the first reports");
@@ -431,16 +436,16 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
 
     // A clean disconnect releases the lease immediately.
     let stopped = Instant::now();
-    drop(first.to);
+    drop(first.to_writer);
     second.wait_for_leases("a").await;
-    assert!(stopped.elapsed() < LEASE / 2, "{:?}", stopped.elapsed());
+    assert!(stopped.elapsed() < LEASE_DURATION / 2, "{:?}", stopped.elapsed());
 
     // The second pusher goes silent but stays connected.
     let mut third = attach(&mut writer, "pod-3").await;
     let silent = Instant::now();
     third.wait_for_leases("a").await;
     // The second pusher last reported after the first one had stopped.
-    assert!(stopped.elapsed() >= LEASE, "{:?}", stopped.elapsed());
+    assert!(stopped.elapsed() >= LEASE_DURATION, "{:?}", stopped.elapsed());
     assert!(silent.elapsed() < TAKEOVER_MAX, "{:?}", silent.elapsed());
     // The second pusher resumes reporting, and stands by.
     while_reporting(&mut third, second.wait_for_leases("")).await;
@@ -458,14 +463,14 @@ async fn leases_are_balanced_and_follow_the_subscription() {
     for name in ["a", "b", "c"] {
         writer.put_stream(name).await;
     }
-    writer.put_subscription(exclusive(1, &["a", "b", "c"])).await.unwrap();
+    writer.put_subscription(exclusive_subscription(1, &["a", "b", "c"])).await.unwrap();
     let mut first = attach(&mut writer, "pod-1").await;
     first.renew().await;
     let mut second = attach(&mut writer, "pod-2").await;
     second.renew().await;
     while_reporting(&mut second, first.wait_for_leases("ac")).await;
     while_reporting(&mut first, second.wait_for_leases("b")).await;
-    writer.put_subscription(exclusive(2, &["b", "c", "d"])).await.unwrap();
+    writer.put_subscription(exclusive_subscription(2, &["b", "c", "d"])).await.unwrap();
     while_reporting(&mut second, first.wait_for_leases("cd")).await;
     while_reporting(&mut first, second.wait_for_leases("b")).await;
     writer.put_subscription(subscription("s", 3, &["b"])).await.unwrap();

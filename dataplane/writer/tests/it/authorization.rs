@@ -18,13 +18,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::harness::{
-    CLUSTER, DEADLINE, OPERATOR, Session, Tenant, Tenants, TestDir, Writer, append, declaration,
-    object_ref, offsets, read, refusal, refusal_kind, subscription, values,
+    CLUSTER, DEADLINE, OPERATOR, Session, Tenant, TenantConnector, TestDir, Writer, append,
+    declaration, object_ref, offsets, read, refusal, refusal_kind, subscription, values,
 };
 use crate::machine::Machine;
 
-pub(crate) const A: &str = "spiffe://td/ns/a/sa/app";
-const B: &str = "spiffe://td/ns/b/sa/app";
+pub(crate) const TENANT_A: &str = "spiffe://td/ns/a/sa/app";
+const TENANT_B: &str = "spiffe://td/ns/b/sa/app";
 
 pub(crate) fn rights(appenders: &[&str], readers: &[&str], managers: &[&str]) -> pb::StreamRights {
     let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
@@ -41,17 +41,17 @@ fn subscription_of(name: &str, streams: &[&str], accounts: &[&str]) -> pb::PutSu
     pb::PutSubscription { service_accounts, ..subscription(name, 1, streams) }
 }
 
-async fn multi_tenant() -> (TestDir, Writer, Tenants) {
+async fn multi_tenant() -> (TestDir, Writer, TenantConnector) {
     let dir = TestDir::new();
     let (writer, tenants) = dir.bootstrap_with_tenants().await;
     (dir, writer, tenants)
 }
 
 /// Starts a replica with a stream and a subscription named `a` that A may use.
-async fn with_a() -> (TestDir, Writer, Tenants) {
+async fn start_with_stream_a() -> (TestDir, Writer, TenantConnector) {
     let (dir, mut writer, tenants) = multi_tenant().await;
-    writer.put_rights("a", rights(&[A], &[], &[])).await;
-    writer.put_subscription(subscription_of("a", &["a"], &[A])).await.unwrap();
+    writer.put_rights("a", rights(&[TENANT_A], &[], &[])).await;
+    writer.put_subscription(subscription_of("a", &["a"], &[TENANT_A])).await.unwrap();
     (dir, writer, tenants)
 }
 
@@ -60,9 +60,9 @@ async fn with_a() -> (TestDir, Writer, Tenants) {
 /// B, and for A once it is authorized.
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthorized_stream_looks_nonexistent() {
-    let (_dir, mut writer, tenants) = with_a().await;
-    let (a, b) = (tenants.tenant(A), tenants.tenant(B));
-    let of_b = || rights(&[B], &[B], &[B]);
+    let (_dir, mut writer, tenants) = start_with_stream_a().await;
+    let (a, b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    let of_b = || rights(&[TENANT_B], &[TENANT_B], &[TENANT_B]);
     let old_id = writer.put_rights("b", of_b()).await.stream_id;
     writer.delete_stream("b").await;
     let names = [
@@ -80,35 +80,43 @@ async fn unauthorized_stream_looks_nonexistent() {
     let new_id = writer.put_rights("b", of_b()).await.stream_id;
     writer.put_rights("bb", of_b()).await;
     for name in ["b", "bb"] {
-        writer.put_subscription(subscription_of(name, &[name], &[B])).await.unwrap();
+        writer.put_subscription(subscription_of(name, &[name], &[TENANT_B])).await.unwrap();
         writer.append(name, &["secret"]).await;
     }
     writer.seal("b").await;
     for (name, stream_id, before) in &before {
         let after = responses(&a, name, *stream_id).await;
-        assert_eq!(differing(before, &after), [""; 0], "{name:?} {stream_id:?}");
+        assert_eq!(differing_calls(before, &after), [""; 0], "{name:?} {stream_id:?}");
     }
     let with_right_id = responses(&a, "b", Some(new_id)).await;
-    assert_eq!(differing(&before[0].2, &with_right_id), [""; 0], "knowing the id reveals nothing");
+    assert_eq!(
+        differing_calls(&before[0].2, &with_right_id),
+        [""; 0],
+        "knowing the id reveals nothing"
+    );
     let operator = responses(&tenants.tenant(OPERATOR), "b", None).await;
     let with_old_id = responses(&tenants.tenant(OPERATOR), "b", Some(old_id)).await;
-    assert_eq!(differing(&operator, &with_old_id), [""; 0], "the operator has no implicit access");
+    assert_eq!(
+        differing_calls(&operator, &with_old_id),
+        [""; 0],
+        "the operator has no implicit access"
+    );
 
     // As a control, change only the caller, and then only the permission.
     let of_owner = responses(&b, "b", None).await;
-    let (differ, all) = (differing(&of_owner_before, &of_owner).len(), of_owner.len());
+    let (differ, all) = (differing_calls(&of_owner_before, &of_owner).len(), of_owner.len());
     crate::print_stats(&format!(
         "{} calls per name, {} names; {differ} of {all} responses differ for B",
         all,
         names.len()
     ));
-    assert_eq!(differ, all, "{:?}", differing(&of_owner_before, &of_owner));
-    writer.put_rights("b", rights(&[B], &[B, A], &[B])).await;
+    assert_eq!(differ, all, "{:?}", differing_calls(&of_owner_before, &of_owner));
+    writer.put_rights("b", rights(&[TENANT_B], &[TENANT_B, TENANT_A], &[TENANT_B])).await;
     let allowed = responses(&a, "b", None).await;
     assert!(
-        differing(&before[0].2, &allowed).len() + 2 >= all,
+        differing_calls(&before[0].2, &allowed).len() + 2 >= all,
         "{:?}",
-        differing(&before[0].2, &allowed)
+        differing_calls(&before[0].2, &allowed)
     );
     writer.stop().await;
 }
@@ -123,10 +131,11 @@ async fn read_reason(tenant: &mut Tenant, request: pb::ReadRequest) -> Reason {
 /// reused by B. If A reuses it, A gets the new id.
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_name_is_hidden_from_previous_owner() {
-    for (new, expected) in [(B, Reason::NotFound), (A, Reason::StreamRecreated)] {
+    for (new, expected) in [(TENANT_B, Reason::NotFound), (TENANT_A, Reason::StreamRecreated)] {
         let (_dir, mut writer, tenants) = multi_tenant().await;
-        let mut a = tenants.tenant(A);
-        let id = writer.put_rights("x", rights(&[A], &[A], &[A])).await.stream_id;
+        let mut a = tenants.tenant(TENANT_A);
+        let id =
+            writer.put_rights("x", rights(&[TENANT_A], &[TENANT_A], &[TENANT_A])).await.stream_id;
         let mut session = Session::open(&mut a.calls).await;
         session.append(append("x", &["1"])).await.unwrap();
         let follow = pb::ReadRequest { follow: true, ..read("x", 0) };
@@ -195,15 +204,15 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
 /// and it needs no stream permissions for that.
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_service_is_restricted_to_the_operator() {
-    let (_dir, writer, tenants) = with_a().await;
-    for stranger in [A, B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
+    let (_dir, writer, tenants) = start_with_stream_a().await;
+    for stranger in [TENANT_A, TENANT_B, "spiffe://td/ns/a/writer/w", "spiffe://td/ns/a/operator"] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
         assert_eq!(codes, [Code::PermissionDenied; 14], "{stranger}");
     }
-    let mut a = tenants.tenant(A);
+    let mut a = tenants.tenant(TENANT_A);
     let refused = refusal(a.admin.get_info(pb::GetInfoRequest {}).await.unwrap_err());
     assert_eq!((refused.reason(), refused.effect()), (Reason::Denied, Effect::NoEffect));
-    assert!(refused.message.contains(A), "{}", refused.message);
+    assert!(refused.message.contains(TENANT_A), "{}", refused.message);
 
     let operators = admin_codes(&tenants.tenant(OPERATOR)).await;
     assert!(!operators.contains(&Code::PermissionDenied), "{operators:?}");
@@ -213,7 +222,10 @@ async fn admin_service_is_restricted_to_the_operator() {
     writer.stop().await;
 }
 
-async fn init(tenant: &mut Tenant, stream: &str) -> Result<pb::InitProducerResponse, Refusal> {
+async fn init_producer(
+    tenant: &mut Tenant,
+    stream: &str,
+) -> Result<pb::InitProducerResponse, Refusal> {
     let request =
         pb::InitProducerRequest { stream: stream.into(), name: "p".into(), resume_sequence: None };
     tenant.calls.init_producer(request).await.map(Response::into_inner).map_err(refusal)
@@ -225,27 +237,27 @@ async fn init(tenant: &mut Tenant, stream: &str) -> Result<pb::InitProducerRespo
 async fn reader_may_not_append_or_manage() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
     writer.put_rights("a", rights(&[], &[], &[])).await;
-    writer.put_subscription(subscription_of("s", &["a"], &[A])).await.unwrap();
-    let mut a = tenants.tenant(A);
+    writer.put_subscription(subscription_of("s", &["a"], &[TENANT_A])).await.unwrap();
+    let mut a = tenants.tenant(TENANT_A);
     let append_once =
         async |a: &mut Tenant| Session::open(&mut a.calls).await.append(append("a", &["x"])).await;
     let trim = pb::TrimRequest { stream: "a".into(), stream_id: None, first_offset: 1 };
     let seal = pb::SealRequest { stream: "a".into(), stream_id: None };
     let refused = [
         append_once(&mut a).await.unwrap_err(),
-        init(&mut a, "a").await.unwrap_err(),
+        init_producer(&mut a, "a").await.unwrap_err(),
         refusal(a.calls.trim(trim.clone()).await.unwrap_err()),
         refusal(a.calls.seal(seal.clone()).await.unwrap_err()),
     ];
     for (refused, right) in refused.iter().zip(["append", "append", "manage", "manage"]) {
-        let text = format!("{A} lacks the {right} permission on stream \"a\"");
+        let text = format!("{TENANT_A} lacks the {right} permission on stream \"a\"");
         assert_eq!(*refused, Refusal::new(Reason::Denied, text));
     }
     assert_eq!(read_reason(&mut a, read("a", 0)).await, Reason::Unspecified);
 
-    writer.put_rights("a", rights(&[A], &[], &[A])).await;
+    writer.put_rights("a", rights(&[TENANT_A], &[], &[TENANT_A])).await;
     assert_eq!(offsets(append_once(&mut a).await), (0, 1));
-    assert!(init(&mut a, "a").await.is_ok());
+    assert!(init_producer(&mut a, "a").await.is_ok());
     assert_eq!(a.calls.trim(trim).await.unwrap().into_inner().first_offset, 1);
     assert_eq!(a.calls.seal(seal).await.unwrap().into_inner().sealed_offset, 1);
     writer.delete_subscription("s").await;
@@ -258,10 +270,10 @@ async fn reader_may_not_append_or_manage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn producers_are_scoped_by_identity() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    writer.put_rights("a", rights(&[A, B], &[], &[])).await;
-    let (mut a, mut b) = (tenants.tenant(A), tenants.tenant(B));
-    let of_a = init(&mut a, "a").await.unwrap();
-    let of_b = init(&mut b, "a").await.unwrap();
+    writer.put_rights("a", rights(&[TENANT_A, TENANT_B], &[], &[])).await;
+    let (mut a, mut b) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    let of_a = init_producer(&mut a, "a").await.unwrap();
+    let of_b = init_producer(&mut b, "a").await.unwrap();
     let local = writer.init_producer("a", "p", None).await.unwrap();
     assert!(of_a.id != of_b.id && of_a.id != local.id && of_b.id != local.id);
     assert_eq!((of_a.known, of_b.known, local.known), (false, false, false));
@@ -275,12 +287,12 @@ async fn producers_are_scoped_by_identity() {
     assert_eq!((borrowed.reason(), &borrowed), (Reason::UnknownProducer, &unknown));
     let own = Session::open(&mut a.calls).await.append(request(&of_a)).await;
     assert_eq!(offsets(own), (0, 1), "the producer was not fenced");
-    let again = init(&mut a, "a").await.unwrap();
+    let again = init_producer(&mut a, "a").await.unwrap();
     assert_eq!((again.id, again.known, again.next_sequence), (of_a.id, true, 1));
     writer.stop().await;
 }
 
-async fn names(tenant: &mut Tenant, after: &str, prefix: &str, limit: u32) -> (String, bool) {
+async fn list_names(tenant: &mut Tenant, after: &str, prefix: &str, limit: u32) -> (String, bool) {
     let request = pb::ListStreamsRequest { after: after.into(), prefix: prefix.into(), limit };
     let list = tenant.calls.list_streams(request).await.unwrap().into_inner();
     let names: Vec<_> = list.streams.into_iter().map(|info| info.name).collect();
@@ -295,20 +307,23 @@ async fn listing_shows_only_the_callers_streams() {
     let streams = (0..2_100).map(|number| {
         let name = format!("{number:04}");
         let is_as = [0, 999, 1_000, 2_099].contains(&number);
-        let list: &[&str] = if is_as { &[A] } else { &[B] };
+        let list: &[&str] = if is_as { &[TENANT_A] } else { &[TENANT_B] };
         let rights = Some(rights(list, &[], &[]));
         pb::PutStream { object: object(&name), name, rights, ..Default::default() }
     });
     let (cluster_id, streams) = (CLUSTER.to_vec().into(), streams.collect());
     writer.admin.put_streams(pb::PutStreamsRequest { cluster_id, streams }).await.unwrap();
-    let mut a = tenants.tenant(A);
-    assert_eq!(names(&mut a, "", "", 0).await, ("0000 0999 1000 2099".into(), false));
-    assert_eq!(names(&mut a, "", "", 4).await, ("0000 0999 1000 2099".into(), false));
-    assert_eq!(names(&mut a, "", "", 3).await, ("0000 0999 1000".into(), true));
-    assert_eq!(names(&mut a, "1000", "", 3).await, ("2099".into(), false));
-    assert_eq!(names(&mut a, "0500", "0", 9).await, ("0999".into(), false));
-    assert_eq!(names(&mut tenants.tenant(OPERATOR), "", "", 0).await, (String::new(), false));
-    assert_eq!(names(&mut tenants.tenant(B), "", "", 2).await, ("0001 0002".into(), true));
+    let mut a = tenants.tenant(TENANT_A);
+    assert_eq!(list_names(&mut a, "", "", 0).await, ("0000 0999 1000 2099".into(), false));
+    assert_eq!(list_names(&mut a, "", "", 4).await, ("0000 0999 1000 2099".into(), false));
+    assert_eq!(list_names(&mut a, "", "", 3).await, ("0000 0999 1000".into(), true));
+    assert_eq!(list_names(&mut a, "1000", "", 3).await, ("2099".into(), false));
+    assert_eq!(list_names(&mut a, "0500", "0", 9).await, ("0999".into(), false));
+    assert_eq!(list_names(&mut tenants.tenant(OPERATOR), "", "", 0).await, (String::new(), false));
+    assert_eq!(
+        list_names(&mut tenants.tenant(TENANT_B), "", "", 2).await,
+        ("0001 0002".into(), true)
+    );
     writer.stop().await;
 }
 
@@ -318,7 +333,7 @@ async fn invalid_grantees_are_refused() {
     let odd = "spiffe://td/ns/*/sa/app";
     for list in 0..3 {
         let lists: Vec<Vec<&str>> =
-            (0..3).map(|n| if n == list { vec![A, odd] } else { vec![A] }).collect();
+            (0..3).map(|n| if n == list { vec![TENANT_A, odd] } else { vec![TENANT_A] }).collect();
         let rights = Some(rights(&lists[0], &lists[1], &lists[2]));
         let put = pb::PutStream { rights, ..declaration("a") };
         let refused = writer.try_put(vec![put]).await.remove(0).unwrap_err();
@@ -331,18 +346,21 @@ async fn invalid_grantees_are_refused() {
         );
     }
     let refused =
-        writer.put_subscription(subscription_of("s", &["a"], &[A, odd])).await.unwrap_err();
+        writer.put_subscription(subscription_of("s", &["a"], &[TENANT_A, odd])).await.unwrap_err();
     assert_eq!(refused.reason(), Reason::Invalid);
-    assert_eq!(writer.put_subscription(subscription_of("s", &["a"], &[A, B])).await, Ok(()));
-    writer.put_rights("a", rights(&[A, B], &[A], &[B])).await;
+    assert_eq!(
+        writer.put_subscription(subscription_of("s", &["a"], &[TENANT_A, TENANT_B])).await,
+        Ok(())
+    );
+    writer.put_rights("a", rights(&[TENANT_A, TENANT_B], &[TENANT_A], &[TENANT_B])).await;
     writer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_closes_after_refusals_for_256_streams() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    writer.put_rights("a", rights(&[A], &[], &[])).await;
-    let mut a = tenants.tenant(A);
+    writer.put_rights("a", rights(&[TENANT_A], &[], &[])).await;
+    let mut a = tenants.tenant(TENANT_A);
     for refused in [255, 256] {
         let mut session = Session::open(&mut a.calls).await;
         for number in 0..refused {
@@ -364,7 +382,7 @@ async fn session_closes_after_refusals_for_256_streams() {
 /// Pairs of a call description and its response: the first message, or the status with its refusal.
 type CallResponses = Vec<(String, Vec<u8>)>;
 
-fn status(status: &Status) -> Vec<u8> {
+fn status_bytes(status: &Status) -> Vec<u8> {
     let carried = status.metadata().get_bin(TRAILER).map(|value| value.to_bytes().unwrap());
     let mut names: Vec<_> = status.metadata().keys().map(|key| format!("{key:?}")).collect();
     names.sort();
@@ -372,26 +390,30 @@ fn status(status: &Status) -> Vec<u8> {
     format!("{:?} {:?} {details:?} {carried:?} {names:?}", status.code(), status.message()).into()
 }
 
-fn unary(response: Result<Response<impl Message>, Status>) -> Vec<u8> {
-    response
-        .map_or_else(|refused| status(&refused), |response| response.into_inner().encode_to_vec())
+fn unary_bytes(response: Result<Response<impl Message>, Status>) -> Vec<u8> {
+    response.map_or_else(
+        |refused| status_bytes(&refused),
+        |response| response.into_inner().encode_to_vec(),
+    )
 }
 
-async fn first(response: Result<Response<Streaming<impl Message>>, Status>) -> Vec<u8> {
+async fn first_message_bytes(
+    response: Result<Response<Streaming<impl Message>>, Status>,
+) -> Vec<u8> {
     let mut responses = match response {
         Ok(responses) => responses.into_inner(),
-        Err(refused) => return status(&refused),
+        Err(refused) => return status_bytes(&refused),
     };
     match timeout(DEADLINE, responses.message()).await.expect("a response arrives") {
         Ok(Some(response)) => response.encode_to_vec(),
         Ok(None) => b"the end".to_vec(),
-        Err(refused) => status(&refused),
+        Err(refused) => status_bytes(&refused),
     }
 }
 
 /// Returns a request stream that sends one request, and then stays open until the sender is
 /// dropped.
-fn one<T: Send + 'static>(
+fn single_request_stream<T: Send + 'static>(
     request: T,
 ) -> (impl futures::Stream<Item = T> + Send + 'static, oneshot::Sender<()>) {
     use futures::StreamExt;
@@ -427,31 +449,31 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
             ..Default::default()
         };
         let what = format!("Read {start:?} {epoch:?}");
-        all.push((what, first(calls.read(request).await).await));
+        all.push((what, first_message_bytes(calls.read(request).await).await));
     }
     let watch = pb::WatchRequest { streams: vec![stream()] };
-    all.push(("Watch".into(), first(calls.watch(watch).await).await));
+    all.push(("Watch".into(), first_message_bytes(calls.watch(watch).await).await));
     let get = pb::GetStreamRequest { stream: stream(), min_next_offset: None };
-    all.push(("GetStream".into(), unary(calls.get_stream(get).await)));
+    all.push(("GetStream".into(), unary_bytes(calls.get_stream(get).await)));
     let get = pb::GetStreamRequest { stream: stream(), min_next_offset: Some(0) };
-    all.push(("GetStream, at least".into(), unary(calls.get_stream(get).await)));
+    all.push(("GetStream, at least".into(), unary_bytes(calls.get_stream(get).await)));
     for (after, prefix, limit) in [("", "", 0), ("", name, 0), ("", name, 1), (name, "", 0)] {
         let list = pb::ListStreamsRequest { after: after.into(), prefix: prefix.into(), limit };
         let what = format!("ListStreams {after:?} {prefix:?} {limit}");
-        all.push((what, unary(calls.list_streams(list).await)));
+        all.push((what, unary_bytes(calls.list_streams(list).await)));
     }
     for (producer, resume_sequence) in [("p", None), ("p", Some(1)), ("", None)] {
         let name = producer.to_owned();
         let init = pb::InitProducerRequest { stream: stream(), name, resume_sequence };
         let what = format!("InitProducer {producer:?} {resume_sequence:?}");
-        all.push((what, unary(calls.init_producer(init).await)));
+        all.push((what, unary_bytes(calls.init_producer(init).await)));
     }
     for first_offset in [0, 9] {
         let trim = pb::TrimRequest { stream: stream(), stream_id, first_offset };
-        all.push((format!("Trim {first_offset}"), unary(calls.trim(trim).await)));
+        all.push((format!("Trim {first_offset}"), unary_bytes(calls.trim(trim).await)));
     }
     let seal = pb::SealRequest { stream: stream(), stream_id };
-    all.push(("Seal".into(), unary(calls.seal(seal).await)));
+    all.push(("Seal".into(), unary_bytes(calls.seal(seal).await)));
     let plain = pb::AppendRequest { stream_id, ..append(name, &["x"]) };
     let expecting = pb::AppendRequest { expected_next_offset: Some(9), ..plain.clone() };
     let malformed = pb::AppendRequest { records: b"\x01".as_slice().into(), ..plain.clone() };
@@ -459,18 +481,18 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
     let producing = pb::AppendRequest { producer, ..plain.clone() };
     for request in [expecting, malformed, producing, plain] {
         let what = format!("Append {:?} {:?}", request.expected_next_offset, request.producer);
-        let (requests, _open) = one(request);
-        all.push((what, first(calls.append(requests).await).await));
+        let (requests, _open) = single_request_stream(request);
+        all.push((what, first_message_bytes(calls.append(requests).await).await));
     }
     let hello = pb::AttachHello { subscription: stream(), ..Default::default() };
     let hello = pb::AttachRequest { message: Some(ToWriter::Hello(hello)) };
-    let (requests, _open) = one(hello);
-    all.push(("Attach".into(), first(calls.attach(requests).await).await));
+    let (requests, _open) = single_request_stream(hello);
+    all.push(("Attach".into(), first_message_bytes(calls.attach(requests).await).await));
     all
 }
 
 /// Returns the calls whose responses differ.
-fn differing(left: &CallResponses, right: &CallResponses) -> Vec<String> {
+fn differing_calls(left: &CallResponses, right: &CallResponses) -> Vec<String> {
     assert_eq!(left.len(), right.len());
     let differ = left.iter().zip(right).filter(|(left, right)| left != right);
     differ.map(|((what, _), _)| what.clone()).collect()
@@ -479,9 +501,9 @@ fn differing(left: &CallResponses, right: &CallResponses) -> Vec<String> {
 // The following tests change permissions while calls are open.
 
 /// A read that follows its stream.
-struct Follower(Streaming<pb::ReadResponse>);
+struct FollowingRead(Streaming<pb::ReadResponse>);
 
-impl Follower {
+impl FollowingRead {
     async fn open(tenant: &mut Tenant, stream: &str) -> Self {
         let request = pb::ReadRequest { follow: true, ..read(stream, 0) };
         Self(tenant.calls.read(request).await.unwrap().into_inner())
@@ -508,7 +530,7 @@ impl Follower {
     }
 
     /// Returns the refusal that ends the read.
-    async fn refused(&mut self) -> Refusal {
+    async fn expect_refusal(&mut self) -> Refusal {
         loop {
             let item = self.item().await.expect("the read ends with a refusal");
             if let Item::Refused(refusal) = item {
@@ -537,7 +559,7 @@ impl Watcher {
 }
 
 struct AttachedPusher {
-    _to: mpsc::Sender<pb::AttachRequest>,
+    _requests: mpsc::Sender<pb::AttachRequest>,
     from: Streaming<pb::AttachResponse>,
 }
 
@@ -548,7 +570,7 @@ impl AttachedPusher {
         let message = Some(ToWriter::Hello(hello));
         to.send(pb::AttachRequest { message }).await.unwrap();
         let from = tenant.calls.attach(ReceiverStream::new(requests)).await.unwrap().into_inner();
-        Self { _to: to, from }
+        Self { _requests: to, from }
     }
 
     /// Returns the ids of the assigned streams. `None` means that the pusher cannot see the stream.
@@ -578,7 +600,7 @@ impl AttachedPusher {
     }
 }
 
-fn reasons(reason: Reason) -> (Reason, Effect, bool) {
+fn permanent_refusal(reason: Reason) -> (Reason, Effect, bool) {
     (reason, Effect::NoEffect, false)
 }
 
@@ -587,10 +609,10 @@ fn reasons(reason: Reason) -> (Reason, Effect, bool) {
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_ends_only_the_affected_calls() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    let mut a = tenants.tenant(A);
+    let mut a = tenants.tenant(TENANT_A);
     for name in ["gone", "kept"] {
-        writer.put_rights(name, rights(&[A], &[A], &[])).await;
-        writer.put_subscription(subscription_of(name, &[name], &[A])).await.unwrap();
+        writer.put_rights(name, rights(&[TENANT_A], &[TENANT_A], &[])).await;
+        writer.put_subscription(subscription_of(name, &[name], &[TENANT_A])).await.unwrap();
         // Reads depend on the streams' lists, and attachments on the subscriptions.
     }
     let mut session = Session::open(&mut a.calls).await;
@@ -598,7 +620,7 @@ async fn revocation_ends_only_the_affected_calls() {
         session.append(append(name, &["first"])).await.unwrap();
     }
     let (mut gone, mut kept) =
-        (Follower::open(&mut a, "gone").await, Follower::open(&mut a, "kept").await);
+        (FollowingRead::open(&mut a, "gone").await, FollowingRead::open(&mut a, "kept").await);
     gone.read_until("first").await;
     gone.caught_up().await;
     kept.read_until("first").await;
@@ -622,10 +644,13 @@ async fn revocation_ends_only_the_affected_calls() {
 
     writer.put_rights("gone", rights(&[], &[], &[])).await;
     writer.append("gone", &["secret"]).await;
-    assert_eq!(gone.refused().await.reason(), Reason::NotFound);
+    assert_eq!(gone.expect_refusal().await.reason(), Reason::NotFound);
     assert_eq!(watch.receive().await, [("gone".into(), None)]);
     let append_to = |name: &str| append(name, &["second"]);
-    assert_eq!(refusal_kind(session.append(append_to("gone")).await), reasons(Reason::NotFound));
+    assert_eq!(
+        refusal_kind(session.append(append_to("gone")).await),
+        permanent_refusal(Reason::NotFound)
+    );
     let broken = (Reason::SessionBroken, Effect::NoEffect, true);
     assert_eq!(refusal_kind(session.append(append_to("gone")).await), broken);
 
@@ -635,7 +660,7 @@ async fn revocation_ends_only_the_affected_calls() {
     writer
         .put_subscription(pb::PutSubscription {
             paused: true,
-            ..subscription_of("kept", &["kept"], &[A])
+            ..subscription_of("kept", &["kept"], &[TENANT_A])
         })
         .await
         .unwrap();
@@ -649,23 +674,23 @@ async fn revocation_ends_only_the_affected_calls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_subscription_ends_dependent_reads() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    let mut a = tenants.tenant(A);
+    let mut a = tenants.tenant(TENANT_A);
     for name in ["r", "s", "t"] {
         writer.put_rights(name, rights(&[], &[], &[])).await;
         writer.append(name, &["first"]).await;
     }
-    writer.put_subscription(subscription_of("whole", &["r"], &[A])).await.unwrap();
-    writer.put_subscription(subscription_of("part", &["s", "t"], &[A])).await.unwrap();
+    writer.put_subscription(subscription_of("whole", &["r"], &[TENANT_A])).await.unwrap();
+    writer.put_subscription(subscription_of("part", &["s", "t"], &[TENANT_A])).await.unwrap();
     let mut reads = Vec::new();
     for name in ["r", "s", "t"] {
-        let mut follower = Follower::open(&mut a, name).await;
+        let mut follower = FollowingRead::open(&mut a, name).await;
         follower.read_until("first").await;
         reads.push(follower);
     }
     writer.delete_subscription("whole").await;
-    writer.put_subscription(subscription_of("part", &["t"], &[A])).await.unwrap();
-    assert_eq!(reads[0].refused().await.reason(), Reason::NotFound);
-    assert_eq!(reads[1].refused().await.reason(), Reason::NotFound);
+    writer.put_subscription(subscription_of("part", &["t"], &[TENANT_A])).await.unwrap();
+    assert_eq!(reads[0].expect_refusal().await.reason(), Reason::NotFound);
+    assert_eq!(reads[1].expect_refusal().await.reason(), Reason::NotFound);
     writer.append("t", &["second"]).await;
     reads[2].read_until("second").await;
     writer.stop().await;
@@ -676,19 +701,19 @@ async fn deleted_subscription_ends_dependent_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cross_namespace_subscription_needs_stream_grant() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    let mut a = tenants.tenant(A);
+    let mut a = tenants.tenant(TENANT_A);
     let listed = rights(&[], &["spiffe://td/ns/a/sa/*"], &[]);
     let id = writer.put_rights("bank/orders", listed).await.stream_id;
     writer.append("bank/orders", &["first"]).await;
-    writer.put_subscription(subscription_of("a/s", &["bank/orders"], &[A])).await.unwrap();
+    writer.put_subscription(subscription_of("a/s", &["bank/orders"], &[TENANT_A])).await.unwrap();
     let mut attached = AttachedPusher::open(&mut a, "a/s").await;
     assert_eq!(attached.stream_ids().await, [Some(id)]);
-    let mut follower = Follower::open(&mut a, "bank/orders").await;
+    let mut follower = FollowingRead::open(&mut a, "bank/orders").await;
     follower.read_until("first").await;
 
     writer.put_rights("bank/orders", rights(&[], &[], &[])).await;
     writer.append("bank/orders", &["secret"]).await;
-    assert_eq!(follower.refused().await.reason(), Reason::NotFound);
+    assert_eq!(follower.expect_refusal().await.reason(), Reason::NotFound);
     assert_eq!(attached.stream_ids().await, [None]);
     writer.stop().await;
 }
@@ -698,19 +723,22 @@ async fn cross_namespace_subscription_needs_stream_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_revocation_names_the_missing_permission() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    let mut a = tenants.tenant(A);
-    writer.put_rights("x", rights(&[A], &[A], &[A])).await;
+    let mut a = tenants.tenant(TENANT_A);
+    writer.put_rights("x", rights(&[TENANT_A], &[TENANT_A], &[TENANT_A])).await;
     let mut session = Session::open(&mut a.calls).await;
     session.append(append("x", &["first"])).await.unwrap();
-    let mut follower = Follower::open(&mut a, "x").await;
+    let mut follower = FollowingRead::open(&mut a, "x").await;
     follower.read_until("first").await;
     let mut watch = Watcher::open(&mut a, &["x"]).await;
     assert_eq!(watch.receive().await, [("x".into(), Some(1))]);
-    writer.put_rights("x", rights(&[], &[], &[A])).await;
-    let refused = follower.refused().await;
+    writer.put_rights("x", rights(&[], &[], &[TENANT_A])).await;
+    let refused = follower.expect_refusal().await;
     assert_eq!(refused.reason(), Reason::Denied);
     assert!(refused.message.contains("lacks the read permission"), "{}", refused.message);
-    assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
+    assert_eq!(
+        refusal_kind(session.append(append("x", &["no"])).await),
+        permanent_refusal(Reason::Denied)
+    );
     writer.append("x", &["second"]).await;
     assert_eq!(watch.receive().await, [("x".into(), Some(2))], "any permission allows watching");
     writer.stop().await;
@@ -718,7 +746,7 @@ async fn partial_revocation_names_the_missing_permission() {
 
 /// Pipelines appends, and returns the number written and the reasons for the refusals. With `revoke`,
 /// revokes the permission midway and keeps sending until an append is refused.
-async fn pipelined(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> (u64, Vec<Reason>) {
+async fn pipeline_appends(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> (u64, Vec<Reason>) {
     const APPENDS: u64 = 1_000;
     let Session { requests, mut responses } = Session::open(&mut a.calls).await;
     let refusing = AtomicBool::new(false);
@@ -747,7 +775,7 @@ async fn pipelined(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> (u64, V
                 }
             }
             if written == 100 && refused.is_empty() && revoke {
-                writer.put_rights("x", rights(&[], &[A], &[])).await;
+                writer.put_rights("x", rights(&[], &[TENANT_A], &[])).await;
             }
         }
         (written, refused)
@@ -768,9 +796,9 @@ async fn pipelined(writer: &mut Writer, a: &mut Tenant, revoke: bool) -> (u64, V
 async fn in_flight_appends_get_accurate_responses_on_revocation() {
     for revoke in [false, true] {
         let (_dir, mut writer, tenants) = multi_tenant().await;
-        let mut a = tenants.tenant(A);
-        writer.put_rights("x", rights(&[A], &[], &[])).await;
-        let (written, refused) = pipelined(&mut writer, &mut a, revoke).await;
+        let mut a = tenants.tenant(TENANT_A);
+        writer.put_rights("x", rights(&[TENANT_A], &[], &[])).await;
+        let (written, refused) = pipeline_appends(&mut writer, &mut a, revoke).await;
         crate::print_stats(&format!(
             "revoked: {revoke}; {written} written, {} refused",
             refused.len()
@@ -793,24 +821,33 @@ async fn in_flight_appends_get_accurate_responses_on_revocation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_takes_effect_without_reconnecting() {
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    let mut a = tenants.tenant(A);
+    let mut a = tenants.tenant(TENANT_A);
     writer.put_rights("x", rights(&[], &[], &[])).await;
     writer.append("x", &["first"]).await;
     let mut watch = Watcher::open(&mut a, &["x"]).await;
     assert_eq!(watch.receive().await, [("x".into(), None)]);
     let mut session = Session::open(&mut a.calls).await;
-    assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::NotFound));
-    assert_eq!(Follower::open(&mut a, "x").await.refused().await.reason(), Reason::NotFound);
+    assert_eq!(
+        refusal_kind(session.append(append("x", &["no"])).await),
+        permanent_refusal(Reason::NotFound)
+    );
+    assert_eq!(
+        FollowingRead::open(&mut a, "x").await.expect_refusal().await.reason(),
+        Reason::NotFound
+    );
     let mut attached = AttachedPusher::open(&mut a, "s").await;
     assert_eq!(attached.receive().await.unwrap_err().reason(), Reason::NotFound);
 
-    writer.put_rights("x", rights(&[A], &[], &[])).await;
+    writer.put_rights("x", rights(&[TENANT_A], &[], &[])).await;
     assert_eq!(watch.receive().await, [("x".into(), Some(1))]);
     let mut session = Session::open(&mut a.calls).await;
     assert_eq!(offsets(session.append(append("x", &["second"])).await), (1, 2));
-    assert_eq!(Follower::open(&mut a, "x").await.refused().await.reason(), Reason::Denied);
-    writer.put_subscription(subscription_of("s", &["x"], &[A])).await.unwrap();
-    Follower::open(&mut a, "x").await.read_until("second").await;
+    assert_eq!(
+        FollowingRead::open(&mut a, "x").await.expect_refusal().await.reason(),
+        Reason::Denied
+    );
+    writer.put_subscription(subscription_of("s", &["x"], &[TENANT_A])).await.unwrap();
+    FollowingRead::open(&mut a, "x").await.read_until("second").await;
     assert_eq!(AttachedPusher::open(&mut a, "s").await.receive().await, Ok(vec!["x".into()]));
     writer.stop().await;
 }
@@ -819,30 +856,36 @@ async fn grant_takes_effect_without_reconnecting() {
 /// promptly as that of a single identity.
 #[tokio::test(flavor = "multi_thread")]
 async fn namespace_grant_and_revocation_apply_to_open_calls() {
-    const EVERY: &str = "spiffe://td/ns/a/sa/*";
+    const ALL_SERVICE_ACCOUNTS: &str = "spiffe://td/ns/a/sa/*";
     let (_dir, mut writer, tenants) = multi_tenant().await;
-    let (mut a, mut stranger) = (tenants.tenant(A), tenants.tenant(B));
-    writer.put_rights("x", rights(&[EVERY], &[], &[])).await;
-    writer.put_subscription(subscription_of("s", &["x"], &[EVERY])).await.unwrap();
+    let (mut a, mut stranger) = (tenants.tenant(TENANT_A), tenants.tenant(TENANT_B));
+    writer.put_rights("x", rights(&[ALL_SERVICE_ACCOUNTS], &[], &[])).await;
+    writer.put_subscription(subscription_of("s", &["x"], &[ALL_SERVICE_ACCOUNTS])).await.unwrap();
     let mut session = Session::open(&mut a.calls).await;
     assert_eq!(offsets(session.append(append("x", &["first"])).await), (0, 1));
-    let mut follower = Follower::open(&mut a, "x").await;
+    let mut follower = FollowingRead::open(&mut a, "x").await;
     follower.read_until("first").await;
     let mut attached = AttachedPusher::open(&mut a, "s").await;
     assert_eq!(attached.receive().await, Ok(vec!["x".into()]));
     let mut other = Session::open(&mut stranger.calls).await;
-    assert_eq!(refusal_kind(other.append(append("x", &["no"])).await), reasons(Reason::NotFound));
+    assert_eq!(
+        refusal_kind(other.append(append("x", &["no"])).await),
+        permanent_refusal(Reason::NotFound)
+    );
     let refused = AttachedPusher::open(&mut stranger, "s").await.receive().await.unwrap_err();
     assert_eq!(refused.reason(), Reason::NotFound);
 
     writer.put_rights("x", rights(&["spiffe://td/ns/b/sa/*"], &[], &[])).await;
-    assert_eq!(refusal_kind(session.append(append("x", &["no"])).await), reasons(Reason::Denied));
+    assert_eq!(
+        refusal_kind(session.append(append("x", &["no"])).await),
+        permanent_refusal(Reason::Denied)
+    );
     writer
         .put_subscription(subscription_of("s", &["x"], &["spiffe://td/ns/b/sa/*"]))
         .await
         .unwrap();
     assert_eq!(attached.receive().await.unwrap_err().reason(), Reason::NotFound);
-    assert_eq!(follower.refused().await.reason(), Reason::NotFound);
+    assert_eq!(follower.expect_refusal().await.reason(), Reason::NotFound);
     let mut other = Session::open(&mut stranger.calls).await;
     assert_eq!(offsets(other.append(append("x", &["second"])).await), (1, 2));
     assert_eq!(

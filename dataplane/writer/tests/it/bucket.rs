@@ -54,7 +54,7 @@ fn failure(ended: Result<(), replica::Error>) -> (u8, String) {
 }
 
 /// Returns the failure of a Writer whose objects another running Writer uses.
-fn in_use() -> (u8, String) {
+fn in_use_failure() -> (u8, String) {
     let text = format!(
         "use the object store: another Writer uses these objects, according to {}; copy the \
          objects to another --object-prefix, or stop that Writer permanently; then start this one \
@@ -66,7 +66,7 @@ fn in_use() -> (u8, String) {
 }
 
 /// Returns the failure of a Writer whose objects another, now stopped Writer has used.
-fn superseded() -> (u8, String) {
+fn superseded_failure() -> (u8, String) {
     let text = format!(
         "use the object store: another Writer has used these objects since this volume did, \
          according to {}, so the volume lacks the newer data; restore the newer volume, or copy \
@@ -86,12 +86,12 @@ async fn second_bootstrap_loses_to_the_running_writer() {
     // Bootstrap the same cluster again, while the store holds only cluster.json.
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
-    assert_eq!(failure(other.exited().await), in_use());
+    assert_eq!(failure(other.wait_for_exit().await), in_use_failure());
     assert_eq!(cluster_file_of(&store), file);
     writer.seal("a").await;
     assert_eq!(writer.values("a", 0).await, [(0, "0".to_owned())]);
     writer.stop().await;
-    assert_eq!(failure(try_start(&second).await), superseded());
+    assert_eq!(failure(try_start(&second).await), superseded_failure());
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,10 +103,10 @@ async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
         writer.ship(stream, "before").await;
     }
     let copy = machine.copy();
-    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use());
+    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use_failure());
     // The copy does not know this chunk, and would consider it an orphan.
     writer.ship("a", "after").await;
-    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use());
+    assert_eq!(failure(try_start_with(&copy, &SHORT_AGES).await), in_use_failure());
     // A deletion triggers snapshots, and only objects older than a snapshot can be orphans.
     writer.delete_stream("b").await;
     sleep(Duration::from_secs(60)).await;
@@ -117,12 +117,12 @@ async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_copy_stays_refused_after_original_stops() {
-    for (is_killed, refusal) in [(false, superseded()), (true, in_use())] {
+    for (is_killed, refusal) in [(false, superseded_failure()), (true, in_use_failure())] {
         let mut machine = Machine::new();
         let mut writer = bootstrap_with_record(&machine).await;
         writer.seal("a").await;
         let copy = machine.copy();
-        assert_eq!(failure(try_start(&copy).await), in_use());
+        assert_eq!(failure(try_start(&copy).await), in_use_failure());
         if is_killed {
             machine.kill(writer).await;
         } else {
@@ -149,7 +149,7 @@ async fn challenge_gets_a_response_over_a_slow_network() {
             machine.store.fail_next(call, Fault::Delay(Duration::from_millis(1_500)));
         }
     }
-    assert_eq!(failure(try_start(&copy).await), in_use());
+    assert_eq!(failure(try_start(&copy).await), in_use_failure());
     machine.store.clear_faults();
     writer.seal("a").await;
     writer.stop().await;
@@ -174,7 +174,7 @@ async fn challenge_gets_a_response_while_the_log_is_slow() {
         machine.disk.set_stalled(true);
     };
     let (started, ()) = tokio::join!(try_start(&copy), slow_log);
-    assert_eq!(failure(started), in_use());
+    assert_eq!(failure(started), in_use_failure());
     machine.disk.set_stalled(false);
     writer.ship("a", "1").await;
     writer.stop().await;
@@ -194,7 +194,7 @@ async fn writer_that_lost_its_volume_yields_its_objects() {
     let mut next_writer = next.start(&[]).await;
     let took = started.elapsed().as_secs();
     assert!(took < 25, "{took} s");
-    let ended = writer.exited().await;
+    let ended = writer.wait_for_exit().await;
     assert!(matches!(ended, Err(replica::Error::Log(_))), "{ended:?}");
     next_writer.ship("a", "1").await;
     assert_eq!(next_writer.values("a", 0).await.len(), 2);
@@ -250,11 +250,11 @@ async fn first_to_start_of_stopped_writer_and_copy_wins() {
     let started = Instant::now();
     let mut writer = copy.start(&[]).await;
     assert!(started.elapsed() < FAST_START_MAX, "{:?}", started.elapsed());
-    assert_eq!(failure(try_start(&machine).await), in_use());
+    assert_eq!(failure(try_start(&machine).await), in_use_failure());
     writer.ship("a", "1").await;
     writer.stop().await;
     // The original is refused even after the copy stops, because the copy has newer records.
-    assert_eq!(failure(try_start(&machine).await), superseded());
+    assert_eq!(failure(try_start(&machine).await), superseded_failure());
     let mut writer = copy.start(&[]).await;
     assert_eq!(writer.values("a", 0).await.len(), 2);
     writer.stop().await;
@@ -311,7 +311,7 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
     for _ in 0..2 {
         machine.store.fail_next(StoreOperation::Put, Fault::TimeoutAfter);
     }
-    assert_eq!(failure(try_start(&copy).await), in_use());
+    assert_eq!(failure(try_start(&copy).await), in_use_failure());
     assert_eq!(machine.store.faults_injected(), 2);
     writer.seal("a").await;
     writer.stop().await;
@@ -323,10 +323,10 @@ async fn takeover_stops_the_running_writer() {
     let mut writer = bootstrap_with_record(&machine).await;
     writer.seal("a").await;
     let copy = machine.copy();
-    assert_eq!(failure(try_start(&copy).await), in_use());
+    assert_eq!(failure(try_start(&copy).await), in_use_failure());
     let mut other = copy.start(&["--take-over"]).await;
-    assert_eq!(failure(writer.exited().await), in_use());
-    assert_eq!(failure(try_start(&machine).await), in_use());
+    assert_eq!(failure(writer.wait_for_exit().await), in_use_failure());
+    assert_eq!(failure(try_start(&machine).await), in_use_failure());
     other.ship("a", "1").await;
     assert_eq!(other.values("a", 0).await.len(), 2);
     other.stop().await;
@@ -346,7 +346,7 @@ async fn takeover_reclaims_objects_from_a_copy() {
     publish_snapshot(&mut other, &machine.store).await;
     other.stop().await;
 
-    assert_eq!(failure(try_start(&machine).await), superseded());
+    assert_eq!(failure(try_start(&machine).await), superseded_failure());
     let mut writer = machine.start(&["--take-over"]).await;
     for value in ["1", "2"] {
         writer.ship("a", value).await;
@@ -357,7 +357,7 @@ async fn takeover_reclaims_objects_from_a_copy() {
     let values = [(0, "0".to_owned()), (1, "1".to_owned()), (2, "2".to_owned())];
     assert_eq!(writer.values("a", 0).await, values);
     writer.stop().await;
-    assert_eq!(failure(try_start(&copy).await), superseded());
+    assert_eq!(failure(try_start(&copy).await), superseded_failure());
 }
 
 #[tokio::test(start_paused = true)]
@@ -400,7 +400,7 @@ async fn new_volume_does_not_adopt_objects_of_missing_volume() {
 
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
-    let (code, text) = failure(other.exited().await);
+    let (code, text) = failure(other.wait_for_exit().await);
     let prefix = "use the object store: the log on this volume has no record of ";
     let end = "the original volume is missing; restore it, or recover the shipped records from the \
          object store";
@@ -482,7 +482,7 @@ async fn rollback_check_is_deferred_while_store_is_down() {
     let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("a", 1).await.len(), 3);
     machine.store.clear_faults();
-    let (code, text) = failure(writer.exited().await);
+    let (code, text) = failure(writer.wait_for_exit().await);
     assert!(code == 75 && text.contains("the volume was rolled back"), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 }
@@ -582,7 +582,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
         assert_eq!(machine.store.objects(), objects);
         assert_eq!(writer.info("a").await.shipped_offset, next);
         machine.store.tamper(&key, good.clone());
-        writer.shipped("a").await;
+        writer.wait_until_shipped("a").await;
         writer.stop().await;
     }
 }
@@ -604,7 +604,7 @@ async fn wrong_empty_bucket_stays_empty() {
 
     machine.store = right;
     let mut writer = machine.start(&[]).await;
-    writer.shipped("a").await;
+    writer.wait_until_shipped("a").await;
     assert_eq!(writer.values("a", 0).await.len(), 2);
     writer.stop().await;
 }

@@ -22,7 +22,7 @@ use pyramid_storage::{Keks, MemoryStore};
 use pyramid_tls::authority::{LeafUsage, Request};
 use pyramid_tls::{Authority, write_directory};
 use pyramid_writer::config::{Args, Config};
-use pyramid_writer::log::raft::Timing;
+use pyramid_writer::log::raft::RaftTiming;
 use pyramid_writer::replica::{self, Environment};
 use tempfile::TempDir;
 use tokio::io::{DuplexStream, duplex};
@@ -88,7 +88,7 @@ impl TestDir {
             config.segment_bytes = SEGMENT_BYTES;
         }
         // A single replica can start its election immediately.
-        config.timing = Timing {
+        config.timing = RaftTiming {
             heartbeat: Duration::from_millis(20),
             election_min: Duration::from_millis(40),
             election_max: Duration::from_millis(80),
@@ -127,7 +127,7 @@ impl TestDir {
         change: impl FnOnce(&mut Environment),
     ) -> Result<Writer, replica::Error> {
         let (writer, served) = self.spawn(config, change).await?;
-        writer.started(served).await
+        writer.wait_until_started(served).await
     }
 
     /// Spawns a replica without waiting until it serves.
@@ -135,10 +135,10 @@ impl TestDir {
         self.spawn(config, |_| {}).await.expect("the replica starts").0
     }
 
-    /// Bootstraps a new cluster. Socket clients are local users, and [`Tenants`] opens in-memory
+    /// Bootstraps a new cluster. Socket clients are local users, and [`TenantConnector`] opens in-memory
     /// connections with any identity.
-    pub(crate) async fn bootstrap_with_tenants(&self) -> (Writer, Tenants) {
-        let (tenants, writers, admins) = Tenants::new();
+    pub(crate) async fn bootstrap_with_tenants(&self) -> (Writer, TenantConnector) {
+        let (tenants, writers, admins) = TenantConnector::new();
         let started = self.try_start_with(self.config(&[]), |parts| {
             let writer = std::mem::replace(&mut parts.writer, Box::new(NoListener));
             parts.writer = Box::new(Listener::new(writer, writers));
@@ -216,12 +216,12 @@ impl Writer {
     }
 
     /// Waits until the replica serves or is waiting for bootstrap.
-    pub(crate) async fn started(
+    pub(crate) async fn wait_until_started(
         self,
         served: oneshot::Receiver<()>,
     ) -> Result<Self, replica::Error> {
         if timeout(DEADLINE, served).await.expect("the replica starts in time").is_err() {
-            return Err(self.exited().await.unwrap_err());
+            return Err(self.wait_for_exit().await.unwrap_err());
         }
         Ok(self)
     }
@@ -284,7 +284,7 @@ impl Writer {
     }
 
     /// Waits for the replica to exit on its own.
-    pub(crate) async fn exited(self) -> Result<(), replica::Error> {
+    pub(crate) async fn wait_for_exit(self) -> Result<(), replica::Error> {
         drop((self.calls, self.admin));
         timeout(DEADLINE, self.running).await.expect("the replica exits").unwrap()
     }
@@ -296,7 +296,7 @@ impl Writer {
     /// Starts a shutdown. The returned future completes when the replica has exited.
     pub(crate) fn start_shutdown(self) -> impl Future<Output = ()> {
         self.shutdown.cancel();
-        async { self.exited().await.expect("a clean stop") }
+        async { self.wait_for_exit().await.expect("a clean stop") }
     }
 
     pub(crate) async fn put_stream(&mut self, name: &str) -> pb::StreamInfo {
@@ -391,7 +391,7 @@ impl Writer {
     }
 
     /// Waits until a whole stream is in the object store.
-    pub(crate) async fn shipped(&mut self, stream: &str) -> pb::StreamInfo {
+    pub(crate) async fn wait_until_shipped(&mut self, stream: &str) -> pb::StreamInfo {
         let is_shipped = |info: &pb::StreamInfo| info.shipped_offset == info.next_offset;
         eventually("shipping", async || Some(self.info(stream).await).filter(is_shipped)).await
     }
@@ -419,7 +419,7 @@ impl Writer {
     /// Seals a whole stream and waits until it is shipped.
     pub(crate) async fn seal(&mut self, stream: &str) -> pb::StreamInfo {
         self.seal_only(stream).await;
-        self.shipped(stream).await
+        self.wait_until_shipped(stream).await
     }
 }
 
@@ -607,7 +607,7 @@ type IncomingConnection = (DuplexStream, Option<SpiffeId>);
 pub(crate) const OPERATOR: &str = "spiffe://td/operator";
 
 /// Opens connections to one replica.
-pub(crate) struct Tenants {
+pub(crate) struct TenantConnector {
     writer: mpsc::Sender<IncomingConnection>,
     admin: mpsc::Sender<IncomingConnection>,
 }
@@ -619,7 +619,7 @@ pub(crate) struct Tenant {
     pub(crate) admin: AdminClient<Channel>,
 }
 
-impl Tenants {
+impl TenantConnector {
     /// Creates the connector, and the receivers of incoming connections for the Writer and Admin
     /// ports.
     pub(crate) fn new()

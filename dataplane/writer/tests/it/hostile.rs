@@ -26,22 +26,22 @@ use crate::harness::{
     CLUSTER, DEADLINE, POLL_INTERVAL, Session, TestDir, append, object_ref, read, values,
 };
 
-const APPEND: &str = "/pyramid.v1.Writer/Append";
-const READ: &str = "/pyramid.v1.Writer/Read";
+const APPEND_PATH: &str = "/pyramid.v1.Writer/Append";
+const READ_PATH: &str = "/pyramid.v1.Writer/Read";
 const GET_STREAM: &str = "/pyramid.v1.Writer/GetStream";
 const GET_INFO: &str = "/pyramid.v1.Admin/GetInfo";
 
 /// The memory growth that an attack may cause. Without limits, each one would cause far more.
-const GROWN_KIB_MAX: u64 = 256 << 10;
+const RSS_GROWTH_KIB_MAX: u64 = 256 << 10;
 
 /// The HTTP/2 error code `ENHANCE_YOUR_CALM`.
-const CALM: [u8; 4] = [0, 0, 0, 11];
+const ENHANCE_YOUR_CALM: [u8; 4] = [0, 0, 0, 11];
 
 /// The HPACK encoding of `:status 200`.
 const STATUS_200: u8 = 0x88;
 
 fn has_calm_goaway(raw: &RawConnection) -> bool {
-    raw.first(GOAWAY, 0).is_some_and(|frame| frame.payload.get(4..8) == Some(&CALM))
+    raw.first(GOAWAY, 0).is_some_and(|frame| frame.payload.get(4..8) == Some(&ENHANCE_YOUR_CALM))
 }
 
 /// Sends a request with one empty message and extra headers. Returns whether the status was 200.
@@ -62,7 +62,7 @@ async fn request_succeeds(raw: &mut RawConnection, path: &str, stream: u32, more
             || raw.first(HEADERS, stream).is_some()
             || raw.first(RST_STREAM, stream).is_some()
     };
-    raw.until("a response", done).await;
+    raw.wait_until("a response", done).await;
     raw.first(HEADERS, stream).is_some_and(|headers| headers.payload.first() == Some(&STATUS_200))
 }
 
@@ -73,7 +73,7 @@ async fn rapid_reset_closes_the_connection() {
     const RESETS: u32 = 50_000;
     let dir = TestDir::new();
     let process = WriterProcess::start(&dir).await;
-    for (address, path) in [(&process.writer, APPEND), (&process.admin, GET_INFO)] {
+    for (address, path) in [(&process.writer, APPEND_PATH), (&process.admin, GET_INFO)] {
         let resets = |from: u32, to: u32| -> Vec<u8> {
             let one = |number: u32| {
                 let stream = 2 * number + 1;
@@ -96,12 +96,12 @@ async fn rapid_reset_closes_the_connection() {
                     break;
                 }
             }
-            raw.until("calm", has_calm_goaway).await;
-            raw.closed().await;
+            raw.wait_until("calm", has_calm_goaway).await;
+            raw.wait_until_closed().await;
         };
         process.run_attack("rapid reset", attack).await;
     }
-    process.check(GROWN_KIB_MAX);
+    process.check(RSS_GROWTH_KIB_MAX);
 }
 
 /// This test covers attack A17 of `docs/security.md`: a client sends unbounded headers, as one list
@@ -130,7 +130,7 @@ async fn header_size_and_frame_count_are_limited() {
             while sent < 100_000 && raw.send(&one).await {
                 sent += 1;
             }
-            raw.closed().await;
+            raw.wait_until_closed().await;
             assert!(sent < 100_000, "the frame limit closes the connection");
             let mut raw = RawConnection::open(address, &[]).await;
             raw.send(&frame(HEADERS, 0, 1, &call(path))).await;
@@ -138,12 +138,12 @@ async fn header_size_and_frame_count_are_limited() {
             while sent < 100_000 && raw.send(&frame(CONTINUATION, 0, 1, &[])).await {
                 sent += 1;
             }
-            raw.closed().await;
+            raw.wait_until_closed().await;
             assert!(sent < 100_000, "empty frames count too");
         };
         process.run_attack("CONTINUATION flood", attack).await;
     }
-    process.check(GROWN_KIB_MAX);
+    process.check(RSS_GROWTH_KIB_MAX);
 }
 
 /// This test covers attack A17 of `docs/security.md`: a connection may have at most 4,096
@@ -154,7 +154,7 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     let dir = TestDir::new();
     let process = WriterProcess::start(&dir).await;
     let opened = |calls: u32| -> Vec<u8> {
-        let one = |number: u32| frame(HEADERS, END_HEADERS, 2 * number + 1, &call(APPEND));
+        let one = |number: u32| frame(HEADERS, END_HEADERS, 2 * number + 1, &call(APPEND_PATH));
         (0..calls).flat_map(one).collect()
     };
     let mut raw = RawConnection::open(&process.writer, &[]).await;
@@ -164,8 +164,10 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     let attack = async {
         let mut raw = RawConnection::open(&process.writer, &[]).await;
         raw.send(&opened(10_000)).await;
-        raw.until("refusals", |raw| raw.is_closed() || raw.count(RST_STREAM) >= 10_000 - CALLS_MAX)
-            .await;
+        raw.wait_until("refusals", |raw| {
+            raw.is_closed() || raw.count(RST_STREAM) >= 10_000 - CALLS_MAX
+        })
+        .await;
         if !raw.is_closed() {
             assert_eq!(raw.count(RST_STREAM), 10_000 - CALLS_MAX);
         }
@@ -173,7 +175,7 @@ async fn calls_beyond_4096_per_connection_are_refused() {
     };
     let raw = process.run_attack("10,000 calls", attack).await;
     drop(raw);
-    process.check(GROWN_KIB_MAX);
+    process.check(RSS_GROWTH_KIB_MAX);
 }
 
 /// This test covers attack A17 of `docs/security.md`: a stalled reader pins only the data that is
@@ -198,7 +200,7 @@ async fn stalled_readers_do_not_block_other_clients() {
     let calls = |count: u32| -> Vec<u8> {
         let one = |number: u32| {
             let stream = 2 * number + 1;
-            let mut bytes = frame(HEADERS, END_HEADERS, stream, &call(READ));
+            let mut bytes = frame(HEADERS, END_HEADERS, stream, &call(READ_PATH));
             bytes.extend(frame(DATA, END_STREAM, stream, &message(&request)));
             bytes
         };
@@ -212,9 +214,9 @@ async fn stalled_readers_do_not_block_other_clients() {
             assert!(raw.send(&calls(count)).await);
             raw.ping().await;
             let responded = usize::try_from(count).unwrap();
-            raw.until("all responses start", |raw| raw.responded() >= responded).await;
+            raw.wait_until("all responses start", |raw| raw.response_count() >= responded).await;
             let data = if window == 0 { 0 } else { 1 };
-            raw.until("the window is filled", |raw| raw.count(DATA) >= data).await;
+            raw.wait_until("the window is filled", |raw| raw.count(DATA) >= data).await;
             connections.push(raw);
         }
         connections
@@ -222,7 +224,7 @@ async fn stalled_readers_do_not_block_other_clients() {
     let connections = process.run_attack("slow readers", attack).await;
     let second = process.run_attack("slow readers stay", async {}).await;
     drop((connections, second));
-    process.check(GROWN_KIB_MAX);
+    process.check(RSS_GROWTH_KIB_MAX);
 }
 
 /// This test covers attack A17 of `docs/security.md`: a client sends maximum-size requests without
@@ -247,12 +249,12 @@ async fn partial_requests_are_refused_and_use_only_received_bytes() {
         let mut short = RawConnection::open(&process.writer, &[]).await;
         assert!(short.send(&half_requests(GET_STREAM)).await);
         let calls = usize::try_from(CALLS).unwrap();
-        short.until("all are refused", |raw| raw.responded() >= calls).await;
+        short.wait_until("all are refused", |raw| raw.response_count() >= calls).await;
         let mut appends = RawConnection::open(&process.writer, &[]).await;
-        assert!(appends.send(&half_requests(APPEND)).await);
+        assert!(appends.send(&half_requests(APPEND_PATH)).await);
         // When the memory for calls is full, a connection without an authorized call is closed.
         let refused = |raw: &RawConnection| raw.count(DATA) >= calls || raw.is_closed();
-        appends.until("all are refused, too", refused).await;
+        appends.wait_until("all are refused, too", refused).await;
         (short, appends)
     };
     let connections = process.run_attack("half requests", attack).await;
@@ -307,7 +309,7 @@ async fn unread_requests_stay_within_their_memory_share() {
         (0..CALLS).flat_map(|number| part(2 * number + 1)).collect()
     };
     let calls = each(&|stream| {
-        let prefix = frame(HEADERS, END_HEADERS, stream, &call(APPEND));
+        let prefix = frame(HEADERS, END_HEADERS, stream, &call(APPEND_PATH));
         [prefix, frame(DATA, 0, stream, &refused)].concat()
     });
     let more = each(&|stream| frame(DATA, 0, stream, &[0; FRAME_BYTES]).repeat(FRAMES));
@@ -319,13 +321,14 @@ async fn unread_requests_stay_within_their_memory_share() {
             // client.
             raw.send(&calls).await;
             let started = usize::try_from(CALLS).unwrap();
-            let have_started = |raw: &RawConnection| raw.responded() >= started || raw.is_closed();
-            raw.until("all calls have started", have_started).await;
+            let have_started =
+                |raw: &RawConnection| raw.response_count() >= started || raw.is_closed();
+            raw.wait_until("all calls have started", have_started).await;
             if raw.send(&more).await && raw.send(&frame(PING, 0, 0, &[7; 8])).await {
                 let is_taken = |raw: &RawConnection| {
                     raw.count(PING) + raw.count(GOAWAY) > 0 || raw.is_closed()
                 };
-                raw.until("all frames are processed", is_taken).await;
+                raw.wait_until("all frames are processed", is_taken).await;
             }
             connections.push(raw);
         }
@@ -367,7 +370,7 @@ async fn random_bytes_do_no_harm() {
                 raw.send(&prefix).await;
                 raw.send(&bytes).await;
                 if number % 3 == 0 {
-                    raw.closed().await;
+                    raw.wait_until_closed().await;
                 }
                 ended += u32::from(raw.is_closed());
             }
@@ -376,7 +379,7 @@ async fn random_bytes_do_no_harm() {
         let ended = process.run_attack("random bytes", attack).await;
         assert!(ended >= 100, "{ended}");
     }
-    process.check(GROWN_KIB_MAX);
+    process.check(RSS_GROWTH_KIB_MAX);
 }
 
 /// The files that declare the services, one service each.
@@ -400,7 +403,7 @@ fn methods(proto: &str) -> Vec<String> {
 fn attacked_methods_match_the_proto_files() {
     let (writer, admin) = (methods(WRITER_PROTO), methods(ADMIN_PROTO));
     for (all, known) in [
-        (&writer, [APPEND, READ, GET_STREAM]),
+        (&writer, [APPEND_PATH, READ_PATH, GET_STREAM]),
         (&admin, [GET_INFO, "/pyramid.v1.Admin/GetStreamConfig", "/pyramid.v1.Admin/Adopt"]),
     ] {
         assert!(known.iter().all(|path| all.iter().any(|one| one == path)), "{all:?}");
@@ -477,13 +480,13 @@ async fn random_messages_on_every_method_do_no_harm() {
                 assert!(raw.send(&bytes).await, "{path} keeps the connection open");
             }
             let calls = usize::try_from(MESSAGES).unwrap();
-            raw.until("all calls get a response", |raw| raw.responded() >= calls).await;
+            raw.wait_until("all calls get a response", |raw| raw.response_count() >= calls).await;
             assert!(!raw.is_closed(), "{path}");
         };
         let attack = async { timeout(2 * DEADLINE, attack).await.expect("in time") };
         process.run_attack(&path, attack).await;
     }
-    process.check(GROWN_KIB_MAX);
+    process.check(RSS_GROWTH_KIB_MAX);
 }
 
 // The following fixture runs the real binary, which aborts on any panic, and a well-behaved client
@@ -535,7 +538,7 @@ impl WriterProcess {
         let put = pb::PutStreamsRequest { cluster_id, streams: vec![stream] };
         operator.put_streams(put).await.unwrap();
         let mut calls = WriterClient::new(to(&writer));
-        round(&mut calls).await;
+        append_and_read(&mut calls).await;
         let rss_before_kib = rss_kib(&child);
         Self { child, errors, writer, admin, calls, rss_before_kib }
     }
@@ -550,11 +553,11 @@ impl WriterProcess {
             while attacked.load(Ordering::Relaxed) == 0
                 || rounds.load(Ordering::Relaxed) < ROUNDS_MIN
             {
-                round(&mut calls).await;
+                append_and_read(&mut calls).await;
                 rounds.fetch_add(1, Ordering::Relaxed);
                 sleep(POLL_INTERVAL).await;
             }
-            round(&mut calls).await;
+            append_and_read(&mut calls).await;
         };
         let attack = async {
             let result = attack.await;
@@ -562,7 +565,7 @@ impl WriterProcess {
             result
         };
         let (result, ()) = tokio::join!(attack, using);
-        let (rounds, grown_kib) = (rounds.into_inner(), self.grown_kib());
+        let (rounds, grown_kib) = (rounds.into_inner(), self.rss_growth_kib());
         crate::print_stats(&format!(
             "{what}: {rounds} bystander rounds, memory grew by {grown_kib} KiB"
         ));
@@ -570,13 +573,13 @@ impl WriterProcess {
     }
 
     /// Returns the growth of the resident memory since before the first attack.
-    fn grown_kib(&self) -> u64 {
+    fn rss_growth_kib(&self) -> u64 {
         rss_kib(&self.child).saturating_sub(self.rss_before_kib)
     }
 
     /// Asserts that the process is alive, has not panicked, and has grown by at most this much.
     fn check(mut self, grown_kib_max: u64) {
-        let grown = self.grown_kib();
+        let grown = self.rss_growth_kib();
         assert_eq!(self.child.try_wait().unwrap(), None, "{}", errors(&self.errors));
         let errors = errors(&self.errors);
         assert!(!errors.contains("panicked"), "{errors}");
@@ -589,7 +592,7 @@ fn errors(path: &Path) -> String {
 }
 
 /// Appends one record and reads it.
-async fn round(calls: &mut WriterClient<Channel>) {
+async fn append_and_read(calls: &mut WriterClient<Channel>) {
     let once = async {
         let mut session = Session::open(calls).await;
         let offset = session.append(append(STREAM, &["x"])).await.unwrap().first_offset.unwrap();
@@ -648,7 +651,7 @@ struct ReceivedFrames {
 struct RawConnection {
     io: OwnedWriteHalf,
     received: Arc<Mutex<ReceivedFrames>>,
-    _reading: JoinSet<()>,
+    _reader_task: JoinSet<()>,
 }
 
 impl RawConnection {
@@ -675,7 +678,7 @@ impl RawConnection {
             }
             shared.lock().unwrap().ended = true;
         });
-        Self { io, received, _reading: reading }
+        Self { io, received, _reader_task: reading }
     }
 
     /// Connects and sends the preface with these settings.
@@ -727,7 +730,7 @@ impl RawConnection {
     }
 
     /// Returns the number of streams on which a response has started.
-    fn responded(&self) -> usize {
+    fn response_count(&self) -> usize {
         let received = self.received.lock().unwrap();
         let started =
             received.frames.iter().filter(|frame| [HEADERS, RST_STREAM].contains(&frame.kind));
@@ -741,7 +744,7 @@ impl RawConnection {
     }
 
     /// Waits until the received frames satisfy a condition.
-    async fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
+    async fn wait_until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         let seen = async {
             while !condition(self) {
                 sleep(POLL_INTERVAL).await;
@@ -752,15 +755,15 @@ impl RawConnection {
     }
 
     /// Waits until the server has closed the connection.
-    async fn closed(&self) {
-        self.until("closing the connection", Self::is_closed).await;
+    async fn wait_until_closed(&self) {
+        self.wait_until("closing the connection", Self::is_closed).await;
     }
 
     /// Waits for a ping response, which proves that the server has processed all earlier frames.
     async fn ping(&mut self) {
         let before = self.count(PING);
         assert!(self.send(&frame(PING, 0, 0, &[7; 8])).await);
-        self.until("the ping response", |raw| raw.count(PING) > before).await;
+        self.wait_until("the ping response", |raw| raw.count(PING) > before).await;
     }
 }
 

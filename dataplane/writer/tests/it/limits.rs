@@ -10,11 +10,11 @@ use pyramid_protocol::pb::v1::{Effect, GetInfoRequest, Reason, Refusal};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_store::Error;
 use pyramid_writer::config::Config;
-use pyramid_writer::log::admission::Limits;
+use pyramid_writer::log::admission::AdmissionLimits;
 use pyramid_writer::log::disk::{Disk, File, Lock, Volume};
 use tokio::time::{sleep, timeout};
 
-use crate::authorization::{A, rights};
+use crate::authorization::{TENANT_A, rights};
 use crate::harness::{
     BINARY_SEGMENT_FLAGS, CLUSTER, DEADLINE, Session, TestDir, Writer, append, declaration,
     kind_of, read, refusal, subscription, wait_until,
@@ -28,7 +28,7 @@ const SMALL_BUDGET: [&str; 4] = ["--wal-bytes-max", "3000000", "--segment-bytes"
 
 /// Pipelines appends in successive sessions until one is refused with this text. The only other
 /// refusals allowed are those that follow it in the same session.
-async fn refused_in_flight(writer: &mut Writer, value: &str, text: &str) -> Refusal {
+async fn pipeline_until_refused(writer: &mut Writer, value: &str, text: &str) -> Refusal {
     let search = async {
         loop {
             let mut session = writer.session().await;
@@ -59,8 +59,13 @@ fn assert_throttled(refusal: &Refusal) {
 }
 
 /// Starts a Writer with these limits on bytes in flight, per process and per stream.
-async fn limited(machine: &Machine, flags: &[&str], process: usize, stream: usize) -> Writer {
-    let limits = Limits { process_bytes_max: process, stream_bytes_max: stream };
+async fn start_with_limits(
+    machine: &Machine,
+    flags: &[&str],
+    process: usize,
+    stream: usize,
+) -> Writer {
+    let limits = AdmissionLimits { process_bytes_max: process, stream_bytes_max: stream };
     let config = Config { admission: limits, ..machine.dir.config(flags) };
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     writer.put_stream("a").await;
@@ -73,8 +78,8 @@ async fn excess_bytes_in_flight_are_refused_then_accepted() {
         [(3_000, 100_000, "the Writer is at"), (100_000, 3_000, "the stream is at")]
     {
         let machine = Machine::new();
-        let mut writer = limited(&machine, &[], process, stream).await;
-        let refusal = refused_in_flight(&mut writer, &"x".repeat(1_000), text).await;
+        let mut writer = start_with_limits(&machine, &[], process, stream).await;
+        let refusal = pipeline_until_refused(&mut writer, &"x".repeat(1_000), text).await;
         assert_throttled(&refusal);
         let next = writer.info("a").await.next_offset;
         // A lone append is accepted even if it exceeds the limit.
@@ -93,9 +98,9 @@ async fn thousands_of_reads_do_not_starve_appends() {
     let (mut writer, tenants) = machine.bootstrap_with_tenants(machine.dir.config(&[])).await;
     let streams: Vec<_> = (0..10).map(|number| format!("s{number}")).collect();
     for stream in &streams {
-        writer.put_rights(stream, rights(&[A], &[A], &[])).await;
+        writer.put_rights(stream, rights(&[TENANT_A], &[TENANT_A], &[])).await;
     }
-    let mut pods: Vec<_> = (0..PODS).map(|_| tenants.tenant(A)).collect();
+    let mut pods: Vec<_> = (0..PODS).map(|_| tenants.tenant(TENANT_A)).collect();
     let mut reads = Vec::new();
     for pod in &mut pods {
         for stream in streams.iter().cycle().take(READS) {
@@ -124,13 +129,13 @@ async fn filling_log_throttles_before_it_refuses() {
     let machine = Machine::new();
     let flags = ["--wal-bytes-max", "4000000", "--segment-bytes", "16777216"];
     // Two appends fit in the full limit, but only one fits once the limit is throttled.
-    let mut writer = limited(&machine, &flags, 12_000, 100_000).await;
+    let mut writer = start_with_limits(&machine, &flags, 12_000, 100_000).await;
     // Block shipping, which would free log space.
     machine.store.fail_at_random(STORE_DOWN, 1);
     while wal_percent(&mut writer).await < 78 {
         writer.append("a", &[&"x".repeat(100_000)]).await;
     }
-    let refusal = refused_in_flight(&mut writer, &"x".repeat(5_000), "filling up").await;
+    let refusal = pipeline_until_refused(&mut writer, &"x".repeat(5_000), "filling up").await;
     assert_throttled(&refusal);
     assert!(wal_percent(&mut writer).await < 90);
     assert!(writer.append("a", &["a single append still works"]).await.first_offset.is_some());

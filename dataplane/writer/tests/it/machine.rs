@@ -18,7 +18,9 @@ use pyramid_writer::replica::{self, Environment};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::harness::{CLUSTER, Listener, NoListener, OpsPort, Tenants, TestDir, Writer, pipes};
+use crate::harness::{
+    CLUSTER, Listener, NoListener, OpsPort, TenantConnector, TestDir, Writer, pipes,
+};
 
 /// The wall clock time at the start of a test, since the Unix epoch.
 const START_TIME: Duration = Duration::from_secs(1_800_000_000);
@@ -99,7 +101,7 @@ impl Machine {
     }
 
     /// Bootstraps a new cluster, and also returns a connector for clients with identities.
-    pub(crate) async fn bootstrap_with_tenants(&self, config: Config) -> (Writer, Tenants) {
+    pub(crate) async fn bootstrap_with_tenants(&self, config: Config) -> (Writer, TenantConnector) {
         let (mut writer, tenants) = self.try_start(config).await.expect("the replica starts");
         writer.bootstrap(CLUSTER).await.unwrap();
         (writer, tenants)
@@ -108,13 +110,13 @@ impl Machine {
     pub(crate) async fn try_start(
         &self,
         config: Config,
-    ) -> Result<(Writer, Tenants), replica::Error> {
+    ) -> Result<(Writer, TenantConnector), replica::Error> {
         let (writer, served, tenants) = self.spawn(config);
-        Ok((writer.started(served).await?, tenants))
+        Ok((writer.wait_until_started(served).await?, tenants))
     }
 
     /// Spawns a replica without waiting until it serves. See [`Writer::spawn`].
-    pub(crate) fn spawn(&self, config: Config) -> (Writer, oneshot::Receiver<()>, Tenants) {
+    pub(crate) fn spawn(&self, config: Config) -> (Writer, oneshot::Receiver<()>, TenantConnector) {
         self.spawn_with_port(config, None)
     }
 
@@ -123,8 +125,8 @@ impl Machine {
         &self,
         config: Config,
         raft: Option<RaftPort>,
-    ) -> (Writer, oneshot::Receiver<()>, Tenants) {
-        let (tenants, writers, admins) = Tenants::new();
+    ) -> (Writer, oneshot::Receiver<()>, TenantConnector) {
+        let (tenants, writers, admins) = TenantConnector::new();
         let (ops, connect) = pipes();
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),

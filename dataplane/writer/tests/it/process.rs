@@ -52,7 +52,7 @@ async fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-fn line(text: impl std::fmt::Display) -> String {
+fn error_line(text: impl std::fmt::Display) -> String {
     format!("pyramid-writer: {text}\n")
 }
 
@@ -62,7 +62,7 @@ async fn missing_key_file_prevents_startup() {
     let kek = dir.path().join("kek");
     fs::remove_file(&kek).unwrap();
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
-    let expected = line(format_args!(
+    let expected = error_line(format_args!(
         "--kek-file {0}: read the key file {0}; encryption is mandatory, so specify a \
          file with at least one line \"id = 64 hexadecimal digits\", or a directory with a 32-byte \
          key in a file named \"1\": No such file or directory (os error 2)",
@@ -102,7 +102,7 @@ async fn data_directory_is_locked_to_one_process() {
     let error = dir.try_start(&[]).await.map(|_| ()).unwrap_err();
     assert_eq!(error.exit_code(), 73);
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
-    let expected = line(
+    let expected = error_line(
         "open the data directory: the data directory is in use by another process; stop that \
          process, or use a different directory",
     );
@@ -116,7 +116,8 @@ async fn invalid_object_store_url_is_reported() {
     let dir = TestDir::new();
     for url in ["gs://bucket", "file:"] {
         let (code, printed) = run_to_exit(program(&dir, &["--object-store", url])).await;
-        let expected = line(format_args!("--object-store {url}: expected file:DIR or s3://BUCKET"));
+        let expected =
+            error_line(format_args!("--object-store {url}: expected file:DIR or s3://BUCKET"));
         assert_eq!((code, printed), (Some(78), expected));
     }
 }
@@ -126,7 +127,7 @@ async fn client_certificate_is_rejected_for_serving() {
     let dir = TestDir::new();
     let [writer, user] = certificates(&dir);
     let (code, printed) = run_to_exit(program(&dir, &["--tls", user.to_str().unwrap()])).await;
-    let expected = line(format_args!(
+    let expected = error_line(format_args!(
         "--tls {0}: {0}: tls.crt of spiffe://td/ns/a/sa/user is not a Writer's server \
          certificate; use the Writer's own TLS directory",
         user.display()
@@ -181,7 +182,7 @@ async fn log_of_another_replica_is_refused() {
     let wal = |dir: &TestDir| dir.path().join("data/wal/0000000000000000.wal");
     fs::copy(wal(&other), wal(&dir)).unwrap();
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
-    let expected = line(
+    let expected = error_line(
         "open the write-ahead log: wal/0000000000000000.wal belongs to another replica; mount this \
          replica's volume",
     );
@@ -198,7 +199,7 @@ async fn directory_with_older_format_is_refused() {
     identity[72..76].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&path, &identity).unwrap();
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
-    let expected = line(
+    let expected = error_line(
         "open the data directory: the data directory has format 1, but this version reads format \
          3; run the version that wrote it, or start a new cluster with an empty directory",
     );
@@ -238,7 +239,7 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
         () = responses => {}
         () = requests => {}
     }
-    let error = writer.exited().await.unwrap_err();
+    let error = writer.wait_for_exit().await.unwrap_err();
     assert_eq!(error.exit_code(), 74, "{error:?}");
     assert!(disk.failures_hit() >= 1);
 
@@ -432,7 +433,7 @@ impl Pod {
     }
 
     /// Bootstraps the cluster, with a stream and a subscription that a whole namespace may use.
-    async fn found(&mut self) {
+    async fn bootstrap(&mut self) {
         let cluster_id = bytes::Bytes::from(CLUSTER.to_vec());
         let request = pb::BootstrapRequest { cluster_id: cluster_id.clone(), replicas: Vec::new() };
         self.admin.bootstrap(request).await.unwrap();
@@ -473,7 +474,7 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
     let early = pod.user.get_stream(stranger).await.unwrap_err();
     assert_eq!(pb::Refusal::from_status(&early).reason(), Reason::Unavailable);
 
-    pod.found().await;
+    pod.bootstrap().await;
     let member = pod.info().await;
     assert_eq!((member.data_state(), member.leader), (DataState::Member, true));
     wait_until("readiness", async || pod.probes().await == [200; 3]).await;
@@ -500,7 +501,7 @@ async fn pod_waits_for_bootstrap_and_reloads_certificates() {
 
 /// Appends until the Writer closes the session. Returns the number of acknowledged appends,
 /// including the one that the caller made before.
-async fn append_to_the_end(session: &mut Session) -> u64 {
+async fn append_until_closed(session: &mut Session) -> u64 {
     let mut responded = 1;
     let Session { requests, responses } = session;
     let appending = async { while requests.send(append("orders", &["y"])).await.is_ok() {} };
@@ -530,7 +531,7 @@ async fn append_to_the_end(session: &mut Session) -> u64 {
 async fn sigterm_completes_open_calls() {
     let dir = TestDir::new();
     let mut pod = Pod::start(&dir).await;
-    pod.found().await;
+    pod.bootstrap().await;
     let mut session = Session::open(&mut pod.appender).await;
     assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));
     let watched = pb::WatchRequest { streams: vec!["orders".into()] };
@@ -569,8 +570,13 @@ async fn sigterm_completes_open_calls() {
         refused
     };
     let watched = async { while watch.message().await.unwrap().is_some() {} };
-    let (code, responded, followed, assigned, ()) =
-        tokio::join!(pod.terminate(), append_to_the_end(&mut session), followed, assigned, watched);
+    let (code, responded, followed, assigned, ()) = tokio::join!(
+        pod.terminate(),
+        append_until_closed(&mut session),
+        followed,
+        assigned,
+        watched
+    );
     assert_eq!([followed, assigned], [Some((Reason::Unavailable, true)); 2]);
     assert_eq!(code, Some(0));
     crate::print_stats(&format!("{responded} appends were acknowledged before the shutdown"));
@@ -622,7 +628,7 @@ async fn start(dir: &TestDir, format: &str) -> (KillOnDrop, Writer) {
 }
 
 /// Returns the text forms in which bytes might appear in a log.
-fn forms(secret: &[u8]) -> [String; 5] {
+fn text_encodings(secret: &[u8]) -> [String; 5] {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let listed = format!("{secret:?}");
     // Drop the brackets, so that the bytes also match inside a longer list.
@@ -643,7 +649,7 @@ fn base64(secret: &[u8]) -> String {
 
 #[test]
 fn secret_is_rendered_in_every_form() {
-    let forms = forms(b"\x00\xffAB");
+    let forms = text_encodings(b"\x00\xffAB");
     assert_eq!(forms, ["00ff4142", "00FF4142", "0, 255, 65, 66", "\\0\\xffAB", "AP9B"]);
 }
 
@@ -694,7 +700,7 @@ async fn run(format: &str) -> (String, Vec<(&'static str, String)>) {
     ];
     for (name, secret) in held {
         assert!(secret.len() >= 25, "{name}");
-        secrets.extend(forms(secret).map(|form| (name, form)));
+        secrets.extend(text_encodings(secret).map(|form| (name, form)));
     }
     (log(), secrets)
 }

@@ -17,7 +17,7 @@ use crate::machine::Machine;
 /// The test data: nine records in four batches.
 const APPENDS: [&[&str]; 4] = [&["0", "1"], &["2"], &["3", "4", "5", "6"], &["7", "8"]];
 
-async fn filled(writer: &mut Writer) -> Vec<pb::Appended> {
+async fn append_test_data(writer: &mut Writer) -> Vec<pb::Appended> {
     writer.put_stream("a").await;
     let mut appended = Vec::new();
     for values in APPENDS {
@@ -26,7 +26,7 @@ async fn filled(writer: &mut Writer) -> Vec<pb::Appended> {
     appended
 }
 
-fn all_from(from: u64) -> Vec<(u64, String)> {
+fn expected_values_from(from: u64) -> Vec<(u64, String)> {
     (from..9).map(|offset| (offset, offset.to_string())).collect()
 }
 
@@ -40,7 +40,7 @@ fn batches(items: &[Item]) -> Vec<Batch> {
     found
 }
 
-pub(crate) fn refused(items: &[Item]) -> &Refusal {
+pub(crate) fn expect_refusal(items: &[Item]) -> &Refusal {
     match items {
         [Item::Refused(refusal)] => refusal,
         other => panic!("not refused: {other:?}"),
@@ -49,7 +49,7 @@ pub(crate) fn refused(items: &[Item]) -> &Refusal {
 
 #[track_caller]
 fn assert_refused(items: &[Item], reason: Reason, detail: Detail) {
-    let refusal = refused(items);
+    let refusal = expect_refusal(items);
     assert_eq!((refusal.reason(), &refusal.detail), (reason, &Some(detail)));
 }
 
@@ -65,7 +65,7 @@ async fn check_reads(writer: &mut Writer) {
     for from in 0..=9 {
         let items = writer.read(read("a", from)).await;
         assert_eq!(start_offset(&items), from);
-        assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(from));
+        assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), expected_values_from(from));
         let caught_up = Item::CaughtUp(pb::CaughtUp { next_offset: 9 });
         assert_eq!(items.iter().filter(|item| **item == caught_up).count(), 1);
         assert_eq!(items.last(), Some(&caught_up));
@@ -75,7 +75,7 @@ async fn check_reads(writer: &mut Writer) {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_match_across_live_and_shipped_records() {
     let (_dir, mut writer) = new_cluster().await;
-    let appended = filled(&mut writer).await;
+    let appended = append_test_data(&mut writer).await;
     check_reads(&mut writer).await;
     let live = batches(&writer.read(read("a", 0)).await);
     let lens: Vec<_> =
@@ -126,7 +126,7 @@ async fn check_limits(writer: &mut Writer) {
 #[tokio::test(flavor = "multi_thread")]
 async fn read_limits_return_whole_batches_and_at_least_one() {
     let (_dir, mut writer) = new_cluster().await;
-    filled(&mut writer).await;
+    append_test_data(&mut writer).await;
     check_limits(&mut writer).await;
     writer.seal("a").await;
     check_limits(&mut writer).await;
@@ -141,21 +141,27 @@ async fn check_starts(writer: &mut Writer, appended: &[pb::Appended]) {
             let start = Some(Start::TimeMs(time_ms));
             let items = writer.read(pb::ReadRequest { start, ..read("a", 0) }).await;
             assert_eq!(start_offset(&items), expected, "since {time_ms} of {appended:?}");
-            assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(expected));
+            assert_eq!(
+                items.iter().flat_map(values).collect::<Vec<_>>(),
+                expected_values_from(expected)
+            );
         }
     }
     for (count, expected) in [(0, 9), (1, 8), (5, 4), (9, 0), (100, 0)] {
         let start = Some(Start::LastRecords(count));
         let items = writer.read(pb::ReadRequest { start, ..read("a", 0) }).await;
         assert_eq!(start_offset(&items), expected);
-        assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(expected));
+        assert_eq!(
+            items.iter().flat_map(values).collect::<Vec<_>>(),
+            expected_values_from(expected)
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_starts_at_a_time_or_relative_to_the_end() {
     let (_dir, mut writer) = new_cluster().await;
-    let appended = filled(&mut writer).await;
+    let appended = append_test_data(&mut writer).await;
     check_starts(&mut writer, &appended).await;
     writer.seal("a").await;
     check_starts(&mut writer, &appended).await;
@@ -165,7 +171,7 @@ async fn read_starts_at_a_time_or_relative_to_the_end() {
 #[tokio::test(flavor = "multi_thread")]
 async fn read_of_unavailable_records_reports_the_reason() {
     let (_dir, mut writer) = new_cluster().await;
-    filled(&mut writer).await;
+    append_test_data(&mut writer).await;
     let id = writer.info("a").await.stream_id;
     let items = writer.read(read("a", 10)).await;
     assert_refused(&items, Reason::BeyondNext, Detail::NextOffset(9));
@@ -176,19 +182,22 @@ async fn read_of_unavailable_records_reports_the_reason() {
     assert_refused(&items, Reason::Trimmed, Detail::FirstOffset(4));
     let whole = pb::ReadRequest { start: None, ..read("a", 0) };
     let items = writer.read(whole.clone()).await;
-    assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(4));
+    assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), expected_values_from(4));
     writer.seal("a").await;
     let items = writer.read(whole).await;
-    assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), all_from(4));
-    assert_eq!(refused(&writer.read(read("a", 3)).await).reason(), Reason::Trimmed);
+    assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), expected_values_from(4));
+    assert_eq!(expect_refusal(&writer.read(read("a", 3)).await).reason(), Reason::Trimmed);
 
     let of_later_epoch = pb::ReadRequest { epoch: Some(1), ..read("a", 4) };
     let items = writer.read(of_later_epoch).await;
-    assert_eq!((refused(&items).reason(), refused(&items).retry), (Reason::Unavailable, true));
-    assert_eq!(refused(&writer.read(read("missing", 0)).await).reason(), Reason::NotFound);
-    assert_eq!(refused(&writer.read(read("", 0)).await).reason(), Reason::Invalid);
+    assert_eq!(
+        (expect_refusal(&items).reason(), expect_refusal(&items).retry),
+        (Reason::Unavailable, true)
+    );
+    assert_eq!(expect_refusal(&writer.read(read("missing", 0)).await).reason(), Reason::NotFound);
+    assert_eq!(expect_refusal(&writer.read(read("", 0)).await).reason(), Reason::Invalid);
     writer.delete_stream("a").await;
-    assert_eq!(refused(&writer.read(read("a", 4)).await).reason(), Reason::NotFound);
+    assert_eq!(expect_refusal(&writer.read(read("a", 4)).await).reason(), Reason::NotFound);
     let new_id = writer.put_stream("a").await.stream_id;
     assert_ne!(new_id, id);
     let items = writer.read(pb::ReadRequest { stream_id: Some(id), ..read("a", 0) }).await;
@@ -204,7 +213,7 @@ async fn next(items: &mut Streaming<pb::ReadResponse>) -> Option<Item> {
 #[tokio::test(flavor = "multi_thread")]
 async fn following_read_continues_until_stream_is_deleted() {
     let (_dir, mut writer) = new_cluster().await;
-    filled(&mut writer).await;
+    append_test_data(&mut writer).await;
     let request = pb::ReadRequest { follow: true, ..read("a", 9) };
     let mut items = writer.calls.read(request).await.unwrap().into_inner();
     assert!(matches!(next(&mut items).await, Some(Item::Start(_))));
@@ -229,7 +238,7 @@ async fn following_read_continues_until_stream_is_deleted() {
 async fn following_read_is_notified_of_shutdown() {
     let machine = Machine::new();
     let mut writer = machine.bootstrap(&[]).await;
-    filled(&mut writer).await;
+    append_test_data(&mut writer).await;
     let request = pb::ReadRequest { follow: true, ..read("a", 9) };
     let mut items = writer.calls.read(request).await.unwrap().into_inner();
     assert!(matches!(next(&mut items).await, Some(Item::Start(_))));
@@ -251,7 +260,7 @@ async fn following_read_is_notified_of_shutdown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn read_waits_for_min_next_offset() {
     let (_dir, mut writer) = new_cluster().await;
-    filled(&mut writer).await;
+    append_test_data(&mut writer).await;
     let request = pb::ReadRequest { min_next_offset: Some(10), ..read("a", 9) };
     let mut reader = writer.calls.clone();
     let opened = async { reader.read(request).await.unwrap().into_inner() };
@@ -331,7 +340,7 @@ async fn reads_are_contiguous_while_records_move_into_chunks() {
     };
     let ((), seen, reads) = tokio::join!(appends, follow, reads);
     assert_eq!(seen, expected(0, COUNT));
-    let info = writer.shipped("a").await;
+    let info = writer.wait_until_shipped("a").await;
     assert!(info.chunk_count > 2, "too few chunks: {reads} reads, {info:?}");
     assert_eq!(writer.values("a", 0).await, expected(0, COUNT));
     writer.stop().await;

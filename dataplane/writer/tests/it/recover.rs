@@ -29,7 +29,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::harness::{CLUSTER, Writer, eventually, read, subscription, wait_until};
 use crate::machine::Machine;
-use crate::read::refused;
+use crate::read::expect_refusal;
 use crate::store::{HookedStore, Hooks, names};
 
 /// The chunk age also sets how soon a change triggers a snapshot.
@@ -39,7 +39,7 @@ const TAKE_OVER: Options =
     Options { take_over: true, allow_lost_keys: false, release_streams: false };
 
 /// Returns another machine with the same key and object store, and an empty volume.
-fn replacement(machine: &Machine) -> Machine {
+fn replacement_machine(machine: &Machine) -> Machine {
     let mut next = machine.copy();
     next.disk = SimDisk::new();
     next
@@ -87,7 +87,7 @@ fn stream<'a>(report: &'a RecoveryReport, name: &str) -> &'a RecoveredStream {
 /// A stream's name, first offset, next offset, and missing ranges.
 type StreamSummary<'a> = (&'a str, u64, u64, Vec<(u64, u64)>);
 
-fn ranges(report: &RecoveryReport) -> Vec<StreamSummary<'_>> {
+fn stream_summaries(report: &RecoveryReport) -> Vec<StreamSummary<'_>> {
     let streams = report.streams.iter().map(|stream| {
         let missing = stream.missing.iter().map(|range| (range.start.get(), range.end.get()));
         let (first, next) = (stream.first_offset.get(), stream.next_offset.get());
@@ -123,7 +123,7 @@ async fn snapshot(writer: &Writer, store: &MemoryStore) {
 
 /// Creates a stream with three chunks, two of them newer than the snapshot, and an unshipped
 /// record.
-async fn ahead_of_its_snapshot(machine: &Machine) -> Writer {
+async fn ship_past_snapshot(machine: &Machine) -> Writer {
     let mut writer = machine.bootstrap(&FLAGS).await;
     writer.put_stream("a").await;
     writer.ship("a", "0").await;
@@ -134,10 +134,10 @@ async fn ahead_of_its_snapshot(machine: &Machine) -> Writer {
     writer
 }
 
-/// Returns a machine whose Writer was killed in the state of [`ahead_of_its_snapshot`].
-async fn killed_ahead_of_its_snapshot() -> Machine {
+/// Returns a machine whose Writer was killed in the state of [`ship_past_snapshot`].
+async fn killed_after_snapshot() -> Machine {
     let mut machine = Machine::new();
-    let writer = ahead_of_its_snapshot(&machine).await;
+    let writer = ship_past_snapshot(&machine).await;
     machine.kill(writer).await;
     machine
 }
@@ -161,7 +161,7 @@ async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64
     if !matches!(items.as_slice(), [Item::Refused(_)]) {
         return None;
     }
-    let refusal = refused(&items);
+    let refusal = expect_refusal(&items);
     match (refusal.reason(), &refusal.detail) {
         (Reason::EpochChanged, Some(Detail::SafeOffset(safe))) => Some(*safe),
         _ => panic!("{refusal:?}"),
@@ -187,9 +187,9 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     writer.append("idle", &["0"]).await;
     machine.kill(writer).await;
 
-    let machine = replacement(&machine);
+    let machine = replacement_machine(&machine);
     let report = recover(&machine, Options::default()).await.unwrap();
-    assert_eq!(ranges(&report), [("a", 0, 3, vec![]), ("idle", 0, 0, vec![])]);
+    assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![]), ("idle", 0, 0, vec![])]);
     assert_eq!((report.epoch, report.is_complete(), report.snapshot.is_some()), (1, true, true));
     assert_eq!(stream(&report, "a").stream_id.get(), stream_id);
     let state = state(&machine);
@@ -213,8 +213,8 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
 #[tokio::test(start_paused = true)]
 async fn recovered_writer_can_be_recovered_again() {
     for lose_snapshots in [false, true] {
-        let machine = killed_ahead_of_its_snapshot().await;
-        let mut machine = replacement(&machine);
+        let machine = killed_after_snapshot().await;
+        let mut machine = replacement_machine(&machine);
         recover(&machine, Options::default()).await.unwrap();
         let mut writer = machine.start(&FLAGS).await;
         writer.ship("a", "other").await;
@@ -223,9 +223,9 @@ async fn recovered_writer_can_be_recovered_again() {
         if lose_snapshots {
             lose_snapshots_if(&machine.store, |_, _| true);
         }
-        let machine = replacement(&machine);
+        let machine = replacement_machine(&machine);
         let report = recover(&machine, Options::default()).await.unwrap();
-        assert_eq!((report.epoch, ranges(&report)), (2, vec![("a", 0, 5, vec![])]));
+        assert_eq!((report.epoch, stream_summaries(&report)), (2, vec![("a", 0, 5, vec![])]));
         let mut writer = machine.start(&FLAGS).await;
         assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "other", "others"]));
         // The record that was lost with the first volume was at offset 3.
@@ -250,7 +250,7 @@ async fn failed_recovery_changes_no_object() {
         if has_snapshot {
             snapshot(&writer, &machine.store).await;
         }
-        let stranger = replacement(&machine);
+        let stranger = replacement_machine(&machine);
         let other = Keks::generate("kek-1", &SystemEntropy);
         std::fs::write(stranger.dir.path().join("kek"), other.as_bytes()).unwrap();
         let text = refusal(&stranger, TAKE_OVER).await;
@@ -263,7 +263,7 @@ async fn failed_recovery_changes_no_object() {
     let text = refusal(&machine, TAKE_OVER).await;
     assert!(text.contains("the data directory already belongs to node 1"), "{text}");
     machine.store.lose(&names().cluster_file());
-    let next = replacement(&machine);
+    let next = replacement_machine(&machine);
     let text = refusal(&next, Options::default()).await;
     assert!(text.contains("cluster.json is missing"), "{text}");
     recover(&next, TAKE_OVER).await.unwrap();
@@ -272,18 +272,18 @@ async fn failed_recovery_changes_no_object() {
 #[tokio::test(start_paused = true)]
 async fn running_writer_is_fenced_only_with_takeover() {
     let machine = Machine::new();
-    let mut writer = ahead_of_its_snapshot(&machine).await;
-    let next = replacement(&machine);
+    let mut writer = ship_past_snapshot(&machine).await;
+    let next = replacement_machine(&machine);
     let refused = recover(&next, Options::default()).await;
     assert!(matches!(refused, Err(Error::InUse { .. })), "{refused:?}");
     writer.ship("a", "4").await;
 
-    let (report, ended) = tokio::join!(recover(&next, TAKE_OVER), writer.exited());
+    let (report, ended) = tokio::join!(recover(&next, TAKE_OVER), writer.wait_for_exit());
     let ended = ended.expect_err("the old Writer stops");
     let text = error_chain(&ended);
     assert_eq!(ended.exit_code(), 75, "{text}");
     assert!(text.contains("a recovery has assigned these objects to a new Writer"), "{text}");
-    assert_eq!(ranges(&report.unwrap()), [("a", 0, 5, vec![])]);
+    assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 5, vec![])]);
     // The old epoch is over, so even --take-over is refused.
     let config = machine.dir.config(&["--take-over"]);
     let refused = machine.try_start(config).await.map(drop).expect_err("the old Writer is refused");
@@ -295,7 +295,7 @@ async fn running_writer_is_fenced_only_with_takeover() {
 #[tokio::test(start_paused = true)]
 async fn fenced_writer_commits_no_more_chunks() {
     let machine = Machine::new();
-    let mut writer = ahead_of_its_snapshot(&machine).await;
+    let mut writer = ship_past_snapshot(&machine).await;
     let shipped = writer.seal("a").await.shipped_offset;
     writer.append("a", &["late"]).await;
     let file = names().cluster_file();
@@ -310,18 +310,18 @@ async fn fenced_writer_commits_no_more_chunks() {
         assert_eq!(info.into_inner().shipped_offset, shipped);
         tokio::time::sleep(crate::harness::POLL_INTERVAL).await;
     }
-    assert_eq!(writer.exited().await.unwrap_err().exit_code(), 75);
+    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 75);
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_one_of_two_concurrent_recoveries_wins() {
-    let machine = killed_ahead_of_its_snapshot().await;
-    let (first, second) = (replacement(&machine), replacement(&machine));
+    let machine = killed_after_snapshot().await;
+    let (first, second) = (replacement_machine(&machine), replacement_machine(&machine));
     let recovered =
         tokio::join!(recover(&first, Options::default()), recover(&second, Options::default()));
     let winner = match recovered {
-        (Ok(_), Err(Error::Overtaken { .. })) => first,
-        (Err(Error::Overtaken { .. }), Ok(_)) => second,
+        (Ok(_), Err(Error::Superseded { .. })) => first,
+        (Err(Error::Superseded { .. }), Ok(_)) => second,
         other => panic!("{other:?}"),
     };
     assert_serves(&winner, &["0", "1", "2"]).await;
@@ -329,8 +329,8 @@ async fn only_one_of_two_concurrent_recoveries_wins() {
 
 #[tokio::test(start_paused = true)]
 async fn later_recovery_overtakes_one_that_has_fenced() {
-    let machine = killed_ahead_of_its_snapshot().await;
-    let (first, second) = (replacement(&machine), replacement(&machine));
+    let machine = killed_after_snapshot().await;
+    let (first, second) = (replacement_machine(&machine), replacement_machine(&machine));
     let has_fenced = async || {
         let file = names().cluster_file();
         let found = machine.store.objects().into_iter().find(|(key, _)| *key == file).unwrap().1;
@@ -345,7 +345,7 @@ async fn later_recovery_overtakes_one_that_has_fenced() {
     assert_eq!(recover(&second, Options::default()).await.unwrap().epoch, 2);
     let objects = machine.store.objects();
     let overtaken = suspended.await;
-    assert!(matches!(overtaken, Err(Error::Overtaken { .. })), "{overtaken:?}");
+    assert!(matches!(overtaken, Err(Error::Superseded { .. })), "{overtaken:?}");
     assert_eq!(machine.store.objects(), objects);
     assert_serves(&second, &["0", "1", "2"]).await;
 }
@@ -364,7 +364,7 @@ async fn recovery_point_is_reported_until_records_are_shipped() {
 }
 
 /// Requests a recovery through the Admin API, and waits until it has finished in this data state.
-async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataState) -> pb::Recovery {
+async fn recover_via_admin(writer: &Writer, cluster_id: [u8; 16], data: DataState) -> pb::Recovery {
     let cluster_id = cluster_id.to_vec().into();
     let request = pb::RecoverRequest { cluster_id, release_streams: true };
     writer.admin.clone().recover(request).await.unwrap();
@@ -378,13 +378,13 @@ async fn recovered_by_call(writer: &Writer, cluster_id: [u8; 16], data: DataStat
 
 #[tokio::test(start_paused = true)]
 async fn empty_replica_recovers_on_operator_request() {
-    let machine = killed_ahead_of_its_snapshot().await;
-    let machine = replacement(&machine);
+    let machine = killed_after_snapshot().await;
+    let machine = replacement_machine(&machine);
     let mut writer = machine.start(&FLAGS).await;
-    let refused = recovered_by_call(&writer, [8; 16], DataState::Empty).await;
+    let refused = recover_via_admin(&writer, [8; 16], DataState::Empty).await;
     assert!(refused.error.starts_with("nothing was shipped below 0808"), "{}", refused.error);
 
-    let recovery = recovered_by_call(&writer, CLUSTER, DataState::Member).await;
+    let recovery = recover_via_admin(&writer, CLUSTER, DataState::Member).await;
     let newest_ms = recovery.streams[0].newest_ms;
     assert!(newest_ms > 0);
     let stream = pb::RecoveredStream {
@@ -401,14 +401,14 @@ async fn empty_replica_recovers_on_operator_request() {
     let request = pb::GetStreamConfigRequest { name: "a".to_owned() };
     let config = writer.admin.get_stream_config(request).await.unwrap().into_inner();
     assert_eq!(config.object.unwrap().uid, RECOVERED_UID);
-    assert_eq!(recovered_by_call(&writer, CLUSTER, DataState::Member).await, expected);
+    assert_eq!(recover_via_admin(&writer, CLUSTER, DataState::Member).await, expected);
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn plan_matches_recovery_and_changes_nothing() {
     let mut machine = Machine::new();
-    let writer = ahead_of_its_snapshot(&machine).await;
+    let writer = ship_past_snapshot(&machine).await;
     let recovery = open(&machine, Arc::clone(&machine.store) as _, Options::default()).await;
     let changes = machine.store.changes();
     let (planned, expected) = recovery.unwrap().plan().await.unwrap();
@@ -419,7 +419,7 @@ async fn plan_matches_recovery_and_changes_nothing() {
         [1, 2, 3].map(Offset::new)
     );
     machine.kill(writer).await;
-    assert_eq!(recover(&replacement(&machine), Options::default()).await.unwrap(), planned);
+    assert_eq!(recover(&replacement_machine(&machine), Options::default()).await.unwrap(), planned);
 }
 
 // The following tests recover from buckets with missing objects, and from faulty stores.
@@ -438,7 +438,7 @@ async fn id(writer: &mut Writer, stream: &str) -> StreamId {
 #[tokio::test(start_paused = true)]
 async fn recovery_works_with_older_or_no_snapshot() {
     let mut machine = Machine::new();
-    let mut writer = ahead_of_its_snapshot(&machine).await;
+    let mut writer = ship_past_snapshot(&machine).await;
     snapshot(&writer, &machine.store).await;
     writer.ship("a", "4").await;
     machine.kill(writer).await;
@@ -452,20 +452,20 @@ async fn recovery_works_with_older_or_no_snapshot() {
         let mut damaged = bytes.to_vec();
         damaged[at] ^= 1;
         machine.store.tamper(&newest, damaged.into());
-        let machine = replacement(&machine);
+        let machine = replacement_machine(&machine);
         let report = recover(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(report.snapshot.as_ref(), Some(&older));
         assert_eq!(report.unreadable_snapshots.len(), 1);
-        assert_eq!(ranges(&report), [("a", 0, 5, vec![])]);
+        assert_eq!(stream_summaries(&report), [("a", 0, 5, vec![])]);
         // Remove the snapshot that this recovery stored.
         lose_snapshots_if(&machine.store, |key, _| ![&older, &newest].contains(&key));
     }
     for lost in [&newest, &older] {
         machine.store.lose(lost);
-        let machine = replacement(&machine);
+        let machine = replacement_machine(&machine);
         let report = recover(&machine, TAKE_OVER).await.unwrap();
         assert_eq!(report.snapshot, (lost == &newest).then(|| older.clone()));
-        assert_eq!(ranges(&report), [("a", 0, 5, vec![])]);
+        assert_eq!(stream_summaries(&report), [("a", 0, 5, vec![])]);
         let mut writer = machine.start(&FLAGS).await;
         assert_eq!(writer.values("a", 0).await, expected);
         writer.stop().await;
@@ -478,7 +478,7 @@ async fn lost_chunk_loses_only_its_own_range() {
     // Chunk 0 is in the snapshot, and chunk 1 is newer.
     for (lost, with_snapshot) in [(0, true), (1, true), (1, false)] {
         let mut machine = Machine::new();
-        let mut writer = ahead_of_its_snapshot(&machine).await;
+        let mut writer = ship_past_snapshot(&machine).await;
         writer.put_stream("b").await;
         writer.ship("b", "0").await;
         let id = id(&mut writer, "a").await;
@@ -487,10 +487,13 @@ async fn lost_chunk_loses_only_its_own_range() {
         if !with_snapshot {
             lose_snapshots_if(&machine.store, |_, _| true);
         }
-        let machine = replacement(&machine);
+        let machine = replacement_machine(&machine);
         let report = recover(&machine, Options::default()).await.unwrap();
         let at = u64::try_from(lost).unwrap();
-        assert_eq!(ranges(&report), [("a", 0, 3, vec![(at, at + 1)]), ("b", 0, 1, vec![])]);
+        assert_eq!(
+            stream_summaries(&report),
+            [("a", 0, 3, vec![(at, at + 1)]), ("b", 0, 1, vec![])]
+        );
         let mut writer = machine.start(&FLAGS).await;
         let items = writer.read(read("a", at)).await;
         let [.., Item::Refused(refusal)] = &items[..] else { panic!("{items:?}") };
@@ -506,7 +509,7 @@ async fn lost_chunk_loses_only_its_own_range() {
 async fn lost_key_object_matters_only_without_snapshot() {
     for with_snapshot in [true, false] {
         let mut machine = Machine::new();
-        let mut writer = ahead_of_its_snapshot(&machine).await;
+        let mut writer = ship_past_snapshot(&machine).await;
         writer.put_stream("b").await;
         writer.ship("b", "0").await;
         snapshot(&writer, &machine.store).await;
@@ -518,7 +521,7 @@ async fn lost_key_object_matters_only_without_snapshot() {
         if !with_snapshot {
             lose_snapshots_if(&machine.store, |_, _| true);
         }
-        let machine = replacement(&machine);
+        let machine = replacement_machine(&machine);
         let report = recover(&machine, Options::default()).await.unwrap();
         let lost: Vec<StreamId> = report.lost_streams.iter().map(|lost| lost.stream_id).collect();
         let names: Vec<&str> = report.streams.iter().map(|one| one.name.as_str()).collect();
@@ -548,10 +551,10 @@ async fn streams_revert_to_snapshot_unless_name_was_reused() {
     writer.ship("again", "new").await;
     let id = id(&mut writer, "again").await;
     machine.kill(writer).await;
-    let machine = replacement(&machine);
+    let machine = replacement_machine(&machine);
     let report = recover(&machine, Options::default()).await.unwrap();
     let expected = [("again", 0, 1, vec![]), ("deleted", 0, 2, vec![]), ("trimmed", 0, 2, vec![])];
-    assert_eq!(ranges(&report), expected);
+    assert_eq!(stream_summaries(&report), expected);
     let mut writer = machine.start(&["--url-life-seconds", "1"]).await;
     assert_eq!(writer.values("again", 0).await, values(&["new"]));
     // The first stream with that name is deleted permanently.
@@ -568,7 +571,7 @@ async fn streams_revert_to_snapshot_unless_name_was_reused() {
 #[tokio::test(start_paused = true)]
 async fn newest_kek_suffices_after_rewrapping() {
     let mut machine = Machine::new();
-    let mut writer = ahead_of_its_snapshot(&machine).await;
+    let mut writer = ship_past_snapshot(&machine).await;
     let path = machine.dir.path().join("kek");
     let old = std::fs::read_to_string(&path).unwrap();
     let new = Keks::generate("kek-2", &SystemEntropy);
@@ -580,33 +583,39 @@ async fn newest_kek_suffices_after_rewrapping() {
     writer.ship("a", "5").await;
     machine.kill(writer).await;
 
-    let only_new = replacement(&machine);
+    let only_new = replacement_machine(&machine);
     std::fs::write(only_new.dir.path().join("kek"), new.as_bytes()).unwrap();
-    assert_eq!(ranges(&recover(&only_new, TAKE_OVER).await.unwrap()), [("a", 0, 6, vec![])]);
+    assert_eq!(
+        stream_summaries(&recover(&only_new, TAKE_OVER).await.unwrap()),
+        [("a", 0, 6, vec![])]
+    );
     let mut writer = only_new.start(&FLAGS).await;
     assert_eq!(writer.values("a", 0).await.len(), 6);
     writer.stop().await;
 
     // Without the snapshots under the new key, the recovery needs the missing old key.
     lose_snapshots_if(&machine.store, |key, _| *key != first);
-    let only_new = replacement(&only_new);
+    let only_new = replacement_machine(&only_new);
     let refused = recover(&only_new, Options::default()).await;
     assert!(matches!(refused, Err(Error::Key(_))), "{refused:?}");
     let lost_keys = Options { allow_lost_keys: true, ..TAKE_OVER };
-    assert_eq!(ranges(&recover(&only_new, lost_keys).await.unwrap()), [("a", 0, 6, vec![])]);
+    assert_eq!(
+        stream_summaries(&recover(&only_new, lost_keys).await.unwrap()),
+        [("a", 0, 6, vec![])]
+    );
     only_new.start(&FLAGS).await.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn recovery_tolerates_a_third_of_requests_failing() {
-    let machine = killed_ahead_of_its_snapshot().await;
+    let machine = killed_after_snapshot().await;
     let rates =
         FaultRates { fail_before: 150, timeout_after: 150, delay: 100, ..FaultRates::default() };
     for seed in 0..10 {
         machine.store.fail_at_random(rates, seed);
-        let next = replacement(&machine);
+        let next = replacement_machine(&machine);
         let report = recover(&next, TAKE_OVER).await.unwrap();
-        assert_eq!(ranges(&report), [("a", 0, 3, vec![])], "seed {seed}");
+        assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![])], "seed {seed}");
         machine.store.clear_faults();
     }
     assert!(machine.store.faults_injected() > 50);
@@ -614,18 +623,18 @@ async fn recovery_tolerates_a_third_of_requests_failing() {
 
 /// Faults that one recovery encounters: a kill during a request, and stale listings.
 #[derive(Debug, Default)]
-struct Faults {
+struct RecoveryFaults {
     /// The number of requests that complete before the process is killed.
     calls_left: AtomicU64,
     /// Whether the request during which the process is killed takes effect.
-    is_last_done: bool,
+    last_call_applies: bool,
     killed: Notify,
     /// The number of stale listings, which omit the objects in `unlisted`.
     stale_listings: AtomicU32,
     unlisted: Vec<ObjectKey>,
 }
 
-impl Hooks for Faults {
+impl Hooks for RecoveryFaults {
     fn after_list(&self, listing: &mut Listing) {
         if self.stale_listings.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             listing.objects.retain(|object| !self.unlisted.contains(&object.key));
@@ -636,7 +645,7 @@ impl Hooks for Faults {
         if self.calls_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             return call.await;
         }
-        if self.is_last_done {
+        if self.last_call_applies {
             call.await;
         }
         self.killed.notify_one();
@@ -646,26 +655,27 @@ impl Hooks for Faults {
 
 #[tokio::test(start_paused = true)]
 async fn recovery_killed_at_any_request_can_be_rerun() {
-    let machine = killed_ahead_of_its_snapshot().await;
-    for is_last_done in [false, true] {
+    let machine = killed_after_snapshot().await;
+    for last_call_applies in [false, true] {
         let mut calls = 0;
         loop {
-            let mut machine = replacement(&machine);
+            let mut machine = replacement_machine(&machine);
             let calls_left = AtomicU64::new(calls);
-            let hooks = Faults { calls_left, is_last_done, ..Faults::default() };
+            let hooks =
+                RecoveryFaults { calls_left, last_call_applies, ..RecoveryFaults::default() };
             let store = Arc::new(HookedStore { store: Arc::clone(&machine.store) as _, hooks });
             let is_done = tokio::select! {
                 biased;
                 () = store.hooks.killed.notified() => false,
                 report = recover_from(&machine, Arc::clone(&store) as _, TAKE_OVER) => {
-                    assert_eq!(ranges(&report.unwrap()), [("a", 0, 3, vec![])], "call {calls}");
+                    assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 3, vec![])], "call {calls}");
                     true
                 }
             };
             if !is_done {
                 machine.disk = machine.disk.after_kill();
                 let report = recover(&machine, TAKE_OVER).await.unwrap();
-                assert_eq!(ranges(&report), [("a", 0, 3, vec![])], "call {calls}");
+                assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![])], "call {calls}");
             }
             if is_done || calls % 8 == 0 {
                 assert_serves(&machine, &["0", "1", "2"]).await;
@@ -682,7 +692,7 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
 #[tokio::test(start_paused = true)]
 async fn stale_listing_is_repeated() {
     let mut machine = Machine::new();
-    let mut writer = ahead_of_its_snapshot(&machine).await;
+    let mut writer = ship_past_snapshot(&machine).await;
     let id = id(&mut writer, "a").await;
     machine.kill(writer).await;
     let chunks = chunks(&machine.store, id);
@@ -690,12 +700,16 @@ async fn stale_listing_is_repeated() {
     // absence of chunk 1 leaves a gap, but a listing without the newest chunk looks complete.
     for (unlisted, stale_listings) in [(0, u32::MAX), (1, 5), (2, 5)] {
         let (unlisted, stale_listings) = (vec![chunks[unlisted].clone()], stale_listings.into());
-        let hooks =
-            Faults { calls_left: u64::MAX.into(), unlisted, stale_listings, ..Faults::default() };
+        let hooks = RecoveryFaults {
+            calls_left: u64::MAX.into(),
+            unlisted,
+            stale_listings,
+            ..RecoveryFaults::default()
+        };
         let store = HookedStore { store: Arc::clone(&machine.store) as _, hooks };
-        let machine = replacement(&machine);
+        let machine = replacement_machine(&machine);
         let report = recover_from(&machine, Arc::new(store), TAKE_OVER).await.unwrap();
-        assert_eq!(ranges(&report), [("a", 0, 3, vec![])]);
+        assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![])]);
         // Make the next round start from the first snapshot again.
         lose_snapshots_if(&machine.store, |_, name| name.epoch > 0);
     }
@@ -703,8 +717,8 @@ async fn stale_listing_is_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn recovered_directory_is_durable() {
-    let machine = killed_ahead_of_its_snapshot().await;
-    let mut machine = replacement(&machine);
+    let machine = killed_after_snapshot().await;
+    let mut machine = replacement_machine(&machine);
     recover(&machine, Options::default()).await.unwrap();
     machine.disk = machine.disk.after_power_cut(|_| false);
     assert_serves(&machine, &["0", "1", "2"]).await;

@@ -18,7 +18,7 @@ use pyramid_protocol::net::{BoxIo, Connect};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::replicas::{self, NewReplica};
 use pyramid_writer::config::Config;
-use pyramid_writer::log::raft::{RaftPort, Timing};
+use pyramid_writer::log::raft::{RaftPort, RaftTiming};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -29,7 +29,7 @@ use crate::harness::{CLUSTER, Writer, eventually, pipes, wait_until};
 use crate::machine::Machine;
 
 /// The numbers of the replicas.
-pub(crate) const ALL: [usize; 3] = [0, 1, 2];
+pub(crate) const ALL_REPLICAS: [usize; 3] = [0, 1, 2];
 
 /// The number that stands for the clients in [`Network::cut`].
 pub(crate) const CLIENT: usize = usize::MAX;
@@ -53,7 +53,7 @@ pub(crate) fn writer_address(replica: usize) -> String {
 }
 
 /// Returns the two replicas other than `replica`.
-pub(crate) fn others(replica: usize) -> [usize; 2] {
+pub(crate) fn other_replicas(replica: usize) -> [usize; 2] {
     [(replica + 1) % 3, (replica + 2) % 3]
 }
 
@@ -78,7 +78,7 @@ impl Cluster {
             other
         });
         let machines = [first, second, third];
-        let timing = Timing::new(Duration::from_millis(500));
+        let timing = RaftTiming::new(Duration::from_millis(500));
         let configs = machines.each_ref().map(|it| Config { timing, ..it.dir.config(flags) });
         Self { machines, configs, network: Arc::default(), running: Default::default() }
     }
@@ -92,7 +92,7 @@ impl Cluster {
 
     /// Does the same as [`Cluster::with_stream_a`], for a test that changes `configs` first.
     pub(crate) async fn start_with_stream_a(&mut self) {
-        for replica in ALL {
+        for replica in ALL_REPLICAS {
             self.start(replica).await;
         }
         self.bootstrap().await.unwrap();
@@ -101,7 +101,7 @@ impl Cluster {
     }
 
     pub(crate) async fn bootstrap(&self) -> Result<(), tonic::Status> {
-        let mut new = ALL.map(|replica| NewReplica {
+        let mut new = ALL_REPLICAS.map(|replica| NewReplica {
             admin: self[replica].admin.clone(),
             raft_address: raft_address(replica),
             writer_address: writer_address(replica),
@@ -111,10 +111,10 @@ impl Cluster {
 
     /// Starts a replica on its disk, and waits until it serves or is waiting for bootstrap.
     pub(crate) async fn start(&mut self, replica: usize) {
-        let dead = CancellationToken::new();
+        let killed = CancellationToken::new();
         let (accept, raft) = pipes();
         let network = Arc::clone(&self.network);
-        let connect = Arc::new(Host { network, number: replica, dead: dead.clone() });
+        let connect = Arc::new(Host { network, number: replica, killed: killed.clone() });
         let port = RaftPort { accept: Box::new(accept), connect, identity: None };
         let config = self.configs[replica].clone();
         let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
@@ -122,24 +122,24 @@ impl Cluster {
         for (address, connect) in
             [(raft_address(replica), raft), (writer_address(replica), writers)]
         {
-            let listener = Listener { replica, connect, dead: dead.clone() };
+            let listener = Listener { replica, connect, killed: killed.clone() };
             self.network.listeners.lock().insert(address, listener);
         }
-        let writer = writer.started(served).await.expect("the replica starts");
-        self.running[replica] = Some((writer, dead));
+        let writer = writer.wait_until_started(served).await.expect("the replica starts");
+        self.running[replica] = Some((writer, killed));
     }
 
     /// Kills a replica, like `kill -9`.
     pub(crate) async fn kill(&mut self, replica: usize) {
-        let (writer, dead) = self.running[replica].take().expect("the replica is running");
-        dead.cancel();
+        let (writer, killed) = self.running[replica].take().expect("the replica is running");
+        killed.cancel();
         self.machines[replica].kill(writer).await;
     }
 
     /// Cuts the power of a replica, which may have exited already. Unsynced writes are lost.
     pub(crate) async fn power_off(&mut self, replica: usize) {
-        let (writer, dead) = self.running[replica].take().expect("the replica was started");
-        dead.cancel();
+        let (writer, killed) = self.running[replica].take().expect("the replica was started");
+        killed.cancel();
         writer.running.abort();
         drop(writer.running.await);
         let machine = &mut self.machines[replica];
@@ -148,15 +148,15 @@ impl Cluster {
 
     /// Shuts a replica down, like SIGTERM.
     pub(crate) async fn stop(&mut self, replica: usize) {
-        let (writer, dead) = self.running[replica].take().expect("the replica is running");
+        let (writer, killed) = self.running[replica].take().expect("the replica is running");
         writer.stop().await;
-        dead.cancel();
+        killed.cancel();
     }
 
     /// Waits until any running replica serves as the leader, and returns it.
     pub(crate) async fn leader(&self) -> usize {
         let running: Vec<usize> =
-            ALL.into_iter().filter(|it| self.running[*it].is_some()).collect();
+            ALL_REPLICAS.into_iter().filter(|it| self.running[*it].is_some()).collect();
         self.leader_among(&running).await
     }
 
@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     /// Waits until `replica` has applied everything that the leader has applied by now.
-    pub(crate) async fn caught_up(&self, replica: usize) {
+    pub(crate) async fn wait_until_caught_up(&self, replica: usize) {
         let applied = self[self.leader().await].get_info().await.applied_index;
         let has_applied = async || self[replica].get_info().await.applied_index >= applied;
         wait_until("catching up", has_applied).await;
@@ -191,8 +191,8 @@ impl Cluster {
 
     /// Returns a connector for clients, which resolves [`writer_address`] and [`raft_address`].
     pub(crate) fn client_connector(&self) -> Arc<dyn Connect> {
-        let (network, dead) = (Arc::clone(&self.network), CancellationToken::new());
-        Arc::new(Host { network, number: CLIENT, dead })
+        let (network, killed) = (Arc::clone(&self.network), CancellationToken::new());
+        Arc::new(Host { network, number: CLIENT, killed })
     }
 }
 
@@ -217,9 +217,9 @@ type Links = BTreeSet<(usize, usize)>;
 #[derive(Default)]
 pub(crate) struct Network {
     listeners: Mutex<BTreeMap<String, Listener>>,
-    cuts: watch::Sender<Links>,
+    cut_links: watch::Sender<Links>,
     /// The links that carry only one buffer per [`SLOW_LINK_DELAY`].
-    slow: Arc<Mutex<Links>>,
+    slow_links: Arc<Mutex<Links>>,
     relays: Mutex<JoinSet<()>>,
 }
 
@@ -227,27 +227,27 @@ pub(crate) struct Network {
 struct Listener {
     replica: usize,
     connect: Arc<dyn Connect>,
-    dead: CancellationToken,
+    killed: CancellationToken,
 }
 
 impl Network {
     /// Cuts both directions between two hosts.
     pub(crate) fn cut(&self, one: usize, other: usize) {
-        self.cuts.send_modify(|cuts| cuts.extend([(one, other), (other, one)]));
+        self.cut_links.send_modify(|cut_links| cut_links.extend([(one, other), (other, one)]));
     }
 
     /// Cuts a replica off from the other replicas, but not from clients or the object store.
     pub(crate) fn isolate(&self, replica: usize) {
-        others(replica).into_iter().for_each(|other| self.cut(replica, other));
+        other_replicas(replica).into_iter().for_each(|other| self.cut(replica, other));
     }
 
     /// Limits the bandwidth from one host to another. Small messages are not delayed.
     pub(crate) fn slow_down(&self, from: usize, to: usize) {
-        self.slow.lock().insert((from, to));
+        self.slow_links.lock().insert((from, to));
     }
 
     pub(crate) fn heal(&self) {
-        self.cuts.send_modify(BTreeSet::clear);
+        self.cut_links.send_modify(BTreeSet::clear);
     }
 
     /// Makes the address `from` lead to the process that listens on `to`.
@@ -262,27 +262,28 @@ impl Network {
 struct Host {
     network: Arc<Network>,
     number: usize,
-    dead: CancellationToken,
+    killed: CancellationToken,
 }
 
 #[tonic::async_trait]
 impl Connect for Host {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         let listener = self.network.listeners.lock().get(address).cloned();
-        let listener = listener.filter(|it| !it.dead.is_cancelled() && !self.dead.is_cancelled());
-        let Listener { replica, connect, dead } =
+        let listener =
+            listener.filter(|it| !it.killed.is_cancelled() && !self.killed.is_cancelled());
+        let Listener { replica, connect, killed } =
             listener.ok_or(io::ErrorKind::ConnectionRefused)?;
         let (server_reader, server_writer) = split(connect.connect(address).await?);
         let (client, relay) = duplex(PIPE_BYTES);
         let (client_reader, client_writer) = split(relay);
-        let state = || (self.network.cuts.subscribe(), Arc::clone(&self.network.slow));
+        let state = || (self.network.cut_links.subscribe(), Arc::clone(&self.network.slow_links));
         let up = forward(client_reader, server_writer, state(), (self.number, replica));
         let down = forward(server_reader, client_writer, state(), (replica, self.number));
-        let own_death = self.dead.clone();
+        let own_death = self.killed.clone();
         self.network.relays.lock().spawn(async move {
             tokio::select! {
                 biased;
-                () = dead.cancelled() => {}
+                () = killed.cancelled() => {}
                 () = own_death.cancelled() => {}
                 _ = up => {}
                 _ = down => {}
@@ -296,17 +297,21 @@ impl Connect for Host {
 async fn forward(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
-    (mut cuts, slow): (watch::Receiver<Links>, Arc<Mutex<Links>>),
+    (mut cut_links, slow_links): (watch::Receiver<Links>, Arc<Mutex<Links>>),
     link: (usize, usize),
 ) -> io::Result<()> {
     let mut buffer = vec![0; PIPE_BYTES];
     loop {
         let len = reader.read(&mut buffer).await?;
-        cuts.wait_for(|cuts| !cuts.contains(&link)).await.map(drop).map_err(io::Error::other)?;
+        cut_links
+            .wait_for(|cut_links| !cut_links.contains(&link))
+            .await
+            .map(drop)
+            .map_err(io::Error::other)?;
         if len == 0 {
             return Ok(());
         }
-        if len > 1 << 10 && slow.lock().contains(&link) {
+        if len > 1 << 10 && slow_links.lock().contains(&link) {
             sleep(SLOW_LINK_DELAY * len as u32 / PIPE_BYTES as u32).await;
         }
         writer.write_all(&buffer[..len]).await?;

@@ -30,7 +30,7 @@ async fn wait_until_trimmed(writer: &Writer, stream: &str, first_offset: u64) {
 }
 
 /// Ships three chunks with one record each.
-async fn three_chunks(writer: &mut Writer) {
+async fn ship_three_chunks(writer: &mut Writer) {
     for value in ["x", "y", "z"] {
         writer.ship("a", value).await;
     }
@@ -40,7 +40,7 @@ async fn three_chunks(writer: &mut Writer) {
 async fn trimmed_chunks_are_deleted_despite_store_faults() {
     let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
     let store = &machine.store;
-    three_chunks(&mut writer).await;
+    ship_three_chunks(&mut writer).await;
     assert_eq!(writer.trim("a", 2).await, Ok(2));
     let info = writer.info("a").await;
     assert_eq!((info.first_offset, info.chunk_count), (2, 1));
@@ -62,7 +62,7 @@ async fn retention_settings_trim_the_stream() {
     let mut writer = machine.bootstrap(&FLAGS).await;
     let settings = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
     writer.put_stream_with("a", settings).await;
-    three_chunks(&mut writer).await;
+    ship_three_chunks(&mut writer).await;
     wait_for_bases(store, &[2]).await;
     assert_eq!(writer.info("a").await.first_offset, 2);
     let settings = pb::StreamSettings { retention_ms: 1, ..Default::default() };
@@ -83,7 +83,7 @@ async fn wall_clock_skew_does_not_affect_retention() {
         let settings = pb::StreamSettings { retention_ms, ..Default::default() };
         writer.put_stream_with("a", settings).await;
         let started = Instant::now();
-        three_chunks(&mut writer).await;
+        ship_three_chunks(&mut writer).await;
         for (clock_is_ahead, next_offset) in [(ahead, 4), (Duration::ZERO, 5)] {
             writer.stop().await;
             machine.set_clock_ahead(clock_is_ahead);
@@ -106,7 +106,7 @@ async fn idle_running_time_survives_a_restart() {
     let mut writer = machine.bootstrap(&FLAGS).await;
     let settings = pb::StreamSettings { retention_ms: 100_000, ..Default::default() };
     writer.put_stream_with("a", settings).await;
-    three_chunks(&mut writer).await;
+    ship_three_chunks(&mut writer).await;
     let sealed = Instant::now();
     sleep(Duration::from_secs(90)).await;
     writer.stop().await;
@@ -138,7 +138,7 @@ async fn closed_stream_is_exempt_from_retention() {
 }
 
 /// Returns one incompressible record of 512 KiB.
-fn noise() -> Bytes {
+fn incompressible_record() -> Bytes {
     let mut value = vec![0; 512 << 10];
     SeededEntropy::new(1).fill(&mut value);
     let record = pb::Record { value: value.into(), headers: vec![] };
@@ -154,7 +154,7 @@ async fn stalled_reader_of_deleted_chunk_gets_trimmed() {
     let flags = [&FLAGS[..], &["--chunk-bytes", "67108864"]].concat();
     let mut writer = machine.bootstrap(&flags).await;
     writer.put_stream("a").await;
-    let request = pb::AppendRequest { records: noise(), ..append("a", &["x"]) };
+    let request = pb::AppendRequest { records: incompressible_record(), ..append("a", &["x"]) };
     let mut session = writer.session().await;
     for number in 0..RECORDS {
         assert_eq!(offsets(session.append(request.clone()).await), (number, number + 1));
@@ -182,7 +182,7 @@ async fn orphaned_objects_are_deleted() {
     let store = &machine.store;
     let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
-    three_chunks(&mut writer).await;
+    ship_three_chunks(&mut writer).await;
     let dead = StreamId::new(writer.put_stream("b").await.stream_id).unwrap();
     writer.delete_stream("b").await;
     let chunk = |stream_id, intent| {
@@ -246,7 +246,7 @@ async fn locked_chunk_does_not_keep_others_marked() {
     // Keep the default orphan age, so that no sweep deletes anything.
     let mut writer = machine.bootstrap(&FLAGS[..2]).await;
     writer.put_stream("a").await;
-    three_chunks(&mut writer).await;
+    ship_three_chunks(&mut writer).await;
     let is_first = |key: &ObjectKey| {
         names().parse_chunk(key).is_some_and(|chunk| chunk.base_offset.get() == 0)
     };
@@ -287,7 +287,7 @@ async fn unavailable_store_gets_few_delete_requests() {
 async fn lost_chunk_is_reported_until_restored() {
     let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
     let store = &machine.store;
-    three_chunks(&mut writer).await;
+    ship_three_chunks(&mut writer).await;
     let is_second = |key: &ObjectKey| {
         names().parse_chunk(key).is_some_and(|chunk| chunk.base_offset.get() == 1)
     };
@@ -306,7 +306,7 @@ async fn lost_chunk_is_reported_until_restored() {
 const DELETION_FLAGS: [&str; 2] = ["--url-life-seconds", "10"];
 
 /// How long the objects of a deleted stream are kept: twice the URL lifetime.
-const WAIT: Duration = Duration::from_secs(20);
+const DELETE_DELAY: Duration = Duration::from_secs(20);
 
 fn id(stream_id: u64) -> StreamId {
     StreamId::new(stream_id).unwrap()
@@ -324,7 +324,7 @@ fn objects_of(store: &MemoryStore, stream_id: u64) -> Vec<ObjectKey> {
 }
 
 /// Creates a stream with two shipped chunks, and returns its id.
-async fn shipped(writer: &mut Writer, name: &str) -> u64 {
+async fn create_shipped_stream(writer: &mut Writer, name: &str) -> u64 {
     let stream_id = writer.put_stream(name).await.stream_id;
     for value in ["x", "y"] {
         writer.ship(name, value).await;
@@ -354,7 +354,10 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
-    let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
+    let (a, b) = (
+        create_shipped_stream(&mut writer, "a").await,
+        create_shipped_stream(&mut writer, "b").await,
+    );
     let of_b = objects_of(store, b);
     assert_eq!((objects_of(store, a).len(), of_b.len()), (3, 3));
     // Add orphans from abandoned uploads.
@@ -373,7 +376,7 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
     let recreated = writer.put_stream("a").await.stream_id;
     writer.ship("a", "recreated").await;
     wait_until_deleted(&mut writer, "a", a).await;
-    assert!(deleted.elapsed() >= WAIT, "{:?}", deleted.elapsed());
+    assert!(deleted.elapsed() >= DELETE_DELAY, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
 
     assert_eq!(objects_left(&mut writer, "a", a).await, 0, "the request is idempotent");
@@ -388,8 +391,8 @@ async fn deletion_survives_restart_and_store_faults() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
-    let a = shipped(&mut writer, "a").await;
-    shipped(&mut writer, "b").await;
+    let a = create_shipped_stream(&mut writer, "a").await;
+    create_shipped_stream(&mut writer, "b").await;
     let deleted = Instant::now();
     assert_eq!(objects_left(&mut writer, "a", a).await, 3);
     writer.stop().await;
@@ -404,7 +407,7 @@ async fn deletion_survives_restart_and_store_faults() {
     assert!(objects_left(&mut writer, "a", a).await > 0);
     wait_until_deleted(&mut writer, "a", a).await;
     assert_eq!(store.faults_injected() - met, 4);
-    assert!(deleted.elapsed() >= WAIT, "{:?}", deleted.elapsed());
+    assert!(deleted.elapsed() >= DELETE_DELAY, "{:?}", deleted.elapsed());
     assert_eq!(objects_of(store, a), []);
     writer.stop().await;
 
@@ -436,7 +439,10 @@ async fn no_remaining_object_decrypts_a_deleted_stream() {
     let machine = Machine::new();
     let store = &machine.store;
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
-    let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
+    let (a, b) = (
+        create_shipped_stream(&mut writer, "a").await,
+        create_shipped_stream(&mut writer, "b").await,
+    );
     wait_until_deleted(&mut writer, "a", a).await;
     writer.stop().await;
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
@@ -461,7 +467,10 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     let store = &machine.store;
     // The deletion delay is longer than the key file reload interval.
     let mut writer = machine.bootstrap(&DELETION_FLAGS).await;
-    let (a, b) = (shipped(&mut writer, "a").await, shipped(&mut writer, "b").await);
+    let (a, b) = (
+        create_shipped_stream(&mut writer, "a").await,
+        create_shipped_stream(&mut writer, "b").await,
+    );
     // Add a key object of `b` from an upload whose response was lost.
     let leftover = names().key_object(id(b), 9);
     store.put(&leftover, Bytes::from_static(b"left"), Condition::Absent).await.unwrap();
@@ -471,7 +480,7 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     let second = Keks::generate("second", &SystemEntropy);
     std::fs::write(&path, format!("{keys}{}\n", second.lines().last().unwrap())).unwrap();
 
-    sleep(WAIT).await;
+    sleep(DELETE_DELAY).await;
     wait_until("the first key is unused", async || {
         let keks = writer.get_info().await.keks;
         keks.len() == 2 && keks[0].unused

@@ -58,16 +58,16 @@ async fn old_record_is_sealed_into_a_small_chunk() {
     let mut writer = dir.bootstrap(&["--chunk-age-ms", "1"]).await;
     writer.put_stream("a").await;
     writer.append("a", &["x"]).await;
-    let info = writer.shipped("a").await;
+    let info = writer.wait_until_shipped("a").await;
     assert_eq!((info.shipped_offset, info.chunk_count, info.live_bytes), (1, 1, 0));
     writer.stop().await;
 }
 
 /// Records the keys of all puts, in order.
 #[derive(Debug, Default)]
-struct Recorder(Mutex<Vec<String>>);
+struct PutRecorder(Mutex<Vec<String>>);
 
-impl Hooks for Recorder {
+impl Hooks for PutRecorder {
     fn before_put(&self, key: &ObjectKey) -> Result<(), Error> {
         self.0.lock().unwrap().push(key.to_string());
         Ok(())
@@ -77,8 +77,10 @@ impl Hooks for Recorder {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_file_then_key_object_then_chunks_are_stored() {
     let dir = TestDir::new();
-    let store =
-        Arc::new(HookedStore { store: Arc::new(MemoryStore::new()), hooks: Recorder::default() });
+    let store = Arc::new(HookedStore {
+        store: Arc::new(MemoryStore::new()),
+        hooks: PutRecorder::default(),
+    });
     let of_replica = Arc::clone(&store);
     let config = dir.config(&["--object-prefix", "some/where"]);
     let started = dir.try_start_with(config, |parts| parts.store = of_replica).await;
@@ -135,7 +137,7 @@ async fn store_faults_only_delay_shipping() {
         }
     }
     for stream in ["a", "b", "c"] {
-        let info = writer.shipped(stream).await;
+        let info = writer.wait_until_shipped(stream).await;
         assert!(info.chunk_count > 1, "too few chunks: {info:?}");
     }
     assert!(store.faults_injected() >= 5, "too few faults: {}", store.faults_injected());
@@ -176,7 +178,7 @@ async fn uploads_are_serialized_on_a_slow_link() {
         writer.seal_only(stream).await;
     }
     for stream in streams {
-        assert_eq!(writer.shipped(stream).await.chunk_count, 1);
+        assert_eq!(writer.wait_until_shipped(stream).await.chunk_count, 1);
     }
     assert!(machine.store.faults_injected() >= 4, "all four uploads started concurrently");
     writer.stop().await;
@@ -194,7 +196,7 @@ async fn stalled_log_does_not_cause_a_second_upload() {
     // This exceeds the timeout of any object store request.
     sleep(Duration::from_secs(400)).await;
     machine.disk.set_stalled(false);
-    assert_eq!(writer.shipped("a").await.chunk_count, 2);
+    assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 2);
     assert_eq!(chunk_bases(&machine.store), [0, 1]);
     writer.stop().await;
 }
@@ -212,7 +214,7 @@ async fn next_chunks_are_built_during_an_upload() {
     wait_for_metric(&writer, "uploads_total", 3.0).await;
     assert_eq!(chunk_bases(&machine.store), [0; 0], "the first upload is still running");
 
-    assert_eq!(writer.shipped("a").await.chunk_count, 3);
+    assert_eq!(writer.wait_until_shipped("a").await.chunk_count, 3);
     assert_eq!(chunk_bases(&machine.store), [0, 1, 2]);
     assert_eq!(machine.store.faults_injected(), 0, "a stream has one upload at a time");
     writer.stop().await;
@@ -288,7 +290,7 @@ async fn damaged_chunk_is_reported_and_returns_no_records() {
 // The following tests change the key file while a replica is running.
 
 /// The reload interval of the key file.
-const READ_EVERY: Duration = Duration::from_secs(5);
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 #[tokio::test(start_paused = true)]
 async fn missing_kek_is_reported_and_does_not_stop_reads() {
@@ -299,7 +301,7 @@ async fn missing_kek_is_reported_and_does_not_stop_reads() {
     let other = Keks::generate("other", &SystemEntropy);
     for (content, refused) in [(other.as_bytes(), 1.0), (&key, 0.0)] {
         fs::write(&path, content).unwrap();
-        sleep(READ_EVERY).await;
+        sleep(KEY_RELOAD_INTERVAL).await;
         wait_for_metric(&writer, "key_file_refused", refused).await;
         assert_eq!(writer.values("a", 0).await, [(0, "x".to_owned())]);
     }
@@ -310,11 +312,11 @@ async fn missing_kek_is_reported_and_does_not_stop_reads() {
 async fn active_kek_cannot_be_removed_even_if_unused() {
     let (machine, mut writer) = Machine::with_stream_a(&[]).await;
     // Wait until the active KEK is recorded in the log.
-    sleep(READ_EVERY).await;
+    sleep(KEY_RELOAD_INTERVAL).await;
     writer.delete_stream("a").await;
     let other = Keks::generate("other", &SystemEntropy);
     fs::write(machine.dir.path().join("kek"), other.as_bytes()).unwrap();
-    sleep(READ_EVERY).await;
+    sleep(KEY_RELOAD_INTERVAL).await;
     wait_for_metric(&writer, "key_file_refused", 1.0).await;
     writer.put_stream("b").await;
     assert_eq!(writer.streams_per_kek().await, [1]);
@@ -333,7 +335,7 @@ async fn added_kek_rewraps_all_streams() {
     assert_eq!(writer.streams_per_kek().await, [1]);
 
     fs::write(directory.join("2"), [2; 32]).unwrap();
-    sleep(READ_EVERY).await;
+    sleep(KEY_RELOAD_INTERVAL).await;
     wait_until("rewrapping with the new KEK", async || writer.streams_per_kek().await == [0, 1])
         .await;
     writer.stop().await;
@@ -350,7 +352,7 @@ fn has_key_object(store: &MemoryStore, key: &ObjectKey) -> bool {
 }
 
 /// Creates a stream with one chunk, and returns its id.
-async fn with_a_chunk(writer: &mut Writer) -> StreamId {
+async fn create_stream_with_chunk(writer: &mut Writer) -> StreamId {
     let stream_id = writer.put_stream("a").await.stream_id;
     writer.ship("a", "x").await;
     StreamId::new(stream_id).unwrap()
@@ -372,7 +374,7 @@ async fn nothing_is_shipped_until_its_objects_are_read_back() {
         let error = writer.get_info().await.shipping_error;
         assert!(error.contains(suffix), "{error}");
         store.clear_faults();
-        writer.shipped("a").await;
+        writer.wait_until_shipped("a").await;
         assert_eq!((key_objects(store).len(), chunk_bases(store)), (1, vec![0]));
         writer.stop().await;
     }
@@ -383,7 +385,7 @@ async fn lost_key_object_is_restored() {
     let machine = Machine::new();
     // The store is swept 24 times per orphan age, so every 10 s.
     let mut writer = machine.bootstrap(&["--orphan-age-seconds", "240"]).await;
-    with_a_chunk(&mut writer).await;
+    create_stream_with_chunk(&mut writer).await;
     let (key, _) = key_objects(&machine.store).remove(0);
     machine.store.lose(&key);
     wait_for_metric(&writer, "key_objects_restored_total", 1.0).await;
@@ -396,7 +398,7 @@ async fn lost_key_object_is_restored_soon_after_startup() {
     let machine = Machine::new();
     // By default there is an hour between two sweeps.
     let mut writer = machine.bootstrap(&[]).await;
-    with_a_chunk(&mut writer).await;
+    create_stream_with_chunk(&mut writer).await;
     writer.stop().await;
     let (key, _) = key_objects(&machine.store).remove(0);
     machine.store.lose(&key);
@@ -412,7 +414,7 @@ async fn orphaned_key_object_is_kept_while_current_one_is_lost() {
     let store = &*machine.store;
     // An orphan is old enough at the second sweep that lists it.
     let mut writer = machine.bootstrap(&["--orphan-age-seconds", "1"]).await;
-    let stream_id = with_a_chunk(&mut writer).await;
+    let stream_id = create_stream_with_chunk(&mut writer).await;
     let (current, bytes) = key_objects(store).remove(0);
     let orphan = names().key_object(stream_id, 9);
     store.tamper(&orphan, bytes);
@@ -440,7 +442,7 @@ async fn last_readable_key_object_is_never_deleted() {
         fs::create_dir(&directory).unwrap();
         fs::write(directory.join("1"), [1; 32]).unwrap();
         let mut writer = machine.bootstrap(&[]).await;
-        let stream_id = with_a_chunk(&mut writer).await;
+        let stream_id = create_stream_with_chunk(&mut writer).await;
         let (first, _) = key_objects(store).remove(0);
 
         // A new KEK causes a new key object to replace this one a second later.
@@ -552,7 +554,7 @@ async fn log_is_purged_and_restart_loses_nothing() {
             fill(&mut writer, "a", written, 1).await;
             written += 1;
             // Wait for shipping, so the amount written before the first purge is not a race.
-            writer.shipped("a").await;
+            writer.wait_until_shipped("a").await;
         }
     };
     timeout(DEADLINE, purging).await.expect("the log is purged");

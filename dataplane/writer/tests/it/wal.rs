@@ -16,7 +16,7 @@ use pyramid_writer::log::data_dir::{DataDir, DataDirState, WalIdentity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
 use pyramid_writer::log::wal::{
-    self, Config, Driver, Error, FatalError, LogEntry, LogId, PurgeMark, Vote, Wal,
+    self, Config, Error, FatalError, LogEntry, LogId, PurgeMark, Vote, Wal, WalDriver,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -79,7 +79,7 @@ fn write(disk: &SimDisk) {
     driver.turn(Duration::from_millis(3));
 }
 
-fn open_golden(disk: &SimDisk) -> (Wal, wal::InitialState, Driver) {
+fn open_golden(disk: &SimDisk) -> (Wal, wal::InitialState, WalDriver) {
     Wal::open_driven(Arc::new(disk.clone()), config(), &IDENTITY, None).unwrap()
 }
 
@@ -113,7 +113,7 @@ fn segment_matches_golden_file() {
 
 // The log remembers where it ended at startup until its volume has been compared with the bucket.
 
-fn append(wal: &Wal, driver: &mut Driver, indexes: std::ops::RangeInclusive<u64>) {
+fn append(wal: &Wal, driver: &mut WalDriver, indexes: std::ops::RangeInclusive<u64>) {
     for index in indexes {
         // Three such entries fill a segment.
         let payload = Bytes::from(vec![1; 7 << 10]);

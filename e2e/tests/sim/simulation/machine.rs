@@ -16,7 +16,7 @@ use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::sim::{Operation, SimDisk};
-use pyramid_writer::log::raft::{RaftPort, Role, Timing};
+use pyramid_writer::log::raft::{RaftPort, RaftTiming, Role};
 use pyramid_writer::log::wal;
 use pyramid_writer::member::{Member, MemberPhase};
 use pyramid_writer::objects::keks::SharedKeks;
@@ -167,7 +167,7 @@ impl Machine {
     /// Configures this machine as one of several replicas, with a Raft port and the production
     /// timers.
     pub(super) fn enable_replication(&mut self, observer: &Observer) {
-        self.config.timing = Timing::new(ELECTION_TIMEOUT);
+        self.config.timing = RaftTiming::new(ELECTION_TIMEOUT);
         self.observer = Some(observer.clone());
     }
 
@@ -209,7 +209,7 @@ impl Machine {
 
     /// Slows down heartbeats, which would otherwise dominate simulations of hours.
     pub(super) fn with_rare_heartbeats(mut self) -> Self {
-        self.config.timing = Timing {
+        self.config.timing = RaftTiming {
             heartbeat: Duration::from_secs(1),
             election_min: Duration::from_secs(2),
             election_max: Duration::from_secs(4),
@@ -452,7 +452,7 @@ fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
     config.wal_bytes_max = Some(sizes.wal_bytes);
     config.chunks.chunk_bytes = sizes.chunk_bytes;
     config.chunks.chunk_age = sizes.chunk_age;
-    config.timing = Timing {
+    config.timing = RaftTiming {
         heartbeat: Duration::from_millis(100),
         election_min: Duration::from_millis(200),
         election_max: Duration::from_millis(400),

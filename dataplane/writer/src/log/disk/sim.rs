@@ -160,7 +160,7 @@ impl SimDisk {
     /// Returns the number of pending pieces.
     #[must_use]
     pub fn pending(&self) -> usize {
-        self.state.lock().pieces().len()
+        self.state.lock().pending_pieces().len()
     }
 
     /// Returns the disk after a power cut. `keep` selects the surviving pending pieces by index.
@@ -169,7 +169,7 @@ impl SimDisk {
     pub fn after_power_cut(&self, mut keep: impl FnMut(usize) -> bool) -> Self {
         let mut state = self.state.lock().clone();
         let mut kept_names = BTreeSet::new();
-        for (index, piece) in state.pieces().into_iter().enumerate() {
+        for (index, piece) in state.pending_pieces().into_iter().enumerate() {
             if !keep(index) {
                 continue;
             }
@@ -336,7 +336,7 @@ impl SimDiskState {
     }
 
     /// Returns the pending pieces that differ from the durable state.
-    fn pieces(&self) -> Vec<UnsyncedData> {
+    fn pending_pieces(&self) -> Vec<UnsyncedData> {
         let mut pieces = Vec::new();
         let changed = self.pending_names.iter().filter_map(NameChange::node);
         let named: BTreeSet<u64> =

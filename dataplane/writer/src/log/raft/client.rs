@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 
 use crate::log::raft::peers::Peers;
 use crate::log::raft::types::{Node, SnapshotRef, TypeConfig, VoteOf};
-use crate::log::raft::window::{self, Acknowledgement, Window};
+use crate::log::raft::window::{self, Acknowledgement, InflightWindow};
 use crate::log::raft::wire;
 
 /// How long a request that only announces a commit waits for entries that would replace it. With one
@@ -67,19 +67,19 @@ impl ClientFactory {
 struct ConnectionPool {
     /// The connector, or `None` for a single replica without a Raft port.
     connect: Option<Arc<dyn Connect>>,
-    by_address: Mutex<HashMap<String, Connections>>,
+    by_address: Mutex<HashMap<String, PeerConnections>>,
 }
 
 /// The two connections to a peer, which open on first use.
 #[derive(Clone)]
-struct Connections {
+struct PeerConnections {
     entries: RaftClient<Channel>,
     control: RaftClient<Channel>,
-    created: Instant,
+    created_at: Instant,
 }
 
 impl ConnectionPool {
-    fn get(&self, address: &str) -> Result<Connections, Status> {
+    fn get(&self, address: &str) -> Result<PeerConnections, Status> {
         let mut by_address = self.by_address.lock();
         if let Some(connections) = by_address.get(address) {
             return Ok(connections.clone());
@@ -91,7 +91,7 @@ impl ConnectionPool {
             Err(error) => Err(Status::invalid_argument(error_chain(&error))),
         };
         let connections =
-            Connections { entries: open()?, control: open()?, created: Instant::now() };
+            PeerConnections { entries: open()?, control: open()?, created_at: Instant::now() };
         by_address.insert(address.to_owned(), connections.clone());
         Ok(connections)
     }
@@ -100,7 +100,7 @@ impl ConnectionPool {
     /// replica, and a connection to that replica would outlive the record.
     fn reconnect(&self, address: &str) {
         let mut by_address = self.by_address.lock();
-        if by_address.get(address).is_some_and(|it| it.created.elapsed() >= RECONNECT_AFTER) {
+        if by_address.get(address).is_some_and(|it| it.created_at.elapsed() >= RECONNECT_AFTER) {
             by_address.remove(address);
         }
     }
@@ -188,7 +188,7 @@ fn describe(status: &Status) -> String {
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-fn stalled() -> Status {
+fn stall_error() -> Status {
     Status::deadline_exceeded(format!("no response within {STALL_TIMEOUT:?}"))
 }
 
@@ -270,7 +270,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             biased;
             closed = cancel => Err(closed.into()),
             response = timeout(STALL_TIMEOUT, call) => {
-                let response = response.unwrap_or_else(|_| Err(stalled()));
+                let response = response.unwrap_or_else(|_| Err(stall_error()));
                 response.map_err(|status| Unreachable::from_string(describe(&status)).into())
             }
         }
@@ -290,7 +290,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         Box::pin(async move {
             // openraft backs off inside `input`. Calling the peer first would bypass the backoff.
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
-            let mut pipeline = Pipeline::open(client, input.boxed());
+            let mut pipeline = AppendPipeline::open(client, input.boxed());
             pipeline.send(first);
             let results = stream::unfold(pipeline, move |mut pipeline| async move {
                 let result = pipeline.next_result().await.transpose()?;
@@ -302,20 +302,20 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
 }
 
 /// One `AppendEntries` call, which sends requests without waiting for the earlier responses.
-struct Pipeline<'s> {
+struct AppendPipeline<'s> {
     client: &'s PeerClient,
     input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
     /// The body of the call, which is closed when `input` ends.
     requests: Option<mpsc::Sender<pb::AppendEntriesRequest>>,
     responses: BoxStream<'static, Result<pb::AppendEntriesResponse, Status>>,
-    window: Window,
+    window: InflightWindow,
     /// A request that only announces a commit, and when to send it.
     delayed: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
     /// When the wait for the next response started.
     waiting_since: Instant,
 }
 
-impl<'s> Pipeline<'s> {
+impl<'s> AppendPipeline<'s> {
     fn open(
         client: &'s PeerClient,
         input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
@@ -323,7 +323,7 @@ impl<'s> Pipeline<'s> {
         let (requests, body) = mpsc::channel(window::REQUESTS_MAX);
         let (connections, is_heartbeat) = (client.pool.get(&client.address), client.is_heartbeat);
         let call = async move {
-            let Connections { entries, control, .. } = connections?;
+            let PeerConnections { entries, control, .. } = connections?;
             let mut rpc = if is_heartbeat { control } else { entries };
             Ok(rpc.append_entries(ReceiverStream::new(body)).await?.into_inner())
         };
@@ -332,7 +332,7 @@ impl<'s> Pipeline<'s> {
             input,
             requests: Some(requests),
             responses: call.try_flatten_stream().boxed(),
-            window: Window::default(),
+            window: InflightWindow::default(),
             delayed: None,
             waiting_since: Instant::now(),
         }
@@ -348,7 +348,7 @@ impl<'s> Pipeline<'s> {
         // This request announces the same commit, or a later one.
         self.delayed = None;
         if request.entries.is_empty() {
-            self.window.note_commit();
+            self.window.record_commit();
             // The window withholds an acknowledgement until the next response. That delays no
             // append if the whole log is committed.
             if request.leader_commit >= request.prev_log_id {
@@ -427,7 +427,7 @@ impl<'s> Pipeline<'s> {
                     self.send_delayed();
                 }
                 () = sleep_until(self.waiting_since + STALL_TIMEOUT), if is_waiting => {
-                    return Err(stalled());
+                    return Err(stall_error());
                 }
             }
         }

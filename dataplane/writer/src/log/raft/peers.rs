@@ -18,7 +18,7 @@ use tonic::Status;
 use crate::log::wal::{Wal, WalIdentity, WalUsage};
 
 /// How long a peer's clock reading counts towards the majority's time.
-const CLOCK_VALID_FOR: Duration = Duration::from_secs(10);
+const CLOCK_READING_TTL: Duration = Duration::from_secs(10);
 
 /// A replica uses its own clock while it is this close to the majority's. Readings of other clocks
 /// are always a little behind, because they have crossed the network.
@@ -26,7 +26,7 @@ const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
 /// How long a replica counts as too far behind after the leader tried to send it a snapshot. The
 /// leader retries more often than that.
-const SNAPSHOT_ATTEMPT_VALID_FOR: Duration = Duration::from_secs(15);
+const SNAPSHOT_ATTEMPT_TTL: Duration = Duration::from_secs(15);
 
 /// The error with which a follower refuses entries that do not fit in its log.
 pub(super) const NO_SPACE: &str = "the replica's log is full or stalled";
@@ -50,7 +50,7 @@ pub(super) struct Peers {
 /// The last known state of one replica.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerRecord {
-    pub(super) contact: Option<Contact>,
+    pub(super) contact: Option<LastContact>,
     /// The error of the last call to the peer, or `None` if the call succeeded.
     pub(super) error: Option<String>,
     /// The newest term in which the peer has sent entries or a heartbeat as the leader.
@@ -61,7 +61,7 @@ pub(super) struct PeerRecord {
 
 /// The last message from a peer.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Contact {
+pub(super) struct LastContact {
     pub(super) at: Instant,
     pub(super) usage: WalUsage,
     wall_ms: u64,
@@ -75,7 +75,7 @@ impl PeerRecord {
 
     /// Returns whether the replica needs entries that the leader has purged.
     pub(super) fn is_too_far_behind(&self) -> bool {
-        self.snapshot_attempt.is_some_and(|at| at.elapsed() < SNAPSHOT_ATTEMPT_VALID_FOR)
+        self.snapshot_attempt.is_some_and(|at| at.elapsed() < SNAPSHOT_ATTEMPT_TTL)
     }
 }
 
@@ -143,7 +143,7 @@ impl Peers {
             max_bytes: header.wal_bytes_max,
             is_disk_full: header.disk_full,
         };
-        let contact = Contact { at: Instant::now(), usage, wall_ms: header.wall_ms };
+        let contact = LastContact { at: Instant::now(), usage, wall_ms: header.wall_ms };
         let mut records = self.records.lock();
         let record = records.entry(sender.node_id).or_default();
         record.contact = Some(contact);
@@ -219,7 +219,7 @@ impl Peers {
         let records = self.records.lock();
         let contacts = records.values().filter_map(|record| record.contact);
         let readings = contacts
-            .filter(|contact| contact.at.elapsed() < CLOCK_VALID_FOR)
+            .filter(|contact| contact.at.elapsed() < CLOCK_READING_TTL)
             .map(|contact| contact.wall_ms.saturating_add(millis(contact.at.elapsed())));
         majority_time(own_ms, readings.collect(), voters)
     }
@@ -239,35 +239,41 @@ fn majority_time(own_ms: u64, mut readings: Vec<u64>, voters: usize) -> u64 {
 mod tests {
     use super::*;
 
-    const NOW: u64 = 500_000_000;
-    const AHEAD: u64 = NOW + 86_400_000;
-    const BEHIND: u64 = NOW - 86_400_000;
+    const NOW_MS: u64 = 500_000_000;
+    const DAY_AHEAD_MS: u64 = NOW_MS + 86_400_000;
+    const DAY_BEHIND_MS: u64 = NOW_MS - 86_400_000;
 
     #[test]
     fn one_wrong_clock_of_three_is_outvoted() {
-        for wrong in [AHEAD, BEHIND] {
-            assert_eq!(majority_time(wrong, vec![NOW, NOW], 3), NOW);
-            assert_eq!(majority_time(NOW, vec![wrong, NOW], 3), NOW);
+        for wrong in [DAY_AHEAD_MS, DAY_BEHIND_MS] {
+            assert_eq!(majority_time(wrong, vec![NOW_MS, NOW_MS], 3), NOW_MS);
+            assert_eq!(majority_time(NOW_MS, vec![wrong, NOW_MS], 3), NOW_MS);
         }
     }
 
     #[test]
     fn two_fast_clocks_of_five_are_outvoted() {
-        assert_eq!(majority_time(AHEAD, vec![AHEAD, NOW, NOW, NOW], 5), NOW);
-        assert_eq!(majority_time(AHEAD, vec![AHEAD, NOW], 5), NOW);
-        assert_eq!(majority_time(NOW, vec![AHEAD, AHEAD, AHEAD, NOW], 5), AHEAD);
+        assert_eq!(
+            majority_time(DAY_AHEAD_MS, vec![DAY_AHEAD_MS, NOW_MS, NOW_MS, NOW_MS], 5),
+            NOW_MS
+        );
+        assert_eq!(majority_time(DAY_AHEAD_MS, vec![DAY_AHEAD_MS, NOW_MS], 5), NOW_MS);
+        assert_eq!(
+            majority_time(NOW_MS, vec![DAY_AHEAD_MS, DAY_AHEAD_MS, DAY_AHEAD_MS, NOW_MS], 5),
+            DAY_AHEAD_MS
+        );
     }
 
     #[test]
     fn earlier_clock_wins_without_a_tie_breaker() {
-        assert_eq!(majority_time(AHEAD, vec![NOW], 3), NOW);
-        assert_eq!(majority_time(NOW, vec![AHEAD], 3), NOW);
+        assert_eq!(majority_time(DAY_AHEAD_MS, vec![NOW_MS], 3), NOW_MS);
+        assert_eq!(majority_time(NOW_MS, vec![DAY_AHEAD_MS], 3), NOW_MS);
     }
 
     #[test]
     fn own_clock_is_used_within_the_tolerance() {
-        assert_eq!(majority_time(AHEAD, vec![], 1), AHEAD);
-        assert_eq!(majority_time(NOW + 1_000, vec![NOW, NOW], 3), NOW + 1_000);
-        assert_eq!(majority_time(NOW + 1_001, vec![NOW, NOW], 3), NOW);
+        assert_eq!(majority_time(DAY_AHEAD_MS, vec![], 1), DAY_AHEAD_MS);
+        assert_eq!(majority_time(NOW_MS + 1_000, vec![NOW_MS, NOW_MS], 3), NOW_MS + 1_000);
+        assert_eq!(majority_time(NOW_MS + 1_001, vec![NOW_MS, NOW_MS], 3), NOW_MS);
     }
 }

@@ -97,12 +97,12 @@ impl RaftService {
         } else {
             self.raft.vote(request).await
         };
-        let response = response.map_err(stopped)?;
+        let response = response.map_err(shutting_down_status)?;
         Ok(Response::new(wire::encode_vote_response(self.peers.header(&sender), &response)))
     }
 }
 
-fn stopped<E>(_: E) -> Status {
+fn shutting_down_status<E>(_: E) -> Status {
     Status::unavailable("the replica is shutting down")
 }
 
@@ -136,7 +136,7 @@ impl Raft for RaftService {
             call.unflushed.send_if_modified(|sizes| sizes.pop_front().is_some());
             Ok(pb::AppendEntriesResponse {
                 header: Some(call.service.peers.header(&call.sender.lock())),
-                result: wire::encode_append_result(&result.map_err(stopped)?),
+                result: wire::encode_append_result(&result.map_err(shutting_down_status)?),
             })
         });
         Ok(Response::new(responses.chain(refusal.flatten()).boxed()))
@@ -184,7 +184,8 @@ impl Raft for RaftService {
         let sender = self.receive(header)?;
         let last_log = last_log.map(wire::decode_log_id);
         let request = TransferLeaderRequest::new(wire::decode_vote(vote)?, to, last_log);
-        let accepted = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
+        let accepted =
+            self.raft.handle_transfer_leader(request).await.map_err(shutting_down_status)?;
         accepted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(pb::TransferLeaderResponse { header: Some(self.peers.header(&sender)) }))
     }
@@ -260,7 +261,8 @@ impl AppendReader {
         self.has_entries = true;
         loop {
             let unflushed_bytes: u64 = unflushed.borrow_and_update().iter().sum();
-            let fitting = fitting(entries, &space.borrow_and_update(), unflushed_bytes);
+            let fitting =
+                count_fitting_entries(entries, &space.borrow_and_update(), unflushed_bytes);
             if fitting == entries.len() || (fitting > 0 && unflushed_bytes == 0) {
                 return Some(fitting);
             }
@@ -289,7 +291,11 @@ fn log_bytes(entries: &[pb::RaftEntry]) -> impl Iterator<Item = u64> {
 
 /// Returns how many of `entries` fit. Appends may use most of the reserve, unlike on the leader,
 /// because the entries that free space come after them. The rest is for votes and restarts.
-fn fitting(entries: &[pb::RaftEntry], space: &AvailableSpace, unflushed_bytes: u64) -> usize {
+fn count_fitting_entries(
+    entries: &[pb::RaftEntry],
+    space: &AvailableSpace,
+    unflushed_bytes: u64,
+) -> usize {
     let free_bytes = space.bytes.saturating_sub(unflushed_bytes + space.reserve_bytes / 8);
     log_bytes(entries).take_while(|bytes| *bytes <= free_bytes).count()
 }
@@ -304,7 +310,7 @@ mod tests {
         let entries = [entry.clone(), entry];
         let fit = |bytes, unflushed_bytes| {
             let space = AvailableSpace { bytes, reserve_bytes: 800, ..AvailableSpace::default() };
-            fitting(&entries, &space, unflushed_bytes)
+            count_fitting_entries(&entries, &space, unflushed_bytes)
         };
         assert_eq!([5_195, 5_196, 6_195, 6_196].map(|bytes| fit(bytes, 0)), [0, 1, 1, 2]);
         assert_eq!([1, 1_001, 9_999].map(|unflushed| fit(6_196, unflushed)), [1, 0, 0]);

@@ -1,4 +1,4 @@
-//! [`Window`] tracks the unanswered requests of one `AppendEntries` call.
+//! [`InflightWindow`] tracks the unanswered requests of one `AppendEntries` call.
 //!
 //! openraft follows each commit with a request without entries, and takes the acknowledgement of an
 //! entry as the response to such a request too. A deposed leader that reads old acknowledgements
@@ -18,7 +18,7 @@ pub(super) const REQUESTS_MAX: usize = 64;
 
 /// The requests that have no response yet, oldest first.
 #[derive(Default)]
-pub(super) struct Window(VecDeque<SentRequest>);
+pub(super) struct InflightWindow(VecDeque<SentRequest>);
 
 struct SentRequest {
     len_bytes: usize,
@@ -31,14 +31,14 @@ struct SentRequest {
 /// How to report a successful response to openraft.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Acknowledgement {
-    Whole,
+    Full,
     /// Report only the log up to this entry, which precedes the request.
     UpTo(Option<LogId>),
     /// Report nothing, because a later response acknowledges the same entries.
     Skip,
 }
 
-impl Window {
+impl InflightWindow {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -50,7 +50,7 @@ impl Window {
     }
 
     /// Records that openraft has produced a request without entries, whether it is sent or not.
-    pub(super) fn note_commit(&mut self) {
+    pub(super) fn record_commit(&mut self) {
         if let Some(last) = self.0.back_mut() {
             last.is_followed_by_commit = true;
         }
@@ -68,7 +68,7 @@ impl Window {
     /// Removes the oldest request, whose response has arrived.
     pub(super) fn pop(&mut self) -> Acknowledgement {
         match self.0.pop_front().filter(|request| request.is_followed_by_commit) {
-            None => Acknowledgement::Whole,
+            None => Acknowledgement::Full,
             Some(request) if request.has_entries => Acknowledgement::UpTo(request.prev),
             Some(_) => Acknowledgement::Skip,
         }
@@ -91,14 +91,14 @@ mod tests {
 
     #[test]
     fn response_never_counts_for_a_later_request() {
-        let mut window = Window::default();
+        let mut window = InflightWindow::default();
         window.push(&request(&[1]));
         for _ in 0..2 {
-            window.note_commit();
+            window.record_commit();
             window.push(&request(&[]));
         }
         window.push(&request(&[1]));
-        let (whole, before) = (|| Acknowledgement::Whole, Acknowledgement::UpTo(PREV));
+        let (whole, before) = (|| Acknowledgement::Full, Acknowledgement::UpTo(PREV));
         assert_eq!(
             [(); 4].map(|()| window.pop()),
             [before, Acknowledgement::Skip, whole(), whole()]
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn window_is_limited_by_bytes_and_by_requests() {
-        let mut window = Window::default();
+        let mut window = InflightWindow::default();
         window.push(&request(&[BYTES_MAX - 1]));
         assert!(window.has_space());
         window.push(&request(&[1]));

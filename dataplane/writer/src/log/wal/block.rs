@@ -45,7 +45,7 @@ pub const FLAG_FIRST: u32 = 1;
 pub const FLAG_IDLE: u32 = 2;
 
 /// The segment's file was recycled. This flag is only set together with [`FLAG_FIRST`].
-pub const FLAG_USED: u32 = 4;
+pub const FLAG_RECYCLED: u32 = 4;
 
 /// The header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub struct BlockHeader {
     pub first_index: Option<u64>,
     /// The term of the last vote.
     pub term: u64,
-    /// A combination of [`FLAG_FIRST`], [`FLAG_IDLE`] and [`FLAG_USED`].
+    /// A combination of [`FLAG_FIRST`], [`FLAG_IDLE`] and [`FLAG_RECYCLED`].
     pub flags: u32,
     /// The checksum of all frame headers.
     pub frames_crc: u32,
@@ -101,13 +101,13 @@ impl BlockHeader {
     /// Returns whether the rest of the segment may contain stale blocks.
     #[must_use]
     pub fn is_used(&self) -> bool {
-        self.flags & FLAG_USED != 0
+        self.flags & FLAG_RECYCLED != 0
     }
 
     /// Returns whether a newer version has set flags that this version does not understand.
     #[must_use]
     pub fn has_unknown_flags(&self) -> bool {
-        self.flags & !(FLAG_FIRST | FLAG_IDLE | FLAG_USED) != 0
+        self.flags & !(FLAG_FIRST | FLAG_IDLE | FLAG_RECYCLED) != 0
     }
 
     /// Returns the length of the block, including padding.
@@ -178,7 +178,7 @@ pub fn block_len(body_len: u64) -> u64 {
 
 /// The header fields that cannot be derived from a block's frames.
 #[derive(Clone, Copy, Debug)]
-pub struct Placement {
+pub struct BlockPlacement {
     /// The position of the block. Everything before it must be flushed.
     pub lsn: u64,
     /// The `header_crc` of the previous block.
@@ -201,7 +201,7 @@ pub struct Placement {
 ///
 /// Panics if the frames total 4 GiB or more.
 pub fn encode<'a>(
-    placement: Placement,
+    placement: BlockPlacement,
     seed: u32,
     frames: impl Iterator<Item = &'a Frame>,
     out: &mut Vec<u8>,
@@ -230,7 +230,7 @@ pub fn encode<'a>(
         term: placement.term,
         flags: if placement.is_first { FLAG_FIRST } else { 0 }
             | if placement.is_idle { FLAG_IDLE } else { 0 }
-            | if placement.is_used { FLAG_USED } else { 0 },
+            | if placement.is_used { FLAG_RECYCLED } else { 0 },
         frames_crc,
     };
     let (bytes, header_crc) = header.encode(seed);
@@ -284,8 +284,8 @@ mod tests {
 
     const SEED: u32 = 0xfeed;
 
-    fn placement(lsn: u64) -> Placement {
-        Placement {
+    fn placement(lsn: u64) -> BlockPlacement {
+        BlockPlacement {
             lsn,
             prev_header_crc: 77,
             open_count: 3,
@@ -296,7 +296,7 @@ mod tests {
         }
     }
 
-    fn encoded(frames: &[Frame]) -> (Vec<u8>, CheckedHeader) {
+    fn encode_block(frames: &[Frame]) -> (Vec<u8>, CheckedHeader) {
         let mut bytes = vec![9; 10_000];
         let checked = encode(placement(8192), SEED, frames.iter(), &mut bytes);
         (bytes, checked)
@@ -310,7 +310,7 @@ mod tests {
     proptest! {
         #[test]
         fn blocks_round_trip(frames in prop::collection::vec(frames(), 0..20)) {
-            let (bytes, checked) = encoded(&frames);
+            let (bytes, checked) = encode_block(&frames);
             prop_assert_eq!(bytes.len() % ALIGN, 0);
             prop_assert_eq!(u64::try_from(bytes.len()).unwrap(), checked.header.block_len());
             prop_assert_eq!(BlockHeader::decode(&bytes, SEED, 8192), Some(checked));
@@ -319,7 +319,7 @@ mod tests {
 
         #[test]
         fn flipped_header_bit_is_detected(bit in 0..HEADER_LEN * 8) {
-            let (mut bytes, _) = encoded(&[Frame::Idle]);
+            let (mut bytes, _) = encode_block(&[Frame::Idle]);
             bytes[bit / 8] ^= 1 << (bit % 8);
             prop_assert_eq!(BlockHeader::decode(&bytes, SEED, 8192), None);
         }
@@ -330,14 +330,14 @@ mod tests {
             others in prop::collection::vec(frames(), 1..5),
         ) {
             prop_assume!(frames != others);
-            let (_, checked) = encoded(&frames);
-            let (bytes, other) = encoded(&others);
+            let (_, checked) = encode_block(&frames);
+            let (bytes, other) = encode_block(&others);
             prop_assert!(decode_body(&checked.header, body(&bytes, &other.header)).is_err());
         }
 
         #[test]
         fn truncated_body_is_detected(frames in prop::collection::vec(frames(), 1..5), cut: Index) {
-            let (bytes, checked) = encoded(&frames);
+            let (bytes, checked) = encode_block(&frames);
             let body = body(&bytes, &checked.header);
             let cut = body.slice(..cut.index(body.len()));
             prop_assert!(decode_body(&checked.header, cut).is_err());
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn header_is_valid_only_at_its_lsn_and_in_its_log() {
-        let (bytes, checked) = encoded(&[Frame::Idle]);
+        let (bytes, checked) = encode_block(&[Frame::Idle]);
         assert_eq!(BlockHeader::decode(&bytes, SEED, 8192), Some(checked));
         assert_eq!(BlockHeader::decode(&bytes, SEED, 4096), None);
         assert_eq!(BlockHeader::decode(&bytes, SEED + 1, 8192), None);

@@ -11,8 +11,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::log::wal::block::{self, CheckedHeader, Placement};
-use crate::log::wal::files::{FileWork, FileWorkResult, Files};
+use crate::log::wal::block::{self, BlockPlacement, CheckedHeader};
+use crate::log::wal::files::{FileWork, FileWorkResult, SegmentFiles};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::ScanStart;
 use crate::log::wal::types::{
@@ -152,7 +152,7 @@ pub struct WalCore {
     head_is_due: bool,
     /// When an idle block should follow the last data block.
     idle_at: Option<Duration>,
-    files: Files,
+    files: SegmentFiles,
     buffer: Vec<u8>,
     is_stopping: bool,
     fatal: Option<FatalError>,
@@ -178,7 +178,12 @@ struct BlockPlan {
 impl WalCore {
     /// Creates the state machine for a log that was just opened.
     #[must_use]
-    pub fn new(config: Config, identity: WalIdentity, start: LogTail, mut files: Files) -> Self {
+    pub fn new(
+        config: Config,
+        identity: WalIdentity,
+        start: LogTail,
+        mut files: SegmentFiles,
+    ) -> Self {
         // The previous process may have exited before it freed the purged segments.
         if let Some(purged) = start.purged {
             files.free(purged.upto.index);
@@ -214,7 +219,8 @@ impl WalCore {
     #[must_use]
     pub fn used_bytes(&self, needed_from: u64) -> u64 {
         let needed = self.tail.position.saturating_sub(needed_from.max(self.files.start_lsn()));
-        let left = self.files.left_for_appends(self.tail.end - self.tail.position, &self.config);
+        let left =
+            self.files.append_bytes_remaining(self.tail.end - self.tail.position, &self.config);
         let unusable = left.map(|left| self.config.append_bytes_max().saturating_sub(left));
         needed.max(unusable.unwrap_or_default())
     }
@@ -278,7 +284,7 @@ impl WalCore {
                     // The operation may have freed space, so retry immediately.
                     *at = now;
                 }
-                if let Err(fatal) = self.files.done(number, result, now) {
+                if let Err(fatal) = self.files.complete_work(number, result, now) {
                     self.fatal = Some(fatal);
                 }
             }
@@ -428,7 +434,7 @@ impl WalCore {
             self.tail.apply(frame);
         }
         let lsn = self.tail.position;
-        let placement = Placement {
+        let placement = BlockPlacement {
             lsn,
             prev_header_crc: self.prev_header_crc,
             open_count: self.tail.open_count,
@@ -558,7 +564,7 @@ mod tests {
             opened_at: None,
         };
         let segment = Segment { start_lsn: start.end - (64 << 10), first_index: None };
-        WalCore::new(config(), IDENTITY, start, Files::new([segment], &[4, 5]))
+        WalCore::new(config(), IDENTITY, start, SegmentFiles::new([segment], &[4, 5]))
     }
 
     fn entry(index: u64, len: usize) -> Frame {
@@ -597,7 +603,7 @@ mod tests {
         core.step(CoreInput::Queue(vec![item(entry(index, len), index)]), MS)
     }
 
-    fn written() -> CoreInput {
+    fn write_completed() -> CoreInput {
         CoreInput::Written { result: Ok(()), buffer: Vec::new() }
     }
 
@@ -613,7 +619,7 @@ mod tests {
                 "only one block may be in flight"
             );
         }
-        let second = core.step(written(), MS);
+        let second = core.step(write_completed(), MS);
         let flushed = FlushResult {
             sequence: Some(1),
             last: Some(LogId { term: 1, index: 1 }),
@@ -622,7 +628,7 @@ mod tests {
         };
         assert_eq!(second.flushed, Some(flushed));
         assert_eq!(data(&second), [entry(2, 10), entry(3, 10), entry(4, 10)]);
-        let after = core.step(written(), MS);
+        let after = core.step(write_completed(), MS);
         assert_eq!(after.flushed.and_then(|flushed| flushed.sequence), Some(4));
     }
 
@@ -632,7 +638,7 @@ mod tests {
         let first = append(&mut core, 1, 10);
         assert!(matches!(frames(&first.write.unwrap())[0], Frame::SegmentHead(head)
         if head.open_count == 2 && head.identity == IDENTITY));
-        core.step(written(), MS);
+        core.step(write_completed(), MS);
         let second = append(&mut core, 2, 10);
         assert_eq!(frames(&second.write.unwrap()), [entry(2, 10)]);
     }
@@ -648,7 +654,7 @@ mod tests {
         let output = core.step(CoreInput::Queue(queue.collect()), MS);
         assert_eq!(data(&output), full);
         for expected in [entry(3, 1), larger, entry(5, 1)] {
-            assert_eq!(data(&core.step(written(), MS)), [expected]);
+            assert_eq!(data(&core.step(write_completed(), MS)), [expected]);
         }
     }
 
@@ -660,10 +666,10 @@ mod tests {
             item(entry(2, 7000), 1),
         ];
         core.step(CoreInput::Queue(request), MS);
-        let half = core.step(written(), MS);
+        let half = core.step(write_completed(), MS);
         assert_eq!(half.flushed.unwrap().sequence, None);
         assert_eq!(half.flushed.unwrap().last, Some(LogId { term: 1, index: 1 }));
-        assert_eq!(core.step(written(), MS).flushed.unwrap().sequence, Some(1));
+        assert_eq!(core.step(write_completed(), MS).flushed.unwrap().sequence, Some(1));
     }
 
     #[test]
@@ -685,19 +691,19 @@ mod tests {
         let output = core.step(CoreInput::Queue(queue), MS);
         let mark = |index| Frame::Committed(LogId { term: 1, index });
         assert_eq!(data(&output), [mark(0), larger]);
-        assert_eq!(data(&core.step(written(), MS)), [mark(1), entry(2, 1)]);
+        assert_eq!(data(&core.step(write_completed(), MS)), [mark(1), entry(2, 1)]);
     }
 
     #[test]
     fn idle_block_follows_data_and_carries_the_commit_mark() {
         let mut core = core_at(8192);
         core.step(CoreInput::Queue(vec![item(entry(1, 1), 1)]), 10 * MS);
-        assert_eq!(core.step(written(), 11 * MS).wake_at, Some(13 * MS));
+        assert_eq!(core.step(write_completed(), 11 * MS).wake_at, Some(13 * MS));
         let output = core.step(CoreInput::Queue(vec![committed(1)]), 12 * MS);
         assert!(output.write.is_none());
         let output = core.step(CoreInput::Queue(Vec::new()), 13 * MS);
         assert_eq!(data(&output), [Frame::Idle, Frame::Committed(LogId { term: 1, index: 1 })]);
-        assert_eq!(core.step(written(), 14 * MS).wake_at, None);
+        assert_eq!(core.step(write_completed(), 14 * MS).wake_at, None);
         assert!(core.step(CoreInput::Queue(Vec::new()), 100 * MS).write.is_none());
     }
 
@@ -710,7 +716,7 @@ mod tests {
         assert_eq!(output.flushed.unwrap().sequence, Some(1));
         core.step(CoreInput::Queue(vec![item(entry(1, 1), 2)]), MS);
         assert!(core.step(CoreInput::Queue(vec![empty(3)]), MS).flushed.is_none());
-        let output = core.step(written(), MS);
+        let output = core.step(write_completed(), MS);
         assert!(output.write.is_none());
         assert_eq!(output.flushed.unwrap().sequence, Some(3));
         assert_eq!(
@@ -736,14 +742,14 @@ mod tests {
     fn queue_waits_for_a_spare() {
         let mut core = core_at(65536);
         append(&mut core, 1, 30_000);
-        core.step(written(), MS);
+        core.step(write_completed(), MS);
         append(&mut core, 2, 30_000);
-        core.step(written(), MS);
+        core.step(write_completed(), MS);
         let output = append(&mut core, 3, 30_000);
         assert_eq!(output.write.unwrap().spare, Some(5));
-        core.step(written(), MS);
+        core.step(write_completed(), MS);
         append(&mut core, 4, 30_000);
-        core.step(written(), MS);
+        core.step(write_completed(), MS);
         let output = append(&mut core, 5, 30_000);
         assert!(output.write.is_none() && output.fatal.is_none());
         let output =
@@ -759,7 +765,9 @@ mod tests {
         let result = Err(fatal);
         let output = core.step(CoreInput::Written { result, buffer: Vec::new() }, MS);
         assert!(output.fatal.is_some() && output.flushed.is_none() && output.write.is_none());
-        for input in [CoreInput::Queue(vec![item(entry(3, 1), 3)]), written(), CoreInput::Stop] {
+        for input in
+            [CoreInput::Queue(vec![item(entry(3, 1), 3)]), write_completed(), CoreInput::Stop]
+        {
             let output = core.step(input, 100 * MS);
             assert!(output.fatal.is_some() && output.flushed.is_none() && output.write.is_none());
         }
@@ -771,16 +779,16 @@ mod tests {
         append(&mut core, 1, 1);
         append(&mut core, 2, 1);
         assert!(!core.step(CoreInput::Stop, MS).stopped);
-        assert_eq!(data(&core.step(written(), MS)), [entry(2, 1)]);
-        assert_eq!(data(&core.step(written(), MS)), [Frame::Idle]);
-        assert!(core.step(written(), MS).stopped);
+        assert_eq!(data(&core.step(write_completed(), MS)), [entry(2, 1)]);
+        assert_eq!(data(&core.step(write_completed(), MS)), [Frame::Idle]);
+        assert!(core.step(write_completed(), MS).stopped);
     }
 
     #[test]
     fn failed_recycle_is_retried_before_later_segments() {
         let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)]
             .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });
-        let mut files = Files::new(segments, &[4, 5]);
+        let mut files = SegmentFiles::new(segments, &[4, 5]);
         files.free(10);
         let mut retired = Vec::new();
         for (now, result) in [
@@ -792,7 +800,7 @@ mod tests {
             let work = files.next_work(&config(), now);
             retired.push(work.and_then(|work| work.kind.segment()));
             if let Some(work) = work {
-                files.done(work.number, result, now).unwrap();
+                files.complete_work(work.number, result, now).unwrap();
             }
         }
         assert_eq!(retired, [Some(0), None, Some(0), Some(64 << 10)]);
@@ -803,7 +811,7 @@ mod tests {
         let segments = [(0, 1), (64 << 10, 5), (128 << 10, 9)]
             .map(|(start_lsn, first)| Segment { start_lsn, first_index: Some(first) });
         let mut core = core_at(136 << 10);
-        core.files = Files::new(segments, &[]);
+        core.files = SegmentFiles::new(segments, &[]);
         let nothing = || CoreInput::Queue(Vec::new());
         let FileWork { number, kind } = core.step(nothing(), MS).file_work.unwrap();
         assert_eq!(kind, FileWorkKind::Fill);

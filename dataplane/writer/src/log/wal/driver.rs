@@ -1,7 +1,7 @@
 //! Performs the I/O that the [`WalCore`] requests.
 //!
-//! The same [`Driver`] runs on a thread in production, as a task in simulations ([`Driver::run`]),
-//! and step by step in tests ([`Driver::turn`]). In production, a second thread creates, recycles
+//! The same [`WalDriver`] runs on a thread in production, as a task in simulations ([`WalDriver::run`]),
+//! and step by step in tests ([`WalDriver::turn`]). In production, a second thread creates, recycles
 //! and removes files; otherwise the driver does that inline.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::core::{BlockWrite, CoreInput, FlushResult, QueuedFrame, WalCore};
 use crate::log::wal::files::{FileWork, FileWorkKind, FileWorkResult};
-use crate::log::wal::log::Log;
-use crate::log::wal::segment::{self, failed};
+use crate::log::wal::log::LogicalLog;
+use crate::log::wal::segment::{self, io_error};
 use crate::log::wal::types::{AvailableSpace, Callback, Config, FatalError, LogId};
 
 /// The state that the handle and the driver share.
@@ -46,9 +46,9 @@ pub(crate) struct WalShared {
     /// changes.
     pub(crate) space: watch::Sender<AvailableSpace>,
     /// Throttles the thread that fills spares.
-    throttle: Throttle,
+    throttle: FillThrottle,
     /// The heartbeat of the WAL thread, which also beats while idle.
-    pub(crate) pulse: HeartbeatCounter,
+    pub(crate) heartbeat: HeartbeatCounter,
 }
 
 /// The log and its queue, under one lock so that both have the same order.
@@ -56,7 +56,7 @@ pub(crate) struct WalShared {
 /// The queue is unbounded. Its entries are shared with the cache, and the proposer limits the bytes
 /// in flight.
 pub(crate) struct WalState {
-    pub(crate) log: Log,
+    pub(crate) log: LogicalLog,
     pub(crate) items: Vec<QueuedFrame>,
     pub(crate) callbacks: Vec<(u64, Callback)>,
     pub(crate) sequence: u64,
@@ -85,7 +85,7 @@ impl WalShared {
     pub(crate) fn new(
         config: Config,
         seed: u32,
-        log: Log,
+        log: LogicalLog,
         files: BTreeMap<u64, Arc<dyn File>>,
     ) -> Self {
         let last = log.last();
@@ -113,8 +113,8 @@ impl WalShared {
             used_bytes: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
             space: watch::Sender::default(),
-            throttle: Throttle::default(),
-            pulse: HeartbeatCounter::default(),
+            throttle: FillThrottle::default(),
+            heartbeat: HeartbeatCounter::default(),
         }
     }
 
@@ -148,7 +148,7 @@ pub(crate) enum FileWorker {
 
 /// Writes the log's blocks and completes its requests.
 #[derive(Debug)]
-pub struct Driver {
+pub struct WalDriver {
     core: WalCore,
     shared: Arc<WalShared>,
     disk: Arc<dyn Disk>,
@@ -169,7 +169,7 @@ impl std::fmt::Debug for Callbacks {
     }
 }
 
-impl Driver {
+impl WalDriver {
     pub(crate) fn new(core: WalCore, shared: Arc<WalShared>, disk: Arc<dyn Disk>) -> Self {
         Self {
             core,
@@ -184,7 +184,7 @@ impl Driver {
 
     /// Writes until no work remains at `now`, the time since the open.
     pub fn turn(&mut self, now: Duration) -> TurnOutcome {
-        self.shared.pulse.beat();
+        self.shared.heartbeat.beat();
         let mut input = self.next_input();
         loop {
             let output = self.core.step(input, now);
@@ -199,7 +199,7 @@ impl Driver {
             if let Some(write) = output.write {
                 let result = self.write(&write);
                 // Under sustained load, a turn never returns.
-                self.shared.pulse.beat();
+                self.shared.heartbeat.beat();
                 // Queue the requests that arrived during the flush before the next block is built.
                 let queued = self.next_input();
                 let during_write = self.core.step(queued, now);
@@ -324,15 +324,15 @@ impl Driver {
 
         if let Some(spare) = write.spare {
             segment::activate(self.disk.as_ref(), spare, write.start_lsn)?;
-            let file = self.disk.open(&path).map_err(failed("open", &path))?;
+            let file = self.disk.open(&path).map_err(io_error("open", &path))?;
             self.shared.files.write().insert(write.start_lsn, file);
         }
         let file = self
             .shared
             .file(write.start_lsn)
-            .ok_or_else(|| failed("open", &path)(io::Error::from(io::ErrorKind::NotFound)))?;
-        file.write_at(&write.block, write.at).map_err(failed("write", &path))?;
-        file.sync().map_err(failed("sync", &path))
+            .ok_or_else(|| io_error("open", &path)(io::Error::from(io::ErrorKind::NotFound)))?;
+        file.write_at(&write.block, write.at).map_err(io_error("write", &path))?;
+        file.sync().map_err(io_error("sync", &path))
     }
 
     fn start_file_work(&self, work: FileWork) {
@@ -342,7 +342,7 @@ impl Driver {
         }
         match &self.file_worker {
             FileWorker::Inline => {
-                let result = do_work(&self.disk, &self.shared.config, work, &mut || true);
+                let result = run_file_work(&self.disk, &self.shared.config, work, &mut || true);
                 self.shared.inner.lock().file_result = Some((work.number, result));
             }
             FileWorker::Thread(sender) => {
@@ -375,7 +375,7 @@ impl Driver {
     }
 }
 
-impl Drop for Driver {
+impl Drop for WalDriver {
     fn drop(&mut self) {
         self.close();
         for (_, callback) in mem::take(&mut self.callbacks.0) {
@@ -394,7 +394,7 @@ fn is_disk_full(result: &Result<(), FatalError>) -> bool {
     is_full
 }
 
-pub(crate) fn do_work(
+pub(crate) fn run_file_work(
     disk: &Arc<dyn Disk>,
     config: &Config,
     work: FileWork,
@@ -429,17 +429,17 @@ pub(crate) fn do_work(
 /// A small append is faster on the caller's thread, because the round trip to the WAL thread takes
 /// longer than the disk write.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedDriver(Arc<Mutex<Option<Driver>>>);
+pub(crate) struct SharedDriver(Arc<Mutex<Option<WalDriver>>>);
 
 /// Starts the WAL thread and the file thread. They exit when the log stops or fails.
-pub(crate) fn start(mut driver: Driver) -> io::Result<(SharedDriver, Vec<JoinHandle<()>>)> {
+pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<JoinHandle<()>>)> {
     let (sender, receiver) = mpsc::sync_channel(1);
     driver.file_worker = FileWorker::Thread(sender);
     let (shared, disk) = (Arc::clone(&driver.shared), Arc::clone(&driver.disk));
     let files = std::thread::Builder::new().name("wal-files".to_owned()).spawn(move || {
         while let Ok(work) = receiver.recv() {
             let mut started = Instant::now();
-            let result = do_work(&disk, &shared.config, work, &mut || {
+            let result = run_file_work(&disk, &shared.config, work, &mut || {
                 let is_urgent = shared.throttle.pause(started.elapsed());
                 started = Instant::now();
                 is_urgent
@@ -513,12 +513,12 @@ const PAUSE_FACTOR: u32 = 16;
 /// Limits how fast spares are filled. Unthrottled filling saturates the disk, which made appends
 /// ten times slower in measurements.
 #[derive(Debug, Default)]
-struct Throttle {
+struct FillThrottle {
     is_urgent: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Throttle {
+impl FillThrottle {
     /// Sets whether other work is waiting for the file that is being filled.
     fn set_urgent(&self, is_urgent: bool) {
         let mut current = self.is_urgent.lock();
@@ -543,7 +543,7 @@ mod tests {
 
     #[test]
     fn pause_ends_when_the_file_becomes_urgent() {
-        let throttle = Throttle::default();
+        let throttle = FillThrottle::default();
         std::thread::scope(|scope| {
             let paused = scope.spawn(|| throttle.pause(Duration::from_secs(3600)));
             throttle.set_urgent(true);

@@ -81,16 +81,16 @@ struct SpareSegment {
 
 /// The files of the log. At most one file operation is in progress at a time.
 #[derive(Debug)]
-pub struct Files {
+pub struct SegmentFiles {
     /// The active segments, oldest first.
     segments: VecDeque<Segment>,
     /// The purged segments that have not been recycled or removed yet, oldest first.
-    freed: VecDeque<u64>,
+    purged_segments: VecDeque<u64>,
     ready: VecDeque<SpareSegment>,
     in_progress: Option<FileWork>,
     next_number: u64,
     /// The current retry delay, if the last attempt found the disk full.
-    wait: Option<Duration>,
+    retry_delay: Option<Duration>,
     retry_at: Option<Duration>,
     /// A recycle or remove operation that found the disk full. It may be partially done, so it is
     /// retried under the same number. Later segments wait for it, because recovery must not find a
@@ -110,13 +110,13 @@ pub struct Files {
     has_released: bool,
 }
 
-impl Files {
+impl SegmentFiles {
     /// Creates the file set that recovery found. `segments` must be non-empty and oldest first.
     #[must_use]
     pub fn new(segments: impl IntoIterator<Item = Segment>, spares: &[u64]) -> Self {
         Self {
             segments: segments.into_iter().collect(),
-            freed: VecDeque::new(),
+            purged_segments: VecDeque::new(),
             // It is unknown whether these spares were used before, so treat them as recycled.
             ready: spares
                 .iter()
@@ -124,7 +124,7 @@ impl Files {
                 .collect(),
             in_progress: None,
             next_number: spares.iter().max().map_or(0, |last| last + 1),
-            wait: None,
+            retry_delay: None,
             retry_at: None,
             retry_work: None,
             retry_work_at: None,
@@ -153,7 +153,7 @@ impl Files {
     /// Returns whether another file fits in the budget, including the reserve if a block is
     /// waiting.
     fn may_fill(&self, config: &Config) -> bool {
-        let files = to_u64(self.segments.len() + self.freed.len() + self.ready.len())
+        let files = to_u64(self.segments.len() + self.purged_segments.len() + self.ready.len())
             + u64::from(self.retry_work.is_some());
         let reserve = if self.is_spare_needed { RESERVE_SEGMENTS } else { 0 };
         files < config.files_max() + reserve
@@ -181,7 +181,8 @@ impl Files {
         let starts_before =
             |segment: &Segment| segment.first_index.is_some_and(|first| first <= purged + 1);
         if let Some(keep_from) = self.segments.iter().rposition(starts_before) {
-            self.freed.extend(self.segments.drain(..keep_from).map(|segment| segment.start_lsn));
+            self.purged_segments
+                .extend(self.segments.drain(..keep_from).map(|segment| segment.start_lsn));
         }
     }
 
@@ -213,7 +214,7 @@ impl Files {
             self.in_progress = Some(work);
             return self.in_progress;
         }
-        let kind = if let Some(start_lsn) = self.freed.pop_front_if(|_| may_free) {
+        let kind = if let Some(start_lsn) = self.purged_segments.pop_front_if(|_| may_free) {
             let spares_max =
                 spares_min.max(config.wal_bytes_max / config.segment_bytes / SPARES_DIVISOR);
             let is_within_budget = to_u64(self.segments.len()) + ready < config.files_max();
@@ -242,7 +243,7 @@ impl Files {
     /// earlier.
     pub(super) fn on_disk_full(&mut self, now: Duration) -> Duration {
         self.skips_recycling = true;
-        let at = now + self.next_wait();
+        let at = now + self.next_retry_delay();
         self.retry_at = Some(at);
         at
     }
@@ -253,7 +254,7 @@ impl Files {
         self.is_releasing = true;
         self.has_released = false;
         self.skips_recycling = true;
-        self.wait = Some(RETRY_MAX);
+        self.retry_delay = Some(RETRY_MAX);
         self.retry_at = Some(now + RETRY_MAX);
     }
 
@@ -277,14 +278,15 @@ impl Files {
     }
 
     /// Doubles and returns the retry delay.
-    fn next_wait(&mut self) -> Duration {
-        let wait = self.wait.map_or(RETRY_MIN, |wait| (wait * 2).min(RETRY_MAX));
-        self.wait = Some(wait);
-        wait
+    fn next_retry_delay(&mut self) -> Duration {
+        let retry_delay =
+            self.retry_delay.map_or(RETRY_MIN, |retry_delay| (retry_delay * 2).min(RETRY_MAX));
+        self.retry_delay = Some(retry_delay);
+        retry_delay
     }
 
     /// Handles the result of the file operation with this number.
-    pub(super) fn done(
+    pub(super) fn complete_work(
         &mut self,
         number: u64,
         result: FileWorkResult,
@@ -312,18 +314,18 @@ impl Files {
                     }
                     FileWorkKind::Remove(_) | FileWorkKind::Discard => {}
                 }
-                self.wait = None;
+                self.retry_delay = None;
                 Ok(())
             }
             FileWorkResult::DiskFull => {
-                let wait = self.next_wait();
+                let retry_delay = self.next_retry_delay();
                 if work.kind == FileWorkKind::Fill {
                     // The partially filled file has been removed.
                     self.has_released = true;
-                    self.retry_at = Some(now + wait);
+                    self.retry_at = Some(now + retry_delay);
                 } else {
                     self.retry_work = Some(work);
-                    self.retry_work_at = Some(now + wait);
+                    self.retry_work_at = Some(now + retry_delay);
                 }
                 Ok(())
             }
@@ -341,7 +343,7 @@ impl Files {
 
     /// Returns how many bytes appends may still write, given `left_bytes` of free space in the
     /// newest segment. Returns `None` if the budget allows another file.
-    pub(super) fn left_for_appends(&self, left_bytes: u64, config: &Config) -> Option<u64> {
+    pub(super) fn append_bytes_remaining(&self, left_bytes: u64, config: &Config) -> Option<u64> {
         let (segments, spares) = (to_u64(self.segments.len()), to_u64(self.ready.len()));
         let reserved = config.spares_reserved();
         if segments + spares < config.files_max() {
@@ -376,7 +378,7 @@ impl Files {
     }
 
     pub(super) fn is_disk_full(&self) -> bool {
-        self.wait.is_some()
+        self.retry_delay.is_some()
     }
 
     pub(super) fn retry_at(&self) -> Option<Duration> {

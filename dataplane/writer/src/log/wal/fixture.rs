@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::log::disk::sim::SimDisk;
-use crate::log::wal::{self, Config, Driver, Wal, WalIdentity};
+use crate::log::wal::{self, Config, Wal, WalDriver, WalIdentity};
 
 /// Returns an empty log that only writes when the test turns its driver.
-pub(crate) fn empty() -> (Wal, Driver) {
+pub(crate) fn empty() -> (Wal, WalDriver) {
     let disk = Arc::new(SimDisk::new());
     let config = Config {
         segment_bytes: 24 << 10,

@@ -42,7 +42,7 @@ pub const ALIGN: usize = 8;
 const NONE: u64 = u64::MAX;
 
 /// The position of the checksum in the header.
-const CRC_AT: std::ops::Range<usize> = 24..28;
+const CRC_OFFSET: std::ops::Range<usize> = 24..28;
 
 const ENTRY: u8 = 1;
 const VOTE: u8 = 2;
@@ -145,7 +145,7 @@ impl Frame {
         put_log_id(&mut header, id);
         header.put_u64_le(0);
         let crc = crc32c::crc32c_append(crc32c::crc32c(&header), payload);
-        if let Some(field) = header.get_mut(CRC_AT) {
+        if let Some(field) = header.get_mut(CRC_OFFSET) {
             field.copy_from_slice(&crc.to_le_bytes());
         }
         out.extend_from_slice(&header);
@@ -172,7 +172,7 @@ impl Frame {
             return Err(DecodeError::Incomplete);
         }
         let mut blank = header.to_vec();
-        if let Some(field) = blank.get_mut(CRC_AT) {
+        if let Some(field) = blank.get_mut(CRC_OFFSET) {
             field.fill(0);
         }
         let mut payload = bytes.split_to(HEADER_LEN + padded);
@@ -287,11 +287,11 @@ pub(crate) mod tests {
 
     use super::*;
 
-    fn ids() -> impl Strategy<Value = LogId> {
+    fn arbitrary_log_id() -> impl Strategy<Value = LogId> {
         (any::<u64>(), 0..u64::MAX).prop_map(|(term, index)| LogId { term, index })
     }
 
-    fn votes() -> impl Strategy<Value = Vote> {
+    fn arbitrary_vote() -> impl Strategy<Value = Vote> {
         (any::<u64>(), 0..u64::MAX, any::<bool>()).prop_map(|(term, node_id, committed)| Vote {
             term,
             node_id,
@@ -299,16 +299,17 @@ pub(crate) mod tests {
         })
     }
 
-    fn purges() -> impl Strategy<Value = PurgeMark> {
-        (ids(), any::<u64>()).prop_map(|(upto, complete_at)| PurgeMark { upto, complete_at })
+    fn arbitrary_purge_mark() -> impl Strategy<Value = PurgeMark> {
+        (arbitrary_log_id(), any::<u64>())
+            .prop_map(|(upto, complete_at)| PurgeMark { upto, complete_at })
     }
 
-    fn heads() -> impl Strategy<Value = SegmentHead> {
+    fn arbitrary_segment_head() -> impl Strategy<Value = SegmentHead> {
         let identity = any::<([u8; 16], u64, [u8; 16], [u8; 16])>();
         let marks = (
-            prop::option::of(votes()),
-            prop::option::of(ids()),
-            prop::option::of(purges()),
+            prop::option::of(arbitrary_vote()),
+            prop::option::of(arbitrary_log_id()),
+            prop::option::of(arbitrary_purge_mark()),
             prop::option::of(0..u64::MAX),
         );
         (identity, marks, any::<u32>()).prop_map(|(identity, marks, open_count)| {
@@ -321,18 +322,18 @@ pub(crate) mod tests {
 
     pub(crate) fn frames() -> impl Strategy<Value = Frame> {
         prop_oneof![
-            4 => (ids(), prop::collection::vec(any::<u8>(), 0..300))
+            4 => (arbitrary_log_id(), prop::collection::vec(any::<u8>(), 0..300))
                 .prop_map(|(id, payload)| Frame::Entry(LogEntry { id, payload: payload.into() })),
-            1 => votes().prop_map(Frame::Vote),
-            1 => ids().prop_map(Frame::Committed),
-            1 => prop::option::of(ids()).prop_map(Frame::TruncateAfter),
-            1 => purges().prop_map(Frame::Purged),
-            1 => heads().prop_map(Frame::SegmentHead),
+            1 => arbitrary_vote().prop_map(Frame::Vote),
+            1 => arbitrary_log_id().prop_map(Frame::Committed),
+            1 => prop::option::of(arbitrary_log_id()).prop_map(Frame::TruncateAfter),
+            1 => arbitrary_purge_mark().prop_map(Frame::Purged),
+            1 => arbitrary_segment_head().prop_map(Frame::SegmentHead),
             1 => Just(Frame::Idle),
         ]
     }
 
-    fn encoded(frame: &Frame) -> Vec<u8> {
+    fn encode_frame(frame: &Frame) -> Vec<u8> {
         let mut bytes = Vec::new();
         frame.encode(&mut bytes);
         bytes
@@ -346,7 +347,7 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn frames_round_trip(frame in frames(), rest: Vec<u8>) {
-            let mut bytes = encoded(&frame);
+            let mut bytes = encode_frame(&frame);
             prop_assert_eq!(bytes.len(), frame.encoded_len());
             bytes.extend_from_slice(&rest);
             let mut bytes = Bytes::from(bytes);
@@ -356,14 +357,14 @@ pub(crate) mod tests {
 
         #[test]
         fn truncated_frame_is_detected(frame in frames(), cut: Index) {
-            let bytes = encoded(&frame);
+            let bytes = encode_frame(&frame);
             let mut cut = Bytes::copy_from_slice(&bytes[..cut.index(bytes.len())]);
             prop_assert_eq!(Frame::decode(&mut cut), Err(DecodeError::Incomplete));
         }
 
         #[test]
         fn flipped_bit_is_detected(frame in frames(), bit: Index) {
-            let mut bytes = encoded(&frame);
+            let mut bytes = encode_frame(&frame);
             let bit = bit.index(checked_len(&bytes) * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
             let decoded = Frame::decode(&mut bytes.into());
@@ -381,11 +382,11 @@ pub(crate) mod tests {
     #[test]
     fn unknown_type_or_flag_is_not_reported_as_damage() {
         for (at, value) in [(0, 0), (0, 8), (1, 1), (2, 1), (3, 1)] {
-            let mut bytes = encoded(&Frame::Idle);
+            let mut bytes = encode_frame(&Frame::Idle);
             bytes[at] = value;
-            bytes[CRC_AT].fill(0);
+            bytes[CRC_OFFSET].fill(0);
             let crc = crc32c::crc32c(&bytes);
-            bytes[CRC_AT].copy_from_slice(&crc.to_le_bytes());
+            bytes[CRC_OFFSET].copy_from_slice(&crc.to_le_bytes());
             let kind = bytes[0];
             assert_eq!(
                 Frame::decode(&mut bytes.into()),
@@ -403,7 +404,7 @@ pub(crate) mod tests {
             Frame::TruncateAfter(Some(first)),
             Frame::Committed(first),
         ] {
-            assert_eq!(Frame::decode(&mut encoded(&frame).into()), Ok(frame));
+            assert_eq!(Frame::decode(&mut encode_frame(&frame).into()), Ok(frame));
         }
     }
 }

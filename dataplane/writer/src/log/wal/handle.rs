@@ -14,10 +14,10 @@ use tokio::sync::{oneshot, watch};
 use crate::log::disk::Disk;
 use crate::log::wal::block;
 use crate::log::wal::core::{LogTail, QueuedFrame, WalCore};
-use crate::log::wal::driver::{self, Driver, SharedDriver, WalShared, WalState};
-use crate::log::wal::files::Files;
+use crate::log::wal::driver::{self, SharedDriver, WalDriver, WalShared, WalState};
+use crate::log::wal::files::SegmentFiles;
 use crate::log::wal::frame::{Frame, SegmentHead};
-use crate::log::wal::log::Log;
+use crate::log::wal::log::LogicalLog;
 use crate::log::wal::read::{self, Cursor, ReadError};
 use crate::log::wal::recovery::{self, OpenError, ScanReport};
 use crate::log::wal::types::{
@@ -150,7 +150,7 @@ impl Wal {
         config: Config,
         identity: &WalIdentity,
         base: Option<&CheckpointBase>,
-    ) -> Result<(Self, InitialState, Driver), OpenError> {
+    ) -> Result<(Self, InitialState, WalDriver), OpenError> {
         Self::recover(disk, config, identity, base, Threads::Inline)
     }
 
@@ -160,7 +160,7 @@ impl Wal {
         identity: &WalIdentity,
         base: Option<&CheckpointBase>,
         reads: Threads,
-    ) -> Result<(Self, InitialState, Driver), OpenError> {
+    ) -> Result<(Self, InitialState, WalDriver), OpenError> {
         block::check_config(&config);
         let recovered = recovery::recover(disk.as_ref(), &config, identity, base)?;
         let log = recovered.log;
@@ -194,7 +194,7 @@ impl Wal {
         shared.used_bytes.store(used_bytes, Ordering::Relaxed);
         shared.space.send_replace(core.space());
         shared.flushed_lsn.store(core.end_lsn(), Ordering::Relaxed);
-        let driver = Driver::new(core, Arc::clone(&shared), disk);
+        let driver = WalDriver::new(core, Arc::clone(&shared), disk);
         let (identity, open_count) = (*identity, start.open_count);
         let threads = Mutex::default();
         let log = OpenLog { shared, identity, open_count, reads, threads, driver: OnceLock::new() };
@@ -436,8 +436,8 @@ impl Wal {
 
     /// Returns the heartbeat of the WAL thread, which also beats while idle.
     #[must_use]
-    pub fn pulse(&self) -> HeartbeatCounter {
-        self.log.shared.pulse.clone()
+    pub fn heartbeat(&self) -> HeartbeatCounter {
+        self.log.shared.heartbeat.clone()
     }
 
     /// Waits until the log fails, and returns the error.
@@ -512,7 +512,7 @@ impl Wal {
     }
 }
 
-fn state_of(log: &Log) -> LogState {
+fn state_of(log: &LogicalLog) -> LogState {
     let indexes = log.indexes();
     LogState {
         vote: log.vote,

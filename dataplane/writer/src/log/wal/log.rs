@@ -19,7 +19,7 @@ const SAMPLE_BYTES: u64 = 256 << 10;
 
 /// The logical log. It performs no I/O.
 #[derive(Debug)]
-pub(crate) struct Log {
+pub(crate) struct LogicalLog {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<PurgeMark>,
@@ -68,7 +68,7 @@ pub(crate) struct SkippedSegments {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplayError;
 
-impl Log {
+impl LogicalLog {
     pub(crate) fn new(cache_bytes_max: u64) -> Self {
         Self {
             vote: None,
@@ -143,7 +143,7 @@ impl Log {
         Ok(())
     }
 
-    /// Appends an entry that has passed [`Log::check_append`].
+    /// Appends an entry that has passed [`LogicalLog::check_append`].
     pub(crate) fn push(&mut self, entry: LogEntry, sequence: u64) {
         let index = entry.id.index;
         if self.indexes().is_empty() {
@@ -341,8 +341,8 @@ mod tests {
 
     /// Returns a log with the entries `first..=last` in term 1 and a 50-byte cache. Each entry's
     /// request sequence equals its index.
-    fn log_with(first: u64, last: u64) -> Log {
-        let mut log = Log::new(50);
+    fn log_with(first: u64, last: u64) -> LogicalLog {
+        let mut log = LogicalLog::new(50);
         for index in first..=last {
             log.push(entry(1, index), index);
         }
@@ -353,13 +353,13 @@ mod tests {
         LogId { term, index }
     }
 
-    fn accepts(log: &Log, index: u64) -> bool {
+    fn accepts(log: &LogicalLog, index: u64) -> bool {
         log.check_append(&[entry(9, index)]).is_ok()
     }
 
     #[test]
     fn new_log_accepts_any_first_index_and_then_no_gaps() {
-        let log = Log::new(50);
+        let log = LogicalLog::new(50);
         for index in [0, 1, 7, u64::MAX - 1] {
             assert!(accepts(&log, index), "index {index}");
         }
@@ -443,7 +443,7 @@ mod tests {
         for index in 1..=90 {
             log.sample(ScanStart { index, lsn: index * 4096 });
         }
-        let at = |log: &Log, index| log.sample_before(index).map(|sample| sample.index);
+        let at = |log: &LogicalLog, index| log.sample_before(index).map(|sample| sample.index);
         assert_eq!(
             [0, 1, 64, 65, 99].map(|index| at(&log, index)),
             [None, Some(1), Some(1), Some(65), Some(65)]

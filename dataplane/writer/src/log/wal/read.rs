@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::log::wal::block::{self, BlockHeader, CheckedHeader, HEADER_LEN};
 use crate::log::wal::driver::WalShared;
 use crate::log::wal::frame::Frame;
-use crate::log::wal::log::Log;
+use crate::log::wal::log::LogicalLog;
 use crate::log::wal::segment;
 use crate::log::wal::types::{LogEntry, LogId};
 
@@ -97,7 +97,12 @@ fn save_cursor(cursor: &Mutex<Option<Cursor>>, entries: &[LogEntry], lsn: u64) {
     }
 }
 
-fn plan(log: &Log, cursor: Option<Cursor>, range: Range<u64>, max_bytes: Option<u64>) -> ReadPlan {
+fn plan(
+    log: &LogicalLog,
+    cursor: Option<Cursor>,
+    range: Range<u64>,
+    max_bytes: Option<u64>,
+) -> ReadPlan {
     let available = log.indexes();
     let range = range.start.max(available.start)..range.end.min(available.end);
     let mut plan = ReadPlan { stored: Vec::new(), start_lsn: 0, cached: Vec::new() };
@@ -148,7 +153,9 @@ impl BlockScan<'_> {
             };
             self.lsn = at;
             let next = at + checked.header.block_len();
-            if checked.header.first_index.is_some() && !self.starts_by(next, missing.index)? {
+            if checked.header.first_index.is_some()
+                && !self.starts_at_or_before(next, missing.index)?
+            {
                 let frames = match self.frames(&checked) {
                     Err(_) if self.is_purged(at) => return Err(moved),
                     frames => frames?,
@@ -172,7 +179,7 @@ impl BlockScan<'_> {
 
     /// Returns whether the block at `at` starts at or before `index`, so that earlier blocks can be
     /// skipped.
-    fn starts_by(&self, at: u64, index: u64) -> Result<bool, ReadError> {
+    fn starts_at_or_before(&self, at: u64, index: u64) -> Result<bool, ReadError> {
         let first_index = self.header_at(at)?.and_then(|checked| checked.header.first_index);
         Ok(first_index.is_some_and(|first_index| first_index <= index))
     }
@@ -227,7 +234,7 @@ mod tests {
 
     #[test]
     fn read_continues_from_the_cursor() {
-        let mut log = Log::new(0);
+        let mut log = LogicalLog::new(0);
         for index in 1..=9 {
             let id = LogId { term: 1, index };
             log.push(LogEntry { id, payload: Bytes::from_static(b"x") }, index);

@@ -33,7 +33,7 @@ use crate::log::disk::{self, Disk, File};
 use crate::log::wal::block::{self, BlockHeader, CheckedHeader};
 use crate::log::wal::files::Segment;
 use crate::log::wal::frame::{self, Frame, SegmentHead};
-use crate::log::wal::log::{Log, ScanStart, SkippedSegments};
+use crate::log::wal::log::{LogicalLog, ScanStart, SkippedSegments};
 use crate::log::wal::segment::{self, WalFileName};
 use crate::log::wal::types::{CheckpointBase, Config, WalIdentity};
 
@@ -102,7 +102,7 @@ pub struct TornTail {
 /// A recovered log that is ready for writing.
 #[derive(Debug)]
 pub(crate) struct RecoveredLog {
-    pub(crate) log: Log,
+    pub(crate) log: LogicalLog,
     pub(crate) files: BTreeMap<u64, Arc<dyn File>>,
     /// The segments in `files`, oldest first.
     pub(crate) segments: Vec<Segment>,
@@ -127,12 +127,12 @@ pub(crate) fn recover(
     let from = scan.find_start(base)?;
     let position = scan.replay_blocks(from)?;
     let Some(last) = scan.last.take() else {
-        return Err(quarantined(from, "the first block is not valid"));
+        return Err(quarantine_error(from, "the first block is not valid"));
     };
     scan.check_oldest()?;
     if let Some(base) = base.filter(|base| base.flushed_lsn > position) {
         let flushed_lsn = base.flushed_lsn;
-        return Err(quarantined(
+        return Err(quarantine_error(
             position,
             format!("a checkpoint records that the log was flushed up to byte {flushed_lsn}"),
         ));
@@ -176,8 +176,8 @@ struct RecoveryScan<'a> {
     spares: Vec<u64>,
     /// The segments that contain a valid header, at its own LSN, after the last valid block.
     written_after_end: BTreeSet<u64>,
-    unfinished: Vec<String>,
-    log: Log,
+    unfinished_files: Vec<String>,
+    log: LogicalLog,
     last: Option<Block>,
     report: ScanReport,
     window: RefCell<ReadWindow>,
@@ -191,9 +191,9 @@ impl<'a> RecoveryScan<'a> {
     ) -> Result<Self, OpenError> {
         let names = disk.list(segment::DIR).map_err(|error| {
             if error.kind() == io::ErrorKind::NotFound {
-                return quarantined(0, "the log directory is missing");
+                return quarantine_error(0, "the log directory is missing");
             }
-            failed("list", segment::DIR)(error)
+            io_error("list", segment::DIR)(error)
         })?;
         let mut scan = Self {
             disk,
@@ -205,8 +205,8 @@ impl<'a> RecoveryScan<'a> {
             before: SkippedSegments::default(),
             spares: Vec::new(),
             written_after_end: BTreeSet::new(),
-            unfinished: Vec::new(),
-            log: Log::new(config.cache_bytes_max),
+            unfinished_files: Vec::new(),
+            log: LogicalLog::new(config.cache_bytes_max),
             last: None,
             report: ScanReport::default(),
             window: RefCell::default(),
@@ -215,12 +215,12 @@ impl<'a> RecoveryScan<'a> {
             match WalFileName::parse(&name) {
                 Some(WalFileName::Segment(lsn)) => {
                     let path = segment::segment_path(lsn);
-                    let file = disk.open(&path).map_err(failed("open", &path))?;
+                    let file = disk.open(&path).map_err(io_error("open", &path))?;
                     scan.files.insert(lsn, file);
                 }
                 Some(WalFileName::Spare(number)) => scan.spares.push(number),
                 Some(WalFileName::Unfinished) => {
-                    scan.unfinished.push(format!("{}/{name}", segment::DIR));
+                    scan.unfinished_files.push(format!("{}/{name}", segment::DIR));
                 }
                 // Ignore unrelated files such as `lost+found`.
                 None => {}
@@ -240,9 +240,9 @@ impl<'a> RecoveryScan<'a> {
             }
             let path = segment::segment_path(start);
             let file = self.file(start)?;
-            let len = file.len().map_err(failed("measure", &path))?;
+            let len = file.len().map_err(io_error("measure", &path))?;
             if len != self.config.segment_bytes || start % self.config.segment_bytes != 0 {
-                return Err(quarantined(
+                return Err(quarantine_error(
                     start,
                     // A single truncated segment cannot be distinguished from a changed setting.
                     format!(
@@ -261,11 +261,11 @@ impl<'a> RecoveryScan<'a> {
     fn check_size(&self) -> Result<(), OpenError> {
         let segments = self.files.iter().map(|(start, file)| {
             let path = segment::segment_path(*start);
-            file.len().map_err(failed("measure", &path))
+            file.len().map_err(io_error("measure", &path))
         });
         let spares = self.spares.iter().map(|number| {
             let path = segment::spare_path(*number);
-            self.disk.open(&path).and_then(|file| file.len()).map_err(failed("measure", &path))
+            self.disk.open(&path).and_then(|file| file.len()).map_err(io_error("measure", &path))
         });
         let (mut sizes, configured) = (segments.chain(spares), self.config.segment_bytes);
         let found = sizes.next().transpose()?.unwrap_or(configured);
@@ -304,7 +304,7 @@ impl<'a> RecoveryScan<'a> {
                 continue;
             }
             let next = self.segment_start(at) + self.config.segment_bytes;
-            if at == self.segment_start(at) || !self.chains(next)? {
+            if at == self.segment_start(at) || !self.segment_continues_chain(next)? {
                 return Ok(at);
             }
             at = next;
@@ -312,14 +312,14 @@ impl<'a> RecoveryScan<'a> {
     }
 
     /// Returns whether a segment starts with a valid header that continues the chain.
-    fn chains(&self, start: u64) -> Result<bool, OpenError> {
+    fn segment_continues_chain(&self, start: u64) -> Result<bool, OpenError> {
         if !self.files.contains_key(&start) {
             return Ok(false);
         }
-        Ok(self.header_at(start)?.is_some_and(|checked| self.continues(&checked)))
+        Ok(self.header_at(start)?.is_some_and(|checked| self.header_continues_chain(&checked)))
     }
 
-    fn continues(&self, checked: &CheckedHeader) -> bool {
+    fn header_continues_chain(&self, checked: &CheckedHeader) -> bool {
         let header = &checked.header;
         let follows = match &self.last {
             Some(Block { checked: last, .. }) => {
@@ -346,7 +346,9 @@ impl<'a> RecoveryScan<'a> {
         if !self.files.contains_key(&self.segment_start(at)) {
             return Ok(None);
         }
-        let Some(checked) = self.header_at(at)?.filter(|checked| self.continues(checked)) else {
+        let Some(checked) =
+            self.header_at(at)?.filter(|checked| self.header_continues_chain(checked))
+        else {
             return Ok(None);
         };
         if checked.header.has_unknown_flags() {
@@ -366,7 +368,10 @@ impl<'a> RecoveryScan<'a> {
         let header = block.checked.header;
         let starts_with_head = matches!(frames.first(), Some(Frame::SegmentHead(_)));
         if header.is_first() && !starts_with_head {
-            return Err(quarantined(header.lsn, "a segment does not start with a segment head"));
+            return Err(quarantine_error(
+                header.lsn,
+                "a segment does not start with a segment head",
+            ));
         }
         for (position, frame) in frames.into_iter().enumerate() {
             if let Frame::SegmentHead(head) = &frame
@@ -385,9 +390,9 @@ impl<'a> RecoveryScan<'a> {
                 self.log.start_at(head, header.first_index, &self.before);
             }
             self.report.entries += u64::from(matches!(frame, Frame::Entry(_)));
-            self.log
-                .replay(frame)
-                .map_err(|_| quarantined(header.lsn, "the block contradicts earlier blocks"))?;
+            self.log.replay(frame).map_err(|_| {
+                quarantine_error(header.lsn, "the block contradicts earlier blocks")
+            })?;
         }
         if let Some(index) = header.first_index {
             let sample = ScanStart { index, lsn: header.lsn };
@@ -407,7 +412,7 @@ impl<'a> RecoveryScan<'a> {
     }
 
     fn file(&self, start: u64) -> Result<&Arc<dyn File>, OpenError> {
-        self.files.get(&start).ok_or_else(|| quarantined(start, "a segment is missing"))
+        self.files.get(&start).ok_or_else(|| quarantine_error(start, "a segment is missing"))
     }
 
     /// Reads `len` bytes, or fewer at the end of the file.
@@ -421,7 +426,7 @@ impl<'a> RecoveryScan<'a> {
         let path = segment::segment_path(start);
         let ahead = READ_BYTES.min(start + self.config.segment_bytes - at).max(len);
         let mut bytes = vec![0; usize::try_from(ahead).unwrap_or(usize::MAX)];
-        let read = file.read_at(&mut bytes, at - start).map_err(failed("read", &path))?;
+        let read = file.read_at(&mut bytes, at - start).map_err(io_error("read", &path))?;
         bytes.truncate(read);
         *window = ReadWindow { at, bytes: bytes.into() };
         let len = usize::try_from(len).unwrap_or(usize::MAX).min(window.bytes.len());
@@ -439,7 +444,7 @@ impl<'a> RecoveryScan<'a> {
     fn find_start(&mut self, base: Option<&CheckpointBase>) -> Result<u64, OpenError> {
         self.heads = self.first_headers()?;
         let Some((&oldest, _)) = self.heads.first_key_value() else {
-            return Err(quarantined(0, "the first segment is missing"));
+            return Err(quarantine_error(0, "the first segment is missing"));
         };
         let wanted = base.map(|base| base.covers.index.saturating_add(1));
         let mut from = oldest;
@@ -468,7 +473,7 @@ impl<'a> RecoveryScan<'a> {
         while start < from {
             let head = self.heads.get(&start).copied().flatten();
             let head =
-                head.ok_or_else(|| quarantined(start, "a segment has no valid first header"))?;
+                head.ok_or_else(|| quarantine_error(start, "a segment has no valid first header"))?;
             before.samples.extend(head.first_index.map(|index| ScanStart { index, lsn: start }));
             start += self.config.segment_bytes;
         }
@@ -503,7 +508,7 @@ impl<'a> RecoveryScan<'a> {
         if oldest == 0 || next.is_some_and(|next| first.is_some_and(|first| first <= next)) {
             return Ok(());
         }
-        Err(quarantined(0, "the first segment is missing"))
+        Err(quarantine_error(0, "the first segment is missing"))
     }
 
     /// Returns the active segments, oldest first, for a log that ends at `position`.
@@ -564,7 +569,7 @@ impl<'a> RecoveryScan<'a> {
         for head in bytes.chunks(block::ALIGN) {
             match BlockHeader::decode(head, self.seed, lsn) {
                 Some(later) if later.header.durable_lsn > x && !hides_damage => {
-                    return Err(quarantined(
+                    return Err(quarantine_error(
                         x,
                         format!(
                             "the later block at byte {lsn} shows that the damaged data had been \
@@ -598,7 +603,7 @@ impl<'a> RecoveryScan<'a> {
                 matches!(&written, Err(OpenError::Io { source, .. }) if disk::is_full(source));
             let Some(number) = self.spares.pop_if(|_| is_full) else { return written };
             let path = segment::spare_path(number);
-            self.disk.remove(&path).map_err(failed("remove", &path))?;
+            self.disk.remove(&path).map_err(io_error("remove", &path))?;
         }
     }
 
@@ -608,8 +613,8 @@ impl<'a> RecoveryScan<'a> {
         let path = segment::segment_path(start);
         let file = self.file(start)?;
         file.write_at(&last.bytes, last.checked.header.lsn - start)
-            .map_err(failed("write", &path))?;
-        file.sync().map_err(failed("sync", &path))
+            .map_err(io_error("write", &path))?;
+        file.sync().map_err(io_error("sync", &path))
     }
 
     /// Zeroes the torn tail within its segment, so that its headers become invalid and the next
@@ -628,10 +633,10 @@ impl<'a> RecoveryScan<'a> {
         let mut at = from;
         while at < end {
             let len = usize::try_from(READ_BYTES.min(end - at)).unwrap_or(0);
-            file.write_at(&vec![0; len], at - start).map_err(failed("write", &path))?;
+            file.write_at(&vec![0; len], at - start).map_err(io_error("write", &path))?;
             at += READ_BYTES;
         }
-        file.sync().map_err(failed("sync", &path))
+        file.sync().map_err(io_error("sync", &path))
     }
 
     /// Removes unfinished files, and segments after `position` that contain part of a block.
@@ -644,19 +649,19 @@ impl<'a> RecoveryScan<'a> {
         for start in later.into_keys() {
             let path = segment::segment_path(start);
             if self.written_after_end.contains(&start) {
-                self.unfinished.push(path);
+                self.unfinished_files.push(path);
                 continue;
             }
             let number = self.spares.last().map_or(0, |last| last + 1);
             let spare = segment::spare_path(number);
-            self.disk.rename(&path, &spare).map_err(failed("rename", &path))?;
+            self.disk.rename(&path, &spare).map_err(io_error("rename", &path))?;
             self.spares.push(number);
         }
-        for path in std::mem::take(&mut self.unfinished) {
-            self.disk.remove(&path).map_err(failed("remove", &path))?;
+        for path in std::mem::take(&mut self.unfinished_files) {
+            self.disk.remove(&path).map_err(io_error("remove", &path))?;
         }
         // This also syncs directory changes that the previous process left pending.
-        self.disk.sync_dir(segment::DIR).map_err(failed("sync", segment::DIR))
+        self.disk.sync_dir(segment::DIR).map_err(io_error("sync", segment::DIR))
     }
 }
 
@@ -688,11 +693,11 @@ impl ReadWindow {
     }
 }
 
-fn quarantined(at_lsn: u64, what: impl Into<String>) -> OpenError {
+fn quarantine_error(at_lsn: u64, what: impl Into<String>) -> OpenError {
     OpenError::Quarantined { at_lsn, what: what.into() }
 }
 
-fn failed(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenError {
+fn io_error(action: &'static str, path: &str) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
     move |source| OpenError::Io { action, path, source }
 }

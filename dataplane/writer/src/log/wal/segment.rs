@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::log::disk::{self, Disk, File};
-use crate::log::wal::block::{self, Placement};
+use crate::log::wal::block::{self, BlockPlacement};
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::types::{Config, FatalError, LogId, PurgeMark, Vote, WalIdentity};
 
@@ -108,7 +108,7 @@ fn create_with(
         opened_at: None,
         open_count: 0,
     });
-    let placement = Placement {
+    let placement = BlockPlacement {
         lsn: 0,
         prev_header_crc: 0,
         open_count: 0,
@@ -155,9 +155,9 @@ pub(crate) fn create_spare(
         }
         FatalError::Io { action, path: path.to_owned(), source: Arc::new(source) }
     };
-    fill(disk, &unfinished, bytes, pause).map_err(|error| failed("fill", &unfinished, error))?;
-    disk.rename(&unfinished, &path).map_err(|error| failed("rename", &path, error))?;
-    disk.sync_dir(DIR).map_err(|error| failed("sync", DIR, error))
+    fill(disk, &unfinished, bytes, pause).map_err(|error| io_error("fill", &unfinished, error))?;
+    disk.rename(&unfinished, &path).map_err(|error| io_error("rename", &path, error))?;
+    disk.sync_dir(DIR).map_err(|error| io_error("sync", DIR, error))
 }
 
 /// Turns a spare into a segment.
@@ -176,16 +176,16 @@ fn rename(disk: &dyn Disk, from: &str, to: &str) -> Result<(), FatalError> {
     match disk.rename(from, to) {
         // A previous attempt has already renamed the file.
         Err(error) if error.kind() == io::ErrorKind::NotFound && disk.open(to).is_ok() => {}
-        renamed => renamed.map_err(failed("rename", from))?,
+        renamed => renamed.map_err(io_error("rename", from))?,
     }
-    disk.sync_dir(DIR).map_err(failed("sync", DIR))
+    disk.sync_dir(DIR).map_err(io_error("sync", DIR))
 }
 
 /// Removes a spare. This is not synced, because a spare that reappears after a power cut is still
 /// usable.
 pub(crate) fn discard(disk: &dyn Disk, number: u64) -> Result<(), FatalError> {
     let path = spare_path(number);
-    disk.remove(&path).map_err(failed("remove", &path))
+    disk.remove(&path).map_err(io_error("remove", &path))
 }
 
 /// Removes a purged segment durably. The call may be retried.
@@ -193,12 +193,12 @@ pub(crate) fn remove(disk: &dyn Disk, start_lsn: u64) -> Result<(), FatalError> 
     let path = segment_path(start_lsn);
     match disk.remove(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        removed => removed.map_err(failed("remove", &path))?,
+        removed => removed.map_err(io_error("remove", &path))?,
     }
-    disk.sync_dir(DIR).map_err(failed("sync", DIR))
+    disk.sync_dir(DIR).map_err(io_error("sync", DIR))
 }
 
-pub(crate) fn failed(
+pub(crate) fn io_error(
     action: &'static str,
     path: &str,
 ) -> impl FnOnce(io::Error) -> FatalError + use<> {

@@ -144,8 +144,8 @@ mod tests {
 
     use super::*;
 
-    const HERE: [u8; 32] = [1; 32];
-    const ELSEWHERE: [u8; 32] = [2; 32];
+    const LOCAL_PLACE: [u8; 32] = [1; 32];
+    const REMOTE_PLACE: [u8; 32] = [2; 32];
 
     fn id(byte: u8) -> RandomId {
         [byte; INCARNATION_LEN]
@@ -156,8 +156,8 @@ mod tests {
     }
 
     /// Returns the claim state of a process that has just started.
-    fn started(own: Option<Incarnation>, has_objects: bool) -> ClaimState {
-        let (place, generated, live_terms, challenge) = (HERE, None, None, None);
+    fn initial_state(own: Option<Incarnation>, has_objects: bool) -> ClaimState {
+        let (place, generated, live_terms, challenge) = (LOCAL_PLACE, None, None, None);
         ClaimState { place, take_over: false, own, has_objects, generated, live_terms, challenge }
     }
 
@@ -167,14 +167,14 @@ mod tests {
             cluster_id: ClusterId::new([7; 16]),
             epoch: 0,
             incarnation: id(incarnation),
-            holder: ClusterHolder { place: HERE, running: true, term: None },
+            holder: ClusterHolder { place: LOCAL_PLACE, running: true, term: None },
             challenger: None,
         }
     }
 
     /// Returns a file whose holder may be running elsewhere.
-    fn held_elsewhere(incarnation: u8) -> ClusterFile {
-        let holder = ClusterHolder { place: ELSEWHERE, running: true, term: None };
+    fn file_with_remote_holder(incarnation: u8) -> ClusterFile {
+        let holder = ClusterHolder { place: REMOTE_PLACE, running: true, term: None };
         ClusterFile { holder, ..file(incarnation) }
     }
 
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn new_cluster_logs_incarnation_before_writing_it() {
-        let new = started(None, false);
+        let new = initial_state(None, false);
         assert_eq!(new.next_step(None), generate(None));
         let generated = ClaimState { own: own_incarnation(1, None), generated: Some(id(1)), ..new };
         assert_eq!(generated.next_step(None), Ok(ClaimStep::Write(id(1))));
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn each_start_replaces_the_last_incarnation() {
-        let again = started(own_incarnation(1, None), true);
+        let again = initial_state(own_incarnation(1, None), true);
         assert_eq!(again.next_step(Some(&file(1))), generate(Some(1)));
         let generated =
             ClaimState { own: own_incarnation(2, Some(1)), generated: Some(id(2)), ..again };
@@ -206,13 +206,13 @@ mod tests {
 
     #[test]
     fn interrupted_claim_is_completed_first() {
-        let logged = started(own_incarnation(2, Some(1)), true);
+        let logged = initial_state(own_incarnation(2, Some(1)), true);
         assert_eq!(logged.next_step(Some(&file(1))), Ok(ClaimStep::Write(id(2))));
         let confirmed = own_incarnation(2, None).unwrap();
         assert_eq!(logged.next_step(Some(&file(2))), Ok(ClaimStep::Confirm(confirmed)));
         // The process was killed after the first entry of a new cluster.
         assert_eq!(
-            started(own_incarnation(1, None), false).next_step(None),
+            initial_state(own_incarnation(1, None), false).next_step(None),
             Ok(ClaimStep::Write(id(1)))
         );
     }
@@ -220,57 +220,60 @@ mod tests {
     #[test]
     fn unknown_incarnation_belongs_to_another_writer() {
         for own in [None, own_incarnation(2, None), own_incarnation(2, Some(1))] {
-            let copy = started(own, true);
+            let copy = initial_state(own, true);
             assert_eq!(copy.next_step(Some(&file(3))), Err(Conflict::Superseded));
-            assert_eq!(copy.next_step(Some(&held_elsewhere(3))), Err(Conflict::InUse));
+            assert_eq!(copy.next_step(Some(&file_with_remote_holder(3))), Err(Conflict::InUse));
         }
     }
 
     #[test]
     fn missing_cluster_file_conflicts_with_known_objects() {
         for own in [None, own_incarnation(1, None), own_incarnation(2, Some(1))] {
-            assert_eq!(started(own, true).next_step(None), Err(Conflict::NoFile));
+            assert_eq!(initial_state(own, true).next_step(None), Err(Conflict::NoFile));
         }
     }
 
     #[test]
     fn remote_holder_is_challenged_and_its_response_wins() {
-        let copy = started(own_incarnation(1, None), true);
-        let holder = held_elsewhere(1);
+        let copy = initial_state(own_incarnation(1, None), true);
+        let holder = file_with_remote_holder(1);
         assert_eq!(copy.next_step(Some(&holder)), Ok(ClaimStep::Challenge));
         // The compiler cannot handle a closure with `..copy` here.
-        fn challenged(copy: ClaimState, waited: Duration) -> ClaimState {
+        fn with_challenge(copy: ClaimState, waited: Duration) -> ClaimState {
             ClaimState { challenge: Some((id(8), waited)), ..copy }
         }
         let open = ClusterFile { challenger: Some(id(8)), ..holder.clone() };
         let almost = CHALLENGE_TIMEOUT.saturating_sub(Duration::from_millis(1));
-        assert_eq!(challenged(copy, almost).next_step(Some(&open)), Ok(ClaimStep::Wait(id(8))));
-        assert_eq!(challenged(copy, CHALLENGE_TIMEOUT).next_step(Some(&open)), generate(Some(1)));
+        assert_eq!(with_challenge(copy, almost).next_step(Some(&open)), Ok(ClaimStep::Wait(id(8))));
+        assert_eq!(
+            with_challenge(copy, CHALLENGE_TIMEOUT).next_step(Some(&open)),
+            generate(Some(1))
+        );
         // The holder has removed the challenge. Since then a third Writer may have written its own,
         // or the holder may have stopped.
         let other = ClusterFile { challenger: Some(id(9)), ..holder.clone() };
-        let stopped = ClusterHolder { place: ELSEWHERE, running: false, term: None };
+        let stopped = ClusterHolder { place: REMOTE_PLACE, running: false, term: None };
         let stopped = ClusterFile { holder: stopped, ..holder.clone() };
         for responded in [holder, other, stopped] {
-            let late = challenged(copy, CHALLENGE_TIMEOUT);
+            let late = with_challenge(copy, CHALLENGE_TIMEOUT);
             assert_eq!(late.next_step(Some(&responded)), Err(Conflict::HolderResponded));
         }
     }
 
     #[test]
     fn pending_challenge_is_awaited() {
-        let open = ClusterFile { challenger: Some(id(8)), ..held_elsewhere(1) };
-        let copy = started(own_incarnation(1, None), true);
+        let open = ClusterFile { challenger: Some(id(8)), ..file_with_remote_holder(1) };
+        let copy = initial_state(own_incarnation(1, None), true);
         assert_eq!(copy.next_step(Some(&open)), Ok(ClaimStep::Wait(id(8))));
     }
 
     #[test]
     fn stopped_or_local_holder_is_not_challenged() {
-        let stopped = ClusterHolder { place: ELSEWHERE, running: false, term: None };
+        let stopped = ClusterHolder { place: REMOTE_PLACE, running: false, term: None };
         let open = ClusterFile { challenger: Some(id(8)), ..file(1) };
         for file in [ClusterFile { holder: stopped, ..file(1) }, file(1), open] {
             assert_eq!(
-                started(own_incarnation(1, None), true).next_step(Some(&file)),
+                initial_state(own_incarnation(1, None), true).next_step(Some(&file)),
                 generate(Some(1))
             );
         }
@@ -278,10 +281,12 @@ mod tests {
 
     #[test]
     fn only_a_leader_that_was_in_contact_is_not_challenged() {
-        let leader =
-            ClaimState { live_terms: Some((4, 7)), ..started(own_incarnation(1, None), true) };
+        let leader = ClaimState {
+            live_terms: Some((4, 7)),
+            ..initial_state(own_incarnation(1, None), true)
+        };
         let step = |incarnation, term| {
-            let holder = ClusterHolder { place: ELSEWHERE, running: true, term };
+            let holder = ClusterHolder { place: REMOTE_PLACE, running: true, term };
             leader.next_step(Some(&ClusterFile { holder, ..file(incarnation) }))
         };
         assert_eq!([4, 6].map(|term| step(1, Some(term))), [generate(Some(1)); 2]);
@@ -292,19 +297,19 @@ mod tests {
 
     #[test]
     fn takeover_replaces_unknown_or_missing_file_once() {
-        let copy = ClaimState { take_over: true, ..started(own_incarnation(1, None), true) };
-        for (file, before) in [(None, None), (Some(held_elsewhere(5)), Some(id(5)))] {
+        let copy = ClaimState { take_over: true, ..initial_state(own_incarnation(1, None), true) };
+        for (file, before) in [(None, None), (Some(file_with_remote_holder(5)), Some(id(5)))] {
             let step = copy.next_step(file.as_ref());
             assert_eq!(step, Ok(ClaimStep::Generate { before, take_over: true }));
             let own = Some(Incarnation { current: id(6), before });
             let generated = ClaimState { own, generated: Some(id(6)), ..copy };
             assert_eq!(generated.next_step(file.as_ref()), Ok(ClaimStep::Write(id(6))));
             // Another Writer replaced the file first.
-            let other = held_elsewhere(7);
+            let other = file_with_remote_holder(7);
             assert_eq!(generated.next_step(Some(&other)), Err(Conflict::InUse));
         }
         assert_eq!(
-            copy.next_step(Some(&held_elsewhere(1))),
+            copy.next_step(Some(&file_with_remote_holder(1))),
             generate(Some(1)),
             "no challenge is needed"
         );

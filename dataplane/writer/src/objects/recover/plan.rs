@@ -17,7 +17,7 @@ use pyramid_storage::{Keks, ObjectKey, chunk};
 use stored::{ChunkRef, MarkedChunk, SafeOffset};
 
 use super::chain::{self, ChainEnd, ChainLink};
-use super::scan::{FoundKey, StreamObjects, UnreadableSnapshot};
+use super::scan::{ScannedStreamKey, StreamObjects, UnreadableSnapshot};
 use crate::log::data_dir::WalIdentity;
 use crate::state::entry::LogId;
 use crate::state::{FIRST_DIGEST, FIRST_REVISION, INCARNATION_LEN, ImageError, State, Stream};
@@ -149,11 +149,11 @@ impl<'a> Planner<'a> {
         &self,
         id: StreamId,
         known: Option<stored::Stream>,
-        key: &FoundKey,
+        key: &ScannedStreamKey,
         objects: &StreamObjects,
     ) -> ExtendedStream {
         let is_new = known.is_none();
-        let mut stream = known.unwrap_or_else(|| undeclared(id));
+        let mut stream = known.unwrap_or_else(|| undeclared_stream(id));
         if let Some(object) = &key.object {
             // The stream is new, or its key in the snapshot needs a KEK that is gone.
             stream.wrapped_key = Some(self.inputs.keks.wrap(&key.key));
@@ -198,12 +198,12 @@ impl<'a> Planner<'a> {
         }
         self.cut(&mut stream, &end);
         if self.inputs.release_streams {
-            stream.object = Some(no_object());
+            stream.object = Some(placeholder_object());
         }
         ExtendedStream { id, stream, missing, known_offset, is_new }
     }
 
-    fn lost_chunk(&self, lost: &Range<u64>, end: &ChainEnd, key: &FoundKey) -> ChunkRef {
+    fn lost_chunk(&self, lost: &Range<u64>, end: &ChainEnd, key: &ScannedStreamKey) -> ChunkRef {
         let range = Offset::new(lost.start)..Offset::new(lost.end);
         let lost = chunk::lost(&range, end.epoch, end.time_ms, &key.key, self.inputs.entropy);
         ChunkRef { sealed_running_ms: self.running_ms, ..lost }
@@ -286,10 +286,10 @@ impl ExtendedStream {
 }
 
 /// Returns an empty stream that is known only from its key object.
-fn undeclared(id: StreamId) -> stored::Stream {
+fn undeclared_stream(id: StreamId) -> stored::Stream {
     stored::Stream {
         id: id.get(),
-        object: Some(no_object()),
+        object: Some(placeholder_object()),
         revision: FIRST_REVISION,
         last_digest: FIRST_DIGEST.to_vec().into(),
         ..stored::Stream::default()
@@ -297,7 +297,7 @@ fn undeclared(id: StreamId) -> stored::Stream {
 }
 
 /// Returns a placeholder for a Kubernetes object that is unknown or gone.
-fn no_object() -> stored::ObjectRef {
+fn placeholder_object() -> stored::ObjectRef {
     stored::ObjectRef { uid: RECOVERED_UID.to_owned(), ..stored::ObjectRef::default() }
 }
 
@@ -395,11 +395,11 @@ pub struct LostStream {
 /// Returns the chunks that the Writer will refer to, for verification.
 pub(super) fn expected(state: &State) -> WriterView {
     let streams: BTreeMap<_, _> =
-        state.streams().map(|stream| (stream.id, expected_of(stream))).collect();
+        state.streams().map(|stream| (stream.id, expected_stream(stream))).collect();
     WriterView { streams }
 }
 
-fn expected_of(stream: &Stream) -> ExpectedStream {
+fn expected_stream(stream: &Stream) -> ExpectedStream {
     let heads = stream.chunks.iter().map(|chunk| ReferencedChunk {
         base_offset: Offset::new(chunk.base_offset),
         next_offset: Offset::new(chunk.next_offset),

@@ -38,7 +38,7 @@ const HEAD_BYTES: u64 = 4 << 10;
 pub(super) type ChunkNameParts = (u64, u64, u64);
 
 /// The snapshots in the bucket, including the newest readable one.
-pub(super) struct Snapshots {
+pub(super) struct SnapshotScan {
     pub(super) newest: Option<Snapshot>,
     /// The names of all snapshots, oldest first.
     pub(super) names: Vec<SnapshotName>,
@@ -62,14 +62,14 @@ pub struct UnreadableSnapshot {
 }
 
 /// The key of a stream.
-pub(super) struct FoundKey {
+pub(super) struct ScannedStreamKey {
     pub(super) key: StreamKey,
     /// The key object that holds the key, or `None` if the key came from the snapshot.
-    pub(super) object: Option<FoundKeyObject>,
+    pub(super) object: Option<ScannedKeyObject>,
 }
 
 /// The metadata in a key object.
-pub(super) struct FoundKeyObject {
+pub(super) struct ScannedKeyObject {
     pub(super) name: String,
     pub(super) settings: Option<StreamSettings>,
     pub(super) r: u64,
@@ -84,7 +84,7 @@ pub(super) struct StreamObjects {
     /// Chunks that are in the object store.
     pub(super) chunks: BTreeSet<ChunkNameParts>,
     /// The stream key, or `None` if no copy of it can be decrypted.
-    pub(super) key: Option<FoundKey>,
+    pub(super) key: Option<ScannedStreamKey>,
     /// The chunks that no snapshot refers to. The value is `None` if the head is unreadable.
     heads: BTreeMap<ChunkNameParts, Option<ChainLink>>,
 }
@@ -105,14 +105,14 @@ impl StreamObjects {
     }
 
     /// Returns the chunks whose heads are still unread. `known` is the stream in the snapshot.
-    fn unread(&self, known: Option<&Stream>) -> Vec<ChunkNameParts> {
+    fn unread_chunks(&self, known: Option<&Stream>) -> Vec<ChunkNameParts> {
         let from = known.map_or(0, |stream| stream.shipped.get());
         let later = self.chunks.range((from, 0, 0)..).copied();
         later.filter(|name| !self.heads.contains_key(name)).collect()
     }
 
     /// Returns the snapshot's committed chunks that no listing has shown.
-    fn unlisted(&self, known: Option<&Stream>) -> Vec<ChunkNameParts> {
+    fn unlisted_chunks(&self, known: Option<&Stream>) -> Vec<ChunkNameParts> {
         let committed = known.into_iter().flat_map(|stream| stream.chunks.iter());
         let names = committed.map(|chunk| (chunk.base_offset, chunk.intent, chunk.r));
         names.filter(|name| !self.chunks.contains(name)).collect()
@@ -130,7 +130,7 @@ fn lacks_key(error: &OpenError, verified_kek: Option<&str>) -> bool {
 }
 
 /// Reads the objects that a recovery needs. It never writes to the bucket.
-pub(super) struct Scanner {
+pub(super) struct BucketScanner {
     chunks: ChunkStore,
     options: Options,
     progress: watch::Sender<RecoveryProgress>,
@@ -138,7 +138,7 @@ pub(super) struct Scanner {
     gets: Semaphore,
 }
 
-impl Scanner {
+impl BucketScanner {
     pub(super) fn new(
         chunks: ChunkStore,
         options: Options,
@@ -159,7 +159,7 @@ impl Scanner {
         let mut key_error = None;
         while let Some(opened) = opened.next().await {
             match opened? {
-                Ok(FoundKey { object, .. }) => {
+                Ok(ScannedStreamKey { object, .. }) => {
                     return Ok(object.map(|object| object.kek_id).unwrap_or_default());
                 }
                 Err(error) => key_error = Some(error),
@@ -170,7 +170,10 @@ impl Scanner {
 
     /// Opens the newest readable snapshot. A snapshot whose KEK is missing is skipped only with
     /// `allow_lost_keys`.
-    pub(super) async fn snapshots(&self, verified_kek: Option<&str>) -> Result<Snapshots, Error> {
+    pub(super) async fn snapshots(
+        &self,
+        verified_kek: Option<&str>,
+    ) -> Result<SnapshotScan, Error> {
         let names = &self.chunks.names;
         let mut listed = Vec::new();
         let visit = |item: ListedObject| {
@@ -198,7 +201,7 @@ impl Scanner {
             .map(|(key, error)| UnreadableSnapshot { key, reason: error.to_string() })
             .collect();
         let names = listed.into_iter().map(|(name, _)| name).collect();
-        Ok(Snapshots { newest, names, unreadable })
+        Ok(SnapshotScan { newest, names, unreadable })
     }
 
     async fn open_snapshot(
@@ -225,7 +228,7 @@ impl Scanner {
             let kek_id = key_object::sealing_kek_id(&bytes).unwrap_or_default();
             // An authentic image that does not decode was written by a newer version.
             let state = State::decode(&Bytes::copy_from_slice(&image))
-                .map_err(|source| Error::Newer { key: key.clone(), source })?;
+                .map_err(|source| Error::UnsupportedVersion { key: key.clone(), source })?;
             return Ok(Ok(Snapshot { key: key.clone(), state, kek_id }));
         }
     }
@@ -276,7 +279,8 @@ impl Scanner {
         streams: &mut BTreeMap<StreamId, StreamObjects>,
     ) -> Result<(), Error> {
         let known = |id| snapshot.and_then(|state| state.stream(id)).map(|stream| &**stream);
-        let unread = streams.iter().map(|(id, objects)| objects.unread(known(*id)).len()).sum();
+        let unread =
+            streams.iter().map(|(id, objects)| objects.unread_chunks(known(*id)).len()).sum();
         self.progress.send_replace(RecoveryProgress {
             phase: RecoveryPhase::Reading,
             done: 0,
@@ -300,14 +304,14 @@ impl Scanner {
         if objects.key.is_none() {
             objects.key = self.stream_key(id, known, verified_kek, &objects.key_objects).await?;
         }
-        let unread = objects.unread(known);
-        if let Some(FoundKey { key, .. }) = &objects.key {
+        let unread = objects.unread_chunks(known);
+        if let Some(ScannedStreamKey { key, .. }) = &objects.key {
             let heads = unread.into_iter().map(|name| self.head(id, name, key));
             let heads = stream::iter(heads).buffer_unordered(GETS_MAX);
             let heads: Vec<(ChunkNameParts, Option<ChainLink>)> = heads.try_collect().await?;
             objects.heads.extend(heads);
         }
-        let unlisted = objects.unlisted(known).into_iter().map(|name| self.exists(id, name));
+        let unlisted = objects.unlisted_chunks(known).into_iter().map(|name| self.exists(id, name));
         let unlisted = stream::iter(unlisted).buffer_unordered(GETS_MAX);
         let found: Vec<Option<ChunkNameParts>> = unlisted.try_collect().await?;
         objects.chunks.extend(found.into_iter().flatten());
@@ -320,9 +324,9 @@ impl Scanner {
         known: Option<&Stream>,
         verified_kek: &str,
         key_objects: &BTreeSet<u64>,
-    ) -> Result<Option<FoundKey>, Error> {
+    ) -> Result<Option<ScannedStreamKey>, Error> {
         let mut key_error = match known.map(|stream| self.chunks.stream_key(stream)) {
-            Some(Ok(key)) => return Ok(Some(FoundKey { key, object: None })),
+            Some(Ok(key)) => return Ok(Some(ScannedStreamKey { key, object: None })),
             Some(Err(source)) => Some(Error::StreamKey { stream_id: id, source }),
             None => None,
         };
@@ -341,7 +345,11 @@ impl Scanner {
         }
     }
 
-    async fn key_object(&self, id: StreamId, r: u64) -> Result<Result<FoundKey, OpenError>, Error> {
+    async fn key_object(
+        &self,
+        id: StreamId,
+        r: u64,
+    ) -> Result<Result<ScannedStreamKey, OpenError>, Error> {
         let (names, keks) = (&self.chunks.names, self.chunks.keks.current());
         let key = names.key_object(id, r);
         let mut reads = 1;
@@ -352,8 +360,8 @@ impl Scanner {
             match KeyObject::open(key.as_str(), &bytes, names.cluster_id(), id, &keks) {
                 Ok(KeyObject { name, key, settings, .. }) => {
                     let kek_id = key_object::sealing_kek_id(&bytes).unwrap_or_default();
-                    let object = Some(FoundKeyObject { name, settings, r, kek_id });
-                    return Ok(Ok(FoundKey { key, object }));
+                    let object = Some(ScannedKeyObject { name, settings, r, kek_id });
+                    return Ok(Ok(ScannedStreamKey { key, object }));
                 }
                 Err(error) if reads == READS_MAX => return Ok(Err(error)),
                 Err(_) => reads += 1,

@@ -123,7 +123,7 @@ pub enum Error {
     },
     /// A newer version of the Writer wrote the snapshot.
     #[error("{key} contains data that this version does not support; recover with a newer version")]
-    Newer {
+    UnsupportedVersion {
         /// The key of the snapshot.
         key: ObjectKey,
         /// The decoding error.
@@ -146,7 +146,7 @@ pub enum Error {
         "another recovery or a Writer has taken over the objects, according to {key}; nothing was \
          recovered here"
     )]
-    Overtaken {
+    Superseded {
         /// The key of `cluster.json`.
         key: ObjectKey,
     },
@@ -174,10 +174,10 @@ impl Error {
             | Self::Empty { .. }
             | Self::Key(_)
             | Self::StreamKey { .. }
-            | Self::Newer { .. }
+            | Self::UnsupportedVersion { .. }
             | Self::Image(_)
             | Self::InUse { .. }
-            | Self::Overtaken { .. }
+            | Self::Superseded { .. }
             | Self::DataDir(_) => false,
         }
     }

@@ -107,7 +107,7 @@ impl Deleter {
         let prefixes = [names.chunks_prefix(stream_id), names.key_objects_prefix(stream_id)];
         let mut passes = 0;
         loop {
-            let mut deletions = Deletions::default();
+            let mut deletions = DeletionSummary::default();
             for prefix in &prefixes {
                 self.delete_below(prefix, stream_id, &deleting, &mut deletions).await?;
             }
@@ -127,7 +127,7 @@ impl Deleter {
             stream_id: stream_id.get(),
         }))
         .await?;
-        self.period.remaining.forget(stream_id);
+        self.period.remaining.remove(stream_id);
         tracing::info!(stream = %stream_id, "deleted all objects of a deleted stream");
         Ok(())
     }
@@ -194,7 +194,7 @@ impl Deleter {
     /// the others are still deleted and the error is returned at the end.
     pub(super) async fn delete_objects(&self, keys: Vec<ObjectKey>) -> Result<(), Error> {
         let calls = self.deletable(keys).await?.into_iter().map(|key| self.delete_object(key));
-        let mut deletions = Deletions::default();
+        let mut deletions = DeletionSummary::default();
         deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;
         deletions.refused.map_or(Ok(()), Err)
     }
@@ -216,7 +216,9 @@ impl Deleter {
         let mut waits = DELETE_RETRY_DELAYS.into_iter();
         loop {
             // Another Writer may take over during a long series of deletions.
-            within_timeout(0, self.period.bucket.check_again()).await?.map_err(Error::Bucket)?;
+            within_timeout(0, self.period.bucket.check_if_expired())
+                .await?
+                .map_err(Error::Bucket)?;
             let deleted = within_timeout(0, self.chunks.store.delete(&key)).await?;
             let is_repeated =
                 matches!(deleted, Err(object_store::Error::Unavailable { wait: None, .. }));
@@ -239,7 +241,7 @@ impl Deleter {
         prefix: &str,
         stream_id: StreamId,
         deleting: &DeletingStream,
-        deletions: &mut Deletions,
+        deletions: &mut DeletionSummary,
     ) -> Result<(), Error> {
         let mut pages = ListPaginator::new(&*self.chunks.store, prefix);
         while let Some(keys) = Self::next_keys(&mut pages).await? {
@@ -275,14 +277,14 @@ fn is_needed(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
 
 /// The result of a series of deletions.
 #[derive(Debug, Default)]
-struct Deletions {
+struct DeletionSummary {
     /// How many objects were deleted.
     done: usize,
     /// The error of the first object that the store refuses to delete.
     refused: Option<Error>,
 }
 
-impl Deletions {
+impl DeletionSummary {
     /// Awaits all deletions, even if the store refuses some. An error that would affect all of them
     /// is returned immediately and cancels the rest.
     async fn add(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use crate::objects::plan::CHUNK_MEMORY;
+use crate::objects::plan::CHUNK_MEMORY_FACTOR;
 
 /// The minimum memory needed to build a chunk, because of the compression tables.
 const BUILD_BYTES_MIN: u64 = 2 << 20;
@@ -43,7 +43,7 @@ impl ChunkMemory {
     pub(crate) fn new(bytes_max: u64, chunk_bytes_max: u64) -> Self {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let bytes_max = to_usize(bytes_max).min(Semaphore::MAX_PERMITS);
-        let largest = to_usize(chunk_bytes_max.saturating_mul(CHUNK_MEMORY));
+        let largest = to_usize(chunk_bytes_max.saturating_mul(CHUNK_MEMORY_FACTOR));
         let reserved_bytes = largest.max(bytes_max / 2);
         Self { free: Arc::new(Semaphore::new(bytes_max)), bytes_max, reserved_bytes }
     }
@@ -58,7 +58,7 @@ impl ChunkMemory {
     pub(super) fn try_acquire_ahead(&self, content: ChunkContent) -> Option<ChunkPermit> {
         let build_bytes = self.build_bytes(content);
         // Building finishes quickly, so count only the object, which may wait for hours.
-        let object_bytes = usize::try_from(u64::from(build_bytes) / CHUNK_MEMORY).ok()?;
+        let object_bytes = usize::try_from(u64::from(build_bytes) / CHUNK_MEMORY_FACTOR).ok()?;
         if self.free.available_permits() < self.reserved_bytes.saturating_add(object_bytes) {
             return None;
         }
@@ -69,7 +69,7 @@ impl ChunkMemory {
     /// single batch may exceed the chunk size.
     fn build_bytes(&self, ChunkContent { record_bytes, batches_max }: ChunkContent) -> u32 {
         let build_bytes = record_bytes
-            .saturating_mul(CHUNK_MEMORY)
+            .saturating_mul(CHUNK_MEMORY_FACTOR)
             .saturating_add(batches_max.saturating_mul(BATCH_BYTES))
             .max(BUILD_BYTES_MIN);
         let bytes_max = u32::try_from(self.bytes_max).unwrap_or(u32::MAX);

@@ -9,7 +9,11 @@ fn id(id: u64) -> StreamId {
     StreamId::new(id).unwrap()
 }
 
-fn applied(index: u64, written: Vec<WrittenBatch>, change: Option<StateChange>) -> ApplyResult {
+fn apply_result(
+    index: u64,
+    written: Vec<WrittenBatch>,
+    change: Option<StateChange>,
+) -> ApplyResult {
     ApplyResult {
         at: LogId { term: 1, index },
         voided: false,
@@ -21,7 +25,13 @@ fn applied(index: u64, written: Vec<WrittenBatch>, change: Option<StateChange>) 
     }
 }
 
-fn written(stream: u64, op: u32, base: u64, record_count: u32, len_bytes: u32) -> WrittenBatch {
+fn written_batch(
+    stream: u64,
+    op: u32,
+    base: u64,
+    record_count: u32,
+    len_bytes: u32,
+) -> WrittenBatch {
     let (stream_id, base) = (id(stream), Offset::new(base));
     WrittenBatch { stream_id, op, base, record_count, len_bytes, time_ms: 1000 + base.get() }
 }
@@ -30,16 +40,16 @@ fn written(stream: u64, op: u32, base: u64, record_count: u32, len_bytes: u32) -
 fn index_of(batches: u64) -> LiveIndex {
     let mut live = LiveIndex::default();
     for number in 0..batches {
-        live.apply(&applied(number + 1, vec![written(1, 0, number * 2, 2, 20)], None));
+        live.apply(&apply_result(number + 1, vec![written_batch(1, 0, number * 2, 2, 20)], None));
     }
     live
 }
 
-fn sealed(next: u64) -> Option<StateChange> {
+fn sealed_change(next: u64) -> Option<StateChange> {
     Some(StateChange::Sealed { stream_id: id(1), intent: 0, next: Offset::new(next) })
 }
 
-fn shipped(next: u64) -> Option<StateChange> {
+fn shipped_change(next: u64) -> Option<StateChange> {
     Some(StateChange::Shipped { stream_id: id(1), next: Offset::new(next) })
 }
 
@@ -98,7 +108,7 @@ fn seal_range_has_whole_batches_and_at_least_one() {
     {
         assert_eq!(live.seal_range(id(1), bytes_max), range(0, batches * 2, batches * 20));
     }
-    live.apply(&applied(301, vec![], sealed(598)));
+    live.apply(&apply_result(301, vec![], sealed_change(598)));
     assert_eq!(live.seal_range(id(1), 1000), range(598, 600, 20));
     let unsealed = UnsealedTail {
         base: Offset::new(598),
@@ -108,27 +118,27 @@ fn seal_range_has_whole_batches_and_at_least_one() {
     };
     assert_eq!(live.unsealed(id(1)), Some(unsealed));
     assert_eq!(live.all_unsealed().collect::<Vec<_>>(), [(id(1), unsealed)]);
-    live.apply(&applied(302, vec![], sealed(600)));
+    live.apply(&apply_result(302, vec![], sealed_change(600)));
     assert_eq!((live.seal_range(id(1), 1000), live.unsealed(id(1))), (None, None));
     assert_eq!(live.all_unsealed().count(), 0);
     // Sealed batches are still live.
     assert_eq!((live.live_bytes(id(1)), live.len_bytes()), (6000, 6000));
-    live.apply(&applied(303, vec![written(1, 0, 600, 1, 5)], None));
+    live.apply(&apply_result(303, vec![written_batch(1, 0, 600, 1, 5)], None));
     assert_eq!(live.seal_range(id(1), 0), range(600, 601, 5));
 }
 
 #[test]
 fn shipped_and_deleted_batches_are_dropped() {
     let mut live = index_of(300);
-    live.apply(&applied(301, vec![written(2, 0, 0, 1, 7)], None));
+    live.apply(&apply_result(301, vec![written_batch(2, 0, 0, 1, 7)], None));
     assert_eq!(live.oldest_index(), Some(1));
-    live.apply(&applied(302, vec![], sealed(600)));
+    live.apply(&apply_result(302, vec![], sealed_change(600)));
     let mut memory = live.memory_bytes();
     // A block of 128 batches, or 256 records, is dropped once none of them is live.
     for (next, left, blocks) in
         [(2, 299, 3), (254, 173, 3), (256, 172, 2), (258, 171, 2), (512, 44, 1), (598, 1, 1)]
     {
-        live.apply(&applied(303, vec![], shipped(next)));
+        live.apply(&apply_result(303, vec![], shipped_change(next)));
         assert_eq!(live.live_from(id(1)), Some(Offset::new(next)));
         assert_eq!(live.live_since_ms(id(1)), Some(1000 + next));
         assert_eq!(live.batch_at(id(1), Offset::new(next - 1)), None);
@@ -140,12 +150,12 @@ fn shipped_and_deleted_batches_are_dropped() {
         memory = live.memory_bytes();
     }
     assert_eq!(live.oldest_index(), Some(300));
-    live.apply(&applied(304, vec![], shipped(600)));
+    live.apply(&apply_result(304, vec![], shipped_change(600)));
     assert_eq!((live.live_from(id(1)), live.live_bytes(id(1)), live.len_bytes()), (None, 0, 7));
     assert_eq!(live.live_since_ms(id(1)), None);
     let name = "two".parse().unwrap();
     let deleted = Some(StateChange::StreamDeleted { stream_id: id(2), name });
-    live.apply(&applied(305, vec![], deleted));
+    live.apply(&apply_result(305, vec![], deleted));
     assert_eq!((live.len_bytes(), live.memory_bytes(), live.oldest_index()), (0, 0, None));
     assert_eq!(live, LiveIndex::default());
 }
@@ -158,10 +168,13 @@ fn append_uses_about_six_bytes_of_index() {
     for index in 0..400 {
         let mut batches = Vec::new();
         for op in 0..50 {
-            batches.push(WrittenBatch { time_ms: index * 3, ..written(1, op, base, 100, 102_000) });
+            batches.push(WrittenBatch {
+                time_ms: index * 3,
+                ..written_batch(1, op, base, 100, 102_000)
+            });
             base += 100;
         }
-        live.apply(&applied(1_000_000 + index, batches, None));
+        live.apply(&apply_result(1_000_000 + index, batches, None));
     }
     let per_append = live.memory_bytes() / (400 * 50);
     assert!(per_append <= 7, "{per_append} bytes for each append of a busy stream");
@@ -169,8 +182,9 @@ fn append_uses_about_six_bytes_of_index() {
     let mut live = LiveIndex::default();
     for number in 0..20_000 {
         let (stream, base) = (number % 10 + 1, number / 10);
-        let written = WrittenBatch { time_ms: number * 3, ..written(stream, 0, base, 1, 1030) };
-        live.apply(&applied(1_000_000 + number, vec![written], None));
+        let written =
+            WrittenBatch { time_ms: number * 3, ..written_batch(stream, 0, base, 1, 1030) };
+        live.apply(&apply_result(1_000_000 + number, vec![written], None));
     }
     let per_append = live.memory_bytes() / 20_000;
     assert!(per_append <= 9, "{per_append} bytes for each append of slow streams");
@@ -317,7 +331,7 @@ fn index_matches_the_reference_index() {
                     }
                 }
             }
-            live.apply(&applied(index, batches, change));
+            live.apply(&apply_result(index, batches, change));
             reference.compare(&live, &entropy);
             longest = longest.max(reference.of(stream).len());
         }

@@ -18,11 +18,11 @@ use crate::state::{ApplyResult, Incarnation, State};
 const HISTORIES: u64 = 200;
 const ENTRIES_PER_CASE: u64 = 60;
 /// The interval, in histories, at which a stream reaches the producer limit and the commands of
-/// [`Generator::rare`] follow.
-const CROWDED_EVERY: u64 = 100;
+/// [`EntryGenerator::rare_commands`] follow.
+const PRODUCER_LIMIT_PERIOD: u64 = 100;
 
 /// The outcomes that a run must cover.
-const KINDS: [&str; 62] = [
+const OUTCOME_KINDS: [&str; 62] = [
     "Appended",
     "Duplicate(None",
     "Duplicate(Some",
@@ -33,7 +33,7 @@ const KINDS: [&str; 62] = [
     "Refused(UnknownProducer",
     "Refused(Fenced",
     "Refused(OutOfOrder",
-    "Refused(OtherRecords",
+    "Refused(RecordsMismatch",
     "Refused(EpochAhead",
     "Refused(EpochChanged",
     "Refused(WrongOffset",
@@ -48,7 +48,7 @@ const KINDS: [&str; 62] = [
     "control Abandoned",
     "control KeyStored",
     "control ObjectsDeleted",
-    "control KekUsed",
+    "control KekActivated",
     "control KeyRewrapped",
     "control SnapshotPublished",
     "control ProducerReady",
@@ -60,27 +60,27 @@ const KINDS: [&str; 62] = [
     "control Refused(Voided",
     "control Refused(Invalid",
     "control Refused(NotBootstrapped",
-    "control Refused(OtherCluster",
+    "control Refused(ClusterMismatch",
     "control Refused(NotFound",
     "control Refused(NameTaken",
     "control Refused(IdUsed",
-    "control Refused(OtherKek",
-    "control Refused(OlderGeneration",
+    "control Refused(KekMismatch",
+    "control Refused(StaleGeneration",
     "control Refused(DeclarationChanged",
     "control Refused(BeyondNext",
     "control Refused(NotContiguous",
     "control Refused(KeyNotStored",
-    "control Refused(OtherKeyObject",
+    "control Refused(KeyObjectMismatch",
     "control Refused(IntentClosed",
-    "control Refused(OtherRange",
-    "control Refused(AboveShipped",
-    "control Refused(OtherDigest",
-    "control Refused(StreamAlive",
+    "control Refused(RangeMismatch",
+    "control Refused(PreviousChunkMissing",
+    "control Refused(DigestMismatch",
+    "control Refused(StreamExists",
     "control Refused(UnknownProducer",
     "control Refused(TooManyProducers",
-    "control Refused(OlderSnapshot",
-    "control Refused(LowerLevel",
-    "control Refused(OtherIncarnation",
+    "control Refused(StaleSnapshot",
+    "control Refused(FeatureLevelDowngrade",
+    "control Refused(IncarnationMismatch",
     "step dropped entry",
     "step image restored",
     "step new term",
@@ -89,12 +89,12 @@ const KINDS: [&str; 62] = [
 
 /// One random log.
 struct TestCase {
-    generator: Generator,
+    generator: EntryGenerator,
     model: Model,
     state: State,
     live: LiveIndex,
     /// A second State that applies the same entries but is never restored from an image.
-    second: State,
+    unrestored_state: State,
     at: LogId,
     counts: BTreeMap<String, u64>,
 }
@@ -119,35 +119,38 @@ fn state_matches_the_model() {
     }
     // Print the counts even if the test passes. Standard error may be closed.
     drop(writeln!(std::io::stderr(), "State and its model, {histories} histories: {counts:?}"));
-    for kind in KINDS {
+    for kind in OUTCOME_KINDS {
         assert!(counts.contains_key(kind), "too little coverage: {kind} never occurred");
     }
     // `Overflow` needs counters at their maximum, which the unit tests cover.
-    let unknown: Vec<_> = counts.keys().filter(|kind| !KINDS.contains(&kind.as_str())).collect();
+    let unknown: Vec<_> =
+        counts.keys().filter(|kind| !OUTCOME_KINDS.contains(&kind.as_str())).collect();
     assert_eq!(unknown, Vec::<&String>::new(), "outcomes that KINDS does not name");
 }
 
 impl TestCase {
     fn new(seed: u64) -> Self {
         Self {
-            generator: Generator::new(SeededEntropy::new(seed), seed.is_multiple_of(2)),
+            generator: EntryGenerator::new(SeededEntropy::new(seed), seed.is_multiple_of(2)),
             model: Model::default(),
             state: State::default(),
             live: LiveIndex::default(),
-            second: State::default(),
+            unrestored_state: State::default(),
             at: LogId { term: 1, index: 0 },
             counts: BTreeMap::new(),
         }
     }
 
     fn run(&mut self, seed: u64) {
-        if seed % CROWDED_EVERY == 1 {
-            self.apply_all(Generator::crowd().chain(Generator::rare()));
+        if seed % PRODUCER_LIMIT_PERIOD == 1 {
+            self.apply_all(
+                EntryGenerator::producer_limit_commands().chain(EntryGenerator::rare_commands()),
+            );
         } else if seed % 4 != 3 {
-            self.apply_all(Generator::start());
+            self.apply_all(EntryGenerator::start());
         }
         for step in 0..ENTRIES_PER_CASE {
-            match self.generator.below(100) {
+            match self.generator.random_below(100) {
                 0..=2 => {
                     self.count("step image restored");
                     self.state = State::decode(&self.state.encode()).unwrap();
@@ -157,10 +160,10 @@ impl TestCase {
                 }
                 3..=5 => {
                     self.count("step new term");
-                    self.at.term += 1 + self.generator.below(2);
+                    self.at.term += 1 + self.generator.random_below(2);
                     self.apply(&Entry::Blank);
                 }
-                6 if !self.generator.is_calm => self.recover(),
+                6 if !self.generator.is_fault_free => self.recover(),
                 _ => {}
             }
             let right = self.next_stamp();
@@ -175,7 +178,7 @@ impl TestCase {
             }
         }
         self.compare();
-        assert_eq!(self.state.hash(), self.second.hash());
+        assert_eq!(self.state.hash(), self.unrestored_state.hash());
     }
 
     fn apply_all(&mut self, commands: impl Iterator<Item = Command>) {
@@ -187,7 +190,7 @@ impl TestCase {
 
     fn next_stamp(&self) -> Stamp {
         let number = self.state.last_number(self.at.term) + 1;
-        let Generator { time_ms, running_ms, .. } = self.generator;
+        let EntryGenerator { time_ms, running_ms, .. } = self.generator;
         Stamp { term: self.at.term, number, time_ms, running_ms }
     }
 
@@ -201,7 +204,7 @@ impl TestCase {
             (None, _) => EntryResult::Nothing,
         };
         assert_eq!(result, self.model.apply(self.at, entry), "{:?}: {entry:?}", self.at);
-        assert_eq!(self.second.apply(self.at, entry), applied);
+        assert_eq!(self.unrestored_state.apply(self.at, entry), applied);
         self.live.apply(&applied);
         self.count_outcomes(&applied);
     }
@@ -225,11 +228,11 @@ impl TestCase {
             stream.safe_offsets.push(safe);
         }
         self.state = State::from_image(image).unwrap();
-        self.second = self.state.clone();
+        self.unrestored_state = self.state.clone();
         self.live = LiveIndex::default();
 
         self.model.epoch += 1;
-        for stream in self.model.streams.iter_mut().filter(|stream| stream.alive) {
+        for stream in self.model.streams.iter_mut().filter(|stream| stream.is_alive) {
             let next = stream.shipped();
             stream.batches.retain(|batch| batch.base < next);
             stream.seals.retain(|seal| seal.committed.is_some());
@@ -255,7 +258,7 @@ impl TestCase {
     /// Compares every query on State and the live index with the model.
     fn compare(&self) {
         let (state, model) = (&self.state, &self.model);
-        assert_eq!(*state, self.second);
+        assert_eq!(*state, self.unrestored_state);
         assert_eq!(state.time_ms(), model.time_ms());
         assert_eq!(state.running_ms(), model.running_ms());
         assert_eq!(state.cluster_id().is_some(), model.is_bootstrapped);
@@ -271,7 +274,7 @@ impl TestCase {
         let last = model.incarnations.last().cloned();
         assert_eq!(held, last.map(|last| (last.incarnation, last.before)));
         let mut names: Vec<_> =
-            model.streams.iter().filter(|item| item.alive).map(|item| &item.name).collect();
+            model.streams.iter().filter(|item| item.is_alive).map(|item| &item.name).collect();
         names.sort();
         let listed = state.streams_by_name("", None).map(|stream| stream.name.to_string());
         assert!(listed.eq(names.into_iter().cloned()));
@@ -287,7 +290,7 @@ impl TestCase {
         let mut expected: Vec<_> = model.streams.iter().filter_map(ModelStream::deleting).collect();
         expected.sort_by_key(|(id, _)| *id);
         assert_eq!(deleting, expected);
-        let live = model.streams.iter().filter(|stream| stream.alive);
+        let live = model.streams.iter().filter(|stream| stream.is_alive);
         let live =
             live.flat_map(|item| item.batches.iter().filter(|batch| batch.base >= item.shipped()));
         assert_eq!(
@@ -301,15 +304,15 @@ impl TestCase {
         let id = StreamId::new(model.id).unwrap();
         assert!(self.state.is_id_used(id));
         let Some(stream) = self.state.stream(id) else {
-            assert!(!model.alive);
+            assert!(!model.is_alive);
             assert_eq!((self.live.live_from(id), self.live.live_bytes(id)), (None, 0));
             return;
         };
-        assert!(model.alive);
+        assert!(model.is_alive);
         let offset = Offset::new;
         assert_eq!(stream.name.as_str(), model.name);
         assert_eq!(stream.object, model.object);
-        assert_eq!((stream.closed, stream.revision), (model.closed(), 1 + model.toggles));
+        assert_eq!((stream.closed, stream.revision), (model.is_closed(), 1 + model.close_toggles));
         assert_eq!((stream.first, stream.next), (offset(model.first), offset(model.next())));
         assert_eq!(stream.shipped, offset(model.shipped()));
         assert_eq!(stream.sealed(), offset(model.sealed()));
@@ -340,7 +343,7 @@ impl TestCase {
         assert_eq!(stream.producers.len(), model.producers.len());
         for producer in &model.producers {
             let held = stream.producers.by_id(producer.id).unwrap();
-            assert_eq!((&held.identity, &held.name), (&producer.who.0, &producer.who.1));
+            assert_eq!((&held.identity, &held.name), (&producer.owner.0, &producer.owner.1));
             assert_eq!((held.epoch, held.last_used_ms), (producer.epoch, producer.used_ms));
             assert_eq!(held.next_sequence, model.next_sequence(producer));
             assert_eq!(held.batches.len(), model.written_by(producer).len().min(16));
@@ -389,17 +392,17 @@ fn kind(shown: &str) -> String {
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const DAY_MS: u64 = 86_400_000;
 
-pub(super) struct Generator {
+pub(super) struct EntryGenerator {
     entropy: SeededEntropy,
     pub(super) time_ms: u64,
     pub(super) running_ms: u64,
     /// Whether nothing is deleted, closed or lost, so that streams and producers live long.
-    pub(super) is_calm: bool,
+    pub(super) is_fault_free: bool,
 }
 
-impl Generator {
-    pub(super) fn new(entropy: SeededEntropy, is_calm: bool) -> Self {
-        Self { entropy, time_ms: 1_700_000_000_000, running_ms: 0, is_calm }
+impl EntryGenerator {
+    pub(super) fn new(entropy: SeededEntropy, is_fault_free: bool) -> Self {
+        Self { entropy, time_ms: 1_700_000_000_000, running_ms: 0, is_fault_free }
     }
 
     /// Returns commands that bootstrap the cluster and create a shippable stream with a producer.
@@ -414,13 +417,13 @@ impl Generator {
     }
 
     /// Returns the same commands, plus 1,023 more producers to reach the limit.
-    pub(super) fn crowd() -> impl Iterator<Item = Command> {
+    pub(super) fn producer_limit_commands() -> impl Iterator<Item = Command> {
         Self::start().chain((1000..2023).map(|id| init(1, format!("crowd{id}"), id, None)))
     }
 
-    /// Returns the commands that follow [`Self::crowd`]. Random commands produce their outcomes so
+    /// Returns the commands that follow [`Self::producer_limit_commands`]. Random commands produce their outcomes so
     /// rarely that a short run could miss them.
-    pub(super) fn rare() -> impl Iterator<Item = Command> {
+    pub(super) fn rare_commands() -> impl Iterator<Item = Command> {
         [
             // Exceed the producer limit.
             init(1, "one more".into(), 3000, None),
@@ -441,37 +444,37 @@ impl Generator {
         .into_iter()
     }
 
-    pub(super) fn below(&self, end: u64) -> u64 {
+    pub(super) fn random_below(&self, end: u64) -> u64 {
         self.entropy.u64() % end
     }
 
-    fn place(&self, len: u64) -> usize {
-        usize::try_from(self.below(len)).unwrap()
+    fn random_index(&self, len: u64) -> usize {
+        usize::try_from(self.random_below(len)).unwrap()
     }
 
     fn one_in(&self, many: u64) -> bool {
-        self.below(many) == 0
+        self.random_below(many) == 0
     }
 
     fn pick<'a, T>(&self, list: &'a [T]) -> Option<&'a T> {
         let len = u64::try_from(list.len()).unwrap();
-        (len > 0).then(|| &list[usize::try_from(self.below(len)).unwrap()])
+        (len > 0).then(|| &list[usize::try_from(self.random_below(len)).unwrap()])
     }
 
     /// Returns `number` or a value near it.
-    fn near(&self, number: u64) -> u64 {
-        match self.below(4) {
-            0 => number.saturating_sub(1 + self.below(3)),
-            1 => number + 1 + self.below(3),
+    fn random_near(&self, number: u64) -> u64 {
+        match self.random_below(4) {
+            0 => number.saturating_sub(1 + self.random_below(3)),
+            1 => number + 1 + self.random_below(3),
             _ => number,
         }
     }
 
     /// Returns the stamp of the next entry: the correct one, or one that follows dropped entries.
     pub(super) fn stamp(&mut self, right: Stamp) -> Stamp {
-        let passed_ms = match self.below(40) {
+        let passed_ms = match self.random_below(40) {
             0 => DAY_MS + 3_600_000,
-            1..=20 => self.below(2000),
+            1..=20 => self.random_below(2000),
             _ => 0,
         };
         self.running_ms += passed_ms;
@@ -481,8 +484,8 @@ impl Generator {
         let (time_ms, running_ms) =
             (self.time_ms - behind_ms, self.running_ms.saturating_sub(behind_ms));
         let stamp = Stamp { time_ms, running_ms, ..right };
-        match self.below(30) {
-            0 => Stamp { number: right.number + 1 + self.below(3), ..stamp },
+        match self.random_below(30) {
+            0 => Stamp { number: right.number + 1 + self.random_below(3), ..stamp },
             1 => Stamp { number: right.number - 1, ..stamp },
             2 => Stamp { term: right.term - 1, ..stamp },
             3 => Stamp { term: right.term + 1, number: 1, ..stamp },
@@ -491,9 +494,9 @@ impl Generator {
     }
 
     pub(super) fn entry(&self, stamp: Stamp, model: &Model) -> Entry {
-        if self.below(100) < 50 {
+        if self.random_below(100) < 50 {
             let mut data_pos = 0;
-            let ops: Vec<Op> = (0..1 + self.below(5))
+            let ops: Vec<Op> = (0..1 + self.random_below(5))
                 .map(|_| {
                     let op = Op { data_pos, ..self.op(model) };
                     data_pos += op.data_len;
@@ -508,47 +511,47 @@ impl Generator {
     }
 
     fn stream<'a>(&self, model: &'a Model) -> Option<&'a ModelStream> {
-        let alive: Vec<_> = model.streams.iter().filter(|stream| stream.alive).collect();
-        if self.one_in(15) { self.pick(&model.streams) } else { self.pick(&alive).copied() }
+        let is_alive: Vec<_> = model.streams.iter().filter(|stream| stream.is_alive).collect();
+        if self.one_in(15) { self.pick(&model.streams) } else { self.pick(&is_alive).copied() }
     }
 
     fn op(&self, model: &Model) -> Op {
-        let record_count = u32::try_from(1 + self.below(3)).unwrap();
+        let record_count = u32::try_from(1 + self.random_below(3)).unwrap();
         let mut op = Op {
-            stream_id: StreamId::new(1 + self.below(1000)).unwrap(),
+            stream_id: StreamId::new(1 + self.random_below(1000)).unwrap(),
             stream_revision: 1,
             expectation: None,
             producer: None,
             record_count,
-            records_crc32c: u32::try_from(self.below(1 << 32)).unwrap(),
+            records_crc32c: u32::try_from(self.random_below(1 << 32)).unwrap(),
             data_pos: 0,
-            data_len: record_count * u32::try_from(1 + self.below(50)).unwrap(),
+            data_len: record_count * u32::try_from(1 + self.random_below(50)).unwrap(),
         };
         let Some(stream) = self.stream(model) else { return op };
         op.stream_id = StreamId::new(stream.id).unwrap();
         let stale = u32::from(self.one_in(15));
-        op.stream_revision = (1 + stream.toggles).saturating_sub(stale);
+        op.stream_revision = (1 + stream.close_toggles).saturating_sub(stale);
         if self.one_in(3) {
-            let epoch = self.below(u64::from(model.epoch) + 1) + u64::from(self.one_in(8));
-            let offset = Offset::new(self.near(stream.next()));
+            let epoch = self.random_below(u64::from(model.epoch) + 1) + u64::from(self.one_in(8));
+            let offset = Offset::new(self.random_near(stream.next()));
             op.expectation = Expectation::new(u32::try_from(epoch).unwrap(), offset);
         }
-        if self.is_calm || self.one_in(2) {
-            op = self.produced(op, stream);
+        if self.is_fault_free || self.one_in(2) {
+            op = self.with_producer(op, stream);
         }
         op
     }
 
     /// Assigns the op to one of the stream's producers.
-    fn produced(&self, mut op: Op, stream: &ModelStream) -> Op {
+    fn with_producer(&self, mut op: Op, stream: &ModelStream) -> Op {
         let Some(producer) = self.pick(&stream.producers) else {
-            op.producer = Producer::new(1 + self.below(5), 1, self.below(3));
+            op.producer = Producer::new(1 + self.random_below(5), 1, self.random_below(3));
             return op;
         };
         let written = stream.written_by(producer);
         let next = stream.next_sequence(producer);
         let (mut epoch, mut sequence) = (producer.epoch, next);
-        match self.below(10) {
+        match self.random_below(10) {
             // Resend an earlier append, in its original epoch or in the current one.
             again @ (0 | 1) => {
                 if let Some(batch) = self.pick(&written) {
@@ -566,8 +569,8 @@ impl Generator {
             }
             // Resend the oldest append, which may be forgotten by now.
             2 => sequence = 0,
-            3 => sequence = self.near(next),
-            4 => epoch = u32::try_from(self.near(epoch.into())).unwrap(),
+            3 => sequence = self.random_near(next),
+            4 => epoch = u32::try_from(self.random_near(epoch.into())).unwrap(),
             _ => {}
         }
         op.producer = Producer::new(producer.id, epoch, sequence);
@@ -576,8 +579,8 @@ impl Generator {
 
     fn command(&self, model: &Model) -> Command {
         let Some(stream) = self.stream(model) else { return self.cluster_command(model) };
-        let stream_id = if self.one_in(30) { 1 + self.below(1000) } else { stream.id };
-        match self.below(100) {
+        let stream_id = if self.one_in(30) { 1 + self.random_below(1000) } else { stream.id };
+        match self.random_below(100) {
             0..=19 => self.cluster_command(model),
             20..=23 => {
                 let object = Some(self.object());
@@ -586,8 +589,8 @@ impl Generator {
                     false => stream.object.clone(),
                 });
                 let settings = StreamSettings {
-                    retention_ms: [0, 0, DAY_MS, 3_000][self.place(4)],
-                    retention_bytes: [0, 0, 500, 2_000][self.place(4)],
+                    retention_ms: [0, 0, DAY_MS, 3_000][self.random_index(4)],
+                    retention_bytes: [0, 0, 500, 2_000][self.random_index(4)],
                     ..StreamSettings::default()
                 };
                 let (settings, rights) = (Some(settings), None);
@@ -601,19 +604,21 @@ impl Generator {
                     opens_for_another,
                 })
             }
-            24 | 25 if !self.is_calm => Command::DeleteStream(stored::DeleteStream { stream_id }),
+            24 | 25 if !self.is_fault_free => {
+                Command::DeleteStream(stored::DeleteStream { stream_id })
+            }
             26..=33 => {
-                let closed = self.one_in(3) && !self.is_calm;
+                let closed = self.one_in(3) && !self.is_fault_free;
                 Command::SetClosed(stored::SetClosed { stream_id, closed })
             }
             34..=38 => {
-                let first_offset = self.below(stream.next() + 2);
+                let first_offset = self.random_below(stream.next() + 2);
                 Command::Trim(stored::Trim { stream_id, first_offset })
             }
             39..=42 => match self.one_in(2) {
                 true => Command::Retain(stored::Retain { stream_id }),
                 false => {
-                    let base_offset = self.below(stream.next() + 1);
+                    let base_offset = self.random_below(stream.next() + 1);
                     Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset })
                 }
             },
@@ -629,25 +634,30 @@ impl Generator {
             }
             81..=83 => self.key_command(stream, stream_id),
             84..=86 => {
-                let r = self.below(100);
+                let r = self.random_below(100);
                 let kek_id = if self.one_in(2) { self.kek() } else { String::new() };
                 Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id })
             }
             _ => {
-                let resume = self.one_in(4).then(|| self.below(3));
-                let names = if self.is_calm { 1 } else { 4 };
-                init(stream_id, format!("p{}", self.below(names)), 1 + self.below(50), resume)
+                let resume = self.one_in(4).then(|| self.random_below(3));
+                let names = if self.is_fault_free { 1 } else { 4 };
+                init(
+                    stream_id,
+                    format!("p{}", self.random_below(names)),
+                    1 + self.random_below(50),
+                    resume,
+                )
             }
         }
     }
 
     fn kek(&self) -> String {
-        format!("k{}", self.below(3))
+        format!("k{}", self.random_below(3))
     }
 
     /// Returns a KEK rotation command for one stream or for the cluster.
     fn key_command(&self, stream: &ModelStream, stream_id: u64) -> Command {
-        match self.below(4) {
+        match self.random_below(4) {
             0 => Command::UseKek(stored::UseKek { kek_id: self.kek() }),
             1 => Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id }),
             _ => {
@@ -656,7 +666,7 @@ impl Generator {
                 Command::RewrapStreamKey(stored::RewrapStreamKey {
                     stream_id,
                     wrapped_key: Some(stored::WrappedKey { kek_id: self.kek(), wrapped }),
-                    key_object_r: has_object.then(|| self.below(100)),
+                    key_object_r: has_object.then(|| self.random_below(100)),
                 })
             }
         }
@@ -664,12 +674,12 @@ impl Generator {
 
     fn cluster_command(&self, model: &Model) -> Command {
         let bootstrap_weight = if model.is_bootstrapped { 1 } else { 30 };
-        match self.below(21 + bootstrap_weight) {
+        match self.random_below(21 + bootstrap_weight) {
             0..=7 => {
                 let name = self.pick(&NAMES).copied().unwrap_or_default();
-                let mut create = create(name, 1 + self.below(40), self.below(4));
+                let mut create = create(name, 1 + self.random_below(40), self.random_below(4));
                 if let Command::CreateStream(create) = &mut create {
-                    match (self.below(20), &mut create.wrapped_key) {
+                    match (self.random_below(20), &mut create.wrapped_key) {
                         (0, key) => *key = None,
                         (2.., Some(key)) if !model.kek_id.is_empty() => {
                             key.kek_id.clone_from(&model.kek_id);
@@ -682,7 +692,7 @@ impl Generator {
             8..=12 => {
                 let subscription = stored::Subscription {
                     object: Some(self.object()),
-                    name: format!("s{}", self.below(3)),
+                    name: format!("s{}", self.random_below(3)),
                     streams: vec!["a".into()],
                     start_from: 1,
                     mode: 1,
@@ -692,7 +702,7 @@ impl Generator {
                 Command::PutSubscription(stored::PutSubscription { subscription })
             }
             13..=15 => {
-                let name = format!("s{}", self.below(3));
+                let name = format!("s{}", self.random_below(3));
                 Command::DeleteSubscription(stored::DeleteSubscription { name })
             }
             16 | 17 => {
@@ -701,11 +711,11 @@ impl Generator {
             }
             18 => Command::SetTime(stored::SetTime {}),
             19 => {
-                let index = self.below(400);
-                snapshot(index, index + self.below(3), model.epoch)
+                let index = self.random_below(400);
+                snapshot(index, index + self.random_below(3), model.epoch)
             }
             20 => {
-                let drawn = || u8::try_from(self.below(3)).unwrap();
+                let drawn = || u8::try_from(self.random_below(3)).unwrap();
                 let before = self.one_in(2).then(drawn);
                 incarnation(drawn(), before, self.one_in(8))
             }
@@ -717,8 +727,8 @@ impl Generator {
     }
 
     fn object(&self) -> stored::ObjectRef {
-        let uid = format!("uid{}", self.below(3) / 2);
-        stored::ObjectRef { uid, generation: self.below(5), ..Default::default() }
+        let uid = format!("uid{}", self.random_below(3) / 2);
+        stored::ObjectRef { uid, generation: self.random_below(5), ..Default::default() }
     }
 
     /// Returns a seal that ends at a batch boundary or beyond the stream, as the proposer
@@ -735,23 +745,23 @@ impl Generator {
         if self.one_in(10) {
             next_offset = stream.next() + 1;
         }
-        let base_offset = if self.one_in(8) { self.near(sealed) } else { sealed };
+        let base_offset = if self.one_in(8) { self.random_near(sealed) } else { sealed };
         stored::Seal { stream_id, base_offset, next_offset, uploader: 1 }
     }
 
     fn commit(&self, stream: &ModelStream, stream_id: u64) -> stored::ChunkCommitted {
         let open: Vec<_> = stream.seals.iter().filter(|seal| seal.committed.is_none()).collect();
-        let seal = match self.below(6) {
+        let seal = match self.random_below(6) {
             0 => self.pick(&stream.seals),
             1 => open.last().copied(),
             _ => open.first().copied(),
         };
         let (mut base, mut next, intent) =
-            seal.map_or((0, 1, self.below(20)), |seal| (seal.base, seal.next, seal.intent));
+            seal.map_or((0, 1, self.random_below(20)), |seal| (seal.base, seal.next, seal.intent));
         if self.one_in(12) {
-            (base, next) = (self.near(base), self.near(next));
+            (base, next) = (self.random_near(base), self.random_near(next));
         }
-        let other = vec![u8::try_from(self.below(200)).unwrap(); 32];
+        let other = vec![u8::try_from(self.random_below(200)).unwrap(); 32];
         let digest_before = if self.one_in(10) { other.clone() } else { stream.digest() };
         stored::ChunkCommitted {
             stream_id,
@@ -760,8 +770,8 @@ impl Generator {
                 base_offset: base,
                 next_offset: next,
                 intent,
-                r: self.below(1000),
-                total_len: self.below(1000),
+                r: self.random_below(1000),
+                total_len: self.random_below(1000),
                 last_time_ms: stream.last_time_ms,
                 head_sha256: vec![1; 32].into(),
                 wrapped_key: vec![2; 40].into(),

@@ -11,7 +11,7 @@ use crate::state::{
     IDENTITY_BYTES_MAX, ProducerSession, State, WrittenBatch,
 };
 
-fn appended(first: u64, next: u64, epoch: u32, time_ms: u64) -> AppendPosition {
+fn append_position(first: u64, next: u64, epoch: u32, time_ms: u64) -> AppendPosition {
     AppendPosition { first: Offset::new(first), next: Offset::new(next), epoch, time_ms }
 }
 
@@ -26,10 +26,10 @@ fn offsets_are_contiguous_and_batches_are_reported() {
     assert_eq!(
         applied.outcomes,
         [
-            AppendOutcome::Appended(appended(0, 3, 0, time_ms)),
-            AppendOutcome::Appended(appended(0, 1, 0, time_ms)),
+            AppendOutcome::Appended(append_position(0, 3, 0, time_ms)),
+            AppendOutcome::Appended(append_position(0, 1, 0, time_ms)),
             AppendOutcome::Refused(AppendRefusal::NoStream),
-            AppendOutcome::Appended(appended(3, 5, 0, time_ms)),
+            AppendOutcome::Appended(append_position(3, 5, 0, time_ms)),
         ]
     );
     let written = |stream, op, base, record_count| WrittenBatch {
@@ -54,10 +54,13 @@ fn offsets_are_contiguous_and_batches_are_reported() {
 #[test]
 fn append_to_deleted_or_unknown_stream_is_refused() {
     let mut log = TestLog::with_orders(1);
-    assert_eq!(log.not_written(op(12, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
+    assert_eq!(log.assert_not_written(op(12, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
     log.command(delete(ORDERS));
     log.command(create("orders", 12));
-    assert_eq!(log.not_written(op(ORDERS, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
+    assert_eq!(
+        log.assert_not_written(op(ORDERS, 1)),
+        AppendOutcome::Refused(AppendRefusal::NoStream)
+    );
     assert_eq!(log.appended(op(12, 1)), 0);
 }
 
@@ -65,18 +68,18 @@ fn append_to_deleted_or_unknown_stream_is_refused() {
 fn append_is_written_only_at_the_expected_offset() {
     let mut log = TestLog::with_orders(3);
     for wrong in [0, 2, 4] {
-        let outcome = log.not_written(expecting(op(ORDERS, 1), 0, wrong));
+        let outcome = log.assert_not_written(with_expectation(op(ORDERS, 1), 0, wrong));
         assert_eq!(
             outcome,
             AppendOutcome::Refused(AppendRefusal::WrongOffset { next: Offset::new(3) })
         );
     }
-    assert_eq!(log.appended(expecting(op(ORDERS, 2), 0, 3)), 3);
-    assert_eq!(log.appended(expecting(op(ORDERS, 1), 0, 5)), 5);
+    assert_eq!(log.appended(with_expectation(op(ORDERS, 2), 0, 3)), 3);
+    assert_eq!(log.appended(with_expectation(op(ORDERS, 1), 0, 5)), 5);
 }
 
 /// Returns a log that recoveries cut at offset 3 (epoch 2) and at offset 2 (epoch 4).
-fn recovered_twice(next: u64) -> TestLog {
+fn log_with_two_recoveries(next: u64) -> TestLog {
     let mut log = TestLog::with_orders(2);
     log = log.recovered(|image| {
         image.epoch = 4;
@@ -98,22 +101,22 @@ fn old_epoch_expectation_is_valid_up_to_safe_offset() {
     let wrong =
         |next| AppendOutcome::Refused(AppendRefusal::WrongOffset { next: Offset::new(next) });
     for epoch in [0, 1, 2, 3] {
-        let mut log = recovered_twice(2);
-        assert_eq!(log.not_written(expecting(op(ORDERS, 1), epoch, 3)), changed(2));
-        assert_eq!(log.not_written(expecting(op(ORDERS, 1), epoch, 1)), wrong(2));
-        assert_eq!(log.appended(expecting(op(ORDERS, 1), epoch, 2)), 2, "epoch {epoch}");
-        assert_eq!(log.not_written(expecting(op(ORDERS, 1), epoch, 3)), changed(2));
-        assert_eq!(log.not_written(expecting(op(ORDERS, 1), epoch, 2)), wrong(3));
+        let mut log = log_with_two_recoveries(2);
+        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 3)), changed(2));
+        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 1)), wrong(2));
+        assert_eq!(log.appended(with_expectation(op(ORDERS, 1), epoch, 2)), 2, "epoch {epoch}");
+        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 3)), changed(2));
+        assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), epoch, 2)), wrong(3));
     }
-    let mut log = recovered_twice(3);
-    assert_eq!(log.not_written(expecting(op(ORDERS, 1), 4, 2)), wrong(3));
-    let epoch = log.append(expecting(op(ORDERS, 1), 4, 3));
-    assert_eq!(epoch, AppendOutcome::Appended(appended(3, 4, 4, START_MS)));
+    let mut log = log_with_two_recoveries(3);
+    assert_eq!(log.assert_not_written(with_expectation(op(ORDERS, 1), 4, 2)), wrong(3));
+    let epoch = log.append(with_expectation(op(ORDERS, 1), 4, 3));
+    assert_eq!(epoch, AppendOutcome::Appended(append_position(3, 4, 4, START_MS)));
 }
 
 #[test]
 fn only_safe_offsets_of_later_epochs_apply() {
-    let log = recovered_twice(2);
+    let log = log_with_two_recoveries(2);
     let stream = log.orders();
     for (epoch, safe) in [(0, Some(2)), (1, Some(2)), (3, Some(2)), (4, None), (5, None)] {
         assert_eq!(stream.safe_since(epoch), safe.map(Offset::new), "epoch {epoch}");
@@ -122,8 +125,8 @@ fn only_safe_offsets_of_later_epochs_apply() {
 
 #[test]
 fn expectation_from_later_epoch_is_deferred() {
-    let mut log = recovered_twice(2);
-    let outcome = log.not_written(expecting(op(ORDERS, 1), 5, 2));
+    let mut log = log_with_two_recoveries(2);
+    let outcome = log.assert_not_written(with_expectation(op(ORDERS, 1), 5, 2));
     assert_eq!(outcome, AppendOutcome::Refused(AppendRefusal::EpochAhead { epoch: 4 }));
 }
 
@@ -133,13 +136,16 @@ fn closed_stream_refuses_appends_until_reopened() {
     log.command(set_closed(ORDERS, true));
     let of_revision = |stream_revision| Op { stream_revision, ..op(ORDERS, 1) };
     let stale = |revision| AppendOutcome::Refused(AppendRefusal::StaleRevision { revision });
-    assert_eq!(log.not_written(of_revision(1)), stale(2));
-    assert_eq!(log.not_written(of_revision(2)), AppendOutcome::Refused(AppendRefusal::Closed));
+    assert_eq!(log.assert_not_written(of_revision(1)), stale(2));
+    assert_eq!(
+        log.assert_not_written(of_revision(2)),
+        AppendOutcome::Refused(AppendRefusal::Closed)
+    );
     log.command(set_closed(ORDERS, false));
     for old in [1, 2] {
-        assert_eq!(log.not_written(of_revision(old)), stale(3));
+        assert_eq!(log.assert_not_written(of_revision(old)), stale(3));
     }
-    assert_eq!(log.not_written(of_revision(4)), stale(3));
+    assert_eq!(log.assert_not_written(of_revision(4)), stale(3));
     assert_eq!(log.appended(of_revision(3)), 1);
 }
 
@@ -151,23 +157,26 @@ fn checks_run_in_the_documented_order() {
     log.appended(from(op(ORDERS, 2), 1, 0));
     log.command(set_closed(ORDERS, true));
     // The duplicate check comes first, even if every other check would fail.
-    let again = expecting(from(op(ORDERS, 2), 1, 0), 9, 0);
-    let duplicate = AppendOutcome::Duplicate(Some(appended(5, 7, 0, START_MS)));
-    assert_eq!(log.not_written(again), duplicate);
+    let again = with_expectation(from(op(ORDERS, 2), 1, 0), 9, 0);
+    let duplicate = AppendOutcome::Duplicate(Some(append_position(5, 7, 0, START_MS)));
+    assert_eq!(log.assert_not_written(again), duplicate);
     // The revision is checked before the closed flag, the producer and the expectation.
-    let wrong = expecting(from(op(ORDERS, 2), 0, 0), 9, 0);
+    let wrong = with_expectation(from(op(ORDERS, 2), 0, 0), 9, 0);
     let stale = AppendOutcome::Refused(AppendRefusal::StaleRevision { revision: 2 });
-    assert_eq!(log.not_written(wrong), stale);
+    assert_eq!(log.assert_not_written(wrong), stale);
     // The closed flag is checked before the producer and the expectation.
     let wrong = Op { stream_revision: 2, ..wrong };
-    assert_eq!(log.not_written(wrong), AppendOutcome::Refused(AppendRefusal::Closed));
+    assert_eq!(log.assert_not_written(wrong), AppendOutcome::Refused(AppendRefusal::Closed));
     // The producer is checked before the expectation.
     log.command(set_closed(ORDERS, false));
     let wrong = Op { stream_revision: 3, ..wrong };
-    assert_eq!(log.not_written(wrong), AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 1 }));
-    let wrong = Op { stream_revision: 3, ..expecting(from(wrong, 1, 2), 9, 0) };
     assert_eq!(
-        log.not_written(wrong),
+        log.assert_not_written(wrong),
+        AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 1 })
+    );
+    let wrong = Op { stream_revision: 3, ..with_expectation(from(wrong, 1, 2), 9, 0) };
+    assert_eq!(
+        log.assert_not_written(wrong),
         AppendOutcome::Refused(AppendRefusal::EpochAhead { epoch: 0 })
     );
     let right = Op { expectation: None, ..wrong };
@@ -182,7 +191,10 @@ fn offset_overflow_is_refused() {
         stream.next_offset = u64::MAX - 3;
         stream.shipped_offset = u64::MAX - 3;
     });
-    assert_eq!(log.not_written(op(ORDERS, 4)), AppendOutcome::Refused(AppendRefusal::Overflow));
+    assert_eq!(
+        log.assert_not_written(op(ORDERS, 4)),
+        AppendOutcome::Refused(AppendRefusal::Overflow)
+    );
     assert_eq!(log.appended(op(ORDERS, 3)), u64::MAX - 3);
 }
 
@@ -314,10 +326,10 @@ fn out_of_order_entry_panics() {
     }
 }
 
-const P: u64 = 70;
+const PRODUCER_ID: u64 = 70;
 
 fn from(count: u32, epoch: u32, sequence: u64) -> Op {
-    from_producer(op(ORDERS, count), P, epoch, sequence)
+    from_producer(op(ORDERS, count), PRODUCER_ID, epoch, sequence)
 }
 
 fn duplicate_at(first: u64, next: u64) -> AppendOutcome {
@@ -330,18 +342,18 @@ fn out_of_order(expected: u64) -> AppendOutcome {
 }
 
 /// Returns the state of a new producer. All records in these tests have the checksum 0.
-fn ready(id: u64, epoch: u32, next_sequence: u64) -> ProducerSession {
+fn producer_session(id: u64, epoch: u32, next_sequence: u64) -> ProducerSession {
     ProducerSession { id, epoch, next_sequence, known: false, written_crc32c: Some(0) }
 }
 
 #[test]
 fn sequences_count_records() {
     let mut log = TestLog::with_orders(4);
-    let new = ready(P, 1, 0);
-    assert_eq!(log.producer("p", P), new);
+    let new = producer_session(PRODUCER_ID, 1, 0);
+    assert_eq!(log.producer("p", PRODUCER_ID), new);
     assert_eq!(log.appended(from(3, 1, 0)), 4);
     for gap_or_old in [1, 2, 4, 100, u64::MAX] {
-        assert_eq!(log.not_written(from(1, 1, gap_or_old)), out_of_order(3));
+        assert_eq!(log.assert_not_written(from(1, 1, gap_or_old)), out_of_order(3));
     }
     assert_eq!(log.appended(from(1, 1, 3)), 7);
 }
@@ -349,53 +361,56 @@ fn sequences_count_records() {
 #[test]
 fn resent_batch_gets_its_original_offsets() {
     let mut log = TestLog::with_orders(4);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     log.appended(from(3, 1, 0));
     log.appended(op(ORDERS, 1));
     log.time_ms += 1000;
     log.appended(from(2, 1, 3));
-    assert_eq!(log.not_written(from(3, 1, 0)), duplicate_at(4, 7));
+    assert_eq!(log.assert_not_written(from(3, 1, 0)), duplicate_at(4, 7));
     // A different record count makes it a different append, which was never written.
     for count in [1, 2, 4] {
-        assert_eq!(log.not_written(from(count, 1, 0)), out_of_order(5));
+        assert_eq!(log.assert_not_written(from(count, 1, 0)), out_of_order(5));
     }
 }
 
 #[test]
 fn sixteen_batches_are_remembered() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     let max = PRODUCER_BATCHES_MAX as u64;
     for sequence in 0..max {
         log.appended(from(1, 1, sequence));
     }
-    assert_eq!(log.not_written(from(1, 1, 0)), duplicate_at(0, 1));
+    assert_eq!(log.assert_not_written(from(1, 1, 0)), duplicate_at(0, 1));
     log.appended(from(1, 1, max));
-    assert_eq!(log.not_written(from(1, 1, 0)), AppendOutcome::Duplicate(None));
-    assert_eq!(log.not_written(from(1, 1, 1)), duplicate_at(1, 2));
+    assert_eq!(log.assert_not_written(from(1, 1, 0)), AppendOutcome::Duplicate(None));
+    assert_eq!(log.assert_not_written(from(1, 1, 1)), duplicate_at(1, 2));
     // An append that overlaps the remembered batches cannot be one of the forgotten ones.
-    assert_eq!(log.not_written(from(2, 1, 0)), out_of_order(max + 1));
+    assert_eq!(log.assert_not_written(from(2, 1, 0)), out_of_order(max + 1));
     log.appended(from(2, 1, max + 1));
-    assert_eq!(log.not_written(from(2, 1, 0)), AppendOutcome::Duplicate(None));
+    assert_eq!(log.assert_not_written(from(2, 1, 0)), AppendOutcome::Duplicate(None));
 }
 
 #[test]
 fn new_epoch_fences_old_one_and_continues_the_sequence() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     log.appended(from(2, 1, 0));
-    assert_eq!(log.producer("p", 71), ProducerSession { known: true, ..ready(P, 2, 2) });
+    assert_eq!(
+        log.producer("p", 71),
+        ProducerSession { known: true, ..producer_session(PRODUCER_ID, 2, 2) }
+    );
     let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
     // The old epoch's own appends are still duplicates. All its other appends are fenced.
-    assert_eq!(log.not_written(from(2, 1, 0)), duplicate_at(0, 2));
+    assert_eq!(log.assert_not_written(from(2, 1, 0)), duplicate_at(0, 2));
     for sequence in [0, 1, 2, 3] {
-        assert_eq!(log.not_written(from(1, 1, sequence)), fenced);
+        assert_eq!(log.assert_not_written(from(1, 1, sequence)), fenced);
     }
     // The new epoch may resend that append, but nothing else below its next sequence.
-    assert_eq!(log.not_written(from(2, 2, 0)), duplicate_at(0, 2));
-    assert_eq!(log.not_written(from(1, 2, 0)), out_of_order(2));
+    assert_eq!(log.assert_not_written(from(2, 2, 0)), duplicate_at(0, 2));
+    assert_eq!(log.assert_not_written(from(1, 2, 0)), out_of_order(2));
     assert_eq!(
-        log.not_written(from(2, 3, 0)),
+        log.assert_not_written(from(2, 3, 0)),
         AppendOutcome::Refused(AppendRefusal::UnknownProducer)
     );
     assert_eq!(log.appended(from(1, 2, 2)), 2);
@@ -403,60 +418,63 @@ fn new_epoch_fences_old_one_and_continues_the_sequence() {
     for sequence in 3..20 {
         log.appended(from(1, 2, sequence));
     }
-    assert_eq!(log.not_written(from(2, 1, 0)), fenced);
-    assert_eq!(log.not_written(from(2, 2, 0)), AppendOutcome::Duplicate(None));
+    assert_eq!(log.assert_not_written(from(2, 1, 0)), fenced);
+    assert_eq!(log.assert_not_written(from(2, 2, 0)), AppendOutcome::Duplicate(None));
 }
 
 #[test]
 fn different_records_with_used_sequence_are_refused() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     let with = |op: Op, records_crc32c| Op { records_crc32c, ..op };
     log.appended(with(from(2, 1, 0), 7));
-    let other = AppendOutcome::Refused(AppendRefusal::OtherRecords { expected: 2 });
-    assert_eq!(log.not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
-    assert_eq!(log.not_written(with(from(2, 1, 0), 8)), other);
+    let other = AppendOutcome::Refused(AppendRefusal::RecordsMismatch { expected: 2 });
+    assert_eq!(log.assert_not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(log.assert_not_written(with(from(2, 1, 0), 8)), other);
     log.producer("p", 71);
-    assert_eq!(log.not_written(with(from(2, 2, 0), 7)), duplicate_at(0, 2));
-    assert_eq!(log.not_written(with(from(2, 2, 0), 8)), other);
+    assert_eq!(log.assert_not_written(with(from(2, 2, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(log.assert_not_written(with(from(2, 2, 0), 8)), other);
     // An older epoch is matched only against its own appends.
-    assert_eq!(log.not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
+    assert_eq!(log.assert_not_written(with(from(2, 1, 0), 7)), duplicate_at(0, 2));
     let fenced = AppendOutcome::Refused(AppendRefusal::Fenced { epoch: 2 });
-    assert_eq!(log.not_written(with(from(2, 1, 0), 8)), fenced);
+    assert_eq!(log.assert_not_written(with(from(2, 1, 0), 8)), fenced);
 }
 
 #[test]
 fn unknown_producer_is_refused_at_every_sequence() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     log.command(create("second", 12));
     let unknown = AppendOutcome::Refused(AppendRefusal::UnknownProducer);
     for sequence in [0, 1, u64::MAX] {
         let append = from_producer(op(ORDERS, 1), 71, 1, sequence);
-        assert_eq!(log.not_written(append), unknown);
+        assert_eq!(log.assert_not_written(append), unknown);
         // Producers belong to one stream.
-        assert_eq!(log.not_written(from_producer(op(12, 1), P, 1, sequence)), unknown);
+        assert_eq!(
+            log.assert_not_written(from_producer(op(12, 1), PRODUCER_ID, 1, sequence)),
+            unknown
+        );
         // This epoch was never issued.
-        assert_eq!(log.not_written(from(1, 2, sequence)), unknown);
+        assert_eq!(log.assert_not_written(from(1, 2, sequence)), unknown);
     }
 }
 
 #[test]
 fn duplicate_is_detected_on_a_closed_stream() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     log.appended(from(1, 1, 0));
     log.command(set_closed(ORDERS, true));
     for stream_revision in [1, 2] {
         let again = Op { stream_revision, ..from(1, 1, 0) };
-        assert_eq!(log.not_written(again), duplicate_at(0, 1));
+        assert_eq!(log.assert_not_written(again), duplicate_at(0, 1));
     }
 }
 
 #[test]
 fn duplicate_is_detected_within_one_entry() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     let applied = log.batch(&[from(1, 1, 0), from(1, 1, 0), from(1, 1, 1)]);
     assert!(matches!(applied.outcomes[0], AppendOutcome::Appended(_)));
     assert_eq!(applied.outcomes[1], duplicate_at(0, 1));
@@ -468,13 +486,13 @@ fn duplicate_is_detected_within_one_entry() {
 fn resuming_an_unknown_producer_name_is_refused() {
     let mut log = TestLog::with_orders(0);
     for resume in [0, 5] {
-        let refused = log.refused(init_producer(ORDERS, "p", P, Some(resume)));
+        let refused = log.apply_refused(init_producer(ORDERS, "p", PRODUCER_ID, Some(resume)));
         assert_eq!(refused, ControlRefusal::UnknownProducer);
     }
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     for (resume, epoch) in [(0, 2), (5, 3)] {
         let outcome = log.command(init_producer(ORDERS, "p", 71, Some(resume)));
-        let known = ProducerSession { known: true, ..ready(P, epoch, 0) };
+        let known = ProducerSession { known: true, ..producer_session(PRODUCER_ID, epoch, 0) };
         assert_eq!(outcome, ControlOutcome::ProducerReady(known));
     }
 }
@@ -482,19 +500,22 @@ fn resuming_an_unknown_producer_name_is_refused() {
 #[test]
 fn producer_names_are_scoped_by_identity() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     let mut other = init_producer(ORDERS, "p", 71, None);
     if let Command::InitProducer(init) = &mut other {
         init.identity = "spiffe://other/identity".into();
     }
-    assert_eq!(log.command(other), ControlOutcome::ProducerReady(ready(71, 1, 0)));
+    assert_eq!(log.command(other), ControlOutcome::ProducerReady(producer_session(71, 1, 0)));
 }
 
 #[test]
 fn producer_id_collision_is_refused() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
-    assert_eq!(log.refused(init_producer(ORDERS, "q", P, None)), ControlRefusal::IdUsed);
+    log.producer("p", PRODUCER_ID);
+    assert_eq!(
+        log.apply_refused(init_producer(ORDERS, "q", PRODUCER_ID, None)),
+        ControlRefusal::IdUsed
+    );
     assert!(!log.producer("q", 71).known);
 }
 
@@ -504,7 +525,7 @@ fn producer_names_and_ids_are_validated() {
     for (name, new_id) in
         [(String::new(), 1), ("n".repeat(257), 1), ("n".into(), 0), ("n".into(), 1 << 53)]
     {
-        let refused = log.refused(init_producer(ORDERS, &name, new_id, None));
+        let refused = log.apply_refused(init_producer(ORDERS, &name, new_id, None));
         assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{name} {new_id}: {refused:?}");
     }
     log.producer(&"n".repeat(256), (1 << 53) - 1);
@@ -517,7 +538,7 @@ fn producer_names_and_ids_are_validated() {
         let outcome = log.command(command);
         assert_eq!(matches!(outcome, ControlOutcome::ProducerReady(_)), good, "identity of {len}");
     }
-    let refused = log.refused(init_producer(99, "n", 3, None));
+    let refused = log.apply_refused(init_producer(99, "n", 3, None));
     assert_eq!(refused, ControlRefusal::NotFound);
 }
 
@@ -535,28 +556,28 @@ fn producer_limit_evicts_only_after_a_day_idle() {
     log.appended(from_producer(op(ORDERS, 1), 1, 1, 0));
     log.running_ms = PRODUCER_IDLE_MS - 1;
     assert_eq!(one_more(&mut log), full);
-    let refused = log.refused(init_producer(ORDERS, "more", 5000, None));
+    let refused = log.apply_refused(init_producer(ORDERS, "more", 5000, None));
     assert_eq!(refused, ControlRefusal::TooManyProducers);
     // A jump of the wall clock is not idle time.
     log.time_ms += 100 * PRODUCER_IDLE_MS;
     assert_eq!(one_more(&mut log), full);
     // A command that is refused for another reason evicts no producer.
     log.running_ms += 1;
-    assert_eq!(log.refused(init_producer(ORDERS, "more", 7, None)), ControlRefusal::IdUsed);
-    let resumed = log.refused(init_producer(ORDERS, "more", 5000, Some(0)));
+    assert_eq!(log.apply_refused(init_producer(ORDERS, "more", 7, None)), ControlRefusal::IdUsed);
+    let resumed = log.apply_refused(init_producer(ORDERS, "more", 5000, Some(0)));
     assert_eq!(resumed, ControlRefusal::UnknownProducer);
     assert!(matches!(one_more(&mut log), ControlOutcome::ProducerReady(_)));
     let producers = &log.orders().producers;
     assert_eq!(producers.len(), PRODUCERS_PER_STREAM_MAX);
     assert!(producers.by_id(1).is_some() && producers.by_id(2).is_none());
-    let dropped = log.not_written(from_producer(op(ORDERS, 1), 2, 1, 0));
+    let dropped = log.assert_not_written(from_producer(op(ORDERS, 1), 2, 1, 0));
     assert_eq!(dropped, AppendOutcome::Refused(AppendRefusal::UnknownProducer));
 }
 
 #[test]
 fn sequence_and_epoch_overflow_are_refused() {
     let mut log = TestLog::with_orders(0);
-    log.producer("p", P);
+    log.producer("p", PRODUCER_ID);
     log.appended(from(1, 1, 0));
     let mut log = log.recovered(|image| {
         let producer = &mut image.streams[0].producers[0];
@@ -565,9 +586,9 @@ fn sequence_and_epoch_overflow_are_refused() {
         producer.batches[0].first_sequence = u64::MAX - 3;
     });
     let (epoch, sequence) = (u32::MAX, u64::MAX - 2);
-    assert_eq!(log.refused(init_producer(ORDERS, "p", 71, None)), ControlRefusal::Overflow);
+    assert_eq!(log.apply_refused(init_producer(ORDERS, "p", 71, None)), ControlRefusal::Overflow);
     assert_eq!(
-        log.not_written(from(3, epoch, sequence)),
+        log.assert_not_written(from(3, epoch, sequence)),
         AppendOutcome::Refused(AppendRefusal::Overflow)
     );
     assert_eq!(log.appended(from(2, epoch, sequence)), 1);

@@ -12,7 +12,7 @@ use crate::state::{
 
 fn assert_invalid(log: &mut TestLog, command: Command) {
     let shown = format!("{command:?}");
-    let refused = log.refused(command);
+    let refused = log.apply_refused(command);
     assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{shown}: {refused:?}");
 }
 
@@ -23,7 +23,7 @@ fn name(name: &str) -> StreamName {
 #[test]
 fn commands_before_bootstrap_are_refused() {
     let mut log = TestLog::empty();
-    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefusal::NotBootstrapped);
+    assert_eq!(log.apply_refused(create("orders", ORDERS)), ControlRefusal::NotBootstrapped);
     for len in [0, 15, 17] {
         let cluster_id = vec![7; len].into();
         assert_invalid(&mut log, Command::Bootstrap(stored::Bootstrap { cluster_id }));
@@ -34,7 +34,7 @@ fn commands_before_bootstrap_are_refused() {
     assert_eq!(log.state.cluster_id(), Some([7; 16]));
     let again = log.control(bootstrap(7));
     assert_eq!((again.control, again.change), (Some(ControlOutcome::Bootstrapped), None));
-    assert_eq!(log.refused(bootstrap(8)), ControlRefusal::OtherCluster);
+    assert_eq!(log.apply_refused(bootstrap(8)), ControlRefusal::ClusterMismatch);
     assert_eq!((log.state.epoch(), log.state.feature_level()), (0, 1));
 }
 
@@ -74,17 +74,17 @@ fn new_stream_is_empty_and_open() {
 fn names_are_unique_and_ids_are_never_reused() {
     let mut log = TestLog::with_orders(1);
     let taken = ControlRefusal::NameTaken { stream_id: id(ORDERS) };
-    assert_eq!(log.refused(create("orders", 12)), taken);
-    assert_eq!(log.refused(create("second", ORDERS)), ControlRefusal::IdUsed);
+    assert_eq!(log.apply_refused(create("orders", 12)), taken);
+    assert_eq!(log.apply_refused(create("second", ORDERS)), ControlRefusal::IdUsed);
     assert!(!log.state.is_id_used(id(12)));
     let applied = log.control(delete(ORDERS));
     let deleted = StateChange::StreamDeleted { stream_id: id(ORDERS), name: name("orders") };
     assert_eq!((applied.control, applied.change), (Some(ControlOutcome::Deleted), Some(deleted)));
-    assert_eq!(log.refused(delete(ORDERS)), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(delete(ORDERS)), ControlRefusal::NotFound);
     assert_eq!(log.state.stream_by_name(&name("orders")), None);
     assert!(log.state.is_id_used(id(ORDERS)));
     // The name can be reused, but the id cannot.
-    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefusal::IdUsed);
+    assert_eq!(log.apply_refused(create("orders", ORDERS)), ControlRefusal::IdUsed);
     assert_eq!(log.command(create("orders", 12)), ControlOutcome::Created);
     assert_eq!((log.state.stream_count(), log.offsets(12)), (1, (0, 0, 0)));
 }
@@ -128,9 +128,9 @@ fn recording_object_deletion_is_idempotent() {
     let mut log = TestLog::with_orders(1);
     log.command(create("second", 12));
     log.command(delete(12));
-    assert_eq!(log.refused(done(ORDERS)), ControlRefusal::StreamAlive);
+    assert_eq!(log.apply_refused(done(ORDERS)), ControlRefusal::StreamExists);
     for unknown in [0, 13] {
-        assert_eq!(log.refused(done(unknown)), ControlRefusal::NotFound);
+        assert_eq!(log.apply_refused(done(unknown)), ControlRefusal::NotFound);
     }
     assert!(log.state.deleting(id(12)).is_some(), "a refusal changes nothing");
     let applied = log.control(done(12));
@@ -193,16 +193,16 @@ fn conditional_put_refuses_changed_declaration() {
         Command::PutStream(command)
     };
     for (uid, generation) in [("uid", 3), ("uid", 5), ("other", 4)] {
-        let refused = log.refused(put_if("uid", 5, uid, generation));
+        let refused = log.apply_refused(put_if("uid", 5, uid, generation));
         assert_eq!(refused, ControlRefusal::DeclarationChanged, "{uid} {generation}");
     }
     assert_eq!(log.orders().settings.chunk_bytes, 44);
     log.command(put_if("uid", 5, "uid", 4));
     // A second client that read the same declaration loses the race.
-    assert_eq!(log.refused(put_if("uid", 5, "uid", 4)), ControlRefusal::DeclarationChanged);
+    assert_eq!(log.apply_refused(put_if("uid", 5, "uid", 4)), ControlRefusal::DeclarationChanged);
     assert_eq!(
-        log.refused(put_if("uid", 4, "uid", 5)),
-        ControlRefusal::OlderGeneration { generation: 5 }
+        log.apply_refused(put_if("uid", 4, "uid", 5)),
+        ControlRefusal::StaleGeneration { generation: 5 }
     );
 }
 
@@ -214,8 +214,8 @@ fn older_generation_of_same_object_is_refused() {
     let changed = StateChange::StreamChanged { stream_id: id(ORDERS) };
     assert_eq!((applied.control, applied.change), (Some(ControlOutcome::StreamPut), Some(changed)));
     for generation in [0, 3] {
-        let older = ControlRefusal::OlderGeneration { generation: 4 };
-        assert_eq!(log.refused(put("uid", generation, 33)), older);
+        let older = ControlRefusal::StaleGeneration { generation: 4 };
+        assert_eq!(log.apply_refused(put("uid", generation, 33)), older);
     }
     assert_eq!(chunk_bytes(&log), 44);
     let same = log.control(put("uid", 4, 44));
@@ -226,7 +226,7 @@ fn older_generation_of_same_object_is_refused() {
     log.command(put("other", 1, 11));
     assert_eq!(chunk_bytes(&log), 11);
     log.command(delete(ORDERS));
-    assert_eq!(log.refused(put("other", 2, 22)), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(put("other", 2, 22)), ControlRefusal::NotFound);
 }
 
 #[test]
@@ -264,9 +264,9 @@ fn revision_rises_on_close_and_on_reopen() {
         assert_eq!(applied.change.is_some(), changes, "{revision}");
         assert_eq!(log.orders().closed, closed);
     }
-    assert_eq!(log.refused(set_closed(99, true)), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(set_closed(99, true)), ControlRefusal::NotFound);
     let mut log = log.recovered(|image| image.streams[0].revision = u32::MAX);
-    assert_eq!(log.refused(set_closed(ORDERS, true)), ControlRefusal::Overflow);
+    assert_eq!(log.apply_refused(set_closed(ORDERS, true)), ControlRefusal::Overflow);
     assert_eq!(log.control(set_closed(ORDERS, false)).change, None);
 }
 
@@ -281,8 +281,8 @@ fn trim_never_moves_back_or_past_the_end() {
         assert_eq!(applied.change.is_some(), moves, "trim to {to}");
     }
     let beyond = ControlRefusal::BeyondNext { next: Offset::new(5) };
-    assert_eq!(log.refused(trim(ORDERS, 6)), beyond);
-    assert_eq!(log.refused(trim(99, 0)), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(trim(ORDERS, 6)), beyond);
+    assert_eq!(log.apply_refused(trim(99, 0)), ControlRefusal::NotFound);
     assert_eq!(log.offsets(ORDERS), (5, 0, 5));
     // A trimmed record does not count as shipped.
     assert_eq!(log.live.live_bytes(id(ORDERS)), 50);
@@ -295,11 +295,11 @@ fn feature_level_only_rises() {
     let mut log = TestLog::bootstrapped();
     let same = log.control(level(1));
     assert_eq!((same.control, same.change), (Some(ControlOutcome::FeatureLevelSet), None));
-    assert_eq!(log.refused(level(0)), ControlRefusal::LowerLevel { level: 1 });
+    assert_eq!(log.apply_refused(level(0)), ControlRefusal::FeatureLevelDowngrade { level: 1 });
     let raised = log.control(level(2));
     let done = (Some(ControlOutcome::FeatureLevelSet), Some(StateChange::Cluster));
     assert_eq!((raised.control, raised.change), done);
-    assert_eq!(log.refused(level(1)), ControlRefusal::LowerLevel { level: 2 });
+    assert_eq!(log.apply_refused(level(1)), ControlRefusal::FeatureLevelDowngrade { level: 2 });
     assert_eq!(log.state.feature_level(), 2);
 }
 
@@ -324,15 +324,15 @@ fn subscriptions_are_put_by_generation_and_removed_by_name() {
     let mut log = TestLog::bootstrapped();
     let remove =
         |name: &str| Command::DeleteSubscription(stored::DeleteSubscription { name: name.into() });
-    assert_eq!(log.refused(remove("s")), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(remove("s")), ControlRefusal::NotFound);
     let changed = Some(StateChange::Subscription { name: "s".into() });
     let applied = log.control(put_subscription(subscription("s", 2)));
     let done = Some(ControlOutcome::SubscriptionPut);
     assert_eq!((&applied.control, &applied.change), (&done, &changed));
     let same = log.control(put_subscription(subscription("s", 2)));
     assert_eq!((&same.control, same.change), (&done, None));
-    let older = ControlRefusal::OlderGeneration { generation: 2 };
-    assert_eq!(log.refused(put_subscription(subscription("s", 1))), older);
+    let older = ControlRefusal::StaleGeneration { generation: 2 };
+    assert_eq!(log.apply_refused(put_subscription(subscription("s", 1))), older);
     let newer = stored::Subscription { paused: true, ..subscription("s", 3) };
     log.command(put_subscription(newer.clone()));
     assert_eq!(**log.state.subscription("s").unwrap(), newer);
@@ -420,7 +420,10 @@ fn clone_is_unaffected_by_later_entries() {
     assert_eq!(image.stream(id(ORDERS)).unwrap(), &held);
     assert_ne!(image, log.state);
     log.command(delete(ORDERS));
-    assert_eq!(log.not_written(op(ORDERS, 1)), AppendOutcome::Refused(AppendRefusal::NoStream));
+    assert_eq!(
+        log.assert_not_written(op(ORDERS, 1)),
+        AppendOutcome::Refused(AppendRefusal::NoStream)
+    );
     assert_eq!(image.stream(id(ORDERS)).unwrap(), &held);
 }
 
@@ -445,10 +448,10 @@ fn key_object_deleted() -> Command {
 #[test]
 fn active_kek_and_its_change_index_are_recorded() {
     let mut log = TestLog::bootstrapped();
-    assert!(matches!(log.refused(use_kek("")), ControlRefusal::Invalid { .. }));
+    assert!(matches!(log.apply_refused(use_kek("")), ControlRefusal::Invalid { .. }));
     let at = log.next_id().index;
-    assert_eq!(log.command(use_kek("a")), ControlOutcome::KekUsed);
-    assert_eq!(log.command(use_kek("a")), ControlOutcome::KekUsed);
+    assert_eq!(log.command(use_kek("a")), ControlOutcome::KekActivated);
+    assert_eq!(log.command(use_kek("a")), ControlOutcome::KekActivated);
     assert_eq!((log.state.kek_id(), log.state.keys_changed_index()), ("a", at));
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
 }
@@ -457,7 +460,7 @@ fn active_kek_and_its_change_index_are_recorded() {
 fn stream_is_created_only_with_the_active_kek() {
     let mut log = TestLog::bootstrapped();
     log.command(use_kek("new"));
-    assert_eq!(log.refused(create("orders", ORDERS)), ControlRefusal::OtherKek);
+    assert_eq!(log.apply_refused(create("orders", ORDERS)), ControlRefusal::KekMismatch);
     log.command(use_kek("kek"));
     assert_eq!(log.command(create("orders", ORDERS)), ControlOutcome::Created);
 }
@@ -468,7 +471,7 @@ fn rewrap_completes_when_old_key_object_is_deleted() {
     let uses_only_kek = |log: &TestLog, kek: &str| log.orders().uses_only_kek(kek);
     let needs = |log: &TestLog, kek: &str| log.orders().needs_kek(kek);
     assert!(uses_only_kek(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
-    assert_eq!(log.refused(rewrap("new", Some(7))), ControlRefusal::OtherKeyObject);
+    assert_eq!(log.apply_refused(rewrap("new", Some(7))), ControlRefusal::KeyObjectMismatch);
     assert_eq!(log.command(rewrap("new", None)), ControlOutcome::KeyRewrapped);
     assert!(uses_only_kek(&log, "new") && !needs(&log, "kek"));
 
@@ -476,7 +479,7 @@ fn rewrap_completes_when_old_key_object_is_deleted() {
     let (stream_id, r, kek_id) = (ORDERS, 3, "kek".to_owned());
     log.command(Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id }));
     assert!(!uses_only_kek(&log, "new") && needs(&log, "kek") && needs(&log, "new"));
-    assert_eq!(log.refused(rewrap("new", None)), ControlRefusal::OtherKeyObject);
+    assert_eq!(log.apply_refused(rewrap("new", None)), ControlRefusal::KeyObjectMismatch);
     let at = log.next_id().index;
     log.command(rewrap("new", Some(4)));
     let stream = log.orders();
@@ -484,7 +487,7 @@ fn rewrap_completes_when_old_key_object_is_deleted() {
     assert_eq!(log.state.keys_changed_index(), at);
     assert!(!uses_only_kek(&log, "new") && !needs(&log, "kek"));
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
-    assert_eq!(log.refused(rewrap("newer", Some(5))), ControlRefusal::OtherKeyObject);
+    assert_eq!(log.apply_refused(rewrap("newer", Some(5))), ControlRefusal::KeyObjectMismatch);
     let applied = log.control(key_object_deleted());
     assert_eq!(applied.change, Some(StateChange::ObjectsDeleted { stream_id: id(ORDERS) }));
     assert_eq!(log.control(key_object_deleted()).change, None);
@@ -527,12 +530,12 @@ fn incarnation_change_keeps_both_values_until_confirmed() {
     }
     // The object store may hold 2 or 3, so neither may be skipped.
     for (current, before) in [(4, Some(3)), (4, Some(2)), (2, None), (3, Some(1)), (4, None)] {
-        let refused = log.refused(set_incarnation(current, before));
-        assert_eq!(refused, ControlRefusal::OtherIncarnation, "{current} {before:?}");
+        let refused = log.apply_refused(set_incarnation(current, before));
+        assert_eq!(refused, ControlRefusal::IncarnationMismatch, "{current} {before:?}");
     }
     assert_eq!(log.command(set_incarnation(3, None)), ControlOutcome::IncarnationSet);
     assert_eq!(incarnation(&log), Some((3, None)));
-    assert_eq!(log.refused(set_incarnation(1, None)), ControlRefusal::OtherIncarnation);
+    assert_eq!(log.apply_refused(set_incarnation(1, None)), ControlRefusal::IncarnationMismatch);
 }
 
 #[test]
@@ -551,7 +554,7 @@ fn invalid_incarnation_is_refused() {
         for force in [false, true] {
             let (incarnation, before) = (incarnation.clone(), before.clone());
             let set = stored::SetIncarnation { incarnation, before, force };
-            let refused = log.refused(Command::SetIncarnation(set));
+            let refused = log.apply_refused(Command::SetIncarnation(set));
             assert!(matches!(refused, ControlRefusal::Invalid { .. }));
         }
     }
@@ -583,7 +586,7 @@ fn log_has_objects_until_the_last_ones_are_deleted() {
     assert_eq!(observed, [false, true, true, false]);
 }
 
-fn published(index: u64, complete_at: u64) -> stored::SnapshotDescriptor {
+fn snapshot_descriptor(index: u64, complete_at: u64) -> stored::SnapshotDescriptor {
     stored::SnapshotDescriptor {
         term: 1,
         index,
@@ -603,14 +606,17 @@ fn newest_snapshot_is_recorded_and_older_is_refused() {
     let mut log = TestLog::with_orders(1);
     log.appended(op(ORDERS, 1));
     assert_eq!(log.state.snapshot(), None);
-    assert_eq!(log.command(publish(published(2, 3))), ControlOutcome::SnapshotPublished);
+    assert_eq!(log.command(publish(snapshot_descriptor(2, 3))), ControlOutcome::SnapshotPublished);
     for index in [1, 2] {
-        let refused = log.refused(publish(published(index, 4)));
-        assert_eq!(refused, ControlRefusal::OlderSnapshot { newest: 2 });
+        let refused = log.apply_refused(publish(snapshot_descriptor(index, 4)));
+        assert_eq!(refused, ControlRefusal::StaleSnapshot { newest: 2 });
     }
-    assert_eq!(log.command(publish(published(3, 4))), ControlOutcome::SnapshotPublished);
+    assert_eq!(log.command(publish(snapshot_descriptor(3, 4))), ControlOutcome::SnapshotPublished);
     let restored = State::decode(&log.state.encode()).unwrap();
-    assert_eq!(restored.snapshot().map(|newest| (**newest).clone()), Some(published(3, 4)));
+    assert_eq!(
+        restored.snapshot().map(|newest| (**newest).clone()),
+        Some(snapshot_descriptor(3, 4))
+    );
 }
 
 #[test]
@@ -618,13 +624,13 @@ fn invalid_snapshot_descriptor_is_refused() {
     let mut log = TestLog::with_orders(1);
     let next = log.next_id().index;
     let invalid = |refused| matches!(refused, ControlRefusal::Invalid { .. });
-    assert!(invalid(log.refused(publish(published(1, next)))));
-    assert!(invalid(log.refused(publish(published(3, 2)))));
-    let later_epoch = stored::SnapshotDescriptor { epoch: 1, ..published(1, 2) };
-    assert!(invalid(log.refused(publish(later_epoch))));
-    assert!(invalid(log.refused(publish(stored::SnapshotDescriptor {
+    assert!(invalid(log.apply_refused(publish(snapshot_descriptor(1, next)))));
+    assert!(invalid(log.apply_refused(publish(snapshot_descriptor(3, 2)))));
+    let later_epoch = stored::SnapshotDescriptor { epoch: 1, ..snapshot_descriptor(1, 2) };
+    assert!(invalid(log.apply_refused(publish(later_epoch))));
+    assert!(invalid(log.apply_refused(publish(stored::SnapshotDescriptor {
         sha256: vec![4; 31].into(),
-        ..published(1, 2)
+        ..snapshot_descriptor(1, 2)
     }))));
     assert_eq!(log.state.snapshot(), None);
 }

@@ -110,7 +110,7 @@ impl TestLog {
 
     /// Applies a command that must be refused, and asserts that it has no effect beyond a no-op
     /// entry.
-    pub(crate) fn refused(&mut self, command: Command) -> ControlRefusal {
+    pub(crate) fn apply_refused(&mut self, command: Command) -> ControlRefusal {
         let noop = self.after_noop();
         let applied = self.control(command);
         assert_eq!(*self, noop, "the refusal changed something");
@@ -123,7 +123,7 @@ impl TestLog {
 
     /// Applies an append that must not be written, and asserts that it has no effect beyond a no-op
     /// entry.
-    pub(crate) fn not_written(&mut self, op: Op) -> AppendOutcome {
+    pub(crate) fn assert_not_written(&mut self, op: Op) -> AppendOutcome {
         let noop = self.after_noop();
         let applied = self.batch(&[op]);
         assert_eq!(*self, noop, "the unwritten append changed something");
@@ -179,7 +179,7 @@ pub(crate) fn op(stream: u64, record_count: u32) -> Op {
     }
 }
 
-pub(crate) fn expecting(op: Op, epoch: u32, offset: u64) -> Op {
+pub(crate) fn with_expectation(op: Op, epoch: u32, offset: u64) -> Op {
     Op { expectation: Expectation::new(epoch, Offset::new(offset)), ..op }
 }
 

@@ -7,7 +7,7 @@ use crate::state::entry::{Entry, LogId};
 use crate::state::{ControlOutcome, State};
 
 /// Returns a log whose State has every part populated.
-fn full() -> TestLog {
+fn populated_log() -> TestLog {
     let mut log = TestLog::with_orders(1);
     log.running_ms = 5_000;
     log.appended(op(ORDERS, 1));
@@ -53,14 +53,14 @@ fn full() -> TestLog {
 
 #[test]
 fn image_round_trips() {
-    for state in [State::default(), full().state] {
+    for state in [State::default(), populated_log().state] {
         let image = state.encode();
         let restored = State::decode(&image).unwrap();
         assert_eq!(restored, state);
         assert_eq!(restored.encode(), image);
         assert_eq!(restored.hash(), state.hash());
     }
-    assert_ne!(State::default().hash(), full().state.hash());
+    assert_ne!(State::default().hash(), populated_log().state.hash());
 }
 
 #[test]
@@ -88,18 +88,18 @@ fn encoding_is_independent_of_insertion_order() {
 
 #[test]
 fn image_from_newer_version_is_refused() {
-    let mut bytes = full().state.encode().to_vec();
+    let mut bytes = populated_log().state.encode().to_vec();
     // Append field 31, which State does not have.
     bytes.extend([0xf8, 0x01, 0x01]);
     assert!(State::decode(&bytes.into()).is_err());
-    let mut image = full().state.to_image();
+    let mut image = populated_log().state.to_image();
     image.feature_level = 2;
     assert!(State::from_image(image).is_err());
 }
 
 #[test]
 fn image_that_violates_an_invariant_is_refused() {
-    let full = full().state.to_image();
+    let full = populated_log().state.to_image();
     State::from_image(full.clone()).unwrap();
     let breaks: &[fn(&mut stored::State)] = &[
         |image| image.cluster_id = vec![1; 15].into(),

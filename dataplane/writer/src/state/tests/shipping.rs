@@ -12,7 +12,7 @@ fn intent(outcome: &ControlOutcome) -> u64 {
 }
 
 /// Returns a stream with 5 single-record batches, a stored key, and the seals [0, 2) and [2, 4).
-fn two_seals() -> (TestLog, [u64; 2]) {
+fn log_with_two_seals() -> (TestLog, [u64; 2]) {
     let mut log = TestLog::with_orders(1);
     for _ in 1..5 {
         log.appended(op(ORDERS, 1));
@@ -23,7 +23,7 @@ fn two_seals() -> (TestLog, [u64; 2]) {
     (log, [first, second])
 }
 
-fn committed(commit: stored::ChunkCommitted) -> Command {
+fn commit_command(commit: stored::ChunkCommitted) -> Command {
     Command::ChunkCommitted(commit)
 }
 
@@ -33,22 +33,22 @@ fn seals_must_be_contiguous_and_within_the_stream() {
     log.appended(op(ORDERS, 1));
     log.appended(op(ORDERS, 1));
     let not_contiguous = |sealed| ControlRefusal::NotContiguous { sealed: Offset::new(sealed) };
-    assert_eq!(log.refused(seal(ORDERS, 1, 2)), not_contiguous(0));
-    assert!(matches!(log.refused(seal(ORDERS, 0, 0)), ControlRefusal::Invalid { .. }));
-    assert!(matches!(log.refused(seal(ORDERS, 2, 1)), ControlRefusal::Invalid { .. }));
+    assert_eq!(log.apply_refused(seal(ORDERS, 1, 2)), not_contiguous(0));
+    assert!(matches!(log.apply_refused(seal(ORDERS, 0, 0)), ControlRefusal::Invalid { .. }));
+    assert!(matches!(log.apply_refused(seal(ORDERS, 2, 1)), ControlRefusal::Invalid { .. }));
     let beyond = ControlRefusal::BeyondNext { next: Offset::new(3) };
-    assert_eq!(log.refused(seal(ORDERS, 0, 4)), beyond);
+    assert_eq!(log.apply_refused(seal(ORDERS, 0, 4)), beyond);
     let at = log.next_id();
     let applied = log.control(seal(ORDERS, 0, 2));
     assert_eq!(applied.control, Some(ControlOutcome::Sealed { intent: at.index }));
     let (stream_id, intent, next) = (id(ORDERS), at.index, Offset::new(2));
     assert_eq!(applied.change, Some(StateChange::Sealed { stream_id, intent, next }));
     for base in [0, 1, 3] {
-        assert_eq!(log.refused(seal(ORDERS, base, 4)), not_contiguous(2));
+        assert_eq!(log.apply_refused(seal(ORDERS, base, 4)), not_contiguous(2));
     }
-    assert_eq!(log.refused(seal(ORDERS, 2, 4)), beyond);
+    assert_eq!(log.apply_refused(seal(ORDERS, 2, 4)), beyond);
     log.command(seal(ORDERS, 2, 3));
-    assert_eq!(log.refused(seal(99, 0, 1)), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(seal(99, 0, 1)), ControlRefusal::NotFound);
     let stream = log.orders();
     assert_eq!((stream.sealed(), stream.shipped), (Offset::new(3), Offset::START));
     assert_eq!((stream.open_seals.len(), log.state.open_seal_count()), (2, 2));
@@ -57,22 +57,22 @@ fn seals_must_be_contiguous_and_within_the_stream() {
 
 #[test]
 fn chunks_commit_in_offset_order_with_chained_digests() {
-    let (mut log, [first, second]) = two_seals();
-    let above = ControlRefusal::AboveShipped { shipped: Offset::START };
-    assert_eq!(log.refused(committed(commit(second, 2, 4, (0, 2)))), above);
-    let other_digest = log.refused(committed(commit(first, 0, 2, (1, 2))));
-    assert_eq!(other_digest, ControlRefusal::OtherDigest);
-    let applied = log.control(committed(commit(first, 0, 2, (0, 1))));
+    let (mut log, [first, second]) = log_with_two_seals();
+    let above = ControlRefusal::PreviousChunkMissing { shipped: Offset::START };
+    assert_eq!(log.apply_refused(commit_command(commit(second, 2, 4, (0, 2)))), above);
+    let other_digest = log.apply_refused(commit_command(commit(first, 0, 2, (1, 2))));
+    assert_eq!(other_digest, ControlRefusal::DigestMismatch);
+    let applied = log.control(commit_command(commit(first, 0, 2, (0, 1))));
     assert_eq!(applied.control, Some(ControlOutcome::Committed));
     let (stream_id, next) = (id(ORDERS), Offset::new(2));
     assert_eq!(applied.change, Some(StateChange::Shipped { stream_id, next }));
     assert_eq!((log.offsets(ORDERS), log.live.live_bytes(id(ORDERS))), ((0, 2, 5), 30));
     // A committed intent is closed, even for an identical command.
-    let again = log.refused(committed(commit(first, 0, 2, (0, 1))));
+    let again = log.apply_refused(commit_command(commit(first, 0, 2, (0, 1))));
     assert_eq!(again, ControlRefusal::IntentClosed);
-    let stale = log.refused(committed(commit(second, 2, 4, (0, 2))));
-    assert_eq!(stale, ControlRefusal::OtherDigest);
-    log.command(committed(commit(second, 2, 4, (1, 2))));
+    let stale = log.apply_refused(commit_command(commit(second, 2, 4, (0, 2))));
+    assert_eq!(stale, ControlRefusal::DigestMismatch);
+    log.command(commit_command(commit(second, 2, 4, (1, 2))));
     let stream = log.orders();
     assert_eq!((stream.last_digest, stream.sealed()), ([2; 32], Offset::new(4)));
     let chunks: Vec<_> = stream.chunks.iter().cloned().collect();
@@ -85,30 +85,33 @@ fn chunks_commit_in_offset_order_with_chained_digests() {
 
 #[test]
 fn chunk_must_match_its_seal_even_after_a_trim() {
-    let (mut log, [first, second]) = two_seals();
+    let (mut log, [first, second]) = log_with_two_seals();
     for (base, next) in [(0, 1), (0, 3), (1, 2), (0, 4)] {
-        let refused = log.refused(committed(commit(first, base, next, (0, 1))));
-        assert_eq!(refused, ControlRefusal::OtherRange, "[{base}, {next})");
+        let refused = log.apply_refused(commit_command(commit(first, base, next, (0, 1))));
+        assert_eq!(refused, ControlRefusal::RangeMismatch, "[{base}, {next})");
     }
     let mut of_other = commit(first, 0, 2, (0, 1));
     of_other.chunk.as_mut().unwrap().intent = second;
-    assert_eq!(log.refused(committed(of_other)), ControlRefusal::OtherRange);
+    assert_eq!(log.apply_refused(commit_command(of_other)), ControlRefusal::RangeMismatch);
     // A trimmed range of an existing stream is shipped like any other.
     log.command(trim(ORDERS, 5));
-    assert_eq!(log.command(committed(commit(first, 0, 2, (0, 1)))), ControlOutcome::Committed);
-    assert_eq!(log.command(committed(commit(second, 2, 4, (1, 2)))), ControlOutcome::Committed);
+    assert_eq!(log.command(commit_command(commit(first, 0, 2, (0, 1)))), ControlOutcome::Committed);
+    assert_eq!(
+        log.command(commit_command(commit(second, 2, 4, (1, 2)))),
+        ControlOutcome::Committed
+    );
     assert_eq!(log.offsets(ORDERS), (5, 4, 5));
 }
 
 #[test]
 fn only_an_open_intent_can_be_committed() {
-    let (mut log, [first, _]) = two_seals();
+    let (mut log, [first, _]) = log_with_two_seals();
     for intent in [0, first - 1, first + 7, u64::MAX] {
-        let refused = log.refused(committed(commit(intent, 0, 2, (0, 1))));
+        let refused = log.apply_refused(commit_command(commit(intent, 0, 2, (0, 1))));
         assert_eq!(refused, ControlRefusal::IntentClosed, "intent {intent}");
     }
     log.command(delete(ORDERS));
-    let deleted = log.refused(committed(commit(first, 0, 2, (0, 1))));
+    let deleted = log.apply_refused(commit_command(commit(first, 0, 2, (0, 1))));
     assert_eq!(deleted, ControlRefusal::NotFound);
 }
 
@@ -116,7 +119,7 @@ fn only_an_open_intent_can_be_committed() {
 fn chunk_commit_requires_the_key_object() {
     let mut log = TestLog::with_orders(1);
     let intent = intent(&log.command(seal(ORDERS, 0, 1)));
-    let refused = log.refused(committed(commit(intent, 0, 1, (0, 1))));
+    let refused = log.apply_refused(commit_command(commit(intent, 0, 1, (0, 1))));
     assert_eq!(refused, ControlRefusal::KeyNotStored);
     let applied = log.control(key_stored(ORDERS, 3));
     assert_eq!(applied.control, Some(ControlOutcome::KeyStored { r: 3 }));
@@ -124,13 +127,16 @@ fn chunk_commit_requires_the_key_object() {
     // The first key object wins.
     let again = log.control(key_stored(ORDERS, 4));
     assert_eq!((again.control, again.change), (Some(ControlOutcome::KeyStored { r: 3 }), None));
-    assert_eq!(log.refused(key_stored(99, 3)), ControlRefusal::NotFound);
-    assert_eq!(log.command(committed(commit(intent, 0, 1, (0, 1)))), ControlOutcome::Committed);
+    assert_eq!(log.apply_refused(key_stored(99, 3)), ControlRefusal::NotFound);
+    assert_eq!(
+        log.command(commit_command(commit(intent, 0, 1, (0, 1)))),
+        ControlOutcome::Committed
+    );
 }
 
 #[test]
 fn invalid_chunk_is_refused() {
-    let (mut log, [first, _]) = two_seals();
+    let (mut log, [first, _]) = log_with_two_seals();
     let bad: [fn(&mut stored::ChunkCommitted); 6] = [
         |commit| commit.chunk = None,
         |commit| commit.digest_before = vec![0; 31].into(),
@@ -142,19 +148,19 @@ fn invalid_chunk_is_refused() {
     for bad in bad {
         let mut commit = commit(first, 0, 2, (0, 1));
         bad(&mut commit);
-        let refused = log.refused(committed(commit));
+        let refused = log.apply_refused(commit_command(commit));
         assert!(matches!(refused, ControlRefusal::Invalid { .. }), "{refused:?}");
     }
 }
 
 #[test]
 fn only_seals_of_deleted_streams_are_abandoned() {
-    let (mut log, [first, _]) = two_seals();
+    let (mut log, [first, _]) = log_with_two_seals();
     let abandon =
         |stream_id| Command::SealAbandoned(stored::SealAbandoned { stream_id, intent: first });
-    assert_eq!(log.refused(abandon(ORDERS)), ControlRefusal::StreamAlive);
+    assert_eq!(log.apply_refused(abandon(ORDERS)), ControlRefusal::StreamExists);
     for never in [0, 99] {
-        assert_eq!(log.refused(abandon(never)), ControlRefusal::NotFound);
+        assert_eq!(log.apply_refused(abandon(never)), ControlRefusal::NotFound);
     }
     log.command(delete(ORDERS));
     assert_eq!(log.state.open_seal_count(), 0);
@@ -165,7 +171,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 /// Returns `orders` with records 0 to 3 in 100-byte chunks of one record each, sealed an hour
 /// apart. Record 4 is live.
-fn hourly(settings: StreamSettings) -> TestLog {
+fn log_with_hourly_chunks(settings: StreamSettings) -> TestLog {
     let mut log = TestLog::with_orders(0);
     log.command(Command::PutStream(stored::PutStream {
         object: object(2),
@@ -201,12 +207,12 @@ fn chunks_deleted(base_offset: u64) -> Command {
     Command::ChunksDeleted(stored::ChunksDeleted { stream_id: ORDERS, base_offset })
 }
 
-fn trimmed(first: u64) -> ControlOutcome {
+fn trimmed_outcome(first: u64) -> ControlOutcome {
     ControlOutcome::Trimmed { first: Offset::new(first) }
 }
 
 /// Returns the base offsets of the marked chunks and of the remaining chunks.
-fn bases(log: &TestLog) -> (Vec<u64>, Vec<u64>) {
+fn base_offsets(log: &TestLog) -> (Vec<u64>, Vec<u64>) {
     let stream = log.orders();
     let marked = stream.marked.iter().map(|item| item.base_offset).collect();
     (marked, stream.chunks.iter().map(|item| item.base_offset).collect())
@@ -214,64 +220,67 @@ fn bases(log: &TestLog) -> (Vec<u64>, Vec<u64>) {
 
 #[test]
 fn chunks_expire_by_time_since_their_seal() {
-    let mut log = hourly(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
+    let mut log =
+        log_with_hourly_chunks(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
     // Chunks 0 and 1 are 3 and 2 hours old.
     let applied = log.control(retain());
-    assert_eq!(applied.control, Some(trimmed(2)));
+    assert_eq!(applied.control, Some(trimmed_outcome(2)));
     assert_eq!(applied.change, Some(StateChange::Trimmed { stream_id: id(ORDERS) }));
-    assert_eq!(bases(&log), (vec![0, 1], vec![2, 3]));
+    assert_eq!(base_offsets(&log), (vec![0, 1], vec![2, 3]));
     let again = log.control(retain());
-    assert_eq!((again.control, again.change), (Some(trimmed(2)), None));
+    assert_eq!((again.control, again.change), (Some(trimmed_outcome(2)), None));
     log.running_ms += HOUR_MS - 1;
-    assert_eq!(log.command(retain()), trimmed(2));
+    assert_eq!(log.command(retain()), trimmed_outcome(2));
     log.running_ms += 1;
-    assert_eq!(log.command(retain()), trimmed(3));
+    assert_eq!(log.command(retain()), trimmed_outcome(3));
     // A live record is retained regardless of its age, because it is not shipped yet.
     log.running_ms += 9 * HOUR_MS;
-    assert_eq!(log.command(retain()), trimmed(4));
+    assert_eq!(log.command(retain()), trimmed_outcome(4));
     assert_eq!(log.offsets(ORDERS), (4, 4, 5));
-    assert_eq!(bases(&log), (vec![0, 1, 2, 3], vec![]));
+    assert_eq!(base_offsets(&log), (vec![0, 1, 2, 3], vec![]));
 }
 
 #[test]
 fn closed_stream_retains_everything_until_reopened() {
-    let mut log = hourly(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
+    let mut log =
+        log_with_hourly_chunks(StreamSettings { retention_ms: 2 * HOUR_MS, ..Default::default() });
     log.command(set_closed(ORDERS, true));
-    assert_eq!(log.command(retain()), trimmed(0));
+    assert_eq!(log.command(retain()), trimmed_outcome(0));
     log.command(set_closed(ORDERS, false));
-    assert_eq!(log.command(retain()), trimmed(2));
+    assert_eq!(log.command(retain()), trimmed_outcome(2));
 }
 
 #[test]
 fn size_limit_drops_oldest_chunks_first() {
     for (retention_bytes, first) in [(0, 0), (1, 3), (100, 3), (101, 2), (300, 1), (301, 0)] {
-        let mut log = hourly(StreamSettings { retention_bytes, ..Default::default() });
-        assert_eq!(log.command(retain()), trimmed(first), "{retention_bytes} bytes");
+        let mut log =
+            log_with_hourly_chunks(StreamSettings { retention_bytes, ..Default::default() });
+        assert_eq!(log.command(retain()), trimmed_outcome(first), "{retention_bytes} bytes");
     }
 }
 
 #[test]
 fn trim_marks_chunks_entirely_below_first_offset() {
-    let mut log = hourly(StreamSettings::default());
-    assert_eq!(log.command(retain()), trimmed(0));
+    let mut log = log_with_hourly_chunks(StreamSettings::default());
+    assert_eq!(log.command(retain()), trimmed_outcome(0));
     log.command(trim(ORDERS, 2));
-    assert_eq!(bases(&log), (vec![0, 1], vec![2, 3]));
+    assert_eq!(base_offsets(&log), (vec![0, 1], vec![2, 3]));
     let marked_at = (log.state.applied().unwrap().index, log.running_ms);
     let stream = log.orders();
     assert_eq!((stream.marked[1].index, stream.marked[1].marked_ms), marked_at);
     assert_eq!(stream.chunks.total_len(), 200);
     // A chunk that is shipped after the trim is marked too.
     log.command(trim(ORDERS, 5));
-    assert_eq!(bases(&log), (vec![0, 1, 2, 3], vec![]));
+    assert_eq!(base_offsets(&log), (vec![0, 1, 2, 3], vec![]));
     ship(&mut log, 4);
-    assert_eq!(bases(&log), (vec![0, 1, 2, 3, 4], vec![]));
+    assert_eq!(base_offsets(&log), (vec![0, 1, 2, 3, 4], vec![]));
     assert_eq!(log.offsets(ORDERS), (5, 5, 5));
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
 }
 
 #[test]
 fn deleted_chunks_are_removed_from_state() {
-    let mut log = hourly(StreamSettings::default());
+    let mut log = log_with_hourly_chunks(StreamSettings::default());
     log.command(trim(ORDERS, 3));
     let chunk = log.orders().chunks.iter().next().unwrap().clone();
     let marked = log.orders().marked[0];
@@ -284,30 +293,31 @@ fn deleted_chunks_are_removed_from_state() {
     let applied = log.control(chunks_deleted(1));
     assert_eq!(applied.control, Some(ControlOutcome::ObjectsDeleted));
     assert_eq!(applied.change, Some(StateChange::ObjectsDeleted { stream_id: id(ORDERS) }));
-    assert_eq!(bases(&log), (vec![2], vec![3]));
+    assert_eq!(base_offsets(&log), (vec![2], vec![3]));
     assert!(!refers_to(&log, 0, marked.intent, marked.r));
     assert_eq!(log.control(chunks_deleted(1)).change, None);
     // Unmarked chunks are kept, whatever offset the command names.
     log.command(chunks_deleted(9));
-    assert_eq!(bases(&log), (vec![], vec![3]));
+    assert_eq!(base_offsets(&log), (vec![], vec![3]));
     log.command(delete(ORDERS));
-    assert_eq!(log.refused(chunks_deleted(9)), ControlRefusal::NotFound);
-    assert_eq!(log.refused(retain()), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(chunks_deleted(9)), ControlRefusal::NotFound);
+    assert_eq!(log.apply_refused(retain()), ControlRefusal::NotFound);
 }
 
 #[test]
 fn wall_clock_jump_expires_no_record() {
-    let mut log = hourly(StreamSettings { retention_ms: 4 * HOUR_MS, ..Default::default() });
+    let mut log =
+        log_with_hourly_chunks(StreamSettings { retention_ms: 4 * HOUR_MS, ..Default::default() });
     for ahead_ms in [8 * HOUR_MS, 20 * 365 * 24 * HOUR_MS] {
         log.time_ms += ahead_ms;
-        assert_eq!(log.command(retain()), trimmed(0), "within a term");
+        assert_eq!(log.command(retain()), trimmed_outcome(0), "within a term");
         log.term += 1;
         log.time_ms += ahead_ms;
-        assert_eq!(log.command(retain()), trimmed(0), "at the start of a term");
+        assert_eq!(log.command(retain()), trimmed_outcome(0), "at the start of a term");
     }
     // Chunk 0 is 3 hours old.
     log.running_ms += HOUR_MS - 1;
-    assert_eq!(log.command(retain()), trimmed(0));
+    assert_eq!(log.command(retain()), trimmed_outcome(0));
     log.running_ms += 1;
-    assert_eq!(log.command(retain()), trimmed(1));
+    assert_eq!(log.command(retain()), trimmed_outcome(1));
 }

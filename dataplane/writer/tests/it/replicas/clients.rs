@@ -17,13 +17,13 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{
     self as pb, Effect, Reason, Refusal, attach_request, attach_response,
 };
-use pyramid_writer::member::attachments::LEASE;
+use pyramid_writer::member::attachments::LEASE_DURATION;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{ALL, CLIENT, Cluster, node_id, others, writer_address};
+use super::{ALL_REPLICAS, CLIENT, Cluster, node_id, other_replicas, writer_address};
 use crate::harness::{
     CLUSTER, DEADLINE, Writer, append, kind_of, offsets, read, records, refusal, subscription,
     values,
@@ -82,7 +82,7 @@ fn assert_redirects(refusal: &Refusal, leader: usize) {
 #[track_caller]
 fn assert_names_missing(message: &str, survivor: usize) {
     assert!(message.contains("has not heard from"), "{message}");
-    for replica in ALL {
+    for replica in ALL_REPLICAS {
         let name = format!("replica {} ({})", node_id(replica), writer_address(replica));
         assert_eq!(message.contains(&name), replica != survivor, "{message}");
     }
@@ -110,7 +110,7 @@ struct Pusher {
 }
 
 impl Pusher {
-    async fn declare(leader: &mut Writer) {
+    async fn put_exclusive_subscription(leader: &mut Writer) {
         let mode = pb::DeliveryMode::Exclusive.into();
         let put = pb::PutSubscription { mode, ..subscription("s", 1, &["a"]) };
         leader.put_subscription(put).await.unwrap();
@@ -168,7 +168,7 @@ async fn open_calls_end_with_the_address_of_the_new_leader() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let old = cluster.leader().await;
     let leader = &mut cluster[old];
-    Pusher::declare(leader).await;
+    Pusher::put_exclusive_subscription(leader).await;
     let mut idle = leader.session().await;
     let request = pb::ReadRequest { follow: true, ..read("a", 0) };
     let following = leader.calls.read(request).await.unwrap().into_inner();
@@ -181,7 +181,7 @@ async fn open_calls_end_with_the_address_of_the_new_leader() {
     let mut pusher = Pusher::attach(leader, "pod").await.unwrap();
     pusher.renew().await.unwrap();
 
-    let [new, _] = others(old);
+    let [new, _] = other_replicas(old);
     cluster.transfer(old, node_id(new)).await.unwrap();
     assert_redirects(&final_refusal(&mut idle.responses).await, new);
     assert_redirects(&final_refusal(&mut watch).await, new);
@@ -198,8 +198,8 @@ async fn follower_redirects_and_does_not_respond_from_its_state() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
     cluster[leader].append("a", &["x"]).await;
-    let [number, _] = others(leader);
-    cluster.caught_up(number).await;
+    let [number, _] = other_replicas(leader);
+    cluster.wait_until_caught_up(number).await;
     let transferred = cluster.transfer(number, 0).await;
     let follower = &mut cluster[number];
     let (cluster_id, name) = (CLUSTER.to_vec().into(), "unknown".to_owned());
@@ -233,9 +233,9 @@ async fn call_during_an_election_waits_for_its_outcome() {
     // The followers have detected the loss of the leader by now, but may not vote yet.
     sleep(SECOND).await;
     let call = async |replica: usize| cluster[replica].calls.clone().get_stream(get("a")).await;
-    let results = join_all(others(old).map(call)).await;
+    let results = join_all(other_replicas(old).map(call)).await;
     let new = cluster.leader().await;
-    for (replica, result) in others(old).into_iter().zip(results) {
+    for (replica, result) in other_replicas(old).into_iter().zip(results) {
         match result.map_err(refusal) {
             Ok(_) => assert_eq!(replica, new),
             Err(refusal) => assert_redirects(&refusal, new),
@@ -268,7 +268,7 @@ async fn lost_majority_refuses_appends_within_two_seconds() {
     let ready = cluster[leader].init_producer("a", "p", None).await.unwrap();
     let producer = Some(pb::Producer { id: ready.id, epoch: ready.epoch, sequence: 0 });
     let mut session = cluster[leader].session().await;
-    for follower in others(leader) {
+    for follower in other_replicas(leader) {
         cluster.kill(follower).await;
     }
     let started = Instant::now();
@@ -288,13 +288,13 @@ async fn lost_majority_refuses_appends_within_two_seconds() {
 }
 
 /// Returns a cluster whose stream has one shipped and one live record, and its only running replica.
-async fn without_majority() -> (Cluster, usize) {
+async fn cluster_without_majority() -> (Cluster, usize) {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
     cluster[leader].ship("a", "shipped").await;
     cluster[leader].append("a", &["live"]).await;
-    let [survivor, other] = others(leader);
-    cluster.caught_up(survivor).await;
+    let [survivor, other] = other_replicas(leader);
+    cluster.wait_until_caught_up(survivor).await;
     cluster.kill(leader).await;
     cluster.kill(other).await;
     sleep(SECOND).await;
@@ -303,7 +303,7 @@ async fn without_majority() -> (Cluster, usize) {
 
 #[tokio::test(start_paused = true)]
 async fn history_is_readable_without_a_majority() {
-    let (mut cluster, survivor) = without_majority().await;
+    let (mut cluster, survivor) = cluster_without_majority().await;
     let items = cluster[survivor].read(read("a", 0)).await;
     assert!(matches!(items[0], Item::Start(pb::ReadStart { stale: true, .. })), "{items:?}");
     let all: Vec<_> = items.iter().flat_map(values).collect();
@@ -322,7 +322,7 @@ async fn history_is_readable_without_a_majority() {
 
 #[tokio::test(start_paused = true)]
 async fn replica_without_a_leader_never_claims_an_end() {
-    let (mut cluster, survivor) = without_majority().await;
+    let (mut cluster, survivor) = cluster_without_majority().await;
     for request in [
         read("a", 2),
         read("a", 3),
@@ -342,8 +342,8 @@ async fn replica_without_a_leader_never_claims_an_end() {
 
 #[tokio::test(start_paused = true)]
 async fn client_errors_name_the_missing_replicas() {
-    let (cluster, survivor) = without_majority().await;
-    let client = client_of(&cluster, &ALL);
+    let (cluster, survivor) = cluster_without_majority().await;
+    let client = client_of(&cluster, &ALL_REPLICAS);
     assert_names_missing(&client.get_stream(get("a")).await.unwrap_err().to_string(), survivor);
     let session = AppendSession::new(client.clone(), session::Options::default());
     let refused = session.append(append("a", &["x"])).await.await.unwrap_err();
@@ -359,7 +359,7 @@ async fn client_errors_name_the_missing_replicas() {
 #[tokio::test(start_paused = true)]
 async fn producer_continues_as_soon_as_a_leader_is_elected() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
-    let client = client_of(&cluster, &ALL);
+    let client = client_of(&cluster, &ALL_REPLICAS);
     let (mut producer, mut reader) = (producer(&client).await, follow(&client));
     for round in 0..3 {
         let old = cluster.leader().await;
@@ -371,7 +371,7 @@ async fn producer_continues_as_soon_as_a_leader_is_elected() {
         let acknowledged = async { (produce(&mut producer, "next").await, Instant::now()) };
         let elected = async {
             let has_leader = async |replica: usize| cluster[replica].get_info().await.leader;
-            while !join_all(others(old).map(has_leader)).await.contains(&true) {
+            while !join_all(other_replicas(old).map(has_leader)).await.contains(&true) {
                 sleep(Duration::from_millis(5)).await;
             }
             Instant::now()
@@ -384,7 +384,7 @@ async fn producer_continues_as_soon_as_a_leader_is_elected() {
         assert!(acknowledged < elected + delay_max, "{:?}", acknowledged - elected);
         read_to(&mut reader, offset + 1).await;
         cluster.start(old).await;
-        cluster.caught_up(old).await;
+        cluster.wait_until_caught_up(old).await;
     }
 }
 
@@ -393,7 +393,7 @@ async fn transfers_fail_no_append_even_without_a_producer() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let first = cluster.leader().await;
     // The client has to learn the other replicas from redirects.
-    let client = client_of(&cluster, &others(first)[..1]);
+    let client = client_of(&cluster, &other_replicas(first)[..1]);
     let session = AppendSession::new(client, session::Options::default());
     let appending = async {
         for offset in (0..300).step_by(2) {
@@ -408,7 +408,7 @@ async fn transfers_fail_no_append_even_without_a_producer() {
     let transferring = async {
         for leader in (first..first + 4).map(|turn| turn % 3) {
             sleep(Duration::from_millis(30)).await;
-            cluster.transfer(leader, node_id(others(leader)[0])).await.unwrap();
+            cluster.transfer(leader, node_id(other_replicas(leader)[0])).await.unwrap();
         }
     };
     tokio::join!(appending, transferring);
@@ -426,10 +426,11 @@ async fn paused_leader_is_left_before_the_keep_alive_expires() {
     let old = cluster.leader().await;
     // Each call has its own client, so that no call benefits from the leader that another one has
     // found.
-    let mut producer = producer(&client_of(&cluster, &ALL)).await;
-    let mut reader = follow(&client_of(&cluster, &ALL));
+    let mut producer = producer(&client_of(&cluster, &ALL_REPLICAS)).await;
+    let mut reader = follow(&client_of(&cluster, &ALL_REPLICAS));
     let streams = ["a".parse().unwrap()];
-    let mut watch = pin!(pyramid_client::watch::watch(client_of(&cluster, &ALL), &streams));
+    let mut watch =
+        pin!(pyramid_client::watch::watch(client_of(&cluster, &ALL_REPLICAS), &streams));
     let mut watch_to = async |end| {
         while watch.next().await.unwrap().unwrap()[0].next.unwrap().offset < end {}
     };
@@ -446,7 +447,7 @@ async fn paused_leader_is_left_before_the_keep_alive_expires() {
 async fn leader_without_followers_is_left_by_its_clients() {
     let cluster = Cluster::with_stream_a(&[]).await;
     let old = cluster.leader().await;
-    let client = client_of(&cluster, &ALL);
+    let client = client_of(&cluster, &ALL_REPLICAS);
     let (mut producer, mut reader) = (producer(&client).await, follow(&client));
     tokio::join!(produce(&mut producer, "before"), read_to(&mut reader, 1));
     cluster.network.isolate(old);
@@ -460,7 +461,8 @@ async fn leader_without_followers_is_left_by_its_clients() {
 async fn slow_leader_is_not_abandoned() {
     let cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
-    let session = AppendSession::new(client_of(&cluster, &ALL), session::Options::default());
+    let session =
+        AppendSession::new(client_of(&cluster, &ALL_REPLICAS), session::Options::default());
     assert_eq!(offsets(session.append(append("a", &["x"])).await.await), (0, 1));
     cluster.network.cut(leader, CLIENT);
     // This append has no producer, so it fails if its call is abandoned.
@@ -474,7 +476,7 @@ async fn slow_leader_is_not_abandoned() {
 async fn hanging_first_address_does_not_starve_the_others() {
     let cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
-    let [hanging, follower] = others(leader);
+    let [hanging, follower] = other_replicas(leader);
     pause(&cluster, hanging);
     let started = Instant::now();
     client_of(&cluster, &[hanging, follower]).get_stream(get("a")).await.unwrap();
@@ -486,8 +488,8 @@ async fn history_is_found_when_the_majority_hangs() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
     cluster[leader].append("a", &["x"]).await;
-    let [hanging, survivor] = others(leader);
-    cluster.caught_up(survivor).await;
+    let [hanging, survivor] = other_replicas(leader);
+    cluster.wait_until_caught_up(survivor).await;
     pause(&cluster, leader);
     pause(&cluster, hanging);
     let started = Instant::now();
@@ -499,12 +501,12 @@ async fn history_is_found_when_the_majority_hangs() {
 async fn leases_of_a_cut_off_leader_expire_before_new_ones() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let old = cluster.leader().await;
-    Pusher::declare(&mut cluster[old]).await;
+    Pusher::put_exclusive_subscription(&mut cluster[old]).await;
     let mut first = Pusher::attach(&mut cluster[old], "first").await.unwrap();
     let expiry = first.acquire().await;
     cluster.network.isolate(old);
     let taking_over = async {
-        let new = cluster.leader_among(&others(old)).await;
+        let new = cluster.leader_among(&other_replicas(old)).await;
         let elected = Instant::now();
         Pusher::attach(&mut cluster[new], "second").await.unwrap().acquire().await;
         (elected, Instant::now())
@@ -512,15 +514,15 @@ async fn leases_of_a_cut_off_leader_expire_before_new_ones() {
     let ((renewed, refusal), (elected, granted)) = tokio::join!(first.hold(), taking_over);
     assert_eq!(refusal.reason(), Reason::NotLeader);
     assert!(renewed.unwrap_or(expiry) <= granted, "two pushers held the lease");
-    assert!(granted < elected + LEASE + CLIENT_DELAY_MAX, "{:?}", granted - elected);
+    assert!(granted < elected + LEASE_DURATION + CLIENT_DELAY_MAX, "{:?}", granted - elected);
 }
 
 #[tokio::test(start_paused = true)]
 async fn returning_leader_waits_for_the_leases_of_its_successor() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let one = cluster.leader().await;
-    let [other, _] = others(one);
-    Pusher::declare(&mut cluster[one]).await;
+    let [other, _] = other_replicas(one);
+    Pusher::put_exclusive_subscription(&mut cluster[one]).await;
     Pusher::attach(&mut cluster[one], "first").await.unwrap().acquire().await;
     cluster.transfer(one, node_id(other)).await.unwrap();
     let expiry = Pusher::attach(&mut cluster[other], "second").await.unwrap().acquire().await;

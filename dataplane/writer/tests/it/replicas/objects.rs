@@ -11,10 +11,10 @@ use pyramid_storage::cluster_file::{self, ClusterFile};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey};
-use pyramid_writer::log::raft::Timing;
+use pyramid_writer::log::raft::RaftTiming;
 use tokio::time::{Instant, sleep};
 
-use super::{ALL, Cluster, node_id, others};
+use super::{ALL_REPLICAS, Cluster, node_id, other_replicas};
 use crate::harness::{append, eventually, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
@@ -90,14 +90,14 @@ impl Cluster {
 
     /// Waits until any replica exits, and returns its exit code and message.
     async fn first_failure(&mut self) -> (u8, String) {
-        let exited = async || ALL.into_iter().find(|it| self[*it].running.is_finished());
+        let exited = async || ALL_REPLICAS.into_iter().find(|it| self[*it].running.is_finished());
         let replica = eventually("an exit", exited).await;
         let error = (&mut self[replica].running).await.unwrap().unwrap_err();
         (error.exit_code(), error_chain(&error))
     }
 
     fn assert_running(&self) {
-        assert_eq!(ALL.map(|replica| self[replica].running.is_finished()), [false; 3]);
+        assert_eq!(ALL_REPLICAS.map(|replica| self[replica].running.is_finished()), [false; 3]);
     }
 
     /// Adds a new KEK to the key files of `replicas`. Returns its line in the file.
@@ -130,7 +130,7 @@ async fn each_new_leader_ships_and_publishes_at_once() {
         }
         cluster.leader().await;
         cluster.start(leader).await;
-        cluster.caught_up(leader).await;
+        cluster.wait_until_caught_up(leader).await;
     }
     cluster.assert_running();
     assert_eq!(chunk_bases(cluster.store()), [0, 1, 2, 3, 4, 5]);
@@ -164,8 +164,8 @@ async fn next_leader_uploads_open_seals_and_sweeps_duplicates() {
     wait_until("the upload", async || chunk_bases(cluster.store()) == [0, 1]).await;
     let abandoned = cluster.object_keys().into_iter().rfind(|it| names().parse_chunk(it).is_some());
 
-    let new = cluster.leader_among(&others(old)).await;
-    cluster[new].shipped("a").await;
+    let new = cluster.leader_among(&other_replicas(old)).await;
+    cluster[new].wait_until_shipped("a").await;
     cluster.network.heal();
     wait_until("the sweep", async || chunk_bases(cluster.store()) == [0, 1]).await;
     assert!(!cluster.object_keys().contains(&abandoned.unwrap()));
@@ -177,14 +177,15 @@ async fn paused_leader_neither_exits_nor_changes_objects() {
     // Like a process that was paused, replica 0 believes that it leads long after it was deposed.
     let mut cluster = Cluster::new(&SHORT_AGES);
     let (election_min, election_max) = (Duration::from_secs(300), Duration::from_secs(600));
-    cluster.configs[0].timing = Timing { election_min, election_max, ..cluster.configs[0].timing };
+    cluster.configs[0].timing =
+        RaftTiming { election_min, election_max, ..cluster.configs[0].timing };
     cluster.start_with_stream_a().await;
     cluster.make_leader(0).await;
     cluster.ship_and_publish(0, "0").await;
     cluster.network.isolate(0);
 
-    let new = cluster.leader_among(&others(0)).await;
-    cluster.add_kek(&ALL);
+    let new = cluster.leader_among(&other_replicas(0)).await;
+    cluster.add_kek(&ALL_REPLICAS);
     cluster.ship_and_publish(new, "1").await;
     wait_until("the rotation", async || cluster[new].get_info().await.keks[0].unused).await;
     sleep(Duration::from_secs(5)).await;
@@ -199,7 +200,7 @@ async fn paused_leader_neither_exits_nor_changes_objects() {
     cluster.stop(0).await;
     assert_eq!(cluster.store().objects(), objects);
     cluster.start(0).await;
-    cluster.caught_up(0).await;
+    cluster.wait_until_caught_up(0).await;
     cluster.make_leader(0).await;
     cluster.ship_and_publish(0, "2").await;
     assert_eq!(cluster[0].values("a", 0).await.len(), 3);
@@ -219,7 +220,7 @@ async fn make_garbage(cluster: &mut Cluster) -> BTreeSet<ObjectKey> {
     garbage.remove(&names().cluster_file());
     cluster[leader].trim("a", 1).await.unwrap();
     cluster[leader].delete_stream("b").await;
-    cluster.add_kek(&ALL);
+    cluster.add_kek(&ALL_REPLICAS);
     garbage
 }
 
@@ -231,13 +232,13 @@ async fn leader_without_a_majority_deletes_nothing() {
         let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
         let garbage = make_garbage(&mut cluster).await;
         sleep(Duration::from_millis(700) * step).await;
-        ALL.into_iter().for_each(|replica| cluster.network.isolate(replica));
+        ALL_REPLICAS.into_iter().for_each(|replica| cluster.network.isolate(replica));
         sleep(Duration::from_millis(10)).await;
         let before = cluster.object_keys();
         sleep(Duration::from_secs(2)).await;
         let deleted: Vec<_> = before.difference(&cluster.object_keys()).cloned().collect();
         assert_eq!(deleted, [], "step {step}");
-        for replica in ALL {
+        for replica in ALL_REPLICAS {
             cluster.kill(replica).await;
         }
         if before.is_disjoint(&garbage) {
@@ -256,12 +257,12 @@ async fn copy_of_all_volumes_is_refused() {
     let mut copy = Cluster::new(&[]);
     copy.machines = cluster.machines.each_ref().map(Machine::copy);
     copy.configs = cluster.configs.clone();
-    for replica in ALL {
+    for replica in ALL_REPLICAS {
         copy.start(replica).await;
     }
     // A failover among the copied replicas must not be mistaken for a failover of the owner.
     let first = copy.leader().await;
-    copy.make_leader(others(first)[0]).await;
+    copy.make_leader(other_replicas(first)[0]).await;
 
     let (code, text) = copy.first_failure().await;
     assert!(code == 76 && text.contains("another Writer uses these objects"), "{code}: {text}");
@@ -276,11 +277,11 @@ async fn restart_of_all_replicas_delays_only_shipping() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let old = cluster.leader().await;
     cluster[old].ship("a", "0").await;
-    for replica in ALL {
+    for replica in ALL_REPLICAS {
         cluster.kill(replica).await;
     }
     let started = Instant::now();
-    for replica in others(old) {
+    for replica in other_replicas(old) {
         cluster.start(replica).await;
     }
     let new = cluster.leader().await;
@@ -298,21 +299,21 @@ async fn failover_does_not_hide_a_rollback_of_all_volumes() {
     let backups = cluster.machines.each_ref().map(|machine| machine.disk.after_kill());
     cluster[leader].ship("a", "lost").await;
     sleep(Duration::from_secs(5)).await;
-    for (replica, backup) in ALL.into_iter().zip(backups) {
+    for (replica, backup) in ALL_REPLICAS.into_iter().zip(backups) {
         cluster.kill(replica).await;
         cluster.machines[replica].disk = backup;
     }
 
     // The log grows past the newest snapshot while the store is down.
     cluster.store().fail_at_random(STORE_DOWN, 1);
-    for replica in ALL {
+    for replica in ALL_REPLICAS {
         cluster.start(replica).await;
     }
     let first = cluster.leader().await;
     for _ in 0..20 {
         cluster[first].append("a", &["other"]).await;
     }
-    cluster.make_leader(others(first)[0]).await;
+    cluster.make_leader(other_replicas(first)[0]).await;
     cluster.store().clear_faults();
     let (code, text) = cluster.first_failure().await;
     assert!(code == 75 && text.contains("the volume was rolled back"), "{code}: {text}");
@@ -322,7 +323,7 @@ async fn failover_does_not_hide_a_rollback_of_all_volumes() {
 async fn absent_replica_catches_up_from_a_followers_log() {
     let mut cluster = Cluster::with_stream_a(&SMALL_LOG).await;
     let old = cluster.leader().await;
-    let [follower, absent] = others(old);
+    let [follower, absent] = other_replicas(old);
     cluster.kill(absent).await;
     cluster.fill(old, 4 * MIB).await;
     sleep(Duration::from_secs(10)).await;
@@ -338,8 +339,8 @@ async fn absent_replica_catches_up_from_a_followers_log() {
     cluster.start(absent).await;
     assert_eq!(cluster.leader().await, follower);
     cluster.start(old).await;
-    cluster.caught_up(absent).await;
-    for replica in ALL {
+    cluster.wait_until_caught_up(absent).await;
+    for replica in ALL_REPLICAS {
         wait_until("the purge", async || {
             cluster[follower].append("a", &["x"]).await;
             cluster.wal_bytes(replica).await < 2 * MIB
@@ -352,7 +353,7 @@ async fn absent_replica_catches_up_from_a_followers_log() {
 async fn replica_too_far_behind_reports_it_and_keeps_running() {
     let mut cluster = Cluster::with_stream_a(&SMALL_LOG).await;
     let leader = cluster.leader().await;
-    let absent = others(leader)[0];
+    let absent = other_replicas(leader)[0];
     cluster.kill(absent).await;
     cluster.fill(leader, 16 * MIB).await;
     for _ in 0..2 {
@@ -369,7 +370,7 @@ async fn replica_too_far_behind_reports_it_and_keeps_running() {
 async fn slow_follower_is_left_behind_before_the_log_fills() {
     let mut cluster = Cluster::with_stream_a(&SMALL_LOG).await;
     let leader = cluster.leader().await;
-    let slow = others(leader)[0];
+    let slow = other_replicas(leader)[0];
     cluster.network.slow_down(leader, slow);
     for _ in 0..24 * MIB / RECORD_BYTES {
         cluster.append_large(leader).await.unwrap();
@@ -381,7 +382,7 @@ async fn slow_follower_is_left_behind_before_the_log_fills() {
 async fn follower_with_a_full_disk_catches_up_later() {
     let mut cluster = Cluster::with_stream_a(&["--wal-bytes-max", "33554432"]).await;
     let leader = cluster.leader().await;
-    let full = others(leader)[0];
+    let full = other_replicas(leader)[0];
     cluster.machines[full].disk.set_capacity(Some(0));
     cluster.fill(leader, 8 * MIB).await;
     sleep(Duration::from_secs(30)).await;
@@ -390,7 +391,7 @@ async fn follower_with_a_full_disk_catches_up_later() {
     cluster.assert_running();
 
     cluster.machines[full].disk.set_capacity(None);
-    cluster.caught_up(full).await;
+    cluster.wait_until_caught_up(full).await;
     cluster.make_leader(full).await;
     assert_eq!(cluster[full].seal("a").await.next_offset, 8 * MIB / RECORD_BYTES);
 }
@@ -406,11 +407,11 @@ async fn leader_with_a_full_disk_hands_over() {
     for _ in 0..3 * MIB / RECORD_BYTES {
         session.send(append("a", &[&record])).await;
     }
-    let new = cluster.leader_among(&others(full)).await;
+    let new = cluster.leader_among(&other_replicas(full)).await;
     cluster.fill(new, MIB).await;
     cluster[new].seal("a").await;
     cluster.machines[full].disk.set_capacity(None);
-    cluster.caught_up(full).await;
+    cluster.wait_until_caught_up(full).await;
     cluster.assert_running();
 }
 
@@ -418,7 +419,7 @@ async fn leader_with_a_full_disk_hands_over() {
 async fn leader_makes_room_on_followers_that_are_fuller() {
     // On its own, the leader would neither seal nor publish during this test.
     let mut cluster = Cluster::new(&["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"]);
-    for follower in others(0) {
+    for follower in other_replicas(0) {
         cluster.configs[follower].wal_bytes_max = Some(8 * MIB);
     }
     cluster.start_with_stream_a().await;
@@ -430,7 +431,7 @@ async fn leader_makes_room_on_followers_that_are_fuller() {
 
     // No further append gives the followers the entry that a second checkpoint needs.
     cluster.store().clear_faults();
-    for follower in others(0) {
+    for follower in other_replicas(0) {
         wait_until("the purge", async || cluster.wal_bytes(follower).await < 4 * MIB).await;
     }
     for _ in 0..8 * MIB / RECORD_BYTES {
@@ -443,7 +444,7 @@ async fn leader_makes_room_on_followers_that_are_fuller() {
 async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
     let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
     let old = cluster.leader().await;
-    let [late, absent] = others(old);
+    let [late, absent] = other_replicas(old);
     cluster.ship_and_publish(old, "0").await;
     cluster.stop(absent).await;
     let new_key = cluster.add_kek(&[old]);
@@ -471,7 +472,7 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
     })
     .await;
     add_key(&cluster, absent);
-    cluster[absent].shipped("a").await;
+    cluster[absent].wait_until_shipped("a").await;
     wait_for_metric(&cluster[absent], "key_file_refused", 0.0).await;
 }
 
@@ -479,7 +480,7 @@ async fn new_kek_is_used_once_the_reachable_replicas_have_it() {
 async fn replica_that_missed_a_rotation_starts_with_the_new_kek() {
     let mut cluster = Cluster::with_stream_a(&SHORT_AGES).await;
     let old = cluster.leader().await;
-    let [present, absent] = others(old);
+    let [present, absent] = other_replicas(old);
     cluster.ship_and_publish(old, "0").await;
     cluster.stop(absent).await;
     let new_key = cluster.add_kek(&[old, present]);

@@ -9,12 +9,12 @@ use pyramid_writer::log::disk::sim::SimDisk;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::{ALL, Cluster, node_id, others, raft_address, writer_address};
+use super::{ALL_REPLICAS, Cluster, node_id, other_replicas, raft_address, writer_address};
 use crate::harness::{CLUSTER, append, refusal, wait_until};
 use crate::machine::Machine;
 
 /// A duration that is long enough for several elections.
-const ELECTIONS: Duration = Duration::from_secs(10);
+const SEVERAL_ELECTION_TIMEOUTS: Duration = Duration::from_secs(10);
 
 fn texts(values: Vec<(u64, String)>) -> Vec<String> {
     values.into_iter().map(|(_, text)| text).collect()
@@ -32,7 +32,7 @@ async fn acknowledged_records_survive_each_leader() {
         let next = cluster.leader().await;
         assert_eq!(texts(cluster[next].values("a", 0).await), expected);
         cluster.start(leader).await;
-        cluster.caught_up(leader).await;
+        cluster.wait_until_caught_up(leader).await;
     }
 }
 
@@ -45,7 +45,7 @@ async fn isolated_leader_acknowledges_nothing_and_rejoins() {
     cluster.network.isolate(old);
     let refused = session.append(append("a", &["cut off"])).await.unwrap_err();
     assert_eq!(refused.effect(), Effect::Unknown);
-    let new = cluster.leader_among(&others(old)).await;
+    let new = cluster.leader_among(&other_replicas(old)).await;
     cluster[new].append("a", &["after"]).await;
 
     cluster.network.heal();
@@ -63,7 +63,7 @@ async fn leader_resumes_its_term_when_the_majority_returns() {
     let leader = cluster.leader().await;
     let term = cluster[leader].get_info().await.term;
     let mut session = cluster[leader].session().await;
-    for replica in ALL {
+    for replica in ALL_REPLICAS {
         cluster.network.isolate(replica);
     }
     session.append(append("a", &["undecided"])).await.unwrap_err();
@@ -82,7 +82,7 @@ async fn shutdown_hands_over_without_an_election_timeout() {
     let started = Instant::now();
     let shutdown = cluster[old].shutdown.clone();
     shutdown.cancel();
-    let new = cluster.leader_among(&others(old)).await;
+    let new = cluster.leader_among(&other_replicas(old)).await;
     cluster[new].append("a", &["two"]).await;
     assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
     cluster.stop(old).await;
@@ -92,7 +92,7 @@ async fn shutdown_hands_over_without_an_election_timeout() {
 async fn transfer_needs_a_reachable_voter() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
-    let [away, present] = others(leader);
+    let [away, present] = other_replicas(leader);
     cluster.kill(away).await;
     cluster[leader].append("a", &["one"]).await;
     let mut reason = async |to| refusal(cluster.transfer(leader, to).await.unwrap_err()).reason();
@@ -115,7 +115,7 @@ async fn adopted_replica_never_founds_a_cluster() {
     cluster.kill(1).await;
     cluster.start(1).await;
     cluster[1].bootstrap(CLUSTER).await.unwrap();
-    sleep(ELECTIONS).await;
+    sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     let info = cluster[1].get_info().await;
     assert_eq!((info.node_id, info.term, info.leader_id, info.applied_index), (2, 0, 0, 0));
     assert_eq!(cluster[1].admin.adopt(request.clone()).await.unwrap().into_inner(), adopted);
@@ -127,7 +127,7 @@ async fn adopted_replica_never_founds_a_cluster() {
 async fn crash_during_bootstrap_never_leaves_a_single_voter() {
     for crash_at in 0.. {
         let mut cluster = Cluster::new(&[]);
-        for replica in ALL {
+        for replica in ALL_REPLICAS {
             cluster.start(replica).await;
         }
         let disk = cluster.machines[0].disk.clone();
@@ -167,7 +167,7 @@ async fn replaced_disk_is_not_counted_as_a_voter() {
     let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 3 };
     cluster[2].admin.adopt(request).await.unwrap();
     cluster[0].append("a", &["one"]).await;
-    sleep(ELECTIONS).await;
+    sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     let error = cluster[0].get_info().await.peers.remove(1).error;
     assert_eq!(error, "replica 3 has another volume than the one it joined with");
     let mut session = cluster[0].session().await;
@@ -182,7 +182,7 @@ async fn one_replica_behind_two_addresses_counts_once() {
     cluster.kill(2).await;
     cluster.network.misroute(&raft_address(2), &raft_address(1));
     cluster[0].append("a", &["one"]).await;
-    sleep(ELECTIONS).await;
+    sleep(SEVERAL_ELECTION_TIMEOUTS).await;
     let info = cluster[0].get_info().await;
     assert_eq!(info.peers[1].error, "the address belongs to replica 2, not to replica 3");
     assert!(info.peers[1].matched_index < Some(info.applied_index));
@@ -213,14 +213,14 @@ async fn votes_from_strangers_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn invalid_voters_are_refused() {
     let mut writer = Machine::new().start(&[]).await;
-    let valid = ALL.map(|replica| pb::Replica {
+    let valid = ALL_REPLICAS.map(|replica| pb::Replica {
         node_id: node_id(replica),
         disk_id: vec![1; 16].into(),
         raft_address: raft_address(replica),
         writer_address: writer_address(replica),
     });
-    type Change = fn(&mut Vec<pb::Replica>);
-    let cases: [(Change, &str); 7] = [
+    type VoterMutation = fn(&mut Vec<pb::Replica>);
+    let cases: [(VoterMutation, &str); 7] = [
         (|all| all.truncate(2), "replicas: list 3 or 5, or none for one; got 2"),
         (|all| all[2].node_id = 2, "replica 2: the node id is reserved or listed twice"),
         (|all| all[0].node_id = 4, "replicas: node 1, which is this replica, is missing"),
@@ -251,7 +251,7 @@ async fn replica_with_peers_needs_its_raft_port() {
 async fn log_time_ignores_a_leader_whose_clock_is_fast() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
-    let [fast, _] = others(leader);
+    let [fast, _] = other_replicas(leader);
     let right_ms = cluster[leader].append("a", &["one"]).await.append_time_ms;
     cluster.machines[fast].set_clock_ahead(Duration::from_secs(23 * 3_600));
     cluster.transfer(leader, node_id(fast)).await.unwrap();
@@ -263,14 +263,14 @@ async fn log_time_ignores_a_leader_whose_clock_is_fast() {
 async fn follower_restored_from_a_backup_catches_up() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     let leader = cluster.leader().await;
-    let [follower, _] = others(leader);
-    cluster.caught_up(follower).await;
+    let [follower, _] = other_replicas(leader);
+    cluster.wait_until_caught_up(follower).await;
     let backup = cluster.machines[follower].disk.copy(1);
     cluster[leader].append("a", &["one"]).await;
-    cluster.caught_up(follower).await;
+    cluster.wait_until_caught_up(follower).await;
     cluster.kill(follower).await;
     cluster.machines[follower].disk = backup;
     cluster.start(follower).await;
-    cluster.caught_up(follower).await;
+    cluster.wait_until_caught_up(follower).await;
     assert_eq!(cluster.leader().await, leader);
 }

@@ -22,17 +22,17 @@ const ALL_SUBSETS_PENDING_MAX: usize = 12;
 const RANDOM_SUBSETS: usize = 64;
 
 /// Crashes during reopening are tried on one in this many states.
-const REOPEN_EVERY: usize = 40;
+const REOPEN_PERIOD: usize = 40;
 
 #[derive(Debug, Default)]
 struct CrashStats {
     crash_points: usize,
     states: usize,
     states_with_a_torn_tail: usize,
-    states_that_lost_something: usize,
+    states_with_lost_writes: usize,
     crashes_while_opening: usize,
     acknowledged: usize,
-    rolled: usize,
+    segment_rolls: usize,
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn crash_at_any_point_loses_no_acknowledged_entry() {
         let rolls = whole.disk.trace().into_iter().filter(|operation| {
             operation.kind == OperationKind::Rename && operation.path.starts_with("wal/0")
         });
-        counts.rolled += rolls.count();
+        counts.segment_rolls += rolls.count();
         for at in 0..whole.disk.operations() {
             crash_at(at, seed, &steps, &mut counts);
         }
@@ -58,14 +58,14 @@ fn crash_at_any_point_loses_no_acknowledged_entry() {
     assert!(counts.crash_points > 10 * workloads, "too little coverage: {counts:?}");
     assert!(counts.states > 50 * workloads, "too little coverage: {counts:?}");
     assert!(counts.states_with_a_torn_tail > 5 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.states_that_lost_something > 5 * workloads, "too little coverage: {counts:?}");
+    assert!(counts.states_with_lost_writes > 5 * workloads, "too little coverage: {counts:?}");
     assert!(counts.crashes_while_opening > 5 * workloads, "too little coverage: {counts:?}");
     assert!(counts.acknowledged > 2 * workloads, "too little coverage: {counts:?}");
-    assert!(counts.rolled > workloads / 10, "too little coverage: {counts:?}");
+    assert!(counts.segment_rolls > workloads / 10, "too little coverage: {counts:?}");
 }
 
 /// Returns the number of segments that were recycled as spares.
-fn recycled(disk: &SimDisk) -> usize {
+fn recycled_count(disk: &SimDisk) -> usize {
     let trace = disk.trace();
     let spares = |kind| {
         let of_kind = trace.iter().filter(|one| one.kind == kind);
@@ -84,7 +84,7 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
         let mut whole = Harness::new(new_disk(), seed);
         whole.run(&steps);
         assert!(!whole.fatal);
-        (recycled(&whole.disk) > 0).then_some((seed, steps, whole))
+        (recycled_count(&whole.disk) > 0).then_some((seed, steps, whole))
     });
     let mut counts = CrashStats::default();
     for (seed, steps, whole) in recycling.take(workloads) {
@@ -145,7 +145,7 @@ fn crash_at(at: usize, seed: u64, steps: &[WorkloadStep], counts: &mut CrashStat
     let mut random = StdRng::seed_from_u64(seed << 32 | at as u64);
     for subset in subsets(harness.disk.pending(), &mut random) {
         let disk = harness.disk.after_power_cut(|piece| subset[piece]);
-        if counts.states.is_multiple_of(REOPEN_EVERY) {
+        if counts.states.is_multiple_of(REOPEN_PERIOD) {
             crash_while_opening(&harness, &disk, &mut random, counts);
         }
         check(&harness, &disk, &context, counts);
@@ -173,7 +173,7 @@ fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut CrashSta
     let held = harness.model.check(&found, context);
     counts.states += 1;
     counts.states_with_a_torn_tail += usize::from(opened.report.torn.is_some());
-    counts.states_that_lost_something += usize::from(held < harness.model.atoms.len());
+    counts.states_with_lost_writes += usize::from(held < harness.model.atoms.len());
     assert_eq!(disk.pending(), 0, "{context}: the recovered log must be durable");
     if !counts.states.is_multiple_of(4) {
         return;
@@ -182,7 +182,7 @@ fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut CrashSta
     let mut next = Harness::new(disk.clone(), 0);
     next.model = harness.model.clone();
     next.start();
-    next.run_on();
+    next.continue_writing();
     let disk = next.disk.after_power_cut(|_| false);
     let (wal, opened, _driver) = open(&disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     assert_eq!(ExpectedLog::read(&wal, &opened), next.model.now, "{context}, after more appends");
@@ -190,7 +190,7 @@ fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut CrashSta
 
 impl Harness {
     /// Writes and flushes a vote and a few entries.
-    fn run_on(&mut self) {
+    fn continue_writing(&mut self) {
         self.vote();
         self.append(&[100, 0, 5000]);
         self.turn();

@@ -30,8 +30,8 @@ enum OpenOutcome {
     RefusesNewer(u64),
 }
 
-const FIRST: &str = "wal/0000000000000000.wal";
-const SECOND: &str = "wal/0000000000006000.wal";
+const FIRST_SEGMENT: &str = "wal/0000000000000000.wal";
+const SECOND_SEGMENT: &str = "wal/0000000000006000.wal";
 const ENTRIES: u64 = 5;
 
 fn entry(index: u64) -> LogEntry {
@@ -66,11 +66,11 @@ fn whole_log() -> SimDisk {
     disk.after_power_cut(|_| false)
 }
 
-fn verdict(disk: &SimDisk) -> OpenOutcome {
-    verdict_for(disk, &IDENTITY, ENTRIES)
+fn open_outcome(disk: &SimDisk) -> OpenOutcome {
+    open_outcome_for(disk, &IDENTITY, ENTRIES)
 }
 
-fn verdict_for(disk: &SimDisk, identity: &WalIdentity, written: u64) -> OpenOutcome {
+fn open_outcome_for(disk: &SimDisk, identity: &WalIdentity, written: u64) -> OpenOutcome {
     let disk = disk.after_kill();
     let opened = Wal::open_driven(Arc::new(disk.clone()), config(), identity, None);
     if opened.is_err() {
@@ -103,41 +103,41 @@ fn every_flipped_bit_gets_its_verdict() {
     let disk = whole_log();
     let idle_is_cut = Truncates { at_lsn: 40960, entries: 0 };
     let table: &[(&str, &str, Range<usize>, OpenOutcome)] = &[
-        ("bootstrap: header", FIRST, 0..64, Quarantines(0)),
-        ("bootstrap: frame header", FIRST, 64..96, Quarantines(0)),
-        ("bootstrap: WAL id", FIRST, 96..112, Quarantines(0)),
-        ("bootstrap: cluster id, node id, disk id", FIRST, 112..152, Quarantines(0)),
-        ("bootstrap: marks", FIRST, 152..232, Quarantines(0)),
-        ("bootstrap: zeros", FIRST, 232..260, ServesAll),
-        ("A: header", FIRST, 4096..4160, Quarantines(4096)),
-        ("A: head", FIRST, 4160..4328, Quarantines(4096)),
-        ("A: vote", FIRST, 4328..4384, Quarantines(4096)),
-        ("A: frame header of an entry", FIRST, 4384..4416, Quarantines(4096)),
-        ("A: payload", FIRST, 4416..4516, Quarantines(4096)),
-        ("A: zeros between frames", FIRST, 4516..4520, ServesAll),
-        ("A: the next frame header", FIRST, 4520..4552, Quarantines(4096)),
-        ("A: the next payload", FIRST, 4552..4755, Quarantines(4096)),
-        ("A: zeros after the frames", FIRST, 4755..4800, ServesAll),
-        ("A: the last zeros", FIRST, 8180..8192, ServesAll),
-        ("B: header", FIRST, 8192..8256, Quarantines(8192)),
-        ("B: the second page", FIRST, 12288..12300, Quarantines(8192)),
-        ("the gap: where a header would be", FIRST, 16384..16448, ServesAll),
-        ("the gap: its end", FIRST, 24570..24576, ServesAll),
-        ("C: header", SECOND, 0..64, Quarantines(16384)),
-        ("C: head", SECOND, 64..232, Quarantines(24576)),
-        ("C: frame header", SECOND, 232..264, Quarantines(24576)),
-        ("C: the last payload", SECOND, 9250..9264, Quarantines(24576)),
-        ("D: header", SECOND, 12288..12352, Quarantines(36864)),
-        ("D: frame", SECOND, 12352..12684, Quarantines(36864)),
-        ("D: zeros", SECOND, 12684..12700, ServesAll),
-        ("idle: header", SECOND, 16384..16448, idle_is_cut),
-        ("idle: frame", SECOND, 16448..16480, idle_is_cut),
-        ("idle: zeros", SECOND, 16480..16500, ServesAll),
-        ("free: first page", SECOND, 20480..20544, Truncates { at_lsn: 45056, entries: 0 }),
-        ("free: last byte", SECOND, 24575..24576, Truncates { at_lsn: 45056, entries: 0 }),
+        ("bootstrap: header", FIRST_SEGMENT, 0..64, Quarantines(0)),
+        ("bootstrap: frame header", FIRST_SEGMENT, 64..96, Quarantines(0)),
+        ("bootstrap: WAL id", FIRST_SEGMENT, 96..112, Quarantines(0)),
+        ("bootstrap: cluster id, node id, disk id", FIRST_SEGMENT, 112..152, Quarantines(0)),
+        ("bootstrap: marks", FIRST_SEGMENT, 152..232, Quarantines(0)),
+        ("bootstrap: zeros", FIRST_SEGMENT, 232..260, ServesAll),
+        ("A: header", FIRST_SEGMENT, 4096..4160, Quarantines(4096)),
+        ("A: head", FIRST_SEGMENT, 4160..4328, Quarantines(4096)),
+        ("A: vote", FIRST_SEGMENT, 4328..4384, Quarantines(4096)),
+        ("A: frame header of an entry", FIRST_SEGMENT, 4384..4416, Quarantines(4096)),
+        ("A: payload", FIRST_SEGMENT, 4416..4516, Quarantines(4096)),
+        ("A: zeros between frames", FIRST_SEGMENT, 4516..4520, ServesAll),
+        ("A: the next frame header", FIRST_SEGMENT, 4520..4552, Quarantines(4096)),
+        ("A: the next payload", FIRST_SEGMENT, 4552..4755, Quarantines(4096)),
+        ("A: zeros after the frames", FIRST_SEGMENT, 4755..4800, ServesAll),
+        ("A: the last zeros", FIRST_SEGMENT, 8180..8192, ServesAll),
+        ("B: header", FIRST_SEGMENT, 8192..8256, Quarantines(8192)),
+        ("B: the second page", FIRST_SEGMENT, 12288..12300, Quarantines(8192)),
+        ("the gap: where a header would be", FIRST_SEGMENT, 16384..16448, ServesAll),
+        ("the gap: its end", FIRST_SEGMENT, 24570..24576, ServesAll),
+        ("C: header", SECOND_SEGMENT, 0..64, Quarantines(16384)),
+        ("C: head", SECOND_SEGMENT, 64..232, Quarantines(24576)),
+        ("C: frame header", SECOND_SEGMENT, 232..264, Quarantines(24576)),
+        ("C: the last payload", SECOND_SEGMENT, 9250..9264, Quarantines(24576)),
+        ("D: header", SECOND_SEGMENT, 12288..12352, Quarantines(36864)),
+        ("D: frame", SECOND_SEGMENT, 12352..12684, Quarantines(36864)),
+        ("D: zeros", SECOND_SEGMENT, 12684..12700, ServesAll),
+        ("idle: header", SECOND_SEGMENT, 16384..16448, idle_is_cut),
+        ("idle: frame", SECOND_SEGMENT, 16448..16480, idle_is_cut),
+        ("idle: zeros", SECOND_SEGMENT, 16480..16500, ServesAll),
+        ("free: first page", SECOND_SEGMENT, 20480..20544, Truncates { at_lsn: 45056, entries: 0 }),
+        ("free: last byte", SECOND_SEGMENT, 24575..24576, Truncates { at_lsn: 45056, entries: 0 }),
         ("a spare", "wal/spare-1.wal", 0..64, ServesAll),
     ];
-    assert_eq!(verdict(&disk), ServesAll);
+    assert_eq!(open_outcome(&disk), ServesAll);
     // A default run flips one bit per byte, and varies the bit from byte to byte.
     let bits_per_byte = usize::try_from(cases(1, 8)).unwrap();
     let mut flips = 0;
@@ -146,7 +146,7 @@ fn every_flipped_bit_gets_its_verdict() {
             for bit in (byte..byte + bits_per_byte).map(|bit| bit % 8) {
                 let disk = disk.after_kill();
                 disk.damage(path, |bytes| bytes[byte] ^= 1 << bit).unwrap();
-                assert_eq!(verdict(&disk), *expected, "{class}: byte {byte}, bit {bit}");
+                assert_eq!(open_outcome(&disk), *expected, "{class}: byte {byte}, bit {bit}");
                 flips += 1;
             }
         }
@@ -160,7 +160,7 @@ fn entry_is_read_without_earlier_blocks() {
     let disk = whole_log();
     let (wal, _, _driver) = open(&disk).unwrap();
     // This range is the payload of entry 1, in block A.
-    disk.damage(FIRST, |bytes| bytes[4416] ^= 1).unwrap();
+    disk.damage(FIRST_SEGMENT, |bytes| bytes[4416] ^= 1).unwrap();
     assert!(wal.entry(entry(1).id).is_err());
     assert_eq!(wal.entry(entry(3).id).unwrap(), entry(3));
 }
@@ -175,26 +175,26 @@ fn damaged_unacknowledged_block_is_truncated() {
     driver.turn(Duration::ZERO);
     assert!(disk.crashed());
     let disk = disk.after_kill();
-    assert_eq!(verdict_for(&disk, &IDENTITY, 7), ServesAll);
+    assert_eq!(open_outcome_for(&disk, &IDENTITY, 7), ServesAll);
     for byte in (20480..20544).chain(20544 + 168..20544 + 168 + 72) {
         let disk = disk.after_kill();
-        disk.damage(SECOND, |bytes| bytes[byte] ^= 1).unwrap();
+        disk.damage(SECOND_SEGMENT, |bytes| bytes[byte] ^= 1).unwrap();
         let expected = Truncates { at_lsn: 45056, entries: 2 };
-        assert_eq!(verdict_for(&disk, &IDENTITY, 7), expected, "byte {byte}");
+        assert_eq!(open_outcome_for(&disk, &IDENTITY, 7), expected, "byte {byte}");
         let after = disk.after_kill();
         drop(open(&after).unwrap());
-        assert_eq!(verdict(&after), ServesAll, "the log is truncated only once");
+        assert_eq!(open_outcome(&after), ServesAll, "the log is truncated only once");
     }
 }
 
 #[test]
 fn segment_of_wrong_length_is_damaged() {
     let disk = whole_log();
-    for (path, start) in [(FIRST, 0), (SECOND, 24576)] {
+    for (path, start) in [(FIRST_SEGMENT, 0), (SECOND_SEGMENT, 24576)] {
         for len in [0, 1, 4096, 20480, 24575, 24577] {
             let disk = disk.after_kill();
             disk.damage(path, |bytes| bytes.resize(len, 0)).unwrap();
-            assert_eq!(verdict(&disk), Quarantines(start), "{path} with {len} bytes");
+            assert_eq!(open_outcome(&disk), Quarantines(start), "{path} with {len} bytes");
         }
     }
 }
@@ -203,39 +203,40 @@ fn segment_of_wrong_length_is_damaged() {
 fn zeroed_range_before_flushed_data_is_damage() {
     let disk = whole_log();
     for (path, range, expected) in [
-        (FIRST, 0..512, Quarantines(0)),
-        (FIRST, 0..24576, Quarantines(0)),
-        (FIRST, 4096..8192, Quarantines(4096)),
-        (FIRST, 4608..5120, Quarantines(4096)),
-        (FIRST, 8192..24576, Quarantines(8192)),
-        (SECOND, 0..512, Quarantines(16384)),
-        (SECOND, 512..1024, Quarantines(24576)),
-        (SECOND, 0..16384, Quarantines(16384)),
-        (SECOND, 12288..16384, Quarantines(36864)),
-        (SECOND, 16384..20480, ServesAll),
+        (FIRST_SEGMENT, 0..512, Quarantines(0)),
+        (FIRST_SEGMENT, 0..24576, Quarantines(0)),
+        (FIRST_SEGMENT, 4096..8192, Quarantines(4096)),
+        (FIRST_SEGMENT, 4608..5120, Quarantines(4096)),
+        (FIRST_SEGMENT, 8192..24576, Quarantines(8192)),
+        (SECOND_SEGMENT, 0..512, Quarantines(16384)),
+        (SECOND_SEGMENT, 512..1024, Quarantines(24576)),
+        (SECOND_SEGMENT, 0..16384, Quarantines(16384)),
+        (SECOND_SEGMENT, 12288..16384, Quarantines(36864)),
+        (SECOND_SEGMENT, 16384..20480, ServesAll),
     ] {
         let disk = disk.after_kill();
         disk.damage(path, |bytes| bytes[range.clone()].fill(0)).unwrap();
-        assert_eq!(verdict(&disk), expected, "{path} {range:?}");
+        assert_eq!(open_outcome(&disk), expected, "{path} {range:?}");
     }
 }
 
 #[test]
 fn misplaced_blocks_are_never_accepted() {
     let disk = whole_log();
-    let (first, second) = (disk.contents(FIRST).unwrap(), disk.contents(SECOND).unwrap());
+    let (first, second) =
+        (disk.contents(FIRST_SEGMENT).unwrap(), disk.contents(SECOND_SEGMENT).unwrap());
     let copy = |from: &[u8], path: &str, at: usize| {
         let disk = disk.after_kill();
         disk.damage(path, |bytes| bytes[at..at + from.len()].copy_from_slice(from)).unwrap();
-        verdict(&disk)
+        open_outcome(&disk)
     };
     let (a, d) = (&first[4096..8192], &second[12288..16384]);
-    assert_eq!(copy(a, FIRST, 8192), Quarantines(8192), "A twice");
-    assert_eq!(copy(d, FIRST, 8192), Quarantines(8192), "D where B was");
-    assert_eq!(copy(d, SECOND, 0), Quarantines(16384), "D where C was");
-    assert_eq!(copy(a, FIRST, 16384), ServesAll, "A in the gap");
+    assert_eq!(copy(a, FIRST_SEGMENT, 8192), Quarantines(8192), "A twice");
+    assert_eq!(copy(d, FIRST_SEGMENT, 8192), Quarantines(8192), "D where B was");
+    assert_eq!(copy(d, SECOND_SEGMENT, 0), Quarantines(16384), "D where C was");
+    assert_eq!(copy(a, FIRST_SEGMENT, 16384), ServesAll, "A in the gap");
     let cut = Truncates { at_lsn: 45056, entries: 0 };
-    assert_eq!(copy(d, SECOND, 20480), cut, "D again after the end");
+    assert_eq!(copy(d, SECOND_SEGMENT, 20480), cut, "D again after the end");
 }
 
 #[test]
@@ -243,40 +244,40 @@ fn stale_segment_before_a_newer_one_is_damage() {
     let disk = whole_log();
     for older in [4096, 8192] {
         let disk = disk.after_kill();
-        disk.damage(FIRST, |bytes| bytes[older..].fill(0)).unwrap();
-        assert_eq!(verdict(&disk), Quarantines(older as u64));
+        disk.damage(FIRST_SEGMENT, |bytes| bytes[older..].fill(0)).unwrap();
+        assert_eq!(open_outcome(&disk), Quarantines(older as u64));
     }
 }
 
 #[test]
 fn missing_segment_before_a_newer_one_is_damage() {
     let disk = whole_log();
-    disk.lose(FIRST).unwrap();
-    assert_eq!(verdict(&disk), Quarantines(0));
-    disk.lose(SECOND).unwrap();
-    assert_eq!(verdict(&disk), Quarantines(0), "no segment at all");
+    disk.lose(FIRST_SEGMENT).unwrap();
+    assert_eq!(open_outcome(&disk), Quarantines(0));
+    disk.lose(SECOND_SEGMENT).unwrap();
+    assert_eq!(open_outcome(&disk), Quarantines(0), "no segment at all");
 
     let disk = whole_log();
     let (wal, _, mut driver) = open(&disk).unwrap();
     let large = LogEntry { payload: Bytes::from(vec![1; 9000]), ..entry(6) };
     wal.append(vec![large], Box::new(|result| result.unwrap())).unwrap();
     driver.turn(Duration::ZERO);
-    disk.lose(SECOND).unwrap();
-    assert_eq!(verdict(&disk), Quarantines(16384));
+    disk.lose(SECOND_SEGMENT).unwrap();
+    assert_eq!(open_outcome(&disk), Quarantines(16384));
 }
 
 /// With no later block and no checkpoint, a scan has nothing to compare with.
 #[test]
 fn lost_tail_looks_like_a_clean_end() {
     let disk = whole_log();
-    disk.damage(SECOND, |bytes| bytes[12288..].fill(0)).unwrap();
+    disk.damage(SECOND_SEGMENT, |bytes| bytes[12288..].fill(0)).unwrap();
     let (_wal, opened, _driver) = open(&disk).unwrap();
     assert_eq!((opened.last, opened.report.torn), (Some(entry(4).id), None));
 
     // A recycled segment also holds old blocks, so these prove nothing.
     let disk = whole_log();
-    let first = disk.contents(FIRST).unwrap();
-    disk.damage(SECOND, |bytes| *bytes = first).unwrap();
+    let first = disk.contents(FIRST_SEGMENT).unwrap();
+    disk.damage(SECOND_SEGMENT, |bytes| *bytes = first).unwrap();
     let (_wal, opened, _driver) = open(&disk).unwrap();
     assert_eq!((opened.last, opened.report.torn), (Some(entry(3).id), None));
 }
@@ -284,12 +285,12 @@ fn lost_tail_looks_like_a_clean_end() {
 #[test]
 fn renamed_but_unwritten_segment_is_not_a_torn_tail() {
     let disk = whole_log();
-    let older = disk.contents(FIRST).unwrap();
+    let older = disk.contents(FIRST_SEGMENT).unwrap();
     let file = disk.create("wal/000000000000c000.wal").unwrap();
     file.write_at(&older, 0).unwrap();
     file.sync().unwrap();
     disk.sync_dir("wal").unwrap();
-    assert_eq!(verdict(&disk), ServesAll);
+    assert_eq!(open_outcome(&disk), ServesAll);
 }
 
 #[test]
@@ -308,7 +309,7 @@ fn segment_size_mismatch_is_distinguished_from_damage() {
     assert!(is_reported, "{error}");
 
     let cut = whole_log();
-    cut.damage(SECOND, |bytes| bytes.truncate(bytes.len() / 2)).unwrap();
+    cut.damage(SECOND_SEGMENT, |bytes| bytes.truncate(bytes.len() / 2)).unwrap();
     let error = opens(cut, whole).unwrap_err();
     assert!(matches!(error, OpenError::Quarantined { .. }), "{error}");
 }
@@ -325,7 +326,7 @@ fn checkpoint_reveals_a_lost_tail() {
     };
     assert_eq!(from_checkpoint(&disk).unwrap(), Some(entry(5).id));
     // Without the checkpoint this looks like a clean end.
-    disk.damage(SECOND, |bytes| bytes[12288..].fill(0)).unwrap();
+    disk.damage(SECOND_SEGMENT, |bytes| bytes[12288..].fill(0)).unwrap();
     assert_eq!(open(&disk).unwrap().1.last, Some(entry(4).id));
     let lost = from_checkpoint(&disk).unwrap_err();
     assert!(matches!(lost, OpenError::Quarantined { at_lsn: 36864, .. }), "{lost}");
@@ -343,7 +344,7 @@ fn torn_block_right_after_checkpoint_is_truncated() {
     let base = wal.base(entry(3).id);
     append(4);
     // Only the first page of the second segment's first block reached the disk.
-    disk.damage(SECOND, |bytes| bytes[4096..].fill(0)).unwrap();
+    disk.damage(SECOND_SEGMENT, |bytes| bytes[4096..].fill(0)).unwrap();
     let disk = Arc::new(disk.after_kill());
     let (wal, opened, driver) =
         Wal::open_driven(Arc::clone(&disk) as _, config(), &IDENTITY, Some(&base)).unwrap();
@@ -367,13 +368,13 @@ fn log_of_another_replica_is_refused() {
         WalIdentity { cluster_id: [9; 16], ..IDENTITY },
         WalIdentity { node_id: 9, ..IDENTITY },
     ] {
-        assert_eq!(verdict_for(&disk, &other, ENTRIES), RefusesOtherReplica, "{other:?}");
+        assert_eq!(open_outcome_for(&disk, &other, ENTRIES), RefusesOtherReplica, "{other:?}");
         let other_disk = SimDisk::new();
         wal::create(&other_disk, &config(), &other).unwrap();
-        let other_segment = other_disk.contents(FIRST).unwrap();
+        let other_segment = other_disk.contents(FIRST_SEGMENT).unwrap();
         let mixed = disk.after_kill();
-        mixed.damage(FIRST, |bytes| *bytes = other_segment).unwrap();
-        assert_eq!(verdict(&mixed), RefusesOtherReplica, "{other:?}");
+        mixed.damage(FIRST_SEGMENT, |bytes| *bytes = other_segment).unwrap();
+        assert_eq!(open_outcome(&mixed), RefusesOtherReplica, "{other:?}");
     }
 }
 
@@ -392,7 +393,7 @@ fn newer_format_is_refused_not_truncated() {
     let newer_flag = |block: &mut [u8]| block[56] |= 8;
     for is_flag in [false, true] {
         let disk = disk.after_kill();
-        disk.damage(SECOND, |bytes| {
+        disk.damage(SECOND_SEGMENT, |bytes| {
             let block = &mut bytes[16384..20480];
             if is_flag {
                 newer_flag(block);
@@ -404,7 +405,7 @@ fn newer_format_is_refused_not_truncated() {
             block[4..8].copy_from_slice(&header_crc.to_le_bytes());
         })
         .unwrap();
-        assert_eq!(verdict(&disk), RefusesNewer(40960));
+        assert_eq!(open_outcome(&disk), RefusesNewer(40960));
     }
 }
 
@@ -414,7 +415,7 @@ fn live_read_detects_damage() {
     // The live cache holds only the last 4 KiB, so this entry is read from disk.
     let (wal, _, _driver) = open(&disk).unwrap();
     assert_eq!(wal.entry(entry(3).id).unwrap(), entry(3));
-    disk.damage(FIRST, |bytes| bytes[9000] ^= 1).unwrap();
+    disk.damage(FIRST_SEGMENT, |bytes| bytes[9000] ^= 1).unwrap();
     let damaged = wal.entry(entry(3).id);
     assert!(matches!(damaged, Err(wal::ReadError::Damaged { lsn: 8192 })), "{damaged:?}");
     assert_eq!(wal.entry(entry(5).id).unwrap(), entry(5));

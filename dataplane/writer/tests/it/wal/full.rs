@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pyramid_writer::log::disk::sim::{OperationKind, SimDisk};
 use pyramid_writer::log::disk::{Disk as _, Volume};
 use pyramid_writer::log::wal::{
-    Config, Driver, FatalError, LogEntry, LogId, PurgeMark, TurnOutcome, Wal,
+    Config, FatalError, LogEntry, LogId, PurgeMark, TurnOutcome, Wal, WalDriver,
 };
 
 use super::workload::{IDENTITY, config, new_disk};
@@ -22,7 +22,7 @@ fn half_segment_entry(index: u64) -> Vec<LogEntry> {
 
 struct TestWal {
     wal: Wal,
-    driver: Driver,
+    driver: WalDriver,
     flushed: Arc<AtomicU64>,
     failed: Arc<AtomicU64>,
     next: u64,
@@ -231,7 +231,7 @@ fn exhausted_budget_refuses_then_uses_reserve_then_stops() {
 }
 
 /// Shrinks the disk to the space that is in use.
-fn fill_up(disk: &SimDisk) {
+fn fill_disk(disk: &SimDisk) {
     let Volume { total_bytes, free_bytes } = disk.volume().unwrap();
     disk.set_capacity(Some(total_bytes - free_bytes));
 }
@@ -244,7 +244,7 @@ fn write_without_space_releases_a_spare() {
     let mut log = TestWal::open(&disk, config);
     log.write();
     assert!(!log.wal.usage().refuses_appends());
-    fill_up(&disk);
+    fill_disk(&disk);
     log.write();
     assert_eq!(log.counts(), (2, 0));
     assert!(log.wal.usage().refuses_appends());
@@ -269,7 +269,7 @@ fn write_without_space_blocks_neither_start_nor_stop() {
         disk.copy_on_write();
         let mut log = TestWal::open(&disk, config());
         log.write();
-        fill_up(&disk);
+        fill_disk(&disk);
         log.append();
         assert!(matches!(log.turn_at(0), TurnOutcome::Idle(Some(_))));
         assert_eq!(log.counts(), (1, 0));

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use pyramid_writer::log::data_dir::WalIdentity;
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::wal::{
-    self, Callback, Config, Driver, InitialState, LogEntry, LogId, PurgeMark, TurnOutcome, Vote,
-    Wal,
+    self, Callback, Config, InitialState, LogEntry, LogId, PurgeMark, TurnOutcome, Vote, Wal,
+    WalDriver,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -102,14 +102,14 @@ fn len(random: &mut StdRng) -> usize {
 pub(crate) struct Harness {
     pub(crate) disk: SimDisk,
     pub(crate) model: Model,
-    pub(crate) running: Option<(Wal, Driver)>,
+    pub(crate) running: Option<(Wal, WalDriver)>,
     term: u64,
     now: Duration,
     random: StdRng,
     pub(crate) fatal: bool,
 }
 
-pub(crate) fn open(disk: &SimDisk) -> Result<(Wal, InitialState, Driver), wal::OpenError> {
+pub(crate) fn open(disk: &SimDisk) -> Result<(Wal, InitialState, WalDriver), wal::OpenError> {
     Wal::open_driven(Arc::new(disk.clone()), config(), &IDENTITY, None)
 }
 
@@ -158,7 +158,7 @@ impl Harness {
         let found = ExpectedLog::read(&wal, &opened);
         // Never reuse a term, even if its entries were truncated or lost.
         self.term = self.term.max(self.model.last_term());
-        self.model.settle(found, "reopened");
+        self.model.reset_after_restart(found, "reopened");
         self.running = Some((wal, driver));
         self.now = Duration::ZERO;
     }
@@ -433,13 +433,13 @@ impl Model {
                 found.committed,
                 found.purged,
                 found.entries.values().map(|entry| entry.id).collect::<Vec<_>>(),
-                self.atoms.iter().map(short).collect::<Vec<_>>(),
+                self.atoms.iter().map(describe_atom).collect::<Vec<_>>(),
             )
         })
     }
 
     /// Resets the model to what the log holds after a restart.
-    pub(crate) fn settle(&mut self, found: ExpectedLog, context: &str) {
+    pub(crate) fn reset_after_restart(&mut self, found: ExpectedLog, context: &str) {
         let held = self.check(&found, context);
         self.atoms.truncate(held);
         self.now = found;
@@ -448,7 +448,7 @@ impl Model {
     }
 }
 
-fn short(atom: &AtomicWrite) -> String {
+fn describe_atom(atom: &AtomicWrite) -> String {
     match atom {
         AtomicWrite::Entry(entry) => format!("{} ({})", entry.id, entry.payload.len()),
         AtomicWrite::Vote(_)
