@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::Error;
 use self::error::settings;
-use self::running::{MemberParts, RunningMember, io_error};
+use self::running::{MemberParts, RunningMember, wait_for_failure};
 use crate::api::admin::{BootstrapCall, BootstrapKind, Bootstrapper, FIRST_NODE_ID};
 use crate::api::ports;
 use crate::config::Config;
@@ -159,7 +159,7 @@ async fn serve(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break Ok(()),
-            error = io_error(running.as_mut()) => break Err(error),
+            error = wait_for_failure(running.as_mut()) => break Err(error),
             Some(served) = servers.join_next() => break server_exited(served),
             Some(BootstrapCall { cluster_id, kind, reply }) = bootstrap_calls.recv() => {
                 let result = bootstrap(&mut directory, &mut to_recover, cluster_id, kind, &parts);

@@ -151,10 +151,10 @@ async fn frames_moved_with_their_rows_are_detected() {
         let mut header = chunk.header().clone();
         let row = |part: usize| &head[HEADER_LEN + 80 * (part - 1)..][..80];
         let frames: Vec<_> = chunk.frames().collect();
-        let plain = |part: usize| u64::from(frames[part - 1].plain_len);
+        let plain_len = |part: usize| u64::from(frames[part - 1].plain_len);
         header.frame_count = u32::try_from(order.len()).unwrap();
         header.batch_count = header.frame_count;
-        header.plain_bytes = order.iter().map(|&part| encode_plaintext(part)).sum();
+        header.plain_bytes = order.iter().map(|&part| plain_len(part)).sum();
         let head_len = frame::head_len(HEADER_LEN, header.frame_count).unwrap();
         let frames_len: usize = order.iter().map(|&part| parts[part].len()).sum();
         header.total_len = u64::try_from(head_len + frames_len).unwrap();

@@ -347,7 +347,7 @@ impl RunningMember {
         };
         tokio::select! {
             () = bootstrapped => Ok(()),
-            error = failed(Some(self)) => Err(error),
+            error = wait_for_failure(Some(self)) => Err(error),
             () = shutdown.cancelled() => Ok(()),
         }
     }
@@ -424,7 +424,7 @@ async fn or_stop_log<T>(wal: &Wal, work: impl Future<Output = T>) -> T {
 }
 
 /// Waits until the log, the bucket claim or Raft fails. Never completes without a member.
-pub(super) async fn failed(running: Option<&mut RunningMember>) -> Error {
+pub(super) async fn wait_for_failure(running: Option<&mut RunningMember>) -> Error {
     let Some(running) = running else { return std::future::pending().await };
     tokio::select! {
         biased;

@@ -133,7 +133,7 @@ mod tests {
         all.insert(subscription("a/s", &["a/own", "b/other", "none"], &[IDENTITY_X]));
         let identity = IDENTITY_X.parse().unwrap();
         let reads = |stream: &str| all.allows_read(&identity, &stream.parse().unwrap());
-        assert_eq!(["a/own", "b/other", "none"].map(readable_streams), [true, false, false]);
+        assert_eq!(["a/own", "b/other", "none"].map(reads), [true, false, false]);
     }
 
     #[test]

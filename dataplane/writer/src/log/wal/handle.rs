@@ -186,7 +186,7 @@ impl Wal {
             last: state.last,
             opened_at: log.opened_at,
         };
-        let files = Files::new(recovered.segments, &recovered.spares);
+        let files = SegmentFiles::new(recovered.segments, &recovered.spares);
         let core = WalCore::new(config, *identity, start, files);
         let used_bytes = core.used_bytes(log.needed_from());
         let seed = block::seed(&identity.wal_id);

@@ -146,7 +146,7 @@ pub(crate) fn create_spare(
 ) -> Result<(), FatalError> {
     let unfinished = format!("{DIR}/spare-{number}.tmp");
     let path = spare_path(number);
-    let failed = |action, path: &str, source: io::Error| {
+    let clean_up = |action, path: &str, source: io::Error| {
         if disk::is_full(&source) {
             // Remove the file under both names. The retry uses a new number, so a leftover would be
             // untracked and waste space.
@@ -155,9 +155,9 @@ pub(crate) fn create_spare(
         }
         FatalError::Io { action, path: path.to_owned(), source: Arc::new(source) }
     };
-    fill(disk, &unfinished, bytes, pause).map_err(|error| io_error("fill", &unfinished, error))?;
-    disk.rename(&unfinished, &path).map_err(|error| io_error("rename", &path, error))?;
-    disk.sync_dir(DIR).map_err(|error| io_error("sync", DIR, error))
+    fill(disk, &unfinished, bytes, pause).map_err(|error| clean_up("fill", &unfinished, error))?;
+    disk.rename(&unfinished, &path).map_err(|error| clean_up("rename", &path, error))?;
+    disk.sync_dir(DIR).map_err(|error| clean_up("sync", DIR, error))
 }
 
 /// Turns a spare into a segment.
