@@ -65,7 +65,7 @@ impl Ports {
         Ok(Self { master, volume, filer, s3, https: free_port()? })
     }
 
-    fn to_port_list(&self) -> String {
+    fn port_list(&self) -> String {
         let ports = [self.master, self.volume, self.filer, self.s3].concat();
         ports.iter().map(u16::to_string).collect::<Vec<_>>().join(" ")
     }
@@ -148,7 +148,7 @@ impl Seaweed {
         let mut shell = Command::new("/bin/sh")
             .args(["-c", SUPERVISOR_SCRIPT, "supervisor"])
             .arg(&self.dir)
-            .arg(self.ports.to_port_list())
+            .arg(self.ports.port_list())
             .arg(program()?)
             .args(arguments)
             .stdin(Stdio::piped())

@@ -186,7 +186,7 @@ impl InstallChecker {
     async fn check_operator(&self) -> Finding {
         const CHECK_NAME: &str = "operator";
         let system = &self.system_namespace;
-        let deployments = self.cluster.untyped::<Deployment>(system);
+        let deployments = self.cluster.untyped_api::<Deployment>(system);
         let deployment = match deployments.get_opt(OPERATOR_DEPLOYMENT).await {
             Ok(Some(deployment)) => deployment,
             Ok(None) => {
@@ -224,7 +224,7 @@ impl InstallChecker {
     async fn check_webhook(&self) -> Finding {
         const CHECK_NAME: &str = "webhook";
         let namespace = &self.cluster.namespace;
-        let pods = self.cluster.untyped::<Pod>(namespace);
+        let pods = self.cluster.untyped_api::<Pod>(namespace);
         let params = PostParams { dry_run: true, ..PostParams::default() };
         match pods.create(&params, &dry_run_pod()).await {
             Ok(pod) if has_pusher(&pod) => {

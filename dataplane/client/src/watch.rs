@@ -60,7 +60,7 @@ impl Watch {
                 }
                 Err(lost) if !lost.retry => return Err(Error::Refused(Box::new(lost))),
                 Err(lost) => {
-                    sleep(self.retry.record_failure(&writer, &lost).unwrap_or_default()).await
+                    sleep(self.retry.record_failure(&writer, &lost).unwrap_or_default()).await;
                 }
             }
         }

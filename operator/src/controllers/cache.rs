@@ -274,7 +274,7 @@ pub(crate) fn authorized_namespaces(stream: &Stream) -> BTreeSet<String> {
         .into_iter()
         .flatten()
         .flatten()
-        .map(|reference| reference.namespace_from(&own).to_owned());
+        .map(|reference| reference.namespace_or(&own).to_owned());
     named.chain([own.clone()]).collect()
 }
 

@@ -70,7 +70,7 @@ pub(crate) fn resolve(
     let mut resolution = StreamResolution::default();
     let named = subscription.spec.streams.iter().flatten();
     let named: BTreeSet<(String, String)> = named
-        .map(|reference| (reference.namespace_from(&own).to_owned(), reference.name.clone()))
+        .map(|reference| (reference.namespace_or(&own).to_owned(), reference.name.clone()))
         .collect();
     for (namespace, name) in named {
         let found = streams.find(&namespace, &name);
@@ -118,7 +118,7 @@ fn permits_subscription(stream: &Stream, subscription: &Subscription) -> bool {
     }
     let entries = stream.spec.subscribers.iter().flatten();
     let accounts: BTreeSet<&str> = entries
-        .filter(|entry| entry.namespace_from(&own) == namespace)
+        .filter(|entry| entry.namespace_or(&own) == namespace)
         .map(|entry| entry.service_account.as_str())
         .collect();
     let is_listed = |name: &String| accounts.contains(name.as_str());

@@ -139,7 +139,7 @@ impl<'a> Reconciliation<'a> {
         let Self { cache, subscription, resolution, .. } = self;
         let writer = resolution.writer();
         let is_writer = |other: &&WriterTarget| Some(&other.name) == writer;
-        let holders = cache.declarations.holders(&self.bootstrapped_writers, &self.name);
+        let holders = cache.declarations.writers_declaring(&self.bootstrapped_writers, &self.name);
         let former: Vec<_> =
             holders.into_iter().filter(|other| !is_writer(other)).cloned().collect();
         let bootstrap = cache.bootstrap_config(&self.name.namespace);

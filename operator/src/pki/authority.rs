@@ -355,7 +355,7 @@ pub async fn watch(
             Ok(Some(watcher::Event::Init | watcher::Event::InitDone)) => {}
             Ok(None) => return,
             Err(error) => {
-                tracing::debug!(%error, "watching the Secret {CA_SECRET_NAME} failed, retrying")
+                tracing::debug!(%error, "watching the Secret {CA_SECRET_NAME} failed, retrying");
             }
         }
     }

@@ -206,11 +206,11 @@ async fn damaged_secret_is_reported_and_left_unchanged() {
     let good = secret(&world).await.unwrap();
     // The API server does not allow removing a key from a TLS Secret, so corrupt it instead.
     let damage = json!({"data": {"tls.key": ByteString(b"junk".to_vec())}});
-    let damaged = world.change::<Secret>(CA_SECRET_NAME, damage).await;
+    let damaged = world.patch::<Secret>(CA_SECRET_NAME, damage).await;
     let error = load(&world, &world.connection(), &settings(&[])).await.unwrap_err();
     assert!(matches!(error, Error::Damaged(_)), "{error}");
     assert_eq!(secret(&world).await.unwrap(), damaged);
-    world.change::<Secret>(CA_SECRET_NAME, json!({"data": good.data})).await;
+    world.patch::<Secret>(CA_SECRET_NAME, json!({"data": good.data})).await;
     assert!(load(&world, &world.connection(), &settings(&[])).await.is_ok());
 }
 
@@ -236,14 +236,14 @@ async fn watch_applies_valid_updates_and_ignores_invalid_ones() {
     let trusted = || trust.borrow().bundle_pem.clone();
     let both = bundle::join(&[&root, &next]).unwrap();
     let with_next = json!({"data": {"next.crt": ByteString(next.clone().into_bytes())}});
-    world.change::<Secret>(CA_SECRET_NAME, with_next.clone()).await;
+    world.patch::<Secret>(CA_SECRET_NAME, with_next.clone()).await;
     wait_until("both roots are trusted", DEADLINE, async || Ok(trusted() == both)).await.unwrap();
 
     // Write junk, then a valid Secret. Once the latter is applied, the junk has been processed.
     let good = secret(&world).await.unwrap().data;
     let junk = ByteString(b"junk".to_vec());
     world
-        .change::<Secret>(CA_SECRET_NAME, json!({"data": {"tls.key": junk, "next.crt": null}}))
+        .patch::<Secret>(CA_SECRET_NAME, json!({"data": {"tls.key": junk, "next.crt": null}}))
         .await;
     world.delete::<Secret>(CA_SECRET_NAME).await;
     assert_eq!(trusted(), both);

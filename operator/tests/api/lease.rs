@@ -147,7 +147,7 @@ async fn former_leader_cannot_release_successors_lease() {
     let world = TestEnv::new("lease-taken").await;
     let first = acquire(&world, "a").await;
     // Simulate the expiry of the first leader's lease.
-    world.change::<Lease>(LEASE_NAME, json!({"spec": {"holderIdentity": "b"}})).await;
+    world.patch::<Lease>(LEASE_NAME, json!({"spec": {"holderIdentity": "b"}})).await;
     let second = acquire(&world, "b").await;
     assert_eq!(second.transitions(), 2);
     let before = lease(&world).await;

@@ -314,7 +314,7 @@ impl PortForwarder {
             ClusterHost::Pod(name) => (name.to_owned(), port),
             ClusterHost::Service(name) => {
                 let params = ListParams::default().labels(&format!("{NAME_LABEL}={name}"));
-                let pods = self.cluster.untyped::<Pod>(namespace);
+                let pods = self.cluster.untyped_api::<Pod>(namespace);
                 let found = match pods.list(&params).await {
                     Ok(found) => found,
                     Err(error) => return Err(self.explain(&error, namespace).await),

@@ -425,7 +425,7 @@ mod tests {
                 let gate = gate.clone();
                 async move {
                     if let Some(gate) = gate {
-                        gate.acquire().await.unwrap().expire_producer();
+                        gate.acquire().await.unwrap().forget();
                     }
                     response
                 }

@@ -83,7 +83,7 @@ pub(super) fn is_visible_in(stream: &Stream, namespace: &str) -> bool {
             .into_iter()
             .flatten()
             .flatten()
-            .any(|reference| reference.namespace_from(own) == namespace)
+            .any(|reference| reference.namespace_or(own) == namespace)
 }
 
 fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> WriterAddress {

@@ -599,9 +599,9 @@ mod tests {
         assert_eq!(declarations.finish_listing(&writer(), listing), none);
         let expected = [(bills.clone(), declaration(1, false)), (orders, declaration(2, false))];
         assert_eq!(all_declarations(&declarations, &writer()), expected);
-        assert_eq!(declarations.holders(&[writer()], &bills), [&writer()]);
+        assert_eq!(declarations.writers_declaring(&[writer()], &bills), [&writer()]);
         declarations.record_removal(&writer(), &bills);
-        assert_eq!(declarations.holders(&[writer()], &bills), [] as [&WriterTarget; 0]);
+        assert_eq!(declarations.writers_declaring(&[writer()], &bills), [] as [&WriterTarget; 0]);
     }
 
     #[test]

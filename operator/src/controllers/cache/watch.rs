@@ -329,7 +329,7 @@ impl Cache {
             let own = subscription.namespace().unwrap_or_default();
             let named = subscription.spec.streams.iter().flatten();
             let mut named =
-                named.map(|reference| (reference.namespace_from(&own), reference.name.as_str()));
+                named.map(|reference| (reference.namespace_or(&own), reference.name.as_str()));
             (subscription.spec.selector.is_some() && own == namespace)
                 || named.any(|key| key == (namespace.as_str(), name.as_str()))
         };

@@ -28,7 +28,7 @@ pub(crate) fn rights(
     let list = |list: &'static str, accounts: Option<&Vec<Account>>| {
         let mut identities = Vec::new();
         for account in accounts.into_iter().flatten() {
-            let namespace = account.namespace_from(own);
+            let namespace = account.namespace_or(own);
             let identity = identity(trust_domain, namespace, &account.service_account);
             identities.push(identity.ok_or_else(|| InvalidServiceAccount {
                 list,

@@ -64,7 +64,7 @@ impl AccessList {
 
     fn allows(&self, own: &str, namespace: &str, account: &str) -> bool {
         let matches = |named: &Account| {
-            named.namespace_from(own) == namespace
+            named.namespace_or(own) == namespace
                 && [account, ANY_ACCOUNT].contains(&named.service_account.as_str())
         };
         (self.has_own_namespace && namespace == own) || self.accounts.iter().any(matches)

@@ -17,7 +17,7 @@ use crate::settings;
 /// account, and `audit` allows only `auditor`.
 struct FakeSubscriptions;
 
-impl Subscriptions for FakeSubscriptions {
+impl SubscriptionLookup for FakeSubscriptions {
     fn access(&self, namespace: &str, name: &str, account: &str) -> SubscriptionAccess {
         match (namespace, name, account) {
             ("shop", "orders-projector", _) | ("shop", "audit", "auditor") => {
@@ -44,8 +44,8 @@ fn pusher() -> settings::PusherSettings {
     }
 }
 
-fn template() -> Template {
-    Template::new("0.1.0", pusher())
+fn template() -> PusherTemplate {
+    PusherTemplate::new("0.1.0", pusher())
 }
 
 fn inject_shop(pod: &Value) -> Result<InjectionResult, Refusal> {
@@ -142,7 +142,7 @@ fn patch_tests_the_neighboring_container() {
 #[test]
 fn pusher_of_another_version_is_kept_with_a_warning() {
     let before = pod(&subscriber_annotations(), &json!({}));
-    let older = Template::new("0.0.9", pusher());
+    let older = PusherTemplate::new("0.0.9", pusher());
     let mut after = before.clone();
     let patch = expect_patch(inject(&before, "shop", &FakeSubscriptions, &older).unwrap());
     json_patch::patch(&mut after, &patch).unwrap();
@@ -160,7 +160,7 @@ fn hash_changes_with_each_setting() {
     let changed = |change: fn(&mut settings::PusherSettings)| {
         let mut pusher = pusher();
         change(&mut pusher);
-        Template::new("0.1.0", pusher).injected_by().to_owned()
+        PusherTemplate::new("0.1.0", pusher).injected_by().to_owned()
     };
     let all = [
         template().injected_by().to_owned(),
@@ -179,7 +179,7 @@ fn hash_changes_with_each_setting() {
 fn chart_pull_secrets_are_merged_into_the_pod() {
     let mut pusher = pusher();
     pusher.image_pull_secrets = vec!["registry".to_owned(), "mirror".to_owned()];
-    let template = Template::new("0.1.0", pusher);
+    let template = PusherTemplate::new("0.1.0", pusher);
     let cases = [
         (json!({}), json!([{ "name": "registry" }, { "name": "mirror" }])),
         (json!([]), json!([{ "name": "registry" }, { "name": "mirror" }])),
@@ -717,7 +717,7 @@ fn request_above_the_limit_is_refused() {
 fn annotations_apply_without_chart_resources() {
     let mut pusher = pusher();
     pusher.resources = ResourceRequirements::default();
-    let template = Template::new("0.1.0", pusher);
+    let template = PusherTemplate::new("0.1.0", pusher);
     for (amounts, expected) in [
         (&[][..], json!({})),
         (&[("cpu-limit", "1")], json!({ "requests": { "cpu": "1" }, "limits": { "cpu": "1" } })),
