@@ -18,7 +18,7 @@ use pyramid_storage::{ObjectKey, ObjectStore};
 use tokio::task::JoinSet;
 
 pub(crate) use self::shared::{bytes, key};
-use self::shared::{listed, whole};
+use self::shared::{get_whole_object, list_all};
 use crate::world::Bucket;
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn chunk_sized_object_is_read_whole_and_in_parts() {
     for bucket in Bucket::http_and_https().await {
         let store = bucket.open().await;
         store.put(&key("a"), content.clone(), Condition::Absent).await.unwrap();
-        assert_eq!(whole(&*store, "a").await.unwrap(), content);
+        assert_eq!(get_whole_object(&*store, "a").await.unwrap(), content);
         // This range crosses a boundary between the server's internal chunks.
         let range = (4 << 20) - 5..(4 << 20) + 7;
         let part = store.get(&key("a"), range).await.unwrap();
@@ -87,7 +87,7 @@ async fn unsorted_listing_is_an_error() {
     assert!(error.to_string().contains("does not list the keys of"), "{error}");
     // A listing with a single key cannot be out of order.
     for (prefix, text) in [("a/", "a/b"), ("a-", "a-b")] {
-        assert_eq!(listed(&*store, prefix).await, [ListedObject { key: key(text), len: 5 }]);
+        assert_eq!(list_all(&*store, prefix).await, [ListedObject { key: key(text), len: 5 }]);
     }
 }
 
@@ -114,7 +114,7 @@ async fn pagination_neither_skips_nor_repeats_keys() {
     }
     let expected: Vec<ListedObject> =
         expected.into_iter().map(|(key, len)| ListedObject { key, len }).collect();
-    assert_eq!(listed(&*store, "p/").await, expected);
+    assert_eq!(list_all(&*store, "p/").await, expected);
 
     // A listing of exactly one page does not set `more`.
     store.delete(&expected[LISTING_LEN_MAX].key).await.unwrap();

@@ -26,7 +26,7 @@ use crate::log::appender::TransferError;
 use crate::log::data_dir::WalIdentity;
 use crate::log::handover;
 use crate::log::raft::PeerStatus;
-use crate::member::refusals::{control_refusal, invalid_request, stream_recreated};
+use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
 use crate::member::{Member, MemberPhase, stats};
 use crate::objects::recover;
 use crate::objects::shipper::CHUNK_BYTES_MAX;
@@ -94,7 +94,7 @@ impl AdminService {
     ) -> Result<Option<WalIdentity>, Refusal> {
         let cluster_id: [u8; 16] = cluster_id
             .try_into()
-            .map_err(|_| invalid_request("the cluster id must be 16 bytes long"))?;
+            .map_err(|_| bad_request("the cluster id must be 16 bytes long"))?;
         let (reply, result) = oneshot::channel();
         let stopped = || Refusal::unknown(Reason::Unavailable, "the Writer is shutting down");
         let call = BootstrapCall { cluster_id, kind, reply };
@@ -236,9 +236,7 @@ impl Admin for AdminService {
             state.subscription(&name).and_then(|subscription| subscription.object.clone())
         });
         if declared.is_some_and(|declared| declared.uid != deleted.uid) {
-            return Err(
-                invalid_request("the subscription is now declared by another object").into()
-            );
+            return Err(bad_request("the subscription is now declared by another object").into());
         }
         let command = Command::DeleteSubscription(stored::DeleteSubscription { name });
         member.command(command).await?;
@@ -276,7 +274,7 @@ impl Admin for AdminService {
         let pb::AdoptRequest { cluster_id, node_id } = request.into_inner();
         if node_id <= FIRST_NODE_ID || node_id == u64::MAX {
             return Err(
-                invalid_request(format!("node_id: {node_id} is reserved; use 2 or more")).into()
+                bad_request(format!("node_id: {node_id} is reserved; use 2 or more")).into()
             );
         }
         let identity = self.request_bootstrap(&cluster_id, BootstrapKind::Adopt(node_id)).await?;
@@ -308,7 +306,7 @@ impl Admin for AdminService {
         let target = (to != 0).then_some(to);
         let transferred = handover::transfer(&member.consensus, &member.appender, target).await;
         let leader_id = transferred.map_err(|error| match error {
-            TransferError::UnknownReplica { .. } => invalid_request(error.to_string()),
+            TransferError::UnknownReplica { .. } => bad_request(error.to_string()),
             TransferError::NotLeader => member.not_leader(),
             TransferError::NoSuccessor | TransferError::NotElected { .. } => {
                 Refusal::new(Reason::Unavailable, error.to_string())
@@ -326,13 +324,11 @@ fn fixed_voters_error() -> Refusal {
 fn parse_voters(replicas: Vec<pb::Replica>) -> Result<Vec<stored::Node>, Refusal> {
     if ![0, 3, 5].contains(&replicas.len()) {
         let count = replicas.len();
-        return Err(invalid_request(format!(
-            "replicas: list 3 or 5, or none for one; got {count}"
-        )));
+        return Err(bad_request(format!("replicas: list 3 or 5, or none for one; got {count}")));
     }
     let (mut ids, mut addresses) = (HashSet::new(), HashSet::new());
     for pb::Replica { node_id, disk_id, raft_address, writer_address } in &replicas {
-        let refuse = |what: String| Err(invalid_request(format!("replica {node_id}: {what}")));
+        let refuse = |what: String| Err(bad_request(format!("replica {node_id}: {what}")));
         if *node_id == 0 || *node_id == u64::MAX || !ids.insert(*node_id) {
             return refuse("the node id is reserved or listed twice".to_owned());
         }
@@ -350,7 +346,7 @@ fn parse_voters(replicas: Vec<pb::Replica>) -> Result<Vec<stored::Node>, Refusal
         }
     }
     if !ids.is_empty() && !ids.contains(&FIRST_NODE_ID) {
-        return Err(invalid_request("replicas: node 1, which is this replica, is missing"));
+        return Err(bad_request("replicas: node 1, which is this replica, is missing"));
     }
     let node = |pb::Replica { node_id, disk_id, raft_address, writer_address }| stored::Node {
         id: node_id,
@@ -377,7 +373,7 @@ fn check_name_and_id(member: &Member, name: &str, stream_id: u64) -> Result<(), 
 /// repeat the request to poll the progress of the deletion.
 async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u64, Refusal> {
     let id = StreamId::new(stream_id)
-        .ok_or_else(|| invalid_request("stream_id: the id of the stream to delete is required"))?;
+        .ok_or_else(|| bad_request("stream_id: the id of the stream to delete is required"))?;
     if member.view.read(|state, _| state.stream(id).is_some()) {
         check_name_and_id(member, name, stream_id)?;
         let command = Command::DeleteStream(stored::DeleteStream { stream_id });
@@ -398,7 +394,7 @@ async fn delete_stream(member: &Member, name: &str, stream_id: u64) -> Result<u6
 }
 
 fn parse_name(name: &str) -> Result<StreamName, Refusal> {
-    name.parse().map_err(|error| invalid_request(format!("name: {error}")))
+    name.parse().map_err(|error| bad_request(format!("name: {error}")))
 }
 
 fn stream_not_found(name: &StreamName) -> Refusal {
@@ -407,7 +403,7 @@ fn stream_not_found(name: &StreamName) -> Refusal {
 
 fn check_identities(field: &str, identities: &[String]) -> Result<(), Refusal> {
     if identities.len() > IDENTITIES_MAX {
-        return Err(invalid_request(format!(
+        return Err(bad_request(format!(
             "{field}: at most {IDENTITIES_MAX} identities are allowed"
         )));
     }
@@ -415,7 +411,7 @@ fn check_identities(field: &str, identities: &[String]) -> Result<(), Refusal> {
         let parsed: Result<Grantee, _> = identity.parse();
         parsed.map_err(|error| {
             let quoted = truncate(identity, QUOTED_BYTES_MAX);
-            invalid_request(format!("{field}: invalid identity {quoted:?}: {error}"))
+            bad_request(format!("{field}: invalid identity {quoted:?}: {error}"))
         })?;
     }
     Ok(())
@@ -426,7 +422,7 @@ fn check_whitespace(name: &str) -> Result<(), Refusal> {
     if name.trim() == name {
         return Ok(());
     }
-    Err(invalid_request(format!("the name {name:?} starts or ends with a space; remove it")))
+    Err(bad_request(format!("the name {name:?} starts or ends with a space; remove it")))
 }
 
 async fn put_stream(
@@ -438,7 +434,7 @@ async fn put_stream(
     check_whitespace(name.as_str())?;
     let (settings, rights) = (settings.unwrap_or_default(), rights.unwrap_or_default());
     if settings.chunk_bytes > CHUNK_BYTES_MAX {
-        return Err(invalid_request(format!(
+        return Err(bad_request(format!(
             "settings: chunk_bytes must be at most {CHUNK_BYTES_MAX}"
         )));
     }
@@ -545,7 +541,7 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
         pb::DeliveryMode::Exclusive => stored::StoredDeliveryMode::Exclusive,
     };
     if put.name.is_empty() || put.name.len() > NAME_BYTES_MAX {
-        return Err(invalid_request(format!(
+        return Err(bad_request(format!(
             "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }
@@ -554,13 +550,13 @@ async fn put_subscription(member: &Member, put: pb::PutSubscription) -> Result<(
     streams.sort_unstable();
     streams.dedup();
     if streams.is_empty() || streams.len() > SUBSCRIPTION_STREAMS_MAX {
-        return Err(invalid_request(format!(
+        return Err(bad_request(format!(
             "a subscription must list 1 to {SUBSCRIPTION_STREAMS_MAX} streams"
         )));
     }
     for stream in &streams {
         let parsed: Result<StreamName, _> = stream.parse();
-        parsed.map_err(|error| invalid_request(format!("stream {stream:?}: {error}")))?;
+        parsed.map_err(|error| bad_request(format!("stream {stream:?}: {error}")))?;
     }
     let mut service_accounts = put.service_accounts;
     check_identities("service_accounts", &service_accounts)?;
@@ -673,7 +669,7 @@ const KIND_SUBSCRIPTION: &str = "subscription";
 fn parse_object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Refusal> {
     match declared {
         Some(object) if !object.uid.is_empty() => Ok(stored_object(object)),
-        Some(_) | None => Err(invalid_request("the object uid is required")),
+        Some(_) | None => Err(bad_request("the object uid is required")),
     }
 }
 
@@ -726,7 +722,7 @@ enum PageStart<'a> {
 }
 
 fn invalid_page_token(after: &str) -> Refusal {
-    invalid_request(format!(
+    bad_request(format!(
         "invalid page token {after:?}; pass the `next` value of the previous page, or omit the \
          token"
     ))

@@ -185,12 +185,12 @@ impl AttachCall {
         match (request.message, &self.attached) {
             (Some(attach_request::Message::Hello(hello)), None) => {
                 if hello.subscription.is_empty() || hello.subscription.len() > NAME_BYTES_MAX {
-                    return Err(refusals::invalid_request(format!(
+                    return Err(refusals::bad_request(format!(
                         "a subscription name must be 1 to {NAME_BYTES_MAX} bytes long"
                     )));
                 }
                 if !is_sha256(&hello.trust_bundle_sha256) {
-                    return Err(refusals::invalid_request(
+                    return Err(refusals::bad_request(
                         "trust_bundle_sha256 must be 64 hexadecimal digits, or empty without TLS",
                     ));
                 }
@@ -218,10 +218,10 @@ impl AttachCall {
                 Ok(())
             }
             (Some(attach_request::Message::Hello(_)), Some(_)) => {
-                Err(refusals::invalid_request("the hello message may be sent only once"))
+                Err(refusals::bad_request("the hello message may be sent only once"))
             }
             (Some(attach_request::Message::Report(_)), None) | (None, _) => {
-                Err(refusals::invalid_request("the first message must be a hello"))
+                Err(refusals::bad_request("the first message must be a hello"))
             }
         }
     }

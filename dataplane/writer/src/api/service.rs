@@ -347,7 +347,7 @@ impl Session {
         };
         let refusal = if refusal.reason() == Reason::Invalid {
             let text = refusal.message;
-            refusals::invalid_request(format!(
+            refusals::bad_request(format!(
                 "{text}; an append may contain at most {APPEND_BYTES_MAX} bytes of records"
             ))
         } else {
@@ -454,7 +454,7 @@ impl Session {
         }
         let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
         if !self.streams.contains_key(&stream) && self.streams.len() >= SESSION_STREAMS_MAX {
-            return Err(refusals::invalid_request(format!(
+            return Err(refusals::bad_request(format!(
                 "a session may append to at most {SESSION_STREAMS_MAX} streams; start another \
                  session"
             )));
@@ -610,9 +610,9 @@ fn reserve(member: &Member, stream_id: StreamId, bytes: usize) -> Result<Permit,
 /// Validates the encoded records. This is the only place on the append path that parses them.
 fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Records, Refusal> {
     let records =
-        Records::check(records).map_err(|error| refusals::invalid_request(error.to_string()))?;
+        Records::check(records).map_err(|error| refusals::bad_request(error.to_string()))?;
     if records_crc32c.is_some_and(|crc32c| crc32c != records.crc32c()) {
-        return Err(refusals::invalid_request(
+        return Err(refusals::bad_request(
             "the records do not match records_crc32c and were damaged in transit; send them again",
         ));
     }
@@ -621,13 +621,13 @@ fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Recor
 
 fn parse_expectation(epoch: u32, offset: u64) -> Result<Expectation, Refusal> {
     Expectation::new(epoch, Offset::new(offset))
-        .ok_or_else(|| refusals::invalid_request("expected_next_offset is out of range"))
+        .ok_or_else(|| refusals::bad_request("expected_next_offset is out of range"))
 }
 
 fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
     let pb::Producer { id, epoch, sequence } = producer;
     Producer::new(id, epoch, sequence)
-        .ok_or_else(|| refusals::invalid_request("the producer id must be between 1 and 2^53 - 1"))
+        .ok_or_else(|| refusals::bad_request("the producer id must be between 1 and 2^53 - 1"))
 }
 
 fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {

@@ -52,7 +52,7 @@ pub(super) fn page_len(limit: u32) -> usize {
 }
 
 pub(super) fn parse_name(name: &str) -> Result<StreamName, Refusal> {
-    name.parse().map_err(|error| refusals::invalid_request(format!("stream: {error}")))
+    name.parse().map_err(|error| refusals::bad_request(format!("stream: {error}")))
 }
 
 /// Looks up a stream by name and checks the caller's permission. If `stream_id` is given, it must
@@ -192,7 +192,7 @@ pub(super) async fn init_producer(
     member.ensure_leader().await?;
     let stream = resolve(member, caller, Permission::Append, &name, None)?;
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
-        return Err(refusals::invalid_request(format!(
+        return Err(refusals::bad_request(format!(
             "a producer name must be 1 to {NAME_BYTES_MAX} bytes long"
         )));
     }

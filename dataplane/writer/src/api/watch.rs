@@ -49,7 +49,7 @@ pub(super) fn responses(
     request: &pb::WatchRequest,
 ) -> Result<impl Stream<Item = Result<pb::WatchResponse, Status>> + use<>, Refusal> {
     if request.streams.len() > WATCH_STREAMS_MAX {
-        return Err(refusals::invalid_request(format!(
+        return Err(refusals::bad_request(format!(
             "a call may watch at most {WATCH_STREAMS_MAX} streams"
         )));
     }

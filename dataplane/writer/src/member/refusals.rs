@@ -215,7 +215,7 @@ pub(crate) fn stream_recreated(name: &str, id: u64) -> Refusal {
     .with_detail(Detail::NewStreamId(id))
 }
 
-pub(crate) fn invalid_request(message: impl Into<String>) -> Refusal {
+pub(crate) fn bad_request(message: impl Into<String>) -> Refusal {
     Refusal::new(Reason::Invalid, message)
 }
 
@@ -223,7 +223,7 @@ pub(crate) fn invalid_request(message: impl Into<String>) -> Refusal {
 pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
     match refused {
         ControlRefusal::Voided => appender_refusal(AppenderFailure::Dropped),
-        ControlRefusal::Invalid { what } => invalid_request(*what),
+        ControlRefusal::Invalid { what } => bad_request(*what),
         ControlRefusal::NotBootstrapped => {
             Refusal::new(Reason::Unavailable, "the cluster is not bootstrapped yet; retry")
         }
@@ -277,9 +277,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),
         ),
-        ControlRefusal::Overflow => {
-            invalid_request("a stream counter has reached its maximum value")
-        }
+        ControlRefusal::Overflow => bad_request("a stream counter has reached its maximum value"),
         // Only the shipper's commands can get these refusals, and it handles them itself.
         ControlRefusal::NotContiguous { .. }
         | ControlRefusal::KeyNotStored

@@ -207,18 +207,13 @@ impl RunningMember {
         let chunks = chunks(parts, identity, &wal)?;
         let image = checkpoints.newest.map(|newest| newest.image).unwrap_or_default();
         let view = Arc::new(View::new(image));
-        health_sampler.record_log_opened(
-            &wal,
-            opened.committed.map(|committed| committed.index),
-            view.progress(),
-        );
+        let committed = opened.committed.map(|committed| committed.index);
+        health_sampler.record_log_opened(&wal, committed, view.progress());
         let has_raft_port = parts.raft_port.lock().is_some();
         let (raft_thread, consensus) = start_raft(parts, &wal, &view, identity).await?;
+        let heartbeat = health_sampler.record_raft_started(consensus.clone());
         // The heartbeat task stops with the thread.
-        drop(
-            raft_thread
-                .spawn(health_sampler.record_raft_started(consensus.clone()).run_heartbeat()),
-        );
+        drop(raft_thread.spawn(heartbeat.run_heartbeat()));
         let (appender, handle) =
             Appender::new(identity.cluster_id, consensus.clone(), Arc::clone(&view), wal.space());
         let appender = raft_thread.spawn(appender.run(shutdown.clone()));

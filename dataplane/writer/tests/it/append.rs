@@ -410,7 +410,7 @@ fn refusal_cases(
     producer_id: u64,
 ) -> Vec<(Reason, pb::AppendRequest, pb::AppendRequest)> {
     let plain = append(stream, &["x"]);
-    let expecting = |epoch, offset| pb::AppendRequest {
+    let expecting_end = |epoch, offset| pb::AppendRequest {
         epoch,
         expected_next_offset: Some(offset),
         ..plain.clone()
@@ -423,9 +423,9 @@ fn refusal_cases(
         (Reason::Fenced, of(1, 0), of(2, 0)),
         (Reason::UnknownProducer, of(3, 0), of(2, 0)),
         (Reason::OutOfOrder, of(2, 5), plain.clone()),
-        (Reason::WrongOffset, conditional_append(0, 7), plain.clone()),
-        (Reason::WrongOffset, conditional_append(0, 7), conditional_append(0, 1)),
-        (Reason::Unavailable, conditional_append(9, 1), plain.clone()),
+        (Reason::WrongOffset, expecting_end(0, 7), plain.clone()),
+        (Reason::WrongOffset, expecting_end(0, 7), expecting_end(0, 1)),
+        (Reason::Unavailable, expecting_end(9, 1), plain.clone()),
         (Reason::StreamRecreated, other_id, plain.clone()),
         (Reason::Invalid, damaged, plain),
     ]

@@ -641,12 +641,8 @@ impl EntryGenerator {
             _ => {
                 let resume = self.one_in(4).then(|| self.random_below(3));
                 let names = if self.is_fault_free { 1 } else { 4 };
-                init(
-                    stream_id,
-                    format!("p{}", self.random_below(names)),
-                    1 + self.random_below(50),
-                    resume,
-                )
+                let name = format!("p{}", self.random_below(names));
+                init(stream_id, name, 1 + self.random_below(50), resume)
             }
         }
     }
