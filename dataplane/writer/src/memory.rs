@@ -276,7 +276,7 @@ pub struct MemoryAccount {
 
 /// A reservation of client memory, which is released on drop.
 #[derive(Debug)]
-pub struct Reservation {
+pub struct MemoryReservation {
     account: MemoryAccount,
     share: MemoryShare,
     bytes: usize,
@@ -404,8 +404,8 @@ impl MemoryAccount {
         &self,
         share: MemoryShare,
         bytes: usize,
-    ) -> Result<Reservation, MemoryExhausted> {
-        let mut reservation = Reservation { account: self.clone(), share, bytes: 0 };
+    ) -> Result<MemoryReservation, MemoryExhausted> {
+        let mut reservation = MemoryReservation { account: self.clone(), share, bytes: 0 };
         reservation.grow(bytes)?;
         Ok(reservation)
     }
@@ -413,18 +413,18 @@ impl MemoryAccount {
     /// Charges memory that is already allocated. This never fails, but may cause later reservations
     /// to be refused.
     #[must_use]
-    pub fn track(&self, share: MemoryShare, bytes: usize) -> Reservation {
+    pub fn track(&self, share: MemoryShare, bytes: usize) -> MemoryReservation {
         let mut state = self.memory.state.lock();
         // The memory of an evicted connection is about to be freed and does not count.
         let bytes = if self.closed.is_cancelled() { 0 } else { bytes };
         state.add(self, share, bytes);
-        Reservation { account: self.clone(), share, bytes }
+        MemoryReservation { account: self.clone(), share, bytes }
     }
 
     /// Charges a response until the client has consumed it. If the share overflows, the connection
     /// with the most unsent bytes is evicted.
     #[must_use]
-    pub fn track_response(&self, bytes: usize) -> Reservation {
+    pub fn track_response(&self, bytes: usize) -> MemoryReservation {
         let reservation = self.track(MemoryShare::Responses, bytes);
         let mut state = self.memory.state.lock();
         while state.used.responses > self.memory.bytes_max.responses
@@ -458,7 +458,7 @@ impl MemoryAccount {
     }
 }
 
-impl Reservation {
+impl MemoryReservation {
     /// Grows the reservation to at least `bytes`.
     ///
     /// # Errors
@@ -478,7 +478,7 @@ impl Reservation {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         let Self { account, share, bytes } = self;
         let mut state = account.memory.state.lock();

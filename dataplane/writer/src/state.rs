@@ -45,7 +45,7 @@ use self::entry::{Entry, LogId, Op, Stamp};
 pub use self::image::ImageError;
 pub use self::outcome::{
     AppendOutcome, AppendPosition, AppendRefusal, ApplyResult, ControlOutcome, ControlRefusal,
-    GrownStream, ProducerSession, StateChange, WrittenBatch,
+    ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
 pub use self::producers::{Producer, Producers};
@@ -156,7 +156,7 @@ impl State {
             applied.outcomes.push(outcome);
         }
         applied.grown =
-            ends.into_iter().map(|(stream_id, next)| GrownStream { stream_id, next }).collect();
+            ends.into_iter().map(|(stream_id, next)| StreamEndUpdate { stream_id, next }).collect();
     }
 
     fn append(&mut self, op: &Op) -> AppendOutcome {

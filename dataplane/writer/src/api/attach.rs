@@ -21,7 +21,7 @@ use crate::log::appender::Leadership;
 use crate::member::attachments::{AttachGuard, LeaseStatus};
 use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{MemoryAccount, MemoryShare, Reservation};
+use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::Call;
 use crate::state::State;
 
@@ -40,12 +40,12 @@ struct AttachCall {
     caller: Caller,
     account: MemoryAccount,
     /// Accounts for the last assignment and for the pusher's reports.
-    memory: Option<Reservation>,
+    memory: Option<MemoryReservation>,
     requests: MessageStream<RawRequest>,
     configuration: watch::Receiver<u64>,
     /// The value of `configuration` for which the last assignment was computed.
     config_version: u64,
-    attached: Option<Registration>,
+    attached: Option<PusherRegistration>,
     last_sent: Option<pb::Assignment>,
     last_message_at: Instant,
     /// When the assignment is resent even if it has not changed.
@@ -54,7 +54,7 @@ struct AttachCall {
 }
 
 /// A pusher whose hello message was accepted.
-struct Registration {
+struct PusherRegistration {
     subscription: String,
     attached: AttachGuard,
     leases: watch::Receiver<()>,
@@ -204,7 +204,7 @@ impl AttachCall {
                 let attached = attached.map_err(refusals::attachments_full)?;
                 self.account.mark_authorized();
                 let leases = attached.changes();
-                self.attached = Some(Registration { subscription, attached, leases });
+                self.attached = Some(PusherRegistration { subscription, attached, leases });
                 Ok(())
             }
             (Some(attach_request::Message::Report(mut report)), Some(registration)) => {
@@ -277,7 +277,7 @@ fn find_subscription<'a>(
 fn assignment(
     member: &Member,
     caller: &Caller,
-    registration: &Registration,
+    registration: &PusherRegistration,
 ) -> Result<(pb::Assignment, Option<Instant>), Refusal> {
     let (found, ids) = member.view.read(|state, _| {
         let found = find_subscription(state, caller, &registration.subscription)?;

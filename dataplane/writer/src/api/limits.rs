@@ -33,7 +33,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-use crate::memory::{ClientMemory, MemoryAccount, MemoryExhausted, MemoryShare, Reservation};
+use crate::memory::{ClientMemory, MemoryAccount, MemoryExhausted, MemoryReservation, MemoryShare};
 
 /// The memory of an open call: its HTTP/2 state, its service state and its tasks.
 const CALL_BYTES: usize = 8 << 10;
@@ -171,13 +171,13 @@ struct ResponseBody {
     /// The unsent remainder of the current frame.
     remainder: Bytes,
     account: MemoryAccount,
-    _open: Reservation,
+    _open: MemoryReservation,
 }
 
 /// Response data that stays accounted for until its last part is sent.
 struct UnsentBytes {
     data: Bytes,
-    _reservation: Reservation,
+    _reservation: MemoryReservation,
 }
 
 impl AsRef<[u8]> for UnsentBytes {
@@ -224,7 +224,7 @@ struct RequestReader {
     started_at: Instant,
     account: MemoryAccount,
     /// The reservation for receiving requests, or `None` until the first byte arrives.
-    memory: Option<Reservation>,
+    memory: Option<MemoryReservation>,
     /// Received bytes that have not been copied into a message yet.
     data: Bytes,
     /// The partial next message, including its prefix.
@@ -232,7 +232,7 @@ struct RequestReader {
     /// The full length of `message`, or the prefix length until the prefix is complete.
     message_len: usize,
     /// The reservation for the part of `message` that exceeds [`SMALL_REQUEST_BYTES`].
-    message_memory: Option<Reservation>,
+    message_memory: Option<MemoryReservation>,
 }
 
 impl RequestReader {
@@ -393,7 +393,7 @@ pub(crate) struct RawRequest {
     /// The message, including its prefix.
     pub(crate) bytes: Bytes,
     /// The reservation for the message, or `None` if the call's own reservation covers it.
-    pub(crate) memory: Option<Reservation>,
+    pub(crate) memory: Option<MemoryReservation>,
 }
 
 impl<T> MessageStream<T> {
@@ -439,7 +439,7 @@ impl MessageStream<RawRequest> {
     /// No request is lost if the future is dropped.
     pub(crate) async fn message<T: Message + Default>(
         &mut self,
-    ) -> Result<Option<(T, Option<Reservation>)>, Status> {
+    ) -> Result<Option<(T, Option<MemoryReservation>)>, Status> {
         let Some(received) = self.next().await else { return Ok(None) };
         let RawRequest { mut bytes, memory } = received?;
         bytes.advance(PREFIX_LEN);

@@ -29,7 +29,7 @@ use crate::log::appender::Leadership;
 use crate::log::live;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
-use crate::memory::{MemoryAccount, MemoryShare, Reservation};
+use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::{Call, ReadSource};
 use crate::state::view::Subscription;
 use crate::state::{State, Stream as StreamState};
@@ -133,7 +133,7 @@ struct ReadSession {
 /// A chunk that the Writer reads on behalf of the caller.
 struct OpenChunk {
     reader: ChunkReader,
-    _reservation: Reservation,
+    _reservation: MemoryReservation,
 }
 
 /// The remaining record and byte limits of a read. The first batch is sent regardless.

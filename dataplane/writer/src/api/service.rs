@@ -26,7 +26,7 @@ use crate::log::admission::Permit;
 use crate::log::appender::{Append, AppendResult, AppenderFailure, Leadership, SessionStream};
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, MemberPhase, refusals};
-use crate::memory::{MemoryAccount, MemoryShare, Reservation};
+use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::Call;
 use crate::state::entry::{Expectation, Producer};
 use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream};
@@ -251,7 +251,7 @@ struct IncomingAppend {
     request: pb::AppendRequest,
     /// The memory reservation of the append while it is held back. Once the append is queued,
     /// admission accounts for it.
-    memory: Option<Reservation>,
+    memory: Option<MemoryReservation>,
 }
 
 /// An append that was passed to the appender.
@@ -384,7 +384,7 @@ impl Session {
     }
 
     /// Submits an append, or holds it back until earlier appends to its stream complete.
-    fn receive(&mut self, request: pb::AppendRequest, memory: Option<Reservation>) {
+    fn receive(&mut self, request: pb::AppendRequest, memory: Option<MemoryReservation>) {
         let (number, bytes) = (self.returned_count + self.responses.len(), request.records.len());
         self.responses.push_back(None);
         self.in_flight_bytes += bytes;

@@ -19,7 +19,7 @@ use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
 use crate::state::view::Subscription;
 
-struct Watcher {
+struct WatchCall {
     member: Arc<Member>,
     caller: Caller,
     account: MemoryAccount,
@@ -37,7 +37,7 @@ struct Watcher {
 }
 
 struct WatchedStreams {
-    /// Maps each stream to its index in [`Watcher::names`].
+    /// Maps each stream to its index in [`WatchCall::names`].
     indexes: BTreeMap<StreamId, usize>,
     subscription: Subscription,
 }
@@ -58,7 +58,7 @@ pub(super) fn responses(
     let names: Box<[StreamName]> = names.into_iter().collect();
     let mut configuration = member.view.configuration();
     let config_version = *configuration.borrow_and_update();
-    let watcher = Watcher {
+    let watcher = WatchCall {
         member,
         caller,
         account,
@@ -75,7 +75,7 @@ pub(super) fn responses(
     }))
 }
 
-impl Watcher {
+impl WatchCall {
     /// Returns the next response: all streams at first, and after that only those that changed.
     /// Returns `None` when the process shuts down.
     async fn next(&mut self) -> Option<Vec<pb::WatchedStream>> {

@@ -725,7 +725,7 @@ impl EntryClass {
     }
 
     /// Returns how many sixteenths of the reserve an entry of this class must leave unused.
-    fn reserve_left(self) -> u64 {
+    fn reserved_sixteenths(self) -> u64 {
         match self {
             Self::AddsData => 16,
             Self::Trim => 15,
@@ -799,7 +799,7 @@ impl ProposalGate {
 
     fn fits(&self, class: EntryClass, len_bytes: usize) -> CapacityCheck {
         let log = *self.log.borrow();
-        let reserved_bytes = log.reserve_bytes / 16 * class.reserve_left();
+        let reserved_bytes = log.reserve_bytes / 16 * class.reserved_sixteenths();
         let bytes = if class == EntryClass::AddsData { log.append_bytes } else { log.bytes };
         let unflushed: u64 = self.unflushed.iter().map(|(_, len_bytes)| len_bytes).sum();
         if unflushed + len_bytes as u64 + reserved_bytes <= bytes {

@@ -53,7 +53,7 @@ struct PusherRegistry {
 #[derive(Default)]
 struct SubscriptionPushers {
     ids: BTreeSet<u64>,
-    leases: Leases,
+    leases: LeaseTable,
     /// Signals changes to the leases.
     changes: watch::Sender<()>,
 }
@@ -306,7 +306,7 @@ struct LeaseCandidate {
 /// Leases only avoid duplicate work. If clock skew or a late message makes two pushers push the
 /// same stream, the application's offset check resolves the conflict.
 #[derive(Debug, Default)]
-struct Leases(BTreeMap<String, Lease>);
+struct LeaseTable(BTreeMap<String, Lease>);
 
 #[derive(Debug)]
 struct Lease {
@@ -316,7 +316,7 @@ struct Lease {
     until: Instant,
 }
 
-impl Leases {
+impl LeaseTable {
     /// Renews the leases of active pushers and expires the others. If `may_grant` is set, also
     /// grants the free streams. `candidates` must be sorted by id. Returns whether any lease
     /// expired or was granted.
@@ -592,12 +592,12 @@ mod tests {
     }
 
     /// Formats each stream followed by the id of its holder.
-    fn holders(leases: &Leases) -> String {
+    fn holders(leases: &LeaseTable) -> String {
         leases.0.iter().map(|(stream, lease)| format!("{stream}{} ", lease.holder)).collect()
     }
 
     fn update(
-        leases: &mut Leases,
+        leases: &mut LeaseTable,
         now: Instant,
         names: &str,
         all: &[LeaseCandidate],
@@ -608,7 +608,7 @@ mod tests {
 
     #[test]
     fn first_pusher_keeps_its_lease_while_it_reports() {
-        let (start, mut leases) = (Instant::now(), Leases::default());
+        let (start, mut leases) = (Instant::now(), LeaseTable::default());
         let all = candidates(start, &[(1, 0), (2, 0)]);
         assert_eq!(update(&mut leases, start, "a", &all), (true, "a1 ".into()));
         let all = candidates(start, &[(1, 2), (2, 3)]);
@@ -621,7 +621,7 @@ mod tests {
 
     #[test]
     fn silent_pusher_loses_its_lease_after_three_seconds() {
-        let (start, mut leases) = (Instant::now(), Leases::default());
+        let (start, mut leases) = (Instant::now(), LeaseTable::default());
         update(&mut leases, start, "a", &candidates(start, &[(1, 0)]));
         let all = candidates(start, &[(1, 0), (2, 2)]);
         let just_before = start + LEASE_DURATION - Duration::from_nanos(1);
@@ -638,7 +638,7 @@ mod tests {
 
     #[test]
     fn lease_of_a_vanished_pusher_must_expire_first() {
-        let (start, mut leases) = (Instant::now(), Leases::default());
+        let (start, mut leases) = (Instant::now(), LeaseTable::default());
         update(&mut leases, start, "a", &candidates(start, &[(1, 0)]));
         let all = candidates(start, &[(2, 2)]);
         assert_eq!(update(&mut leases, start + SECOND * 2, "a", &all), (false, "a1 ".into()));
@@ -652,7 +652,7 @@ mod tests {
 
     #[test]
     fn free_streams_are_balanced_and_held_ones_do_not_move() {
-        let (start, mut leases) = (Instant::now(), Leases::default());
+        let (start, mut leases) = (Instant::now(), LeaseTable::default());
         let all = candidates(start, &[(1, 0), (2, 0), (3, 0)]);
         let result = update(&mut leases, start, "abcde", &all);
         assert_eq!(result, (true, "a1 b2 c3 d1 e2 ".into()));
@@ -669,7 +669,7 @@ mod tests {
 
     #[test]
     fn failing_pusher_is_chosen_last() {
-        let (start, mut leases) = (Instant::now(), Leases::default());
+        let (start, mut leases) = (Instant::now(), LeaseTable::default());
         let mut all = candidates(start, &[(1, 0), (2, 0)]);
         all[0].is_failing = true;
         assert_eq!(update(&mut leases, start, "ab", &all), (true, "a2 b2 ".into()));
@@ -679,7 +679,7 @@ mod tests {
 
     #[test]
     fn no_grants_while_the_previous_leaders_leases_may_last() {
-        let (start, mut leases) = (Instant::now(), Leases::default());
+        let (start, mut leases) = (Instant::now(), LeaseTable::default());
         let (names, all) = (streams("a"), candidates(start, &[(1, 0)]));
         assert!(!leases.update(start, false, &names, &all, |_| ""));
         assert_eq!((holders(&leases), leases.next_expiry()), (String::new(), None));
@@ -690,7 +690,7 @@ mod tests {
 
     #[test]
     fn reconnecting_pod_keeps_its_leases() {
-        let (start, mut leases) = (Instant::now(), Leases::default());
+        let (start, mut leases) = (Instant::now(), LeaseTable::default());
         let pods = |id| if id == 1 { "pod-1" } else { "pod-2" };
         leases.update(start, true, &streams("ab"), &candidates(start, &[(1, 0), (2, 0)]), pods);
         leases.take_over("pod-1", 3, start + SECOND);

@@ -162,7 +162,7 @@ impl Caller {
             Permission::Append => is_in(&stream.rights.appenders),
             Permission::Read => {
                 is_in(&stream.rights.readers)
-                    || state.subscription_lets_read(identity, &stream.name)
+                    || state.subscription_allows_read(identity, &stream.name)
             }
             Permission::Manage => is_in(&stream.rights.managers),
         }

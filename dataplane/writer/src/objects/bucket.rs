@@ -36,7 +36,9 @@ use pyramid_storage::object_store::{self, Version};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use self::claim::{CHALLENGE_TIMEOUT, ClaimState, ClaimStep, Conflict, RandomId, runs_elsewhere};
+use self::claim::{
+    CHALLENGE_TIMEOUT, ClaimConflict, ClaimState, ClaimStep, RandomId, is_running_elsewhere,
+};
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::raft::Consensus;
 use crate::log::wal::Wal;
@@ -96,7 +98,7 @@ pub struct BucketParts {
 pub struct Bucket {
     pub(super) parts: Arc<BucketParts>,
     pub(super) leadership: Leadership,
-    claim: Mutex<Claim>,
+    claim: Mutex<ClaimProgress>,
     /// When the last successful ownership check started.
     last_checked_at: watch::Sender<Option<Instant>>,
 }
@@ -115,7 +117,7 @@ pub struct Claimant {
 
 /// The progress of the claim. An attempt may be cancelled anywhere, and the next one resumes.
 #[derive(Default)]
-struct Claim {
+struct ClaimProgress {
     /// The incarnation that this leader has generated.
     generated: Option<RandomId>,
     /// The pending challenge, and when it was first seen.
@@ -307,7 +309,7 @@ impl Bucket {
     /// Fails if ownership cannot be verified now.
     pub async fn check(&self) -> Result<(), Error> {
         self.claim().await?;
-        let (own, started) = (self.own_incarnation(), Instant::now());
+        let (own, started) = (self.logged_incarnation(), Instant::now());
         let is_own = |file: &ClusterFile| Some(file.incarnation) == own;
         // Responding takes only one read and one write, because the network may be slow.
         let mut found = self.read_once().await?;
@@ -318,7 +320,7 @@ impl Bucket {
             let Some((file, version)) = found else { return Err(Error::OtherStore) };
             if !is_own(&file) {
                 self.stop_if_recovered(&file).await?;
-                let is_running = runs_elsewhere(file.holder, self.parts.claimant.place);
+                let is_running = is_running_elsewhere(file.holder, self.parts.claimant.place);
                 return self.stop_for_other_writer(is_running).await;
             }
             if file.challenger.is_none() {
@@ -332,7 +334,8 @@ impl Bucket {
                 "rejecting another Writer's claim on the objects of this cluster; is there a copy \
                  of this volume?"
             );
-            found = self.write(self.own_file(file.incarnation), Some(version)).await?;
+            found =
+                self.write(self.cluster_file_as_holder(file.incarnation), Some(version)).await?;
         }
     }
 
@@ -377,7 +380,7 @@ impl Bucket {
     pub(super) async fn check_before_commit(&self) -> Result<(), Error> {
         match self.read_once().await {
             // Run the full check, which reads twice, in case a bit was flipped in transit.
-            Ok(Some((file, _))) if Some(file.incarnation) != self.own_incarnation() => {
+            Ok(Some((file, _))) if Some(file.incarnation) != self.logged_incarnation() => {
                 self.check().await
             }
             Ok(_) | Err(_) => Ok(()),
@@ -466,8 +469,8 @@ impl Bucket {
             return Ok(());
         }
         match self.read_once().await? {
-            Some((file, version)) if Some(file.incarnation) == self.own_incarnation() => {
-                let mut stopped = self.own_file(file.incarnation);
+            Some((file, version)) if Some(file.incarnation) == self.logged_incarnation() => {
+                let mut stopped = self.cluster_file_as_holder(file.incarnation);
                 stopped.holder.running = false;
                 // Leave the challenge pending: this Writer may be stopping because it has lost its
                 // volume.
@@ -510,7 +513,7 @@ impl Bucket {
     }
 
     /// Runs claim steps until `cluster.json` holds an incarnation that this leader generated.
-    async fn advance(&self, claim: &mut Claim) -> Result<(), Error> {
+    async fn advance(&self, claim: &mut ClaimProgress) -> Result<(), Error> {
         let started = Instant::now();
         let unread_since = *claim.unread_since.get_or_insert(started);
         let mut found = self.read().await?;
@@ -524,7 +527,7 @@ impl Bucket {
         loop {
             let file = found.as_ref().map(|(file, _)| file);
             let step = self.next_step(claim, file, started).await?;
-            if self.own_incarnation().is_none() {
+            if self.logged_incarnation().is_none() {
                 self.check_volume().await?;
             }
             // Another Writer may have stored snapshots, so wait for the challenge first. With
@@ -550,7 +553,7 @@ impl Bucket {
                     self.log_incarnation(Incarnation { current, before }, take_over).await?;
                 }
                 ClaimStep::Write(incarnation) => {
-                    let mut own = self.own_file(incarnation);
+                    let mut own = self.cluster_file_as_holder(incarnation);
                     if claim.generated != Some(incarnation) {
                         // A copy of the volume may know this incarnation and be in contact with a
                         // leader of the same term. The recorded term must therefore not exceed the
@@ -572,7 +575,7 @@ impl Bucket {
     /// objects belong to another one.
     async fn next_step(
         &self,
-        claim: &mut Claim,
+        claim: &mut ClaimProgress,
         file: Option<&ClusterFile>,
         read_at: Instant,
     ) -> Result<ClaimStep, Error> {
@@ -604,10 +607,10 @@ impl Bucket {
         };
         match claim_state.next_step(file) {
             Ok(step) => Ok(step),
-            Err(Conflict::NoFile) => Err(Error::OtherStore),
-            Err(Conflict::InUse) => self.stop_for_other_writer(true).await,
-            Err(Conflict::Superseded) => self.stop_for_other_writer(false).await,
-            Err(Conflict::HolderResponded) => {
+            Err(ClaimConflict::NoFile) => Err(Error::OtherStore),
+            Err(ClaimConflict::InUse) => self.stop_for_other_writer(true).await,
+            Err(ClaimConflict::Superseded) => self.stop_for_other_writer(false).await,
+            Err(ClaimConflict::HolderResponded) => {
                 // This incarnation is never written to cluster.json, so from now on the log does
                 // not match the file.
                 self.log_incarnation(Incarnation { current: self.generate(), before: None }, true)
@@ -618,7 +621,11 @@ impl Bucket {
     }
 
     /// Writes a challenge to find out whether the holder is still running.
-    async fn challenge(&self, claim: &mut Claim, found: FileVersion) -> Result<FileVersion, Error> {
+    async fn challenge(
+        &self,
+        claim: &mut ClaimProgress,
+        found: FileVersion,
+    ) -> Result<FileVersion, Error> {
         // If the file is missing, there is no holder to challenge.
         let Some((file, version)) = found else { return self.read().await };
         tracing::warn!(
@@ -713,7 +720,7 @@ impl Bucket {
         )
     }
 
-    fn own_incarnation(&self) -> Option<RandomId> {
+    fn logged_incarnation(&self) -> Option<RandomId> {
         self.parts.view.read(|state, _| state.incarnation()).map(|own| own.current)
     }
 
@@ -724,7 +731,7 @@ impl Bucket {
     }
 
     /// Returns the contents of `cluster.json` that name this process as the owner.
-    fn own_file(&self, incarnation: RandomId) -> ClusterFile {
+    fn cluster_file_as_holder(&self, incarnation: RandomId) -> ClusterFile {
         ClusterFile {
             cluster_id: self.parts.chunks.names.cluster_id(),
             epoch: self.parts.view.read(|state, _| state.epoch()),

@@ -36,7 +36,7 @@ use crate::state::live_index::LiveIndex;
 use crate::state::view::{StateImage, View};
 
 /// How often the checkpointer checks for work.
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The number of checkpoints retained besides the candidate. The newest one may be damaged.
 const RETAINED_CHECKPOINTS: usize = 2;
@@ -89,11 +89,11 @@ pub struct Checkpointer {
     last: LastCheckpoint,
     write_retry: RetryTimer,
     /// The snapshot publisher, or `None` unless this replica is the leader.
-    publisher: Option<Publisher>,
+    publisher: Option<SnapshotPublisher>,
 }
 
 /// Publishes snapshots during one period of leadership. Dropping it cancels an upload in flight.
-struct Publisher {
+struct SnapshotPublisher {
     period: Arc<LeaderPeriod>,
     /// The WAL byte position at which the candidate was taken.
     candidate_lsn: u64,
@@ -131,7 +131,7 @@ impl Checkpointer {
 
     /// Runs until `shutdown`, which cancels a snapshot upload in flight.
     pub async fn run(mut self, shutdown: CancellationToken) -> Self {
-        let mut tick = interval(TICK);
+        let mut tick = interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -142,7 +142,7 @@ impl Checkpointer {
                     }
                     return self;
                 }
-                () = Publisher::join(self.publisher.as_mut(), &self.parts.view) => {}
+                () = SnapshotPublisher::join(self.publisher.as_mut(), &self.parts.view) => {}
                 _ = tick.tick() => {
                     self.follow_leadership();
                     self.checkpoint_if_due().await;
@@ -173,7 +173,7 @@ impl Checkpointer {
     /// Replaces the publisher when a period of leadership ends or starts.
     fn follow_leadership(&mut self) {
         if self.publisher.as_ref().is_none_or(|it| it.period.ended().is_cancelled()) {
-            self.publisher = self.parts.shipper.period().map(Publisher::new);
+            self.publisher = self.parts.shipper.period().map(SnapshotPublisher::new);
         }
     }
 
@@ -195,9 +195,9 @@ impl Checkpointer {
         // Only a leader takes a candidate, and only one at a time.
         let idle = self.publisher.as_ref().filter(|_| self.candidate().is_none());
         let is_unpublished = changed > published && idle.is_some();
-        let wants_snapshot = idle.is_some_and(|publisher| publisher.wants_snapshot(&self.parts));
+        let wants_snapshot = idle.is_some_and(|publisher| publisher.needs_snapshot(&self.parts));
         let is_purge_stuck =
-            shipper.own_usage().is_under_pressure() && published > self.purgeable();
+            shipper.local_usage().is_under_pressure() && published > self.purgeable();
         let is_full = is_unpublished && self.parts.needs_space();
         let since = LogActivity {
             log_bytes: wal.flushed_lsn().saturating_sub(self.last.lsn),
@@ -268,7 +268,7 @@ impl Checkpointer {
 
     async fn purge(&self) {
         let CheckpointerParts { view, wal, consensus, shipper, .. } = &self.parts;
-        let usage = shipper.own_usage();
+        let usage = shipper.local_usage();
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         // A second checkpoint needs another entry. A follower cannot write one, and may have no
         // space to receive one, so it relies on the newest checkpoint alone.
@@ -322,7 +322,7 @@ impl CheckpointerParts {
     }
 }
 
-impl Publisher {
+impl SnapshotPublisher {
     fn new(period: Arc<LeaderPeriod>) -> Self {
         Self {
             period,
@@ -335,7 +335,7 @@ impl Publisher {
     }
 
     /// Returns whether a snapshot is needed even without a change.
-    fn wants_snapshot(&self, parts: &CheckpointerParts) -> bool {
+    fn needs_snapshot(&self, parts: &CheckpointerParts) -> bool {
         let snapshots = &self.period.snapshots;
         // Another snapshot does not help until the old ones have been removed.
         let is_known = parts.view.snapshot().is_none() || snapshots.is_known();

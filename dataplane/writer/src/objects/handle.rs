@@ -186,7 +186,7 @@ impl ShipperHandle {
     }
 
     /// Returns [`Self::usage`] without regard to followers.
-    pub(super) fn own_usage(&self) -> wal::WalUsage {
+    pub(super) fn local_usage(&self) -> wal::WalUsage {
         self.with_live_records(self.parts.wal.usage())
     }
 

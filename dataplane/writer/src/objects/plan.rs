@@ -14,7 +14,7 @@ use crate::state::live_index::UnsealedTail;
 pub(crate) const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
 /// How often the shipper checks for ranges to seal. A size-based seal is at most this late.
-pub(super) const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// While the log is under pressure, the size and age thresholds are divided by this factor.
 const PRESSURE_DIVISOR: u64 = 8;

@@ -39,7 +39,7 @@ pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoveryS
 use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use crate::log::disk::Disk;
 use crate::log::wal;
-use crate::objects::bucket::claim::{ClaimState, ClaimStep, Conflict, RandomId};
+use crate::objects::bucket::claim::{ClaimConflict, ClaimState, ClaimStep, RandomId};
 use crate::objects::bucket::{
     self, CHALLENGE_POLL_INTERVAL, CHECK_INTERVAL, CHECK_TTL, FileVersion,
 };
@@ -332,10 +332,10 @@ impl Recovery {
                     self.write(&own, found.as_ref().map(|(_, version)| version)).await?;
                 }
                 Err(
-                    Conflict::HolderResponded
-                    | Conflict::InUse
-                    | Conflict::Superseded
-                    | Conflict::NoFile,
+                    ClaimConflict::HolderResponded
+                    | ClaimConflict::InUse
+                    | ClaimConflict::Superseded
+                    | ClaimConflict::NoFile,
                 ) => return Err(Error::InUse { key: self.chunks.names.cluster_file() }),
             }
         }

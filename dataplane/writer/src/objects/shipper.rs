@@ -28,11 +28,11 @@ use crate::metrics::Metrics;
 pub use crate::objects::handle::ShipperHandle;
 use crate::objects::handle::{LeaderPeriod, is_due, is_unreferenced};
 pub(crate) use crate::objects::plan::CHUNK_BYTES_MAX;
-use crate::objects::plan::{self, TICK};
+use crate::objects::plan::{self, TICK_INTERVAL};
 pub use crate::objects::plan::{CHUNK_MEMORY_FACTOR, ShipperSettings};
 use crate::objects::retry::LogLimiter;
-use crate::objects::upkeep::{Deleter, ObjectCleaner};
-use crate::objects::upload::{ChunkMemory, UploadSlots, Uploader};
+use crate::objects::upkeep::{ObjectCleaner, ObjectDeleter};
+use crate::objects::upload::{ChunkMemory, ChunkUploader, UploadSlots};
 
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
@@ -66,12 +66,12 @@ pub async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, shutdown: Cancell
 
 /// Logs when the WAL comes under pressure, becomes full, or recovers. Never returns.
 async fn log_usage_changes(handle: &ShipperHandle) {
-    let mut tick = interval(TICK);
+    let mut tick = interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut logged = (false, false);
     loop {
         tick.tick().await;
-        let usage = handle.own_usage();
+        let usage = handle.local_usage();
         let status = (usage.is_under_pressure(), usage.refuses_appends());
         if status == std::mem::replace(&mut logged, status) {
             continue;
@@ -100,10 +100,10 @@ async fn log_usage_changes(handle: &ShipperHandle) {
 struct Shipper {
     handle: ShipperHandle,
     period: Arc<LeaderPeriod>,
-    uploader: Arc<Uploader>,
+    uploader: Arc<ChunkUploader>,
     uploads: JoinSet<StreamId>,
     uploading: HashSet<StreamId>,
-    deleter: Arc<Deleter>,
+    deleter: Arc<ObjectDeleter>,
     deletions: JoinSet<StreamId>,
     deleting: HashSet<StreamId>,
 }
@@ -115,7 +115,7 @@ impl Shipper {
         memory: ChunkMemory,
         metrics: &Arc<Metrics>,
     ) -> Self {
-        let uploader = Uploader {
+        let uploader = ChunkUploader {
             wal: handle.parts.wal.clone(),
             chunks: handle.parts.chunks.clone(),
             entropy: Arc::clone(&handle.parts.entropy),
@@ -132,7 +132,7 @@ impl Shipper {
             uploader: Arc::new(uploader),
             uploads: JoinSet::new(),
             uploading: HashSet::new(),
-            deleter: Arc::new(Deleter::new(handle, period, metrics)),
+            deleter: Arc::new(ObjectDeleter::new(handle, period, metrics)),
             deletions: JoinSet::new(),
             deleting: HashSet::new(),
         }
@@ -144,7 +144,7 @@ impl Shipper {
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&self.uploader).watch_store());
         background.spawn(ObjectCleaner::new(self.handle.clone(), Arc::clone(&self.deleter)).run());
-        let mut tick = interval(TICK);
+        let mut tick = interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {

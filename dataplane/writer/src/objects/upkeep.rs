@@ -24,7 +24,7 @@ use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::{ObjectKey, ObjectNames, object_store};
 use tokio::time::{Instant, sleep};
 
-pub(super) use self::delete::Deleter;
+pub(super) use self::delete::ObjectDeleter;
 use crate::log::appender::AppenderFailure;
 use crate::objects::error::Error;
 use crate::objects::handle::{ShipperHandle, has_elapsed};
@@ -56,7 +56,7 @@ const REWRAPS_PER_ROUND_MAX: usize = 1_000;
 /// The background task that applies retention, rewraps keys and sweeps the object store.
 pub(super) struct ObjectCleaner {
     handle: ShipperHandle,
-    deleter: Arc<Deleter>,
+    deleter: Arc<ObjectDeleter>,
     /// Unreferenced objects, and when each was first seen.
     orphan_candidates: BTreeMap<ObjectKey, Instant>,
     next_sweep: Instant,
@@ -66,7 +66,7 @@ pub(super) struct ObjectCleaner {
 }
 
 impl ObjectCleaner {
-    pub(super) fn new(handle: ShipperHandle, deleter: Arc<Deleter>) -> Self {
+    pub(super) fn new(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) -> Self {
         let next_sweep = Instant::now() + FIRST_SWEEP_DELAY.min(handle.sweep_interval());
         Self {
             handle,
@@ -228,7 +228,7 @@ impl ObjectCleaner {
         let mut unlisted = self.handle.view.read(|state, _| UnlistedChunks::new(state));
         for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
             let mut pages = ListPaginator::new(&*self.deleter.chunks.store, &prefix);
-            while let Some(keys) = Deleter::next_keys(&mut pages).await? {
+            while let Some(keys) = ObjectDeleter::next_keys(&mut pages).await? {
                 // State is read after the listing, so it accounts for every listed object.
                 self.handle.view.read(|state, _| {
                     for key in keys {

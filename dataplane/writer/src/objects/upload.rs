@@ -38,7 +38,7 @@ use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
 use crate::objects::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::key_objects;
-use crate::objects::plan::{self, NextBuild, TICK};
+use crate::objects::plan::{self, NextBuild, TICK_INTERVAL};
 use crate::objects::retry::{LogLimiter, retry_delay};
 use crate::state::{ControlRefusal, Stream};
 
@@ -54,7 +54,7 @@ const BUILT_CHUNKS_MAX: usize = 64;
 /// The maximum number of batch bytes per read from the log.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct Uploader {
+pub(super) struct ChunkUploader {
     pub(super) wal: Wal,
     pub(super) chunks: ChunkStore,
     pub(super) entropy: Arc<dyn Entropy>,
@@ -107,7 +107,7 @@ fn seal_and_verify(
     Ok(sealed)
 }
 
-impl Uploader {
+impl ChunkUploader {
     /// Reads `cluster.json` every few seconds. This responds to challenges in time, and reports
     /// wrong settings or an unavailable or wrong store before a chunk is delayed. Appends do not
     /// wait for it.
@@ -208,7 +208,7 @@ impl Uploader {
             let Some((seal, memory)) = ready else {
                 tokio::select! {
                     () = progress.notified() => {}
-                    () = sleep(TICK) => {}
+                    () = sleep(TICK_INTERVAL) => {}
                 }
                 continue;
             };

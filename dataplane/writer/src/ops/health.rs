@@ -110,7 +110,7 @@ pub(crate) struct HealthSampler {
     recovery: StallMonitor,
     runtime: MonitoredHeartbeat,
     /// The state of the log, which is set once the log is open.
-    opened: OnceLock<OpenLog>,
+    opened: OnceLock<LogProbeState>,
     /// The Raft handle and its heartbeat, which are set once Raft is running.
     raft: OnceLock<(Consensus, MonitoredHeartbeat)>,
     leader: OutageTimer,
@@ -132,7 +132,7 @@ impl MonitoredHeartbeat {
     }
 }
 
-struct OpenLog {
+struct LogProbeState {
     /// The commit index when the log was opened. The replay is complete once it is applied.
     committed: Option<u64>,
     applied: watch::Receiver<Option<LogId>>,
@@ -165,7 +165,7 @@ impl HealthSampler {
     ) {
         let disk = MonitoredHeartbeat::new(wal.heartbeat());
         // A replica opens its log only once.
-        self.opened.get_or_init(|| OpenLog { committed, applied, disk });
+        self.opened.get_or_init(|| LogProbeState { committed, applied, disk });
     }
 
     /// Records that Raft has started, and returns the heartbeat counter that its thread must

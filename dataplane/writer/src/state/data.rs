@@ -187,7 +187,7 @@ impl State {
 
     /// Returns whether a subscription in the stream's namespace allows the identity to read it.
     #[must_use]
-    pub fn subscription_lets_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
+    pub fn subscription_allows_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
         self.subscriptions.allows_read(identity, stream)
     }
 }

@@ -99,7 +99,7 @@ pub struct LiveIndex {
 
 #[derive(Clone, Debug, PartialEq)]
 struct StreamIndex {
-    blocks: VecDeque<Block>,
+    blocks: VecDeque<IndexBlock>,
     /// The newest batch, against which the next row is delta-encoded.
     last: LiveBatch,
     /// The total record bytes since this stream's index was created.
@@ -314,7 +314,7 @@ impl StreamIndex {
     fn new(batch: LiveBatch) -> Self {
         let boundary = BatchBoundary { batch, bytes_before: 0 };
         Self {
-            blocks: VecDeque::from([Block::new(boundary)]),
+            blocks: VecDeque::from([IndexBlock::new(boundary)]),
             last: batch,
             end_bytes: batch.len_bytes.into(),
             live: boundary,
@@ -326,7 +326,7 @@ impl StreamIndex {
         let boundary = BatchBoundary { batch, bytes_before: self.end_bytes };
         match self.blocks.back_mut() {
             Some(block) if !block.is_full() => block.push(&self.last, &batch),
-            Some(_) | None => self.blocks.push_back(Block::new(boundary)),
+            Some(_) | None => self.blocks.push_back(IndexBlock::new(boundary)),
         }
         self.end_bytes += u64::from(batch.len_bytes);
         self.last = batch;
@@ -339,7 +339,7 @@ impl StreamIndex {
         let later = self.blocks.partition_point(|block| block.first().base <= offset);
         self.blocks
             .range(later.saturating_sub(1)..)
-            .flat_map(Block::boundaries)
+            .flat_map(IndexBlock::boundaries)
             .skip_while(move |boundary| boundary.batch.next() <= offset)
     }
 
@@ -396,7 +396,7 @@ impl StreamIndex {
         let last = self
             .blocks
             .range(reached.saturating_sub(1)..reached)
-            .flat_map(Block::boundaries)
+            .flat_map(IndexBlock::boundaries)
             .take_while(|boundary| boundary.bytes_before <= limit)
             .filter(|boundary| boundary.batch.base > base)
             .last();
@@ -437,7 +437,7 @@ impl StreamIndex {
             (Some(front), _) => front.memory_bytes(),
             (None, _) => 0,
         };
-        size_of::<(StreamId, Self)>() + self.blocks.capacity() * size_of::<Block>() + rows
+        size_of::<(StreamId, Self)>() + self.blocks.capacity() * size_of::<IndexBlock>() + rows
     }
 }
 
@@ -446,13 +446,13 @@ const BLOCK_LEN: u32 = 128;
 
 /// Up to [`BLOCK_LEN`] batches of one stream: the first in full, the others as packed rows.
 #[derive(Clone, Debug, PartialEq)]
-struct Block {
+struct IndexBlock {
     first: BatchBoundary,
     rows: Arc<Vec<u8>>,
     count: u32,
 }
 
-impl Block {
+impl IndexBlock {
     fn new(first: BatchBoundary) -> Self {
         Self { first, rows: Arc::default(), count: 1 }
     }
@@ -605,7 +605,7 @@ impl LiveIndex {
         let streams = self.streams.iter();
         let images = streams.map(|(id, stream)| stored::LiveStream {
             stream_id: id.get(),
-            blocks: stream.blocks.iter().map(Block::to_image).collect(),
+            blocks: stream.blocks.iter().map(IndexBlock::to_image).collect(),
         });
         images.collect()
     }
@@ -641,8 +641,8 @@ impl LiveIndex {
 impl StreamIndex {
     /// Decodes the blocks of a stream, treating all batches as live and unsealed.
     fn from_blocks(images: &[LiveBlock]) -> Option<Self> {
-        let blocks: VecDeque<Block> =
-            images.iter().map(Block::from_image).collect::<Option<_>>()?;
+        let blocks: VecDeque<IndexBlock> =
+            images.iter().map(IndexBlock::from_image).collect::<Option<_>>()?;
         let live = *blocks.front()?.first_boundary();
         let last = blocks.back()?.boundaries().last()?;
         Some(Self {

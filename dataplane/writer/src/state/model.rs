@@ -17,7 +17,7 @@ use crate::state::{
 
 /// The complete history of a log.
 #[derive(Clone, Default)]
-pub(super) struct Model {
+pub(super) struct StateModel {
     pub(super) is_bootstrapped: bool,
     pub(super) epoch: u32,
     pub(super) level: u32,
@@ -110,7 +110,7 @@ pub(super) enum EntryResult {
     Nothing,
 }
 
-impl Model {
+impl StateModel {
     pub(super) fn time_ms(&self) -> u64 {
         self.accepted_stamps.iter().map(|(_, time)| *time).max().unwrap_or(0)
     }
@@ -367,7 +367,7 @@ const DAY_MS: u64 = 86_400_000;
 
 type Result = std::result::Result<ControlOutcome, ControlRefusal>;
 
-impl Model {
+impl StateModel {
     fn existing_stream(
         &mut self,
         id: u64,

@@ -23,7 +23,7 @@ pub struct ApplyResult {
     pub written: Vec<WrittenBatch>,
     /// The streams that grew, sorted by id and without duplicates. The view uses them to wake their
     /// readers.
-    pub grown: Vec<GrownStream>,
+    pub grown: Vec<StreamEndUpdate>,
     /// The change that the entry's command made, if any.
     pub change: Option<StateChange>,
 }
@@ -139,7 +139,7 @@ pub struct WrittenBatch {
 
 /// A stream that grew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GrownStream {
+pub struct StreamEndUpdate {
     /// The id of the stream.
     pub stream_id: StreamId,
     /// The new next offset.

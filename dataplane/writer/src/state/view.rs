@@ -32,7 +32,7 @@ pub struct View {
     recent_changes: Mutex<RecentChanges>,
 }
 
-type Subscribers = HashMap<StreamId, Vec<Arc<Subscriber>>>;
+type Subscribers = HashMap<StreamId, Vec<Arc<ViewSubscriber>>>;
 
 /// The most recent configuration changes.
 #[derive(Default)]
@@ -73,7 +73,7 @@ pub struct StateImage {
 }
 
 #[derive(Default)]
-struct Subscriber {
+struct ViewSubscriber {
     grown: Mutex<BTreeSet<StreamId>>,
     wake: Notify,
 }
@@ -193,7 +193,7 @@ impl View {
     /// Subscribes to changes of these streams. To miss none, read the state after this call.
     #[must_use]
     pub fn subscribe(self: &Arc<Self>, streams: BTreeSet<StreamId>) -> Subscription {
-        let subscriber = Arc::new(Subscriber::default());
+        let subscriber = Arc::new(ViewSubscriber::default());
         {
             let mut subscribers = self.subscribers.lock();
             for stream in &streams {
@@ -289,7 +289,7 @@ fn changed_stream(change: &StateChange) -> Option<StreamId> {
 /// A subscription to the changes of a set of streams. Dropping it unsubscribes.
 pub struct Subscription {
     view: Arc<View>,
-    subscriber: Arc<Subscriber>,
+    subscriber: Arc<ViewSubscriber>,
     streams: BTreeSet<StreamId>,
 }
 
@@ -335,7 +335,7 @@ impl Drop for Subscription {
     }
 }
 
-fn remove(subscribers: &mut Subscribers, stream: StreamId, subscriber: &Arc<Subscriber>) {
+fn remove(subscribers: &mut Subscribers, stream: StreamId, subscriber: &Arc<ViewSubscriber>) {
     if let Some(waiting) = subscribers.get_mut(&stream) {
         waiting.retain(|other| !Arc::ptr_eq(other, subscriber));
         if waiting.is_empty() {

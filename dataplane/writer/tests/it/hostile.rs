@@ -634,7 +634,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A received frame.
 #[derive(Clone, Debug)]
-struct Frame {
+struct Http2Frame {
     kind: u8,
     stream: u32,
     payload: Vec<u8>,
@@ -643,7 +643,7 @@ struct Frame {
 /// The received frames, and whether the server has closed the connection.
 #[derive(Default)]
 struct ReceivedFrames {
-    frames: Vec<Frame>,
+    frames: Vec<Http2Frame>,
     ended: bool,
 }
 
@@ -673,7 +673,7 @@ impl RawConnection {
                     break;
                 }
                 let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]);
-                let frame = Frame { kind: head[3], stream, payload };
+                let frame = Http2Frame { kind: head[3], stream, payload };
                 shared.lock().unwrap().frames.push(frame);
             }
             shared.lock().unwrap().ended = true;
@@ -738,7 +738,7 @@ impl RawConnection {
     }
 
     /// Returns the first received frame of this type on this stream.
-    fn first(&self, kind: u8, stream: u32) -> Option<Frame> {
+    fn first(&self, kind: u8, stream: u32) -> Option<Http2Frame> {
         let received = self.received.lock().unwrap();
         received.frames.iter().find(|frame| (frame.kind, frame.stream) == (kind, stream)).cloned()
     }

@@ -294,12 +294,12 @@ async fn sigterm_shuts_down_cleanly() {
 // both ports use TLS, the operator bootstraps it, and a signal stops it.
 
 /// A mounted Secret, with the symlink layout that the kubelet uses for atomic updates.
-struct Secret {
+struct MountedSecret {
     path: PathBuf,
     version: u32,
 }
 
-impl Secret {
+impl MountedSecret {
     fn mount(path: PathBuf, files: &[(&str, &[u8])]) -> Self {
         fs::create_dir(&path).unwrap();
         let mut secret = Self { path, version: 0 };
@@ -329,10 +329,10 @@ impl Secret {
     }
 }
 
-struct Pod {
+struct WriterPod {
     child: tokio::process::Child,
     authority: Authority,
-    tls: Secret,
+    tls: MountedSecret,
     admin: AdminClient<Channel>,
     user: WriterClient<Channel>,
     /// Uses a separate connection, because responses in flight are lost if a connection closes
@@ -374,13 +374,14 @@ fn connect(dir: &TestDir, authority: &Authority, identity: SpiffeId, address: &s
     channel(Arc::new(tls.connect(Arc::new(TcpConnect))), address).unwrap()
 }
 
-impl Pod {
+impl WriterPod {
     async fn start(dir: &TestDir) -> Self {
         let life = Duration::from_secs(7200);
         let authority = Authority::generate("td", life, &SystemClock).unwrap();
         let path = |name: &str| dir.path().join(name);
-        let tls = Secret::mount(path("tls"), &files(&writer_certificate(&authority), &authority));
-        let keks = Secret::mount(path("keks"), &[("1", &[1; 32]), ("2", &[2; 32])]);
+        let tls =
+            MountedSecret::mount(path("tls"), &files(&writer_certificate(&authority), &authority));
+        let keks = MountedSecret::mount(path("keks"), &[("1", &[1; 32]), ("2", &[2; 32])]);
         let flag = |name: &str, value: &Path| format!("--{name}={}", value.display());
         let mut child = tokio::process::Command::new(env!("CARGO_BIN_EXE_pyramid-writer"))
             .arg(flag("data-dir", &path("data")))
@@ -465,7 +466,7 @@ impl Pod {
 #[tokio::test(flavor = "multi_thread")]
 async fn pod_waits_for_bootstrap_and_reloads_certificates() {
     let dir = TestDir::new();
-    let mut pod = Pod::start(&dir).await;
+    let mut pod = WriterPod::start(&dir).await;
     let empty = pod.info().await;
     assert_eq!((empty.data_state(), empty.cluster_id.len()), (DataState::Empty, 0));
     assert_eq!(pod.probes().await, [200, 200, 503], "the pod is alive but not ready");
@@ -530,7 +531,7 @@ async fn append_until_closed(session: &mut Session) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn sigterm_completes_open_calls() {
     let dir = TestDir::new();
-    let mut pod = Pod::start(&dir).await;
+    let mut pod = WriterPod::start(&dir).await;
     pod.bootstrap().await;
     let mut session = Session::open(&mut pod.appender).await;
     assert_eq!(offsets(session.append(append("orders", &["x"])).await), (0, 1));

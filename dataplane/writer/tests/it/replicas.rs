@@ -31,7 +31,7 @@ use crate::machine::Machine;
 /// The numbers of the replicas.
 pub(crate) const ALL_REPLICAS: [usize; 3] = [0, 1, 2];
 
-/// The number that stands for the clients in [`Network::cut`].
+/// The number that stands for the clients in [`SimNetwork::cut`].
 pub(crate) const CLIENT: usize = usize::MAX;
 
 /// The buffer size of each direction of a connection.
@@ -63,7 +63,7 @@ pub(crate) struct Cluster {
     pub(crate) machines: [Machine; 3],
     /// The settings for the next start of each replica.
     pub(crate) configs: [Config; 3],
-    pub(crate) network: Arc<Network>,
+    pub(crate) network: Arc<SimNetwork>,
     /// The running replicas, each with a token that closes its connections.
     running: [Option<(Writer, CancellationToken)>; 3],
 }
@@ -114,7 +114,7 @@ impl Cluster {
         let killed = CancellationToken::new();
         let (accept, raft) = pipes();
         let network = Arc::clone(&self.network);
-        let connect = Arc::new(Host { network, number: replica, killed: killed.clone() });
+        let connect = Arc::new(SimHost { network, number: replica, killed: killed.clone() });
         let port = RaftPort { accept: Box::new(accept), connect, identity: None };
         let config = self.configs[replica].clone();
         let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
@@ -122,7 +122,7 @@ impl Cluster {
         for (address, connect) in
             [(raft_address(replica), raft), (writer_address(replica), writers)]
         {
-            let listener = Listener { replica, connect, killed: killed.clone() };
+            let listener = SimListener { replica, connect, killed: killed.clone() };
             self.network.listeners.lock().insert(address, listener);
         }
         let writer = writer.wait_until_started(served).await.expect("the replica starts");
@@ -192,7 +192,7 @@ impl Cluster {
     /// Returns a connector for clients, which resolves [`writer_address`] and [`raft_address`].
     pub(crate) fn client_connector(&self) -> Arc<dyn Connect> {
         let (network, killed) = (Arc::clone(&self.network), CancellationToken::new());
-        Arc::new(Host { network, number: CLIENT, killed })
+        Arc::new(SimHost { network, number: CLIENT, killed })
     }
 }
 
@@ -215,8 +215,8 @@ type Links = BTreeSet<(usize, usize)>;
 
 /// An in-memory network. A cut link holds back its bytes until it is healed, as TCP does.
 #[derive(Default)]
-pub(crate) struct Network {
-    listeners: Mutex<BTreeMap<String, Listener>>,
+pub(crate) struct SimNetwork {
+    listeners: Mutex<BTreeMap<String, SimListener>>,
     cut_links: watch::Sender<Links>,
     /// The links that carry only one buffer per [`SLOW_LINK_DELAY`].
     slow_links: Arc<Mutex<Links>>,
@@ -224,13 +224,13 @@ pub(crate) struct Network {
 }
 
 #[derive(Clone)]
-struct Listener {
+struct SimListener {
     replica: usize,
     connect: Arc<dyn Connect>,
     killed: CancellationToken,
 }
 
-impl Network {
+impl SimNetwork {
     /// Cuts both directions between two hosts.
     pub(crate) fn cut(&self, one: usize, other: usize) {
         self.cut_links.send_modify(|cut_links| cut_links.extend([(one, other), (other, one)]));
@@ -259,19 +259,19 @@ impl Network {
 }
 
 /// One process on the network.
-struct Host {
-    network: Arc<Network>,
+struct SimHost {
+    network: Arc<SimNetwork>,
     number: usize,
     killed: CancellationToken,
 }
 
 #[tonic::async_trait]
-impl Connect for Host {
+impl Connect for SimHost {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         let listener = self.network.listeners.lock().get(address).cloned();
         let listener =
             listener.filter(|it| !it.killed.is_cancelled() && !self.killed.is_cancelled());
-        let Listener { replica, connect, killed } =
+        let SimListener { replica, connect, killed } =
             listener.ok_or(io::ErrorKind::ConnectionRefused)?;
         let (server_reader, server_writer) = split(connect.connect(address).await?);
         let (client, relay) = duplex(PIPE_BYTES);

@@ -81,12 +81,12 @@ mod tests {
 
     use super::*;
 
-    const PREV: Option<LogId> = Some(LogId { term: 1, index: 4 });
+    const PREV_LOG_ID: Option<LogId> = Some(LogId { term: 1, index: 4 });
 
     fn request(payload_lens: &[usize]) -> AppendEntriesRequest {
         let entry = |len: &usize| RaftEntry { id: None, payload: vec![0; *len].into() };
         let entries = payload_lens.iter().map(entry).collect();
-        AppendEntriesRequest { prev: PREV, entries, ..AppendEntriesRequest::default() }
+        AppendEntriesRequest { prev: PREV_LOG_ID, entries, ..AppendEntriesRequest::default() }
     }
 
     #[test]
@@ -98,7 +98,7 @@ mod tests {
             window.push(&request(&[]));
         }
         window.push(&request(&[1]));
-        let (whole, before) = (|| Acknowledgement::Full, Acknowledgement::UpTo(PREV));
+        let (whole, before) = (|| Acknowledgement::Full, Acknowledgement::UpTo(PREV_LOG_ID));
         assert_eq!(
             [(); 4].map(|()| window.pop()),
             [before, Acknowledgement::Skip, whole(), whole()]

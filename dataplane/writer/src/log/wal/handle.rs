@@ -18,7 +18,7 @@ use crate::log::wal::driver::{self, SharedDriver, WalDriver, WalShared, WalState
 use crate::log::wal::files::SegmentFiles;
 use crate::log::wal::frame::{Frame, SegmentHead};
 use crate::log::wal::log::LogicalLog;
-use crate::log::wal::read::{self, Cursor, ReadError};
+use crate::log::wal::read::{self, ReadCursor, ReadError};
 use crate::log::wal::recovery::{self, OpenError, ScanReport};
 use crate::log::wal::types::{
     AvailableSpace, Callback, CheckpointBase, Config, Error, FatalError, LogEntry, LogId,
@@ -73,7 +73,7 @@ pub struct LogState {
 /// A handle to the log. Clones share the log, but each has its own read cursor.
 pub struct Wal {
     log: Arc<OpenLog>,
-    cursor: Mutex<Option<Cursor>>,
+    cursor: Mutex<Option<ReadCursor>>,
 }
 
 #[derive(Debug)]

@@ -45,7 +45,7 @@ impl From<ReadError> for io::Error {
 
 /// The position at which the last read ended, so that a sequential read can continue there.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cursor {
+pub(crate) struct ReadCursor {
     /// The index of the next entry.
     index: u64,
     /// The LSN of a block at or before that entry and all later ones.
@@ -63,7 +63,7 @@ struct ReadPlan {
 
 pub(crate) fn entries(
     shared: &WalShared,
-    cursor: &Mutex<Option<Cursor>>,
+    cursor: &Mutex<Option<ReadCursor>>,
     range: Range<u64>,
     max_bytes: Option<u64>,
 ) -> Result<Vec<LogEntry>, ReadError> {
@@ -90,16 +90,16 @@ pub(crate) fn entries(
     Ok(entries)
 }
 
-fn save_cursor(cursor: &Mutex<Option<Cursor>>, entries: &[LogEntry], lsn: u64) {
+fn save_cursor(cursor: &Mutex<Option<ReadCursor>>, entries: &[LogEntry], lsn: u64) {
     if let Some(last) = entries.last() {
-        let next = Cursor { index: last.id.index + 1, lsn };
+        let next = ReadCursor { index: last.id.index + 1, lsn };
         *cursor.lock() = Some(next);
     }
 }
 
 fn plan(
     log: &LogicalLog,
-    cursor: Option<Cursor>,
+    cursor: Option<ReadCursor>,
     range: Range<u64>,
     max_bytes: Option<u64>,
 ) -> ReadPlan {
@@ -241,7 +241,7 @@ mod tests {
         }
         log.flushed(9);
         let start_lsn = |index| {
-            let cursor = Cursor { index, lsn: 4096 };
+            let cursor = ReadCursor { index, lsn: 4096 };
             plan(&log, Some(cursor), 7..8, None).start_lsn
         };
         assert_eq!([2, 7, 8].map(start_lsn), [4096, 4096, 0]);

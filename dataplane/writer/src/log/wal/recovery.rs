@@ -158,7 +158,7 @@ pub(crate) fn recover(
 
 /// A valid block.
 #[derive(Debug)]
-struct Block {
+struct ScannedBlock {
     checked: CheckedHeader,
     /// The raw bytes of the block, without padding.
     bytes: Bytes,
@@ -178,7 +178,7 @@ struct RecoveryScan<'a> {
     written_after_end: BTreeSet<u64>,
     unfinished_files: Vec<String>,
     log: LogicalLog,
-    last: Option<Block>,
+    last: Option<ScannedBlock>,
     report: ScanReport,
     window: RefCell<ReadWindow>,
 }
@@ -322,7 +322,7 @@ impl<'a> RecoveryScan<'a> {
     fn header_continues_chain(&self, checked: &CheckedHeader) -> bool {
         let header = &checked.header;
         let follows = match &self.last {
-            Some(Block { checked: last, .. }) => {
+            Some(ScannedBlock { checked: last, .. }) => {
                 header.prev_header_crc == last.header_crc
                     && header.open_count >= last.header.open_count
             }
@@ -342,7 +342,7 @@ impl<'a> RecoveryScan<'a> {
     }
 
     /// Returns the valid block at a position, if there is one.
-    fn block_at(&self, at: u64) -> Result<Option<(Block, Vec<Frame>)>, OpenError> {
+    fn block_at(&self, at: u64) -> Result<Option<(ScannedBlock, Vec<Frame>)>, OpenError> {
         if !self.files.contains_key(&self.segment_start(at)) {
             return Ok(None);
         }
@@ -358,13 +358,13 @@ impl<'a> RecoveryScan<'a> {
         let bytes = self.read(at, len)?;
         let body = bytes.slice(block::HEADER_LEN.min(bytes.len())..);
         match block::decode_body(&checked.header, body) {
-            Ok(frames) => Ok(Some((Block { checked, bytes }, frames))),
+            Ok(frames) => Ok(Some((ScannedBlock { checked, bytes }, frames))),
             Err(frame::DecodeError::Incomplete | frame::DecodeError::Damaged) => Ok(None),
             Err(frame::DecodeError::Unknown { .. }) => Err(OpenError::Unsupported { at_lsn: at }),
         }
     }
 
-    fn replay_block(&mut self, block: Block, frames: Vec<Frame>) -> Result<(), OpenError> {
+    fn replay_block(&mut self, block: ScannedBlock, frames: Vec<Frame>) -> Result<(), OpenError> {
         let header = block.checked.header;
         let starts_with_head = matches!(frames.first(), Some(Frame::SegmentHead(_)));
         if header.is_first() && !starts_with_head {
@@ -589,7 +589,7 @@ impl<'a> RecoveryScan<'a> {
     fn repair(
         &mut self,
         position: u64,
-        last: &Block,
+        last: &ScannedBlock,
         torn: Option<TornTail>,
     ) -> Result<(), OpenError> {
         // Remove the leftovers first, because that can yield spares, which the loop may remove to
@@ -608,7 +608,7 @@ impl<'a> RecoveryScan<'a> {
     }
 
     /// Makes the last valid block durable.
-    fn rewrite(&self, last: &Block) -> Result<(), OpenError> {
+    fn rewrite(&self, last: &ScannedBlock) -> Result<(), OpenError> {
         let start = self.segment_start(last.checked.header.lsn);
         let path = segment::segment_path(start);
         let file = self.file(start)?;

@@ -61,7 +61,7 @@ pub(crate) enum ClaimStep {
 
 /// The reason why this Writer does not own the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Conflict {
+pub(crate) enum ClaimConflict {
     /// `cluster.json` is missing, and the log refers to objects.
     NoFile,
     /// Another Writer has used the objects since this log did, and may still be running.
@@ -74,7 +74,7 @@ pub(crate) enum Conflict {
 }
 
 /// Returns whether the holder may be running somewhere other than `place`.
-pub(crate) fn runs_elsewhere(holder: ClusterHolder, place: [u8; 32]) -> bool {
+pub(crate) fn is_running_elsewhere(holder: ClusterHolder, place: [u8; 32]) -> bool {
     holder.running && holder.place != place
 }
 
@@ -86,12 +86,12 @@ impl ClaimState {
         terms.is_some_and(|((first, own), term)| (first..own).contains(&term))
     }
 
-    pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, Conflict> {
+    pub(crate) fn next_step(&self, file: Option<&ClusterFile>) -> Result<ClaimStep, ClaimConflict> {
         let Self { place, take_over, own, has_objects, generated, challenge, .. } = *self;
         let is_generated = own.is_some_and(|own| generated == Some(own.current));
         let Some(file) = file else {
             if has_objects && !take_over {
-                return Err(Conflict::NoFile);
+                return Err(ClaimConflict::NoFile);
             }
             return Ok(match own {
                 // An earlier process may have logged the incarnation without writing it to
@@ -108,14 +108,14 @@ impl ClaimState {
         };
         // A takeover applies to one incarnation, so only one of two racing Writers wins.
         if !is_known && (!take_over || is_generated) {
-            let is_running = runs_elsewhere(holder, place);
-            return Err(if is_running { Conflict::InUse } else { Conflict::Superseded });
+            let is_running = is_running_elsewhere(holder, place);
+            return Err(if is_running { ClaimConflict::InUse } else { ClaimConflict::Superseded });
         }
         if holder.place != place && !take_over && !self.is_predecessor(holder) {
             match (challenge, file.challenger) {
                 // A clean shutdown leaves the challenge in place, so its removal is a response.
                 (Some((open, _)), found) if found != Some(open) => {
-                    return Err(Conflict::HolderResponded);
+                    return Err(ClaimConflict::HolderResponded);
                 }
                 (Some((open, waited)), _) if waited < CHALLENGE_TIMEOUT => {
                     return Ok(ClaimStep::Wait(open));
@@ -178,7 +178,7 @@ mod tests {
         ClusterFile { holder, ..file(incarnation) }
     }
 
-    fn generate(before: Option<u8>) -> Result<ClaimStep, Conflict> {
+    fn generate(before: Option<u8>) -> Result<ClaimStep, ClaimConflict> {
         Ok(ClaimStep::Generate { before: before.map(id), take_over: false })
     }
 
@@ -221,15 +221,18 @@ mod tests {
     fn unknown_incarnation_belongs_to_another_writer() {
         for own in [None, own_incarnation(2, None), own_incarnation(2, Some(1))] {
             let copy = initial_state(own, true);
-            assert_eq!(copy.next_step(Some(&file(3))), Err(Conflict::Superseded));
-            assert_eq!(copy.next_step(Some(&file_with_remote_holder(3))), Err(Conflict::InUse));
+            assert_eq!(copy.next_step(Some(&file(3))), Err(ClaimConflict::Superseded));
+            assert_eq!(
+                copy.next_step(Some(&file_with_remote_holder(3))),
+                Err(ClaimConflict::InUse)
+            );
         }
     }
 
     #[test]
     fn missing_cluster_file_conflicts_with_known_objects() {
         for own in [None, own_incarnation(1, None), own_incarnation(2, Some(1))] {
-            assert_eq!(initial_state(own, true).next_step(None), Err(Conflict::NoFile));
+            assert_eq!(initial_state(own, true).next_step(None), Err(ClaimConflict::NoFile));
         }
     }
 
@@ -256,7 +259,7 @@ mod tests {
         let stopped = ClusterFile { holder: stopped, ..holder.clone() };
         for responded in [holder, other, stopped] {
             let late = with_challenge(copy, CHALLENGE_TIMEOUT);
-            assert_eq!(late.next_step(Some(&responded)), Err(Conflict::HolderResponded));
+            assert_eq!(late.next_step(Some(&responded)), Err(ClaimConflict::HolderResponded));
         }
     }
 
@@ -292,7 +295,7 @@ mod tests {
         assert_eq!([4, 6].map(|term| step(1, Some(term))), [generate(Some(1)); 2]);
         let unknown = [None, Some(3), Some(7), Some(8)];
         assert_eq!(unknown.map(|term| step(1, term)), [Ok(ClaimStep::Challenge); 4]);
-        assert_eq!(step(2, Some(5)), Err(Conflict::InUse), "a copy counts its own terms");
+        assert_eq!(step(2, Some(5)), Err(ClaimConflict::InUse), "a copy counts its own terms");
     }
 
     #[test]
@@ -306,7 +309,7 @@ mod tests {
             assert_eq!(generated.next_step(file.as_ref()), Ok(ClaimStep::Write(id(6))));
             // Another Writer replaced the file first.
             let other = file_with_remote_holder(7);
-            assert_eq!(generated.next_step(Some(&other)), Err(Conflict::InUse));
+            assert_eq!(generated.next_step(Some(&other)), Err(ClaimConflict::InUse));
         }
         assert_eq!(
             copy.next_step(Some(&file_with_remote_holder(1))),

@@ -48,7 +48,7 @@ pub(super) struct RecoveryPlan {
 }
 
 /// The context that is shared by all streams.
-struct Planner<'a> {
+struct RecoveryPlanner<'a> {
     inputs: &'a PlanInputs<'a>,
     /// The entry after which the new log starts.
     at: LogId,
@@ -81,7 +81,7 @@ pub(super) fn plan(
     inputs: &PlanInputs<'_>,
 ) -> Result<RecoveryPlan, ImageError> {
     let mut image = snapshot.cloned().unwrap_or_default().to_image();
-    let planner = Planner::new(&image, streams, inputs);
+    let planner = RecoveryPlanner::new(&image, streams, inputs);
     let known = std::mem::take(&mut image.streams).into_iter();
     let mut known: BTreeMap<u64, stored::Stream> =
         known.map(|stream| (stream.id, stream)).collect();
@@ -123,7 +123,7 @@ fn delete(image: &mut stored::State, stream: &stored::Stream, index: u64) {
     });
 }
 
-impl<'a> Planner<'a> {
+impl<'a> RecoveryPlanner<'a> {
     fn new(
         image: &stored::State,
         streams: &BTreeMap<StreamId, StreamObjects>,

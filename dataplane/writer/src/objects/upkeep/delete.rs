@@ -11,7 +11,7 @@
 //! Deletion also waits until no snapshot predates it, because a recovery from such a snapshot would
 //! need the objects.
 //!
-//! Every DELETE of a chunk or key object goes through [`Deleter::deletable`], which keeps a deposed
+//! Every DELETE of a chunk or key object goes through [`ObjectDeleter::deletable`], which keeps a deposed
 //! leader from deleting what its successor has stored.
 
 use std::pin::pin;
@@ -54,7 +54,7 @@ const PASSES_MAX: usize = 3;
 
 /// Deletes and restores objects, after verifying that this Writer owns the bucket and that
 /// this replica leads it.
-pub(crate) struct Deleter {
+pub(crate) struct ObjectDeleter {
     pub(super) chunks: ChunkStore,
     pub(super) period: Arc<LeaderPeriod>,
     entropy: Arc<dyn Entropy>,
@@ -64,7 +64,7 @@ pub(crate) struct Deleter {
     log_limiter: Mutex<LogLimiter>,
 }
 
-impl Deleter {
+impl ObjectDeleter {
     pub(crate) fn new(
         handle: &ShipperHandle,
         period: &Arc<LeaderPeriod>,

@@ -9,7 +9,7 @@ use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Entropy, Offset, SeededEntropy, StreamId};
 use stored::command::Command;
 
-use super::{EntryResult, Model, ModelStream};
+use super::{EntryResult, ModelStream, StateModel};
 use crate::state::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
 use crate::state::live_index::LiveIndex;
 use crate::state::{ApplyResult, Incarnation, State};
@@ -90,7 +90,7 @@ const OUTCOME_KINDS: [&str; 62] = [
 /// One random log.
 struct TestCase {
     generator: EntryGenerator,
-    model: Model,
+    model: StateModel,
     state: State,
     live: LiveIndex,
     /// A second State that applies the same entries but is never restored from an image.
@@ -132,7 +132,7 @@ impl TestCase {
     fn new(seed: u64) -> Self {
         Self {
             generator: EntryGenerator::new(SeededEntropy::new(seed), seed.is_multiple_of(2)),
-            model: Model::default(),
+            model: StateModel::default(),
             state: State::default(),
             live: LiveIndex::default(),
             unrestored_state: State::default(),
@@ -493,7 +493,7 @@ impl EntryGenerator {
         }
     }
 
-    pub(super) fn entry(&self, stamp: Stamp, model: &Model) -> Entry {
+    pub(super) fn entry(&self, stamp: Stamp, model: &StateModel) -> Entry {
         if self.random_below(100) < 50 {
             let mut data_pos = 0;
             let ops: Vec<Op> = (0..1 + self.random_below(5))
@@ -510,12 +510,12 @@ impl EntryGenerator {
         }
     }
 
-    fn stream<'a>(&self, model: &'a Model) -> Option<&'a ModelStream> {
+    fn stream<'a>(&self, model: &'a StateModel) -> Option<&'a ModelStream> {
         let is_alive: Vec<_> = model.streams.iter().filter(|stream| stream.is_alive).collect();
         if self.one_in(15) { self.pick(&model.streams) } else { self.pick(&is_alive).copied() }
     }
 
-    fn op(&self, model: &Model) -> Op {
+    fn op(&self, model: &StateModel) -> Op {
         let record_count = u32::try_from(1 + self.random_below(3)).unwrap();
         let mut op = Op {
             stream_id: StreamId::new(1 + self.random_below(1000)).unwrap(),
@@ -577,7 +577,7 @@ impl EntryGenerator {
         op
     }
 
-    fn command(&self, model: &Model) -> Command {
+    fn command(&self, model: &StateModel) -> Command {
         let Some(stream) = self.stream(model) else { return self.cluster_command(model) };
         let stream_id = if self.one_in(30) { 1 + self.random_below(1000) } else { stream.id };
         match self.random_below(100) {
@@ -668,7 +668,7 @@ impl EntryGenerator {
         }
     }
 
-    fn cluster_command(&self, model: &Model) -> Command {
+    fn cluster_command(&self, model: &StateModel) -> Command {
         let bootstrap_weight = if model.is_bootstrapped { 1 } else { 30 };
         match self.random_below(21 + bootstrap_weight) {
             0..=7 => {

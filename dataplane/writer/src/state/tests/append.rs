@@ -7,8 +7,8 @@ use stored::command::Command;
 use super::fixture::*;
 use crate::state::entry::{Entry, LogId, Op, Stamp};
 use crate::state::{
-    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal, GrownStream,
-    IDENTITY_BYTES_MAX, ProducerSession, State, WrittenBatch,
+    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, ControlRefusal,
+    IDENTITY_BYTES_MAX, ProducerSession, State, StreamEndUpdate, WrittenBatch,
 };
 
 fn append_position(first: u64, next: u64, epoch: u32, time_ms: u64) -> AppendPosition {
@@ -44,7 +44,7 @@ fn offsets_are_contiguous_and_batches_are_reported() {
         applied.written,
         [written(ORDERS, 0, 0, 3), written(12, 1, 0, 1), written(ORDERS, 3, 3, 2)]
     );
-    let grown = |stream, next| GrownStream { stream_id: id(stream), next: Offset::new(next) };
+    let grown = |stream, next| StreamEndUpdate { stream_id: id(stream), next: Offset::new(next) };
     assert_eq!(applied.grown, [grown(ORDERS, 5), grown(12, 1)]);
     assert_eq!((applied.at, applied.voided, applied.control), (at, false, None));
     assert_eq!(log.offsets(ORDERS), (0, 0, 5));

@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::cases;
 use super::workload::{
-    ExpectedLog, Harness, IDENTITY, WorkloadStep, config, generate, generate_purging, new_disk,
+    ExpectedLog, IDENTITY, WalHarness, WorkloadStep, config, generate, generate_purging, new_disk,
     open,
 };
 use crate::print_stats;
@@ -41,7 +41,7 @@ fn crash_at_any_point_loses_no_acknowledged_entry() {
     let mut counts = CrashStats::default();
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
-        let mut whole = Harness::new(new_disk(), seed);
+        let mut whole = WalHarness::new(new_disk(), seed);
         whole.run(&steps);
         assert!(!whole.fatal);
         counts.acknowledged += whole.model.acknowledged();
@@ -81,7 +81,7 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
     let workloads = usize::try_from(cases(2, 6)).unwrap();
     let recycling = (0..).filter_map(|seed| {
         let steps = generate_purging(seed, 25);
-        let mut whole = Harness::new(new_disk(), seed);
+        let mut whole = WalHarness::new(new_disk(), seed);
         whole.run(&steps);
         assert!(!whole.fatal);
         (recycled_count(&whole.disk) > 0).then_some((seed, steps, whole))
@@ -103,7 +103,7 @@ fn start_from_checkpoint_matches_full_scan() {
     let seeds = cases(60, 300);
     let (mut skipped, mut compared) = (0, 0);
     for seed in 0..seeds {
-        let mut harness = Harness::new(new_disk(), seed);
+        let mut harness = WalHarness::new(new_disk(), seed);
         harness.run(&generate_purging(seed, 40));
         let Some(covers) = harness.model.now.committed else { continue };
         let base = harness.wal().base(covers);
@@ -134,7 +134,7 @@ fn start_from_checkpoint_matches_full_scan() {
 fn crash_at(at: usize, seed: u64, steps: &[WorkloadStep], counts: &mut CrashStats) {
     let disk = new_disk();
     disk.crash_at(at);
-    let mut harness = Harness::new(disk, seed);
+    let mut harness = WalHarness::new(disk, seed);
     harness.run(steps);
     assert!(harness.disk.crashed(), "workload {seed}, operation {at}");
     harness.running = None;
@@ -167,7 +167,7 @@ fn subsets(pending: usize, random: &mut StdRng) -> Vec<Vec<bool>> {
 }
 
 /// Opens the log and compares it with the model. In some cases it then appends more and reopens.
-fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut CrashStats) {
+fn check(harness: &WalHarness, disk: &SimDisk, context: &str, counts: &mut CrashStats) {
     let (wal, opened, driver) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     let found = ExpectedLog::read(&wal, &opened);
     let held = harness.model.check(&found, context);
@@ -179,7 +179,7 @@ fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut CrashSta
         return;
     }
     drop((wal, driver));
-    let mut next = Harness::new(disk.clone(), 0);
+    let mut next = WalHarness::new(disk.clone(), 0);
     next.model = harness.model.clone();
     next.start();
     next.continue_writing();
@@ -188,7 +188,7 @@ fn check(harness: &Harness, disk: &SimDisk, context: &str, counts: &mut CrashSta
     assert_eq!(ExpectedLog::read(&wal, &opened), next.model.now, "{context}, after more appends");
 }
 
-impl Harness {
+impl WalHarness {
     /// Writes and flushes a vote and a few entries.
     fn continue_writing(&mut self) {
         self.vote();
@@ -200,7 +200,7 @@ impl Harness {
 }
 
 fn crash_while_opening(
-    harness: &Harness,
+    harness: &WalHarness,
     disk: &SimDisk,
     random: &mut StdRng,
     counts: &mut CrashStats,
@@ -227,7 +227,7 @@ fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
     let mut failed = 0;
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
-        let whole = &mut Harness::new(new_disk(), seed);
+        let whole = &mut WalHarness::new(new_disk(), seed);
         whole.run(&steps);
         let syncs = whole.disk.trace().into_iter().enumerate().filter(|(_, operation)| {
             matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDir)
@@ -235,7 +235,7 @@ fn failed_sync_stops_log_and_loses_no_acknowledged_entry() {
         for (at, operation) in syncs {
             let disk = new_disk();
             disk.fail_at(at, std::io::ErrorKind::Other);
-            let mut harness = Harness::new(disk, seed);
+            let mut harness = WalHarness::new(disk, seed);
             harness.run(&steps);
             assert!(harness.fatal, "workload {seed}, {operation:?}");
             assert_eq!(harness.disk.failures_hit(), 1);
@@ -262,7 +262,7 @@ fn assert_recovered_log_is_durable(disk: &SimDisk, context: &str) {
 }
 
 /// Fails each operation of an open once, and checks that the next open recovers.
-fn fail_while_opening(harness: &Harness, disk: &SimDisk, context: &str) {
+fn fail_while_opening(harness: &WalHarness, disk: &SimDisk, context: &str) {
     let whole = disk.after_kill();
     drop(open(&whole).unwrap());
     for at in 0..whole.operations() {
@@ -281,7 +281,7 @@ fn failed_write_or_rename_stops_the_log() {
     let mut failed = 0;
     for seed in 0..workloads {
         let steps = generate(seed, STEPS);
-        let whole = &mut Harness::new(new_disk(), seed);
+        let whole = &mut WalHarness::new(new_disk(), seed);
         whole.run(&steps);
         for (at, operation) in whole.disk.trace().into_iter().enumerate() {
             if !matches!(operation.kind, OperationKind::Write | OperationKind::Rename) {
@@ -289,7 +289,7 @@ fn failed_write_or_rename_stops_the_log() {
             }
             let disk = new_disk();
             disk.fail_at(at, std::io::ErrorKind::Other);
-            let mut harness = Harness::new(disk, seed);
+            let mut harness = WalHarness::new(disk, seed);
             harness.run(&steps);
             assert!(harness.fatal, "workload {seed}, {operation:?}");
             failed += 1;

@@ -99,9 +99,9 @@ fn len(random: &mut StdRng) -> usize {
 }
 
 /// A log on a simulated disk, with the model of what it must contain.
-pub(crate) struct Harness {
+pub(crate) struct WalHarness {
     pub(crate) disk: SimDisk,
-    pub(crate) model: Model,
+    pub(crate) model: WalModel,
     pub(crate) running: Option<(Wal, WalDriver)>,
     term: u64,
     now: Duration,
@@ -120,11 +120,11 @@ pub(crate) fn new_disk() -> SimDisk {
     disk.after_kill()
 }
 
-impl Harness {
+impl WalHarness {
     pub(crate) fn new(disk: SimDisk, seed: u64) -> Self {
         Self {
             disk,
-            model: Model::default(),
+            model: WalModel::default(),
             running: None,
             term: 1,
             now: Duration::ZERO,
@@ -369,13 +369,13 @@ impl ExpectedLog {
 
 /// All requested atoms, and how many of them were acknowledged.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Model {
+pub(crate) struct WalModel {
     pub(crate) atoms: Vec<AtomicWrite>,
     pub(crate) now: ExpectedLog,
     acknowledged: Arc<AtomicUsize>,
 }
 
-impl Model {
+impl WalModel {
     pub(crate) fn push(&mut self, atom: AtomicWrite) {
         self.now.apply(&atom);
         self.atoms.push(atom);
