@@ -383,7 +383,7 @@ impl WriterTarget {
             tls: self.tls.as_ref().map(|credentials| credentials.user.clone()),
             object_store_ca: ca_file,
             object_store_http: allows_plain_http,
-            pushes_max: pyramid_sidecar::config::PUSHES_MAX,
+            pushes_max: pyramid_sidecar::config::DEFAULT_PUSHES_MAX,
             timing: Timing::DEFAULT,
         }
     }

@@ -42,7 +42,7 @@ const DATABASE_FILE: &str = "orders.db";
 
 /// The subscriptions of the application and of the in-process audit.
 const SUBSCRIPTION: &str = "till";
-const AUDIT_SUBSCRIPTION: &str = "audit";
+const AUDIT_NAME: &str = "audit";
 
 /// The options of a [`TestEnv`].
 #[derive(Clone, Debug, Default)]
@@ -220,7 +220,7 @@ impl TestEnv {
             pusher: specs.pusher("pusher", SUBSCRIPTION, ports.application, ports.local)?,
             audit_pusher: specs.pusher(
                 "audit-pusher",
-                AUDIT_SUBSCRIPTION,
+                AUDIT_NAME,
                 ports.audit,
                 ports.audit_local,
             )?,
@@ -257,7 +257,7 @@ impl TestEnv {
             cluster_id: self.cluster_id.to_vec().into(),
             subscriptions: vec![
                 subscription(SUBSCRIPTION, &[stream]),
-                subscription(AUDIT_SUBSCRIPTION, audited),
+                subscription(AUDIT_NAME, audited),
             ],
         };
         let put = async |mut admin: AdminClient<_>| admin.put_subscriptions(request.clone()).await;

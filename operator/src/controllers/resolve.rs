@@ -144,7 +144,7 @@ pub(crate) mod tests {
 
     impl StreamLookup for StreamList {
         fn find(&self, namespace: &str, name: &str) -> Option<Arc<DeserializeGuard<Stream>>> {
-            self.of_namespace(namespace).into_iter().find(|stream| stream.name_any() == name)
+            self.list_in_namespace(namespace).into_iter().find(|stream| stream.name_any() == name)
         }
 
         fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {

@@ -155,9 +155,9 @@ async fn change_permissions(
     let mut admin = backend.admin().await?;
     let listed = listed.resolve(&admin)?;
     let (_, rights) = update_stream(&mut admin, name, |_, rights| {
-        change_permissions(&mut rights.appenders, &listed.appenders);
-        change_permissions(&mut rights.readers, &listed.readers);
-        change_permissions(&mut rights.managers, &listed.managers);
+        change(&mut rights.appenders, &listed.appenders);
+        change(&mut rights.readers, &listed.readers);
+        change(&mut rights.managers, &listed.managers);
     })
     .await?;
     print_permissions(name, &rights, output)
@@ -176,7 +176,7 @@ pub(super) async fn update_stream(
         let object = object.context("the Writer returned no object reference for the stream")?;
         let before = (stream.settings.unwrap_or_default(), rights.unwrap_or_default());
         let mut after = before.clone();
-        change_permissions(&mut after.0, &mut after.1);
+        change(&mut after.0, &mut after.1);
         if after == before {
             return Ok(after);
         }

@@ -118,7 +118,7 @@ async fn streams_are_managed_as_kubernetes_objects() {
         &["tail", "orders"],
         &["sub", "status"],
     ] {
-        let error = cluster.run(arguments).failed(1);
+        let error = cluster.run(arguments).expect_failure(1);
         let prefix = format!(
             "error: Pyramid is not installed in this cluster; install it with `{INSTALL_COMMAND} "
         );
@@ -147,7 +147,7 @@ async fn streams_are_managed_as_kubernetes_objects() {
 async fn check_stream_commands(cluster: &TestCluster) {
     let none = cluster.run(&["stream", "ls"]);
     assert_eq!((none.code, &*none.stderr), (Some(0), "no streams found in namespace shop\n"));
-    let error = cluster.run(&["stream", "append", "orders", "tea"]).failed(1);
+    let error = cluster.run(&["stream", "append", "orders", "tea"]).expect_failure(1);
     assert_eq!(
         error,
         "error: stream orders not found in namespace shop; create it with `pyramid stream create \
@@ -163,17 +163,17 @@ async fn check_stream_commands(cluster: &TestCluster) {
     cluster.set_ready("orders", "True", "Ready", "").await;
     let created = CommandOutput::from(created.wait_with_output().unwrap()).json();
     assert_eq!(created, [json!({"name": "shop/orders", "stream_id": 7})]);
-    let error = cluster.run(&["stream", "create", "orders"]).failed(1);
+    let error = cluster.run(&["stream", "create", "orders"]).expect_failure(1);
     assert!(error.starts_with("error: stream shop/orders already exists; "), "{error}");
     cluster.run(&["stream", "create", "orders", "--if-not-exists"]).ok();
-    let error = cluster.run(&["stream", "create", "other", "--chunk-bytes", "1"]).failed(1);
+    let error = cluster.run(&["stream", "create", "other", "--chunk-bytes", "1"]).expect_failure(1);
     assert!(error.contains("`kubectl edit pstr other`"), "{error}");
 
     // An unknown context is reported, even for a qualified stream name.
     let mut other_context =
         cluster.command(&["stream", "create", "shop/orders", "--if-not-exists"]);
     other_context.args(["--context", "no-such"]);
-    let error = run(&mut other_context).failed(1);
+    let error = run(&mut other_context).expect_failure(1);
     assert!(
         error.contains("pass --context with a name from `kubectl config get-contexts`"),
         "{error}"
@@ -181,7 +181,7 @@ async fn check_stream_commands(cluster: &TestCluster) {
 
     let no_bucket = "the default Writer has no bucket";
     cluster.set_ready("orders", "False", "NoObjectStorage", no_bucket).await;
-    let error = cluster.run(&["stream", "read", "orders"]).failed(1);
+    let error = cluster.run(&["stream", "read", "orders"]).expect_failure(1);
     assert_eq!(
         error,
         "error: stream shop/orders is not ready: NoObjectStorage: the default Writer has no \
@@ -208,11 +208,12 @@ async fn check_retention(cluster: &TestCluster) {
     assert_eq!(stored().await, json!({"maxAgeSeconds": 604_800, "maxBytes": "10Gi"}));
     cluster.run(&["stream", "set-retention", "orders", "--max-age", "1h"]).ok();
     assert_eq!(stored().await, json!({"maxAgeSeconds": 3600}));
-    let error = cluster.run(&["stream", "set-retention", "orders", "--max-age", "59s"]).failed(1);
+    let error =
+        cluster.run(&["stream", "set-retention", "orders", "--max-age", "59s"]).expect_failure(1);
     assert!(error.contains("maxAgeSeconds"), "{error}");
     cluster.run(&["stream", "set-retention", "orders", "--forever"]).ok();
     assert_eq!(stored().await, Value::Null);
-    let error = cluster.run(&["stream", "set-retention", "other", "--forever"]).failed(1);
+    let error = cluster.run(&["stream", "set-retention", "other", "--forever"]).expect_failure(1);
     assert!(error.starts_with("error: stream other not found in namespace shop; "), "{error}");
 }
 
@@ -260,7 +261,7 @@ async fn check_subscriptions(cluster: &TestCluster) {
         "push_records": null,
     });
     assert_eq!(status[0]["pushers"][0]["streams"], json!([expected]));
-    let error = cluster.run(&["sub", "status", "other"]).failed(1);
+    let error = cluster.run(&["sub", "status", "other"]).expect_failure(1);
     assert_eq!(
         error,
         "error: subscription other not found; list subscriptions with `pyramid sub status`\n"
@@ -270,7 +271,7 @@ async fn check_subscriptions(cluster: &TestCluster) {
 fn remove_stream(cluster: &TestCluster) {
     let printed = cluster.run(&["stream", "rm", "orders", "--yes"]).ok();
     assert!(printed.starts_with("removed stream shop/orders (deletionPolicy Retain): the Writer "));
-    let error = cluster.run(&["stream", "rm", "orders", "--yes"]).failed(1);
+    let error = cluster.run(&["stream", "rm", "orders", "--yes"]).expect_failure(1);
     assert!(error.starts_with("error: stream orders not found in namespace shop; "), "{error}");
 }
 
@@ -293,7 +294,7 @@ async fn check_data_path(cluster: &TestCluster) {
     assert_eq!(cluster.run(&["stream", "read", "shop/orders"]).ok(), "tea\ncoffee\n");
     let listed = cluster.run(&["stream", "ls", "--output", "json"]).json();
     assert_eq!((&listed[0]["name"], &listed[0]["next_offset"]), (&json!("shop/orders"), &json!(2)));
-    let error = cluster.run(&["stream", "append", "other", "tea"]).failed(1);
+    let error = cluster.run(&["stream", "append", "other", "tea"]).expect_failure(1);
     assert!(error.starts_with("error: stream other not found in namespace shop; "), "{error}");
 
     let mut follow = cluster.command(&["tail", "orders", "-n", "1", "-f"]);
@@ -311,7 +312,8 @@ async fn check_data_path(cluster: &TestCluster) {
     );
     let key = data_path::cached_key_path(&cluster.home.path().join(".cache"));
     assert_eq!(std::fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
-    let error = cluster.run(&["stream", "info", "orders", "--service-account", "web"]).failed(1);
+    let error =
+        cluster.run(&["stream", "info", "orders", "--service-account", "web"]).expect_failure(1);
     assert!(error.contains("service account web not found in namespace shop; choose"), "{error}");
 }
 
@@ -330,7 +332,7 @@ async fn missing_role_is_reported_with_a_grant_command() {
     std::fs::write(&kubeconfig, kubeconfig_with_token(&cluster.kubeconfig, &token)).unwrap();
 
     let flag = format!("--kubeconfig={}", kubeconfig.display());
-    let error = cluster.run(&["stream", "append", "orders", "tea", &flag]).failed(1);
+    let error = cluster.run(&["stream", "append", "orders", "tea", &flag]).expect_failure(1);
     let user = "system:serviceaccount:rbac:alice";
     let command = format!(
         "`kubectl create rolebinding 'pyramid-use:{user}' --namespace rbac \
@@ -351,11 +353,11 @@ fn kubeconfig_with_token(kubeconfig: &Path, token: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn writer_flag_excludes_the_cluster() {
     let cluster = TestCluster::new("named").await;
-    let error = cluster.run(&["stream", "ls", "--writer", "127.0.0.1:1"]).failed(1);
+    let error = cluster.run(&["stream", "ls", "--writer", "127.0.0.1:1"]).expect_failure(1);
     assert!(error.starts_with("error: --writer and --data-dir (or "), "{error}");
     // Without a cluster flag, the kubeconfig is ignored.
     let mut named = command();
     named.args(["stream", "ls", "--writer", "127.0.0.1:1"]).env("KUBECONFIG", &cluster.kubeconfig);
-    let error = run(named.current_dir(cluster.home.path())).failed(1);
+    let error = run(named.current_dir(cluster.home.path())).expect_failure(1);
     assert!(error.starts_with("error: cannot connect to 127.0.0.1:1: "), "{error}");
 }

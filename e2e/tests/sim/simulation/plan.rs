@@ -77,7 +77,7 @@ impl Fault {
     ];
 
     /// The faults of a Writer with a single replica.
-    pub(crate) const SINGLE: [Self; 13] = [
+    pub(crate) const SINGLE_REPLICA: [Self; 13] = [
         Self::StopWriter,
         Self::KillWriter,
         Self::PowerCut,
@@ -119,7 +119,7 @@ pub(crate) enum Scenario {
 
 impl Scenario {
     /// The scenarios that a seed may draw for a single replica.
-    pub(crate) const SINGLE: [Self; 5] = [
+    pub(crate) const SINGLE_REPLICA: [Self; 5] = [
         Self::MaxAge,
         Self::CopiedVolume,
         Self::LostKeyObjects,

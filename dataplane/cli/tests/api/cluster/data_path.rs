@@ -79,7 +79,7 @@ impl DataPathFixture {
         issuer.spawn(async move {
             net::server().add_service(service).serve_with_incoming(incoming).await.unwrap();
         });
-        let writer: SocketAddr = dev.ready["writer"].as_str().unwrap().parse().unwrap();
+        let writer: SocketAddr = dev.startup_info["writer"].as_str().unwrap().parse().unwrap();
         let kubelet =
             FakeKubelet::start(&operator, HashMap::from([(7400, writer), (8443, address)]));
         let kubelet = kubelet.await;
