@@ -449,7 +449,7 @@ pub struct WriterStatus {
     pub recovery_point: Option<Time>,
     /// The result of the most recent recovery from the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery: Option<Recovered>,
+    pub recovery: Option<RecoverySummary>,
     /// The current conditions of the Writer. Known types are Ready, Progressing, StorageReady,
     /// ObjectStorageReady, Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -463,7 +463,7 @@ pub struct WriterStatus {
 /// The result of a recovery.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
-pub struct Recovered {
+pub struct RecoverySummary {
     /// The number of recovered streams.
     pub stream_count: i32,
     /// Up to 100 recovered streams: those with data loss first, then by name. The Writer's log

@@ -29,11 +29,11 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use crate::history::{Fault, HistoryEvent, HistoryLine, Phase};
+use crate::history::{Fault, FaultPhase, HistoryEvent, HistoryLine};
 
 pub use loss::AllowedLoss;
 pub use operations::MalformedHistory;
-use operations::{FinalLogs, Operations};
+use operations::{FinalLogs, OperationIndex};
 pub use report::{MinActivity, Report, Rule, RunStats, Violation};
 
 /// Checks a history against all rules.
@@ -41,7 +41,7 @@ pub use report::{MinActivity, Report, Rule, RunStats, Violation};
 /// # Errors
 /// Fails if the history is malformed, which indicates a bug in the code that recorded it.
 pub fn check(lines: &[HistoryLine], minimum: &MinActivity) -> Result<Report, MalformedHistory> {
-    let operations = Operations::collect(lines)?;
+    let operations = OperationIndex::collect(lines)?;
     let mut report = Report::default();
     let logs = FinalLogs::collect(&operations, &mut report);
     rules::check_appends(&operations, &logs, &mut report);
@@ -61,7 +61,7 @@ fn count_faults(lines: &[HistoryLine], report: &mut Report) {
     let confirmed: BTreeSet<(Fault, u64)> = lines
         .iter()
         .filter_map(|line| {
-            let HistoryEvent::Fault { id, fault, phase: Phase::Confirmed } = line.event else {
+            let HistoryEvent::Fault { id, fault, phase: FaultPhase::Confirmed } = line.event else {
                 return None;
             };
             Some((fault, id))

@@ -43,13 +43,13 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::api_server::ApiServer;
-pub use self::audit::{ApiCall, Grant};
+pub use self::audit::{ApiCall, RbacGrant};
 use self::host::CleanupProcess;
-use self::layout::Layout;
+use self::layout::ClusterLayout;
 pub use self::layout::{NODES, node_name};
 pub use self::s3::{BUCKET, ENDPOINT, S3};
-use self::tools::Tools;
-use self::unit::Process;
+use self::tools::ToolPaths;
+use self::unit::ProcessIdentity;
 use crate::metrics;
 use crate::process::{CommandOutput, DEADLINE, capture_output, capture_stdout, log_line, run};
 use crate::seaweed::Credentials;
@@ -62,8 +62,8 @@ const VOLUME_TEMPLATE: &str = include_str!("../cluster/manifests/volume.yaml");
 /// A handle to a cluster.
 #[derive(Debug)]
 pub struct Cluster {
-    layout: Layout,
-    tools: Tools,
+    layout: ClusterLayout,
+    tools: ToolPaths,
     /// Tears the cluster down when this value is dropped. Only [`Self::start`] sets it.
     cleanup: Option<CleanupProcess>,
 }
@@ -127,7 +127,7 @@ impl Cluster {
         if !state.exists() {
             return Ok(());
         }
-        let layout = Layout::from_state_dir(state)?;
+        let layout = ClusterLayout::from_state_dir(state)?;
         if !layout.is_marked() {
             return Ok(());
         }
@@ -155,8 +155,8 @@ impl Cluster {
     }
 
     fn new(state: &Path) -> anyhow::Result<Self> {
-        let tools = Tools::find()?;
-        Ok(Self { layout: Layout::from_state_dir(state)?, tools, cleanup: None })
+        let tools = ToolPaths::find()?;
+        Ok(Self { layout: ClusterLayout::from_state_dir(state)?, tools, cleanup: None })
     }
 
     /// Returns whether startup completed and all units are still running.
@@ -186,7 +186,7 @@ impl Cluster {
         Self::down(self.layout.state()).await?;
         // The directory was removed with the previous cluster, which may have used other IP
         // families.
-        self.layout = Layout::from_state_dir(self.layout.state())?;
+        self.layout = ClusterLayout::from_state_dir(self.layout.state())?;
         let layout = &self.layout;
         layout.mark()?;
         host::save_sysctls(layout)?;
@@ -293,7 +293,7 @@ impl Cluster {
     }
 
     /// Returns the RBAC grants that name a service account of this namespace.
-    pub async fn grants(&self, namespace: &str) -> anyhow::Result<Vec<Grant>> {
+    pub async fn grants(&self, namespace: &str) -> anyhow::Result<Vec<RbacGrant>> {
         let kinds = "clusterroles,clusterrolebindings,roles,rolebindings";
         let listed = self.kubectl_json(&["get", kinds, "--all-namespaces"]).await?;
         let items = listed.get("items").cloned().unwrap_or_default();
@@ -380,8 +380,8 @@ impl Cluster {
         capture_stdout(helm.args(arguments), None).await
     }
 
-    /// Runs a bash script in the checkout with the environment of [`Self::export_command`], and returns
-    /// its standard output.
+    /// Runs a bash script in the checkout with the environment of [`Self::export_command`], and
+    /// returns its standard output.
     pub async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let mut shell = Command::new("bash");
         let script = format!("set -euo pipefail\n{}\n{lines}", self.export_command());
@@ -514,7 +514,7 @@ impl Cluster {
     }
 
     /// Records the processes and paths that the cluster currently occupies.
-    pub fn footprint(&self) -> anyhow::Result<Footprint> {
+    pub fn footprint(&self) -> anyhow::Result<HostFootprint> {
         let layout = &self.layout;
         let mut processes = unit::processes(layout)?;
         let mut containers = Vec::new();
@@ -526,7 +526,7 @@ impl Cluster {
             processes.extend(unit::cgroup_processes(group)?);
         }
         let paths = paths(layout).into_iter().chain(groups).filter(|path| path.exists());
-        Ok(Footprint { processes, paths: paths.collect() })
+        Ok(HostFootprint { processes, paths: paths.collect() })
     }
 }
 
@@ -662,12 +662,12 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 
 /// The processes and paths that a cluster occupies on the host, for detecting leaks.
 #[derive(Clone, Debug)]
-pub struct Footprint {
-    processes: Vec<Process>,
+pub struct HostFootprint {
+    processes: Vec<ProcessIdentity>,
     paths: Vec<PathBuf>,
 }
 
-fn paths(layout: &Layout) -> Vec<PathBuf> {
+fn paths(layout: &ClusterLayout) -> Vec<PathBuf> {
     let mut paths =
         vec![layout.state().to_owned(), PathBuf::from("/sys/class/net").join(layout.host_link())];
     let namespaces = host::namespaces(layout);
@@ -675,7 +675,7 @@ fn paths(layout: &Layout) -> Vec<PathBuf> {
     paths
 }
 
-impl Footprint {
+impl HostFootprint {
     /// Describes each recorded process and path that still exists.
     #[must_use]
     pub fn remaining(&self) -> Vec<String> {

@@ -228,7 +228,7 @@ impl FaultProxy {
     pub async fn accept_connections(&self) -> anyhow::Result<()> {
         let listener = TcpListener::bind(self.address).await.context("bind the proxy port")?;
         let mut serving = JoinSet::new();
-        serving.spawn(Forwarder::new(self.server, Arc::clone(&self.plan)).serve(listener));
+        serving.spawn(RequestForwarder::new(self.server, Arc::clone(&self.plan)).serve(listener));
         *self.serving.lock() = Some(serving);
         Ok(())
     }
@@ -371,7 +371,7 @@ const SLOW_FRAME_COUNT: usize = 10;
 type HttpResult = Result<Response<BoxBody<Bytes, io::Error>>, io::Error>;
 
 #[derive(Clone)]
-struct Forwarder {
+struct RequestForwarder {
     server: SocketAddr,
     plan: Arc<FaultPlan>,
     client: Client<HttpConnector, Full<Bytes>>,
@@ -386,7 +386,7 @@ struct BufferedRequest {
     body: Bytes,
 }
 
-impl Forwarder {
+impl RequestForwarder {
     fn new(server: SocketAddr, plan: Arc<FaultPlan>) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);

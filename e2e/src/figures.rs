@@ -26,7 +26,7 @@ const OPERATOR_SELECTOR: &str = "app.kubernetes.io/name=pyramid-operator";
 
 /// The parameters of a measurement run.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct MeasurementSettings {
     /// The number of Streams to apply in one call.
     pub streams: usize,
     /// How long to count API calls while the cluster is idle.
@@ -81,7 +81,10 @@ impl fmt::Display for Figure {
 
 /// Runs all measurements on a cluster with the chart installed. A failure may leave namespaces
 /// behind.
-pub async fn measure_all(cluster: &Cluster, settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+pub async fn measure_all(
+    cluster: &Cluster,
+    settings: &MeasurementSettings,
+) -> anyhow::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     let mut add = |taken: Vec<Figure>| {
         for figure in &taken {
@@ -389,7 +392,10 @@ spec:
 ";
 
 /// Measures the latency from an append in one Pod to its push in a Pod on another node.
-async fn measure_delivery(cluster: &Cluster, settings: &Settings) -> anyhow::Result<Vec<Figure>> {
+async fn measure_delivery(
+    cluster: &Cluster,
+    settings: &MeasurementSettings,
+) -> anyhow::Result<Vec<Figure>> {
     let count = settings.seconds * APPEND_RATE;
     cluster.kubectl(&["create", "namespace", NAMESPACE]).await?;
     apply(cluster, CONSUMER_MANIFESTS, &settings.probe, count).await?;

@@ -52,7 +52,7 @@ pub enum HistoryEvent {
     /// The operation may or may not take effect.
     Unknown { op: u64, reason: String },
     /// One phase of a fault. The three phases of one fault share `id`.
-    Fault { id: u64, fault: Fault, phase: Phase },
+    Fault { id: u64, fault: Fault, phase: FaultPhase },
 }
 
 /// The request of an operation.
@@ -211,7 +211,7 @@ impl Fault {
 /// The phase of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum FaultPhase {
     Begin,
     /// The effect of the fault was observed, for example the exit of the killed process.
     Confirmed,
@@ -280,7 +280,7 @@ pub fn record_number(value: &[u8]) -> Option<u64> {
 ///
 /// Lines are timestamped under one lock, so their order is the order of the clock.
 #[derive(Debug)]
-pub struct Recorder {
+pub struct HistoryRecorder {
     started: Instant,
     inner: Mutex<RecorderState>,
 }
@@ -293,7 +293,7 @@ struct RecorderState {
     lines: Vec<HistoryLine>,
 }
 
-impl Recorder {
+impl HistoryRecorder {
     /// Starts an empty history. It is kept in memory, so a busy disk does not delay the callers.
     #[must_use]
     pub fn start() -> Self {
@@ -341,18 +341,20 @@ impl Recorder {
         self.record("faults", |inner| {
             let id = inner.next_fault;
             inner.next_fault += 1;
-            (HistoryEvent::Fault { id, fault, phase: Phase::Begin }, id)
+            (HistoryEvent::Fault { id, fault, phase: FaultPhase::Begin }, id)
         })
     }
 
     /// Records that the effect of a fault was observed.
     pub fn fault_confirmed(&self, id: u64, fault: Fault) {
-        self.record("faults", |_| (HistoryEvent::Fault { id, fault, phase: Phase::Confirmed }, ()));
+        self.record("faults", |_| {
+            (HistoryEvent::Fault { id, fault, phase: FaultPhase::Confirmed }, ())
+        });
     }
 
     /// Records that the system has recovered from a fault.
     pub fn fault_end(&self, id: u64, fault: Fault) {
-        self.record("faults", |_| (HistoryEvent::Fault { id, fault, phase: Phase::End }, ()));
+        self.record("faults", |_| (HistoryEvent::Fault { id, fault, phase: FaultPhase::End }, ()));
     }
 
     /// Returns all lines recorded so far.
@@ -388,7 +390,7 @@ impl Recorder {
     }
 }
 
-/// Reads a history that [`Recorder::write`] wrote.
+/// Reads a history that [`HistoryRecorder::write`] wrote.
 pub fn read(path: &Path) -> anyhow::Result<Vec<HistoryLine>> {
     let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
     let mut lines = Vec::new();
@@ -435,7 +437,7 @@ mod tests {
     fn history_round_trips_through_a_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
-        let recorder = Recorder::start();
+        let recorder = HistoryRecorder::start();
         let producer = Some(Producer { id: 1 << 52, epoch: 2, sequence: 9 });
         let op = recorder.invoke(
             "appender-1",

@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::history::{Invocation, OperationResult, Producer, Recorder, record_body};
+use crate::history::{HistoryRecorder, Invocation, OperationResult, Producer, record_body};
 
 /// The time after which an appender abandons a connection that does not respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -160,7 +160,7 @@ impl Appender {
             if self.load.stop.is_cancelled() && (!self.is_producer() || self.pending.is_empty()) {
                 return Ok(());
             }
-            let client = Client::new(self.endpoint.service, channels.current());
+            let client = ServiceClient::new(self.endpoint.service, channels.current());
             // Broken sessions are expected during faults. Only protocol violations fail the test.
             if let Err(error) = self.session(&client).await {
                 ensure!(
@@ -185,7 +185,7 @@ impl Appender {
     }
 
     /// Runs one session until the connection is lost or an append is refused.
-    async fn session(&mut self, client: &Client) -> anyhow::Result<()> {
+    async fn session(&mut self, client: &ServiceClient) -> anyhow::Result<()> {
         self.prepare(client).await?;
         let (requests, receiver) = mpsc::channel(self.kind.window());
         let mut responses =
@@ -236,7 +236,7 @@ impl Appender {
     }
 
     /// Fetches the producer state or the tail that a new session needs.
-    async fn prepare(&mut self, client: &Client) -> anyhow::Result<()> {
+    async fn prepare(&mut self, client: &ServiceClient) -> anyhow::Result<()> {
         match self.kind {
             AppenderKind::Plain => Ok(()),
             AppenderKind::Producer { sessions_per_epoch } => {
@@ -256,7 +256,7 @@ impl Appender {
         }
     }
 
-    async fn init_producer(&mut self, client: &Client) -> anyhow::Result<()> {
+    async fn init_producer(&mut self, client: &ServiceClient) -> anyhow::Result<()> {
         let recorder = Arc::clone(&self.load.recorder);
         let (stream, name) = (self.stream.clone(), self.name.clone());
         // A producer that has sent before resumes its sequence, so that a Writer that has forgotten
@@ -308,7 +308,7 @@ impl Appender {
         }
     }
 
-    async fn tail(&mut self, client: &Client) -> anyhow::Result<(u64, u32)> {
+    async fn tail(&mut self, client: &ServiceClient) -> anyhow::Result<(u64, u32)> {
         let recorder = &self.load.recorder;
         let call = Invocation::Tail { stream: self.stream.clone(), session: 0 };
         let op = recorder.invoke(&self.name, call);
@@ -484,7 +484,7 @@ struct ProtocolViolation(String);
 
 /// The service that an appender or reader calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Service {
+pub enum TargetService {
     Writer,
     /// The pusher's local service for its application.
     Local,
@@ -493,7 +493,7 @@ pub enum Service {
 /// The service and addresses that an appender or reader connects to.
 #[derive(Clone)]
 pub struct Endpoint {
-    pub service: Service,
+    pub service: TargetService,
     pub connect: Arc<dyn Connect>,
     /// The `host:port` of each replica. Appenders and readers ignore redirects and try the next
     /// address after a failure, so followers and former leaders receive requests too.
@@ -508,17 +508,17 @@ impl Endpoint {
     }
 
     /// Returns a lazily connected channel for each address.
-    pub(crate) fn open_all(&self) -> anyhow::Result<Channels> {
+    pub(crate) fn open_all(&self) -> anyhow::Result<EndpointChannels> {
         ensure!(!self.addresses.is_empty(), "the endpoint has no address");
         let open = |address: &String| channel(Arc::clone(&self.connect), address);
-        Ok(Channels(self.addresses.iter().map(open).collect::<Result<_, _>>()?))
+        Ok(EndpointChannels(self.addresses.iter().map(open).collect::<Result<_, _>>()?))
     }
 }
 
 /// The channels of an [`Endpoint`], of which one is in use.
-pub(crate) struct Channels(VecDeque<Channel>);
+pub(crate) struct EndpointChannels(VecDeque<Channel>);
 
-impl Channels {
+impl EndpointChannels {
     pub(crate) fn current(&self) -> Channel {
         self.0.front().expect("an endpoint has an address").clone()
     }
@@ -530,16 +530,16 @@ impl Channels {
 }
 
 /// A client for either service.
-enum Client {
+enum ServiceClient {
     Writer(WriterClient<Channel>),
     Local(LocalClient<Channel>),
 }
 
-impl Client {
-    fn new(service: Service, channel: Channel) -> Self {
+impl ServiceClient {
+    fn new(service: TargetService, channel: Channel) -> Self {
         match service {
-            Service::Writer => Self::Writer(WriterClient::new(channel)),
-            Service::Local => Self::Local(LocalClient::new(channel)),
+            TargetService::Writer => Self::Writer(WriterClient::new(channel)),
+            TargetService::Local => Self::Local(LocalClient::new(channel)),
         }
     }
 
@@ -593,7 +593,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The state that all appenders share.
 #[derive(Debug)]
 pub struct LoadGenerator {
-    pub recorder: Arc<Recorder>,
+    pub recorder: Arc<HistoryRecorder>,
     sizes: AppendSizes,
     /// The next unused record number.
     next_number: AtomicU64,
@@ -612,7 +612,7 @@ pub struct LoadGenerator {
 impl LoadGenerator {
     /// Creates a load that sends nothing until permits are added to `allowance`.
     #[must_use]
-    pub fn new(recorder: Arc<Recorder>, sizes: AppendSizes) -> Arc<Self> {
+    pub fn new(recorder: Arc<HistoryRecorder>, sizes: AppendSizes) -> Arc<Self> {
         Arc::new(Self {
             recorder,
             sizes,

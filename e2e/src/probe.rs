@@ -424,7 +424,7 @@ async fn send_partial_request(mut channel: Channel) -> anyhow::Result<()> {
 ///
 /// It intercepts no traffic, because that needs privileges that test Pods do not have.
 #[derive(Clone, Debug, Args)]
-pub struct Mesh {
+pub struct MeshProxyArgs {
     /// Port to accept connections on once ready.
     #[arg(long, default_value_t = 15021)]
     port: u16,
@@ -433,7 +433,7 @@ pub struct Mesh {
     ready_after_seconds: u64,
 }
 
-impl Mesh {
+impl MeshProxyArgs {
     /// Runs until SIGTERM.
     pub async fn run(self) -> anyhow::Result<()> {
         let mut sigterm = signal(SignalKind::terminate())?;

@@ -20,7 +20,9 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-use crate::history::{Invocation, OperationResult, ReadPath, RecordRun, Recorder, record_number};
+use crate::history::{
+    HistoryRecorder, Invocation, OperationResult, ReadPath, RecordRun, record_number,
+};
 use crate::load::{Endpoint, PROGRESS_TIMEOUT};
 
 /// The delay between attempts to start a read.
@@ -55,12 +57,12 @@ pub struct ReaderConfig {
 pub struct SourceStream {
     stream: String,
     reader_config: ReaderConfig,
-    recorder: Arc<Recorder>,
+    recorder: Arc<HistoryRecorder>,
 }
 
 impl SourceStream {
     #[must_use]
-    pub fn new(stream: &str, reader_config: ReaderConfig, recorder: &Arc<Recorder>) -> Self {
+    pub fn new(stream: &str, reader_config: ReaderConfig, recorder: &Arc<HistoryRecorder>) -> Self {
         Self { stream: stream.to_owned(), reader_config, recorder: Arc::clone(recorder) }
     }
 

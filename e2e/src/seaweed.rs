@@ -50,7 +50,7 @@ exit 0
 "#;
 
 #[derive(Clone, Copy, Debug)]
-struct Ports {
+struct SeaweedPorts {
     master: [u16; 2],
     volume: [u16; 2],
     filer: [u16; 2],
@@ -58,7 +58,7 @@ struct Ports {
     https: u16,
 }
 
-impl Ports {
+impl SeaweedPorts {
     fn allocate() -> anyhow::Result<Self> {
         let pair = || Ok::<_, anyhow::Error>([free_port()?, free_port()?]);
         let (master, volume, filer, s3) = (pair()?, pair()?, pair()?, pair()?);
@@ -75,14 +75,14 @@ impl Ports {
 #[derive(Debug)]
 pub struct Seaweed {
     dir: PathBuf,
-    ports: Ports,
+    ports: SeaweedPorts,
     buckets: AtomicU32,
-    supervisor: Mutex<Option<Supervisor>>,
+    supervisor: Mutex<Option<SupervisorShell>>,
 }
 
 /// The shell that supervises the running server.
 #[derive(Debug)]
-struct Supervisor {
+struct SupervisorShell {
     shell: Child,
     input: ChildStdin,
 }
@@ -94,7 +94,7 @@ impl Seaweed {
         std::fs::create_dir(dir.join("data"))?;
         std::fs::write(dir.join("identities.json"), identities())?;
         write_certificates(&dir)?;
-        let ports = Ports::allocate()?;
+        let ports = SeaweedPorts::allocate()?;
         let server = Self { dir, ports, buckets: AtomicU32::new(0), supervisor: Mutex::new(None) };
         server.restart().await?;
         Ok(server)
@@ -125,9 +125,9 @@ impl Seaweed {
         matches!(put, Ok((StatusCode::OK, _))) && got.is_ok_and(|(_, body)| body == content)
     }
 
-    fn spawn(&self) -> anyhow::Result<Supervisor> {
+    fn spawn(&self) -> anyhow::Result<SupervisorShell> {
         let path = |name: &str| self.dir.join(name).display().to_string();
-        let Ports { master, volume, filer, s3, https } = self.ports;
+        let SeaweedPorts { master, volume, filer, s3, https } = self.ports;
         let mut arguments = common_arguments();
         let mut set = |flag: &str, value: String| arguments.push(format!("-{flag}={value}"));
         set("ip", "127.0.0.1".into());
@@ -164,12 +164,12 @@ impl Seaweed {
             id.trim().parse::<u32>().is_ok(),
             "expected a process id from the shell, got {id:?}"
         );
-        Ok(Supervisor { shell, input })
+        Ok(SupervisorShell { shell, input })
     }
 
     /// Kills the server with SIGKILL and waits until it has exited. Stored objects are kept.
     pub fn kill(&self) -> anyhow::Result<()> {
-        let Supervisor { mut shell, mut input } =
+        let SupervisorShell { mut shell, mut input } =
             self.supervisor.lock().take().context("SeaweedFS is not running")?;
         input.write_all(b"kill\n")?;
         let status = shell.wait()?;
@@ -252,7 +252,7 @@ impl Seaweed {
 impl Drop for Seaweed {
     fn drop(&mut self) {
         let dir = match self.supervisor.get_mut().take() {
-            Some(Supervisor { mut shell, input }) => {
+            Some(SupervisorShell { mut shell, input }) => {
                 drop(input);
                 shell.wait().err().map(|_| &self.dir)
             }

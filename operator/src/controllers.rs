@@ -16,7 +16,7 @@ use futures::FutureExt;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::cache::Stores;
+use self::cache::ReflectorStores;
 use self::cache::writers::StreamBindings;
 use crate::context::Context;
 use crate::metrics::objects;
@@ -55,8 +55,8 @@ async fn run_cached(
     if !is_synced {
         return;
     }
-    let Stores { writers, streams, subscriptions, .. } = &cache.stores;
-    cache.context.metrics.export_objects(objects::Caches {
+    let ReflectorStores { writers, streams, subscriptions, .. } = &cache.stores;
+    cache.context.metrics.export_objects(objects::ObjectCaches {
         writers: writers.clone(),
         streams: streams.clone(),
         subscriptions: subscriptions.clone(),

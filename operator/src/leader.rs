@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[derive(Clone, Copy, Debug, Default, PartialEq)]
-    enum Fault {
+    enum ConnectionFault {
         #[default]
         None,
         /// No request gets a response.
@@ -422,26 +422,30 @@ mod tests {
 
     /// One candidate's connection to the server. Clones share the injected fault.
     #[derive(Clone)]
-    struct Connection {
+    struct FaultyConnection {
         server: LeaseServer,
-        fault: Arc<Mutex<Fault>>,
+        fault: Arc<Mutex<ConnectionFault>>,
     }
 
-    impl Connection {
+    impl FaultyConnection {
         fn new(server: &LeaseServer) -> Self {
             Self { server: server.clone(), fault: Arc::default() }
         }
 
-        fn set_fault(&self, fault: Fault) {
+        fn set_fault(&self, fault: ConnectionFault) {
             *self.fault.lock().unwrap() = fault;
         }
 
-        fn next_fault(&self, is_write: bool) -> Fault {
+        fn next_fault(&self, is_write: bool) -> ConnectionFault {
             let mut fault = self.fault.lock().unwrap();
             match *fault {
-                Fault::None | Fault::Unresponsive | Fault::Forbidden => *fault,
-                Fault::LostWrite | Fault::LostResponse if is_write => std::mem::take(&mut *fault),
-                Fault::LostWrite | Fault::LostResponse => Fault::None,
+                ConnectionFault::None
+                | ConnectionFault::Unresponsive
+                | ConnectionFault::Forbidden => *fault,
+                ConnectionFault::LostWrite | ConnectionFault::LostResponse if is_write => {
+                    std::mem::take(&mut *fault)
+                }
+                ConnectionFault::LostWrite | ConnectionFault::LostResponse => ConnectionFault::None,
             }
         }
 
@@ -453,12 +457,12 @@ mod tests {
             let written =
                 if bytes.is_empty() { None } else { Some(serde_json::from_slice(&bytes)?) };
             let (code, response) = match self.next_fault(written.is_some()) {
-                Fault::None => self.server.response(written),
-                Fault::Unresponsive | Fault::LostWrite => pending().await,
-                Fault::Forbidden => {
+                ConnectionFault::None => self.server.response(written),
+                ConnectionFault::Unresponsive | ConnectionFault::LostWrite => pending().await,
+                ConnectionFault::Forbidden => {
                     (403, json!({"reason": "Forbidden", "code": 403, "message": FORBIDDEN_MESSAGE}))
                 }
-                Fault::LostResponse => {
+                ConnectionFault::LostResponse => {
                     self.server.response(written);
                     return Err(io::Error::from(io::ErrorKind::ConnectionReset).into());
                 }
@@ -491,7 +495,7 @@ mod tests {
     fn candidates(server: &LeaseServer, identities: &[&'static str]) -> JoinSet<Leadership> {
         let mut tasks = JoinSet::new();
         for identity in identities.iter().copied() {
-            let connection = Connection::new(server);
+            let connection = FaultyConnection::new(server);
             tasks.spawn(async move { connection.acquire(identity).await });
         }
         tasks
@@ -533,11 +537,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn partitioned_leader_stops_before_successor_starts() {
         let server = LeaseServer::default();
-        let connection = Connection::new(&server);
+        let connection = FaultyConnection::new(&server);
         let mut first = connection.acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
         assert_keeps_lease(&mut first, TAKEOVER_TIMEOUT).await;
-        connection.set_fault(Fault::Unresponsive);
+        connection.set_fault(ConnectionFault::Unresponsive);
         let lost = first.renew_until_lost().await;
         let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
         assert_eq!(after.as_secs(), DEADLINE_SECONDS);
@@ -547,7 +551,7 @@ mod tests {
         assert_eq!(server.holder(), ("b".to_owned(), 2));
 
         // After reconnecting, the old leader still reports the loss, and its writes are refused.
-        connection.set_fault(Fault::None);
+        connection.set_fault(ConnectionFault::None);
         let lost = first.renew_until_lost().await;
         assert!(matches!(lost, LeadershipLost::Expired { .. }), "{lost}");
         let before = server.lease();
@@ -557,10 +561,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn leader_without_permission_stops_with_the_cause() {
-        let connection = Connection::new(&LeaseServer::default());
+        let connection = FaultyConnection::new(&LeaseServer::default());
         let mut leadership = connection.acquire("a").await;
         assert_keeps_lease(&mut leadership, TAKEOVER_TIMEOUT).await;
-        connection.set_fault(Fault::Forbidden);
+        connection.set_fault(ConnectionFault::Forbidden);
         let lost = leadership.renew_until_lost().await;
         let LeadershipLost::Expired { after, cause } = lost else { panic!("{lost}") };
         assert_eq!((after.as_secs(), cause.as_str()), (DEADLINE_SECONDS, FORBIDDEN_MESSAGE));
@@ -569,12 +573,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leadership_survives_one_lost_request_or_response() {
         let server = LeaseServer::default();
-        let connection = Connection::new(&server);
+        let connection = FaultyConnection::new(&server);
         let mut leadership = connection.acquire("a").await;
-        for fault in [Fault::LostWrite, Fault::LostResponse] {
+        for fault in [ConnectionFault::LostWrite, ConnectionFault::LostResponse] {
             connection.set_fault(fault);
             assert_keeps_lease(&mut leadership, TAKEOVER_TIMEOUT).await;
-            assert_eq!(connection.next_fault(true), Fault::None, "{fault:?} was not triggered");
+            assert_eq!(
+                connection.next_fault(true),
+                ConnectionFault::None,
+                "{fault:?} was not triggered"
+            );
             assert_eq!(server.holder(), ("a".to_owned(), 1));
         }
     }
@@ -582,8 +590,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn candidate_reacquires_lease_after_lost_response() {
         let server = LeaseServer::default();
-        let connection = Connection::new(&server);
-        connection.set_fault(Fault::LostResponse);
+        let connection = FaultyConnection::new(&server);
+        connection.set_fault(ConnectionFault::LostResponse);
         let start = Instant::now();
         let leadership = connection.acquire("a").await;
         assert_eq!(start.elapsed().as_secs(), POLL_INTERVAL.as_secs());
@@ -593,7 +601,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn external_update_only_matters_if_holder_changes() {
         let server = LeaseServer::default();
-        let mut leadership = Connection::new(&server).acquire("a").await;
+        let mut leadership = FaultyConnection::new(&server).acquire("a").await;
         let labels = Some([("changed".to_owned(), "by-hand".to_owned())].into());
         server.change(|lease| lease.metadata.labels.clone_from(&labels));
         assert_keeps_lease(&mut leadership, TAKEOVER_TIMEOUT).await;
@@ -609,7 +617,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn deleted_lease_is_lost_and_candidates_await_expiry() {
         let server = LeaseServer::default();
-        let mut first = Connection::new(&server).acquire("a").await;
+        let mut first = FaultyConnection::new(&server).acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
         assert_keeps_lease(&mut first, TAKEOVER_TIMEOUT).await;
         let deleted = Instant::now();
@@ -630,7 +638,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn released_lease_is_acquired_at_next_poll() {
         let server = LeaseServer::default();
-        let first = Connection::new(&server).acquire("a").await;
+        let first = FaultyConnection::new(&server).acquire("a").await;
         let mut waiting = candidates(&server, &["b"]);
         sleep(POLL_INTERVAL / 3).await;
         let released = Instant::now();
@@ -643,8 +651,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn candidate_waits_until_shutdown() {
         let server = LeaseServer::default();
-        let mut first = Connection::new(&server).acquire("a").await;
-        let candidate = Connection::new(&server).candidate("b");
+        let mut first = FaultyConnection::new(&server).acquire("a").await;
+        let candidate = FaultyConnection::new(&server).candidate("b");
         let shutdown = CancellationToken::new();
         let stopped = shutdown.clone();
         let mut waiting = JoinSet::new();

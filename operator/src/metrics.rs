@@ -208,7 +208,7 @@ impl Metrics {
     }
 
     /// Exports object metrics from these caches for as long as this replica is the leader.
-    pub(crate) fn export_objects(&self, caches: objects::Caches) {
+    pub(crate) fn export_objects(&self, caches: objects::ObjectCaches) {
         self.objects.set_caches(Some(caches));
     }
 

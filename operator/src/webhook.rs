@@ -67,7 +67,7 @@ pub(crate) async fn serve(
             Some(_result) = connections.join_next() => {}
             Some(accepted) = incoming.next() => match accepted {
                 Ok(connection) => {
-                    let service = Service { router: router.clone(), metrics: metrics.clone() };
+                    let service = WebhookService { router: router.clone(), metrics: metrics.clone() };
                     let serving = serve_connection(connection, service, age.max, shutdown.clone());
                     connections.spawn(serving);
                 }
@@ -82,14 +82,14 @@ pub(crate) async fn serve(
 }
 
 #[derive(Clone)]
-struct Service {
+struct WebhookService {
     router: Router,
     metrics: Metrics,
 }
 
 async fn serve_connection(
     connection: AcceptedConnection,
-    service: Service,
+    service: WebhookService,
     max_age: Duration,
     shutdown: CancellationToken,
 ) {
@@ -129,7 +129,7 @@ async fn first_request_timeout(has_request: &AtomicBool) {
     }
 }
 
-impl Service {
+impl WebhookService {
     async fn handle(self, request: Request<Body>) -> Response {
         let response = AssertUnwindSafe(self.router.oneshot(request)).catch_unwind();
         match timeout(REQUEST_TIMEOUT, response).await {
@@ -230,7 +230,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hanging_request_times_out() {
-        let service = Service {
+        let service = WebhookService {
             router: Router::new()
                 .route("/hang", get(|| async { pending::<&'static str>().await }))
                 .route("/ok", get(|| async { "fine" })),

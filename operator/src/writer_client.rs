@@ -86,7 +86,7 @@ enum Dialer {
 
 /// A cheap, short-lived handle for calling one replica.
 #[derive(Clone)]
-pub(crate) struct Replica {
+pub(crate) struct ReplicaClient {
     writers: WriterPool,
     client: AdminClient<InterceptedService<Channel, TermInterceptor>>,
     address: String,
@@ -135,7 +135,7 @@ impl WriterPool {
         namespace: &str,
         writer: &str,
         ordinal: u32,
-    ) -> Result<Replica, AdminError> {
+    ) -> Result<ReplicaClient, AdminError> {
         let name = || AdminError::InvalidName {
             namespace: namespace.to_owned(),
             writer: writer.to_owned(),
@@ -156,7 +156,7 @@ impl WriterPool {
         let calls = AdminClient::with_interceptor(channel, self.shared.term.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(Replica { writers: self.clone(), client: calls, address })
+        Ok(ReplicaClient { writers: self.clone(), client: calls, address })
     }
 
     /// Closes the connections to a deleted Writer.
@@ -186,7 +186,7 @@ impl WriterPool {
     }
 }
 
-impl Replica {
+impl ReplicaClient {
     /// Returns the replica's identity and state. Replicas respond to this call in every state.
     pub(crate) async fn get_info(&self) -> Result<pb::GetInfoResponse, AdminError> {
         self.call(AdminCall::GetInfo, self.rpc().get_info(pb::GetInfoRequest {})).await
@@ -409,7 +409,7 @@ impl Replica {
     }
 }
 
-impl fmt::Debug for Replica {
+impl fmt::Debug for ReplicaClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replica").field("address", &self.address).finish_non_exhaustive()
     }

@@ -33,7 +33,7 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUESTS_LEN_MAX: usize = 4;
 
 /// Keeps one subscription attached.
-pub(crate) struct Attachment {
+pub(crate) struct AttachmentTask {
     pub(crate) client: Client,
     pub(crate) board: StatusBoard,
     pub(crate) subscription: Arc<str>,
@@ -65,7 +65,7 @@ enum AttachOutcome {
     Refused(Refusal),
 }
 
-impl Attachment {
+impl AttachmentTask {
     /// Attaches and reattaches until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut retry = Retry::new(RETRY_BACKOFF);

@@ -1,4 +1,4 @@
-//! [`Drain`]: stops pushing before the pusher exits.
+//! [`DrainCoordinator`]: stops pushing before the pusher exits.
 //!
 //! An application may still append while its pod shuts down, so pushes stop first. A drain starts
 //! no new pushes, waits for those in flight, and releases the leases by detaching from the
@@ -34,7 +34,7 @@ pub(crate) fn drain_timeout(grace: Duration) -> Duration {
 
 /// Coordinates the drain of one pusher. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Drain {
+pub(crate) struct DrainCoordinator {
     requested: CancellationToken,
     stop_pushes: CancellationToken,
     /// The number of subscriptions that are still running.
@@ -42,7 +42,7 @@ pub(crate) struct Drain {
     wait: Duration,
 }
 
-impl Drain {
+impl DrainCoordinator {
     /// Creates a drain for this many subscriptions. Cancelling `stop` also stops their pushes.
     pub(crate) fn new(stop: &CancellationToken, subscriptions: usize, wait: Duration) -> Self {
         Self {
@@ -143,7 +143,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn drain_waits_for_subscriptions_without_stopping() {
         let stop = CancellationToken::new();
-        let drain = Drain::new(&stop, 2, 25 * SECOND);
+        let drain = DrainCoordinator::new(&stop, 2, 25 * SECOND);
         assert_eq!(drain.final_push_timeout(), FINAL_PUSH_TIMEOUT);
         let (one, start) = (drain.clone(), tokio::time::Instant::now());
         let ends = async {
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn stop_without_drain_uses_the_short_timeout() {
         let stop = CancellationToken::new();
-        let drain = Drain::new(&stop, 1, 25 * SECOND);
+        let drain = DrainCoordinator::new(&stop, 1, 25 * SECOND);
         stop.cancel();
         assert!(drain.stop_token().is_cancelled());
         assert_eq!(drain.final_push_timeout(), FINAL_PUSH_TIMEOUT);

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::server::health_reporter;
 
-use crate::drain::Drain;
+use crate::drain::DrainCoordinator;
 use crate::error::Error;
 use crate::routes::{Routes, Upstream};
 use crate::status::{PushStatus as StreamStatus, StatusBoard};
@@ -46,7 +46,7 @@ pub(crate) struct LocalService {
     /// The memory budget shared by all local reads.
     pub(crate) memory: ByteBudget,
     pub(crate) board: StatusBoard,
-    pub(crate) drain: Drain,
+    pub(crate) drain: DrainCoordinator,
 }
 
 impl LocalService {

@@ -326,7 +326,8 @@ impl TryFrom<&pb::StreamInfo> for StreamView {
 pub(crate) enum RefusalAction {
     /// Halt the stream.
     Halt(HaltReason),
-    /// The refusal may come from a stale replica. Query the leader and use [`check_against_leader`].
+    /// The refusal may come from a stale replica. Query the leader and use
+    /// [`check_against_leader`].
     QueryLeader,
     /// Retry the read after a backoff.
     Retry,

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Timing};
-use crate::drain::Drain;
+use crate::drain::DrainCoordinator;
 use crate::error::Error;
 use crate::health::{HealthSampler, Readiness};
 use crate::local;
@@ -238,7 +238,7 @@ pub(crate) async fn serve(
     let Ports { local, ops } = ports;
     let metrics = Metrics::default();
     let board = StatusBoard::new(subscriptions.iter().cloned());
-    let drain = Drain::new(&stop, subscriptions.len(), timing.drain);
+    let drain = DrainCoordinator::new(&stop, subscriptions.len(), timing.drain);
     let vitals = Arc::new(HealthSampler::new(
         readiness,
         board.clone(),

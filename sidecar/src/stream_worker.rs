@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, ApplicationClient};
 use crate::config::Timing;
-use crate::drain::Drain;
+use crate::drain::DrainCoordinator;
 use crate::health::has_caught_up;
 use crate::lease::{self, Lease};
 use crate::metrics::{PushFailure, PushOutcome};
@@ -53,7 +53,7 @@ pub(crate) struct WorkerContext {
     pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) in_flight: InFlightBytes,
     pub(crate) timing: Timing,
-    pub(crate) drain: Drain,
+    pub(crate) drain: DrainCoordinator,
 }
 
 /// Pushes one stream.

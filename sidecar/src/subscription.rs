@@ -14,9 +14,9 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::ApplicationClient;
-use crate::attachment::{Attachment, ReceivedAssignment};
+use crate::attachment::{AttachmentTask, ReceivedAssignment};
 use crate::config::Timing;
-use crate::drain::Drain;
+use crate::drain::DrainCoordinator;
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::metrics::Metrics;
@@ -40,7 +40,7 @@ pub(crate) struct SubscriptionTask {
     pub(crate) push_slots: Arc<Semaphore>,
     pub(crate) in_flight: InFlightBytes,
     pub(crate) timing: Timing,
-    pub(crate) drain: Drain,
+    pub(crate) drain: DrainCoordinator,
 }
 
 impl SubscriptionTask {
@@ -101,7 +101,7 @@ impl SubscriptionTask {
         let application = ApplicationClient::new(Arc::clone(&self.connect), application)
             .map_err(|_invalid| Error::Application { address: application.clone() })?;
         let (assignment, assigned) = watch::channel(None);
-        let attachment = Attachment {
+        let attachment = AttachmentTask {
             client: upstream.client.clone(),
             board: self.board.clone(),
             subscription: Arc::clone(&self.name),

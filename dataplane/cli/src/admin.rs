@@ -32,7 +32,7 @@ pub(crate) enum CallerIdentity {
 }
 
 /// A connection to the Admin service of one Writer.
-pub(crate) struct Admin {
+pub(crate) struct AdminConnection {
     /// The client for the last known leader.
     pub(crate) rpc: AdminClient<Channel>,
     replicas: ReplicaClients,
@@ -61,7 +61,7 @@ fn is_failover(refusal: &Refusal) -> bool {
     [Reason::NotLeader, Reason::Unavailable].contains(&refusal.reason())
 }
 
-impl Admin {
+impl AdminConnection {
     /// Finds the leader and fetches the cluster id.
     pub(crate) async fn open(
         replicas: ReplicaClients,

@@ -7,7 +7,7 @@
 use anyhow::bail;
 use pyramid_protocol::StreamName;
 
-use crate::admin::Admin;
+use crate::admin::AdminConnection;
 use crate::cluster;
 use crate::connection::{Args, WriterTarget, managed_by_operator_error};
 
@@ -67,7 +67,7 @@ impl BackendArgs {
     }
 
     /// Connects to the Admin service. This fails on a cluster, where only the operator may use it.
-    pub(crate) async fn admin(self) -> anyhow::Result<Admin> {
+    pub(crate) async fn admin(self) -> anyhow::Result<AdminConnection> {
         match self.resolve()? {
             Backend::Writer(target) => target.admin().await,
             Backend::Cluster(_) => Err(managed_by_operator_error()),

@@ -13,7 +13,7 @@ use pyramid_tls::Tls;
 use pyramid_tls::authority::{LeafUsage, Request};
 use serde_json::json;
 
-use crate::dev_dir::certificates::{self, Certificates, IdentityArg, days};
+use crate::dev_dir::certificates::{self, DevCertificates, IdentityArg, days};
 use crate::dev_dir::{DATA_DIR, DevDir};
 use crate::output::{Output, format_time};
 
@@ -97,7 +97,7 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
 /// Creates the files that are missing, and renews the certificates that are due.
 async fn init(data_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
     let dir = DevDir::open(data_dir).await?;
-    let certificates = Certificates::open(&dir.path, &[], Arc::new(SystemClock))?;
+    let certificates = DevCertificates::open(&dir.path, &[], Arc::new(SystemClock))?;
     let (tls, trust_domain) = (certificates::tls(&dir.path), certificates.trust_domain());
     let text = format!(
         "the CA of trust domain {trust_domain} and the client certificates are in {}, and the key \

@@ -11,7 +11,7 @@ use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
 
-use crate::output::{Format, Output, format_bytes, format_time, pluralize};
+use crate::output::{Output, OutputFormat, format_bytes, format_time, pluralize};
 use crate::stream::read::print_record;
 
 #[derive(Debug, Subcommand)]
@@ -87,7 +87,7 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
         }
         return output.flush();
     }
-    if output.format() == Format::Json {
+    if output.format() == OutputFormat::Json {
         output.json(&to_json(&outline, Some(&verified)))?;
     } else {
         output.line(to_text(&outline))?;

@@ -3,7 +3,7 @@
 //! The CLI looks up the Writer of a stream in the bootstrap ConfigMap that the operator writes for
 //! pushers. It connects through the API server and authenticates as a service account of the
 //! namespace ([`connect`]). Streams are managed as Stream objects ([`streams`]). If the API server
-//! denies a request, the error includes the command that grants the missing [`Role`].
+//! denies a request, the error includes the command that grants the missing [`ChartRole`].
 
 pub(crate) mod connect;
 pub(crate) mod streams;
@@ -203,7 +203,7 @@ impl Cluster {
         let map = match maps.get_opt(CONFIG_MAP).await {
             Ok(map) => map,
             Err(error) => {
-                return Err(explain_api_error(self, &error, &Role::USE, &self.namespace).await);
+                return Err(explain_api_error(self, &error, &ChartRole::USE, &self.namespace).await);
             }
         };
         let Some(mut data) = map.and_then(|map| map.data) else { return Ok(None) };
@@ -234,7 +234,7 @@ fn is_localhost(server: &Uri) -> bool {
 
 /// A `ClusterRole` from the Helm chart, which users need to be bound to in a namespace.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Role {
+pub(crate) struct ChartRole {
     /// The name of the `ClusterRole`.
     cluster_role: &'static str,
     /// What the role allows, as a verb phrase for messages.
@@ -260,7 +260,7 @@ const fn stream_access_rule(verb: &'static str) -> AccessRule {
     AccessRule { group: pyramid_crds::GROUP, ..access_rule(verb, "streams") }
 }
 
-impl Role {
+impl ChartRole {
     /// Allows appending and reading as the `default` service account of the namespace.
     pub(crate) const USE: Self = Self {
         cluster_role: "pyramid-use",
@@ -368,7 +368,7 @@ pub(crate) async fn user(cluster: &Cluster) -> Option<String> {
 pub(crate) async fn explain_api_error(
     cluster: &Cluster,
     error: &kube::Error,
-    role: &Role,
+    role: &ChartRole,
     namespace: &str,
 ) -> anyhow::Error {
     if is_missing_crd(error) {
@@ -459,7 +459,7 @@ mod tests {
     #[test]
     fn role_is_granted_by_one_command() {
         assert_eq!(
-            Role::CONNECT.grant_command("pyramid-system", "alice@example.com", "web"),
+            ChartRole::CONNECT.grant_command("pyramid-system", "alice@example.com", "web"),
             "kubectl create rolebinding 'pyramid-connect:alice@example.com' --namespace \
              pyramid-system --clusterrole=pyramid-connect --user='alice@example.com'"
         );
@@ -467,8 +467,8 @@ mod tests {
 
     #[test]
     fn non_default_service_account_needs_an_extra_role() {
-        let default = Role::USE.grant_command("shop", "alice", DEFAULT_ACCOUNT);
-        let web = Role::USE.grant_command("shop", "alice", "web");
+        let default = ChartRole::USE.grant_command("shop", "alice", DEFAULT_ACCOUNT);
+        let web = ChartRole::USE.grant_command("shop", "alice", "web");
         let more = "; kubectl create role pyramid-use-web --namespace shop --verb=create \
                     --resource=serviceaccounts/token --resource-name=web; kubectl create \
                     rolebinding 'pyramid-use-web:alice' --namespace shop --role=pyramid-use-web \
@@ -479,7 +479,7 @@ mod tests {
     #[test]
     fn binding_name_is_a_valid_object_name() {
         let user = "arn:aws:sts::1:assumed-role/dev/alice";
-        let command = Role::VIEW.grant_command("shop", user, DEFAULT_ACCOUNT);
+        let command = ChartRole::VIEW.grant_command("shop", user, DEFAULT_ACCOUNT);
         assert!(command.contains("'pyramid-view:arn:aws:sts::1:assumed-role-dev-alice'"));
         assert!(command.ends_with(&format!("--user='{user}'")), "{command}");
     }
@@ -495,7 +495,7 @@ mod tests {
 
     #[test]
     fn chart_roles_allow_the_required_calls() {
-        for role in [Role::USE, Role::CONNECT, Role::VIEW, Role::EDIT] {
+        for role in [ChartRole::USE, ChartRole::CONNECT, ChartRole::VIEW, ChartRole::EDIT] {
             let rules = rules(role.cluster_role);
             for AccessRule { verb, group, resource, subresource, name } in role.access_rules {
                 let slash = if subresource.is_empty() { "" } else { "/" };

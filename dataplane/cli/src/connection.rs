@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use crate::admin::replicas::ReplicaClients;
-use crate::admin::{Admin, CallerIdentity};
+use crate::admin::{AdminConnection, CallerIdentity};
 use crate::dev_dir::certificates::CertificateDirs;
 use crate::dev_dir::{self, DATA_DIR, DevInfo};
 use crate::output::shell_quote;
@@ -114,7 +114,7 @@ pub(crate) struct WriterTarget {
     /// The Admin addresses, or `None` if none was specified. A default could belong to a different
     /// Writer.
     admin: Option<Vec<String>>,
-    tls: Option<Credentials>,
+    tls: Option<CredentialDirs>,
     dev: Option<DevInfo>,
     /// The route into the cluster, if the CLI runs outside it.
     route: Option<ClusterRoute>,
@@ -131,14 +131,14 @@ pub(crate) struct ClusterRoute {
 
 /// The certificate directories that a command uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Credentials {
+struct CredentialDirs {
     /// The certificate for appends and reads.
     user: PathBuf,
     /// The certificate for the Admin service.
     operator: PathBuf,
 }
 
-impl Credentials {
+impl CredentialDirs {
     /// Detects the layout of `pyramid dev`. Otherwise uses `directory` for both certificates.
     fn find(directory: &Path) -> Self {
         let CertificateDirs { user, operator, .. } = CertificateDirs::in_dir(directory);
@@ -187,7 +187,7 @@ impl Args {
             return WriterTarget::for_pusher(url);
         }
         let Self { writer, admin, tls, data_dir, pusher: _, kubernetes: _ } = self;
-        let tls = tls.as_deref().map(Credentials::find);
+        let tls = tls.as_deref().map(CredentialDirs::find);
         if !writer.is_empty() {
             let is_default = writer.iter().all(|address| address == DEFAULT_WRITER_ADDRESS);
             let admin =
@@ -201,7 +201,7 @@ impl Args {
                 let (writers, admins) = dev.addresses();
                 WriterTarget {
                     admin: admin.or(Some(admins)),
-                    tls: tls.or_else(|| Some(Credentials::find(&dev.tls))),
+                    tls: tls.or_else(|| Some(CredentialDirs::find(&dev.tls))),
                     dev: Some(dev),
                     ..WriterTarget::plain(writers)
                 }
@@ -303,9 +303,9 @@ impl WriterTarget {
     }
 
     /// Connects to the Admin service of the leader.
-    pub(crate) async fn admin(&self) -> anyhow::Result<Admin> {
+    pub(crate) async fn admin(&self) -> anyhow::Result<AdminConnection> {
         let (replicas, caller) = self.replica_clients().await?;
-        Admin::open(replicas, caller).await
+        AdminConnection::open(replicas, caller).await
     }
 
     /// Returns the Admin clients after checking that a replica is reachable and accepts the caller.
@@ -317,7 +317,7 @@ impl WriterTarget {
             "the address of the Admin service is unknown; pass --admin together with --writer",
         )?;
         let (connect, caller) = match &self.tls {
-            Some(Credentials { user, operator }) => {
+            Some(CredentialDirs { user, operator }) => {
                 let (connect, operator_identity) = tls_connector(operator)?;
                 let user =
                     if user == operator { operator_identity } else { tls_connector(user)?.1 };
@@ -752,13 +752,13 @@ mod tests {
     #[test]
     fn dev_tls_directory_has_user_and_operator_certificates() {
         let dev = tempfile::tempdir().unwrap();
-        let one = Credentials { user: dev.path().to_owned(), operator: dev.path().to_owned() };
-        assert_eq!(Credentials::find(dev.path()), one);
+        let one = CredentialDirs { user: dev.path().to_owned(), operator: dev.path().to_owned() };
+        assert_eq!(CredentialDirs::find(dev.path()), one);
         let (user, operator) = (dev.path().join("user"), dev.path().join("operator"));
         std::fs::create_dir(&user).unwrap();
-        assert_eq!(Credentials::find(dev.path()), Credentials { user, operator });
+        assert_eq!(CredentialDirs::find(dev.path()), CredentialDirs { user, operator });
         std::fs::write(dev.path().join("tls.crt"), "").unwrap();
-        assert_eq!(Credentials::find(dev.path()), one);
+        assert_eq!(CredentialDirs::find(dev.path()), one);
     }
 
     #[test]

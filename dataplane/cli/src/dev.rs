@@ -45,10 +45,10 @@ use tokio_util::sync::CancellationToken;
 use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
 use crate::admin::{
-    Admin, CallerIdentity, PutOutcome, create_request, grant_to_creator, status_error,
+    AdminConnection, CallerIdentity, PutOutcome, create_request, grant_to_creator, status_error,
     subscription_request, update_request,
 };
-use crate::dev_dir::certificates::{self, CertificateDirs, Certificates};
+use crate::dev_dir::certificates::{self, CertificateDirs, DevCertificates};
 use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
 use crate::dev_dir::store::{self, SelectedStore};
 use crate::dev_dir::{self, DATA_DIR, DevDir, DevInfo};
@@ -274,13 +274,13 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let replicas = layout::plan_replicas(&dir.path, args.replicas, listen)?;
     let mut served_on = vec![listen.writer, listen.admin];
     served_on.extend(replicas.iter().map(|replica| replica.writer));
-    let certificates = Certificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
+    let certificates = DevCertificates::open(&dir.path, &served_on, Arc::new(SystemClock))?;
     let store = SelectedStore::choose(args.store.clone(), &dir, args.claim.take_over)?;
     let count = u8::try_from(replicas.len())?;
     let config = args.config(&dir.path, &store.url, replicas.first().map(|it| (it, count)))?;
     config.object_store.warning().iter().for_each(|warning| print_notice(warning));
     let label = config.object_store.to_string();
-    let identities = Identities::open(&certificates)?;
+    let identities = DevIdentities::open(&certificates)?;
     let start = StartupContext { args: &args, dir: &dir, store, label, identities, replicas };
     let (writer, addresses) = tokio::select! {
         biased;
@@ -377,7 +377,7 @@ struct StartupContext<'a> {
     store: SelectedStore,
     /// The object store, formatted for display.
     label: String,
-    identities: Identities,
+    identities: DevIdentities,
     /// The replicas that run as child processes. There are none for a single replica.
     replicas: Vec<ReplicaInfo>,
 }
@@ -417,12 +417,12 @@ impl StartupContext<'_> {
         output: &mut Output,
     ) -> anyhow::Result<()> {
         let Self { args, dir, store, label, identities, replicas } = self;
-        let Identities { trust_domain, operator, .. } = identities;
+        let DevIdentities { trust_domain, operator, .. } = identities;
         let (writer, admin) =
             (connectable_address(addresses.writer), connectable_address(addresses.admin));
         let (writers, admins) = dev_dir::addresses(writer, admin, replicas);
         let caller = CallerIdentity::Dev { user: certificates::user(trust_domain)? };
-        let client = Admin::open(ReplicaClients::new(operator, &admins)?, caller).await?;
+        let client = AdminConnection::open(ReplicaClients::new(operator, &admins)?, caller).await?;
         let provisioned = provision(client, dir, trust_domain, &args.subscribe).await?;
         let config = self.pusher_config(writers.clone());
         let (ready, serves) = oneshot::channel();
@@ -493,15 +493,15 @@ impl StartupContext<'_> {
 }
 
 /// The credentials of the in-process components.
-struct Identities {
+struct DevIdentities {
     trust_domain: String,
     /// Connects with the operator's certificate.
     operator: Arc<dyn Connect>,
     pusher_directory: PathBuf,
 }
 
-impl Identities {
-    fn open(certificates: &Certificates) -> anyhow::Result<Self> {
+impl DevIdentities {
+    fn open(certificates: &DevCertificates) -> anyhow::Result<Self> {
         let directories = &certificates.directories;
         let operator = Tls::open(&directories.operator, Arc::new(SystemClock))?;
         Ok(Self {
@@ -617,7 +617,7 @@ struct ProvisionResult {
 /// Bootstraps a new cluster, applies pending grants, and creates the subscribed streams and their
 /// subscriptions.
 async fn provision(
-    mut admin: Admin,
+    mut admin: AdminConnection,
     dir: &DevDir,
     trust_domain: &str,
     subscribe: &[SubscribeArg],
@@ -666,7 +666,10 @@ async fn provision(
 }
 
 /// Returns whether the stream was created. An existing stream keeps its settings and permissions.
-async fn create_if_missing(admin: &mut Admin, stream: &StreamName) -> anyhow::Result<bool> {
+async fn create_if_missing(
+    admin: &mut AdminConnection,
+    stream: &StreamName,
+) -> anyhow::Result<bool> {
     let mut rights = pb::StreamRights::default();
     grant_to_creator(&mut rights, admin.caller())?;
     let put =
@@ -681,7 +684,7 @@ async fn create_if_missing(admin: &mut Admin, stream: &StreamName) -> anyhow::Re
 }
 
 /// Grants the dev user the creator's permissions on every stream. Existing grants are kept.
-async fn grant_on_all_streams(admin: &mut Admin) -> anyhow::Result<()> {
+async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()> {
     for object in admin.list_config("stream").await? {
         let name: StreamName = object.name.parse()?;
         let Some(config) = admin.stream_config(&name).await? else { continue };

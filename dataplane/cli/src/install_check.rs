@@ -17,10 +17,10 @@ use serde_json::Value;
 use crate::cluster::connect::{AccountNotAllowed, check_issuer};
 use crate::cluster::streams::{self, format_condition};
 use crate::cluster::{
-    self, Cluster, DiscoveryConfig, Role, SYSTEM_NAMESPACE, api_error_text, install_command,
+    self, ChartRole, Cluster, DiscoveryConfig, SYSTEM_NAMESPACE, api_error_text, install_command,
     is_missing_crd, user,
 };
-use crate::output::{Format, Output, ignore_closed};
+use crate::output::{Output, OutputFormat, ignore_closed};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -48,7 +48,7 @@ enum CheckStatus {
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Finding {
+struct CheckFinding {
     check: &'static str,
     state: CheckStatus,
     message: String,
@@ -56,7 +56,7 @@ struct Finding {
     fix: Option<String>,
 }
 
-impl Finding {
+impl CheckFinding {
     fn ok(check: &'static str, message: impl Into<String>) -> Self {
         Self { check, state: CheckStatus::Ok, message: message.into(), fix: None }
     }
@@ -85,12 +85,12 @@ impl Finding {
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let checker = InstallChecker::new(args.cluster.open().await?).await?;
     let mut failed = 0;
-    let mut report = |findings: Vec<Finding>| -> anyhow::Result<()> {
+    let mut report = |findings: Vec<CheckFinding>| -> anyhow::Result<()> {
         for finding in findings {
             failed += u64::from(finding.state == CheckStatus::Failed);
             ignore_closed(match output.format() {
-                Format::Text => output.line(finding.to_text()),
-                Format::Json => output.json(&finding),
+                OutputFormat::Text => output.line(finding.to_text()),
+                OutputFormat::Json => output.json(&finding),
             })?;
         }
         ignore_closed(output.flush())
@@ -154,7 +154,7 @@ impl InstallChecker {
     }
 
     /// Checks that the CRDs are installed, which needs no permissions.
-    async fn check_crds(&self) -> anyhow::Result<Finding> {
+    async fn check_crds(&self) -> anyhow::Result<CheckFinding> {
         const CHECK_NAME: &str = "crds";
         let group = format!("{}/{}", pyramid_crds::GROUP, pyramid_crds::VERSION);
         let served = match self.cluster.client.list_api_group_resources(&group).await {
@@ -167,14 +167,17 @@ impl InstallChecker {
             .filter(|kind| !served.contains(*kind))
             .collect();
         Ok(match missing[..] {
-            [] => Finding::ok(CHECK_NAME, "the Writer, Stream and Subscription CRDs are installed"),
+            [] => CheckFinding::ok(
+                CHECK_NAME,
+                "the Writer, Stream and Subscription CRDs are installed",
+            ),
             [_, _, _] => {
                 let message = "Pyramid is not installed in this cluster";
-                Finding::failed(CHECK_NAME, message, install_command(&self.system_namespace))
+                CheckFinding::failed(CHECK_NAME, message, install_command(&self.system_namespace))
             }
             _ => {
                 let message = format!("missing CRDs: {}", missing.join(", "));
-                Finding::failed(
+                CheckFinding::failed(
                     CHECK_NAME,
                     message,
                     upgrade_command(&self.system_namespace, "crds.install=true"),
@@ -183,7 +186,7 @@ impl InstallChecker {
         })
     }
 
-    async fn check_operator(&self) -> Finding {
+    async fn check_operator(&self) -> CheckFinding {
         const CHECK_NAME: &str = "operator";
         let system = &self.system_namespace;
         let deployments = self.cluster.untyped_api::<Deployment>(system);
@@ -192,7 +195,7 @@ impl InstallChecker {
             Ok(None) => {
                 let message =
                     format!("Deployment {OPERATOR_DEPLOYMENT} not found in namespace {system}");
-                return Finding::failed(CHECK_NAME, message, install_command(system));
+                return CheckFinding::failed(CHECK_NAME, message, install_command(system));
             }
             Err(error) => return self.skipped_finding(CHECK_NAME, &error),
         };
@@ -204,38 +207,43 @@ impl InstallChecker {
                 let scale = format!(
                     "kubectl scale deployment/{OPERATOR_DEPLOYMENT} --namespace {system} --replicas=2"
                 );
-                Finding::failed(CHECK_NAME, "the operator is scaled to zero replicas", scale)
+                CheckFinding::failed(CHECK_NAME, "the operator is scaled to zero replicas", scale)
             }
             (0, _) => {
                 let describe = format!(
                     "kubectl describe pods --namespace {system} --selector \
                      app.kubernetes.io/name={OPERATOR_DEPLOYMENT}"
                 );
-                Finding::failed(CHECK_NAME, format!("0 of {wanted} replicas are ready"), describe)
+                CheckFinding::failed(
+                    CHECK_NAME,
+                    format!("0 of {wanted} replicas are ready"),
+                    describe,
+                )
             }
             _ => {
                 let message = format!("{available} of {wanted} replicas are ready in {system}");
-                Finding::ok(CHECK_NAME, message)
+                CheckFinding::ok(CHECK_NAME, message)
             }
         }
     }
 
     /// Creates a Pod in dry-run mode, which exercises the webhook and the admission policy.
-    async fn check_webhook(&self) -> Finding {
+    async fn check_webhook(&self) -> CheckFinding {
         const CHECK_NAME: &str = "webhook";
         let namespace = &self.cluster.namespace;
         let pods = self.cluster.untyped_api::<Pod>(namespace);
         let params = PostParams { dry_run: true, ..PostParams::default() };
         match pods.create(&params, &dry_run_pod()).await {
-            Ok(pod) if has_pusher(&pod) => {
-                Finding::ok(CHECK_NAME, format!("pushers are injected in namespace {namespace}"))
-            }
-            Ok(_) if self.is_webhook_missing().await => Finding::failed(
+            Ok(pod) if has_pusher(&pod) => CheckFinding::ok(
+                CHECK_NAME,
+                format!("pushers are injected in namespace {namespace}"),
+            ),
+            Ok(_) if self.is_webhook_missing().await => CheckFinding::failed(
                 CHECK_NAME,
                 "pushers are not injected: the MutatingWebhookConfiguration is missing",
                 upgrade_command(&self.system_namespace, "injector.enabled=true"),
             ),
-            Ok(_) => Finding::info(
+            Ok(_) => CheckFinding::info(
                 CHECK_NAME,
                 format!(
                     "pushers are not injected in namespace {namespace}: it is the operator's \
@@ -244,7 +252,7 @@ impl InstallChecker {
                 ),
             ),
             Err(kube::Error::Api(status)) if status.message.contains(ADMISSION_POLICY) => {
-                Finding::failed(
+                CheckFinding::failed(
                     CHECK_NAME,
                     "the API server does not call the webhook",
                     upgrade_command(&self.system_namespace, "injector.enabled=true"),
@@ -263,14 +271,14 @@ impl InstallChecker {
                     "Pods that request a pusher are rejected: {}",
                     api_error_text(&self.cluster, &error)
                 );
-                Finding::failed(CHECK_NAME, message, restart)
+                CheckFinding::failed(CHECK_NAME, message, restart)
             }
         }
     }
 
     /// Returns the finding for a check that an API error prevented from running.
-    fn skipped_finding(&self, check: &'static str, error: &kube::Error) -> Finding {
-        Finding::info(check, format!("skipped: {}", api_error_text(&self.cluster, error)))
+    fn skipped_finding(&self, check: &'static str, error: &kube::Error) -> CheckFinding {
+        CheckFinding::info(check, format!("skipped: {}", api_error_text(&self.cluster, error)))
     }
 
     /// Returns whether the webhook is known to be unregistered. Returns `false` on an API error.
@@ -281,16 +289,17 @@ impl InstallChecker {
     }
 
     /// Checks that the caller has all roles that the CLI needs.
-    async fn check_rbac(&self) -> anyhow::Result<Vec<Finding>> {
+    async fn check_rbac(&self) -> anyhow::Result<Vec<CheckFinding>> {
         const CHECK_NAME: &str = "rbac";
         let own = self.cluster.namespace.as_str();
-        let mut wanted = vec![(Role::VIEW, own), (Role::EDIT, own), (Role::USE, own)];
+        let mut wanted =
+            vec![(ChartRole::VIEW, own), (ChartRole::EDIT, own), (ChartRole::USE, own)];
         let writers =
             self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys());
         let namespaces = writers.filter_map(|writer| Some(writer.split_once('/')?.0));
         let namespaces: BTreeSet<&str> =
             namespaces.chain([self.system_namespace.as_str()]).collect();
-        wanted.extend(namespaces.into_iter().map(|namespace| (Role::CONNECT, namespace)));
+        wanted.extend(namespaces.into_iter().map(|namespace| (ChartRole::CONNECT, namespace)));
         let user = user(&self.cluster).await.unwrap_or_else(|| "USER".to_owned());
         let mut findings = Vec::new();
         for (role, namespace) in wanted {
@@ -299,45 +308,46 @@ impl InstallChecker {
                 .map_err(|error| anyhow::anyhow!("{}", api_error_text(&self.cluster, &error)))?
             {
                 let message = format!("{user} cannot {} in namespace {namespace}", role.purpose);
-                let mut finding = Finding::failed(
+                let mut finding = CheckFinding::failed(
                     CHECK_NAME,
                     message,
                     role.grant_command(namespace, &user, &self.cluster.account),
                 );
                 // Users who only append and read need neither of these roles.
-                if [Role::VIEW, Role::EDIT].contains(&role) {
+                if [ChartRole::VIEW, ChartRole::EDIT].contains(&role) {
                     finding.state = CheckStatus::Info;
                 }
                 findings.push(finding);
             }
         }
         if findings.is_empty() {
-            findings.push(Finding::ok(CHECK_NAME, format!("{user} has all required permissions")));
+            findings
+                .push(CheckFinding::ok(CHECK_NAME, format!("{user} has all required permissions")));
         }
         Ok(findings)
     }
 
     /// Checks the issuer by requesting a certificate.
-    async fn check_issuer(&self) -> Finding {
+    async fn check_issuer(&self) -> CheckFinding {
         const CHECK_NAME: &str = "issuer";
         let namespace = &self.cluster.namespace;
         if let Some(cause) = &self.discovery_error {
-            if matches!(Role::USE.is_granted(&self.cluster, namespace).await, Ok(false)) {
-                return Finding::info(CHECK_NAME, "skipped: required permissions are missing");
+            if matches!(ChartRole::USE.is_granted(&self.cluster, namespace).await, Ok(false)) {
+                return CheckFinding::info(CHECK_NAME, "skipped: required permissions are missing");
             }
             let show =
                 format!("kubectl get configmap {CONFIG_MAP} --namespace {namespace} -o yaml");
-            return Finding::failed(CHECK_NAME, format!("skipped: {cause}"), show);
+            return CheckFinding::failed(CHECK_NAME, format!("skipped: {cause}"), show);
         }
         let Some(discovery) = &self.discovery else {
-            return Finding::info(
+            return CheckFinding::info(
                 CHECK_NAME,
                 format!("skipped: namespace {namespace} has no streams"),
             );
         };
         match check_issuer(&self.cluster, discovery).await {
-            Ok(()) => Finding::ok(CHECK_NAME, "certificates are issued"),
-            Err(error) if error.is::<AccountNotAllowed>() => Finding::info(
+            Ok(()) => CheckFinding::ok(CHECK_NAME, "certificates are issued"),
+            Err(error) if error.is::<AccountNotAllowed>() => CheckFinding::info(
                 CHECK_NAME,
                 format!("the issuer is reachable, but refused a certificate: {error}"),
             ),
@@ -346,13 +356,13 @@ impl InstallChecker {
                     "kubectl logs deployment/{OPERATOR_DEPLOYMENT} --namespace {}",
                     self.system_namespace
                 );
-                Finding::failed(CHECK_NAME, format!("{error:#}"), logs)
+                CheckFinding::failed(CHECK_NAME, format!("{error:#}"), logs)
             }
         }
     }
 
     /// Checks the default Writer and the Writers of this namespace's streams.
-    async fn check_writers(&self) -> Vec<Finding> {
+    async fn check_writers(&self) -> Vec<CheckFinding> {
         let default = format!("{}/{}", self.system_namespace, writer::DEFAULT_NAME);
         let used =
             self.discovery.iter().flat_map(|discovery| discovery.bootstrap.writers.keys().cloned());
@@ -363,7 +373,7 @@ impl InstallChecker {
         findings
     }
 
-    async fn check_writer(&self, full_name: &str) -> Vec<Finding> {
+    async fn check_writer(&self, full_name: &str) -> Vec<CheckFinding> {
         const CHECK_NAME: &str = "writer";
         let (namespace, name) = full_name.split_once('/').unwrap_or_default();
         let api = Api::<Writer>::namespaced(self.cluster.client.clone(), namespace);
@@ -373,12 +383,12 @@ impl InstallChecker {
                 let message = format!(
                     "{full_name} does not exist yet; the operator creates it with the first stream"
                 );
-                return vec![Finding::info(CHECK_NAME, message)];
+                return vec![CheckFinding::info(CHECK_NAME, message)];
             }
             Err(error) => {
                 let message =
                     format!("skipped {full_name}: {}", api_error_text(&self.cluster, &error));
-                return vec![Finding::info(CHECK_NAME, message)];
+                return vec![CheckFinding::info(CHECK_NAME, message)];
             }
         };
         let status = found.status.as_ref();
@@ -396,22 +406,27 @@ impl InstallChecker {
             );
             let enabled = self.writer_namespaces().await;
             let fix = writer_fix(&found, &condition.reason, &self.system_namespace, &enabled);
-            findings.push(Finding::failed(CHECK_NAME, message, fix));
+            findings.push(CheckFinding::failed(CHECK_NAME, message, fix));
         }
         if !findings.is_empty() {
             return findings;
         }
         vec![match self.check_connectivity(full_name).await {
-            Ok(true) => Finding::ok(
+            Ok(true) => CheckFinding::ok(
                 CHECK_NAME,
                 format!("{full_name} is reachable, and its volume and bucket are ready"),
             ),
-            Ok(false) => {
-                Finding::ok(CHECK_NAME, format!("the volume and bucket of {full_name} are ready"))
-            }
+            Ok(false) => CheckFinding::ok(
+                CHECK_NAME,
+                format!("the volume and bucket of {full_name} are ready"),
+            ),
             Err(error) => {
                 let logs = format!("kubectl logs {name}-writer-0 --namespace {namespace}");
-                Finding::failed(CHECK_NAME, format!("{full_name} is unreachable: {error:#}"), logs)
+                CheckFinding::failed(
+                    CHECK_NAME,
+                    format!("{full_name} is unreachable: {error:#}"),
+                    logs,
+                )
             }
         }]
     }
@@ -437,12 +452,14 @@ impl InstallChecker {
     }
 
     /// Checks that the streams of the namespace are ready.
-    async fn check_streams(&self) -> Vec<Finding> {
+    async fn check_streams(&self) -> Vec<CheckFinding> {
         const CHECK_NAME: &str = "streams";
         let namespace = &self.cluster.namespace;
         let found = match streams::list(&self.cluster, namespace).await {
             Ok(found) => found,
-            Err(error) => return vec![Finding::info(CHECK_NAME, format!("skipped: {error:#}"))],
+            Err(error) => {
+                return vec![CheckFinding::info(CHECK_NAME, format!("skipped: {error:#}"))];
+            }
         };
         let mut findings = Vec::new();
         for stream in &found {
@@ -453,17 +470,17 @@ impl InstallChecker {
             let reason = cause.split(':').next().unwrap_or_default();
             let fix = stream_fix(namespace, name, reason, &self.system_namespace);
             let message = format!("{namespace}/{name} is not ready: {cause}");
-            findings.push(Finding::failed(CHECK_NAME, message, fix));
+            findings.push(CheckFinding::failed(CHECK_NAME, message, fix));
         }
         if findings.is_empty() {
             let message = format!("{} in namespace {namespace}, all ready", found.len());
-            findings.push(Finding::ok(CHECK_NAME, message));
+            findings.push(CheckFinding::ok(CHECK_NAME, message));
         }
         findings
     }
 
     /// Checks the subscriptions of the namespace. Reports nothing if there are none.
-    async fn check_subscriptions(&self) -> Vec<Finding> {
+    async fn check_subscriptions(&self) -> Vec<CheckFinding> {
         const CHECK_NAME: &str = "subscriptions";
         let namespace = &self.cluster.namespace;
         let api = Api::<Subscription>::namespaced(self.cluster.client.clone(), namespace);
@@ -479,11 +496,11 @@ impl InstallChecker {
             let name = subscription.metadata.name.as_deref().unwrap_or_default();
             let message = format!("{namespace}/{name} is not ready: {}", format_condition(ready));
             let fix = format!("kubectl describe psub {name} --namespace {namespace}");
-            findings.push(Finding::failed(CHECK_NAME, message, fix));
+            findings.push(CheckFinding::failed(CHECK_NAME, message, fix));
         }
         if findings.is_empty() && !found.is_empty() {
             let message = format!("{} in namespace {namespace}, none failing", found.len());
-            findings.push(Finding::ok(CHECK_NAME, message));
+            findings.push(CheckFinding::ok(CHECK_NAME, message));
         }
         findings
     }
@@ -574,13 +591,17 @@ mod tests {
 
     #[test]
     fn failed_check_is_printed_with_its_fix() {
-        let finding = Finding::failed("operator", "has no replicas", "kubectl scale".to_owned());
+        let finding =
+            CheckFinding::failed("operator", "has no replicas", "kubectl scale".to_owned());
         let expected =
             "FAILED  operator       has no replicas\n                       -> kubectl scale";
         assert_eq!(finding.to_text(), expected);
-        assert_eq!(Finding::ok("crds", "installed").to_text(), "ok      crds           installed");
+        assert_eq!(
+            CheckFinding::ok("crds", "installed").to_text(),
+            "ok      crds           installed"
+        );
         let json = r#"{"check":"crds","state":"info","message":"a","fix":null}"#;
-        assert_eq!(serde_json::to_string(&Finding::info("crds", "a")).unwrap(), json);
+        assert_eq!(serde_json::to_string(&CheckFinding::info("crds", "a")).unwrap(), json);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use pyramid_storage::Keks;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::admin::Admin;
+use crate::admin::AdminConnection;
 use crate::connection;
 use crate::output::{Output, format_table, print_notice};
 
@@ -134,7 +134,7 @@ async fn rotate(
 }
 
 /// Checks that the Writer uses this key file, allowing a few seconds for it to reload a change.
-async fn check_file(kek_file: &Path, admin: &mut Admin) -> anyhow::Result<()> {
+async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Result<()> {
     let deadline = Instant::now() + NOTICE_DELAY;
     loop {
         let (file, loaded) = (Keks::load(kek_file)?, fetch_keys(admin).await?);
@@ -179,7 +179,7 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     })
 }
 
-async fn fetch_keys(admin: &mut Admin) -> anyhow::Result<Vec<pb::KekInfo>> {
+async fn fetch_keys(admin: &mut AdminConnection) -> anyhow::Result<Vec<pb::KekInfo>> {
     let info = admin.leader_info().await?;
     ensure!(!info.keks.is_empty(), "this version of the Writer does not report its keys");
     Ok(info.keks)

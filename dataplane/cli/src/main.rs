@@ -39,7 +39,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::output::{Format, Output, OutputClosed};
+use crate::output::{Output, OutputClosed, OutputFormat};
 use crate::signals::{EXIT_INTERRUPTED, InterruptedError};
 
 /// The musl allocator is slow in multi-threaded programs.
@@ -73,12 +73,12 @@ struct Args {
         long,
         global = true,
         value_enum,
-        default_value_t = Format::Text,
+        default_value_t = OutputFormat::Text,
         value_name = "FORMAT",
         // List this flag after those of the subcommand.
         display_order = 900
     )]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Debug, Subcommand)]

@@ -20,7 +20,7 @@ use tokio::net::unix::pipe::Sender;
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     /// Human-readable text.
     Text,
     /// One JSON object per line.
@@ -35,15 +35,15 @@ pub(crate) struct OutputClosed;
 /// Standard output, buffered until [`Output::flush`].
 pub(crate) struct Output {
     stdout: BufWriter<Stdout>,
-    format: Format,
+    format: OutputFormat,
 }
 
 impl Output {
-    pub(crate) fn new(format: Format) -> Self {
+    pub(crate) fn new(format: OutputFormat) -> Self {
         Self { stdout: BufWriter::new(io::stdout()), format }
     }
 
-    pub(crate) fn format(&self) -> Format {
+    pub(crate) fn format(&self) -> OutputFormat {
         self.format
     }
 
@@ -89,8 +89,8 @@ impl Output {
         objects: impl IntoIterator<Item = impl Serialize>,
     ) -> anyhow::Result<()> {
         match self.format {
-            Format::Text => lines.into_iter().try_for_each(|line| self.line(line))?,
-            Format::Json => objects.into_iter().try_for_each(|object| self.json(&object))?,
+            OutputFormat::Text => lines.into_iter().try_for_each(|line| self.line(line))?,
+            OutputFormat::Json => objects.into_iter().try_for_each(|object| self.json(&object))?,
         }
         self.flush()
     }

@@ -250,7 +250,7 @@ mod objects {
 
     use super::{PusherStatus, StreamProgress, Subscription};
     use crate::cluster::streams::format_condition;
-    use crate::cluster::{Cluster, Role, explain_api_error};
+    use crate::cluster::{ChartRole, Cluster, explain_api_error};
     use crate::output::print_notice;
 
     impl Cluster {
@@ -261,7 +261,7 @@ mod objects {
             let found = match api.list(&ListParams::default()).await {
                 Ok(found) => found.items,
                 Err(error) => {
-                    return Err(explain_api_error(self, &error, &Role::VIEW, namespace).await);
+                    return Err(explain_api_error(self, &error, &ChartRole::VIEW, namespace).await);
                 }
             };
             if found.is_empty() {

@@ -539,7 +539,7 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
     lines.push(String::new());
     for finding in report.findings.iter().take(PRINTED_FINDINGS_MAX) {
         lines.push(format!("{}: {}", finding.kind.as_str(), describe_finding(finding)));
-        lines.push(format!("  {}", advice(&finding.kind)));
+        lines.push(format!("  {}", remediation(&finding.kind)));
     }
     lines.extend(overflow_line(report.finding_count, "finding"));
     for note in report.notes.iter().take(PRINTED_FINDINGS_MAX) {
@@ -609,7 +609,7 @@ fn describe_location(
 }
 
 /// Explains a finding and how to fix it.
-fn advice(kind: &FindingKind) -> String {
+fn remediation(kind: &FindingKind) -> String {
     let restore = "restore the object from an older version or a backup of the bucket";
     match kind {
         FindingKind::Damaged => format!("the object is corrupted; {restore}"),
@@ -699,7 +699,7 @@ fn to_json(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Value {
     let findings = report.findings.iter().map(|finding| {
         let Finding { kind, object, stream, offsets } = finding;
         let mut json = finding_json(kind.as_str(), stream.as_ref(), *offsets, object.as_ref());
-        json.insert("advice".to_owned(), advice(kind).into());
+        json.insert("advice".to_owned(), remediation(kind).into());
         Value::Object(json)
     });
     let notes = report.notes.iter().map(|note| {

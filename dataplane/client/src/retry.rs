@@ -19,9 +19,9 @@ const NO_LEADER_REPORT_TTL: Duration = Duration::from_secs(30);
 /// The retry state of one call.
 ///
 /// The search for the leader runs in rounds of one attempt per known replica, and backs off only
-/// between rounds. A dead replica therefore delays nothing, and replicas that redirect to each other
-/// cause no busy loop. The duration of a round counts towards its backoff, because a replica holds
-/// calls during an election.
+/// between rounds. A dead replica therefore delays nothing, and replicas that redirect to each
+/// other cause no busy loop. The duration of a round counts towards its backoff, because a replica
+/// holds calls during an election.
 #[derive(Clone, Debug)]
 pub struct Retry {
     backoff: Backoff,
@@ -56,8 +56,8 @@ impl Retry {
         self.backoff.failures() > 0
     }
 
-    /// Records a failed attempt and reports it with [`ReplicaHandle::report_failure`]. Returns the delay before the
-    /// next attempt, or `None` if the search for the leader continues at once.
+    /// Records a failed attempt and reports it with [`ReplicaHandle::report_failure`]. Returns the
+    /// delay before the next attempt, or `None` if the search for the leader continues at once.
     #[must_use]
     pub fn record_failure(
         &mut self,

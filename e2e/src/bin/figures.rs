@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use pyramid_e2e::cluster::{Cluster, INSTALL_COMMAND, PREPARE_SCRIPT};
-use pyramid_e2e::figures::{self, Settings};
+use pyramid_e2e::figures::{self, MeasurementSettings};
 use pyramid_e2e::process::{TestDir, log_line};
 
 /// Measure the resource usage and latency of Pyramid on a cluster.
@@ -64,7 +64,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
             cluster
         }
     };
-    let settings = Settings {
+    let settings = MeasurementSettings {
         streams: args.streams,
         idle: Duration::from_secs(args.idle),
         trials: args.trials,

@@ -4,12 +4,12 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use pyramid_e2e::probe::latency::{ConsumeArgs, ProduceArgs};
-use pyramid_e2e::probe::{CallArgs, FloodArgs, IssueArgs, Mesh, PostArgs};
+use pyramid_e2e::probe::{CallArgs, FloodArgs, IssueArgs, MeshProxyArgs, PostArgs};
 use pyramid_e2e::process::log_line;
 
 /// Test client that runs inside a Pod.
 #[derive(Debug, Parser)]
-enum Probe {
+enum ProbeCommand {
     /// Sleep until the process is terminated.
     Wait,
     /// Request a certificate from the issuer.
@@ -25,7 +25,7 @@ enum Probe {
     /// Open requests to the webhook and never complete them.
     Flood(FloodArgs),
     /// Act as a service mesh proxy.
-    Mesh(Mesh),
+    Mesh(MeshProxyArgs),
     /// Append at a steady rate and print the acknowledgement latency.
     LatencyProduce(Box<ProduceArgs>),
     /// Accept pushes and print the end-to-end latency.
@@ -34,20 +34,20 @@ enum Probe {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let result = match Probe::parse() {
-        Probe::Wait => {
+    let result = match ProbeCommand::parse() {
+        ProbeCommand::Wait => {
             std::future::pending::<()>().await;
             Ok(())
         }
-        Probe::Issue(issue) => issue.run().await.and_then(|outcome| outcome.print()),
-        Probe::Append(call) => call.append().await.and_then(|outcome| outcome.print()),
-        Probe::Read(call) => call.read().await.and_then(|outcome| outcome.print()),
-        Probe::Attach(call) => call.attach().await.and_then(|outcome| outcome.print()),
-        Probe::Post(post) => post.run().await.and_then(|outcome| outcome.print()),
-        Probe::Flood(flood) => flood.run().await.and_then(|outcome| outcome.print()),
-        Probe::Mesh(mesh) => mesh.run().await,
-        Probe::LatencyProduce(produce) => produce.run().await,
-        Probe::LatencyConsume(consume) => consume.run().await,
+        ProbeCommand::Issue(issue) => issue.run().await.and_then(|outcome| outcome.print()),
+        ProbeCommand::Append(call) => call.append().await.and_then(|outcome| outcome.print()),
+        ProbeCommand::Read(call) => call.read().await.and_then(|outcome| outcome.print()),
+        ProbeCommand::Attach(call) => call.attach().await.and_then(|outcome| outcome.print()),
+        ProbeCommand::Post(post) => post.run().await.and_then(|outcome| outcome.print()),
+        ProbeCommand::Flood(flood) => flood.run().await.and_then(|outcome| outcome.print()),
+        ProbeCommand::Mesh(mesh) => mesh.run().await,
+        ProbeCommand::LatencyProduce(produce) => produce.run().await,
+        ProbeCommand::LatencyConsume(consume) => consume.run().await,
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,8 +1,8 @@
 //! Adjusts a history for a recovery with data loss.
 //!
 //! Records that were not shipped are lost with the volume, and new records reuse their offsets.
-//! [`AllowedLoss::remove_lost_records`] rewrites the history as if no response had mentioned them. The usual rules
-//! apply to the result, so nothing else may be missing.
+//! [`AllowedLoss::remove_lost_records`] rewrites the history as if no response had mentioned them.
+//! The usual rules apply to the result, so nothing else may be missing.
 
 use std::collections::{BTreeMap, HashMap};
 

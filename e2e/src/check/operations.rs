@@ -49,14 +49,14 @@ pub(super) struct Operation<'h> {
 
 /// All attempts to append the same records.
 #[derive(Debug)]
-pub(super) struct Append<'h> {
+pub(super) struct AppendGroup<'h> {
     pub stream: &'h str,
     pub records: &'h [u64],
     /// The attempts in invocation order. There is always at least one.
     pub attempts: Vec<Operation<'h>>,
 }
 
-impl<'h> Append<'h> {
+impl<'h> AppendGroup<'h> {
     /// Returns each acknowledged attempt with its first offset, next offset and duplicate flag.
     pub(super) fn acknowledgements(
         &self,
@@ -90,15 +90,15 @@ impl<'h> Append<'h> {
 
 /// A history, indexed for checking.
 #[derive(Debug, Default)]
-pub(super) struct Operations<'h> {
+pub(super) struct OperationIndex<'h> {
     /// All operations in invocation order.
     pub all: Vec<Operation<'h>>,
-    pub appends: Vec<Append<'h>>,
+    pub appends: Vec<AppendGroup<'h>>,
     /// Maps each record to the index of its append in `appends`.
     pub owner: HashMap<u64, usize>,
 }
 
-impl<'h> Operations<'h> {
+impl<'h> OperationIndex<'h> {
     pub(super) fn collect(lines: &'h [HistoryLine]) -> Result<Self, MalformedHistory> {
         let mut operations = Self { all: pair_operations(lines)?, ..Self::default() };
         for operation in operations.all.clone() {
@@ -108,7 +108,7 @@ impl<'h> Operations<'h> {
     }
 
     /// Returns the append that a record belongs to.
-    pub(super) fn find_append(&self, record: u64) -> Option<&Append<'h>> {
+    pub(super) fn find_append(&self, record: u64) -> Option<&AppendGroup<'h>> {
         self.appends.get(*self.owner.get(&record)?)
     }
 
@@ -129,7 +129,7 @@ impl<'h> Operations<'h> {
                 return Err(MalformedHistory::RecordOfTwoAppends { record: *record });
             }
         }
-        self.appends.push(Append { stream, records, attempts: vec![operation] });
+        self.appends.push(AppendGroup { stream, records, attempts: vec![operation] });
         Ok(())
     }
 }
@@ -232,7 +232,7 @@ pub(super) struct FinalLogs<'h>(pub BTreeMap<&'h str, FinalLog>);
 
 impl<'h> FinalLogs<'h> {
     /// Uses the first complete read of each stream as its log and compares later ones with it.
-    pub(super) fn collect(operations: &Operations<'h>, report: &mut Report) -> Self {
+    pub(super) fn collect(operations: &OperationIndex<'h>, report: &mut Report) -> Self {
         let mut logs = Self::default();
         for operation in &operations.all {
             let (Invocation::Read { stream, complete: true, path, .. }, Completion::Ok(result)) =

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::operations::{Append, Completion, FinalLog, FinalLogs, Operation, Operations};
+use super::operations::{AppendGroup, Completion, FinalLog, FinalLogs, Operation, OperationIndex};
 use super::report::{Report, Rule};
 use crate::history::{Invocation, OperationResult, Producer};
 
 /// C2, C3 and C5: compares the appends with the final log.
 pub(super) fn check_appends(
-    operations: &Operations<'_>,
+    operations: &OperationIndex<'_>,
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {
@@ -23,7 +23,7 @@ pub(super) fn check_appends(
     }
 }
 
-fn count_append(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
+fn count_append(append: &AppendGroup<'_>, log: &FinalLog, report: &mut Report) {
     let counts = &mut report.counts;
     if append.attempts.len() > 1 {
         counts.retried += append.len();
@@ -45,7 +45,7 @@ fn count_append(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
 
 /// C2: each acknowledged append is in the log at its acknowledged offset.
 /// [`check_no_extra_records`] detects duplicates.
-fn check_acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
+fn check_acknowledged(append: &AppendGroup<'_>, log: &FinalLog, report: &mut Report) {
     if !append.is_acknowledged() {
         return;
     }
@@ -101,7 +101,7 @@ fn check_acknowledged(append: &Append<'_>, log: &FinalLog, report: &mut Report) 
 fn check_no_extra_records(
     stream: &str,
     log: &FinalLog,
-    operations: &Operations<'_>,
+    operations: &OperationIndex<'_>,
     report: &mut Report,
 ) {
     for (offset, record) in (0_u64..).zip(&log.records) {
@@ -129,7 +129,7 @@ fn check_no_extra_records(
 }
 
 /// C5: the records of an append are contiguous and in order, or none of them is in the log.
-fn check_contiguous(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
+fn check_contiguous(append: &AppendGroup<'_>, log: &FinalLog, report: &mut Report) {
     let found = append.records.iter().filter_map(|record| log.offsets_of(*record).first());
     let Some(first) = found.min() else { return };
     let actual = log.slice(*first, append.records.len());
@@ -143,7 +143,11 @@ fn check_contiguous(append: &Append<'_>, log: &FinalLog, report: &mut Report) {
 }
 
 /// C4: every read returns a slice of the final log, and no record is read before it is sent.
-pub(super) fn check_reads(operations: &Operations<'_>, logs: &FinalLogs<'_>, report: &mut Report) {
+pub(super) fn check_reads(
+    operations: &OperationIndex<'_>,
+    logs: &FinalLogs<'_>,
+    report: &mut Report,
+) {
     for operation in &operations.all {
         check_read(operation, operations, logs, report);
     }
@@ -152,7 +156,7 @@ pub(super) fn check_reads(operations: &Operations<'_>, logs: &FinalLogs<'_>, rep
 
 fn check_read(
     operation: &Operation<'_>,
-    operations: &Operations<'_>,
+    operations: &OperationIndex<'_>,
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {
@@ -220,7 +224,7 @@ fn check_read(
 }
 
 /// Sums the most recent chunk count of each stream.
-fn newest_chunk_counts(operations: &Operations<'_>) -> u64 {
+fn newest_chunk_counts(operations: &OperationIndex<'_>) -> u64 {
     let mut newest = BTreeMap::new();
     for operation in &operations.all {
         if let (Invocation::Chunks { stream }, Completion::Ok(OperationResult::Chunks { count })) =
@@ -258,7 +262,7 @@ struct PositionedOperation {
 /// that each position is possible, and that no operation is ordered before one that completed
 /// before it was invoked. That takes one sort and one sweep.
 pub(super) fn check_real_time(
-    operations: &Operations<'_>,
+    operations: &OperationIndex<'_>,
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {
@@ -292,7 +296,7 @@ pub(super) fn check_real_time(
 
 /// Positions an append that is in the log. Other rules report defects of the log itself.
 fn position_of_append(
-    append: &Append<'_>,
+    append: &AppendGroup<'_>,
     log: &FinalLog,
     report: &mut Report,
 ) -> Option<PositionedOperation> {
@@ -349,7 +353,7 @@ fn explain_impossible_tail(
     operation: &Operation<'_>,
     end: u64,
     log: &FinalLog,
-    operations: &Operations<'_>,
+    operations: &OperationIndex<'_>,
 ) -> Option<&'static str> {
     if expected_offset(operation) == Some(end) {
         return Some("which it had expected");
@@ -409,7 +413,7 @@ struct LengthObservation<'h> {
 ///
 /// Each response sets a lower bound on the length of the stream. The bound applies only to
 /// operations that the session invokes after that response arrived.
-pub(super) fn check_sessions(operations: &Operations<'_>, report: &mut Report) {
+pub(super) fn check_sessions(operations: &OperationIndex<'_>, report: &mut Report) {
     let mut sessions: BTreeMap<(&str, u64, &str), Vec<LengthObservation<'_>>> = BTreeMap::new();
     for operation in &operations.all {
         let Completion::Ok(result) = operation.end else { continue };
@@ -483,7 +487,7 @@ fn check_session(
 
 /// An append of one producer that is in the log.
 struct WrittenAppend<'a, 'h> {
-    append: &'a Append<'h>,
+    append: &'a AppendGroup<'h>,
     sequence: u64,
     first: u64,
     /// The epochs of all attempts. The oldest one may have written the append.
@@ -492,11 +496,11 @@ struct WrittenAppend<'a, 'h> {
 
 /// C8: a producer writes each sequence once and in order, and older epochs are fenced.
 pub(super) fn check_producers(
-    operations: &Operations<'_>,
+    operations: &OperationIndex<'_>,
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {
-    let mut producers: BTreeMap<(&str, u64), Vec<&Append<'_>>> = BTreeMap::new();
+    let mut producers: BTreeMap<(&str, u64), Vec<&AppendGroup<'_>>> = BTreeMap::new();
     for append in &operations.appends {
         check_retry_offsets(append, report);
         let mut named: BTreeSet<(u64, u64)> = BTreeSet::new();
@@ -526,7 +530,7 @@ fn producer_of(operation: &Operation<'_>) -> Option<Producer> {
 }
 
 /// Checks that a retry returns the offsets of the first attempt.
-fn check_retry_offsets(append: &Append<'_>, report: &mut Report) {
+fn check_retry_offsets(append: &AppendGroup<'_>, report: &mut Report) {
     let offsets: BTreeSet<u64> =
         append.acknowledgements().filter_map(|(_, first, _, _)| first).collect();
     if offsets.len() > 1 {
@@ -542,7 +546,7 @@ fn check_retry_offsets(append: &Append<'_>, report: &mut Report) {
 fn check_sequence_order(
     stream: &str,
     id: u64,
-    appends: &[&Append<'_>],
+    appends: &[&AppendGroup<'_>],
     log: &FinalLog,
     report: &mut Report,
 ) {
@@ -600,7 +604,7 @@ fn check_sequence_order(
 }
 
 /// Checks that an append sent with an old epoch is not written once a newer one is acknowledged.
-fn check_fencing(operations: &Operations<'_>, report: &mut Report) {
+fn check_fencing(operations: &OperationIndex<'_>, report: &mut Report) {
     // An epoch is known once its `InitProducer` or its first append has completed.
     let mut known: BTreeMap<(u64, u32), usize> = BTreeMap::new();
     for operation in &operations.all {
@@ -653,7 +657,11 @@ fn check_fencing(operations: &Operations<'_>, report: &mut Report) {
 ///
 /// Pushes are checked in the order of their acceptance. A slow application may still be processing
 /// a push that the pusher has abandoned and repeated.
-pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, report: &mut Report) {
+pub(super) fn check_pushes(
+    operations: &OperationIndex<'_>,
+    logs: &FinalLogs<'_>,
+    report: &mut Report,
+) {
     // This map holds the position that each application stored last.
     let mut stored: BTreeMap<(&str, &str, &str), u64> = BTreeMap::new();
     let mut ended: Vec<_> = operations.all.iter().collect();
@@ -693,7 +701,7 @@ pub(super) fn check_pushes(operations: &Operations<'_>, logs: &FinalLogs<'_>, re
 
 /// C10: an application has stored exactly the log up to its position, each record once.
 pub(super) fn check_effects(
-    operations: &Operations<'_>,
+    operations: &OperationIndex<'_>,
     logs: &FinalLogs<'_>,
     report: &mut Report,
 ) {

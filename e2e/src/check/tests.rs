@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use super::{MinActivity, Report, Rule, check};
 use crate::check::{AllowedLoss, MalformedHistory};
 use crate::history::{
-    Fault, HistoryEvent, HistoryLine, Invocation, OperationResult, Phase, Producer, ReadPath,
+    Fault, FaultPhase, HistoryEvent, HistoryLine, Invocation, OperationResult, Producer, ReadPath,
     RecordRun,
 };
 
@@ -20,12 +20,12 @@ const STREAM: &str = "orders";
 /// Builds a history. The methods that take `self` add an operation that completes before the next
 /// one starts.
 #[derive(Clone, Default)]
-struct History {
+struct HistoryBuilder {
     lines: Vec<HistoryLine>,
     next_op: u64,
 }
 
-impl History {
+impl HistoryBuilder {
     fn line(&mut self, process: &str, event: HistoryEvent) {
         let t_ns = self.lines.len() as u64;
         self.lines.push(HistoryLine { t_ns, process: process.to_owned(), event });
@@ -133,8 +133,8 @@ fn no_violations() -> BTreeMap<Rule, u64> {
 }
 
 /// Builds two acknowledged appends of two records each.
-fn two_appends() -> History {
-    History::default().append(&[10, 11], 0).append(&[12, 13], 2)
+fn two_appends() -> HistoryBuilder {
+    HistoryBuilder::default().append(&[10, 11], 0).append(&[12, 13], 2)
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn lost_and_reordered_records_are_detected() {
 #[test]
 fn acknowledgement_of_wrong_length_is_detected() {
     let outcome = OperationResult::Appended { first: Some(0), next: Some(1), duplicate: false };
-    let history = History::default().operation("producer", append(&[10, 11]), outcome);
+    let history = HistoryBuilder::default().operation("producer", append(&[10, 11]), outcome);
     assert_eq!(
         history.final_read(&[10, 11]).violation_counts(),
         single_violation(Rule::Acknowledged)
@@ -178,7 +178,7 @@ fn only_duplicates_may_omit_offsets() {
         [(true, no_violations()), (false, single_violation(Rule::Acknowledged))]
     {
         let outcome = OperationResult::Appended { first: None, next: None, duplicate };
-        let history = History::default().operation("producer", append(&[10]), outcome);
+        let history = HistoryBuilder::default().operation("producer", append(&[10]), outcome);
         assert_eq!(
             history.final_read(&[10]).violation_counts(),
             violated,
@@ -190,7 +190,7 @@ fn only_duplicates_may_omit_offsets() {
 #[test]
 fn lost_duplicate_without_offsets_is_detected() {
     let outcome = OperationResult::Appended { first: None, next: None, duplicate: true };
-    let history = History::default().operation("producer", append(&[10]), outcome);
+    let history = HistoryBuilder::default().operation("producer", append(&[10]), outcome);
     assert_eq!(history.final_read(&[]).violation_counts(), single_violation(Rule::Acknowledged));
 }
 
@@ -236,7 +236,7 @@ fn record_of_another_stream_is_detected() {
 
 #[test]
 fn refused_append_must_not_be_in_the_log() {
-    let history = History::default().append(&[10], 0).refused_append(&[11]);
+    let history = HistoryBuilder::default().append(&[10], 0).refused_append(&[11]);
     let report = history.clone().final_read(&[10]).report();
     assert_eq!((report.violation_counts, report.counts.refused), (no_violations(), 1));
     let report = history.final_read(&[10, 11]).report();
@@ -246,7 +246,7 @@ fn refused_append_must_not_be_in_the_log() {
 
 #[test]
 fn append_without_response_appears_at_most_once() {
-    let history = History::default().append(&[10], 0).unknown_append(&[11]);
+    let history = HistoryBuilder::default().append(&[10], 0).unknown_append(&[11]);
     let report = history.clone().final_read(&[10]).report();
     assert_eq!((report.violation_counts, report.counts.unknown_not_found), (no_violations(), 1));
     let report = history.clone().final_read(&[10, 11]).report();
@@ -260,7 +260,7 @@ fn append_without_response_appears_at_most_once() {
 
 #[test]
 fn pending_append_has_unknown_outcome() {
-    let mut history = History::default().append(&[10], 0);
+    let mut history = HistoryBuilder::default().append(&[10], 0);
     history.invoke("producer", append(&[11]));
     for log in [&[10][..], &[10, 11]] {
         assert_eq!(history.clone().final_read(log).violation_counts(), no_violations(), "{log:?}");
@@ -269,7 +269,7 @@ fn pending_append_has_unknown_outcome() {
 
 #[test]
 fn refused_retry_leaves_first_attempt_unknown() {
-    let history = History::default().unknown_append(&[10]).refused_append(&[10]);
+    let history = HistoryBuilder::default().unknown_append(&[10]).refused_append(&[10]);
     for log in [&[10][..], &[]] {
         let report = history.clone().final_read(log).report();
         assert_eq!(
@@ -282,7 +282,7 @@ fn refused_retry_leaves_first_attempt_unknown() {
 
 #[test]
 fn partially_written_append_is_detected() {
-    let history = History::default().append(&[9], 0).unknown_append(&[10, 11, 12]);
+    let history = HistoryBuilder::default().append(&[9], 0).unknown_append(&[10, 11, 12]);
     assert_eq!(history.clone().final_read(&[9, 10, 11, 12]).violation_counts(), no_violations());
     for torn in [&[9, 10, 11][..], &[9, 11, 12], &[9, 10, 12]] {
         assert_eq!(
@@ -295,7 +295,7 @@ fn partially_written_append_is_detected() {
 
 #[test]
 fn interleaved_appends_are_detected() {
-    let history = History::default().unknown_append(&[10, 11]).unknown_append(&[12, 13]);
+    let history = HistoryBuilder::default().unknown_append(&[10, 11]).unknown_append(&[12, 13]);
     assert_eq!(history.clone().final_read(&[12, 13, 10, 11]).violation_counts(), no_violations());
     let mixed = history.final_read(&[10, 12, 11, 13]);
     assert_eq!(mixed.violation_counts(), BTreeMap::from([(Rule::Batch, 2)]));
@@ -303,7 +303,7 @@ fn interleaved_appends_are_detected() {
 
 #[test]
 fn reordering_within_an_append_is_detected() {
-    let history = History::default().unknown_append(&[10, 11]);
+    let history = HistoryBuilder::default().unknown_append(&[10, 11]);
     assert_eq!(history.final_read(&[11, 10]).violation_counts(), single_violation(Rule::Batch));
 }
 
@@ -311,7 +311,7 @@ fn reordering_within_an_append_is_detected() {
 fn malformed_history_is_rejected() {
     let minimum =
         &MinActivity { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
-    let mut twice = History::default();
+    let mut twice = HistoryBuilder::default();
     twice.line("a", HistoryEvent::Invoke { op: 1, call: append(&[1]) });
     twice.line("a", HistoryEvent::Invoke { op: 1, call: append(&[2]) });
     assert_eq!(
@@ -319,37 +319,38 @@ fn malformed_history_is_rejected() {
         Err(MalformedHistory::DuplicateInvoke { line: 1, op: 1 })
     );
 
-    let mut unmatched = History::default();
+    let mut unmatched = HistoryBuilder::default();
     unmatched.succeed(7, append_result(&[1], 0));
     assert_eq!(
         check(&unmatched.lines, minimum),
         Err(MalformedHistory::UnmatchedCompletion { line: 0, op: 7 })
     );
 
-    let wrong = History::default().operation("a", append(&[1]), OperationResult::Tail { next: 1 });
+    let wrong =
+        HistoryBuilder::default().operation("a", append(&[1]), OperationResult::Tail { next: 1 });
     assert_eq!(check(&wrong.lines, minimum), Err(MalformedHistory::WrongResult { line: 1, op: 0 }));
 
-    let empty = History::default().append(&[], 0);
+    let empty = HistoryBuilder::default().append(&[], 0);
     assert_eq!(check(&empty.lines, minimum), Err(MalformedHistory::EmptyAppend { line: 0 }));
 
-    let shared = History::default().append(&[1, 2], 0).append(&[2, 3], 2);
+    let shared = HistoryBuilder::default().append(&[1, 2], 0).append(&[2, 3], 2);
     assert_eq!(
         check(&shared.lines, minimum),
         Err(MalformedHistory::RecordOfTwoAppends { record: 2 })
     );
-    let shared = History::default().append(&[1, 2], 0).append(&[3, 2], 2);
+    let shared = HistoryBuilder::default().append(&[1, 2], 0).append(&[3, 2], 2);
     assert_eq!(
         check(&shared.lines, minimum),
         Err(MalformedHistory::RecordOfTwoAppends { record: 2 })
     );
 
-    let mut back = History::default().append(&[1], 0);
+    let mut back = HistoryBuilder::default().append(&[1], 0);
     back.lines[0].t_ns = 2;
     assert_eq!(check(&back.lines, minimum), Err(MalformedHistory::ClockWentBack { line: 1 }));
 }
 
-fn three_records() -> History {
-    History::default().append(&[10, 11], 0).append(&[12], 2)
+fn three_records() -> HistoryBuilder {
+    HistoryBuilder::default().append(&[10, 11], 0).append(&[12], 2)
 }
 
 const FINAL_LOG: [u64; 3] = [10, 11, 12];
@@ -417,7 +418,7 @@ fn incomplete_final_read_is_detected() {
 
 #[test]
 fn stream_without_complete_read_is_detected() {
-    let report = History::default().unknown_append(&[10]).report();
+    let report = HistoryBuilder::default().unknown_append(&[10]).report();
     assert_eq!(report.violation_counts, single_violation(Rule::Complete));
 }
 
@@ -467,11 +468,11 @@ fn read_that_skips_or_repeats_offsets_is_detected() {
 
 #[test]
 fn record_read_before_it_was_sent_is_detected() {
-    let history = History::default().read(0, &[10]).append(&[10], 0).final_read(&[10]);
+    let history = HistoryBuilder::default().read(0, &[10]).append(&[10], 0).final_read(&[10]);
     assert_eq!(history.violation_counts(), single_violation(Rule::Prefix));
 
     // A read may observe an append that is still in flight.
-    let mut history = History::default();
+    let mut history = HistoryBuilder::default();
     let op = history.invoke("producer", append(&[10]));
     let mut history = history.read(0, &[10]);
     history.succeed(op, append_result(&[10], 0));
@@ -496,11 +497,11 @@ fn read_that_reports_wrong_end_is_detected() {
 }
 
 /// Builds a correct history with the given amount of activity.
-fn active_history(records: u64, chunks: u64, faults: &[Fault]) -> History {
+fn active_history(records: u64, chunks: u64, faults: &[Fault]) -> HistoryBuilder {
     let log: Vec<u64> = (0..records).collect();
-    let mut history = History::default();
+    let mut history = HistoryBuilder::default();
     for (id, fault) in (0_u64..).zip(faults) {
-        for phase in [Phase::Begin, Phase::Confirmed, Phase::End] {
+        for phase in [FaultPhase::Begin, FaultPhase::Confirmed, FaultPhase::End] {
             history.line("faults", HistoryEvent::Fault { id, fault: *fault, phase });
         }
     }
@@ -512,7 +513,7 @@ fn active_history(records: u64, chunks: u64, faults: &[Fault]) -> History {
     )
 }
 
-fn verdict(history: &History) -> Result<Report, Box<Report>> {
+fn verdict(history: &HistoryBuilder) -> Result<Report, Box<Report>> {
     let faults = Fault::KILLS.map(|fault| (fault, 1)).into();
     let minimum = MinActivity { acknowledged_records: 10_000, sealed_chunks: 10, faults };
     check(&history.lines, &minimum).unwrap().verdict()
@@ -566,7 +567,7 @@ fn unconfirmed_fault_does_not_count() {
     let mut history = active_history(10_000, 10, &Fault::KILLS);
     for line in &mut history.lines {
         if let HistoryEvent::Fault { fault: Fault::KillPusher, phase, .. } = &mut line.event {
-            *phase = Phase::Begin;
+            *phase = FaultPhase::Begin;
         }
     }
     assert_eq!(verdict(&history).unwrap_err().activity_shortfalls.len(), 1);
@@ -575,7 +576,7 @@ fn unconfirmed_fault_does_not_count() {
 #[test]
 fn fault_confirmed_twice_counts_once() {
     let mut history = active_history(1, 0, &[Fault::KillWriter]);
-    let phase = Phase::Confirmed;
+    let phase = FaultPhase::Confirmed;
     history.line("faults", HistoryEvent::Fault { id: 0, fault: Fault::KillWriter, phase });
     assert_eq!(history.report().counts.faults, BTreeMap::from([(Fault::KillWriter, 1)]));
 }
@@ -608,12 +609,12 @@ fn report_names_the_violated_rule() {
 #[test]
 fn only_first_violations_are_reported_in_full() {
     let log: Vec<u64> = (0..100).collect();
-    let report = History::default().append(&log, 0).final_read(&[]).report();
+    let report = HistoryBuilder::default().append(&log, 0).final_read(&[]).report();
     assert_eq!(report.violation_counts, BTreeMap::from([(Rule::Acknowledged, 100)]));
     assert_eq!((report.violations.len(), report.counts.lost), (10, 100));
 }
 
-fn push(history: History, base: u64, records: &[u64]) -> History {
+fn push(history: HistoryBuilder, base: u64, records: &[u64]) -> HistoryBuilder {
     let next = base + records.len() as u64;
     let (subscription, stream) = ("till".to_owned(), STREAM.to_owned());
     let call =
@@ -622,15 +623,15 @@ fn push(history: History, base: u64, records: &[u64]) -> History {
 }
 
 /// Adds the initial push to an application that has no position yet.
-fn first_push(history: History) -> History {
+fn first_push(history: HistoryBuilder) -> HistoryBuilder {
     let (subscription, stream) = ("till".to_owned(), STREAM.to_owned());
     let call = Invocation::Push { subscription, stream, base: None, next: 0, records: Vec::new() };
     history.operation("application", call, OperationResult::Accepted { next: 0 })
 }
 
 /// Builds three appends that are read and pushed, and a recovery that truncates at `cut`.
-fn recovered_history(cut: u64) -> (History, AllowedLoss) {
-    let history = History::default().append(&[1, 2], 0).append(&[3], 2).append(&[4], 3);
+fn recovered_history(cut: u64) -> (HistoryBuilder, AllowedLoss) {
+    let history = HistoryBuilder::default().append(&[1, 2], 0).append(&[3], 2).append(&[4], 3);
     let history = first_push(history.read(0, &[1, 2, 3]).read(3, &[4]));
     let history = push(push(history, 0, &[1, 2]), 2, &[3, 4]);
     let loss = AllowedLoss {
@@ -640,8 +641,8 @@ fn recovered_history(cut: u64) -> (History, AllowedLoss) {
     (history, loss)
 }
 
-fn apply_loss(history: &History, loss: &AllowedLoss) -> History {
-    History { lines: loss.remove_lost_records(&history.lines), ..*history }
+fn apply_loss(history: &HistoryBuilder, loss: &AllowedLoss) -> HistoryBuilder {
+    HistoryBuilder { lines: loss.remove_lost_records(&history.lines), ..*history }
 }
 
 #[test]

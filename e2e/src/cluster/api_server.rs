@@ -18,12 +18,12 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 
-use crate::cluster::certificates::Ca;
+use crate::cluster::certificates::ClusterCa;
 use crate::cluster::control_plane::{
     ACCOUNT_ISSUER, EtcdPorts, api_server_flags, etcd_args, flags,
 };
 use crate::cluster::tools::api_server_programs;
-use crate::cluster::unit::{Process, shell_quote};
+use crate::cluster::unit::{ProcessIdentity, shell_quote};
 use crate::process::{DEADLINE, free_port, log_tail, wait_until};
 
 /// The Service address range. Nothing is reachable at these addresses.
@@ -58,7 +58,7 @@ impl ApiServer {
         let programs = api_server_programs()?;
         let dir = tempfile::Builder::new().prefix("pyramid-api-").tempdir()?.keep();
         let pki = dir.join("pki");
-        let ca = Ca::new(&pki)?;
+        let ca = ClusterCa::new(&pki)?;
         ca.issue("apiserver", "kube-apiserver", "", &[], &[Ipv4Addr::LOCALHOST.into()])?;
         ca.issue("admin", "admin", "system:masters", &[], &[])?;
         let account_key = ca.create_account_key()?;
@@ -82,11 +82,12 @@ impl ApiServer {
     async fn wait_until_listening(&self, output: ChildStdout) -> anyhow::Result<()> {
         let mut ids = String::new();
         BufReader::new(output).read_line(&mut ids)?;
-        let processes = ids.split_whitespace().map(|id| Ok(Process::from_pid(id.parse()?)));
-        let processes: Vec<Option<Process>> = processes.collect::<anyhow::Result<_>>()?;
+        let processes = ids.split_whitespace().map(|id| Ok(ProcessIdentity::from_pid(id.parse()?)));
+        let processes: Vec<Option<ProcessIdentity>> = processes.collect::<anyhow::Result<_>>()?;
         ensure!(processes.len() == 2, "expected two process ids from the shell, got {ids:?}");
         let listening = wait_until("the API server listens", DEADLINE, async || {
-            let run = processes.iter().all(|process| process.is_some_and(Process::is_running));
+            let run =
+                processes.iter().all(|process| process.is_some_and(ProcessIdentity::is_running));
             ensure!(run, "the API server or etcd has exited");
             Ok(TcpStream::connect(self.address).await.is_ok())
         });

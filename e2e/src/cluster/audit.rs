@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 
-use crate::cluster::layout::Layout;
+use crate::cluster::layout::ClusterLayout;
 
 /// The audit policy of the API server.
 pub(super) const AUDIT_POLICY: &str = "\
@@ -79,7 +79,7 @@ impl ApiCall {
 }
 
 /// Reads all calls from the audit log, oldest first.
-pub(super) fn read_calls(layout: &Layout) -> anyhow::Result<Vec<ApiCall>> {
+pub(super) fn read_calls(layout: &ClusterLayout) -> anyhow::Result<Vec<ApiCall>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir(layout)).context("read the audit log directory")? {
         files.push(entry?.path());
@@ -95,12 +95,12 @@ pub(super) fn read_calls(layout: &Layout) -> anyhow::Result<Vec<ApiCall>> {
 }
 
 /// Returns the directory of the audit log.
-fn dir(layout: &Layout) -> PathBuf {
+fn dir(layout: &ClusterLayout) -> PathBuf {
     layout.logs().join("calls")
 }
 
 /// Returns the active audit log file. Rotated files are in the same directory.
-pub(super) fn file(layout: &Layout) -> PathBuf {
+pub(super) fn file(layout: &ClusterLayout) -> PathBuf {
     dir(layout).join("calls.log")
 }
 
@@ -109,23 +109,23 @@ pub(super) fn file(layout: &Layout) -> PathBuf {
 struct AuditEvent {
     stage: String,
     verb: String,
-    user: User,
+    user: AuditUser,
     #[serde(default)]
     object_ref: ObjectRef,
     response_status: Option<ResponseStatus>,
     request_received_timestamp: String,
     #[serde(default)]
-    annotations: Annotations,
+    annotations: AuditAnnotations,
 }
 
 #[derive(Default, Deserialize)]
-struct Annotations {
+struct AuditAnnotations {
     #[serde(default, rename = "authorization.k8s.io/decision")]
     decision: String,
 }
 
 #[derive(Deserialize)]
-struct User {
+struct AuditUser {
     username: String,
 }
 
@@ -176,7 +176,7 @@ fn read(text: &str) -> anyhow::Result<Vec<ApiCall>> {
 
 /// The permission to use one verb on one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Grant {
+pub struct RbacGrant {
     /// The grantee, as `system:serviceaccount:<namespace>:<name>`.
     pub user: String,
     /// The name of the role.
@@ -192,7 +192,7 @@ pub struct Grant {
     pub names: Vec<String>,
 }
 
-impl Grant {
+impl RbacGrant {
     /// Returns whether this grant permits the call. A server-side apply that creates an object uses
     /// both the patch and the create permission.
     #[must_use]
@@ -223,16 +223,16 @@ impl Grant {
 #[serde(rename_all = "camelCase")]
 pub(super) struct RbacObject {
     kind: String,
-    metadata: Metadata,
+    metadata: RbacMetadata,
     #[serde(default)]
     rules: Option<Vec<PolicyRule>>,
     role_ref: Option<RoleRef>,
     #[serde(default)]
-    subjects: Vec<Subject>,
+    subjects: Vec<RbacSubject>,
 }
 
 #[derive(Deserialize)]
-struct Metadata {
+struct RbacMetadata {
     name: String,
     namespace: Option<String>,
 }
@@ -253,13 +253,13 @@ struct RoleRef {
 }
 
 #[derive(Deserialize)]
-struct Subject {
+struct RbacSubject {
     kind: String,
     name: String,
     namespace: Option<String>,
 }
 
-pub(super) fn collect_grants(all: &[RbacObject], namespace: &str) -> Vec<Grant> {
+pub(super) fn collect_grants(all: &[RbacObject], namespace: &str) -> Vec<RbacGrant> {
     let mut grants = Vec::new();
     for binding in all {
         let Some(role_ref) = &binding.role_ref else { continue };
@@ -275,7 +275,7 @@ pub(super) fn collect_grants(all: &[RbacObject], namespace: &str) -> Vec<Grant> 
             }
             let user = format!("system:serviceaccount:{namespace}:{}", subject.name);
             for rule in rules.unwrap_or_default() {
-                let template = Grant {
+                let template = RbacGrant {
                     user: user.clone(),
                     role: role_ref.name.clone(),
                     namespace: binding.metadata.namespace.clone(),
@@ -292,13 +292,13 @@ pub(super) fn collect_grants(all: &[RbacObject], namespace: &str) -> Vec<Grant> 
 }
 
 /// Expands a rule into one grant per group, resource and verb.
-fn expand_rule(rule: &PolicyRule, template: &Grant) -> Vec<Grant> {
+fn expand_rule(rule: &PolicyRule, template: &RbacGrant) -> Vec<RbacGrant> {
     let mut grants = Vec::new();
     for group in &rule.api_groups {
         for resource in &rule.resources {
             for verb in &rule.verbs {
                 let (group, resource, verb) = (group.clone(), resource.clone(), verb.clone());
-                grants.push(Grant { group, resource, verb, ..template.clone() });
+                grants.push(RbacGrant { group, resource, verb, ..template.clone() });
             }
         }
     }
@@ -398,8 +398,8 @@ mod tests {
         }
     }
 
-    fn grant(verb: &str, resource: &str, namespace: Option<&str>, names: &[&str]) -> Grant {
-        Grant {
+    fn grant(verb: &str, resource: &str, namespace: Option<&str>, names: &[&str]) -> RbacGrant {
+        RbacGrant {
             user: "system:serviceaccount:sys:op".into(),
             role: "r".into(),
             namespace: namespace.map(Into::into),

@@ -9,11 +9,11 @@ use rcgen::{
 };
 use serde_json::json;
 
-use crate::cluster::layout::{API_PORT, Layout, NODES, node_name};
+use crate::cluster::layout::{API_PORT, ClusterLayout, NODES, node_name};
 
 /// Writes all certificates and kubeconfigs into the state directory.
-pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
-    let ca = Ca::new(&layout.path("pki"))?;
+pub(super) fn write(layout: &ClusterLayout) -> anyhow::Result<()> {
+    let ca = ClusterCa::new(&layout.path("pki"))?;
 
     let server = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"];
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -50,12 +50,12 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
 }
 
 /// A CA that writes everything it issues into one directory.
-pub(super) struct Ca {
+pub(super) struct ClusterCa {
     dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Ca {
+impl ClusterCa {
     /// Generates a CA and writes `ca.crt` and `ca.key`.
     pub(super) fn new(dir: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(dir)?;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use crate::cluster::audit;
-use crate::cluster::layout::{API_PORT, IpFamily, Layout};
-use crate::cluster::tools::Tools;
-use crate::cluster::unit::{Unit, UnitProgram};
+use crate::cluster::layout::{API_PORT, ClusterLayout, IpFamily};
+use crate::cluster::tools::ToolPaths;
+use crate::cluster::unit::{ProcessUnit, UnitProgram};
 
 /// The name of the unit.
 pub(super) const UNIT_NAME: &str = "control-plane";
@@ -33,11 +33,11 @@ const ETCD_PORTS: EtcdPorts = EtcdPorts { client: 2379, peer: 2380 };
 pub(super) const ACCOUNT_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// Writes the configuration files and returns the unit.
-pub(super) fn unit(layout: &Layout, tools: &Tools) -> anyhow::Result<Unit> {
+pub(super) fn unit(layout: &ClusterLayout, tools: &ToolPaths) -> anyhow::Result<ProcessUnit> {
     std::fs::write(layout.path("Corefile"), corefile(layout))?;
     std::fs::write(layout.path(AUDIT_POLICY_FILE), audit::AUDIT_POLICY)?;
     let part = |name, arguments| UnitProgram { name, program: tools.program(name), arguments };
-    Ok(Unit {
+    Ok(ProcessUnit {
         name: UNIT_NAME.to_owned(),
         network: layout.control_plane_namespace(),
         setup: String::new(),
@@ -95,7 +95,7 @@ pub(super) fn api_server_flags(pki: &Path, etcd: EtcdPorts, port: u16) -> Vec<St
     ])
 }
 
-fn api_server_args(layout: &Layout) -> Vec<String> {
+fn api_server_args(layout: &ClusterLayout) -> Vec<String> {
     let pki = |file: &str| path_string(&layout.pki(file));
     let own = flags(&[
         ("advertise-address", layout.primary_family().control_plane().to_string()),
@@ -119,7 +119,7 @@ fn api_server_args(layout: &Layout) -> Vec<String> {
     [api_server_flags(&layout.path("pki"), ETCD_PORTS, API_PORT), own].concat()
 }
 
-fn controller_manager_args(layout: &Layout) -> Vec<String> {
+fn controller_manager_args(layout: &ClusterLayout) -> Vec<String> {
     let config = path_string(&layout.kubeconfig("controllers"));
     flags(&[
         ("kubeconfig", config.clone()),
@@ -135,7 +135,7 @@ fn controller_manager_args(layout: &Layout) -> Vec<String> {
     ])
 }
 
-fn scheduler_args(layout: &Layout) -> Vec<String> {
+fn scheduler_args(layout: &ClusterLayout) -> Vec<String> {
     let config = path_string(&layout.kubeconfig("scheduler"));
     flags(&[
         ("kubeconfig", config.clone()),
@@ -145,7 +145,7 @@ fn scheduler_args(layout: &Layout) -> Vec<String> {
     ])
 }
 
-fn corefile(layout: &Layout) -> String {
+fn corefile(layout: &ClusterLayout) -> String {
     let config = path_string(&layout.kubeconfig("coredns"));
     format!(
         ".:53 {{\n\

@@ -13,12 +13,12 @@ use std::process::{Child, ChildStdin, Stdio};
 
 use anyhow::Context;
 
-use crate::cluster::layout::{Layout, NODES};
+use crate::cluster::layout::{ClusterLayout, NODES};
 use crate::network::batch;
 use crate::process::{log_line, run};
 
 /// Creates the network namespaces, links and routes.
-pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {
+pub(super) async fn create_network(layout: &ClusterLayout) -> anyhow::Result<()> {
     let mut namespaces = format!("netns add {}\n", layout.control_plane_namespace());
     for node in 1..=NODES {
         writeln!(namespaces, "netns add {}", layout.node_namespace(node))?;
@@ -44,7 +44,7 @@ pub(super) async fn create_network(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn control_plane_ip_commands(layout: &Layout) -> anyhow::Result<String> {
+fn control_plane_ip_commands(layout: &ClusterLayout) -> anyhow::Result<String> {
     let mut lines = format!(
         "link set lo up\n\
          link add bridge type bridge\n\
@@ -67,7 +67,7 @@ fn control_plane_ip_commands(layout: &Layout) -> anyhow::Result<String> {
     Ok(lines)
 }
 
-fn node_ip_commands(layout: &Layout, node: u8) -> anyhow::Result<String> {
+fn node_ip_commands(layout: &ClusterLayout, node: u8) -> anyhow::Result<String> {
     let mut lines = "link set lo up\nlink set eth0 up\n".to_owned();
     for family in layout.families() {
         writeln!(lines, "addr add {} dev eth0", with_prefix(family.node(node)))?;
@@ -95,14 +95,14 @@ fn link_name(node: u8) -> String {
 }
 
 /// Brings the link to a node up or down.
-pub(super) async fn set_link(layout: &Layout, node: u8, up: bool) -> anyhow::Result<()> {
+pub(super) async fn set_link(layout: &ClusterLayout, node: u8, up: bool) -> anyhow::Result<()> {
     let state = if up { "up" } else { "down" };
     let line = format!("link set {} {state}\n", link_name(node));
     batch(Some(&layout.control_plane_namespace()), &line).await
 }
 
 /// Removes the network, even if it was only partly created.
-pub(super) async fn remove_network(layout: &Layout) -> anyhow::Result<()> {
+pub(super) async fn remove_network(layout: &ClusterLayout) -> anyhow::Result<()> {
     let mut lines = String::new();
     if std::fs::exists(format!("/sys/class/net/{}", layout.host_link()))? {
         writeln!(lines, "link del {}", layout.host_link())?;
@@ -116,7 +116,7 @@ pub(super) async fn remove_network(layout: &Layout) -> anyhow::Result<()> {
 }
 
 /// Returns the names of all network namespaces.
-pub(super) fn namespaces(layout: &Layout) -> Vec<String> {
+pub(super) fn namespaces(layout: &ClusterLayout) -> Vec<String> {
     let nodes = (1..=NODES).map(|node| layout.node_namespace(node));
     std::iter::once(layout.control_plane_namespace()).chain(nodes).collect()
 }
@@ -131,7 +131,7 @@ const KUBELET_SYSCTLS: [&str; 6] = [
     "kernel/keys/root_maxbytes",
 ];
 
-fn sysctl_backup_path(layout: &Layout, name: &str) -> PathBuf {
+fn sysctl_backup_path(layout: &ClusterLayout, name: &str) -> PathBuf {
     layout.path("tunables").join(name.replace('/', "."))
 }
 
@@ -140,7 +140,7 @@ fn sysctl_path(name: &str) -> PathBuf {
 }
 
 /// Saves the current values of the sysctls in the state directory.
-pub(super) fn save_sysctls(layout: &Layout) -> anyhow::Result<()> {
+pub(super) fn save_sysctls(layout: &ClusterLayout) -> anyhow::Result<()> {
     std::fs::create_dir_all(layout.path("tunables"))?;
     for name in KUBELET_SYSCTLS {
         std::fs::write(
@@ -152,7 +152,7 @@ pub(super) fn save_sysctls(layout: &Layout) -> anyhow::Result<()> {
 }
 
 /// Restores the saved values of the sysctls.
-pub(super) fn restore_sysctls(layout: &Layout) -> anyhow::Result<()> {
+pub(super) fn restore_sysctls(layout: &ClusterLayout) -> anyhow::Result<()> {
     for name in KUBELET_SYSCTLS {
         // If the value was never saved, startup failed before any kubelet ran.
         let Ok(value) = std::fs::read_to_string(sysctl_backup_path(layout, name)) else { continue };

@@ -30,7 +30,7 @@ pub(super) const PRIVATE_DIRS: [&str; 3] = ["/run", "/var/lib", "/var/log"];
 pub(super) const API_PORT: u16 = 6443;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Layout {
+pub(super) struct ClusterLayout {
     state: PathBuf,
     /// The second byte of IPv4 addresses, and the third group of IPv6 addresses.
     network_id: u8,
@@ -40,7 +40,7 @@ pub(super) struct Layout {
     prefix: String,
 }
 
-impl Layout {
+impl ClusterLayout {
     /// Derives the layout from a state directory, which is created if necessary.
     pub(super) fn from_state_dir(state: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(state).with_context(|| format!("create {}", state.display()))?;
@@ -287,9 +287,9 @@ mod tests {
     fn layout_is_derived_from_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         let (one, two) = (dir.path().join("one"), dir.path().join("two"));
-        let layout = Layout::from_state_dir(&one).unwrap();
-        assert_eq!(layout, Layout::from_state_dir(&dir.path().join("./one")).unwrap());
-        assert_ne!(layout.host_link(), Layout::from_state_dir(&two).unwrap().host_link());
+        let layout = ClusterLayout::from_state_dir(&one).unwrap();
+        assert_eq!(layout, ClusterLayout::from_state_dir(&dir.path().join("./one")).unwrap());
+        assert_ne!(layout.host_link(), ClusterLayout::from_state_dir(&two).unwrap().host_link());
         // Interface names are limited to 15 characters.
         assert!(layout.host_link().len() <= 15, "{}", layout.host_link());
     }
@@ -297,21 +297,24 @@ mod tests {
     #[test]
     fn existing_cluster_keeps_its_ip_families() {
         let dir = tempfile::tempdir().unwrap();
-        let dual_stack = Layout { ipv6_only: false, ..Layout::from_state_dir(dir.path()).unwrap() };
-        let ipv6_only = Layout { ipv6_only: true, ..dual_stack.clone() };
+        let dual_stack = ClusterLayout {
+            ipv6_only: false,
+            ..ClusterLayout::from_state_dir(dir.path()).unwrap()
+        };
+        let ipv6_only = ClusterLayout { ipv6_only: true, ..dual_stack.clone() };
         let net = dual_stack.network_id;
         assert_eq!(dual_stack.families(), [IpFamily::Ipv4(net), IpFamily::Ipv6(net)]);
         assert_eq!(ipv6_only.families(), [IpFamily::Ipv6(net)]);
         for layout in [dual_stack, ipv6_only] {
             layout.mark().unwrap();
-            assert_eq!(Layout::from_state_dir(dir.path()).unwrap(), layout);
+            assert_eq!(ClusterLayout::from_state_dir(dir.path()).unwrap(), layout);
         }
     }
 
     #[test]
     fn unrelated_directory_is_never_claimed_or_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::from_state_dir(&dir.path().join("state")).unwrap();
+        let layout = ClusterLayout::from_state_dir(&dir.path().join("state")).unwrap();
         std::fs::write(layout.path("file"), "").unwrap();
         assert!(layout.mark().is_err());
         assert!(layout.remove().is_err());
@@ -326,7 +329,7 @@ mod tests {
 
     #[test]
     fn directory_hidden_by_node_mounts_is_rejected() {
-        let error = Layout::from_state_dir(Path::new("/var/lib")).unwrap_err().to_string();
+        let error = ClusterLayout::from_state_dir(Path::new("/var/lib")).unwrap_err().to_string();
         assert!(error.starts_with("/var/lib cannot hold a cluster"), "{error}");
     }
 

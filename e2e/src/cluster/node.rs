@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use crate::cluster::certificates::write_json;
-use crate::cluster::layout::{IpFamily, Layout, PRIVATE_DIRS, node_name};
-use crate::cluster::tools::Tools;
-use crate::cluster::unit::{Unit, UnitProgram, shell_quote};
+use crate::cluster::layout::{ClusterLayout, IpFamily, PRIVATE_DIRS, node_name};
+use crate::cluster::tools::ToolPaths;
+use crate::cluster::unit::{ProcessUnit, UnitProgram, shell_quote};
 
 /// The number of `PersistentVolume`s per node. Spare ones replace volumes that a claim has lost.
 pub(super) const VOLUMES_PER_NODE: u8 = 12;
@@ -19,7 +19,11 @@ const PAUSE_IMAGE: &str = "localhost/pause:1";
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
 /// Writes the configuration files and returns the unit.
-pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result<Unit> {
+pub(super) fn unit(
+    layout: &ClusterLayout,
+    tools: &ToolPaths,
+    number: u8,
+) -> anyhow::Result<ProcessUnit> {
     let dir = layout.node(number);
     for volume in 1..=VOLUMES_PER_NODE {
         std::fs::create_dir_all(volume_path(layout, number, volume))?;
@@ -45,7 +49,7 @@ pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result
     std::fs::write(file("containerd.toml"), containerd_config(layout, tools, number))?;
     let flag = |name: &str, value: String| format!("--{name}={value}");
     let text = |path: PathBuf| path.display().to_string();
-    Ok(Unit {
+    Ok(ProcessUnit {
         name: node_name(number),
         network: layout.node_namespace(number),
         setup,
@@ -75,17 +79,17 @@ pub(super) fn unit(layout: &Layout, tools: &Tools, number: u8) -> anyhow::Result
 }
 
 /// Returns the directory that backs a `PersistentVolume`.
-pub(super) fn volume_path(layout: &Layout, node: u8, volume: u8) -> PathBuf {
+pub(super) fn volume_path(layout: &ClusterLayout, node: u8, volume: u8) -> PathBuf {
     layout.node(node).join("volumes").join(volume.to_string())
 }
 
 /// Returns the path of a node's containerd socket as seen from the host.
-pub(super) fn socket(layout: &Layout, number: u8) -> PathBuf {
+pub(super) fn socket(layout: &ClusterLayout, number: u8) -> PathBuf {
     layout.node(number).join(CONTAINERD_SOCKET.trim_start_matches('/'))
 }
 
 /// Returns the ids of the containers that a node has started and not removed.
-pub(super) fn containers(layout: &Layout, number: u8) -> anyhow::Result<Vec<String>> {
+pub(super) fn containers(layout: &ClusterLayout, number: u8) -> anyhow::Result<Vec<String>> {
     let tasks = "run/containerd/io.containerd.runtime.v2.task/k8s.io";
     // No container was started yet.
     let Ok(entries) = std::fs::read_dir(layout.node(number).join(tasks)) else {
@@ -95,7 +99,7 @@ pub(super) fn containers(layout: &Layout, number: u8) -> anyhow::Result<Vec<Stri
     names.collect()
 }
 
-fn pod_network(layout: &Layout, number: u8) -> serde_json::Value {
+fn pod_network(layout: &ClusterLayout, number: u8) -> serde_json::Value {
     let families = layout.families();
     let range = |family: &IpFamily| json!([{ "subnet": family.pods(number) }]);
     let route = |family: &IpFamily| json!({ "dst": family.default_route() });
@@ -121,7 +125,7 @@ fn pod_network(layout: &Layout, number: u8) -> serde_json::Value {
     })
 }
 
-fn kubelet_config(layout: &Layout, number: u8) -> serde_json::Value {
+fn kubelet_config(layout: &ClusterLayout, number: u8) -> serde_json::Value {
     let name = node_name(number);
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -165,7 +169,7 @@ fn kubelet_config(layout: &Layout, number: u8) -> serde_json::Value {
     })
 }
 
-fn kube_proxy_config(layout: &Layout, number: u8) -> serde_json::Value {
+fn kube_proxy_config(layout: &ClusterLayout, number: u8) -> serde_json::Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
@@ -182,7 +186,7 @@ fn kube_proxy_config(layout: &Layout, number: u8) -> serde_json::Value {
     })
 }
 
-fn containerd_config(layout: &Layout, tools: &Tools, number: u8) -> String {
+fn containerd_config(layout: &ClusterLayout, tools: &ToolPaths, number: u8) -> String {
     let plugins = tools.plugins().display();
     let network = layout.node(number).join("net.d");
     let network = network.display();

@@ -8,8 +8,8 @@ use http::{Method, StatusCode};
 use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
-use crate::cluster::layout::Layout;
-use crate::cluster::unit::{self, Unit, UnitProgram, shell_quote};
+use crate::cluster::layout::ClusterLayout;
+use crate::cluster::unit::{self, ProcessUnit, UnitProgram, shell_quote};
 use crate::process::{DEADLINE, wait_until};
 use crate::seaweed::signed::Request;
 use crate::seaweed::{self, Credentials, REGION};
@@ -27,7 +27,7 @@ pub const BUCKET: &str = "pyramid-test";
 pub const ENDPOINT: &str = "http://s3.pyramid-test.svc:8333";
 
 /// Writes the configuration files and returns the unit.
-pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
+pub(super) fn unit(layout: &ClusterLayout) -> anyhow::Result<ProcessUnit> {
     let program = seaweed::program()?.canonicalize()?;
     let dir = layout.path("s3");
     std::fs::create_dir_all(dir.join("data"))?;
@@ -55,7 +55,7 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
         format!("-s3.port={PORT}"),
         "-s3.config=/run/state/identities.json".to_owned(),
     ]);
-    Ok(Unit {
+    Ok(ProcessUnit {
         name: UNIT_NAME.to_owned(),
         network: layout.control_plane_namespace(),
         setup,
@@ -66,7 +66,7 @@ pub(super) fn unit(layout: &Layout) -> anyhow::Result<Unit> {
 /// The object store of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct S3<'a> {
-    pub(super) layout: &'a Layout,
+    pub(super) layout: &'a ClusterLayout,
 }
 
 impl S3<'_> {

@@ -35,12 +35,12 @@ const SYSTEM_TOOLS: [(&str, &str); 9] = [
 const PLUGIN_DIRS: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
 
 #[derive(Clone, Debug)]
-pub(super) struct Tools {
+pub(super) struct ToolPaths {
     checkout: PathBuf,
     plugins: PathBuf,
 }
 
-impl Tools {
+impl ToolPaths {
     /// Locates all tools.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ use nix::unistd::Pid;
 use tokio::process::Command;
 
 use crate::cluster::host;
-use crate::cluster::layout::Layout;
+use crate::cluster::layout::ClusterLayout;
 use crate::process::{DEADLINE, wait_until};
 
 /// Records the process identity in `$1`, then runs script `$3` in network namespace `$2`. The
@@ -55,7 +55,7 @@ pub(super) struct UnitProgram {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Unit {
+pub(super) struct ProcessUnit {
     pub(super) name: String,
     /// The name of the network namespace.
     pub(super) network: String,
@@ -64,9 +64,9 @@ pub(super) struct Unit {
     pub(super) programs: Vec<UnitProgram>,
 }
 
-impl Unit {
+impl ProcessUnit {
     /// Starts the unit without waiting for its programs to become ready.
-    pub(super) async fn start(&self, layout: &Layout) -> anyhow::Result<()> {
+    pub(super) async fn start(&self, layout: &ClusterLayout) -> anyhow::Result<()> {
         let record = pid_file(layout, &self.name);
         let script = record.with_extension("sh");
         std::fs::create_dir_all(layout.path("units"))?;
@@ -85,7 +85,7 @@ impl Unit {
             .spawn()
             .context("start setsid")?;
         let recorded = wait_until("the unit is recorded", DEADLINE, async || {
-            Ok(Process::from_pid_file(&record).is_some_and(|process| process.is_running())
+            Ok(ProcessIdentity::from_pid_file(&record).is_some_and(|process| process.is_running())
                 || child.try_wait()?.is_some())
         });
         recorded.await.with_context(|| format!("start {}", self.name))
@@ -118,19 +118,20 @@ pub(super) fn shell_quote(word: &str) -> String {
 }
 
 /// Returns the file that records the process of a unit.
-fn pid_file(layout: &Layout, unit: &str) -> PathBuf {
+fn pid_file(layout: &ClusterLayout, unit: &str) -> PathBuf {
     layout.path("units").join(unit)
 }
 
 /// Returns whether the unit is running.
-pub(super) fn is_running(layout: &Layout, unit: &str) -> bool {
-    Process::from_pid_file(&pid_file(layout, unit)).is_some_and(|process| process.is_running())
+pub(super) fn is_running(layout: &ClusterLayout, unit: &str) -> bool {
+    ProcessIdentity::from_pid_file(&pid_file(layout, unit))
+        .is_some_and(|process| process.is_running())
 }
 
 /// Kills a unit, if it is running, and waits until all of its processes have exited.
-pub(super) async fn stop(layout: &Layout, unit: &str) -> anyhow::Result<()> {
+pub(super) async fn stop(layout: &ClusterLayout, unit: &str) -> anyhow::Result<()> {
     let record = pid_file(layout, unit);
-    if let Some(process) = Process::from_pid_file(&record) {
+    if let Some(process) = ProcessIdentity::from_pid_file(&record) {
         wait_until("all processes of the unit have exited", DEADLINE, async || {
             if !process.is_running() {
                 return Ok(true);
@@ -151,7 +152,7 @@ pub(super) async fn stop(layout: &Layout, unit: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the names of all units that were started.
-pub(super) fn started_units(layout: &Layout) -> anyhow::Result<Vec<String>> {
+pub(super) fn started_units(layout: &ClusterLayout) -> anyhow::Result<Vec<String>> {
     let Ok(entries) = std::fs::read_dir(layout.path("units")) else { return Ok(Vec::new()) };
     let mut units = Vec::new();
     for entry in entries {
@@ -181,7 +182,7 @@ pub(super) async fn kill_namespace_processes(network: &str) -> anyhow::Result<()
 ///
 /// # Errors
 /// Fails if the process has exited or shares the caller's network namespace.
-pub(super) fn kill_pod_processes(process: Process) -> anyhow::Result<()> {
+pub(super) fn kill_pod_processes(process: ProcessIdentity) -> anyhow::Result<()> {
     let network =
         |id: &str| NetworkNamespace::from_path(&Path::new("/proc").join(id).join("ns/net"));
     let of_pod = network(&process.id.to_string()).context("process has exited")?;
@@ -193,7 +194,7 @@ pub(super) fn kill_pod_processes(process: Process) -> anyhow::Result<()> {
 }
 
 /// Returns the processes in a network namespace, or none if it does not exist.
-fn namespace_processes(network: &str) -> anyhow::Result<Vec<Process>> {
+fn namespace_processes(network: &str) -> anyhow::Result<Vec<ProcessIdentity>> {
     let network = NetworkNamespace::from_path(&Path::new("/run/netns").join(network));
     network.map_or_else(|| Ok(Vec::new()), NetworkNamespace::processes)
 }
@@ -212,14 +213,14 @@ impl NetworkNamespace {
         Some(Self { device: file.dev(), inode: file.ino() })
     }
 
-    fn processes(self) -> anyhow::Result<Vec<Process>> {
+    fn processes(self) -> anyhow::Result<Vec<ProcessIdentity>> {
         let mut processes = Vec::new();
         for entry in std::fs::read_dir("/proc")? {
             let entry = entry?;
             let Ok(id) = entry.file_name().to_string_lossy().parse() else { continue };
             // A process that has exited has no namespace.
             if Self::from_path(&entry.path().join("ns/net")) == Some(self) {
-                processes.extend(Process::from_pid(id));
+                processes.extend(ProcessIdentity::from_pid(id));
             }
         }
         Ok(processes)
@@ -227,7 +228,7 @@ impl NetworkNamespace {
 }
 
 /// Returns all processes of the cluster that are not in Pods.
-pub(super) fn processes(layout: &Layout) -> anyhow::Result<Vec<Process>> {
+pub(super) fn processes(layout: &ClusterLayout) -> anyhow::Result<Vec<ProcessIdentity>> {
     let mut all = Vec::new();
     for network in host::namespaces(layout) {
         all.extend(namespace_processes(&network)?);
@@ -245,14 +246,14 @@ fn kill_process(id: i32) -> anyhow::Result<()> {
 
 /// A process, identified by its id and its start time because ids are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Process {
+pub(super) struct ProcessIdentity {
     pub(super) id: i32,
     state: char,
     /// The start time in clock ticks since boot.
     start: u64,
 }
 
-impl Process {
+impl ProcessIdentity {
     fn from_pid_file(record: &Path) -> Option<Self> {
         Self::parse(&std::fs::read_to_string(record).ok()?)
     }
@@ -313,12 +314,12 @@ fn hierarchies() -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Returns the processes of a cgroup and its descendants.
-pub(super) fn cgroup_processes(dir: &Path) -> anyhow::Result<Vec<Process>> {
+pub(super) fn cgroup_processes(dir: &Path) -> anyhow::Result<Vec<ProcessIdentity>> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Ok(Vec::new()) };
     // A cgroup that is removed concurrently has no processes.
     let ids = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     let ids = ids.lines().filter_map(|id| id.parse().ok());
-    let mut found: Vec<Process> = ids.filter_map(Process::from_pid).collect();
+    let mut found: Vec<ProcessIdentity> = ids.filter_map(ProcessIdentity::from_pid).collect();
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
@@ -371,16 +372,16 @@ mod tests {
     #[test]
     fn process_is_parsed_from_proc_stat() {
         let rest = "1 2 3 0 -1 4194304 163 0 0 0 0 0 0 0 20 0 1 0 2451652 2654208 358";
-        let parsed = Process::parse(&format!("90 (a) (b) S {rest}"));
-        assert_eq!(parsed, Some(Process { id: 90, state: 'S', start: 2_451_652 }));
-        assert_eq!(Process::parse("90 (sh) S 1 2"), None);
+        let parsed = ProcessIdentity::parse(&format!("90 (a) (b) S {rest}"));
+        assert_eq!(parsed, Some(ProcessIdentity { id: 90, state: 'S', start: 2_451_652 }));
+        assert_eq!(ProcessIdentity::parse("90 (sh) S 1 2"), None);
     }
 
     #[test]
     fn reused_process_id_is_detected() {
-        let own = Process::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let own = ProcessIdentity::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(own.is_running());
-        assert!(!Process { start: own.start + 1, ..own }.is_running());
+        assert!(!ProcessIdentity { start: own.start + 1, ..own }.is_running());
     }
 
     #[test]

@@ -189,7 +189,7 @@ impl ConsumeArgs {
     /// Serves pushes, and prints [`Percentiles`] as one line of JSON once all records have arrived.
     pub async fn run(self) -> anyhow::Result<()> {
         let accept = TcpAccept::bind(self.listen).await?;
-        let service = Service { count: self.count, state: Arc::default() };
+        let service = LatencyConsumer { count: self.count, state: Arc::default() };
         let server = net::server().add_service(ConsumerServer::new(service));
         Ok(server.serve_with_incoming(net::incoming(accept)).await?)
     }
@@ -202,13 +202,13 @@ struct ConsumerState {
 }
 
 #[derive(Debug)]
-struct Service {
+struct LatencyConsumer {
     count: usize,
     state: Arc<Mutex<ConsumerState>>,
 }
 
 #[tonic::async_trait]
-impl Consumer for Service {
+impl Consumer for LatencyConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let mut state = self.state.lock();
         let response = now_ns()

@@ -21,7 +21,7 @@ use pyramid_e2e::process::wait_until;
 use rand::RngExt;
 use tokio::io::unix::AsyncFd;
 
-use crate::run::{ORDERS, Suite, TestRun, count_from_env};
+use crate::run::{ORDERS, SuiteConfig, TestRun, count_from_env};
 use crate::world::{TestEnv, TestEnvOptions};
 
 /// The default number of kills per run.
@@ -77,7 +77,7 @@ async fn acknowledged_records_survive_every_crash_point() {
     }
     // This many records alone fill more than five chunks.
     let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 5, faults };
-    let mut suite = Suite::new("crash points", minimum);
+    let mut suite = SuiteConfig::new("crash points", minimum);
     let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS), ("--chunk-bytes", CHUNK_BYTES)];
     suite.options = TestEnvOptions { has_bucket: true, flags, ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;

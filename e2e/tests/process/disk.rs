@@ -6,7 +6,7 @@ use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::process::{ProcessSpec, TestDir, program, wait_until};
 use pyramid_e2e::volume::Volume;
 
-use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
+use crate::run::{ORDERS, SuiteConfig, TestRun, count_from_env, min_activity};
 use crate::world::TestEnvOptions;
 
 /// The number of times that the disk is filled.
@@ -27,7 +27,7 @@ const RECORDS_PER_ROUND: usize = 400;
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disk_refuses_appends_and_recovers() {
     let minimum = min_activity(FILL_COUNT, [Fault::FullDisk, Fault::KillWriter]);
-    let mut suite = Suite::new("full disk", minimum);
+    let mut suite = SuiteConfig::new("full disk", minimum);
     suite.options =
         TestEnvOptions { disk_bytes: Some(SMALL_DISK_BYTES), ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;
@@ -122,7 +122,7 @@ const CHUNK_AGE_MS: u64 = 1_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_survive_power_loss() {
     let cuts = count_from_env(CUTS_VARIABLE, DEFAULT_POWER_CUTS);
-    let mut suite = Suite::new("power suite", min_activity(cuts, [Fault::PowerLoss]));
+    let mut suite = SuiteConfig::new("power suite", min_activity(cuts, [Fault::PowerLoss]));
     let flags = vec![("--chunk-age-ms", CHUNK_AGE_MS)];
     suite.options =
         TestEnvOptions { disk_bytes: Some(DISK_BYTES), flags, ..TestEnvOptions::default() };

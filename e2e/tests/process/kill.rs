@@ -4,7 +4,7 @@ use anyhow::Context;
 use pyramid_e2e::history::Fault;
 use rand::seq::SliceRandom;
 
-use crate::run::{Suite, TestRun, count_from_env, min_activity};
+use crate::run::{SuiteConfig, TestRun, count_from_env, min_activity};
 
 /// The default number of rounds. Each round kills every program once.
 const ROUNDS: u32 = 8;
@@ -16,7 +16,7 @@ const DATABASE_LOSS_ROUNDS: [u32; 2] = [2, 5];
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_records_survive_sigkill() {
     let rounds = count_from_env(ROUNDS_VARIABLE, ROUNDS);
-    let suite = Suite::new("kill suite", min_activity(rounds, Fault::KILLS));
+    let suite = SuiteConfig::new("kill suite", min_activity(rounds, Fault::KILLS));
     let report = suite.run_and_check(async |run: &mut TestRun| kill_all(run, rounds).await).await;
     assert!(report.counts.pushed > 0, "nothing was pushed to the audit: {report}");
 }

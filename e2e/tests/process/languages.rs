@@ -25,7 +25,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::kill::{ROUNDS_VARIABLE, kill};
-use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
+use crate::run::{ORDERS, SuiteConfig, TestRun, count_from_env, min_activity};
 use crate::world::{TestEnv, TestEnvOptions, application_spec};
 
 /// The default number of kills per application.
@@ -68,7 +68,7 @@ async fn go_consumer_is_exactly_once_across_kills() {
 
 async fn run_and_check(name: &'static str, command: Vec<String>) {
     let kills = count_from_env(ROUNDS_VARIABLE, DEFAULT_KILLS);
-    let mut suite = Suite::new(name, min_activity(kills, [Fault::KillApplication]));
+    let mut suite = SuiteConfig::new(name, min_activity(kills, [Fault::KillApplication]));
     suite.options.application = Some(command);
     let kill_all = async |run: &mut TestRun| {
         for number in 0..kills {

@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status, Streaming};
 
-use crate::run::{Suite, TestRun, min_activity};
+use crate::run::{SuiteConfig, TestRun, min_activity};
 use crate::world::TestEnvOptions;
 
 /// The load as a multiple of the Writer's in-flight limit.
@@ -67,7 +67,7 @@ struct ResponseCounts {
 async fn overload_stays_within_all_limits() {
     let minimum = min_activity(1, [Fault::Overload]);
     let minimum = MinActivity { acknowledged_records: 1_000, sealed_chunks: 1, ..minimum };
-    let mut suite = Suite::new("overload", minimum);
+    let mut suite = SuiteConfig::new("overload", minimum);
     let flags = vec![("--memory-bytes-max", MEMORY_BYTES), ("--wal-bytes-max", WAL_BYTES)];
     suite.options = TestEnvOptions { flags, ..TestEnvOptions::default() };
     let overload = async |run: &mut TestRun| {

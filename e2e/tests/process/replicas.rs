@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use self::cluster::{Cluster, RAFT_PORT, WRITER_PORT, address};
-use crate::run::{ORDERS, Suite, TestRun, count_from_env, min_activity};
+use crate::run::{ORDERS, SuiteConfig, TestRun, count_from_env, min_activity};
 use crate::world::TestEnvOptions;
 
 /// The number of rounds. Each round injects all of [`FAULTS`] in a random order.
@@ -78,7 +78,7 @@ async fn three_replicas_survive_every_fault() {
     }
     let rounds = count_from_env(ROUNDS_VARIABLE, 1);
     let mut faults = selected_faults();
-    let mut suite = Suite::new("three replicas", min_activity(rounds, faults.clone()));
+    let mut suite = SuiteConfig::new("three replicas", min_activity(rounds, faults.clone()));
     suite.minimum.faults.insert(Fault::DamagedReplica, 1);
     suite.options = TestEnvOptions {
         disk_bytes: Some(DISK_BYTES),

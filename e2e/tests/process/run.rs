@@ -9,7 +9,9 @@ use std::sync::atomic::Ordering;
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use pyramid_e2e::check::{MinActivity, Report, check};
-use pyramid_e2e::history::{Fault, Invocation, OperationResult, ReadPath, Recorder, record_number};
+use pyramid_e2e::history::{
+    Fault, HistoryRecorder, Invocation, OperationResult, ReadPath, record_number,
+};
 use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, LoadGenerator, PROGRESS_TIMEOUT};
 use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_e2e::readers::{ReaderConfig, SourceStream, decode_run};
@@ -45,7 +47,7 @@ const RECORDS_PER_ROUND: u64 = 500;
 const EXTRA_ROUNDS_MAX: u32 = 40;
 
 /// The configuration of a test suite.
-pub(crate) struct Suite {
+pub(crate) struct SuiteConfig {
     /// The name used in messages, such as `kill suite`.
     pub(crate) name: &'static str,
     pub(crate) options: TestEnvOptions,
@@ -55,7 +57,7 @@ pub(crate) struct Suite {
     pub(crate) minimum: MinActivity,
 }
 
-impl Suite {
+impl SuiteConfig {
     /// Creates a suite with small records and no private disk.
     pub(crate) fn new(name: &'static str, minimum: MinActivity) -> Self {
         Self { name, options: TestEnvOptions::default(), value_bytes: 64..800, minimum }
@@ -126,7 +128,7 @@ pub(crate) fn min_activity(rounds: u32, faults: impl IntoIterator<Item = Fault>)
 pub(crate) struct TestRun {
     pub(crate) world: TestEnv,
     pub(crate) load: Arc<LoadGenerator>,
-    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) recorder: Arc<HistoryRecorder>,
     pub(crate) rng: StdRng,
     reader_config: ReaderConfig,
     audit: Arc<AuditConsumer>,
@@ -144,7 +146,7 @@ impl TestRun {
     ) -> anyhow::Result<Self> {
         let mut world = TestEnv::bootstrap(options, &STREAMS).await?;
         world.subscribe(ORDERS, &STREAMS).await?;
-        let recorder = Arc::new(Recorder::start());
+        let recorder = Arc::new(HistoryRecorder::start());
         let load = LoadGenerator::new(
             Arc::clone(&recorder),
             AppendSizes { value_bytes, ..AppendSizes::default() },
@@ -346,7 +348,7 @@ const RETRY_AFTER_MS: u32 = 5;
 /// occasionally accepts part of a push or defers it, as real applications may.
 #[derive(Debug)]
 pub(crate) struct AuditConsumer {
-    recorder: Arc<Recorder>,
+    recorder: Arc<HistoryRecorder>,
     inner: Mutex<AuditState>,
 }
 
@@ -360,7 +362,7 @@ struct AuditState {
 }
 
 impl AuditConsumer {
-    pub(crate) fn new(recorder: &Arc<Recorder>, seed: u64) -> Arc<Self> {
+    pub(crate) fn new(recorder: &Arc<HistoryRecorder>, seed: u64) -> Arc<Self> {
         let rng = StdRng::seed_from_u64(seed);
         let inner = Mutex::new(AuditState { positions: HashMap::new(), rng, error: None });
         Arc::new(Self { recorder: Arc::clone(recorder), inner })

@@ -108,12 +108,12 @@ fn cpu_time(process: &Process) -> anyhow::Result<Duration> {
     Ok(CLOCK_TICK * ticks.sum::<Result<u32, _>>()?)
 }
 
-struct Session {
+struct RawAppendSession {
     requests: mpsc::Sender<pb::AppendRequest>,
     responses: Streaming<pb::AppendResponse>,
 }
 
-impl Session {
+impl RawAppendSession {
     /// Appends `count` records at once, and returns the next offset.
     async fn append(&mut self, stream: &str, count: u32) -> anyhow::Result<u64> {
         let record = pb::Record { value: vec![7; 100].into(), headers: vec![] };
@@ -129,7 +129,7 @@ impl Session {
 struct TrimWorkload<'a> {
     writer: &'a Process,
     client: WriterClient<Channel>,
-    session: Session,
+    session: RawAppendSession,
     /// The number of trims in one measurement.
     rounds: u32,
     first_offset: u64,
@@ -140,7 +140,7 @@ impl<'a> TrimWorkload<'a> {
         let mut client = connect(writer)?;
         let (requests, receiver) = mpsc::channel(1);
         let responses = client.append(ReceiverStream::new(receiver)).await?.into_inner();
-        let session = Session { requests, responses };
+        let session = RawAppendSession { requests, responses };
         Ok(Self { writer, client, session, rounds, first_offset: 0 })
     }
 

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use pyramid_client::{Client, connection};
 use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
-use pyramid_e2e::load::{Endpoint, PROGRESS_TIMEOUT, Service};
+use pyramid_e2e::load::{Endpoint, PROGRESS_TIMEOUT, TargetService};
 use pyramid_e2e::network::TEST_IP;
 use pyramid_e2e::process::{
     Process, ProcessSpec, TestDir, free_port, log_line, program, wait_until,
@@ -325,13 +325,13 @@ impl TestEnv {
     /// Returns the Writer's endpoint for appenders and readers.
     pub(crate) fn writer_endpoint(&self) -> Endpoint {
         let addresses = self.writers.clone();
-        Endpoint { service: Service::Writer, connect: self.identities.user(), addresses }
+        Endpoint { service: TargetService::Writer, connect: self.identities.user(), addresses }
     }
 
     /// Returns the local endpoint of the application's pusher.
     pub(crate) fn local_endpoint(&self) -> Endpoint {
         let addresses = vec![loopback(self.ports.local)];
-        Endpoint { service: Service::Local, connect: Arc::new(TcpConnect), addresses }
+        Endpoint { service: TargetService::Local, connect: Arc::new(TcpConnect), addresses }
     }
 
     /// Returns the configuration for readers.

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::{File, assert_no_problems, checkout, root};
+use crate::{RepoFile, assert_no_problems, checkout, root};
 
 /// The end-to-end crate. Other crates may use it only as a dev-dependency.
 const E2E_CRATE: &str = "pyramid-e2e";
@@ -135,7 +135,8 @@ const PACKAGE_OWNERS: [(&str, &[&str]); 21] = [
     ("clap_complete", &["pyramid"]),
 ];
 
-/// Packages that must not be built: one TLS provider is enough, and both need more than a C compiler.
+/// Packages that must not be built: one TLS provider is enough, and both need more than a C
+/// compiler.
 const BANNED_PACKAGES: [&str; 2] = ["aws-lc-sys", "openssl-sys"];
 
 /// Packages that the CLI needs only with its features `s3` and `kubernetes`.
@@ -185,7 +186,7 @@ const ALLOWED_DUPLICATES: [&str; 18] = [
 ];
 
 /// The dependencies of each package, of all kinds.
-type Manifests = BTreeMap<String, BTreeSet<String>>;
+type DependencyMap = BTreeMap<String, BTreeSet<String>>;
 
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
@@ -207,7 +208,7 @@ fn host_triple() -> String {
 }
 
 /// Returns the manifests of the workspace members.
-fn workspace_manifests(metadata: &Value) -> Manifests {
+fn workspace_manifests(metadata: &Value) -> DependencyMap {
     let name = |value: &Value| value["name"].as_str().unwrap().to_owned();
     metadata["packages"]
         .as_array()
@@ -278,7 +279,7 @@ fn slim_cli_packages() -> BTreeSet<String> {
     lines.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
 }
 
-fn layering_violations(manifests: &Manifests) -> Vec<String> {
+fn layering_violations(manifests: &DependencyMap) -> Vec<String> {
     let table: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.into();
     let mut problems = Vec::new();
     for (package, dependencies) in manifests {
@@ -295,7 +296,7 @@ fn layering_violations(manifests: &Manifests) -> Vec<String> {
     problems
 }
 
-fn ownership_violations(manifests: &Manifests) -> Vec<String> {
+fn ownership_violations(manifests: &DependencyMap) -> Vec<String> {
     let mut problems = Vec::new();
     for (heavy, owners) in PACKAGE_OWNERS {
         for (package, dependencies) in manifests {
@@ -311,7 +312,7 @@ fn banned_packages(resolved: &BTreeSet<String>) -> Vec<&'static str> {
     BANNED_PACKAGES.into_iter().filter(|name| resolved.contains(*name)).collect()
 }
 
-fn openraft_violations(files: &[File]) -> Vec<String> {
+fn openraft_violations(files: &[RepoFile]) -> Vec<String> {
     files
         .iter()
         .filter(|file| file.has_extension(&["rs"]))
@@ -422,7 +423,7 @@ fn openraft_stays_in_its_module() {
     assert_no_problems(&openraft_violations(&checkout()));
 }
 
-fn manifests(of: &[(&str, &[&str])]) -> Manifests {
+fn manifests(of: &[(&str, &[&str])]) -> DependencyMap {
     of.iter()
         .map(|(package, dependencies)| {
             ((*package).to_owned(), dependencies.iter().map(|name| (*name).to_owned()).collect())
@@ -491,7 +492,7 @@ fn second_crypto_provider_is_detected() {
 
 #[test]
 fn openraft_outside_its_module_is_detected() {
-    let with = |path: &str| [File::new(path, &["use openraft", "::Raft;"].concat())];
+    let with = |path: &str| [RepoFile::new(path, &["use openraft", "::Raft;"].concat())];
     assert_eq!(
         openraft_violations(&with("dataplane/writer/src/state.rs")),
         ["dataplane/writer/src/state.rs names a type of openraft"]
@@ -500,6 +501,6 @@ fn openraft_outside_its_module_is_detected() {
         openraft_violations(&with("dataplane/writer/src/log/raft/wire.rs")),
         Vec::<String>::new()
     );
-    let comment = File::new("dataplane/writer/src/log/wal.rs", "// openraft's first entry.");
+    let comment = RepoFile::new("dataplane/writer/src/log/wal.rs", "// openraft's first entry.");
     assert_eq!(openraft_violations(&[comment]), Vec::<String>::new());
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::{File, assert_no_problems, checkout};
+use crate::{RepoFile, assert_no_problems, checkout};
 
 /// The extensions of source files. Files that programs write at runtime, such as JSON, are
 /// excluded.
@@ -14,7 +14,7 @@ const SOURCE_EXTENSIONS: [&str; 9] = ["go", "java", "md", "proto", "py", "rs", "
 const EMBED_MARKER: (&str, &str) = ("<!-- file: ", " -->");
 
 /// Returns the relative links in documents whose targets do not exist.
-fn dead_links(files: &[File]) -> Vec<String> {
+fn dead_links(files: &[RepoFile]) -> Vec<String> {
     let mut existing: BTreeSet<String> = BTreeSet::new();
     for file in files {
         let mut path = file.path.as_str();
@@ -75,7 +75,7 @@ fn resolve(document: &str, target: &str) -> String {
 }
 
 /// Returns the number of file names in comments, and those that do not exist.
-fn unknown_files(files: &[File]) -> (usize, Vec<String>) {
+fn unknown_files(files: &[RepoFile]) -> (usize, Vec<String>) {
     let exists = |name: &str| {
         files.iter().any(|file| {
             let dir = file.path.strip_suffix(name);
@@ -111,7 +111,7 @@ fn file_references(line: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the number of embedded files, and those that differ from their source.
-fn stale_embedded_files(files: &[File]) -> (usize, Vec<String>) {
+fn stale_embedded_files(files: &[RepoFile]) -> (usize, Vec<String>) {
     let mut printed = 0;
     let mut problems = Vec::new();
     for file in files.iter().filter(|file| file.has_extension(&["md"])) {
@@ -128,7 +128,7 @@ fn stale_embedded_files(files: &[File]) -> (usize, Vec<String>) {
                 .skip(1)
                 .take_while(|line| *line != "```")
                 .collect();
-            let code = files.iter().find(|file| file.path == source).map(File::text);
+            let code = files.iter().find(|file| file.path == source).map(RepoFile::text);
             if code.map(|code| code.lines().collect()) != Some(block) {
                 problems.push(format!("{}: the block is not {source}", file.path));
             }
@@ -147,10 +147,10 @@ fn dead_link_is_detected() {
     let document = "[a](architecture.md#words) [b](../README.md) [c](gone.md)\n\
                     [d](https://example.org/x) [e](#here) [f](examples/)\n```\n[g](code)\n```\n[h](/x)";
     let files = [
-        File::new("docs/a.md", document),
-        File::new("docs/architecture.md", ""),
-        File::new("docs/examples/x.rs", "[no](document)"),
-        File::new("README.md", ""),
+        RepoFile::new("docs/a.md", document),
+        RepoFile::new("docs/architecture.md", ""),
+        RepoFile::new("docs/examples/x.rs", "[no](document)"),
+        RepoFile::new("README.md", ""),
     ];
     assert_eq!(dead_links(&files), ["docs/a.md:1 links to gone.md", "docs/a.md:6 links to /x"]);
 }
@@ -173,9 +173,9 @@ fn unknown_file_in_comment_is_detected() {
     ];
     let code = code.join("\n");
     let files = [
-        File::new("a/b/c.rs", &code),
-        File::new("a/b/frame.rs", ""),
-        File::new("docs/a.md", &code),
+        RepoFile::new("a/b/c.rs", &code),
+        RepoFile::new("a/b/frame.rs", ""),
+        RepoFile::new("docs/a.md", &code),
     ];
     let problems = [
         "a/b/c.rs:4 names gone.rs",
@@ -201,7 +201,7 @@ fn embedded_code_matches_its_source() {
 fn outdated_embedded_code_is_detected() {
     let printed = |code: &str| {
         let text = format!("Text.\n\n<!-- file: a/b.rs -->\n```rust\n{code}```\nText.");
-        [File::new("docs/x.md", &text), File::new("a/b.rs", "fn b() {\n}\n")]
+        [RepoFile::new("docs/x.md", &text), RepoFile::new("a/b.rs", "fn b() {\n}\n")]
     };
     assert_eq!(stale_embedded_files(&printed("fn b() {\n}\n")), (1, vec![]));
     let differs = vec!["docs/x.md: the block is not a/b.rs".to_owned()];
@@ -229,7 +229,7 @@ fn quoted_messages(document: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Returns the source lines that contain string literals, with continuation lines joined.
-fn string_literal_lines(files: &[File]) -> String {
+fn string_literal_lines(files: &[RepoFile]) -> String {
     let sources = files
         .iter()
         .filter(|file| file.has_extension(&["rs"]) && file.path.contains("/src/"))
@@ -261,9 +261,9 @@ fn strip_tests(source: &str) -> &str {
 }
 
 /// Returns the number of quoted messages, and those that no program prints.
-fn unknown_messages(files: &[File]) -> (usize, Vec<String>) {
+fn unknown_messages(files: &[RepoFile]) -> (usize, Vec<String>) {
     let texts = string_literal_lines(files);
-    let document = files.iter().find(|file| file.path == ERRORS_PAGE).map_or("", File::text);
+    let document = files.iter().find(|file| file.path == ERRORS_PAGE).map_or("", RepoFile::text);
     let mut count = 0;
     let mut problems = Vec::new();
     for (number, message) in quoted_messages(document) {
@@ -278,8 +278,8 @@ fn unknown_messages(files: &[File]) -> (usize, Vec<String>) {
 }
 
 /// Returns the refusal reasons that the document does not mention.
-fn undocumented_reasons(files: &[File]) -> Vec<String> {
-    let text = |path| files.iter().find(|file| file.path == path).map_or("", File::text);
+fn undocumented_reasons(files: &[RepoFile]) -> Vec<String> {
+    let text = |path| files.iter().find(|file| file.path == path).map_or("", RepoFile::text);
     let (_, reasons) = text(REASONS_PROTO).split_once("\nenum Reason {\n").unwrap_or_default();
     let (reasons, _) = reasons.split_once("\n}\n").unwrap_or_default();
     let names = reasons.lines().filter_map(|line| line.trim().split_once(" = "));
@@ -297,8 +297,10 @@ fn every_refusal_reason_is_documented() {
 fn undocumented_refusal_reason_is_detected() {
     let proto = "enum A {\n  OTHER = 1;\n}\n\nenum Reason {\n  REASON_UNSPECIFIED = 0;\n  // One.\n  \
                  GONE = 1;\n  LATE = 2;\n}\n";
-    let files =
-        [File::new(ERRORS_PAGE, "| `it went` | `GONE` |\n"), File::new(REASONS_PROTO, proto)];
+    let files = [
+        RepoFile::new(ERRORS_PAGE, "| `it went` | `GONE` |\n"),
+        RepoFile::new(REASONS_PROTO, proto),
+    ];
     assert_eq!(undocumented_reasons(&files), ["LATE"]);
 }
 
@@ -315,7 +317,7 @@ fn stale_documented_message_is_detected() {
         let text = format!("| message | why |\n| --- | --- |\n| `{message}` | why |\n");
         let source = "// in a comment: the bucket is gone from here\n#[error(\n    \"the bucket {bucket} is \\\n     missing at {index}\"\n)]\n\
                       #[cfg(test)]\nmod tests {\n    \"the buckets of a test\"\n}\n";
-        [File::new(ERRORS_PAGE, &text), File::new("a/src/b.rs", source)]
+        [RepoFile::new(ERRORS_PAGE, &text), RepoFile::new("a/src/b.rs", source)]
     };
     for message in ["the bucket … is missing at", "is missing at"] {
         assert_eq!(unknown_messages(&files(message)), (1, vec![]), "{message}");
@@ -340,15 +342,15 @@ fn metric_names(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the number of metric names that are mentioned, and those that do not exist.
-fn unknown_metrics(files: &[File]) -> (usize, Vec<String>) {
-    let document = files.iter().find(|file| file.path == METRICS_PAGE).map_or("", File::text);
+fn unknown_metrics(files: &[RepoFile]) -> (usize, Vec<String>) {
+    let document = files.iter().find(|file| file.path == METRICS_PAGE).map_or("", RepoFile::text);
     let rows = document.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
     let known: BTreeSet<&str> = rows.map(|(name, _)| name).collect();
     let is_known = |name: &str| {
         let of_histogram = HISTOGRAM_SUFFIXES.iter().find_map(|end| name.strip_suffix(end));
         known.contains(name) || of_histogram.is_some_and(|name| known.contains(name))
     };
-    let mentions_metrics = |file: &&File| {
+    let mentions_metrics = |file: &&RepoFile| {
         file.path.starts_with("helm/")
             || file.path.starts_with("docs/") && file.has_extension(&["md"])
     };
@@ -374,15 +376,15 @@ fn mentioned_metrics_exist() {
 #[test]
 fn unknown_metric_is_detected() {
     let files = [
-        File::new(
+        RepoFile::new(
             METRICS_PAGE,
             "| `pyramid_writer_a_total` | counter | |\n| `pyramid_b_seconds` | | |\n",
         ),
-        File::new(
+        RepoFile::new(
             "helm/pyramid/alerts.yaml",
             "expr: rate(pyramid_writer_a_total{x=\"y\"}[1m]) / pyramid_b_seconds_sum > pyramid_writer_c\n",
         ),
-        File::new("docs/a.md", "`pyramid_writer=debug` and `pyramid_writer_a`.\n"),
+        RepoFile::new("docs/a.md", "`pyramid_writer=debug` and `pyramid_writer_a`.\n"),
     ];
     let expected = [
         "helm/pyramid/alerts.yaml: unknown metric pyramid_writer_c",

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{File, assert_no_problems, checkout};
+use crate::{RepoFile, assert_no_problems, checkout};
 
 /// The maximum length of a source file.
 const LINES_MAX: usize = 1_000;
@@ -15,7 +15,7 @@ const VAGUE_NAMES: [&str; 6] = ["util", "utils", "common", "helper", "helpers", 
 /// Top-level directories that are specific to one machine.
 const MACHINE_DIRS: [&str; 3] = ["work", "root", "home"];
 
-fn oversized_files(files: &[File]) -> Vec<String> {
+fn oversized_files(files: &[RepoFile]) -> Vec<String> {
     files
         .iter()
         .filter(|file| file.has_extension(&LENGTH_CHECKED_EXTENSIONS))
@@ -25,7 +25,7 @@ fn oversized_files(files: &[File]) -> Vec<String> {
         .collect()
 }
 
-fn vague_names(files: &[File]) -> Vec<String> {
+fn vague_names(files: &[RepoFile]) -> Vec<String> {
     let is_meaningless = |part: &str| {
         let stem = part.split('.').next().unwrap_or(part);
         VAGUE_NAMES.contains(&stem)
@@ -38,8 +38,8 @@ fn vague_names(files: &[File]) -> Vec<String> {
 }
 
 /// Returns the `.rs` files that no `mod` declaration includes.
-fn orphaned_sources(files: &[File]) -> Vec<String> {
-    let sources: BTreeMap<&str, &File> = files
+fn orphaned_sources(files: &[RepoFile]) -> Vec<String> {
+    let sources: BTreeMap<&str, &RepoFile> = files
         .iter()
         .filter(|file| file.has_extension(&["rs"]))
         .map(|file| (file.path.as_str(), file))
@@ -100,7 +100,7 @@ fn modules(path: &str, text: &str) -> Vec<String> {
 }
 
 /// Returns the lines that contain a machine-specific path.
-fn machine_paths(files: &[File]) -> Vec<String> {
+fn machine_paths(files: &[RepoFile]) -> Vec<String> {
     let mut problems = Vec::new();
     for file in files.iter().filter(|file| file.path != "Cargo.lock") {
         for (number, line) in file.text().lines().enumerate() {
@@ -129,7 +129,7 @@ fn files_are_short() {
 
 #[test]
 fn long_file_is_detected() {
-    let long = |lines: usize| vec![File::new("a/b.rs", &"x\n".repeat(lines))];
+    let long = |lines: usize| vec![RepoFile::new("a/b.rs", &"x\n".repeat(lines))];
     assert_eq!(oversized_files(&long(1_000)), Vec::<String>::new());
     assert_eq!(oversized_files(&long(1_001)), ["a/b.rs has 1001 lines, at most 1000"]);
 }
@@ -143,11 +143,11 @@ fn names_are_meaningful() {
 fn meaningless_name_is_detected() {
     let names = ["a/utils.rs", "common/src/lib.rs", "a/src/helper/x.rs", "misc.md"];
     for name in names {
-        assert_eq!(vague_names(&[File::new(name, "")]).len(), 1, "{name}");
+        assert_eq!(vague_names(&[RepoFile::new(name, "")]).len(), 1, "{name}");
     }
     let names = ["a/utility.rs", "a/commonly.rs", "a/miscible/x.rs"];
     for name in names {
-        assert_eq!(vague_names(&[File::new(name, "")]), Vec::<String>::new(), "{name}");
+        assert_eq!(vague_names(&[RepoFile::new(name, "")]), Vec::<String>::new(), "{name}");
     }
 }
 
@@ -159,20 +159,20 @@ fn every_source_file_is_compiled() {
 #[test]
 fn uncompiled_source_file_is_detected() {
     let files = [
-        File::new(
+        RepoFile::new(
             "a/src/lib.rs",
             "pub mod b;\n#[cfg(test)]\n#[path = \"odd/place.rs\"]\nmod tests;",
         ),
-        File::new("a/src/b.rs", "mod c;\n// mod d;"),
-        File::new("a/src/b/c.rs", ""),
-        File::new("a/src/b/d.rs", ""),
-        File::new("a/src/odd/place.rs", ""),
-        File::new("a/src/tests.rs", ""),
-        File::new("a/tests/it/main.rs", "mod append;"),
-        File::new("a/tests/it/append.rs", ""),
-        File::new("a/tests/it/read.rs", ""),
-        File::new("a/build.rs", ""),
-        File::new("a/src/b/tests/append.rs", ""),
+        RepoFile::new("a/src/b.rs", "mod c;\n// mod d;"),
+        RepoFile::new("a/src/b/c.rs", ""),
+        RepoFile::new("a/src/b/d.rs", ""),
+        RepoFile::new("a/src/odd/place.rs", ""),
+        RepoFile::new("a/src/tests.rs", ""),
+        RepoFile::new("a/tests/it/main.rs", "mod append;"),
+        RepoFile::new("a/tests/it/append.rs", ""),
+        RepoFile::new("a/tests/it/read.rs", ""),
+        RepoFile::new("a/build.rs", ""),
+        RepoFile::new("a/src/b/tests/append.rs", ""),
     ];
     let expected =
         ["a/src/b/d.rs", "a/src/b/tests/append.rs", "a/src/tests.rs", "a/tests/it/read.rs"]
@@ -189,11 +189,15 @@ fn no_file_has_a_machine_specific_path() {
 fn machine_specific_path_is_detected() {
     for dir in MACHINE_DIRS {
         for line in [format!("cd /{dir}/x"), format!("/{dir}/x"), format!("\"/{dir}/x\"")] {
-            let found = machine_paths(&[File::new("a.sh", &format!("\n{line}\n"))]);
+            let found = machine_paths(&[RepoFile::new("a.sh", &format!("\n{line}\n"))]);
             assert_eq!(found, ["a.sh:2 has a machine-specific path"], "{line}");
         }
         for line in [format!("https://example.org/{dir}/x"), format!("$HOME/{dir}/x")] {
-            assert_eq!(machine_paths(&[File::new("a.sh", &line)]), Vec::<String>::new(), "{line}");
+            assert_eq!(
+                machine_paths(&[RepoFile::new("a.sh", &line)]),
+                Vec::<String>::new(),
+                "{line}"
+            );
         }
     }
 }
@@ -201,13 +205,13 @@ fn machine_specific_path_is_detected() {
 const TEMPLATES_DIR: &str = "helm/pyramid/templates/";
 const LABELS_INCLUDE: &str = "include \"pyramid.labels\"";
 
-fn templates(files: &[File]) -> impl Iterator<Item = &File> {
+fn templates(files: &[RepoFile]) -> impl Iterator<Item = &RepoFile> {
     files.iter().filter(|file| file.path.starts_with(TEMPLATES_DIR))
 }
 
 /// Returns the roles that can create tokens for any service account. An API server token carries
 /// all permissions of its account.
-fn unrestricted_token_roles(files: &[File]) -> Vec<String> {
+fn unrestricted_token_roles(files: &[RepoFile]) -> Vec<String> {
     let rules = templates(files).flat_map(|file| {
         let rules = file.text().split("\n  - apiGroups:");
         rules.map(move |rule| (&file.path, rule))
@@ -221,7 +225,7 @@ fn unrestricted_token_roles(files: &[File]) -> Vec<String> {
 
 /// Returns labels that are written next to the common ones. A chart value could repeat the key, and
 /// YAML forbids duplicate keys.
-fn conflicting_labels(files: &[File]) -> Vec<String> {
+fn conflicting_labels(files: &[RepoFile]) -> Vec<String> {
     let indentation = |line: &str| line.len() - line.trim_start().len();
     let lines = templates(files).flat_map(|file| {
         let text = file.text();
@@ -242,7 +246,7 @@ fn roles_allow_tokens_for_one_service_account() {
         let text = format!(
             "rules:\n  - apiGroups: [\"\"]\n    resources: [\"serviceaccounts/token\"]{names}\n"
         );
-        [File::new("helm/pyramid/templates/roles.yaml", &text)]
+        [RepoFile::new("helm/pyramid/templates/roles.yaml", &text)]
     };
     assert_eq!(unrestricted_token_roles(&role("")).len(), 1);
     assert!(unrestricted_token_roles(&role("\n    resourceNames: [\"default\"]")).is_empty());
@@ -256,7 +260,7 @@ fn roles_allow_tokens_for_one_service_account() {
 fn no_label_is_written_twice() {
     assert_no_problems(&conflicting_labels(&checkout()));
     let text = "  labels:\n    {{- include \"pyramid.labels\" . }}\n    team: shop\nspec:\n";
-    let files = [File::new("helm/pyramid/templates/a.yaml", text)];
+    let files = [RepoFile::new("helm/pyramid/templates/a.yaml", text)];
     let expected = "helm/pyramid/templates/a.yaml: pass team: shop to pyramid.labelsWith";
     assert_eq!(conflicting_labels(&files), [expected]);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{File, assert_no_problems, checkout};
+use crate::{RepoFile, assert_no_problems, checkout};
 
 /// The document that lists attacks and the tests that attempt them.
 const SECURITY_DOC: &str = "docs/security.md";
@@ -13,8 +13,8 @@ const CONDITION_SOURCE: &str = "crds/src/condition.rs";
 /// The sources that emit events.
 const OPERATOR_SOURCES: &str = "operator/src/";
 
-fn file_text<'a>(files: &'a [File], path: &str) -> &'a str {
-    files.iter().find(|file| file.path == path).map_or("", File::text)
+fn file_text<'a>(files: &'a [RepoFile], path: &str) -> &'a str {
+    files.iter().find(|file| file.path == path).map_or("", RepoFile::text)
 }
 
 /// Returns the spans between backticks in a line.
@@ -33,8 +33,8 @@ fn quoted_tests(document: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Maps each function name to the files that define it.
-fn functions(files: &[File]) -> BTreeMap<&str, Vec<&File>> {
-    let mut functions: BTreeMap<&str, Vec<&File>> = BTreeMap::new();
+fn functions(files: &[RepoFile]) -> BTreeMap<&str, Vec<&RepoFile>> {
+    let mut functions: BTreeMap<&str, Vec<&RepoFile>> = BTreeMap::new();
     for file in files.iter().filter(|file| file.has_extension(&["rs"])) {
         let found = file.text().split("fn ").skip(1).filter_map(|rest| rest.split_once('('));
         for (name, _) in found {
@@ -45,7 +45,7 @@ fn functions(files: &[File]) -> BTreeMap<&str, Vec<&File>> {
 }
 
 /// Returns whether each of these modules is in the file's path or declared inline.
-fn has_modules(file: &File, modules: &[&str]) -> bool {
+fn has_modules(file: &RepoFile, modules: &[&str]) -> bool {
     let path = file.path.trim_end_matches(".rs");
     modules.iter().all(|module| {
         path.split('/').any(|part| part == *module)
@@ -54,7 +54,7 @@ fn has_modules(file: &File, modules: &[&str]) -> bool {
 }
 
 /// Returns the number of quoted tests, and those that do not exist.
-fn unknown_tests(files: &[File]) -> (usize, Vec<String>) {
+fn unknown_tests(files: &[RepoFile]) -> (usize, Vec<String>) {
     let functions = functions(files);
     let mut count = 0;
     let mut problems = Vec::new();
@@ -83,7 +83,7 @@ fn first_column<'a>(document: &'a str, heading: &str) -> BTreeSet<&'a str> {
 }
 
 /// Returns all condition reasons.
-fn reasons(files: &[File]) -> BTreeSet<&str> {
+fn reasons(files: &[RepoFile]) -> BTreeSet<&str> {
     let (_, rest) =
         file_text(files, CONDITION_SOURCE).split_once("pub mod reasons {\n").unwrap_or_default();
     let (module, _) = rest.split_once("\n}\n").unwrap_or_default();
@@ -92,7 +92,7 @@ fn reasons(files: &[File]) -> BTreeSet<&str> {
 }
 
 /// Returns undocumented reasons, and documented ones that do not exist.
-fn reason_mismatches(files: &[File]) -> Vec<String> {
+fn reason_mismatches(files: &[RepoFile]) -> Vec<String> {
     let reasons = reasons(files);
     let explained = first_column(file_text(files, OPERATIONS_DOC), "## Conditions");
     let missing = reasons.difference(&explained).map(|name| format!("{name} is not explained"));
@@ -101,7 +101,7 @@ fn reason_mismatches(files: &[File]) -> Vec<String> {
 }
 
 /// Returns undocumented events, and documented ones that the operator never emits.
-fn event_mismatches(files: &[File]) -> Vec<String> {
+fn event_mismatches(files: &[RepoFile]) -> Vec<String> {
     let sources = || files.iter().filter(|file| file.path.starts_with(OPERATOR_SOURCES));
     let mut sent = BTreeSet::new();
     for source in sources() {
@@ -136,7 +136,7 @@ fn unknown_quoted_test_is_detected() {
     let files = |quote: &str| {
         let document = format!("Text `x` and `Admin`.\n\n| A1 | `{quote}`, `a.rs` |\n");
         let source = "mod holder {\n    #[test]\n    fn it_works() {}\n}\n";
-        [File::new(SECURITY_DOC, &document), File::new("a/src/issuer.rs", source)]
+        [RepoFile::new(SECURITY_DOC, &document), RepoFile::new("a/src/issuer.rs", source)]
     };
     for quote in ["issuer::it_works", "issuer::holder::it_works"] {
         assert_eq!(unknown_tests(&files(quote)), (1, vec![]), "{quote}");
@@ -156,14 +156,14 @@ fn every_condition_reason_is_documented() {
 }
 
 /// Builds a document with `row` in its table and a source file that defines `reason`.
-fn files_with_reason(row: &str, reason: &str) -> [File; 2] {
+fn files_with_reason(row: &str, reason: &str) -> [RepoFile; 2] {
     let document = format!(
         "## Other\n\n| `No` | x |\n\n## Conditions\n\n| reason | on |\n| --- | --- |\n{row}\n\n## Events\n\n| `More` | x |\n"
     );
     let source = format!(
         "pub mod types {{\n    pub const T: &str = \"Type\";\n}}\n\npub mod reasons {{\n    pub const A: &str = \"Pending\";\n    pub const B: &str = \"{reason}\";\n}}\n\nconst C: &str = \"More\";\n"
     );
-    [File::new(OPERATIONS_DOC, &document), File::new(CONDITION_SOURCE, &source)]
+    [RepoFile::new(OPERATIONS_DOC, &document), RepoFile::new(CONDITION_SOURCE, &source)]
 }
 
 #[test]
@@ -194,9 +194,9 @@ fn undocumented_and_stale_events_are_detected() {
         let document = "## Events\n\n| `Sent`, `Failed` | x |\n| `Seldom` | x |\n| `KeyLost` | x |\n\n## Other\n\n| `No` | x |\n";
         let condition = "pub mod reasons {\n    pub const A: &str = \"KeyLost\";\n}\n";
         [
-            File::new(OPERATIONS_DOC, document),
-            File::new("operator/src/a/b.rs", &source),
-            File::new(CONDITION_SOURCE, condition),
+            RepoFile::new(OPERATIONS_DOC, document),
+            RepoFile::new("operator/src/a/b.rs", &source),
+            RepoFile::new(CONDITION_SOURCE, condition),
         ]
     };
     assert_eq!(event_mismatches(&files("Sent")), Vec::<String>::new());

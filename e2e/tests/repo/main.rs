@@ -26,14 +26,14 @@ const IGNORED_DIRS: [&str; 7] =
     [".git", ".tools", ".demo", ".cluster", "target", ".venv", "node_modules"];
 
 /// A file of the checkout.
-struct File {
+struct RepoFile {
     /// The path from the root of the checkout, separated by `/`.
     path: String,
     /// The content, or `None` if it is not UTF-8.
     text: Option<String>,
 }
 
-impl File {
+impl RepoFile {
     fn new(path: &str, text: &str) -> Self {
         Self { path: path.to_owned(), text: Some(text.to_owned()) }
     }
@@ -53,8 +53,8 @@ fn root() -> PathBuf {
 }
 
 /// Returns all source files, sorted by path. They are read once for all tests.
-fn checkout() -> Arc<[File]> {
-    static FILES: LazyLock<Arc<[File]>> = LazyLock::new(|| {
+fn checkout() -> Arc<[RepoFile]> {
+    static FILES: LazyLock<Arc<[RepoFile]>> = LazyLock::new(|| {
         let mut files = Vec::new();
         walk(&root(), "", &mut files);
         files.sort_by(|a, b| a.path.cmp(&b.path));
@@ -64,7 +64,7 @@ fn checkout() -> Arc<[File]> {
     Arc::clone(&FILES)
 }
 
-fn walk(dir: &Path, prefix: &str, files: &mut Vec<File>) {
+fn walk(dir: &Path, prefix: &str, files: &mut Vec<RepoFile>) {
     for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
@@ -75,7 +75,7 @@ fn walk(dir: &Path, prefix: &str, files: &mut Vec<File>) {
             }
         } else if path != ".git" {
             let text = String::from_utf8(fs::read(entry.path()).unwrap()).ok();
-            files.push(File { path, text });
+            files.push(RepoFile { path, text });
         }
     }
 }

@@ -67,12 +67,12 @@ fn value(noise: &[u8], number: usize) -> Vec<u8> {
 
 /// A consumer that verifies that each record arrives once and in order.
 #[derive(Default)]
-struct Application {
+struct VerifyingConsumer {
     noise: Vec<u8>,
     stored: Mutex<(Option<Position>, usize)>,
 }
 
-impl Application {
+impl VerifyingConsumer {
     fn records(&self) -> usize {
         self.stored.lock().1
     }
@@ -102,7 +102,7 @@ impl Application {
 }
 
 #[tonic::async_trait]
-impl Consumer for Application {
+impl Consumer for VerifyingConsumer {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         match self.handle_push(request.into_inner()) {
             Ok(response) => Ok(Response::new(PushResponse { answer: Some(response) })),
@@ -177,7 +177,7 @@ async fn replay_bypasses_the_writer() {
 
     subscribe(&world, identities.pusher_identity().unwrap()).await;
 
-    let application = Arc::new(Application { noise, ..Application::default() });
+    let application = Arc::new(VerifyingConsumer { noise, ..VerifyingConsumer::default() });
     let accept = TcpAccept::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
     let port = accept.local_address().unwrap().port();
     let mut serving = JoinSet::new();

@@ -51,7 +51,7 @@ use pyramid_e2e::history::HistoryLine;
 
 /// Everything that is observable about a run.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Trace {
+pub(crate) struct RunTrace {
     /// The requests and responses.
     pub(crate) history: Vec<HistoryLine>,
     /// The disk operations of each replica in turn.
@@ -60,7 +60,7 @@ pub(crate) struct Trace {
     pub(crate) objects: Vec<(ObjectKey, Bytes)>,
 }
 
-impl Trace {
+impl RunTrace {
     /// Returns the simulated duration of the run.
     #[must_use]
     pub(crate) fn time(&self) -> Duration {
@@ -105,7 +105,7 @@ pub(crate) struct RunReport {
     pub(crate) takeovers: u64,
     /// How often another replica became the leader.
     pub(crate) leader_changes: usize,
-    pub(crate) trace: Trace,
+    pub(crate) trace: RunTrace,
 }
 
 /// Runs the simulation for this seed and number of replicas. An error describes the violated

@@ -102,7 +102,7 @@ fn log_watch_error(what: &str, error: &watcher::Error) {
 
 /// Publishes an event on the Pod and on its controller. The gauge still counts the Pod if an event
 /// is lost.
-async fn publish(context: &Context, finding: &Finding) {
+async fn publish(context: &Context, finding: &AuditFinding) {
     for object in finding.objects() {
         let (reason, related) = (finding.reason(), finding.related());
         context.publish_event(object, related, EventType::Warning, reason, finding.note()).await;
@@ -115,7 +115,7 @@ const SUBSCRIPTION_GRACE: Duration = Duration::from_secs(30);
 
 /// A problem with one Pod.
 #[derive(Clone, Debug, PartialEq)]
-struct Finding {
+struct AuditFinding {
     problem: PodProblem,
     pod: ObjectReference,
     owner: Option<ObjectReference>,
@@ -127,7 +127,7 @@ enum PodProblem {
     SubscriptionMissing(String),
 }
 
-impl Finding {
+impl AuditFinding {
     fn reason(&self) -> &'static str {
         match &self.problem {
             PodProblem::SidecarMissing => "SidecarMissing",
@@ -251,7 +251,7 @@ impl PodTracker {
         subscriptions: &dyn SubscriptionLookup,
         now: Instant,
         count_max: usize,
-    ) -> Vec<Finding> {
+    ) -> Vec<AuditFinding> {
         let mut findings = Vec::new();
         for tracked in self.tracked.values_mut() {
             for problem in tracked.problems(namespaces, subscriptions, now) {
@@ -265,7 +265,7 @@ impl PodTracker {
                     }
                 }
                 let (pod, owner) = (tracked.pod.clone(), tracked.owner.clone());
-                findings.push(Finding { problem, pod, owner });
+                findings.push(AuditFinding { problem, pod, owner });
             }
         }
         findings
@@ -491,7 +491,7 @@ mod tests {
         );
         let objects: Vec<Value> = findings
             .iter()
-            .flat_map(Finding::objects)
+            .flat_map(AuditFinding::objects)
             .map(|o| serde_json::to_value(o).unwrap())
             .collect();
         let expected = [

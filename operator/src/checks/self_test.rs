@@ -54,7 +54,7 @@ pub struct SelfTest {
     #[arg(long, value_name = "NAMESPACE")]
     stream_in: Option<String>,
     #[command(flatten)]
-    identity: Identity,
+    identity: IdentityArgs,
 }
 
 /// The reason why the self-test failed.
@@ -184,7 +184,7 @@ fn has_pusher(pod: &Pod) -> bool {
 async fn check_stream(
     client: &Client,
     namespace: &str,
-    identity: &Identity,
+    identity: &IdentityArgs,
 ) -> Result<(), SelfTestError> {
     let api = Api::<Stream>::namespaced(client.clone(), namespace);
     let failed = |action| {
@@ -274,7 +274,7 @@ const ISSUE_ATTEMPTS: u32 = 5;
 
 /// The credentials of the test Pod.
 #[derive(Clone, Debug, clap::Args)]
-struct Identity {
+struct IdentityArgs {
     /// File with a service account token for the issuer.
     #[arg(long, default_value = "/var/run/pyramid/token/token", value_name = "FILE")]
     token: PathBuf,
@@ -283,7 +283,7 @@ struct Identity {
     identity: PathBuf,
 }
 
-impl Identity {
+impl IdentityArgs {
     /// Appends a record and reads it back. The error names the step that failed.
     async fn check_records(&self, client: &Client, namespace: &str) -> Result<(), String> {
         let (bundle_pem, bootstrap) = read_bootstrap(client, namespace).await?;

@@ -28,7 +28,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::render::{
-    Issuer, UnresolvedObjects, WriterInfo, carry_over, is_visible_in, render, truncate_to_capacity,
+    IssuerLocation, UnresolvedObjects, WriterInfo, carry_over, is_visible_in, render,
+    truncate_to_capacity,
 };
 use crate::context::Context;
 use crate::controllers::cache::Cache;
@@ -50,10 +51,10 @@ const CA_CACHE_TTL: Duration = Duration::from_secs(60);
 /// The limit for the ConfigMap's values. The API server allows 1 MiB including the keys.
 const DATA_BYTES_MAX: usize = (1 << 20) - 1024;
 
-struct Reconciler {
+struct BootstrapReconciler {
     cache: Arc<Cache>,
     object_store_cas: Mutex<HashMap<WriterName, CachedCa>>,
-    throttle: Throttle,
+    throttle: NamespaceThrottle,
 }
 
 /// The cached contents of a Writer's CA ConfigMap.
@@ -67,10 +68,10 @@ struct CachedCa {
 /// Runs until `shutdown`.
 pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
     let (queue, store) = (Arc::clone(&cache.queues.namespaces), cache.stores.namespaces.clone());
-    let reconciler = Arc::new(Reconciler {
+    let reconciler = Arc::new(BootstrapReconciler {
         cache: Arc::clone(&cache),
         object_store_cas: Mutex::default(),
-        throttle: Throttle::default(),
+        throttle: NamespaceThrottle::default(),
     });
     let reconcile = move |namespace, _| reconcile(namespace, Arc::clone(&reconciler)).boxed();
     reconcile_loop::run(cache, queue, store, CONCURRENCY, shutdown, reconcile).await;
@@ -78,7 +79,7 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
 
 async fn reconcile(
     namespace: Arc<PartialObjectMeta<Namespace>>,
-    reconciler: Arc<Reconciler>,
+    reconciler: Arc<BootstrapReconciler>,
 ) -> Result<Action, Error> {
     if let Some(wait) = reconciler.throttle.wait(&namespace.name_any()) {
         return Ok(Action::requeue(wait));
@@ -92,7 +93,7 @@ async fn reconcile(
     .await
 }
 
-impl Reconciler {
+impl BootstrapReconciler {
     async fn write(&self, object: &PartialObjectMeta<Namespace>) -> Result<Action, Error> {
         if object.metadata.deletion_timestamp.is_some() {
             return Ok(Action::await_change());
@@ -185,7 +186,7 @@ impl Reconciler {
         let trust_domain = self.cache.trust_domain();
         let Context { namespace, settings, .. } = &*self.cache.context;
         let cluster_domain = &settings.cluster_domain;
-        let issuer = Issuer { trust_domain: &trust_domain, namespace, cluster_domain };
+        let issuer = IssuerLocation { trust_domain: &trust_domain, namespace, cluster_domain };
         Ok(render(streams, subscriptions, &writers, issuer))
     }
 
@@ -276,9 +277,9 @@ const THROTTLE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Coalesces bursts of changes by tracking when each namespace was last reconciled.
 #[derive(Debug, Default)]
-pub(super) struct Throttle(Mutex<HashMap<String, Instant>>);
+pub(super) struct NamespaceThrottle(Mutex<HashMap<String, Instant>>);
 
-impl Throttle {
+impl NamespaceThrottle {
     pub(super) fn record(&self, namespace: &str) {
         let mut passes = self.0.lock();
         passes.retain(|_, read_at| read_at.elapsed() < THROTTLE_PERIOD);
@@ -319,7 +320,7 @@ spec: {{objectStorage: {{bucket: abc {storage}}}}}"
 
     #[tokio::test(start_paused = true)]
     async fn throttle_delays_each_namespace_separately() {
-        let throttle = Throttle::default();
+        let throttle = NamespaceThrottle::default();
         assert_eq!(throttle.wait("shop"), None);
         throttle.record("shop");
         tokio::time::advance(Duration::from_millis(300)).await;

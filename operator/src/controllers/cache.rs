@@ -26,15 +26,15 @@ use tokio_util::sync::CancellationToken;
 
 use self::declarations::{DeclarationCache, ObjectKey};
 use self::retries::RetryTracker;
-use self::writers::{Availability, StreamBindings, WriterName, WriterTarget};
+use self::writers::{StreamBindings, WriterAvailability, WriterName, WriterTarget};
 use crate::context::Context;
-use crate::writer_client::{AdminError, Replica};
+use crate::writer_client::{AdminError, ReplicaClient};
 
 /// The shared state of the controllers that reconcile from watches.
 pub(crate) struct Cache {
     pub(crate) context: Arc<Context>,
-    pub(crate) stores: Stores,
-    pub(crate) queues: Queues,
+    pub(crate) stores: ReflectorStores,
+    pub(crate) queues: WorkQueues,
     pub(crate) declarations: DeclarationCache,
     pub(crate) retries: RetryTracker,
     /// Deleted objects whose declarations may still exist in Writers.
@@ -44,7 +44,7 @@ pub(crate) struct Cache {
 }
 
 /// The latest observed state of the cluster.
-pub(crate) struct Stores {
+pub(crate) struct ReflectorStores {
     pub(crate) streams: Store<DeserializeGuard<Stream>>,
     pub(crate) subscriptions: Store<DeserializeGuard<Subscription>>,
     pub(crate) writers: Store<DeserializeGuard<Writer>>,
@@ -55,7 +55,7 @@ pub(crate) struct Stores {
 
 /// The objects that are waiting to be reconciled.
 #[derive(Default)]
-pub(crate) struct Queues {
+pub(crate) struct WorkQueues {
     pub(crate) streams: Arc<WorkQueue<DeserializeGuard<Stream>>>,
     pub(crate) subscriptions: Arc<WorkQueue<DeserializeGuard<Subscription>>>,
     /// The namespaces whose `pyramid-bootstrap` may need an update.
@@ -102,12 +102,16 @@ impl DeletedObjects {
 }
 
 impl Cache {
-    pub(crate) fn new(context: Arc<Context>, stores: Stores, bound: Arc<StreamBindings>) -> Self {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        stores: ReflectorStores,
+        bound: Arc<StreamBindings>,
+    ) -> Self {
         Self {
             context,
             bindings: bound,
             stores,
-            queues: Queues::default(),
+            queues: WorkQueues::default(),
             declarations: DeclarationCache::default(),
             retries: RetryTracker::default(),
             deleted: DeletedObjects::default(),
@@ -117,7 +121,8 @@ impl Cache {
 
     /// Waits until every store has synced. Returns false if `shutdown` comes first.
     pub(crate) async fn wait_for_sync(&self, shutdown: &CancellationToken) -> bool {
-        let Stores { streams, subscriptions, writers, namespaces, bootstraps } = &self.stores;
+        let ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps } =
+            &self.stores;
         let synced = async {
             streams.wait_until_ready().await.is_ok()
                 && subscriptions.wait_until_ready().await.is_ok()
@@ -150,11 +155,11 @@ impl Cache {
 
     /// Returns whether the Writer accepts appends. A missing Writer is reported by another
     /// condition.
-    pub(crate) fn availability(&self, writer: Option<&WriterName>) -> Availability {
+    pub(crate) fn availability(&self, writer: Option<&WriterName>) -> WriterAvailability {
         let found = writer.and_then(|name| self.writer(name));
         let found = found.as_ref().and_then(|guarded| guarded.0.as_ref().ok());
-        found.map_or(Availability::Up, |writer| {
-            Availability::from_status(writer, jiff::Timestamp::now())
+        found.map_or(WriterAvailability::Up, |writer| {
+            WriterAvailability::from_status(writer, jiff::Timestamp::now())
         })
     }
 
@@ -197,7 +202,7 @@ impl Cache {
         readable.filter_map(WriterTarget::from_writer).collect()
     }
 
-    pub(crate) fn replica(&self, writer: &WriterTarget) -> Result<Replica, AdminError> {
+    pub(crate) fn replica(&self, writer: &WriterTarget) -> Result<ReplicaClient, AdminError> {
         writer.replica(&self.context.writers)
     }
 

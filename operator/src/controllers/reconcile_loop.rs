@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::controllers::cache::declarations::{DeclarationState, ObjectKey};
 use crate::controllers::cache::retries::{FailureClass, retry_key};
-use crate::controllers::cache::writers::{Availability, WriterTarget};
+use crate::controllers::cache::writers::{WriterAvailability, WriterTarget};
 use crate::controllers::cache::{Cache, WorkQueue};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::kubernetes::FIELD_MANAGER;
@@ -171,7 +171,7 @@ pub(super) fn failure_condition(error: &AdminError) -> (ConditionStatus, &'stati
 /// Returns `Ready`, `accepted`, `programmed` and, if a user has to intervene, `Stalled`. The value
 /// of `ready` applies unless one of the other two conditions or the Writer blocks readiness.
 pub(super) fn summarize_conditions(
-    availability: &Availability,
+    availability: &WriterAvailability,
     accepted: DesiredCondition,
     programmed: DesiredCondition,
     ready: DesiredCondition,

@@ -568,7 +568,7 @@ mod tests {
 
     use super::*;
     use crate::context::Context;
-    use crate::controllers::cache::Stores;
+    use crate::controllers::cache::ReflectorStores;
     use crate::controllers::cache::declarations::DesiredState;
     use crate::settings::Settings;
 
@@ -603,7 +603,7 @@ mod tests {
         let bound = json!({"writerRef": {"name": "w"}});
         let streams = names.iter().map(|name| object("Stream", name, &bound));
         let spec = json!({"streams": [{"name": names[0]}]});
-        let stores = Stores {
+        let stores = ReflectorStores {
             streams: store(streams.collect()),
             subscriptions: store(vec![object("Subscription", "projector", &spec)]),
             writers: store(vec![writer]),

@@ -26,7 +26,7 @@ use self::decide::{StreamAction, StreamDecision, StreamObservation, decide, know
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
-use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
+use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::{BIND_MANAGER, FIELD_MANAGER};
@@ -55,7 +55,7 @@ async fn reconcile(
 ) -> Result<Action, Error> {
     match &guarded.0 {
         Ok(stream) => {
-            let reconciliation = Reconciliation::new(&cache, stream).run();
+            let reconciliation = StreamReconciliation::new(&cache, stream).run();
             reconcile_loop::run_instrumented(&cache, Controller::Stream, stream, reconciliation)
                 .await
         }
@@ -73,19 +73,19 @@ async fn reconcile(
 }
 
 /// The state of one reconciliation of a Stream.
-struct Reconciliation<'a> {
+struct StreamReconciliation<'a> {
     cache: &'a Cache,
     stream: &'a Stream,
     namespace: String,
     name: ObjectKey,
     /// The availability of the bound Writer.
-    availability: Availability,
+    availability: WriterAvailability,
     lookup: DeclarationLookup,
     namespace_uid: Option<String>,
     objects_left: Option<u64>,
 }
 
-impl<'a> Reconciliation<'a> {
+impl<'a> StreamReconciliation<'a> {
     fn new(cache: &'a Cache, stream: &'a Stream) -> Self {
         let namespace = stream.namespace().unwrap_or_default();
         let name = ObjectKey::stream(&namespace, &stream.name_any());

@@ -21,7 +21,7 @@ use crate::controllers::bootstrap::route;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
 use crate::controllers::cache::retries::{retry_key, with_jitter};
-use crate::controllers::cache::writers::{Availability, WriterTarget};
+use crate::controllers::cache::writers::{WriterAvailability, WriterTarget};
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::resolve::{StreamResolution, resolve};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
@@ -56,7 +56,7 @@ async fn reconcile(
         match &guarded.0 {
             // A Subscription has no finalizer. It is removed from the Writer after it is deleted.
             Ok(found) if found.metadata.deletion_timestamp.is_some() => Ok(Action::await_change()),
-            Ok(found) => Reconciliation::new(&cache, found).run().await,
+            Ok(found) => SubscriptionReconciliation::new(&cache, found).run().await,
             Err(invalid) => {
                 reconcile_loop::report_invalid(
                     &cache,
@@ -74,18 +74,18 @@ async fn reconcile(
 }
 
 /// The state of one reconciliation of a Subscription.
-struct Reconciliation<'a> {
+struct SubscriptionReconciliation<'a> {
     cache: &'a Cache,
     subscription: &'a Subscription,
     resolution: StreamResolution,
     bootstrapped_writers: Vec<WriterTarget>,
     /// The availability of the Writer that holds the Streams.
-    availability: Availability,
+    availability: WriterAvailability,
     name: ObjectKey,
     lookup: DeclarationLookup,
 }
 
-impl<'a> Reconciliation<'a> {
+impl<'a> SubscriptionReconciliation<'a> {
     fn new(cache: &'a Cache, subscription: &'a Subscription) -> Self {
         let namespace = subscription.namespace().unwrap_or_default();
         let resolution = resolve(subscription, cache);

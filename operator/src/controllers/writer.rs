@@ -60,7 +60,7 @@ const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const JITTER_PERCENT: u64 = 10;
 
 /// The state that all reconciliations share.
-struct Reconciler {
+struct WriterReconciler {
     context: Arc<Context>,
     bindings: Arc<StreamBindings>,
     state: Mutex<ReconcilerState>,
@@ -95,7 +95,7 @@ pub(crate) async fn run(
     }
     // A new root CA requires new certificates for all Writers.
     let trusts = WatchStream::from_changes(context.trust.clone()).map(drop);
-    let reconciler = Arc::new(Reconciler {
+    let reconciler = Arc::new(WriterReconciler {
         context: Arc::clone(&context),
         bindings: Arc::clone(&bound),
         state: Mutex::default(),
@@ -147,7 +147,7 @@ where
 
 async fn reconcile(
     found: Arc<GuardedWriter>,
-    reconciler: Arc<Reconciler>,
+    reconciler: Arc<WriterReconciler>,
 ) -> Result<Action, Error> {
     let (Some(namespace), name) = (found.namespace(), found.name_any()) else {
         return Ok(Action::await_change());
@@ -171,7 +171,11 @@ async fn reconcile(
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
-fn error_policy(found: Arc<GuardedWriter>, error: &Error, reconciler: Arc<Reconciler>) -> Action {
+fn error_policy(
+    found: Arc<GuardedWriter>,
+    error: &Error,
+    reconciler: Arc<WriterReconciler>,
+) -> Action {
     let name = found.name_any();
     let namespace = found.namespace().unwrap_or_default();
     let key = ObjectRef::new(&name).within(&namespace);
@@ -201,7 +205,7 @@ fn apply_jitter(wait: Duration, entropy: &dyn Entropy) -> Duration {
     wait.saturating_mul(u32::try_from(percent).unwrap_or(100)) / 100
 }
 
-impl Reconciler {
+impl WriterReconciler {
     async fn reconcile(
         &self,
         namespace: &str,
@@ -483,9 +487,9 @@ mod tests {
     }
 
     /// Returns a reconciler that cannot reach any Writer.
-    fn reconciler(client: kube::Client) -> Reconciler {
+    fn reconciler(client: kube::Client) -> WriterReconciler {
         let context = Arc::new(Context::for_tests(client, fixture::settings()));
-        Reconciler {
+        WriterReconciler {
             context,
             bindings: Arc::default(),
             state: Mutex::default(),

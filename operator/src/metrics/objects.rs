@@ -42,14 +42,14 @@ const SUBSCRIPTION_TYPES: &[&str] =
 type GuardedObject<K> = DeserializeGuard<K>;
 
 /// The status of each condition type of one object.
-type Statuses = Vec<(&'static str, ConditionStatus)>;
+type ConditionStatuses = Vec<(&'static str, ConditionStatus)>;
 
 /// The collector of object metrics. Clones share the caches.
 #[derive(Clone, Default)]
-pub(crate) struct ObjectMetrics(Arc<Mutex<Option<Caches>>>);
+pub(crate) struct ObjectMetrics(Arc<Mutex<Option<ObjectCaches>>>);
 
 /// The leader's cluster-wide caches.
-pub(crate) struct Caches {
+pub(crate) struct ObjectCaches {
     pub(crate) writers: Store<GuardedObject<Writer>>,
     pub(crate) streams: Store<GuardedObject<Stream>>,
     pub(crate) subscriptions: Store<GuardedObject<Subscription>>,
@@ -63,7 +63,7 @@ impl fmt::Debug for ObjectMetrics {
 
 impl ObjectMetrics {
     /// Sets the caches to export from. `None` removes all series.
-    pub(crate) fn set_caches(&self, caches: Option<Caches>) {
+    pub(crate) fn set_caches(&self, caches: Option<ObjectCaches>) {
         *self.0.lock() = caches;
     }
 }
@@ -79,7 +79,7 @@ impl Collector for ObjectMetrics {
 struct WriterSummary {
     namespace: String,
     name: String,
-    statuses: Statuses,
+    statuses: ConditionStatuses,
     desired: i64,
     ready: i64,
 }
@@ -92,7 +92,7 @@ struct ObjectSummary {
 }
 
 impl ObjectSummary {
-    fn from_caches(caches: &Caches) -> Self {
+    fn from_caches(caches: &ObjectCaches) -> Self {
         let mut summary = Self::default();
         summary.count("Writer", WRITER_TYPES, &caches.writers, writer_conditions);
         summary.count("Stream", STREAM_TYPES, &caches.streams, |stream: &Stream| {
@@ -192,14 +192,14 @@ fn object_statuses<K>(
     types: &[&'static str],
     object: &GuardedObject<K>,
     conditions: impl Fn(&K) -> Option<&[Condition]>,
-) -> Statuses {
+) -> ConditionStatuses {
     match &object.0 {
         Ok(object) => statuses(types, conditions(object).unwrap_or_default()),
         Err(_) => undecodable_statuses(types),
     }
 }
 
-fn statuses(types: &[&'static str], conditions: &[Condition]) -> Statuses {
+fn statuses(types: &[&'static str], conditions: &[Condition]) -> ConditionStatuses {
     let status = |r#type: &'static str| {
         let absent = if ABSENT_IF_FALSE.contains(&r#type) {
             ConditionStatus::False
@@ -214,7 +214,7 @@ fn statuses(types: &[&'static str], conditions: &[Condition]) -> Statuses {
 }
 
 /// Returns the statuses that the operator sets on an object whose spec it cannot deserialize.
-fn undecodable_statuses(types: &[&'static str]) -> Statuses {
+fn undecodable_statuses(types: &[&'static str]) -> ConditionStatuses {
     let status = |r#type| match r#type {
         types::STALLED => ConditionStatus::True,
         types::READY | types::DELETING => ConditionStatus::False,
@@ -223,7 +223,7 @@ fn undecodable_statuses(types: &[&'static str]) -> Statuses {
     types.iter().map(|r#type| (*r#type, status(*r#type))).collect()
 }
 
-fn summarize(guarded: &GuardedObject<Writer>, statuses: Statuses) -> WriterSummary {
+fn summarize(guarded: &GuardedObject<Writer>, statuses: ConditionStatuses) -> WriterSummary {
     let writer = guarded.0.as_ref().ok();
     let ready = writer.and_then(|writer| writer.status.as_ref()?.ready_replicas);
     WriterSummary {
@@ -279,8 +279,8 @@ mod tests {
         store
     }
 
-    fn caches(writers: &[Value], streams: &[Value]) -> Caches {
-        Caches { writers: store(writers), streams: store(streams), subscriptions: store(&[]) }
+    fn caches(writers: &[Value], streams: &[Value]) -> ObjectCaches {
+        ObjectCaches { writers: store(writers), streams: store(streams), subscriptions: store(&[]) }
     }
 
     fn scrape(objects: &ObjectMetrics) -> String {

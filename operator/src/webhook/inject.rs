@@ -30,11 +30,11 @@ use pyramid_crds::label;
 use serde_json::{Value, json};
 
 pub(crate) use self::container::PusherTemplate;
-pub(crate) use self::refusal::{PUSHER_CONTAINER, Refusal, SUBSCRIPTIONS_MAX};
+pub(crate) use self::refusal::{InjectionRefusal, PUSHER_CONTAINER, SUBSCRIPTIONS_MAX};
 
 use self::annotations::{InjectionMode, InjectionRequest};
 use self::container::{APPEND_ENDPOINT, DEFAULT_GRACE_SECONDS, LOCAL_VOLUMES, VOLUMES};
-use self::pod::Pod;
+use self::pod::PodView;
 use super::subscriptions::{SubscriptionAccess, SubscriptionLookup};
 
 /// The cluster autoscaler does not remove a node whose Pods have local volumes, unless this Pod
@@ -81,8 +81,8 @@ pub(crate) fn inject(
     namespace: &str,
     subscriptions: &dyn SubscriptionLookup,
     template: &PusherTemplate,
-) -> Result<InjectionResult, Refusal> {
-    let pod = Pod::read(pod)?;
+) -> Result<InjectionResult, InjectionRefusal> {
+    let pod = PodView::read(pod)?;
     let requested = match InjectionRequest::read(&pod.annotations)? {
         InjectionMode::Disabled => return Ok(InjectionOutcome::NotRequested.without_warnings()),
         InjectionMode::OptOut => return Ok(InjectionOutcome::OptedOut.without_warnings()),
@@ -114,7 +114,7 @@ pub(crate) fn inject(
 fn add_subscription_warnings(
     warnings: &mut Vec<String>,
     requested: &InjectionRequest,
-    pod: &Pod<'_>,
+    pod: &PodView<'_>,
     namespace: &str,
     subscriptions: &dyn SubscriptionLookup,
 ) {
@@ -135,47 +135,47 @@ fn add_subscription_warnings(
 }
 
 /// Refuses a Pod whose spec is incompatible with the pusher.
-fn check_compatible(pod: &Pod<'_>) -> Result<(), Refusal> {
+fn check_compatible(pod: &PodView<'_>) -> Result<(), InjectionRefusal> {
     if pod.host_network {
-        return Err(Refusal::HostNetwork);
+        return Err(InjectionRefusal::HostNetwork);
     }
     if pod.windows {
-        return Err(Refusal::Windows);
+        return Err(InjectionRefusal::Windows);
     }
     for container in pod.all_containers() {
         if container.name == Some(PUSHER_CONTAINER) {
-            return Err(Refusal::ContainerName);
+            return Err(InjectionRefusal::ContainerName);
         }
         if let Some(port) =
             container.ports.iter().find(|port| refusal::RESERVED_PORTS.contains(*port))
         {
             let container = container.name.unwrap_or_default().to_owned();
-            return Err(Refusal::Port { container, port: *port });
+            return Err(InjectionRefusal::Port { container, port: *port });
         }
     }
     match VOLUMES.iter().find(|name| pod.volumes.contains(*name)) {
-        Some(name) => Err(Refusal::VolumeName { name }),
+        Some(name) => Err(InjectionRefusal::VolumeName { name }),
         None => Ok(()),
     }
 }
 
 /// Refuses a Pod in which another container mounts one of the pusher's volumes.
-fn check_mounts(pod: &Pod<'_>) -> Result<(), Refusal> {
+fn check_mounts(pod: &PodView<'_>) -> Result<(), InjectionRefusal> {
     let others = pod.all_containers().filter(|container| container.name != Some(PUSHER_CONTAINER));
     for container in others {
         if let Some(name) = VOLUMES.iter().find(|name| container.mounts.contains(*name)) {
             let container = container.name.unwrap_or_default().to_owned();
-            return Err(Refusal::Mount { container, name });
+            return Err(InjectionRefusal::Mount { container, name });
         }
     }
     Ok(())
 }
 
 fn patch(
-    pod: &Pod<'_>,
+    pod: &PodView<'_>,
     requested: &InjectionRequest,
     template: &PusherTemplate,
-) -> Result<Patch, Refusal> {
+) -> Result<Patch, InjectionRefusal> {
     let grace = pod.grace_seconds.unwrap_or(DEFAULT_GRACE_SECONDS);
     let mut patch = PatchBuilder::default();
     patch.add_member(&["metadata", "labels"], pod.has_labels, label::INJECTED, json!(TRUE));
@@ -196,7 +196,7 @@ fn patch(
 }
 
 /// Returns the Pod's own list of evictable volumes, extended by the pusher's.
-fn evictable_volumes(pod: &Pod<'_>) -> String {
+fn evictable_volumes(pod: &PodView<'_>) -> String {
     let named = pod.annotations.get(SAFE_TO_EVICT_ANNOTATION).copied().unwrap_or_default();
     let named = named.split(',').map(str::trim).filter(|name| !name.is_empty());
     let mut names: Vec<&str> = named.collect();
@@ -208,7 +208,7 @@ fn evictable_volumes(pod: &Pod<'_>) -> String {
     names.join(",")
 }
 
-fn add_sidecar(patch: &mut PatchBuilder, pod: &Pod<'_>, container: Value) {
+fn add_sidecar(patch: &mut PatchBuilder, pod: &PodView<'_>, container: Value) {
     let list = ["spec", "initContainers"];
     if !pod.has_init_containers {
         patch.add(&list, json!([container]));
@@ -228,7 +228,7 @@ fn add_sidecar(patch: &mut PatchBuilder, pod: &Pod<'_>, container: Value) {
 
 /// Sets the append endpoint in each application container, and the application port if the Pod
 /// specifies one.
-fn add_variables(patch: &mut PatchBuilder, pod: &Pod<'_>, requested: &InjectionRequest) {
+fn add_variables(patch: &mut PatchBuilder, pod: &PodView<'_>, requested: &InjectionRequest) {
     let port = requested.app_port.map(|port| ("PYRAMID_APP_PORT", port.to_string()));
     let endpoint = ("PYRAMID_APPEND_ENDPOINT", APPEND_ENDPOINT.to_owned());
     let variables: Vec<(&str, String)> = [endpoint].into_iter().chain(port).collect();

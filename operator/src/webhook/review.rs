@@ -103,7 +103,7 @@ struct AdmissionReview<'a> {
 struct AdmissionRequest<'a> {
     uid: String,
     operation: String,
-    resource: Resource,
+    resource: GroupVersionResource,
     #[serde(default)]
     namespace: String,
     /// The Pod, which is only decoded when needed.
@@ -112,7 +112,7 @@ struct AdmissionRequest<'a> {
 }
 
 #[derive(Deserialize, PartialEq)]
-struct Resource {
+struct GroupVersionResource {
     #[serde(default)]
     group: String,
     version: String,
@@ -235,7 +235,7 @@ fn decode(body: &[u8]) -> Result<AdmissionRequest<'_>, ReviewError> {
     if api_version != API_VERSION || kind != KIND {
         return Err(ReviewError::Kind { api_version, kind });
     }
-    let Resource { group, version, resource } = &request.resource;
+    let GroupVersionResource { group, version, resource } = &request.resource;
     if (group.as_str(), version.as_str(), resource.as_str()) != ("", "v1", "pods") {
         return Err(ReviewError::Resource { resource: resource.clone() });
     }

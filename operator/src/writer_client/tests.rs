@@ -235,7 +235,7 @@ impl Fixture {
         Self { fake, pipes, writers: WriterPool::plain(connect), _server: server }
     }
 
-    fn replica(&self) -> Replica {
+    fn replica(&self) -> ReplicaClient {
         self.writers.replica("shop", "billing", 0).unwrap()
     }
 

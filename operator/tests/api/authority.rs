@@ -20,8 +20,8 @@ use tokio::sync::{Barrier, RwLock, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::world::{ClientFault, FaultyClient};
 use crate::world::{DEADLINE, TestEnv, install_crds};
-use crate::world::{Fault, FaultyClient};
 
 /// A cluster has a single webhook configuration, and creating a CA reads it. Tests that change it
 /// take this lock exclusively.
@@ -95,7 +95,7 @@ async fn concurrent_replicas_agree_on_one_ca() {
     for _ in 0..REPLICAS {
         let world = Arc::clone(&world);
         let connection = world.connection();
-        connection.set_fault(Fault::SyncWrites(Arc::clone(&together)));
+        connection.set_fault(ClientFault::SyncWrites(Arc::clone(&together)));
         tasks.spawn(async move { load(&world, &connection, &settings(&[])).await.unwrap() });
     }
     let all = tasks.join_all().await;
@@ -110,7 +110,7 @@ async fn ca_is_loaded_after_lost_create_response() {
     let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-unheard").await;
     let connection = world.connection();
-    connection.set_fault(Fault::LostResponse);
+    connection.set_fault(ClientFault::LostResponse);
     let error = load(&world, &connection, &settings(&[])).await.unwrap_err();
     let text = error.to_string();
     assert!(text.starts_with("create the Secret pyramid-ca: "), "{text}");
@@ -126,14 +126,14 @@ async fn forbidden_read_is_not_treated_as_missing() {
     let _shared = WEBHOOK_LOCK.read().await;
     let world = TestEnv::new("authority-forbidden").await;
     let connection = world.connection();
-    connection.set_fault(Fault::Forbidden);
+    connection.set_fault(ClientFault::Forbidden);
     let error = load(&world, &connection, &settings(&[])).await.unwrap_err();
     let text = "read the Secret pyramid-ca: secrets \"pyramid-ca\" is forbidden: User \"stranger\" \
                 cannot get resource \"secrets\" in API group \"\" in the namespace \
                 \"authority-forbidden\"";
     assert_eq!(error.to_string(), text);
     assert_eq!(secret(&world).await, None);
-    connection.set_fault(Fault::None);
+    connection.set_fault(ClientFault::None);
     assert!(load(&world, &connection, &settings(&[])).await.is_ok());
 }
 

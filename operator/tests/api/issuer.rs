@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Response;
 use tonic::transport::Channel;
 
+use crate::world::{ClientFault, FaultyClient};
 use crate::world::{DEADLINE, TestEnv, install_crds};
-use crate::world::{Fault, FaultyClient};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// An annotation that requests a pusher.
@@ -416,11 +416,11 @@ async fn api_server_error_is_retryable() {
     let pod = world.create_pod("web-0", &[APPEND_ANNOTATION]).await;
     let service = TestIssuer::open(&world).await;
     let token = world.token(AUDIENCE, Some(&pod)).await;
-    service.connection.set_fault(Fault::Forbidden);
+    service.connection.set_fault(ClientFault::Forbidden);
     let text = "the API server request for the namespace failed; try again".to_owned();
     let expected = (IssueOutcome::ApiServer, Some((Reason::Unavailable, text)));
     assert_eq!(service.outcome(&token).await, expected);
-    service.connection.set_fault(Fault::None);
+    service.connection.set_fault(ClientFault::None);
     assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
 }
 

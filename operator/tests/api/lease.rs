@@ -15,8 +15,8 @@ use tokio::sync::Barrier;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::world::{ClientFault, FaultyClient};
 use crate::world::{DEADLINE, TestEnv};
-use crate::world::{Fault, FaultyClient};
 
 /// The lease never expires during a test.
 const LEASE_DURATION: Duration = Duration::from_secs(3600);
@@ -49,7 +49,7 @@ async fn race(world: &TestEnv, identities: &[&'static str]) -> Vec<(&'static str
     let barrier = Arc::new(Barrier::new(identities.len()));
     let attempts = identities.iter().map(|identity| {
         let connection = world.connection();
-        connection.set_fault(Fault::SyncWrites(Arc::clone(&barrier)));
+        connection.set_fault(ClientFault::SyncWrites(Arc::clone(&barrier)));
         async move {
             let leadership = try_acquire(world, &connection, identity).await?;
             Some((*identity, leadership.transitions()))
@@ -135,7 +135,7 @@ async fn released_lease_is_free_immediately() {
 async fn candidate_reacquires_lease_after_lost_response() {
     let world = TestEnv::new("lease-unheard").await;
     let connection = world.connection();
-    connection.set_fault(Fault::LostResponse);
+    connection.set_fault(ClientFault::LostResponse);
     assert!(try_acquire(&world, &connection, "a").await.is_none());
     assert_eq!(holder(&world).await, lease_held_by("a", 1));
     let leadership = try_acquire(&world, &connection, "a").await.unwrap();

@@ -17,7 +17,7 @@ use crate::authority::WEBHOOK_LOCK;
 use crate::world::{DEADLINE, TestEnv, install_crds};
 
 /// The launch configuration of an operator process. Dropping the returned child kills it.
-pub(crate) struct Operator<'a> {
+pub(crate) struct OperatorProcess<'a> {
     pub(crate) namespace: &'a str,
     /// The kubeconfig for the API server.
     pub(crate) kubeconfig: &'a Path,
@@ -27,7 +27,7 @@ pub(crate) struct Operator<'a> {
     pub(crate) ops_port: u16,
 }
 
-impl Operator<'_> {
+impl OperatorProcess<'_> {
     pub(crate) fn start(&self, directory: &TestDir) -> Child {
         let settings = directory.join("settings.yaml");
         fs::write(&settings, self.settings).unwrap();
@@ -117,7 +117,7 @@ async fn undecodable_object_is_reported_in_its_status() {
 
     let directory = TestDir::new().unwrap();
     let kubeconfig = world.server.kubeconfig();
-    let operator = Operator {
+    let operator = OperatorProcess {
         namespace: &world.namespace,
         kubeconfig: &kubeconfig,
         settings: SETTINGS,

@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::authority::WEBHOOK_LOCK;
-use crate::program::Operator;
+use crate::program::OperatorProcess;
 use crate::world::{DEADLINE, TestEnv, install_crds};
 
 /// The lease is long enough to survive a busy machine. No namespace allows Writers, so the Writer
@@ -133,7 +133,8 @@ async fn each_controller_continues_after_a_lost_request() {
 
     let directory = TestDir::new().unwrap();
     let kubeconfig = kubeconfig(&directory, proxy.address);
-    let operator = Operator { namespace, kubeconfig: &kubeconfig, settings: SETTINGS, ops_port: 0 };
+    let operator =
+        OperatorProcess { namespace, kubeconfig: &kubeconfig, settings: SETTINGS, ops_port: 0 };
     let _operator = operator.start(&directory);
     for (kind, plural, name, _) in &objects {
         let is_handled = async || {
@@ -169,7 +170,7 @@ async fn operator_without_api_server_is_live_but_not_ready() {
     let kubeconfig = kubeconfig(&directory, unreachable);
     let ops_port = free_port().unwrap();
     let operator =
-        Operator { namespace: "a", kubeconfig: &kubeconfig, settings: SETTINGS, ops_port };
+        OperatorProcess { namespace: "a", kubeconfig: &kubeconfig, settings: SETTINGS, ops_port };
     let _operator = operator.start(&directory);
     let is_started = async || {
         Ok(probe(ops_port, "/startupz").await.is_ok_and(|response| response == "HTTP/1.1 200 OK"))

@@ -138,12 +138,12 @@ pub(crate) async fn install_crds(client: &Client) {
 #[derive(Clone)]
 pub(crate) struct FaultyClient {
     inner: Client,
-    fault: Arc<Mutex<Fault>>,
+    fault: Arc<Mutex<ClientFault>>,
 }
 
 /// The fault to inject into requests.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Fault {
+pub(crate) enum ClientFault {
     /// Requests pass unchanged.
     #[default]
     None,
@@ -171,24 +171,24 @@ impl FaultyClient {
         )
     }
 
-    pub(crate) fn set_fault(&self, fault: Fault) {
+    pub(crate) fn set_fault(&self, fault: ClientFault) {
         *self.fault.lock().unwrap() = fault;
     }
 
     async fn send(&self, mut request: Request<Body>) -> kube::Result<Response<Body>> {
         let is_write = request.method() != Method::GET;
         match self.next(is_write) {
-            Fault::None => {}
-            Fault::LostResponse => {
+            ClientFault::None => {}
+            ClientFault::LostResponse => {
                 self.inner.send(request).await?;
                 let broken = io::Error::from(io::ErrorKind::ConnectionReset);
                 return Err(kube::Error::Service(broken.into()));
             }
-            Fault::Forbidden => {
+            ClientFault::Forbidden => {
                 let stranger = HeaderValue::from_static("stranger");
                 request.headers_mut().insert("impersonate-user", stranger);
             }
-            Fault::SyncWrites(barrier) => {
+            ClientFault::SyncWrites(barrier) => {
                 barrier.wait().await;
             }
         }
@@ -196,12 +196,16 @@ impl FaultyClient {
     }
 
     /// Returns the fault for the next request.
-    fn next(&self, is_write: bool) -> Fault {
+    fn next(&self, is_write: bool) -> ClientFault {
         let mut fault = self.fault.lock().unwrap();
         match &*fault {
-            Fault::LostResponse | Fault::SyncWrites(_) if !is_write => Fault::None,
-            Fault::LostResponse => std::mem::take(&mut *fault),
-            Fault::None | Fault::Forbidden | Fault::SyncWrites(_) => fault.clone(),
+            ClientFault::LostResponse | ClientFault::SyncWrites(_) if !is_write => {
+                ClientFault::None
+            }
+            ClientFault::LostResponse => std::mem::take(&mut *fault),
+            ClientFault::None | ClientFault::Forbidden | ClientFault::SyncWrites(_) => {
+                fault.clone()
+            }
         }
     }
 }

@@ -7,11 +7,11 @@ use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason};
 use tokio_util::sync::CancellationToken;
 
-use crate::fake_application::{FakeApplication, Fault};
+use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::fake_writer::{FakeWriter, refusal};
 use crate::local::local_client;
 use crate::{
-    Pusher, config, set_push_timeout, start_all, wait_for_report, wait_for_state,
+    TestPusher, config, set_push_timeout, start_all, wait_for_report, wait_for_state,
     writer_with_stream,
 };
 
@@ -19,10 +19,10 @@ use crate::{
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Checks that the stream is `RETRYING` with this message during the fault, and loses nothing.
-async fn assert_retries(fault: Fault, expected_text: &str) {
+async fn assert_retries(fault: ApplicationFault, expected_text: &str) {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
-    let hangs = matches!(fault, Fault::Hang);
+    let hangs = matches!(fault, ApplicationFault::Hang);
     application.set_fault("a", Some(fault));
     if hangs {
         set_push_timeout(&writer, 300).await;
@@ -43,7 +43,7 @@ async fn assert_retries(fault: Fault, expected_text: &str) {
 async fn unreachable_application_is_retried() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     application.stop().await;
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("cannot be reached"), "{message}");
     assert!(message.contains("; start it, or configure the port"), "{message}");
@@ -54,16 +54,20 @@ async fn unreachable_application_is_retried() {
 
 #[tokio::test]
 async fn timed_out_push_is_retried() {
-    assert_retries(Fault::Hang, "; check what is blocking it, or increase the push timeout").await;
+    assert_retries(
+        ApplicationFault::Hang,
+        "; check what is blocking it, or increase the push timeout",
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn slow_application_gets_smaller_pushes() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::HangAboveSize(10)));
+    application.set_fault("a", Some(ApplicationFault::HangAboveSize(10)));
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.push_timeout = SHORT_TIMEOUT;
-    let _pusher = Pusher::start_with(&writer, config).await;
+    let _pusher = TestPusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
     wait_for_state(&writer, "a", PushState::Waiting).await;
 }
@@ -74,10 +78,10 @@ async fn single_record_gets_more_time_after_a_timeout() {
     writer.create("a");
     writer.append("a", &["large"]);
     writer.assign("s", &["a"]);
-    application.set_fault("a", Some(Fault::Hang));
+    application.set_fault("a", Some(ApplicationFault::Hang));
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.push_timeout = SHORT_TIMEOUT;
-    let _pusher = Pusher::start_with(&writer, config).await;
+    let _pusher = TestPusher::start_with(&writer, config).await;
     let first_limit = format!("did not respond within {SHORT_TIMEOUT:?};");
     wait_for_report(&writer, "a", "a longer time limit", |report| {
         report.message.starts_with("record at offset 0: ")
@@ -90,8 +94,8 @@ async fn single_record_gets_more_time_after_a_timeout() {
 #[tokio::test]
 async fn poison_record_is_isolated_and_reported() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::FailAt(17)));
-    let pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::FailAt(17)));
+    let pusher = TestPusher::start(&writer, &application).await;
     wait_for_report(&writer, "a", "a push of this record alone", |report| {
         report.state() == PushState::Retrying
             && report.push_records == 1
@@ -106,7 +110,7 @@ async fn poison_record_is_isolated_and_reported() {
         .wait_for("a position check", |state| state.position_checks["a"] > position_checks)
         .await;
     let opened = CancellationToken::new();
-    application.set_fault("a", Some(Fault::Gate(opened.clone())));
+    application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
     let pushes = application.inspect(|state| state.pushes["a"]);
     application.wait_for("the next push", |state| state.pushes["a"] > pushes).await;
     let status =
@@ -124,7 +128,7 @@ async fn poison_record_is_isolated_and_reported() {
 async fn record_is_still_reported_after_it_caused_a_crash() {
     let (writer, mut application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
-    application.set_fault("a", Some(Fault::Hang));
+    application.set_fault("a", Some(ApplicationFault::Hang));
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["crashes"]);
     application.wait_for("its push", |state| state.pushes["a"] > pushes).await;
@@ -145,7 +149,7 @@ async fn record_is_still_reported_after_it_caused_a_crash() {
 async fn not_ready_keeps_the_push_size() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
-    application.set_fault("a", Some(Fault::NotReady(1)));
+    application.set_fault("a", Some(ApplicationFault::NotReady(1)));
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["1", "2", "3", "4", "5", "6", "7", "8"]);
     application.wait_for("some pushes", |state| state.pushes["a"] >= pushes + 4).await;
@@ -160,14 +164,17 @@ async fn not_ready_keeps_the_push_size() {
 
 #[tokio::test]
 async fn not_ready_is_retried_later() {
-    let faults = [10, 0].into_iter().map(Fault::NotReady);
+    let faults = [10, 0].into_iter().map(ApplicationFault::NotReady);
     join_all(faults.map(|fault| assert_retries(fault, "not ready"))).await;
 }
 
 #[tokio::test]
 async fn error_status_is_retried() {
-    assert_retries(Fault::FailAlways, "returned Internal: injected; see the application's log")
-        .await;
+    assert_retries(
+        ApplicationFault::FailAlways,
+        "returned Internal: injected; see the application's log",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -187,9 +194,9 @@ async fn protocol_violations_are_reported_and_retried() {
         (wrong(Some(pb::Position::default())), "invalid stream id"),
         (rejected, "was not pushed"),
     ];
-    let cases = cases
-        .into_iter()
-        .map(|(answer, expected_text)| (Fault::RespondWith(Box::new(answer)), expected_text));
+    let cases = cases.into_iter().map(|(answer, expected_text)| {
+        (ApplicationFault::RespondWith(Box::new(answer)), expected_text)
+    });
     join_all(cases.map(|(fault, expected_text)| assert_retries(fault, expected_text))).await;
 }
 
@@ -197,8 +204,8 @@ async fn protocol_violations_are_reported_and_retried() {
 async fn unstored_first_position_is_reported() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let none = Some(Answer::WrongOffset(pb::WrongOffset { stored: None }));
-    application.set_fault("a", Some(Fault::RespondWith(Box::new(none))));
-    let _pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::RespondWith(Box::new(none))));
+    let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("did not store"), "{message}");
     application.set_fault("a", None);
@@ -212,8 +219,8 @@ async fn slow_stream_does_not_hold_up_others() {
     writer.create("b");
     writer.assign("s", &["a", "b"]);
     let opened = CancellationToken::new();
-    application.set_fault("a", Some(Fault::Gate(opened.clone())));
-    let _pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for("a push of a", |state| state.pushes.contains_key("a")).await;
     for n in 0..20 {
         writer.append("b", &[n.to_string()]);
@@ -239,12 +246,12 @@ async fn hung_application_does_not_starve_another() {
         }
         // Ship the records, because the fake Writer's live messages would be too large.
         writer.ship(name).await;
-        hanging.set_fault(name, Some(Fault::Hang));
+        hanging.set_fault(name, Some(ApplicationFault::Hang));
     }
     writer.assign("t", &names.iter().map(String::as_str).collect::<Vec<_>>());
     let mut config = config(&writer, &[("s", &application), ("t", &hanging)]);
     config.pushes_max = 4;
-    let pusher = Pusher::start_with(&writer, config).await;
+    let pusher = TestPusher::start_with(&writer, config).await;
     hanging.wait_for("pushes", |state| state.pushes.len() >= 4).await;
     for n in 0..20 {
         writer.append("a", &[n.to_string()]);

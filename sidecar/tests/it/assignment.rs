@@ -8,12 +8,12 @@ use pyramid_sidecar::health::Readiness;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::fake_application::{FakeApplication, Fault};
+use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::fake_writer::FakeWriter;
 use crate::local::{local_client, status};
 use crate::ops::wait_for_response;
 use crate::{
-    LONG_TIMEOUT, Pusher, config, eventually, start_all, wait_for_state, writer_with_stream,
+    LONG_TIMEOUT, TestPusher, config, eventually, start_all, wait_for_state, writer_with_stream,
 };
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn streams_are_added_and_removed_without_a_restart() {
 async fn missing_stream_is_pushed_once_it_exists() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.assign("s", &["a"]);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert_eq!(message, "the stream does not exist, or this pod may not read it");
     writer.create("a");
@@ -63,7 +63,7 @@ async fn missing_stream_is_pushed_once_it_exists() {
 async fn unassigned_missing_stream_loses_its_status() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.assign("s", &["a", "missing"]);
-    let pusher = Pusher::start(&writer, &application).await;
+    let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "missing", PushState::Retrying).await;
     writer.assign("s", &["a"]);
     let mut local = local_client(&pusher).await;
@@ -77,7 +77,7 @@ async fn unassigned_missing_stream_loses_its_status() {
 async fn paused_subscription_pushes_nothing() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.paused = true);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Paused).await;
     assert_eq!(
         application.inspect(|state| (state.pushes.len(), state.position_checks.len())),
@@ -99,7 +99,7 @@ async fn each_subscription_has_its_own_application() {
     let second = FakeApplication::start().await;
     writer.assign("t", &["a"]);
     let config = config(&writer, &[("s", &first), ("t", &second)]);
-    let pusher = Pusher::start_with(&writer, config).await;
+    let pusher = TestPusher::start_with(&writer, config).await;
     first.wait_for_values("a", &writer.values("a")).await;
     second.wait_for_values("a", &writer.values("a")).await;
     pusher.stop().await;
@@ -112,7 +112,7 @@ async fn unknown_subscription_is_retried() {
     let (writer, application) = (FakeWriter::start().await, FakeApplication::start().await);
     writer.create("a");
     writer.append("a", &["1"]);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     writer.wait_for("no report", |state| state.reports.is_empty()).await;
     writer.assign("s", &["a"]);
     application.wait_for_values("a", &writer.values("a")).await;
@@ -126,7 +126,7 @@ async fn leader_is_followed() {
     follower.change(|state| state.leader = Some(leader.address.to_string()));
     let mut config = config(&leader, &[("s", &application)]);
     config.writers = follower.addresses();
-    let _pusher = Pusher::start_with(&leader, config).await;
+    let _pusher = TestPusher::start_with(&leader, config).await;
     application.wait_for_values("a", &leader.values("a")).await;
     application.check();
 }
@@ -164,7 +164,7 @@ async fn denied_read_is_reported_and_retried() {
         let refusal = Refusal::new(reason, "missing read permission");
         writer.change(|state| state.refuse_reads.extend(vec![refusal; 2]));
     }
-    let pusher = Pusher::start(&writer, &application).await;
+    let pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert!(message.contains("missing read permission"), "{message}");
     application.wait_for_values("a", &writer.values("a")).await;
@@ -193,7 +193,7 @@ async fn pusher_without_a_lease_stands_by() {
     set_leased(&writer, None);
     let readiness = Readiness::CaughtUp;
     let config = Config { readiness, ..config(&writer, &[("s", &application)]) };
-    let pusher = Pusher::start_with(&writer, config).await;
+    let pusher = TestPusher::start_with(&writer, config).await;
     assert_eq!(wait_for_state(&writer, "a", PushState::Standby).await, "");
     assert_eq!(
         application.inspect(|state| (state.pushes.len(), state.position_checks.len())),
@@ -212,7 +212,7 @@ async fn pusher_without_a_lease_stands_by() {
 async fn every_exclusive_assignment_triggers_a_report() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, None);
-    let pusher = Pusher::start(&writer, &application).await;
+    let pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::Standby).await;
     let reports = async {
         for lease_ms in 1..=20 {
@@ -233,11 +233,11 @@ async fn every_exclusive_assignment_triggers_a_report() {
 async fn revoked_lease_only_finishes_the_push_in_flight() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, Some(LONG_LEASE_MS));
-    let pusher = Pusher::start(&writer, &application).await;
+    let pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
 
     let opened = CancellationToken::new();
-    application.set_fault("a", Some(Fault::Gate(opened.clone())));
+    application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["in flight"]);
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
@@ -278,7 +278,7 @@ async fn revoked_lease_only_finishes_the_push_in_flight() {
 async fn unrenewed_lease_expires() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     set_leased(&writer, Some(LONG_LEASE_MS));
-    let pusher = Pusher::start(&writer, &application).await;
+    let pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
     set_leased(&writer, Some(1_000));
     wait_for_state(&writer, "a", PushState::Standby).await;
@@ -298,7 +298,7 @@ async fn lease_renewal_needs_no_position_check() {
     set_leased(&writer, Some(LONG_LEASE_MS));
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.idle_check = LONG_TIMEOUT;
-    let pusher = Pusher::start_with(&writer, config).await;
+    let pusher = TestPusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
     let position_checks = application.inspect(|state| state.position_checks["a"]);
     for renewal in 1..=20 {

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::fake_application::{Database, FakeApplication, Fault};
+use crate::fake_application::{ApplicationFault, FakeApplication, FakeDatabase};
 use crate::{
-    LONG_TIMEOUT, Pusher, config, set_push_timeout, start_all, wait_for_state, writer_with_stream,
+    LONG_TIMEOUT, TestPusher, config, set_push_timeout, start_all, wait_for_state,
+    writer_with_stream,
 };
 use pyramid_protocol::pb::v1::{self as pb, PushState, StartFrom};
 
@@ -24,7 +25,7 @@ async fn lost_database_is_replayed_from_the_start() {
     let (writer, mut application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.stop().await;
-    application.change(|state| state.database = Database::default());
+    application.change(|state| state.database = FakeDatabase::default());
     application.restart().await;
     // Nothing is appended, so the loss must be detected on an idle stream.
     application.wait_for_values("a", &writer.values("a")).await;
@@ -35,7 +36,7 @@ async fn lost_database_is_replayed_from_the_start() {
 async fn position_check_detects_a_lost_database() {
     let (writer, application, _pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
-    application.change(|state| state.database = Database::default());
+    application.change(|state| state.database = FakeDatabase::default());
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
@@ -43,8 +44,8 @@ async fn position_check_detects_a_lost_database() {
 #[tokio::test]
 async fn restored_database_resumes_from_its_position() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::Partial(4)));
-    let _pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::Partial(4)));
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for("8 records", |state| state.values("a").len() >= 8).await;
     let old = application.inspect(|state| state.database.clone());
     application.set_fault("a", None);
@@ -59,14 +60,14 @@ async fn restored_database_resumes_from_its_position() {
 #[tokio::test]
 async fn pusher_is_stateless_across_restarts() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::Partial(1)));
+    application.set_fault("a", Some(ApplicationFault::Partial(1)));
     for taken in [5, 12, 33] {
-        let pusher = Pusher::start(&writer, &application).await;
+        let pusher = TestPusher::start(&writer, &application).await;
         application.wait_for("some records", |state| state.values("a").len() >= taken).await;
         pusher.stop().await;
     }
     application.set_fault("a", None);
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
@@ -74,8 +75,8 @@ async fn pusher_is_stateless_across_restarts() {
 #[tokio::test]
 async fn partial_accept_resumes_inside_a_batch() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::Partial(2)));
-    let _pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::Partial(2)));
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
@@ -86,9 +87,9 @@ async fn lost_response_causes_no_duplicates() {
     let mut config = config(&writer, &[("s", &application)]);
     // A position check would detect the progress before the push is retried.
     config.timing.idle_check = LONG_TIMEOUT;
-    let _pusher = Pusher::start_with(&writer, config).await;
+    let _pusher = TestPusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
-    application.set_fault("a", Some(Fault::HangAfterApply));
+    application.set_fault("a", Some(ApplicationFault::HangAfterApply));
     set_push_timeout(&writer, 300).await;
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["response lost"]);
@@ -135,7 +136,7 @@ async fn pushes_fit_the_default_grpc_message_limit() {
     }
     // A message with several such batches would exceed the Writer's message size limit.
     writer.ship("a").await;
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
@@ -144,7 +145,7 @@ async fn pushes_fit_the_default_grpc_message_limit() {
 async fn subscription_can_start_at_the_latest_record() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.change_assignment("s", |assignment| assignment.set_start_from(StartFrom::Latest));
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for("a position", |state| state.offset("a") == Some(40)).await;
     writer.append("a", &["new"]);
     application.wait_for_values("a", &["new".to_owned()]).await;
@@ -158,7 +159,7 @@ async fn stored_position_overrides_start_from() {
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position { stream_id, epoch: 1, offset: 31 };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")[31..]).await;
     application.check();
 }
@@ -178,11 +179,11 @@ async fn idle_application_gets_position_checks() {
 #[tokio::test]
 async fn new_epoch_below_the_safe_offset_does_not_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::NotReady(1)));
+    application.set_fault("a", Some(ApplicationFault::NotReady(1)));
     let stream_id = writer.inspect(|writer| writer.streams["a"].id);
     let position = pb::Position { stream_id, epoch: 1, offset: 36 };
     application.change(|state| state.database.positions.insert("a".to_owned(), position));
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     writer.simulate_data_loss("a", 38);
     writer.append("a", &["another 38"]);
     application.set_fault("a", None);
@@ -197,8 +198,8 @@ async fn two_pushers_on_one_database_repeat_nothing() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut second = config(&writer, &[("s", &application)]);
     second.timing.idle_check = Duration::from_secs(5);
-    let _first = Pusher::start(&writer, &application).await;
-    let _second = Pusher::start_with(&writer, second).await;
+    let _first = TestPusher::start(&writer, &application).await;
+    let _second = TestPusher::start_with(&writer, second).await;
     for n in 0..50 {
         writer.append("a", &[n.to_string()]);
     }

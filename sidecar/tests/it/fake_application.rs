@@ -1,7 +1,7 @@
 //! An application with an in-memory transactional database, served over real sockets.
 //!
-//! It follows `docs/push-protocol.md` unless a test injects a [`Fault`]. It also validates the
-//! pusher: [`FakeApplication::check`] fails if the pusher violated the protocol.
+//! It follows `docs/push-protocol.md` unless a test injects an [`ApplicationFault`]. It also
+//! validates the pusher: [`FakeApplication::check`] fails if the pusher violated the protocol.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,13 +25,13 @@ pub(crate) struct FakeApplication {
     server: JoinSet<()>,
 }
 
-struct Service(Arc<SharedState<ApplicationState>>);
+struct FakeConsumerService(Arc<SharedState<ApplicationState>>);
 
 #[derive(Default)]
 pub(crate) struct ApplicationState {
-    pub(crate) database: Database,
+    pub(crate) database: FakeDatabase,
     /// The injected fault for each stream. Streams without one behave correctly.
-    pub(crate) faults: BTreeMap<String, Fault>,
+    pub(crate) faults: BTreeMap<String, ApplicationFault>,
     /// The number of empty pushes per stream.
     pub(crate) position_checks: BTreeMap<String, usize>,
     /// The number of non-empty pushes per stream.
@@ -42,13 +42,13 @@ pub(crate) struct ApplicationState {
 
 /// The positions and effects, which a real application stores in one database.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Database {
+pub(crate) struct FakeDatabase {
     pub(crate) positions: BTreeMap<String, pb::Position>,
     pub(crate) tables: BTreeMap<String, Vec<(u64, String)>>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Fault {
+pub(crate) enum ApplicationFault {
     /// Accepts only this many records of each push.
     Partial(u64),
     NotReady(u32),
@@ -83,7 +83,7 @@ impl FakeApplication {
         self.address = accept.local_address().unwrap();
         let accept = KillableAccept { inner: accept, network: self.shared.network.clone() };
         // Use the default server limits, as an unconfigured application would.
-        let service = ConsumerServer::new(Service(Arc::clone(&self.shared)));
+        let service = ConsumerServer::new(FakeConsumerService(Arc::clone(&self.shared)));
         self.server.spawn(async move {
             let serving = tonic::transport::Server::builder().add_service(service);
             serving.serve_with_incoming(net::incoming(accept)).await.unwrap();
@@ -110,7 +110,7 @@ impl FakeApplication {
         inspect(&self.shared.lock())
     }
 
-    pub(crate) fn set_fault(&self, stream: &str, fault: Option<Fault>) {
+    pub(crate) fn set_fault(&self, stream: &str, fault: Option<ApplicationFault>) {
         self.change(|state| match fault {
             Some(fault) => state.faults.insert(stream.to_owned(), fault),
             None => state.faults.remove(stream),
@@ -212,7 +212,7 @@ impl Drop for InFlightGuard {
 }
 
 #[tonic::async_trait]
-impl Consumer for Service {
+impl Consumer for FakeConsumerService {
     async fn push(
         &self,
         request: Request<pb::PushRequest>,
@@ -230,33 +230,35 @@ impl Consumer for Service {
         let start = request.base.map_or(0, |base| base.offset);
         let answer = match fault {
             None => Some(self.0.change(all)),
-            Some(Fault::Hang | Fault::Gate(_) | Fault::HangAfterApply) if batches.is_empty() => {
-                Some(self.0.change(all))
-            }
-            Some(Fault::Partial(records)) => Some(self.0.change(|state| {
+            Some(
+                ApplicationFault::Hang
+                | ApplicationFault::Gate(_)
+                | ApplicationFault::HangAfterApply,
+            ) if batches.is_empty() => Some(self.0.change(all)),
+            Some(ApplicationFault::Partial(records)) => Some(self.0.change(|state| {
                 let up_to = if batches.is_empty() { u64::MAX } else { start + records };
                 state.transact(&request, &batches, up_to)
             })),
-            Some(Fault::NotReady(retry_after_ms)) => {
+            Some(ApplicationFault::NotReady(retry_after_ms)) => {
                 Some(Answer::NotReady(pb::NotReady { retry_after_ms }))
             }
-            Some(Fault::Hang) => std::future::pending().await,
-            Some(Fault::HangAboveSize(records)) => {
+            Some(ApplicationFault::Hang) => std::future::pending().await,
+            Some(ApplicationFault::HangAboveSize(records)) => {
                 let pushed: u32 = batches.iter().map(|batch| batch.record_count).sum();
                 if pushed > records {
                     std::future::pending::<()>().await;
                 }
                 Some(self.0.change(all))
             }
-            Some(Fault::Gate(opened)) => {
+            Some(ApplicationFault::Gate(opened)) => {
                 opened.cancelled().await;
                 Some(self.0.change(all))
             }
-            Some(Fault::HangAfterApply) => {
+            Some(ApplicationFault::HangAfterApply) => {
                 self.0.change(all);
                 std::future::pending().await
             }
-            Some(Fault::RejectAt(offset)) => {
+            Some(ApplicationFault::RejectAt(offset)) => {
                 let pushed = start..request.next.unwrap().offset;
                 Some(if pushed.contains(&offset) {
                     Answer::Rejected(pb::Rejected { offset, reason: "poison".to_owned() })
@@ -264,14 +266,14 @@ impl Consumer for Service {
                     self.0.change(all)
                 })
             }
-            Some(Fault::FailAt(offset)) => {
+            Some(ApplicationFault::FailAt(offset)) => {
                 if (start..request.next.unwrap().offset).contains(&offset) {
                     return Err(Status::internal("injected"));
                 }
                 Some(self.0.change(all))
             }
-            Some(Fault::RespondWith(answer)) => *answer,
-            Some(Fault::FailAlways) => return Err(Status::internal("injected")),
+            Some(ApplicationFault::RespondWith(answer)) => *answer,
+            Some(ApplicationFault::FailAlways) => return Err(Status::internal("injected")),
         };
         Ok(Response::new(pb::PushResponse { answer }))
     }

@@ -3,9 +3,9 @@
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, PushState, Reason};
 
-use crate::fake_application::{FakeApplication, Fault};
+use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::fake_writer::{FakeWriter, refusal};
-use crate::{Pusher, config, start_all, wait_for_state, writer_with_stream};
+use crate::{TestPusher, config, start_all, wait_for_state, writer_with_stream};
 
 fn position(writer: &FakeWriter, epoch: u32, offset: u64) -> pb::Position {
     pb::Position { stream_id: writer.inspect(|writer| writer.streams["a"].id), epoch, offset }
@@ -50,7 +50,7 @@ async fn replaced_stream_halts_until_a_new_position_is_stored() {
 async fn deleting_the_position_ends_a_halt() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     store_position(&application, pb::Position { stream_id: 99, epoch: 1, offset: 3 });
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedStreamReplaced).await;
     application.change(|state| state.database.positions.clear());
     application.wait_for_values("a", &writer.values("a")).await;
@@ -65,7 +65,7 @@ async fn stale_replica_does_not_cause_a_halt() {
         let beyond = refusal(Reason::BeyondNext).with_detail(Detail::NextOffset(0));
         writer.refuse_reads.extend([replaced, beyond]);
     });
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &writer.values("a")).await;
     application.check();
 }
@@ -75,7 +75,7 @@ async fn only_a_position_below_the_first_offset_halts() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     writer.trim("a", 7);
     store_position(&application, position(&writer, 1, 6));
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedTrimmed).await;
     assert!(message.contains("store offset 7"), "{message}");
     assert_halted(&writer, &application).await;
@@ -88,7 +88,7 @@ async fn only_a_position_below_the_first_offset_halts() {
 async fn only_a_position_past_the_end_halts() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     store_position(&application, position(&writer, 1, 41));
-    let _pusher = Pusher::start(&writer, &application).await;
+    let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedAheadOfStream).await;
     assert!(message.contains("ends at 40"), "{message}");
     // The halt persists even after the stream grows past the position.
@@ -121,8 +121,8 @@ async fn only_a_position_above_the_safe_offset_halts() {
 #[tokio::test]
 async fn rejected_record_halts_until_it_is_skipped() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::RejectAt(17)));
-    let _pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
+    let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     assert!(message.contains("offset 17: poison"), "{message}");
     assert!(message.contains("store offset 18"), "{message}");
@@ -138,8 +138,8 @@ async fn rejected_record_halts_until_it_is_skipped() {
 #[tokio::test]
 async fn rejected_record_is_retried_after_a_restart() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::RejectAt(17)));
-    let _pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
+    let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     application.stop().await;
     application.set_fault("a", None);
@@ -157,11 +157,11 @@ async fn restart_ends_a_halt_while_waiting_for_a_slot() {
     }
     writer.assign("s", &["a", "b"]);
     writer.assign("t", &["c"]);
-    application.set_fault("a", Some(Fault::RejectAt(17)));
-    application.set_fault("b", Some(Fault::Hang));
+    application.set_fault("a", Some(ApplicationFault::RejectAt(17)));
+    application.set_fault("b", Some(ApplicationFault::Hang));
     let mut config = config(&writer, &[("s", &application), ("t", &other)]);
     config.pushes_max = 1;
-    let _pusher = Pusher::start_with(&writer, config).await;
+    let _pusher = TestPusher::start_with(&writer, config).await;
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     writer.append("b", &["holds the only slot"]);
     application.wait_for("a push of b", |state| state.pushes.contains_key("b")).await;

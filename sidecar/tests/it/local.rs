@@ -25,12 +25,12 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-use crate::fake_application::{FakeApplication, Fault};
+use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::fake_writer::{DEADLINE, FakeWriter, request, value};
 use crate::ops::wait_for_response;
-use crate::{Pusher, config, start_all, wait_for_report, wait_for_state, writer_with_stream};
+use crate::{TestPusher, config, start_all, wait_for_report, wait_for_state, writer_with_stream};
 
-pub(crate) async fn local_client(pusher: &Pusher) -> LocalClient<Channel> {
+pub(crate) async fn local_client(pusher: &TestPusher) -> LocalClient<Channel> {
     LocalClient::connect(format!("http://{}", pusher.local)).await.unwrap()
 }
 
@@ -111,7 +111,7 @@ async fn pusher_and_its_appends_continue_at_the_new_leader() {
         writer.assign("s", &["a"]);
         writer.append("a", &["replicated"]);
     }
-    let pusher = Pusher::start(&old, &application).await;
+    let pusher = TestPusher::start(&old, &application).await;
     application.wait_for_values("a", &old.values("a")).await;
     old.change(|state| state.leader = Some(new.address.to_string()));
     old.network.break_connections();
@@ -331,7 +331,7 @@ async fn status_reports_each_stream() {
         }],
     };
     assert_eq!(status, expected);
-    application.set_fault("a", Some(Fault::RejectAt(40)));
+    application.set_fault("a", Some(ApplicationFault::RejectAt(40)));
     writer.append("a", &["poison"]);
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     let status = local.status(pb::StatusRequest {}).await.unwrap().into_inner();
@@ -373,7 +373,7 @@ async fn drain_waits_for_the_push_and_keeps_appends_open() {
     let (writer, application, pusher) = start_all().await;
     application.wait_for_values("a", &writer.values("a")).await;
     let opened = CancellationToken::new();
-    application.set_fault("a", Some(Fault::Gate(opened.clone())));
+    application.set_fault("a", Some(ApplicationFault::Gate(opened.clone())));
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["in flight"]);
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;
@@ -406,9 +406,9 @@ async fn drain_is_bounded_by_the_grace_period() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let mut config = config(&writer, &[("s", &application)]);
     config.timing.drain = Duration::from_millis(100);
-    let pusher = Pusher::start_with(&writer, config).await;
+    let pusher = TestPusher::start_with(&writer, config).await;
     application.wait_for_values("a", &writer.values("a")).await;
-    application.set_fault("a", Some(Fault::Hang));
+    application.set_fault("a", Some(ApplicationFault::Hang));
     let pushes = application.inspect(|state| state.pushes["a"]);
     writer.append("a", &["never accepted"]);
     application.wait_for("a push", |state| state.pushes["a"] > pushes).await;

@@ -50,7 +50,7 @@ const TIMING: Timing = Timing {
 };
 
 /// A running pusher.
-struct Pusher {
+struct TestPusher {
     local: SocketAddr,
     /// The address for health checks and metrics.
     ops: SocketAddr,
@@ -82,7 +82,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
     }
 }
 
-impl Pusher {
+impl TestPusher {
     /// Starts a pusher for subscription `s`.
     async fn start(writer: &FakeWriter, application: &FakeApplication) -> Self {
         Self::start_with(writer, config(writer, &[("s", application)])).await
@@ -171,8 +171,8 @@ async fn writer_with_stream() -> FakeWriter {
 }
 
 /// Starts [`writer_with_stream`], an application, and a pusher between them.
-async fn start_all() -> (FakeWriter, FakeApplication, Pusher) {
+async fn start_all() -> (FakeWriter, FakeApplication, TestPusher) {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    let pusher = Pusher::start(&writer, &application).await;
+    let pusher = TestPusher::start(&writer, &application).await;
     (writer, application, pusher)
 }

@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::fake_application::{FakeApplication, Fault};
+use crate::fake_application::{ApplicationFault, FakeApplication};
 use crate::fake_writer::{DEADLINE, FakeWriter};
-use crate::{POLL_INTERVAL, Pusher, config, start_all, wait_for_state, writer_with_stream};
+use crate::{POLL_INTERVAL, TestPusher, config, start_all, wait_for_state, writer_with_stream};
 
 pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
     let polled = async {
@@ -27,7 +27,7 @@ pub(crate) async fn get(address: SocketAddr, path: &str) -> (u16, String) {
 }
 
 /// Polls a path until it returns the expected response.
-pub(crate) async fn wait_for_response(pusher: &Pusher, path: &str, expected: (u16, &str)) {
+pub(crate) async fn wait_for_response(pusher: &TestPusher, path: &str, expected: (u16, &str)) {
     let mut last = (0, String::new());
     let polled = async {
         while (last.0, last.1.as_str()) != expected {
@@ -39,13 +39,13 @@ pub(crate) async fn wait_for_response(pusher: &Pusher, path: &str, expected: (u1
     assert!(in_time, "{path} returned {last:?}, expected {expected:?}");
 }
 
-async fn assert_started(pusher: &Pusher) {
+async fn assert_started(pusher: &TestPusher) {
     wait_for_response(pusher, "/startupz", (200, "ok\n")).await;
     wait_for_response(pusher, "/healthz", (200, "ok\n")).await;
 }
 
 /// Returns all series, keyed by unprefixed name and labels.
-async fn scrape(pusher: &Pusher) -> BTreeMap<String, f64> {
+async fn scrape(pusher: &TestPusher) -> BTreeMap<String, f64> {
     let (_, text) = get(pusher.ops, "/metrics").await;
     let series = text.lines().filter(|line| !line.starts_with('#')).map(|line| {
         let (name, value) = line.rsplit_once(' ').unwrap();
@@ -56,12 +56,12 @@ async fn scrape(pusher: &Pusher) -> BTreeMap<String, f64> {
 }
 
 /// Waits until a series has the expected value, and returns all series.
-async fn wait_for_value(pusher: &Pusher, series: &str, expected: f64) -> BTreeMap<String, f64> {
+async fn wait_for_value(pusher: &TestPusher, series: &str, expected: f64) -> BTreeMap<String, f64> {
     wait_for_series(pusher, series, |value| value == Some(&expected)).await
 }
 
 async fn wait_for_series(
-    pusher: &Pusher,
+    pusher: &TestPusher,
     series: &str,
     predicate: impl Fn(Option<&f64>) -> bool,
 ) -> BTreeMap<String, f64> {
@@ -77,9 +77,13 @@ async fn wait_for_series(
     all
 }
 
-async fn start(readiness: Readiness, writer: &FakeWriter, application: &FakeApplication) -> Pusher {
+async fn start(
+    readiness: Readiness,
+    writer: &FakeWriter,
+    application: &FakeApplication,
+) -> TestPusher {
     let config = pyramid_sidecar::Config { readiness, ..config(writer, &[("s", application)]) };
-    Pusher::start_with(writer, config).await
+    TestPusher::start_with(writer, config).await
 }
 
 const NOT_ATTACHED_RESPONSE: (u16, &str) = (503, "no: 1 of 1 subscriptions are not attached\n");
@@ -123,7 +127,7 @@ async fn caught_up_pusher_stays_ready_after_a_halt() {
     let (writer, mut application) = (writer_with_stream().await, FakeApplication::start().await);
     // Reject the second-to-last existing record.
     let last = writer.values("a").len() as u64 - 2;
-    application.set_fault("a", Some(Fault::RejectAt(last)));
+    application.set_fault("a", Some(ApplicationFault::RejectAt(last)));
     let pusher = start(Readiness::CaughtUp, &writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     wait_for_response(&pusher, "/readyz", LAGGING_RESPONSE).await;
@@ -134,7 +138,7 @@ async fn caught_up_pusher_stays_ready_after_a_halt() {
     application.restart().await;
     wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
     let next = writer.values("a").len() as u64;
-    application.set_fault("a", Some(Fault::RejectAt(next)));
+    application.set_fault("a", Some(ApplicationFault::RejectAt(next)));
     writer.append("a", &["cannot be processed"]);
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
@@ -146,7 +150,7 @@ async fn caught_up_pusher_stays_ready_after_a_halt() {
 async fn pushes_and_reads_are_counted() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
     let values = writer.values("a");
-    let pusher = Pusher::start(&writer, &application).await;
+    let pusher = TestPusher::start(&writer, &application).await;
     application.wait_for_values("a", &values).await;
     let lag = "stream_lag_records{subscription=\"s\",stream=\"a\"}";
     let all = wait_for_value(&pusher, lag, 0.0).await;
@@ -163,7 +167,7 @@ async fn pushes_and_reads_are_counted() {
     assert_eq!((all["subscriptions"], all["attached"]), (1.0, 1.0));
     assert_eq!((all["lag_records"], all["lag_max_records"]), (0.0, 0.0));
 
-    application.set_fault("a", Some(Fault::FailAlways));
+    application.set_fault("a", Some(ApplicationFault::FailAlways));
     writer.append("a", &["one", "two"]);
     let lagging = wait_for_value(&pusher, lag, 2.0).await;
     assert_eq!(lagging["lag_max_records"], 2.0);
@@ -180,8 +184,8 @@ async fn pushes_and_reads_are_counted() {
 #[tokio::test]
 async fn failing_record_is_exported_with_offset_and_reason() {
     let (writer, application) = (writer_with_stream().await, FakeApplication::start().await);
-    application.set_fault("a", Some(Fault::FailAt(17)));
-    let pusher = Pusher::start(&writer, &application).await;
+    application.set_fault("a", Some(ApplicationFault::FailAt(17)));
+    let pusher = TestPusher::start(&writer, &application).await;
     let series = "stream_retrying_offset{subscription=\"s\",stream=\"a\",reason=\"error\"}";
     wait_for_value(&pusher, series, 17.0).await;
     application.set_fault("a", None);

@@ -18,7 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admin::{
-    Admin, CallerIdentity, PutOutcome, create_request, grant_to_creator, subscription_request,
+    AdminConnection, CallerIdentity, PutOutcome, create_request, grant_to_creator,
+    subscription_request,
 };
 use crate::connection::WriterTarget;
 use crate::output::ProgressIndicator;
@@ -72,7 +73,7 @@ impl Workload {
         let mut producers = JoinSet::new();
         let start = Instant::now();
         for number in 0..self.producers {
-            let producer = Producer {
+            let producer = BenchProducer {
                 client: client.clone(),
                 name: self.is_idempotent.then(|| format!("bench-{number}")),
                 options: Options { in_flight_max: self.in_flight, ..Options::default() },
@@ -164,12 +165,12 @@ impl AppendStats {
     }
 }
 
-enum Session {
+enum BenchSession {
     Plain(AppendSession),
     Idempotent(pyramid_client::Producer),
 }
 
-struct Producer {
+struct BenchProducer {
     client: Client,
     /// The producer name, if appends are idempotent.
     name: Option<String>,
@@ -179,7 +180,7 @@ struct Producer {
     progress: ProgressIndicator,
 }
 
-impl Producer {
+impl BenchProducer {
     async fn run(self, deadline: Option<Instant>, count: u64) -> anyhow::Result<AppendStats> {
         let mut session = self.open().await?;
         let mut is_broken = false;
@@ -221,21 +222,21 @@ impl Producer {
         }
     }
 
-    async fn open(&self) -> anyhow::Result<Session> {
+    async fn open(&self) -> anyhow::Result<BenchSession> {
         let Self { client, name, options, stream, .. } = self;
         let (stream, options) = (stream.clone(), options.clone());
         let Some(name) = name else {
-            return Ok(Session::Plain(AppendSession::new(client.clone(), options)));
+            return Ok(BenchSession::Plain(AppendSession::new(client.clone(), options)));
         };
         let opened =
             pyramid_client::Producer::open(client, stream, name, ResumeState::New, options);
-        Ok(Session::Idempotent(opened.await.context("open a producer")?))
+        Ok(BenchSession::Idempotent(opened.await.context("open a producer")?))
     }
 
-    async fn append(&self, session: &mut Session, records: &Records) -> PendingAppend {
+    async fn append(&self, session: &mut BenchSession, records: &Records) -> PendingAppend {
         let session = match session {
-            Session::Idempotent(producer) => return producer.append(records).await,
-            Session::Plain(session) => session,
+            BenchSession::Idempotent(producer) => return producer.append(records).await,
+            BenchSession::Plain(session) => session,
         };
         let request = pb::AppendRequest {
             stream: self.stream.to_string(),
@@ -251,7 +252,7 @@ impl Producer {
 pub(super) struct TempStream {
     pub(super) stream: StreamName,
     stream_id: u64,
-    admin: Admin,
+    admin: AdminConnection,
     subscription: Option<pb::ObjectRef>,
 }
 

@@ -29,7 +29,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{Cluster, DiscoveryConfig, Role, explain_api_error};
+use super::{ChartRole, Cluster, DiscoveryConfig, explain_api_error};
 use crate::connection::{ClusterRoute, WriterTarget};
 
 /// The shortest token lifetime that the API server allows.
@@ -58,13 +58,13 @@ struct AccountCredentials {
 pub(crate) struct AccountNotAllowed(String);
 
 /// A connector that renews its certificate in the background until it is dropped.
-struct Connector {
+struct RenewingConnector {
     tls: TlsConnect,
     _renewal: JoinSet<()>,
 }
 
 #[tonic::async_trait]
-impl Connect for Connector {
+impl Connect for RenewingConnector {
     async fn connect(&self, address: &str) -> io::Result<BoxIo> {
         self.tls.connect(address).await
     }
@@ -80,7 +80,7 @@ pub(super) async fn connect(
     let connect = tls.connect(Arc::clone(&account.forward) as Arc<dyn Connect>);
     let mut renewal = JoinSet::new();
     renewal.spawn(account.renew(tls));
-    Ok(Arc::new(Connector { tls: connect, _renewal: renewal }))
+    Ok(Arc::new(RenewingConnector { tls: connect, _renewal: renewal }))
 }
 
 /// Requests a new certificate, ignoring the cache.
@@ -206,7 +206,7 @@ impl AccountCredentials {
                  with --service-account"
             ),
             Err(error) => {
-                Err(explain_api_error(&self.cluster, &error, &Role::USE, namespace).await)
+                Err(explain_api_error(&self.cluster, &error, &ChartRole::USE, namespace).await)
             }
         }
     }
@@ -337,7 +337,7 @@ impl PortForwarder {
     }
 
     async fn explain(&self, error: &kube::Error, namespace: &str) -> anyhow::Error {
-        explain_api_error(&self.cluster, error, &Role::CONNECT, namespace).await
+        explain_api_error(&self.cluster, error, &ChartRole::CONNECT, namespace).await
     }
 }
 

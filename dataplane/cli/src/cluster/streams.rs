@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::connect::AccountNotAllowed;
-use super::{Cluster, Role, explain_api_error};
+use super::{ChartRole, Cluster, explain_api_error};
 use crate::connection::WriterTarget;
 use crate::output::{Output, print_notice};
 
@@ -70,7 +70,7 @@ async fn select(
 ) -> anyhow::Result<Vec<Stream>> {
     match api(cluster, namespace).list(params).await {
         Ok(found) => Ok(found.items),
-        Err(error) => Err(explain_api_error(cluster, &error, &Role::VIEW, namespace).await),
+        Err(error) => Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await),
     }
 }
 
@@ -203,7 +203,9 @@ impl Cluster {
                 "stream {namespace}/{local_name} already exists; choose another name, or pass \
                  --if-not-exists to keep the existing stream"
             ),
-            Err(error) => return Err(explain_api_error(self, &error, &Role::EDIT, namespace).await),
+            Err(error) => {
+                return Err(explain_api_error(self, &error, &ChartRole::EDIT, namespace).await);
+            }
         };
         let stream = wait_until_ready(self, namespace, local_name).await?;
         output.print(&format!("{done} {namespace}/{local_name}"), &to_json(&stream))
@@ -222,7 +224,7 @@ impl Cluster {
         let change = Patch::Merge(retention_patch(retention(settings).as_ref()));
         match api(self, namespace).patch(local_name, &PatchParams::default(), &change).await {
             Ok(_) => Ok(format!("{namespace}/{local_name}")),
-            Err(error) => Err(explain_api_error(self, &error, &Role::EDIT, namespace).await),
+            Err(error) => Err(explain_api_error(self, &error, &ChartRole::EDIT, namespace).await),
         }
     }
 
@@ -238,7 +240,7 @@ impl Cluster {
         };
         if let Err(error) = api(self, namespace).delete(local_name, &DeleteParams::default()).await
         {
-            return Err(explain_api_error(self, &error, &Role::EDIT, namespace).await);
+            return Err(explain_api_error(self, &error, &ChartRole::EDIT, namespace).await);
         }
         let (policy, records) = match stream.spec.deletion_policy {
             DeletionPolicy::Retain => (

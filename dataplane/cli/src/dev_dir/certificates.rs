@@ -87,14 +87,14 @@ pub(crate) fn pusher(trust_domain: &str) -> anyhow::Result<SpiffeId> {
 }
 
 /// The CA of a data directory and the certificates that it keeps renewed.
-pub(crate) struct Certificates {
+pub(crate) struct DevCertificates {
     pub(crate) directories: CertificateDirs,
     authority: Authority,
     clock: Arc<dyn Clock>,
     managed: Vec<(PathBuf, Request)>,
 }
 
-impl Certificates {
+impl DevCertificates {
     /// Creates missing certificates and renews those that are due.
     pub(crate) fn open(
         data_dir: &Path,
@@ -397,9 +397,13 @@ mod tests {
             Self { dir: tempfile::tempdir().unwrap(), clock }
         }
 
-        fn open(&self) -> anyhow::Result<Certificates> {
+        fn open(&self) -> anyhow::Result<DevCertificates> {
             let listen = ["10.1.2.3:0".parse().unwrap(), "127.0.0.1:0".parse().unwrap()];
-            Certificates::open(self.dir.path(), &listen, Arc::clone(&self.clock) as Arc<dyn Clock>)
+            DevCertificates::open(
+                self.dir.path(),
+                &listen,
+                Arc::clone(&self.clock) as Arc<dyn Clock>,
+            )
         }
 
         fn advance(&self, time: Duration) {

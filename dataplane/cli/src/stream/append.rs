@@ -83,7 +83,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let Args { name, records, file, jsonl, headers, producer } = args;
-    let headers = Headers::new(headers)?;
+    let headers = RecordHeaders::new(headers)?;
     let file = file.filter(|file| file != Path::new("-"));
     let (target, name) = backend.resolve_stream(name).await?;
     let (access, client) = (target.access(), target.client().await?);
@@ -198,9 +198,9 @@ async fn append_all(
 ) -> Result<(), AppendError> {
     let (start, interrupt) =
         (Instant::now(), ShutdownSignal::listen().map_err(AppendError::Input)?);
-    let mut waiting: VecDeque<(Batch, PendingAppend)> = VecDeque::new();
+    let mut waiting: VecDeque<(InputBatch, PendingAppend)> = VecDeque::new();
     // The batch that is waiting for an in-flight slot.
-    let mut next: Option<Batch> = None;
+    let mut next: Option<InputBatch> = None;
     let mut is_interrupted = false;
     let mut notice_at = None;
     // After an input error, the preceding lines are still appended and acknowledged.
@@ -251,7 +251,7 @@ async fn append_all(
 }
 
 /// Sends the batch once there is an in-flight slot. Never completes without a batch.
-async fn send(appender: &mut Appender, batch: Option<&Batch>) -> PendingAppend {
+async fn send(appender: &mut Appender, batch: Option<&InputBatch>) -> PendingAppend {
     match batch {
         Some(batch) => appender.append(&batch.records).await,
         None => std::future::pending().await,
@@ -259,7 +259,9 @@ async fn send(appender: &mut Appender, batch: Option<&Batch>) -> PendingAppend {
 }
 
 /// Waits for the response to the oldest pending append.
-async fn oldest_response(waiting: &mut VecDeque<(Batch, PendingAppend)>) -> append::AppendResult {
+async fn oldest_response(
+    waiting: &mut VecDeque<(InputBatch, PendingAppend)>,
+) -> append::AppendResult {
     match waiting.front_mut() {
         Some((_, pending)) => pending.await,
         None => std::future::pending().await,
@@ -267,7 +269,7 @@ async fn oldest_response(waiting: &mut VecDeque<(Batch, PendingAppend)>) -> appe
 }
 
 impl AppendTotals {
-    fn add(&mut self, batch: &Batch, appended: &pb::Appended) {
+    fn add(&mut self, batch: &InputBatch, appended: &pb::Appended) {
         self.records += u64::from(batch.records.count());
         self.bytes += u64::try_from(batch.records.bytes().len()).unwrap_or(0);
         self.first_offset = self.first_offset.or(appended.first_offset);
@@ -364,7 +366,7 @@ const LINGER: Duration = Duration::from_millis(5);
 
 /// The records of one append.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub(super) struct InputBatch {
     pub(super) records: Records,
     /// The input bytes consumed for this batch, including newlines and skipped lines.
     pub(super) input_bytes: u64,
@@ -381,7 +383,7 @@ pub(super) struct PriorProgress {
 /// Groups input lines into batches.
 pub(super) struct LineBatcher {
     input: LineStream,
-    headers: Headers,
+    headers: RecordHeaders,
     /// The lines to skip at the start of the input.
     prior_progress: PriorProgress,
     skipped: u64,
@@ -403,7 +405,7 @@ pub(super) struct LineBatcher {
 
 impl LineBatcher {
     /// The caller must ensure that every line fits into a record with these headers.
-    pub(super) fn new(input: LineStream, headers: Headers, written: PriorProgress) -> Self {
+    pub(super) fn new(input: LineStream, headers: RecordHeaders, written: PriorProgress) -> Self {
         Self {
             input,
             headers,
@@ -423,7 +425,7 @@ impl LineBatcher {
     ///
     /// Fails if a line is invalid, the input is unreadable, or it differs from what the producer
     /// wrote earlier. All preceding lines are returned first. This method is cancel safe.
-    pub(super) async fn next(&mut self) -> anyhow::Result<Option<Batch>> {
+    pub(super) async fn next(&mut self) -> anyhow::Result<Option<InputBatch>> {
         loop {
             while let Some(line) = self.lines.pop_front() {
                 if let Some(full) = self.push_line(&line) {
@@ -450,7 +452,7 @@ impl LineBatcher {
     }
 
     /// Adds the line to the open batch. If that batch was full, returns it and opens a new one.
-    fn push_line(&mut self, line: &InputLine) -> Option<anyhow::Result<Batch>> {
+    fn push_line(&mut self, line: &InputLine) -> Option<anyhow::Result<InputBatch>> {
         let input_bytes = u64::try_from(line.value.len()).unwrap_or(0) + 1;
         if self.skipped < self.prior_progress.records {
             self.open_input_bytes += input_bytes;
@@ -504,20 +506,20 @@ impl LineBatcher {
         Ok(())
     }
 
-    fn finish_batch(&mut self) -> anyhow::Result<Batch> {
+    fn finish_batch(&mut self) -> anyhow::Result<InputBatch> {
         self.linger_deadline = None;
         self.open_bytes = 0;
         let input_bytes = mem::take(&mut self.open_input_bytes);
         let records = Records::encode(&mem::take(&mut self.open))?;
-        Ok(Batch { records, input_bytes })
+        Ok(InputBatch { records, input_bytes })
     }
 }
 
 /// The validated headers that are added to every record.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Headers(Vec<pb::Header>);
+pub(super) struct RecordHeaders(Vec<pb::Header>);
 
-impl Headers {
+impl RecordHeaders {
     /// Fails if there are too many headers, or if they are too large in total.
     pub(super) fn new(headers: Vec<(String, String)>) -> anyhow::Result<Self> {
         let headers = headers.into_iter();
@@ -569,8 +571,11 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
 mod tests {
     use super::*;
 
-    async fn collect_batches(lines: Vec<String>, records: u64) -> (Vec<Batch>, anyhow::Result<()>) {
-        let headers = Headers::default();
+    async fn collect_batches(
+        lines: Vec<String>,
+        records: u64,
+    ) -> (Vec<InputBatch>, anyhow::Result<()>) {
+        let headers = RecordHeaders::default();
         let len_max = headers.value_len_max();
         let rules = LineRules { json: false, len_max, needs_newline: false };
         let input = LineStream::open(InputSource::Lines(lines), rules).await.unwrap();
@@ -585,7 +590,7 @@ mod tests {
         }
     }
 
-    fn record_counts(batches: &[Batch]) -> Vec<u32> {
+    fn record_counts(batches: &[InputBatch]) -> Vec<u32> {
         batches.iter().map(|batch| batch.records.count()).collect()
     }
 
@@ -629,12 +634,12 @@ mod tests {
     fn value_len_max_is_exact() {
         let long = || ("long".to_owned(), "x".repeat(32_000));
         for headers in [vec![], vec![("a".to_owned(), "b".to_owned())], vec![long()]] {
-            let headers = Headers::new(headers).unwrap();
+            let headers = RecordHeaders::new(headers).unwrap();
             let len = headers.value_len_max();
             let encode = |len| Records::encode(&[headers.record(vec![b'x'; len].into())]);
             encode(len).unwrap();
             encode(len + 1).unwrap_err();
         }
-        Headers::new(vec![long(), long()]).unwrap_err();
+        RecordHeaders::new(vec![long(), long()]).unwrap_err();
     }
 }

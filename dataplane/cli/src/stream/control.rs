@@ -55,7 +55,7 @@ pub(super) struct CreateArgs {
     chunk_age_ms: Option<u64>,
 
     #[command(flatten)]
-    retention: Retention,
+    retention: RetentionArgs,
 
     #[command(flatten)]
     rights: PermissionArgs,
@@ -467,7 +467,7 @@ const SIZE_UNITS: [(&str, u64); 8] = [
 /// The flags that limit retention.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 #[group(skip)]
-pub(super) struct Retention {
+pub(super) struct RetentionArgs {
     /// Maximum age of records, such as 7d or 12h (units: w, d, h, m, s). Older records are trimmed.
     /// Time during which the Writer is stopped does not count. Default: unlimited.
     #[arg(long, value_name = "AGE", value_parser = parse_age)]
@@ -479,7 +479,7 @@ pub(super) struct Retention {
     max_bytes: Option<u64>,
 }
 
-impl Retention {
+impl RetentionArgs {
     /// Returns the age limit in milliseconds, or 0 for unlimited.
     pub(super) fn age_ms(&self) -> u64 {
         self.max_age.unwrap_or(0)
@@ -507,7 +507,7 @@ pub(super) struct SetRetentionArgs {
     name: StreamName,
 
     #[command(flatten)]
-    retention: Retention,
+    retention: RetentionArgs,
 
     /// Retain all records indefinitely.
     #[arg(long, conflicts_with_all = ["max_age", "max_bytes"])]

@@ -8,7 +8,7 @@ use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use serde_json::json;
 
-use crate::admin::{Admin, PutOutcome, add_identities, update_request};
+use crate::admin::{AdminConnection, PutOutcome, add_identities, update_request};
 use crate::backend::BackendArgs;
 use crate::connection::explain_missing;
 use crate::dev_dir::certificates::IdentityArg;
@@ -83,7 +83,7 @@ pub(super) struct PermissionsArgs {
 
 impl PermissionArgs {
     /// Resolves the arguments to full SPIFFE IDs.
-    pub(super) fn resolve(&self, admin: &Admin) -> anyhow::Result<pb::StreamRights> {
+    pub(super) fn resolve(&self, admin: &AdminConnection) -> anyhow::Result<pb::StreamRights> {
         let resolve_all = |names: &[IdentityArg]| -> anyhow::Result<Vec<String>> {
             let ids =
                 names.iter().map(|name| Ok(admin.resolve_identity(name)?.as_str().to_owned()));
@@ -165,7 +165,7 @@ async fn change_permissions(
 
 /// Updates a stream's configuration with compare-and-swap, and returns the new values.
 pub(super) async fn update_stream(
-    admin: &mut Admin,
+    admin: &mut AdminConnection,
     name: &StreamName,
     change: impl Fn(&mut pb::StreamSettings, &mut pb::StreamRights),
 ) -> anyhow::Result<(pb::StreamSettings, pb::StreamRights)> {
@@ -191,7 +191,7 @@ pub(super) async fn update_stream(
 }
 
 async fn get_config(
-    admin: &mut Admin,
+    admin: &mut AdminConnection,
     name: &StreamName,
 ) -> anyhow::Result<pb::GetStreamConfigResponse> {
     admin.stream_config(name).await?.ok_or_else(|| explain_missing(name))

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use crate::backend::BackendArgs;
 use crate::connection::{AccessMethod, ChunkArgs, explain_refusal};
 use crate::output::{
-    Format, Output, OutputClosed, ProgressIndicator, parse_time, print_notice, put_bytes,
+    Output, OutputClosed, OutputFormat, ProgressIndicator, parse_time, print_notice, put_bytes,
 };
 use crate::signals::{InterruptedError, ShutdownSignal};
 
@@ -253,8 +253,8 @@ pub(crate) fn print_record(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     match output.format() {
-        Format::Text => output.line(&record.value),
-        Format::Json => output.json(&to_json(offset, time_ms, record)),
+        OutputFormat::Text => output.line(&record.value),
+        OutputFormat::Json => output.json(&to_json(offset, time_ms, record)),
     }
 }
 

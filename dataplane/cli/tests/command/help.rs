@@ -66,11 +66,11 @@ impl HelpPage {
 }
 
 /// A working directory with a running `pyramid dev`, as the examples assume.
-struct Sandbox {
+struct ExampleSandbox {
     dev: DevProcess,
 }
 
-impl Sandbox {
+impl ExampleSandbox {
     fn new(replicas: &str) -> Self {
         let dev = DevProcess::start_with(&["--subscribe", "orders=1", "--replicas", replicas]);
         let root = dev.dir.path();
@@ -161,7 +161,7 @@ fn shorten_benchmark(line: &str) -> String {
     if line == read { format!("{read} --megabytes 1") } else { line }
 }
 
-fn try_examples(help: &HelpPage, sandbox: &Sandbox) {
+fn try_examples(help: &HelpPage, sandbox: &ExampleSandbox) {
     let name_words =
         ["pyramid".to_owned()].into_iter().chain(help.subcommands.clone()).collect::<Vec<_>>();
     let examples = help.examples();
@@ -169,9 +169,10 @@ fn try_examples(help: &HelpPage, sandbox: &Sandbox) {
     let has_example = examples.iter().any(|example| example.contains(&name_words.join(" ")));
     assert!(has_example || has_commands, "the help of {name_words:?} has no example");
     // Objects of the streams that other examples removed would delay the rotation for minutes.
-    let other = (help.subcommands == ["keys", "rotate"]).then(|| Sandbox::new("1"));
-    let other =
-        other.or_else(|| (help.subcommands == ["replica", "transfer"]).then(|| Sandbox::new("3")));
+    let other = (help.subcommands == ["keys", "rotate"]).then(|| ExampleSandbox::new("1"));
+    let other = other.or_else(|| {
+        (help.subcommands == ["replica", "transfer"]).then(|| ExampleSandbox::new("3"))
+    });
     let sandbox = other.as_ref().unwrap_or(sandbox);
     sandbox.reset_orders(!examples.iter().any(|line| line == "pyramid stream create orders"));
     examples.iter().for_each(|example| sandbox.try_example(example));
@@ -186,7 +187,7 @@ fn every_help_example_runs() {
     thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                let sandbox = Sandbox::new("1");
+                let sandbox = ExampleSandbox::new("1");
                 loop {
                     let Some(help) = helps.lock().unwrap().pop() else { return };
                     try_examples(&help, &sandbox);

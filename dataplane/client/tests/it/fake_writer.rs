@@ -25,7 +25,7 @@ use pyramid_storage::{ClusterId, Fetcher, MemoryStore, ObjectNames, ObjectStore,
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::service::Service;
+use self::service::FakeWriterService;
 use tokio_util::sync::CancellationToken;
 
 /// The log time of every append. No test depends on its value.
@@ -245,7 +245,7 @@ impl FakeWriter {
     ) -> Self {
         let shared: Arc<SharedState> = Arc::default();
         let network = shared.network.clone();
-        let service = WriterServer::new(Service(Arc::clone(&shared)))
+        let service = WriterServer::new(FakeWriterService(Arc::clone(&shared)))
             .max_decoding_message_size(4 << 20)
             .max_encoding_message_size(4 << 20);
         let accept = KillableAccept { inner: accept, network: network.clone() };

@@ -76,7 +76,7 @@ pub(crate) async fn run(
     drop(writeln!(io::stderr(), "appending to {} as {}", args.stream, args.producer));
     while !is_stopping {
         let end = async {
-            let mut session = Session::open(&args, &mut progress).await?;
+            let mut session = ProducerSession::open(&args, &mut progress).await?;
             loop {
                 let is_enough = args.count.is_some_and(|count| session.next_number >= count);
                 let should_send = !is_stopping && !is_enough;
@@ -146,7 +146,7 @@ struct OrderProgress {
 
 /// An open `Append` call for this producer.
 #[derive(Debug)]
-struct Session {
+struct ProducerSession {
     requests: mpsc::Sender<AppendRequest>,
     responses: Streaming<AppendResponse>,
     id: u64,
@@ -157,7 +157,7 @@ struct Session {
     in_flight_max: u64,
 }
 
-impl Session {
+impl ProducerSession {
     /// Queries the next number and opens the call. Resumes from `progress`, and updates it.
     async fn open(args: &Args, progress: &mut Option<OrderProgress>) -> anyhow::Result<Self> {
         let channel: Channel =
@@ -636,14 +636,14 @@ mod tests {
         let args = args(&endpoint, &[]);
         let progress_at = |acknowledged| Some(OrderProgress { acknowledged, first: 0 });
         for progress in [None, progress_at(2), progress_at(3)] {
-            let session = Session::open(&args, &mut progress.clone()).await.unwrap();
+            let session = ProducerSession::open(&args, &mut progress.clone()).await.unwrap();
             assert_eq!(
                 (session.next_number, session.progress.acknowledged),
                 (3, 3),
                 "{progress:?}"
             );
         }
-        let error = Session::open(&args, &mut progress_at(5)).await.unwrap_err();
+        let error = ProducerSession::open(&args, &mut progress_at(5)).await.unwrap_err();
         assert_eq!(error.to_string(), "the Writer has lost 2 acknowledged orders");
     }
 

@@ -10,13 +10,13 @@ use tonic::{Request, Response, Status};
 
 use crate::consumer;
 
-struct Service {
+struct ConsumerService {
     /// Serializes pushes from different streams. Each stream has at most one push in flight.
     database: Arc<Mutex<Connection>>,
 }
 
 #[tonic::async_trait]
-impl Consumer for Service {
+impl Consumer for ConsumerService {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let database = Arc::clone(&self.database);
         let push = move || {
@@ -39,7 +39,7 @@ pub(crate) async fn serve(
     accept: impl Accept,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    let service = Service { database: Arc::new(Mutex::new(database)) };
+    let service = ConsumerService { database: Arc::new(Mutex::new(database)) };
     net::server()
         .add_service(ConsumerServer::new(service))
         .serve_with_incoming_shutdown(net::incoming(accept), shutdown)
@@ -67,13 +67,13 @@ mod tests {
     const STREAM: &str = "orders";
 
     /// A running application. Dropping it stops it abruptly, as if it had been killed.
-    struct Application {
+    struct TestApplication {
         dir: TempDir,
         client: ConsumerClient<Channel>,
         serving: JoinSet<anyhow::Result<()>>,
     }
 
-    impl Application {
+    impl TestApplication {
         async fn start() -> Self {
             Self::start_in(tempfile::tempdir().unwrap()).await
         }
@@ -159,8 +159,8 @@ mod tests {
     }
 
     /// Returns an application that has accepted the records `a`, `b` and `c`.
-    async fn start_with_three_records() -> Application {
-        let mut application = Application::start().await;
+    async fn start_with_three_records() -> TestApplication {
+        let mut application = TestApplication::start().await;
         application.push(None, &[], position_at(0)).await;
         let batches = [batch(0, &["a", "b"]), batch(2, &["c"])];
         assert_eq!(
@@ -172,7 +172,7 @@ mod tests {
 
     #[tokio::test]
     async fn first_push_sets_the_position() {
-        let mut application = Application::start().await;
+        let mut application = TestApplication::start().await;
         assert_eq!(
             application.push(None, &[], position_at(5)).await,
             accepted_response(position_at(5))
@@ -270,7 +270,7 @@ mod tests {
         for entry in std::fs::read_dir(application.dir.path()).unwrap() {
             std::fs::remove_file(entry.unwrap().path()).unwrap();
         }
-        let mut application = Application::start_in(application.dir).await;
+        let mut application = TestApplication::start_in(application.dir).await;
         let answer =
             application.push(Some(position_at(3)), &[batch(3, &["d"])], position_at(4)).await;
         assert_eq!(answer, wrong_offset(None));

@@ -7,7 +7,7 @@ fn push(base: Option<u64>, next: u64, records: &[u64]) -> Invocation {
     Invocation::Push { subscription, stream, base, next, records }
 }
 
-impl History {
+impl HistoryBuilder {
     fn accepted_push(self, base: Option<u64>, next: u64, records: &[u64], accepted: u64) -> Self {
         self.operation(
             "application",
@@ -17,11 +17,11 @@ impl History {
     }
 }
 
-fn initial_history() -> History {
-    History::default().append(&FINAL_LOG, 0).accepted_push(None, 0, &[], 0)
+fn initial_history() -> HistoryBuilder {
+    HistoryBuilder::default().append(&FINAL_LOG, 0).accepted_push(None, 0, &[], 0)
 }
 
-fn violation_counts(history: History) -> BTreeMap<Rule, u64> {
+fn violation_counts(history: HistoryBuilder) -> BTreeMap<Rule, u64> {
     history.final_read(&FINAL_LOG).violation_counts()
 }
 
@@ -125,7 +125,7 @@ fn accepted_offset_outside_the_push_is_detected() {
 
 fn effects(rows: &[(u64, u64)], position: Option<u64>, complete: bool) -> Report {
     let call = Invocation::Effects { application: "till".into(), stream: STREAM.into(), complete };
-    History::default()
+    HistoryBuilder::default()
         .append(&FINAL_LOG, 0)
         .operation("checker", call, OperationResult::Effects { rows: rows.to_vec(), position })
         .final_read(&FINAL_LOG)

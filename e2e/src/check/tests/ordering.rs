@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-impl History {
+impl HistoryBuilder {
     fn invoke_as_new_client(&mut self, call: Invocation) -> u64 {
         let client = format!("client-{}", self.next_op);
         self.invoke(&client, call)
@@ -51,16 +51,16 @@ fn conditional_append(expected: u64, records: &[u64]) -> Invocation {
 
 #[test]
 fn append_is_ordered_after_acknowledged_appends() {
-    let history = History::default().acknowledged_append(10, 1).acknowledged_append(11, 0);
+    let history = HistoryBuilder::default().acknowledged_append(10, 1).acknowledged_append(11, 0);
     assert_eq!(history.final_read(&[11, 10]).violation_counts(), single_violation(Rule::RealTime));
-    let history = History::default().acknowledged_append(10, 0).acknowledged_append(11, 1);
+    let history = HistoryBuilder::default().acknowledged_append(10, 0).acknowledged_append(11, 1);
     assert_eq!(history.final_read(&[10, 11]).violation_counts(), no_violations());
 }
 
 #[test]
 fn concurrent_appends_may_have_any_order() {
     for log in [[10, 11], [11, 10]] {
-        let mut history = History::default();
+        let mut history = HistoryBuilder::default();
         let ops = [10, 11].map(|record| (history.invoke_as_new_client(append(&[record])), record));
         for (op, record) in ops {
             let first = log.iter().position(|actual| *actual == record).unwrap() as u64;
@@ -79,7 +79,7 @@ fn tail_is_between_acknowledged_and_unsent_appends() {
         (3, single_violation(Rule::RealTime)),
     ] {
         // One of three appends is already acknowledged, one is in flight and one is not sent yet.
-        let mut history = History::default().acknowledged_append(10, 0);
+        let mut history = HistoryBuilder::default().acknowledged_append(10, 0);
         let late = history.invoke_as_new_client(append(&[11]));
         let mut queried = history.clone().tail_returns(next);
         queried.succeed(late, append_result(&[11], 1));
@@ -101,7 +101,7 @@ fn tail_that_never_existed_is_detected() {
         (2, no_violations()),
         (3, single_violation(Rule::RealTime)),
     ] {
-        let mut history = History::default();
+        let mut history = HistoryBuilder::default();
         let op = history.invoke_as_new_client(append(&[10, 11]));
         let mut history = history.tail_returns(next);
         history.succeed(op, append_result(&[10, 11], 0));
@@ -112,7 +112,7 @@ fn tail_that_never_existed_is_detected() {
 #[test]
 fn tail_never_moves_backwards() {
     // The append has no response, so only a tail query shows that it was written.
-    let history = History::default().unknown_append(&[10]);
+    let history = HistoryBuilder::default().unknown_append(&[10]);
     for (first, second, expected) in
         [(0, 1, no_violations()), (1, 1, no_violations()), (1, 0, single_violation(Rule::RealTime))]
     {
@@ -137,7 +137,7 @@ fn tail_never_moves_backwards() {
 
 #[test]
 fn conditional_append_is_refused_only_on_mismatch() {
-    let history = History::default().acknowledged_append(10, 0);
+    let history = HistoryBuilder::default().acknowledged_append(10, 0);
     assert_eq!(
         history.clone().refused_conditional(1, 0).final_read(&[10]).violation_counts(),
         no_violations()
@@ -149,7 +149,7 @@ fn conditional_append_is_refused_only_on_mismatch() {
 #[test]
 fn conditional_append_is_written_at_expected_offset() {
     for (expected, violated) in [(1, no_violations()), (0, single_violation(Rule::RealTime))] {
-        let mut history = History::default().acknowledged_append(10, 0);
+        let mut history = HistoryBuilder::default().acknowledged_append(10, 0);
         let op = history.invoke_as_new_client(conditional_append(expected, &[11]));
         // The rule applies with and without a response.
         assert_eq!(
@@ -165,21 +165,23 @@ fn conditional_append_is_written_at_expected_offset() {
 #[test]
 fn append_without_response_may_be_written_later() {
     let history =
-        History::default().acknowledged_append(10, 0).unknown_append(&[11]).tail_returns(1);
+        HistoryBuilder::default().acknowledged_append(10, 0).unknown_append(&[11]).tail_returns(1);
     assert_eq!(history.clone().final_read(&[10]).violation_counts(), no_violations());
     assert_eq!(history.clone().final_read(&[10, 11]).violation_counts(), no_violations());
     // The append may be written after later appends of other clients.
     let late = history.clone().acknowledged_append(12, 1).tail_returns(2).final_read(&[10, 12, 11]);
     assert_eq!(late.violation_counts(), no_violations());
     // The append cannot be written before it was sent.
-    let early =
-        History::default().acknowledged_append(10, 1).unknown_append(&[11]).final_read(&[11, 10]);
+    let early = HistoryBuilder::default()
+        .acknowledged_append(10, 1)
+        .unknown_append(&[11])
+        .final_read(&[11, 10]);
     assert_eq!(early.violation_counts(), single_violation(Rule::RealTime));
 }
 
 #[test]
 fn tail_query_without_response_constrains_nothing() {
-    let mut history = History::default().acknowledged_append(10, 0);
+    let mut history = HistoryBuilder::default().acknowledged_append(10, 0);
     history.invoke_as_new_client(tail());
     let op = history.invoke_as_new_client(tail());
     history.line("client", HistoryEvent::Unknown { op, reason: "cut off".into() });
@@ -193,27 +195,30 @@ fn tail_query_without_response_constrains_nothing() {
 fn retried_append_is_written_by_one_of_its_attempts() {
     let written =
         |duplicate| OperationResult::Appended { first: Some(0), next: Some(1), duplicate };
-    let again = |first_attempt: History, outcome| {
+    let again = |first_attempt: HistoryBuilder, outcome| {
         let mut history = first_attempt.acknowledged_append(11, 1);
         let op = history.invoke_as_new_client(append(&[10]));
         history.succeed(op, outcome);
         history.final_read(&[10, 11]).violation_counts()
     };
     // The record precedes an append that was acknowledged before the second attempt was sent.
-    assert_eq!(again(History::default().unknown_append(&[10]), written(true)), no_violations());
     assert_eq!(
-        again(History::default().unknown_append(&[10]), written(false)),
+        again(HistoryBuilder::default().unknown_append(&[10]), written(true)),
+        no_violations()
+    );
+    assert_eq!(
+        again(HistoryBuilder::default().unknown_append(&[10]), written(false)),
         single_violation(Rule::RealTime)
     );
     assert_eq!(
-        again(History::default().refused_append(&[10]), written(true)),
+        again(HistoryBuilder::default().refused_append(&[10]), written(true)),
         single_violation(Rule::RealTime)
     );
 }
 
 #[test]
 fn duplicate_response_proves_the_append_was_written() {
-    let mut history = History::default().unknown_append(&[10]);
+    let mut history = HistoryBuilder::default().unknown_append(&[10]);
     let op = history.invoke_as_new_client(append(&[10]));
     history.succeed(op, OperationResult::Appended { first: None, next: None, duplicate: true });
     assert_eq!(
@@ -293,7 +298,7 @@ fn is_linearizable(left: &[RandomOperation], end: u64) -> bool {
         })
 }
 
-fn to_history(drawn: &[RandomOperation], log: &[u64]) -> History {
+fn to_history(drawn: &[RandomOperation], log: &[u64]) -> HistoryBuilder {
     let mut lines = BTreeMap::new();
     for (op, one) in (0_u64..).zip(drawn) {
         let from = usize::try_from(one.offset).unwrap();
@@ -317,7 +322,7 @@ fn to_history(drawn: &[RandomOperation], log: &[u64]) -> History {
     }
     // Operations without a response have no completion line.
     lines.remove(&usize::MAX);
-    let mut history = History { next_op: drawn.len() as u64, ..History::default() };
+    let mut history = HistoryBuilder { next_op: drawn.len() as u64, ..HistoryBuilder::default() };
     for (line, event) in lines {
         history.line(&line.to_string(), event);
     }
@@ -349,8 +354,8 @@ fn next(next: u64) -> OperationResult {
 
 const FINAL_LOG: [u64; 2] = [10, 11];
 
-fn two_records() -> History {
-    History::default().append(&FINAL_LOG[..1], 0).append(&FINAL_LOG[1..], 1)
+fn two_records() -> HistoryBuilder {
+    HistoryBuilder::default().append(&FINAL_LOG[..1], 0).append(&FINAL_LOG[1..], 1)
 }
 
 /// Expects one violation of C6 and one of C7.
@@ -417,16 +422,16 @@ fn tail_query_observes_earlier_reads() {
 #[test]
 fn append_below_own_earlier_append_is_detected() {
     // The log agrees with both acknowledgements, and only the real-time order is wrong.
-    let history = History::default().append(&[11], 1).append(&[10], 0).final_read(&[10, 11]);
+    let history = HistoryBuilder::default().append(&[11], 1).append(&[10], 0).final_read(&[10, 11]);
     assert_eq!(history.violation_counts(), c6_and_c7_violations());
-    let history = History::default().append(&[10], 0).append(&[11], 1).final_read(&[10, 11]);
+    let history = HistoryBuilder::default().append(&[10], 0).append(&[11], 1).final_read(&[10, 11]);
     assert_eq!(history.violation_counts(), no_violations());
 }
 
 #[test]
 fn duplicate_may_report_an_old_offset() {
     let old = OperationResult::Appended { first: Some(0), next: Some(1), duplicate: true };
-    let history = History::default().append(&[10], 0).append(&[11], 1).operation(
+    let history = HistoryBuilder::default().append(&[10], 0).append(&[11], 1).operation(
         "producer",
         append(&[10]),
         old,
@@ -436,7 +441,7 @@ fn duplicate_may_report_an_old_offset() {
 
 #[test]
 fn bound_applies_only_to_later_invocations() {
-    let mut history = History::default().append(&FINAL_LOG[..1], 0);
+    let mut history = HistoryBuilder::default().append(&FINAL_LOG[..1], 0);
     let early = history.invoke("a", tail());
     let mut history = history.append(&FINAL_LOG[1..], 1).operation("a", tail(), next(2));
     history.succeed(early, next(1));
@@ -454,7 +459,7 @@ fn duplicate_outcome(records: &[u64], first: u64) -> OperationResult {
     OperationResult::Appended { first: Some(first), next, duplicate: true }
 }
 
-impl History {
+impl HistoryBuilder {
     fn producer_append(self, sequence: u64, epoch: u32, records: &[u64], first: u64) -> Self {
         self.operation("producer", send(sequence, epoch, records), append_result(records, first))
     }
@@ -477,7 +482,7 @@ impl History {
 
 #[test]
 fn sequences_in_order_pass() {
-    let history = History::default()
+    let history = HistoryBuilder::default()
         .producer_append(0, 1, &[10, 11], 0)
         .append(&[90], 2)
         .producer_append(2, 1, &[12], 3);
@@ -489,7 +494,7 @@ fn retry_returns_the_original_offsets() {
     // A wrong offset also violates C2.
     let both = BTreeMap::from([(Rule::Producer, 1), (Rule::Acknowledged, 1)]);
     for (first, expected) in [(0, no_violations()), (1, both)] {
-        let history = History::default().producer_append(0, 1, &[10], 0).operation(
+        let history = HistoryBuilder::default().producer_append(0, 1, &[10], 0).operation(
             "producer",
             send(0, 1, &[10]),
             duplicate_outcome(&[10], first),
@@ -500,17 +505,25 @@ fn retry_returns_the_original_offsets() {
 
 #[test]
 fn gap_below_acknowledged_sequence_is_detected() {
-    let history =
-        History::default().unknown_producer_append(0, 1, &[10]).producer_append(1, 1, &[11], 0);
+    let history = HistoryBuilder::default().unknown_producer_append(0, 1, &[10]).producer_append(
+        1,
+        1,
+        &[11],
+        0,
+    );
     assert_eq!(history.final_read(&[11]).violation_counts(), single_violation(Rule::Producer));
-    let history =
-        History::default().unknown_producer_append(0, 1, &[10]).producer_append(1, 1, &[11], 1);
+    let history = HistoryBuilder::default().unknown_producer_append(0, 1, &[10]).producer_append(
+        1,
+        1,
+        &[11],
+        1,
+    );
     assert_eq!(history.final_read(&[10, 11]).violation_counts(), no_violations());
 }
 
 #[test]
 fn gap_between_sequences_is_detected() {
-    let history = History::default()
+    let history = HistoryBuilder::default()
         .producer_append(0, 1, &[10], 0)
         .unknown_producer_append(1, 1, &[11])
         .producer_append(2, 1, &[12], 1);
@@ -519,15 +532,16 @@ fn gap_between_sequences_is_detected() {
 
 #[test]
 fn unacknowledged_last_sequence_may_be_missing() {
-    let history =
-        History::default().producer_append(0, 1, &[10], 0).unknown_producer_append(1, 1, &[11]);
+    let history = HistoryBuilder::default()
+        .producer_append(0, 1, &[10], 0)
+        .unknown_producer_append(1, 1, &[11]);
     assert_eq!(history.clone().final_read(&[10]).violation_counts(), no_violations());
     assert_eq!(history.final_read(&[10, 11]).violation_counts(), no_violations());
 }
 
 #[test]
 fn sequences_out_of_offset_order_are_detected() {
-    let mut history = History::default();
+    let mut history = HistoryBuilder::default();
     let zero = history.invoke("producer", send(0, 1, &[10]));
     let one = history.invoke("producer", send(1, 1, &[11]));
     let mut right = history.clone();
@@ -541,15 +555,13 @@ fn sequences_out_of_offset_order_are_detected() {
 
 #[test]
 fn old_epoch_is_fenced_once_new_epoch_is_known() {
-    let history = History::default().producer_append(0, 1, &[10], 0).init(2, 1).producer_append(
-        1,
-        1,
-        &[11],
-        1,
-    );
+    let history = HistoryBuilder::default()
+        .producer_append(0, 1, &[10], 0)
+        .init(2, 1)
+        .producer_append(1, 1, &[11], 1);
     assert_eq!(history.final_read(&[10, 11]).violation_counts(), single_violation(Rule::Producer));
     // An append that was sent before the newer epoch was known may still be written.
-    let mut history = History::default().producer_append(0, 1, &[10], 0);
+    let mut history = HistoryBuilder::default().producer_append(0, 1, &[10], 0);
     let late = history.invoke("producer", send(1, 1, &[11]));
     let mut history = history.init(2, 2);
     history.succeed(late, append_result(&[11], 1));
@@ -558,7 +570,7 @@ fn old_epoch_is_fenced_once_new_epoch_is_known() {
 
 #[test]
 fn append_in_new_epoch_fences_older_epochs() {
-    let history = History::default()
+    let history = HistoryBuilder::default()
         .producer_append(0, 1, &[10], 0)
         .producer_append(1, 3, &[11], 1)
         .producer_append(2, 2, &[12], 2);
@@ -571,7 +583,7 @@ fn append_in_new_epoch_fences_older_epochs() {
 
 #[test]
 fn fenced_epoch_may_receive_a_duplicate_response() {
-    let history = History::default().producer_append(0, 1, &[10], 0).init(2, 1).operation(
+    let history = HistoryBuilder::default().producer_append(0, 1, &[10], 0).init(2, 1).operation(
         "producer",
         send(0, 1, &[10]),
         duplicate_outcome(&[10], 0),
@@ -582,30 +594,30 @@ fn fenced_epoch_may_receive_a_duplicate_response() {
 #[test]
 fn epochs_are_in_order_in_the_log() {
     // There are no responses, so only the log shows that epoch 1 wrote after epoch 2.
-    let history = History::default().unknown_producer_append(0, 2, &[10]).unknown_producer_append(
-        1,
-        1,
-        &[11],
-    );
+    let history = HistoryBuilder::default()
+        .unknown_producer_append(0, 2, &[10])
+        .unknown_producer_append(1, 1, &[11]);
     assert_eq!(history.final_read(&[10, 11]).violation_counts(), single_violation(Rule::Producer));
-    let history = History::default().unknown_producer_append(0, 1, &[10]).unknown_producer_append(
-        1,
-        2,
-        &[11],
-    );
+    let history = HistoryBuilder::default()
+        .unknown_producer_append(0, 1, &[10])
+        .unknown_producer_append(1, 2, &[11]);
     assert_eq!(history.final_read(&[10, 11]).violation_counts(), no_violations());
 }
 
 #[test]
 fn retry_in_new_epoch_is_the_same_append() {
-    let history = History::default().unknown_producer_append(0, 1, &[10]).init(2, 0);
+    let history = HistoryBuilder::default().unknown_producer_append(0, 1, &[10]).init(2, 0);
     let history = history.producer_append(0, 2, &[10], 0).producer_append(1, 2, &[11], 1);
     assert_eq!(history.final_read(&[10, 11]).violation_counts(), no_violations());
 }
 
 #[test]
 fn one_append_has_one_sequence() {
-    let history =
-        History::default().unknown_producer_append(0, 1, &[10]).producer_append(1, 1, &[10], 0);
+    let history = HistoryBuilder::default().unknown_producer_append(0, 1, &[10]).producer_append(
+        1,
+        1,
+        &[10],
+        0,
+    );
     assert_eq!(history.final_read(&[10]).violation_counts(), single_violation(Rule::Producer));
 }

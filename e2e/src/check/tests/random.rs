@@ -33,8 +33,8 @@ enum AppendState {
 }
 
 /// A correct log that processes one append at a time, and clients that use it randomly.
-struct Model {
-    history: History,
+struct LogModel {
+    history: HistoryBuilder,
     log: Vec<u64>,
     clients: Vec<Option<PendingOperation>>,
     /// The next sequence of each client. Only even-numbered clients are producers.
@@ -45,10 +45,10 @@ struct Model {
     rng: StdRng,
 }
 
-impl Model {
+impl LogModel {
     fn run(seed: u64) -> Self {
         let mut model = Self {
-            history: History::default(),
+            history: HistoryBuilder::default(),
             log: vec![],
             clients: (0..CLIENTS).map(|_| None).collect(),
             sequences: vec![0; CLIENTS],
@@ -182,7 +182,7 @@ fn rows(log: &[u64]) -> Vec<(u64, u64)> {
 fn correct_log_passes() {
     let mut acknowledged = 0;
     for seed in 0..HISTORY_COUNT {
-        let model = Model::run(seed);
+        let model = LogModel::run(seed);
         assert_eq!(model.violations(&model.log, &rows(&model.log)), no_violations(), "seed {seed}");
         acknowledged += model.acknowledged.len();
     }
@@ -192,10 +192,10 @@ fn correct_log_passes() {
 
 /// Mutates the final log of each history and asserts that every effective mutation is detected.
 #[track_caller]
-fn assert_detected(name: &str, change: impl Fn(&Model, &mut StdRng, &mut Vec<u64>)) {
+fn assert_detected(name: &str, change: impl Fn(&LogModel, &mut StdRng, &mut Vec<u64>)) {
     let mut changed = 0;
     for seed in 0..HISTORY_COUNT {
-        let model = Model::run(seed);
+        let model = LogModel::run(seed);
         let mut log = model.log.clone();
         change(&model, &mut StdRng::seed_from_u64(seed), &mut log);
         if log != model.log {
@@ -248,7 +248,7 @@ fn every_unsent_record_is_detected() {
 #[test]
 fn every_change_of_the_table_is_detected() {
     for seed in 0..HISTORY_COUNT {
-        let model = Model::run(seed);
+        let model = LogModel::run(seed);
         let mut rng = StdRng::seed_from_u64(seed);
         let right = rows(&model.log);
         let state = rng.random_range(0..right.len());
@@ -273,7 +273,7 @@ fn every_change_of_the_table_is_detected() {
 #[test]
 fn written_append_reported_as_refused_is_detected() {
     for seed in 0..HISTORY_COUNT {
-        let mut model = Model::run(seed);
+        let mut model = LogModel::run(seed);
         let once = |op: u64, lines: &[HistoryLine]| {
             let sent = |line: &&HistoryLine| matches!(&line.event, HistoryEvent::Invoke { op: o, .. } if *o == op);
             let call = lines.iter().find(sent).map(|line| line.event.clone());
@@ -303,7 +303,7 @@ fn large_history_is_checked_quickly() {
     // A quadratic algorithm would take minutes.
     let records = 200_000;
     let log: Vec<u64> = (0..records).collect();
-    let mut history = History::default();
+    let mut history = HistoryBuilder::default();
     for (first, batch) in (0..).step_by(10).zip(log.chunks(10)) {
         history = history.append(batch, first);
     }

@@ -16,12 +16,12 @@ use super::shop::Shop;
 const NAMESPACE: &str = "outside";
 
 /// A user with the `edit` role in one namespace, like a typical developer.
-struct User {
+struct CliUser {
     /// Holds the user's kubeconfig and home directory.
     dir: TestDir,
 }
 
-impl User {
+impl CliUser {
     async fn new(cluster: &Cluster) -> anyhow::Result<Self> {
         let dir = TestDir::new()?;
         let user = Self { dir };
@@ -71,7 +71,7 @@ impl User {
 /// suggests, appends, reads, follows and removes the stream.
 pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
-    let alice = User::new(cluster).await?;
+    let alice = CliUser::new(cluster).await?;
     let output = alice.pyramid(&["stream", "create", "orders"]).await?;
     ensure!(output == "created stream outside/orders\n", "{output}");
 
@@ -107,7 +107,7 @@ pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Re
     shop.delete().await
 }
 
-async fn use_stream(alice: &User) -> anyhow::Result<()> {
+async fn use_stream(alice: &CliUser) -> anyhow::Result<()> {
     let file = alice.dir.join("orders.txt");
     std::fs::write(&file, "milk\nsugar\n")?;
     let path = file.display().to_string();

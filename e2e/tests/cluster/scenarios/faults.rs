@@ -12,7 +12,8 @@ const WRITER_POD: &str = "default-writer-0";
 /// The label that names the program in a Pod.
 const NAME_LABEL: &str = "app.kubernetes.io/name";
 
-/// Returns the uids of the Pods in [`SYSTEM_NAMESPACE`] whose [`NAME_LABEL`] label is one of `names`.
+/// Returns the uids of the Pods in [`SYSTEM_NAMESPACE`] whose [`NAME_LABEL`] label is one of
+/// `names`.
 async fn pods(cluster: &Cluster, names: &str) -> anyhow::Result<Vec<String>> {
     let selector = format!("{NAME_LABEL} in ({names})");
     let found = Shop::system(cluster)

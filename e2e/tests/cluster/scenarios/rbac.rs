@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
-use pyramid_e2e::cluster::{Cluster, Grant};
+use pyramid_e2e::cluster::{Cluster, RbacGrant};
 use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use super::shop::Shop;
 use super::upgrade::scale_operator;
 use super::{REMOTE_NAMESPACE, SYSTEM_NAMESPACE};
 
-/// Grants that a run may leave unused, formatted like [`Grant::text`], and why they are needed.
+/// Grants that a run may leave unused, formatted like [`RbacGrant::text`], and why they are needed.
 const OPTIONAL_GRANTS: &[(&str, &str)] = &[
     (
         "pyramid-operator: update writers/finalizers.pyramid.dev",
@@ -56,9 +56,9 @@ pub(crate) async fn grants_match_the_audit_log(cluster: &Cluster) -> anyhow::Res
     let unused: BTreeSet<String> = grants
         .iter()
         .filter(|grant| !calls.iter().any(|call| grant.covers(call)))
-        .map(Grant::text)
+        .map(RbacGrant::text)
         .collect();
-    let granted: BTreeSet<String> = grants.iter().map(Grant::text).collect();
+    let granted: BTreeSet<String> = grants.iter().map(RbacGrant::text).collect();
     let exceptions: BTreeSet<String> =
         OPTIONAL_GRANTS.iter().map(|(text, _why)| (*text).to_owned()).collect();
     let idle: Vec<_> = unused.difference(&exceptions).collect();
@@ -72,7 +72,7 @@ pub(crate) async fn grants_match_the_audit_log(cluster: &Cluster) -> anyhow::Res
 pub(crate) async fn permissions_are_minimal(cluster: &Cluster) -> anyhow::Result<()> {
     let grants = cluster.grants(SYSTEM_NAMESPACE).await?;
     for grant in &grants {
-        let Grant { namespace, group, resource, verb, names, .. } = grant;
+        let RbacGrant { namespace, group, resource, verb, names, .. } = grant;
         let text = grant.text();
         ensure!(!FORBIDDEN_VERBS.contains(&&**verb) && group != "*", "{text}");
         ensure!(!FORBIDDEN_RESOURCES.contains(&&**resource), "{text}");

@@ -35,12 +35,12 @@ kubectl delete namespace pyramid-system shop --timeout=600s
 ";
 
 /// A user with a shell and a home directory outside the cluster.
-struct User<'a> {
+struct ShellUser<'a> {
     cluster: &'a Cluster,
     home: PathBuf,
 }
 
-impl User<'_> {
+impl ShellUser<'_> {
     async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let pyramid = program("pyramid")?;
         let programs = pyramid.parent().context("the binary has no parent directory")?.display();
@@ -86,7 +86,7 @@ async fn create_shop(cluster: &Cluster) -> anyhow::Result<Shop<'_>> {
 
 /// The namespaces, all objects and the Writer's volumes are lost. The Writer is recovered in
 /// another namespace with a new CA, and the application resumes at its position.
-async fn recover_from_lost_cluster(user: &User<'_>) -> anyhow::Result<()> {
+async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     let cluster = user.cluster;
     let blocks =
         shell_blocks(RECOVERY_DOC).into_iter().filter(|step| step.heading == "On Kubernetes");
@@ -134,7 +134,7 @@ async fn recover_from_lost_cluster(user: &User<'_>) -> anyhow::Result<()> {
 }
 
 /// The Writer gets an empty volume and is recovered with the command that its condition suggests.
-async fn recover_from_lost_volume(user: &User<'_>) -> anyhow::Result<()> {
+async fn recover_from_lost_volume(user: &ShellUser<'_>) -> anyhow::Result<()> {
     let system = Shop { cluster: user.cluster, namespace: "pyramid-2" };
     system.kubectl(&["delete", "pvc", "data-default-writer-0", "--wait=false"]).await?;
     system.kubectl(&["delete", "pod", "default-writer-0"]).await?;
@@ -162,7 +162,7 @@ async fn recover_from_lost_volume(user: &User<'_>) -> anyhow::Result<()> {
 async fn writer_is_recovered_from_its_bucket() {
     let dir = TestDir::new().unwrap();
     let cluster = Cluster::start(&dir.join("cluster")).await.unwrap();
-    let user = User { cluster: &cluster, home: dir.join("home") };
+    let user = ShellUser { cluster: &cluster, home: dir.join("home") };
     recover_from_lost_cluster(&user).await.unwrap();
     recover_from_lost_volume(&user).await.unwrap();
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use pyramid_e2e::history::{Invocation, OperationResult, Recorder, record_body};
+use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult, record_body};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::append_response::Answer;
@@ -19,8 +19,8 @@ use pyramid_protocol::pb::v1::{
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use super::machine::{ADMIN_ADDRESS, Addresses, WRITER_ADDRESS};
-use super::network::{Host, Network};
+use super::machine::{ADMIN_ADDRESS, ReplicaAddresses, WRITER_ADDRESS};
+use super::network::{Host, SimNetwork};
 use super::pusher::SUBSCRIPTION;
 
 pub(super) const CLUSTER_ID: [u8; 16] = *b"simulated system";
@@ -39,7 +39,7 @@ pub(super) const RETENTION_MAX_AGE: Duration = Duration::from_secs(5);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Bootstraps the cluster and declares its streams and subscription, retrying until all exist.
-pub(super) async fn bootstrap(network: &Network, mode: DeliveryMode) -> anyhow::Result<()> {
+pub(super) async fn bootstrap(network: &SimNetwork, mode: DeliveryMode) -> anyhow::Result<()> {
     let mut admin = admin(network)?;
     while !try_bootstrap(&mut admin, mode).await? {
         sleep(POLL_INTERVAL).await;
@@ -99,30 +99,33 @@ async fn try_bootstrap(
     Ok(refused.is_empty())
 }
 
-pub(super) fn admin(network: &Network) -> anyhow::Result<AdminClient<Channel>> {
+pub(super) fn admin(network: &SimNetwork) -> anyhow::Result<AdminClient<Channel>> {
     admin_at(network, ADMIN_ADDRESS)
 }
 
-pub(super) fn admin_at(network: &Network, address: &str) -> anyhow::Result<AdminClient<Channel>> {
+pub(super) fn admin_at(
+    network: &SimNetwork,
+    address: &str,
+) -> anyhow::Result<AdminClient<Channel>> {
     let connect = network.connector(Host::Clients);
     Ok(AdminClient::new(pyramid_protocol::net::channel(connect, address)?))
 }
 
 /// Requests a leadership transfer from one replica to another. Both are given by their index.
-pub(super) async fn transfer(network: &Network, from: usize, to: usize) -> anyhow::Result<()> {
+pub(super) async fn transfer(network: &SimNetwork, from: usize, to: usize) -> anyhow::Result<()> {
     let (cluster_id, to) = (CLUSTER_ID.to_vec().into(), u64::try_from(to)? + 1);
-    let mut admin = admin_at(network, &Addresses::for_replica(from).admin)?;
+    let mut admin = admin_at(network, &ReplicaAddresses::for_replica(from).admin)?;
     admin.transfer_leadership(TransferLeadershipRequest { cluster_id, to }).await?;
     Ok(())
 }
 
 /// Returns the Writer's status.
-pub(super) async fn writer_info(network: &Network) -> anyhow::Result<GetInfoResponse> {
+pub(super) async fn writer_info(network: &SimNetwork) -> anyhow::Result<GetInfoResponse> {
     Ok(admin(network)?.get_info(GetInfoRequest {}).await?.into_inner())
 }
 
 /// Waits until the Writer wraps with this key and no longer needs an older one.
-pub(super) async fn wait_rotated(network: &Network, kek_id: &str) -> anyhow::Result<()> {
+pub(super) async fn wait_rotated(network: &SimNetwork, kek_id: &str) -> anyhow::Result<()> {
     loop {
         // The call fails while the Writer is starting.
         let keks = writer_info(network).await.map(|info| info.keks).unwrap_or_default();
@@ -139,7 +142,7 @@ pub(super) async fn wait_rotated(network: &Network, kek_id: &str) -> anyhow::Res
 /// Sends the numbered records as one append without retries and returns the next offset. After an
 /// error, the records may still have been written.
 pub(super) async fn append(
-    network: &Network,
+    network: &SimNetwork,
     stream: &str,
     numbers: Range<u64>,
     value_bytes: usize,
@@ -157,7 +160,7 @@ pub(super) async fn append(
     }
 }
 
-pub(super) fn writer(network: &Network) -> anyhow::Result<WriterClient<Channel>> {
+pub(super) fn writer(network: &SimNetwork) -> anyhow::Result<WriterClient<Channel>> {
     let connect = network.connector(Host::Clients);
     Ok(WriterClient::new(pyramid_protocol::net::channel(connect, WRITER_ADDRESS)?))
 }
@@ -168,7 +171,7 @@ async fn info(writer: &mut WriterClient<Channel>, stream: &str) -> Option<Stream
 }
 
 /// Returns the state of a stream as soon as the Writer is available.
-pub(super) async fn stream_info(network: &Network, stream: &str) -> anyhow::Result<StreamInfo> {
+pub(super) async fn stream_info(network: &SimNetwork, stream: &str) -> anyhow::Result<StreamInfo> {
     let mut writer = writer(network)?;
     loop {
         match info(&mut writer, stream).await {
@@ -180,9 +183,9 @@ pub(super) async fn stream_info(network: &Network, stream: &str) -> anyhow::Resu
 
 /// Seals the stream and waits until all of it is in the object store.
 pub(super) async fn ship(
-    network: &Network,
+    network: &SimNetwork,
     stream: &str,
-    recorder: &Recorder,
+    recorder: &HistoryRecorder,
 ) -> anyhow::Result<()> {
     let mut writer = writer(network)?;
     let seal = SealRequest { stream: stream.to_owned(), stream_id: None };

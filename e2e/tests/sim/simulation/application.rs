@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
-use pyramid_e2e::history::{Invocation, OperationResult, Recorder};
+use pyramid_e2e::history::{HistoryRecorder, Invocation, OperationResult};
 use pyramid_e2e::readers::decode_run;
 use pyramid_protocol::Batch;
 use pyramid_protocol::net::{incoming, server};
@@ -28,7 +28,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::network::{Host, Network};
+use super::network::{Host, SimNetwork};
 use super::pusher::PODS_MAX;
 
 /// Returns the application's address in a pod.
@@ -50,7 +50,7 @@ const STEP_MS_MAX: u64 = 3;
 
 /// A defect of the application, which persists across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Defect {
+pub(super) enum ApplicationDefect {
     #[default]
     None,
     /// Each record takes this long, and the transaction is rolled back if the pusher times out.
@@ -59,7 +59,7 @@ pub(super) enum Defect {
     PoisonRecord(u64),
 }
 
-impl Defect {
+impl ApplicationDefect {
     fn processing_time(self, records: usize) -> Duration {
         match self {
             Self::Slow(per_record) => {
@@ -85,12 +85,12 @@ struct StreamTable {
 }
 
 /// The application and its database. The database outlives the process.
-pub(super) struct Application {
-    defect: watch::Sender<Defect>,
-    database: Database,
+pub(super) struct SimApplication {
+    defect: watch::Sender<ApplicationDefect>,
+    database: SimDatabase,
     pushes: PushTracker,
-    recorder: Arc<Recorder>,
-    network: Network,
+    recorder: Arc<HistoryRecorder>,
+    network: SimNetwork,
     rng: StdRng,
     /// The server tasks of all pods.
     running: JoinSet<()>,
@@ -99,7 +99,7 @@ pub(super) struct Application {
 
 /// A shared handle to the database.
 #[derive(Clone, Default)]
-pub(super) struct Database(Arc<Mutex<DatabaseState>>);
+pub(super) struct SimDatabase(Arc<Mutex<DatabaseState>>);
 
 #[derive(Default)]
 struct DatabaseState {
@@ -108,7 +108,7 @@ struct DatabaseState {
     error: Option<String>,
 }
 
-impl Database {
+impl SimDatabase {
     fn table(&self, stream: &str) -> anyhow::Result<StreamTable> {
         let inner = self.0.lock();
         ensure!(
@@ -136,11 +136,11 @@ impl Database {
     }
 }
 
-impl Application {
-    pub(super) fn new(recorder: &Arc<Recorder>, network: &Network, seed: u64) -> Self {
+impl SimApplication {
+    pub(super) fn new(recorder: &Arc<HistoryRecorder>, network: &SimNetwork, seed: u64) -> Self {
         Self {
             defect: watch::Sender::default(),
-            database: Database::default(),
+            database: SimDatabase::default(),
             pushes: PushTracker::default(),
             recorder: Arc::clone(recorder),
             network: network.clone(),
@@ -153,7 +153,7 @@ impl Application {
     pub(super) fn start(&mut self) {
         self.cancellation = CancellationToken::new();
         for pod in 0..PODS_MAX {
-            let service = Service {
+            let service = SimConsumerService {
                 pod,
                 cancellation: self.cancellation.clone(),
                 defect: self.defect.subscribe(),
@@ -171,15 +171,15 @@ impl Application {
         }
     }
 
-    pub(super) fn set_defect(&self, defect: Defect) {
+    pub(super) fn set_defect(&self, defect: ApplicationDefect) {
         self.defect.send_replace(defect);
     }
 
     /// Returns the offset that the application can reach in a stream that ends at `end`.
     pub(super) fn reachable_offset(&self, end: u64) -> u64 {
         match *self.defect.borrow() {
-            Defect::PoisonRecord(offset) => end.min(offset),
-            Defect::None | Defect::Slow(_) => end,
+            ApplicationDefect::PoisonRecord(offset) => end.min(offset),
+            ApplicationDefect::None | ApplicationDefect::Slow(_) => end,
         }
     }
 
@@ -192,10 +192,10 @@ impl Application {
 
     /// Discards all stored data. The application must be down.
     pub(super) fn lose_database(&mut self) {
-        self.database = Database::default();
+        self.database = SimDatabase::default();
     }
 
-    pub(super) fn database(&self) -> Database {
+    pub(super) fn database(&self) -> SimDatabase {
         self.database.clone()
     }
 
@@ -216,14 +216,14 @@ impl Application {
 }
 
 /// The process of one pod.
-struct Service {
+struct SimConsumerService {
     pod: usize,
     /// The token that is cancelled when the process dies, which aborts its calls on any task.
     cancellation: CancellationToken,
-    defect: watch::Receiver<Defect>,
-    database: Database,
+    defect: watch::Receiver<ApplicationDefect>,
+    database: SimDatabase,
     pushes: PushTracker,
-    recorder: Arc<Recorder>,
+    recorder: Arc<HistoryRecorder>,
     rng: Mutex<StdRng>,
 }
 
@@ -234,7 +234,7 @@ enum PushHandling {
     Defer,
 }
 
-impl Service {
+impl SimConsumerService {
     async fn handle_push(
         &self,
         push: PushRequest,
@@ -325,7 +325,7 @@ impl Service {
 }
 
 #[tonic::async_trait]
-impl Consumer for Service {
+impl Consumer for SimConsumerService {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let push = request.into_inner();
         if self.defect.borrow().fails_at(&push) {

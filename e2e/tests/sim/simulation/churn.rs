@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use super::admin::{self, CLUSTER_ID};
 use super::idle;
-use super::machine::{Crash, Machine};
-use super::network::Network;
+use super::machine::{CrashKind, SimMachine};
+use super::network::SimNetwork;
 use super::objects::{self, referenced_objects};
 use super::plan::SimPlan;
 
@@ -49,9 +49,9 @@ pub(crate) struct ChurnStats {
     pub(crate) crashes: u32,
 }
 
-struct Churn {
-    network: Network,
-    machine: Machine,
+struct ChurnSimulation {
+    network: SimNetwork,
+    machine: SimMachine,
     rng: StdRng,
     /// The generation of the most recent stream declaration.
     generation: u64,
@@ -63,12 +63,18 @@ struct Churn {
 pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     let mut rng = StdRng::seed_from_u64(seed);
     let plan = SimPlan::random(&mut rng);
-    let network = Network::new(rng.random(), plan.latency_max);
-    let machine = Machine::new(&plan.sizes, &network, rng.random())?;
+    let network = SimNetwork::new(rng.random(), plan.latency_max);
+    let machine = SimMachine::new(&plan.sizes, &network, rng.random())?;
     let machine = machine.with_short_waits().with_rare_heartbeats();
     let (generation, crashes) = (1, 0);
-    let mut churn =
-        Churn { network, machine, rng, generation, crashes, observed_objects: BTreeSet::new() };
+    let mut churn = ChurnSimulation {
+        network,
+        machine,
+        rng,
+        generation,
+        crashes,
+        observed_objects: BTreeSet::new(),
+    };
     churn.machine.start();
     admin::bootstrap(&churn.network, DeliveryMode::Broadcast).await?;
     for _ in 0..STEPS {
@@ -84,7 +90,7 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
     churn.verify()
 }
 
-impl Churn {
+impl ChurnSimulation {
     async fn step(&mut self) -> anyhow::Result<()> {
         let name = format!("s{}", self.rng.random_range(0..STREAMS_MAX));
         match self.rng.random_range(0..100) {
@@ -94,7 +100,7 @@ impl Churn {
             70..80 => self.trim(name).await?,
             80..85 => self.delete(name).await?,
             85..88 => {
-                let crash = if self.rng.random() { Crash::Kill } else { Crash::PowerCut };
+                let crash = if self.rng.random() { CrashKind::Kill } else { CrashKind::PowerCut };
                 self.machine.crash(crash);
                 self.crashes += 1;
                 sleep(self.pause()).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use pyramid_e2e::history::Recorder;
+use pyramid_e2e::history::HistoryRecorder;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::MemoryStore;
 use pyramid_writer::log::disk::sim::OperationKind;
@@ -14,12 +14,12 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::admin::{self, LEDGER, ORDERS, POLL_INTERVAL, STREAMS};
-use super::application::Application;
-use super::machine::{Machine, WRITER_ADDRESS};
-use super::network::Network;
+use super::application::SimApplication;
+use super::machine::{SimMachine, WRITER_ADDRESS};
+use super::network::SimNetwork;
 use super::objects;
 use super::plan::{SimPlan, WriterSizes};
-use super::pusher::Pusher;
+use super::pusher::SimPusher;
 
 /// The time after the last append within which chunks, checkpoints and snapshots are complete.
 const SETTLE_TIME: Duration = Duration::from_secs(600);
@@ -38,7 +38,7 @@ const RECORDS_PER_APPEND: u64 = 16;
 ///
 /// # Errors
 /// Fails unless it appends exactly one entry, writes at most one checkpoint and changes no object.
-pub(super) async fn observe_idle_writer(machine: &mut Machine) -> anyhow::Result<u64> {
+pub(super) async fn observe_idle_writer(machine: &mut SimMachine) -> anyhow::Result<u64> {
     let (operations, store) = (machine.disk.operations(), Arc::clone(&machine.store));
     let (changes, calls, last) = (store.changes(), store.calls(), last_entry(machine)?);
     tokio::select! {
@@ -58,7 +58,7 @@ pub(super) async fn observe_idle_writer(machine: &mut Machine) -> anyhow::Result
 }
 
 /// Returns the index of the last entry in the Writer's log.
-fn last_entry(machine: &Machine) -> anyhow::Result<u64> {
+fn last_entry(machine: &SimMachine) -> anyhow::Result<u64> {
     let state = objects::recovered_state(machine)?.context("the Writer has no log")?;
     Ok(state.applied().map_or(0, |applied| applied.index))
 }
@@ -67,12 +67,12 @@ fn last_entry(machine: &Machine) -> anyhow::Result<u64> {
 pub(crate) async fn idle_hour(seed: u64) -> anyhow::Result<u64> {
     let mut rng = StdRng::seed_from_u64(seed);
     let plan = SimPlan::random(&mut rng);
-    let network = Network::new(rng.random(), plan.latency_max);
-    let mut machine = Machine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
-    let recorder = Arc::new(Recorder::start());
-    let mut application = Application::new(&recorder, &network, rng.random());
+    let network = SimNetwork::new(rng.random(), plan.latency_max);
+    let mut machine = SimMachine::new(&plan.sizes, &network, rng.random())?.with_rare_heartbeats();
+    let recorder = Arc::new(HistoryRecorder::start());
+    let mut application = SimApplication::new(&recorder, &network, rng.random());
     let mut pusher =
-        Pusher::new(0, vec![WRITER_ADDRESS.to_owned()], &network, &machine.store, rng.random());
+        SimPusher::new(0, vec![WRITER_ADDRESS.to_owned()], &network, &machine.store, rng.random());
     machine.start();
     admin::bootstrap(&network, DeliveryMode::Exclusive).await?;
     application.start();
@@ -104,8 +104,8 @@ pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
         chunk_bytes: segment_bytes,
         chunk_age: CHUNK_AGE,
     };
-    let network = Network::new(seed, Duration::from_millis(1));
-    let mut machine = Machine::new(&sizes, &network, seed)?;
+    let network = SimNetwork::new(seed, Duration::from_millis(1));
+    let mut machine = SimMachine::new(&sizes, &network, seed)?;
     machine.start();
     admin::bootstrap(&network, DeliveryMode::Broadcast).await?;
     admin::append(&network, LEDGER, 0..1, 100).await?;

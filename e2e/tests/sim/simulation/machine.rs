@@ -30,9 +30,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::network::{Host, Network};
+use super::network::{Host, SimNetwork};
 use super::objects;
-use super::observer::Observer;
+use super::observer::InvariantChecker;
 use super::plan::WriterSizes;
 
 /// The addresses of the Writer's stream API and Admin service, for the calls of `admin`. They are
@@ -45,20 +45,20 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The addresses of one replica.
 #[derive(Clone)]
-pub(super) struct Addresses {
+pub(super) struct ReplicaAddresses {
     pub(super) writer: String,
     pub(super) raft: String,
     pub(super) admin: String,
 }
 
-impl Addresses {
+impl ReplicaAddresses {
     pub(super) fn for_replica(index: usize) -> Self {
         let [writer, raft, admin] = [7400, 7401, 7402].map(|port| format!("writer-{index}:{port}"));
         Self { writer, raft, admin }
     }
 
     /// Routes new connections for [`WRITER_ADDRESS`] and [`ADMIN_ADDRESS`] to this replica.
-    fn route_clients_here(&self, network: &Network) {
+    fn route_clients_here(&self, network: &SimNetwork) {
         network.route(WRITER_ADDRESS, &self.writer);
         network.route(ADMIN_ADDRESS, &self.admin);
     }
@@ -72,7 +72,7 @@ pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of crash, which determines what survives on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Crash {
+pub(super) enum CrashKind {
     /// Only the process dies, and the page cache survives.
     Kill,
     /// Any subset of the unsynced data may survive.
@@ -82,7 +82,7 @@ pub(super) enum Crash {
 }
 
 /// A replica's environment and its current process.
-pub(super) struct Machine {
+pub(super) struct SimMachine {
     /// The node id minus one.
     index: usize,
     pub(super) disk: SimDisk,
@@ -92,7 +92,7 @@ pub(super) struct Machine {
     /// The configuration of the WAL.
     pub(super) wal: wal::Config,
     config: Config,
-    network: Network,
+    network: SimNetwork,
     rng: StdRng,
     running: JoinSet<Result<(), replica::Error>>,
     shutdown: CancellationToken,
@@ -100,7 +100,7 @@ pub(super) struct Machine {
     /// Whether the process is paused or dead, so that it cannot reach the object store.
     is_frozen: watch::Sender<bool>,
     /// Checks the invariants between replicas. A single replica has none.
-    observer: Option<Observer>,
+    observer: Option<InvariantChecker>,
     /// The tasks that watch the current process.
     watchers: JoinSet<()>,
     /// The start and end time of each process.
@@ -109,9 +109,13 @@ pub(super) struct Machine {
     operations: Vec<Operation>,
 }
 
-impl Machine {
+impl SimMachine {
     /// Creates the machine of the first or only replica.
-    pub(super) fn new(sizes: &WriterSizes, network: &Network, seed: u64) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        sizes: &WriterSizes,
+        network: &SimNetwork,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
         Ok(Self::from_parts(0, config(sizes)?, KeyFile::new(seed)?, network, seed))
     }
 
@@ -119,11 +123,11 @@ impl Machine {
         index: usize,
         config: Config,
         key_file: KeyFile,
-        network: &Network,
+        network: &SimNetwork,
         seed: u64,
     ) -> Self {
         if index == 0 {
-            Addresses::for_replica(index).route_clients_here(network);
+            ReplicaAddresses::for_replica(index).route_clients_here(network);
         }
         let disk = SimDisk::new();
         Self {
@@ -151,7 +155,7 @@ impl Machine {
     /// It has a separate network, so no client calls its Writer.
     pub(super) fn second_writer(&mut self, disk: SimDisk) -> anyhow::Result<Self> {
         let seed = self.rng.random();
-        let network = Network::new(seed, Duration::ZERO);
+        let network = SimNetwork::new(seed, Duration::ZERO);
         let second =
             Self::from_parts(0, self.config.clone(), self.key_file.copy()?, &network, seed);
         Ok(Self { disk, store: Arc::clone(&self.store), clock: Arc::clone(&self.clock), ..second })
@@ -166,7 +170,7 @@ impl Machine {
 
     /// Configures this machine as one of several replicas, with a Raft port and the production
     /// timers.
-    pub(super) fn enable_replication(&mut self, observer: &Observer) {
+    pub(super) fn enable_replication(&mut self, observer: &InvariantChecker) {
         self.config.timing = RaftTiming::new(ELECTION_TIMEOUT);
         self.observer = Some(observer.clone());
     }
@@ -224,7 +228,7 @@ impl Machine {
         self.is_frozen = watch::Sender::default();
         let phase = watch::Sender::default();
         self.phase = phase.subscribe();
-        let (host, addresses) = (self.host(), Addresses::for_replica(self.index));
+        let (host, addresses) = (self.host(), ReplicaAddresses::for_replica(self.index));
         let raft = self.observer.is_some().then(|| RaftPort {
             accept: self.network.listen(host, &addresses.raft),
             connect: self.network.connector(host),
@@ -289,7 +293,7 @@ impl Machine {
     }
 
     /// Kills the Writer and leaves its disk in the state that this kind of crash produces.
-    pub(super) fn crash(&mut self, crash: Crash) {
+    pub(super) fn crash(&mut self, crash: CrashKind) {
         self.running.abort_all();
         (self.running, self.watchers) = (JoinSet::new(), JoinSet::new());
         self.phase = watch::Sender::default().subscribe();
@@ -300,9 +304,9 @@ impl Machine {
         self.network.close_host(self.host());
         self.operations.extend(self.disk.trace());
         let left = match crash {
-            Crash::Kill => self.disk.after_kill(),
-            Crash::LostCache => self.disk.after_power_cut(|_| false),
-            Crash::PowerCut => {
+            CrashKind::Kill => self.disk.after_kill(),
+            CrashKind::LostCache => self.disk.after_power_cut(|_| false),
+            CrashKind::PowerCut => {
                 // Vary the survival rate, so that sometimes almost all or almost nothing survives.
                 let survives = self.rng.random_range(0..=10_u32);
                 self.disk.after_power_cut(|_| self.rng.random_range(0..10) < survives)
@@ -367,8 +371,8 @@ pub(super) fn serving_member(phase: &watch::Receiver<MemberPhase>) -> Option<Arc
 
 /// Routes clients to a replica while it reports that it is the leader, and disconnects them once it
 /// knows another leader.
-async fn balance_clients(network: Network, index: usize, phase: watch::Receiver<MemberPhase>) {
-    let (host, addresses) = (Host::Writer(index), Addresses::for_replica(index));
+async fn balance_clients(network: SimNetwork, index: usize, phase: watch::Receiver<MemberPhase>) {
+    let (host, addresses) = (Host::Writer(index), ReplicaAddresses::for_replica(index));
     loop {
         sleep(HEALTH_CHECK_INTERVAL).await;
         match serving_member(&phase).map(|member| member.consensus.status().role) {

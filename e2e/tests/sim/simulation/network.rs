@@ -39,16 +39,16 @@ pub(super) enum Host {
 
 /// The network that connects all components of a run.
 #[derive(Clone)]
-pub(super) struct Network(Arc<Mutex<NetworkState>>);
+pub(super) struct SimNetwork(Arc<Mutex<NetworkState>>);
 
 struct NetworkState {
     listeners: BTreeMap<String, (Host, mpsc::Sender<DuplexStream>)>,
     /// The addresses that are routed to the listener of another address.
     routes: BTreeMap<String, String>,
-    links: watch::Sender<Links>,
+    links: watch::Sender<LinkFaults>,
     /// How often the process of each host has died.
     incarnations: BTreeMap<Host, u64>,
-    open: Vec<Connection>,
+    open: Vec<SimConnection>,
     /// The tasks that relay bytes between the two ends of each connection.
     relays: JoinSet<()>,
     /// The number of connections that were ever opened.
@@ -62,7 +62,7 @@ struct NetworkState {
     held_until: Instant,
 }
 
-struct Connection {
+struct SimConnection {
     /// The caller and the listener.
     ends: [Host; 2],
     /// The address that the caller dialled.
@@ -72,21 +72,21 @@ struct Connection {
 
 /// The links that deliver nothing.
 #[derive(Default)]
-struct Links {
+struct LinkFaults {
     /// Pairs of sender and receiver.
     blocked: BTreeSet<[Host; 2]>,
     /// The hosts that neither send nor receive.
     paused: BTreeSet<Host>,
 }
 
-impl Links {
+impl LinkFaults {
     fn is_open(&self, link: [Host; 2]) -> bool {
         !self.blocked.contains(&link) && !link.iter().any(|host| self.paused.contains(host))
     }
 }
 
 impl NetworkState {
-    fn close(&mut self, is_closed: impl Fn(&Connection) -> bool) {
+    fn close(&mut self, is_closed: impl Fn(&SimConnection) -> bool) {
         self.open.extract_if(.., |open| is_closed(open)).for_each(|closed| closed.relay.abort());
     }
 
@@ -95,7 +95,7 @@ impl NetworkState {
     }
 }
 
-impl Network {
+impl SimNetwork {
     pub(super) fn new(seed: u64, latency_max: Duration) -> Self {
         Self(Arc::new(Mutex::new(NetworkState {
             listeners: BTreeMap::new(),
@@ -148,12 +148,12 @@ impl Network {
         self.0.lock().close(|open| open.ends[1] == host && open.address == address);
     }
 
-    /// Drops the packets in one direction, until [`Network::heal`].
+    /// Drops the packets in one direction, until [`SimNetwork::heal`].
     pub(super) fn block(&self, from: Host, to: Host) {
         self.0.lock().links.send_if_modified(|links| links.blocked.insert([from, to]));
     }
 
-    /// Drops the packets in both directions, until [`Network::heal`].
+    /// Drops the packets in both directions, until [`SimNetwork::heal`].
     pub(super) fn partition(&self, one: Host, other: Host) {
         self.block(one, other);
         self.block(other, one);
@@ -166,7 +166,7 @@ impl Network {
 
     /// Stops or resumes all traffic of a host.
     pub(super) fn set_paused(&self, host: Host, is_paused: bool) {
-        self.0.lock().links.send_if_modified(|Links { paused, .. }| {
+        self.0.lock().links.send_if_modified(|LinkFaults { paused, .. }| {
             if is_paused { paused.insert(host) } else { paused.remove(&host) }
         });
     }
@@ -239,7 +239,7 @@ struct SimConnector {
     host: Host,
     /// The number of the host's processes that died before the caller's.
     incarnation: u64,
-    network: Network,
+    network: SimNetwork,
 }
 
 #[tonic::async_trait]
@@ -272,7 +272,7 @@ impl Connect for SimConnector {
                     network.relay((number, false), back, far_read, near_write)
                 );
             });
-            inner.open.push(Connection { ends: outward, address: address.to_owned(), relay });
+            inner.open.push(SimConnection { ends: outward, address: address.to_owned(), relay });
         }
         listener.send(there).await.map_err(|_| refused())?;
         Ok(Box::new(here))

@@ -13,7 +13,7 @@ use pyramid_writer::state::State;
 use pyramid_writer::state::entry::Entry;
 
 use super::admin::CLUSTER_ID;
-use super::machine::Machine;
+use super::machine::SimMachine;
 
 pub(super) fn names() -> anyhow::Result<ObjectNames> {
     Ok(ObjectNames::new("", ClusterId::new(CLUSTER_ID))?)
@@ -31,7 +31,7 @@ pub(super) fn referenced_objects(state: &State, names: &ObjectNames) -> BTreeSet
 
 /// Returns the state that the next start would recover from the newest checkpoint and the log after
 /// it, or `None` if the disk is not bootstrapped. Fails if that start would fail.
-pub(super) fn recovered_state(machine: &Machine) -> anyhow::Result<Option<State>> {
+pub(super) fn recovered_state(machine: &SimMachine) -> anyhow::Result<Option<State>> {
     // Work on a copy, because the real disk counts operations and may have a fault pending.
     let disk = machine.disk.after_kill();
     disk.set_capacity(None);
@@ -68,7 +68,7 @@ pub(super) fn missing_objects(
 }
 
 /// Verifies all objects with the current keys, like `pyramid verify`.
-pub(super) async fn verify(machine: &Machine) -> anyhow::Result<()> {
+pub(super) async fn verify(machine: &SimMachine) -> anyhow::Result<()> {
     let store: Arc<dyn ObjectStore> = Arc::clone(&machine.store) as _;
     let (names, keks) = (names()?, machine.key_file.keks()?);
     let report = verify::verify(store, &names, &keks, &Options::default(), &mut |_| ()).await;

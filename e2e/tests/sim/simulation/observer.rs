@@ -25,9 +25,9 @@ const CLOCK_TOLERANCE_MS: u64 = 1_010;
 
 /// A shared record of the terms, logs and clocks of a Writer's replicas.
 #[derive(Clone)]
-pub(super) struct Observer(Arc<Mutex<Observations>>);
+pub(super) struct InvariantChecker(Arc<Mutex<InvariantState>>);
 
-struct Observations {
+struct InvariantState {
     /// The wall clock of each replica.
     clocks: Vec<Arc<WallClock>>,
     /// The last entry that each replica has flushed. It remains known while the replica is down.
@@ -38,10 +38,10 @@ struct Observations {
     committed: Vec<(LogEntry, State)>,
 }
 
-impl Observer {
+impl InvariantChecker {
     pub(super) fn new(clocks: Vec<Arc<WallClock>>) -> Self {
         let (flushed, leaders, committed) = Default::default();
-        Self(Arc::new(Mutex::new(Observations { clocks, flushed, leaders, committed })))
+        Self(Arc::new(Mutex::new(InvariantState { clocks, flushed, leaders, committed })))
     }
 
     /// Returns the state after the last entry that any replica has applied.
@@ -86,7 +86,7 @@ impl Observer {
     }
 }
 
-impl Observations {
+impl InvariantState {
     /// Checks a replica's state, and the entries that it has applied from `unchecked` on.
     fn check(&mut self, index: usize, wal: &Wal, state: &State, unchecked: &mut u64) {
         let Some(applied) = state.applied().filter(|id| id.index >= *unchecked) else { return };

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::application::address;
-use super::network::{Host, Network};
+use super::network::{Host, SimNetwork};
 
 /// The maximum number of pods.
 pub(super) const PODS_MAX: usize = 2;
@@ -31,22 +31,22 @@ pub(super) fn local_address(pod: usize) -> String {
 pub(super) const SUBSCRIPTION: &str = "till";
 
 /// A pusher's environment and its current process.
-pub(super) struct Pusher {
+pub(super) struct SimPusher {
     pod: usize,
     /// The addresses of the Writer's replicas.
     writers: Vec<String>,
-    network: Network,
+    network: SimNetwork,
     fetcher: Fetcher,
     rng: StdRng,
     running: JoinSet<Result<(), Error>>,
     shutdown: CancellationToken,
 }
 
-impl Pusher {
+impl SimPusher {
     pub(super) fn new(
         pod: usize,
         writers: Vec<String>,
-        network: &Network,
+        network: &SimNetwork,
         store: &Arc<MemoryStore>,
         seed: u64,
     ) -> Self {
@@ -115,7 +115,7 @@ impl Pusher {
 }
 
 /// Waits until a pusher exits. Fails unless it was stopped and exited cleanly.
-pub(super) async fn wait_for_exit(pushers: &mut [Pusher]) -> anyhow::Result<()> {
+pub(super) async fn wait_for_exit(pushers: &mut [SimPusher]) -> anyhow::Result<()> {
     poll_fn(|context| {
         for pusher in pushers.iter_mut() {
             if let Poll::Ready(Some(ended)) = pusher.running.poll_join_next(context) {

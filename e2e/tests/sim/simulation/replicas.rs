@@ -13,43 +13,47 @@ use pyramid_writer::state::State;
 use tokio::time::{Instant, sleep};
 
 use super::admin::{self, CLUSTER_ID, POLL_INTERVAL};
-use super::machine::{Addresses, Crash, Machine};
-use super::network::{Host, Network};
+use super::machine::{CrashKind, ReplicaAddresses, SimMachine};
+use super::network::{Host, SimNetwork};
 use super::objects;
-use super::observer::Observer;
+use super::observer::InvariantChecker;
 
 /// The machines of a Writer, in the order of their node ids.
-pub(super) struct Replicas {
+pub(super) struct SimReplicaSet {
     pub(super) store: Arc<MemoryStore>,
-    machines: Vec<Machine>,
-    network: Network,
+    machines: Vec<SimMachine>,
+    network: SimNetwork,
     /// The checker of the invariants between replicas, or `None` for a single replica.
-    observer: Option<Observer>,
+    observer: Option<InvariantChecker>,
 }
 
-impl Deref for Replicas {
-    type Target = [Machine];
+impl Deref for SimReplicaSet {
+    type Target = [SimMachine];
 
-    fn deref(&self) -> &[Machine] {
+    fn deref(&self) -> &[SimMachine] {
         &self.machines
     }
 }
 
-impl DerefMut for Replicas {
-    fn deref_mut(&mut self) -> &mut [Machine] {
+impl DerefMut for SimReplicaSet {
+    fn deref_mut(&mut self) -> &mut [SimMachine] {
         &mut self.machines
     }
 }
 
-impl Replicas {
+impl SimReplicaSet {
     /// Creates `count` machines that are configured like the first. None of them is started.
-    pub(super) fn new(mut first: Machine, count: usize, network: &Network) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        mut first: SimMachine,
+        count: usize,
+        network: &SimNetwork,
+    ) -> anyhow::Result<Self> {
         let store = Arc::clone(&first.store);
         let peers = (1..count).map(|index| first.peer(index));
         let mut machines = peers.collect::<anyhow::Result<Vec<_>>>()?;
         machines.insert(0, first);
         let clocks = machines.iter().map(|machine| Arc::clone(&machine.clock)).collect();
-        let observer = (count > 1).then(|| Observer::new(clocks));
+        let observer = (count > 1).then(|| InvariantChecker::new(clocks));
         if let Some(observer) = &observer {
             machines.iter_mut().for_each(|machine| machine.enable_replication(observer));
         }
@@ -80,14 +84,14 @@ impl Replicas {
     }
 
     /// Crashes all replicas at once and starts them again.
-    pub(super) fn restart(&mut self, crash: Crash) {
+    pub(super) fn restart(&mut self, crash: CrashKind) {
         self.iter_mut().for_each(|machine| machine.crash(crash));
-        self.iter_mut().for_each(Machine::start);
+        self.iter_mut().for_each(SimMachine::start);
     }
 
     /// Returns the address of each replica's stream API.
     pub(super) fn addresses(&self) -> Vec<String> {
-        (0..self.len()).map(|index| Addresses::for_replica(index).writer).collect()
+        (0..self.len()).map(|index| ReplicaAddresses::for_replica(index).writer).collect()
     }
 
     /// Returns the indexes of all replicas but one.
@@ -98,8 +102,8 @@ impl Replicas {
     /// Routes the Raft address of one replica to the replica `to`, and breaks the connections to
     /// the first. Like a corrected DNS record, this leaves connections to other replicas open.
     pub(super) fn route_raft(&self, index: usize, to: usize) {
-        let address = Addresses::for_replica(index).raft;
-        self.network.route(&address, &Addresses::for_replica(to).raft);
+        let address = ReplicaAddresses::for_replica(index).raft;
+        self.network.route(&address, &ReplicaAddresses::for_replica(to).raft);
         if to != index {
             self.network.disconnect(&address, Host::Writer(index));
         }
@@ -114,7 +118,7 @@ impl Replicas {
 
     /// Returns how often another replica has become the leader.
     pub(super) fn leader_changes(&self) -> usize {
-        self.observer.as_ref().map_or(0, Observer::leader_changes)
+        self.observer.as_ref().map_or(0, InvariantChecker::leader_changes)
     }
 
     /// Returns whether there is a leader, and every replica has applied its whole log.
@@ -123,7 +127,7 @@ impl Replicas {
             return false;
         };
         let last = leader.wal.log_state().last;
-        let mut members = self.iter().map(Machine::member);
+        let mut members = self.iter().map(SimMachine::member);
         members.all(|member| member.is_some_and(|member| *member.view.progress().borrow() == last))
     }
 
@@ -155,9 +159,9 @@ impl Replicas {
 }
 
 /// Makes `count` replicas the voters of a new cluster, retrying until that has succeeded.
-async fn bootstrap_voters(network: &Network, count: usize) -> anyhow::Result<()> {
+async fn bootstrap_voters(network: &SimNetwork, count: usize) -> anyhow::Result<()> {
     let mut voters = Vec::new();
-    for Addresses { writer, raft, admin } in (0..count).map(Addresses::for_replica) {
+    for ReplicaAddresses { writer, raft, admin } in (0..count).map(ReplicaAddresses::for_replica) {
         let admin = admin::admin_at(network, &admin)?;
         voters.push(NewReplica { admin, raft_address: raft, writer_address: writer });
     }

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::admin::{self, POLL_INTERVAL, RETENTION_MAX_AGE, RETENTION_STREAM};
-use super::network::Network;
-use super::replicas::Replicas;
+use super::network::SimNetwork;
+use super::replicas::SimReplicaSet;
 
 /// The timeout of an append, whose record may still have been written.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ impl RetentionTracker {
     /// Appends one record at a time until `stop`, tolerating faults.
     pub(super) async fn append(
         self,
-        network: Network,
+        network: SimNetwork,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let mut number = 0;
@@ -48,7 +48,7 @@ impl RetentionTracker {
     }
 
     /// Checks that no record younger than the stream's maximum age has been trimmed.
-    pub(super) fn check_age(&self, state: &State, writer: &Replicas) -> anyhow::Result<()> {
+    pub(super) fn check_age(&self, state: &State, writer: &SimReplicaSet) -> anyhow::Result<()> {
         let stream = state.streams().find(|stream| stream.name.as_str() == RETENTION_STREAM);
         let first_offset = stream.map_or(0, |stream| stream.first.get());
         let records = self.0.lock();
@@ -65,7 +65,7 @@ impl RetentionTracker {
     }
 
     /// Waits until all records far older than the stream's maximum age have been trimmed.
-    pub(super) async fn expire(&self, network: &Network) -> anyhow::Result<()> {
+    pub(super) async fn expire(&self, network: &SimNetwork) -> anyhow::Result<()> {
         let is_old = |sent: &Instant| sent.elapsed() >= 2 * RETENTION_MAX_AGE;
         let newest_old = self.0.lock().iter().rev().find(|(sent, _)| is_old(sent)).copied();
         let Some((_, offset)) = newest_old else { return Ok(()) };

@@ -17,10 +17,10 @@ use pyramid_writer::objects::checkpoint;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{self, CLUSTER_ID, ORDERS, POLL_INTERVAL};
-use super::machine::{Addresses, Crash, ELECTION_TIMEOUT, Machine};
-use super::network::{Host, Network};
+use super::machine::{CrashKind, ELECTION_TIMEOUT, ReplicaAddresses, SimMachine};
+use super::network::{Host, SimNetwork};
 use super::plan::WriterSizes;
-use super::replicas::Replicas;
+use super::replicas::SimReplicaSet;
 use super::run_simulated;
 
 /// The time limit for a failover. The first candidate may have the shorter log and lose.
@@ -50,9 +50,9 @@ const BUSY_SIZES: WriterSizes = WriterSizes {
 };
 
 /// A bootstrapped Writer without any load.
-struct Script {
-    network: Network,
-    writer: Replicas,
+struct ScriptedCluster {
+    network: SimNetwork,
+    writer: SimReplicaSet,
     /// The leader at the start of the script.
     leader: usize,
     followers: Vec<usize>,
@@ -61,16 +61,20 @@ struct Script {
 }
 
 /// Runs a script on a new Writer with this many replicas.
-fn run_script(count: usize, sizes: &WriterSizes, script: impl AsyncFnOnce(&mut Script) -> Outcome) {
+fn run_script(
+    count: usize,
+    sizes: &WriterSizes,
+    script: impl AsyncFnOnce(&mut ScriptedCluster) -> ScriptResult,
+) {
     if std::env::var_os("PYRAMID_LOG").is_some() {
         crate::print_logs();
     }
     let played = async {
-        let network = Network::new(1, Duration::from_millis(1));
-        let mut writer = Replicas::new(Machine::new(sizes, &network, 1)?, count, &network)?;
-        writer.iter_mut().for_each(Machine::start);
+        let network = SimNetwork::new(1, Duration::from_millis(1));
+        let mut writer = SimReplicaSet::new(SimMachine::new(sizes, &network, 1)?, count, &network)?;
+        writer.iter_mut().for_each(SimMachine::start);
         let (leader, followers) = (0, Vec::new());
-        let mut it = Script { network, writer, leader, followers, acknowledged: 0 };
+        let mut it = ScriptedCluster { network, writer, leader, followers, acknowledged: 0 };
         it.writer.bootstrap(DeliveryMode::Broadcast).await?;
         it.append().await?;
         it.advance(ELECTION_TIMEOUT).await?;
@@ -82,9 +86,9 @@ fn run_script(count: usize, sizes: &WriterSizes, script: impl AsyncFnOnce(&mut S
     run_simulated(1, async { timeout(Duration::from_secs(120), Box::pin(played)).await? }).unwrap();
 }
 
-type Outcome = anyhow::Result<()>;
+type ScriptResult = anyhow::Result<()>;
 
-impl Script {
+impl ScriptedCluster {
     fn member(&self, index: usize) -> Arc<Member> {
         self.writer[index].member().expect("the replica is serving")
     }
@@ -94,7 +98,7 @@ impl Script {
     }
 
     fn kill(&mut self, index: usize) {
-        self.writer[index].crash(Crash::LostCache);
+        self.writer[index].crash(CrashKind::LostCache);
     }
 
     fn partition(&self, index: usize, others: &[usize]) {
@@ -104,7 +108,7 @@ impl Script {
     }
 
     /// Advances the simulated time. Fails if a replica exits.
-    async fn advance(&mut self, time: Duration) -> Outcome {
+    async fn advance(&mut self, time: Duration) -> ScriptResult {
         match timeout(time, self.writer.wait_for_exit()).await {
             Ok(exit) => bail!("a replica exited: {:?}", exit?),
             Err(_) => Ok(()),
@@ -112,7 +116,7 @@ impl Script {
     }
 
     /// Waits for a condition, for as long as a failover may take.
-    async fn wait_for(&mut self, what: &str, is_met: impl Fn(&Self) -> bool) -> Outcome {
+    async fn wait_for(&mut self, what: &str, is_met: impl Fn(&Self) -> bool) -> ScriptResult {
         let end = Instant::now() + FAILOVER_TIMEOUT;
         while !is_met(self) {
             ensure!(Instant::now() < end, "{what}: timed out{}", self.writer.describe());
@@ -121,12 +125,12 @@ impl Script {
         Ok(())
     }
 
-    async fn wait_for_new_leader(&mut self) -> Outcome {
+    async fn wait_for_new_leader(&mut self) -> ScriptResult {
         let is_replaced = |it: &Self| it.writer.leader().is_some_and(|now| now != it.leader);
         self.wait_for("another replica leads", is_replaced).await
     }
 
-    async fn converge(&mut self) -> Outcome {
+    async fn converge(&mut self) -> ScriptResult {
         self.wait_for("the replicas converge", |it| it.writer.has_converged()).await
     }
 
@@ -140,7 +144,7 @@ impl Script {
     }
 
     /// Appends a record, retrying for as long as a failover may take.
-    async fn append(&mut self) -> Outcome {
+    async fn append(&mut self) -> ScriptResult {
         let appending = async {
             loop {
                 match admin::append(&self.network, ORDERS, 0..1, 4_000).await {
@@ -156,7 +160,7 @@ impl Script {
     }
 
     /// Ends all faults, and checks that the Writer accepts records and all replicas get them.
-    async fn heal(&mut self) -> Outcome {
+    async fn heal(&mut self) -> ScriptResult {
         self.network.heal();
         for index in 0..self.writer.len() {
             self.writer.route_raft(index, index);
@@ -218,7 +222,7 @@ fn longer_log_with_a_lower_term_wins_the_election() {
         let last = it.propose().await;
         it.kill(longer);
         // The third replica cannot campaign, and it grants the pre-vote but never the vote.
-        it.network.route(&Addresses::for_replica(higher).raft, "nowhere");
+        it.network.route(&ReplicaAddresses::for_replica(higher).raft, "nowhere");
         it.writer[third].disk.set_stalled(true);
         it.wait_for("a campaign starts", |it| it.member(higher).consensus.term() > term).await?;
         it.kill(third);
@@ -246,7 +250,7 @@ fn two_copies_of_five_do_not_commit_an_entry() {
         it.writer[leader].disk.set_stalled(false);
         let second = it.propose().await;
         it.writer[late].start();
-        let has_both = |it: &Script| {
+        let has_both = |it: &ScriptedCluster| {
             it.writer[late].member().is_some_and(|late| *late.wal.flushed().borrow() == second)
         };
         it.wait_for("a third replica has both entries", has_both).await?;
@@ -307,7 +311,7 @@ fn idle_leader_reports_a_follower_behind_its_purge() {
             it.advance(REPLICATION_DELAY).await?;
         }
         it.writer[behind].start();
-        let is_reported = |it: &Script| {
+        let is_reported = |it: &ScriptedCluster| {
             it.writer[behind].member().is_some_and(|it| it.consensus.is_too_far_behind())
                 && leader.consensus.peers().iter().filter(|it| it.is_too_far_behind).count() == 1
         };

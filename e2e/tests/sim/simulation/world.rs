@@ -10,8 +10,10 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use pyramid_e2e::check::{AllowedLoss, MinActivity, Report, check};
-use pyramid_e2e::history::{ReadPath, Recorder};
-use pyramid_e2e::load::{AppendSizes, Appender, AppenderKind, Endpoint, LoadGenerator, Service};
+use pyramid_e2e::history::{HistoryRecorder, ReadPath};
+use pyramid_e2e::load::{
+    AppendSizes, Appender, AppenderKind, Endpoint, LoadGenerator, TargetService,
+};
 use pyramid_e2e::readers::{ReaderConfig, SourceStream};
 use pyramid_protocol::SeededEntropy;
 use pyramid_protocol::pb::v1::DeliveryMode;
@@ -25,14 +27,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::admin::{self, LEDGER, ORDERS, STREAMS};
-use super::application::{Application, Defect};
-use super::machine::{Crash, Machine};
-use super::network::{Host, Network};
+use super::application::{ApplicationDefect, SimApplication};
+use super::machine::{CrashKind, SimMachine};
+use super::network::{Host, SimNetwork};
 use super::plan::{Fault, Scenario, SimPlan};
-use super::pusher::{self, Pusher, fetcher, local_address};
-use super::replicas::Replicas;
+use super::pusher::{self, SimPusher, fetcher, local_address};
+use super::replicas::SimReplicaSet;
 use super::retention::RetentionTracker;
-use super::{Trace, objects};
+use super::{RunTrace, objects};
 
 /// The time limit for the bootstrap, including Writer crashes during it.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,7 +91,7 @@ const SHIPPING_TIMEOUT: Duration = Duration::from_secs(400);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ScheduledAction {
     /// Forces a crash of this replica that was waiting for a disk operation.
-    Crash(usize, Crash),
+    Crash(usize, CrashKind),
     /// Starts this replica.
     StartWriter(usize),
     /// Starts the pusher of this pod.
@@ -108,14 +110,14 @@ enum ScheduledAction {
 
 pub(super) struct SimEnv {
     plan: SimPlan,
-    network: Network,
-    writer: Replicas,
+    network: SimNetwork,
+    writer: SimReplicaSet,
     /// The pusher of each pod.
-    pushers: Vec<Pusher>,
-    application: Application,
+    pushers: Vec<SimPusher>,
+    application: SimApplication,
     /// The records of [`Scenario::MaxAge`].
     retention: RetentionTracker,
-    recorder: Arc<Recorder>,
+    recorder: Arc<HistoryRecorder>,
     load: Arc<LoadGenerator>,
     /// The appenders, which exit when the load is stopped.
     appenders: JoinSet<anyhow::Result<()>>,
@@ -126,7 +128,7 @@ pub(super) struct SimEnv {
     rng: StdRng,
     scheduled: Vec<(Instant, ScheduledAction)>,
     /// The kind of crash to apply when the Writer exits because of a disk failure.
-    crash: Crash,
+    crash: CrashKind,
     faults: BTreeMap<Fault, u64>,
     /// The chunks that were in the object store at the last check.
     chunks: BTreeMap<ObjectKey, Bytes>,
@@ -144,9 +146,9 @@ impl SimEnv {
         let mut plan = SimPlan::random_with_replicas(replicas, &mut rng);
         plan.scenario = scenario.unwrap_or(plan.scenario);
         tracing::info!(?plan, "run starts");
-        let network = Network::new(rng.random(), plan.latency_max);
-        let recorder = Arc::new(Recorder::start());
-        let mut machine = Machine::new(&plan.sizes, &network, rng.random())?;
+        let network = SimNetwork::new(rng.random(), plan.latency_max);
+        let recorder = Arc::new(HistoryRecorder::start());
+        let mut machine = SimMachine::new(&plan.sizes, &network, rng.random())?;
         if matches!(plan.scenario, Scenario::CopiedVolume | Scenario::LostKeyObjects) {
             machine = machine.with_small_orphan_age();
         }
@@ -154,11 +156,11 @@ impl SimEnv {
             // Leaders change while objects are being deleted.
             machine = machine.with_short_waits().with_small_orphan_age();
         }
-        let writer = Replicas::new(machine, replicas, &network)?;
+        let writer = SimReplicaSet::new(machine, replicas, &network)?;
         let pusher =
-            |pod| Pusher::new(pod, writer.addresses(), &network, &writer.store, rng.random());
+            |pod| SimPusher::new(pod, writer.addresses(), &network, &writer.store, rng.random());
         let pushers = (0..plan.pods).map(pusher).collect();
-        let application = Application::new(&recorder, &network, rng.random());
+        let application = SimApplication::new(&recorder, &network, rng.random());
         let load = LoadGenerator::new(
             Arc::clone(&recorder),
             AppendSizes { records_max: 4, value_bytes: 8..60 },
@@ -177,7 +179,7 @@ impl SimEnv {
             transfers: JoinSet::new(),
             rng,
             scheduled: Vec::new(),
-            crash: Crash::Kill,
+            crash: CrashKind::Kill,
             faults: BTreeMap::new(),
             chunks: BTreeMap::new(),
             loss: AllowedLoss::default(),
@@ -190,7 +192,7 @@ impl SimEnv {
         (0..self.plan.replicas).for_each(|index| self.start_writer(index));
         self.bootstrap().await?;
         self.application.start();
-        self.pushers.iter_mut().try_for_each(Pusher::start)?;
+        self.pushers.iter_mut().try_for_each(SimPusher::start)?;
         self.start_appenders();
         self.start_readers();
         if self.plan.replicas > 1 {
@@ -221,9 +223,9 @@ impl SimEnv {
     }
 
     fn start_appenders(&mut self) {
-        let writer = self.endpoint(Service::Writer, self.writer.addresses());
+        let writer = self.endpoint(TargetService::Writer, self.writer.addresses());
         let [first, last] = [0, self.plan.pods - 1]
-            .map(|pod| self.endpoint(Service::Local, vec![local_address(pod)]));
+            .map(|pod| self.endpoint(TargetService::Local, vec![local_address(pod)]));
         let appenders = [
             ("producer", ORDERS, &writer, AppenderKind::Producer { sessions_per_epoch: 4 }),
             (
@@ -252,14 +254,14 @@ impl SimEnv {
         }
     }
 
-    fn endpoint(&self, service: Service, addresses: Vec<String>) -> Endpoint {
+    fn endpoint(&self, service: TargetService, addresses: Vec<String>) -> Endpoint {
         Endpoint { service, connect: self.network.connector(Host::Clients), addresses }
     }
 
     fn source(&mut self, stream: &str) -> SourceStream {
         let reader_config = ReaderConfig {
-            writer: self.endpoint(Service::Writer, self.writer.addresses()),
-            local: self.endpoint(Service::Local, vec![local_address(0)]),
+            writer: self.endpoint(TargetService::Writer, self.writer.addresses()),
+            local: self.endpoint(TargetService::Local, vec![local_address(0)]),
             fetcher: fetcher(&self.writer.store),
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
             store_is_faulty: self.plan.faults.contains(&Fault::StoreFailure),
@@ -315,7 +317,7 @@ impl SimEnv {
             ScheduledAction::Crash(index, crash) => self.crash_writer(index, crash),
             ScheduledAction::StartWriter(index) => self.start_writer(index),
             ScheduledAction::StartPusher(pod) => {
-                self.pushers.get_mut(pod).map_or(Ok(()), Pusher::start)?;
+                self.pushers.get_mut(pod).map_or(Ok(()), SimPusher::start)?;
             }
             ScheduledAction::StartApplication => self.application.start(),
             ScheduledAction::FreeDisk(index) => self.writer[index].disk.set_capacity(None),
@@ -343,7 +345,7 @@ impl SimEnv {
         ended: Result<(), replica::Error>,
     ) -> anyhow::Result<()> {
         let Err(error) = ended else {
-            self.crash_writer(index, Crash::Kill);
+            self.crash_writer(index, CrashKind::Kill);
             return Ok(());
         };
         let disk = &self.writer[index].disk;
@@ -357,7 +359,7 @@ impl SimEnv {
         Ok(())
     }
 
-    fn crash_writer(&mut self, index: usize, crash: Crash) {
+    fn crash_writer(&mut self, index: usize, crash: CrashKind) {
         self.writer[index].crash(crash);
         let start = ScheduledAction::StartWriter(index);
         self.scheduled.retain(|(_, next)| {
@@ -389,7 +391,7 @@ impl SimEnv {
         let now = self.writer.store.objects().into_iter();
         let now = now.filter(|(key, _)| key.as_str().ends_with(".pyc")).collect();
         let before = std::mem::replace(&mut self.chunks, now);
-        let may_delete = self.writer.iter().any(Machine::may_delete_chunks);
+        let may_delete = self.writer.iter().any(SimMachine::may_delete_chunks);
         for (key, bytes) in before {
             let is_kept = self.chunks.get(&key).map_or(may_delete, |now| *now == bytes);
             ensure!(is_kept, "{key} was changed or deleted");
@@ -437,10 +439,10 @@ impl SimEnv {
     }
 
     /// Returns the trace of the run, for comparison with another run.
-    pub(super) fn trace(&self) -> Trace {
-        Trace {
+    pub(super) fn trace(&self) -> RunTrace {
+        RunTrace {
             history: self.recorder.lines(),
-            disk: self.writer.iter().flat_map(Machine::operations).collect(),
+            disk: self.writer.iter().flat_map(SimMachine::operations).collect(),
             objects: self.writer.store.objects(),
         }
     }
@@ -492,10 +494,10 @@ impl SimEnv {
                 return Ok(false);
             }
             Fault::StopWriter => self.writer[index].stop(),
-            Fault::KillWriter => self.schedule_crash(index, Crash::Kill),
-            Fault::PowerCut => self.schedule_crash(index, Crash::PowerCut),
+            Fault::KillWriter => self.schedule_crash(index, CrashKind::Kill),
+            Fault::PowerCut => self.schedule_crash(index, CrashKind::PowerCut),
             Fault::FailingDisk => {
-                self.crash = if self.rng.random() { Crash::Kill } else { Crash::PowerCut };
+                self.crash = if self.rng.random() { CrashKind::Kill } else { CrashKind::PowerCut };
                 self.writer[index].schedule_disk_failure();
             }
             Fault::FullDisk => return Ok(self.fill_disk(index)),
@@ -573,7 +575,8 @@ impl SimEnv {
     /// Starts a replica, and may crash it before it has read its whole disk.
     fn start_writer(&mut self, index: usize) {
         self.writer[index].start();
-        let crashes = [(Fault::KillWriter, Crash::Kill), (Fault::PowerCut, Crash::PowerCut)];
+        let crashes =
+            [(Fault::KillWriter, CrashKind::Kill), (Fault::PowerCut, CrashKind::PowerCut)];
         for (fault, crash) in crashes {
             if self.plan.faults.contains(&fault) && self.rng.random_range(0..4) == 0 {
                 self.crash_at_next_operations(index, crash);
@@ -583,7 +586,7 @@ impl SimEnv {
     }
 
     /// Crashes a replica either immediately or at one of the next disk operations.
-    fn schedule_crash(&mut self, index: usize, crash: Crash) {
+    fn schedule_crash(&mut self, index: usize, crash: CrashKind) {
         if self.rng.random() {
             self.crash_writer(index, crash);
         } else {
@@ -591,7 +594,7 @@ impl SimEnv {
         }
     }
 
-    fn crash_at_next_operations(&mut self, index: usize, crash: Crash) {
+    fn crash_at_next_operations(&mut self, index: usize, crash: CrashKind) {
         self.crash = crash;
         self.writer[index].schedule_disk_crash();
         self.schedule(Duration::from_millis(200), ScheduledAction::Crash(index, crash));
@@ -619,10 +622,12 @@ impl SimEnv {
         match self.plan.scenario {
             // Even the first upload of an object may be lost.
             Scenario::LostKeyObjects => self.lose_key_objects(),
-            Scenario::SlowApplication => self.application.set_defect(Defect::Slow(TIME_PER_RECORD)),
+            Scenario::SlowApplication => {
+                self.application.set_defect(ApplicationDefect::Slow(TIME_PER_RECORD))
+            }
             Scenario::PoisonRecord => {
                 let offset = self.rng.random_range(0..POISON_OFFSET_MAX);
-                self.application.set_defect(Defect::PoisonRecord(offset));
+                self.application.set_defect(ApplicationDefect::PoisonRecord(offset));
             }
             Scenario::MaxAge => {
                 let (visits, network) = (self.retention.clone(), self.network.clone());
@@ -669,7 +674,7 @@ impl SimEnv {
                 for stream in STREAMS {
                     self.wait_until_processed(stream).await?;
                 }
-                self.application.set_defect(Defect::None);
+                self.application.set_defect(ApplicationDefect::None);
                 Ok(())
             }
         }
@@ -726,8 +731,8 @@ impl SimEnv {
             self.writer[0].stop();
             self.writer[0].wait_for_exit().await?.context("stop the Writer")?;
         }
-        self.writer[0].crash(Crash::Kill);
-        copy.crash(Crash::Kill);
+        self.writer[0].crash(CrashKind::Kill);
+        copy.crash(CrashKind::Kill);
         copy.start();
         self.expect_refusal(&mut copy).await?;
         self.writer[0].start();
@@ -736,7 +741,7 @@ impl SimEnv {
     }
 
     /// Waits until the Writer of a copied volume has refused to start.
-    async fn expect_refusal(&mut self, copy: &mut Machine) -> anyhow::Result<()> {
+    async fn expect_refusal(&mut self, copy: &mut SimMachine) -> anyhow::Result<()> {
         let ended =
             self.run_until(REFUSAL_TIMEOUT, "the copy is refused", copy.wait_for_exit()).await?;
         let is_refused = matches!(ended, Err(replica::Error::Bucket(_)));
@@ -770,7 +775,7 @@ impl SimEnv {
         let time = self.random_duration(VOLUME_LOSS_DELAY_MAX);
         self.advance(time).await?;
         let known = self.writer.committed_state()?.context("the Writer has no log")?;
-        self.writer[0].crash(Crash::Kill);
+        self.writer[0].crash(CrashKind::Kill);
         // The clients have state about records that may be lost, so they are replaced.
         (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
         if self.plan.faults.contains(&Fault::StoreFailure) {
@@ -842,7 +847,7 @@ impl SimEnv {
         self.read_all(&[ReadPath::Writer]).await?;
         // Acknowledged records must survive the loss of the page cache.
         let leader = self.writer.leader();
-        self.writer.restart(Crash::LostCache);
+        self.writer.restart(CrashKind::LostCache);
         if let Some(leader) = leader.filter(|_| self.plan.replicas > 1) {
             self.restore_leader(leader).await?;
         }
@@ -885,7 +890,7 @@ impl SimEnv {
         };
         self.run_until(HEALED_REQUEST_TIMEOUT, "another pod takes over", taking_over).await?;
         self.check_leases()?;
-        self.pushers.get_mut(gone).map_or(Ok(()), Pusher::start)
+        self.pushers.get_mut(gone).map_or(Ok(()), SimPusher::start)
     }
 
     /// Removes the older KEKs once the Writer reports them as unused, and restarts it without them.
@@ -898,7 +903,7 @@ impl SimEnv {
         let rotated = admin::wait_rotated(&network, keks.newest_id());
         self.run_until(SHIPPING_TIMEOUT, "the older keys are unused", rotated).await?;
         self.writer[0].key_file.remove_old_keys()?;
-        self.writer[0].crash(Crash::Kill);
+        self.writer[0].crash(CrashKind::Kill);
         self.writer[0].start();
         Ok(())
     }

@@ -25,7 +25,7 @@ pub(crate) struct WriterInfo<'a> {
 
 /// The trust domain of pushers and the location of their certificate issuer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Issuer<'a> {
+pub(crate) struct IssuerLocation<'a> {
     pub(crate) trust_domain: &'a str,
     /// The operator's namespace.
     pub(crate) namespace: &'a str,
@@ -40,7 +40,7 @@ pub(crate) fn render(
     streams: &[&Stream],
     subscriptions: &[(&Subscription, WriterName)],
     writers: &BTreeMap<WriterName, WriterInfo<'_>>,
-    issuer: Issuer<'_>,
+    issuer: IssuerLocation<'_>,
 ) -> Bootstrap {
     let domain = issuer.cluster_domain;
     let mut bootstrap = Bootstrap {
@@ -267,8 +267,11 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         serde_saphyr::from_str(&yaml).unwrap()
     }
 
-    const ISSUER: Issuer<'_> =
-        Issuer { trust_domain: "td", namespace: "pyramid-system", cluster_domain: "k8s.test" };
+    const ISSUER: IssuerLocation<'_> = IssuerLocation {
+        trust_domain: "td",
+        namespace: "pyramid-system",
+        cluster_domain: "k8s.test",
+    };
     const OPEN_WRITER_SPEC: &str = "{objectStorage: {bucket: abc}, allowedStreams: {from: All}}";
 
     fn spec_bound_to(writer: &str) -> String {

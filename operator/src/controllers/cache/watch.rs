@@ -28,13 +28,13 @@ use tokio_util::sync::CancellationToken;
 use super::declarations::ObjectKey;
 use super::retries::retry_key;
 use super::writers::{StreamBindings, WriterName, WriterTarget, outage_reason};
-use super::{Cache, Stores, authorized_namespaces};
+use super::{Cache, ReflectorStores, authorized_namespaces};
 use crate::context::Context;
 use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_config};
 
 type GuardedObject<K> = DeserializeGuard<K>;
 /// The fingerprint of each object as of its last event.
-type Fingerprints<K, F> = HashMap<ObjectRef<GuardedObject<K>>, F>;
+type FingerprintMap<K, F> = HashMap<ObjectRef<GuardedObject<K>>, F>;
 
 /// Hashes the parts of an object that affect reconciliation.
 fn fingerprint(meta: &ObjectMeta, conditions: &[Condition], more: &impl Hash) -> u64 {
@@ -164,7 +164,7 @@ async fn watch_trust_bundle(cache: Arc<Cache>, shutdown: CancellationToken) {
 impl Cache {
     fn on_stream(
         &self,
-        previous: &mut Fingerprints<Stream, StreamFingerprint>,
+        previous: &mut FingerprintMap<Stream, StreamFingerprint>,
         event: &Event<GuardedObject<Stream>>,
     ) {
         match event {
@@ -214,7 +214,7 @@ impl Cache {
 
     fn on_subscription(
         &self,
-        previous: &mut Fingerprints<Subscription, u64>,
+        previous: &mut FingerprintMap<Subscription, u64>,
         event: &Event<GuardedObject<Subscription>>,
     ) {
         match event {
@@ -252,7 +252,7 @@ impl Cache {
 
     fn on_writer(
         &self,
-        previous: &mut Fingerprints<Writer, WriterFingerprint>,
+        previous: &mut FingerprintMap<Writer, WriterFingerprint>,
         event: &Event<GuardedObject<Writer>>,
     ) {
         let (writer, change) = match event {
@@ -433,7 +433,7 @@ pub(crate) fn start(
     let (writers, write_writers) = store();
     let (namespaces, write_namespaces) = store();
     let (bootstraps, write_bootstraps) = store();
-    let stores = Stores { streams, subscriptions, writers, namespaces, bootstraps };
+    let stores = ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps };
     let cache = Arc::new(Cache::new(context, stores, bound));
     let stop = || shutdown.clone();
     let shared = || Arc::clone(&cache);

@@ -18,7 +18,7 @@ use pyramid_crds::{Stream, annotation};
 use tokio::sync::Notify;
 
 use crate::controllers::status::DesiredCondition;
-use crate::writer_client::{AdminError, Replica, WriterPool};
+use crate::writer_client::{AdminError, ReplicaClient, WriterPool};
 
 /// The length of a cluster id in bytes.
 const CLUSTER_ID_LEN: usize = 16;
@@ -67,7 +67,7 @@ pub(crate) struct WriterTarget {
 }
 
 impl WriterTarget {
-    pub(crate) fn replica(&self, writers: &WriterPool) -> Result<Replica, AdminError> {
+    pub(crate) fn replica(&self, writers: &WriterPool) -> Result<ReplicaClient, AdminError> {
         writers.replica(&self.name.namespace, &self.name.name, self.ordinal)
     }
 
@@ -88,7 +88,7 @@ impl WriterTarget {
 
 /// Whether a Writer accepts appends, according to its status.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Availability {
+pub(crate) enum WriterAvailability {
     /// The Writer accepts appends, or nothing indicates otherwise.
     Up,
     /// The Writer is unavailable but may be restarting. Holds the rest of the grace period.
@@ -100,7 +100,7 @@ pub(crate) enum Availability {
     Unreachable(String),
 }
 
-impl Availability {
+impl WriterAvailability {
     pub(crate) fn from_status(writer: &Writer, now: Timestamp) -> Self {
         let Some(reason) = outage_reason(writer) else { return Self::Up };
         let conditions =
@@ -364,37 +364,47 @@ status:
     #[test]
     fn writer_is_down_after_the_grace_period() {
         let at = |time: &str| {
-            Availability::from_status(
+            WriterAvailability::from_status(
                 &writer_with_ready("False", "VolumeLost", ""),
                 time.parse::<Timestamp>().unwrap(),
             )
         };
-        assert_eq!(at("2030-01-01T00:00:00Z"), Availability::Restarting(Duration::from_secs(30)));
+        assert_eq!(
+            at("2030-01-01T00:00:00Z"),
+            WriterAvailability::Restarting(Duration::from_secs(30))
+        );
         assert_eq!(
             at("2030-01-01T00:00:29.999Z"),
-            Availability::Restarting(Duration::from_millis(1))
+            WriterAvailability::Restarting(Duration::from_millis(1))
         );
         let text = "Writer a/w is not ready: VolumeLost; see its conditions";
-        assert_eq!(at("2030-01-01T00:00:30Z"), Availability::Down(text.to_owned()));
-        assert_eq!(at("2029-12-31T00:00:00Z"), Availability::Restarting(Duration::from_secs(30)));
+        assert_eq!(at("2030-01-01T00:00:30Z"), WriterAvailability::Down(text.to_owned()));
+        assert_eq!(
+            at("2029-12-31T00:00:00Z"),
+            WriterAvailability::Restarting(Duration::from_secs(30))
+        );
         let later = "2030-01-02T00:00:00Z".parse().unwrap();
         assert_eq!(
-            Availability::from_status(&writer_with_ready("True", "Ready", LEADER_YAML), later),
-            Availability::Up
+            WriterAvailability::from_status(
+                &writer_with_ready("True", "Ready", LEADER_YAML),
+                later
+            ),
+            WriterAvailability::Up
         );
     }
 
     #[test]
     fn unreachable_writer_makes_readiness_unknown() {
-        let at =
-            |writer: &Writer, time: &str| Availability::from_status(writer, time.parse().unwrap());
+        let at = |writer: &Writer, time: &str| {
+            WriterAvailability::from_status(writer, time.parse().unwrap())
+        };
         let mut writer = writer_with_ready("Unknown", "AdminUnreachable", "");
-        let restart = Availability::Restarting(Duration::from_secs(1));
+        let restart = WriterAvailability::Restarting(Duration::from_secs(1));
         assert_eq!(at(&writer, "2030-01-01T00:00:29Z"), restart);
         let text =
             "The operator cannot reach Writer a/w: AdminUnreachable; see its conditions".to_owned();
         let unreachable = at(&writer, "2030-01-01T00:00:30Z");
-        assert_eq!(unreachable, Availability::Unreachable(text.clone()));
+        assert_eq!(unreachable, WriterAvailability::Unreachable(text.clone()));
         let good = |r#type| DesiredCondition::new(r#type, True, reasons::ACCEPTED, "");
         let (accepted, programmed) = (good(types::ACCEPTED), good(types::PROGRAMMED));
         assert_eq!(
@@ -411,15 +421,15 @@ status:
         conditions[0].last_transition_time =
             serde_json::from_str("\"2030-01-01T00:01:00Z\"").unwrap();
         let down = at(&writer, "2030-01-01T00:01:01Z");
-        assert!(matches!(down, Availability::Down(_)), "{down:?}");
+        assert!(matches!(down, WriterAvailability::Down(_)), "{down:?}");
     }
 
     #[test]
     fn requeues_at_the_end_of_the_grace_period() {
         let resync = Duration::from_secs(300);
         let remaining = Duration::from_secs(29);
-        assert_eq!(Availability::Restarting(remaining).requeue_after(resync), remaining);
-        for availability in [Availability::Up, Availability::Down(String::new())] {
+        assert_eq!(WriterAvailability::Restarting(remaining).requeue_after(resync), remaining);
+        for availability in [WriterAvailability::Up, WriterAvailability::Down(String::new())] {
             assert_eq!(availability.requeue_after(resync), resync);
         }
     }

@@ -13,7 +13,7 @@ use crate::settings::DefaultWriter;
 
 /// The outcome of selecting a Writer.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Binding {
+pub(super) enum WriterSelection {
     /// Bind the Stream to an existing Writer.
     Existing {
         writer: WriterName,
@@ -35,7 +35,7 @@ pub(super) fn select_writer(
     writers: &[Arc<Writer>],
     operator_namespace: &str,
     settings: &DefaultWriter,
-) -> Binding {
+) -> WriterSelection {
     for place in [namespace, operator_namespace] {
         let mut candidates: Vec<&Writer> = writers
             .iter()
@@ -46,7 +46,7 @@ pub(super) fn select_writer(
         candidates.sort_by_key(|writer| (age_sort_key(writer), writer.name_any()));
         if let [first, others @ ..] = &*candidates {
             let ignored = others.iter().map(|writer| writer.name_any()).collect();
-            return Binding::Existing { writer: WriterName::from_writer(first), ignored };
+            return WriterSelection::Existing { writer: WriterName::from_writer(first), ignored };
         }
     }
     let own = |writer: &&Arc<Writer>| {
@@ -54,10 +54,10 @@ pub(super) fn select_writer(
             && writer.name_any() == DEFAULT_NAME
     };
     if let Some(default) = writers.iter().find(own) {
-        return Binding::NoDefault(unusable_reason(default, namespace, operator_namespace));
+        return WriterSelection::NoDefault(unusable_reason(default, namespace, operator_namespace));
     }
     if !settings.create {
-        return Binding::NoDefault(format!(
+        return WriterSelection::NoDefault(format!(
             "spec.writerRef is not set and there is no default Writer; annotate a Writer in \
              namespace {namespace} or {operator_namespace} with {}={}, or let the operator create \
              one: helm upgrade pyramid <chart> -n {operator_namespace} --reset-then-reuse-values \
@@ -72,7 +72,7 @@ pub(super) fn select_writer(
         bucket.and_then(Value::as_str).is_some_and(|bucket| !bucket.is_empty())
     };
     let Some(spec) = spec.filter(bucket) else {
-        return Binding::NoObjectStorage(format!(
+        return WriterSelection::NoObjectStorage(format!(
             "The default Writer needs a bucket: helm upgrade pyramid <chart> -n \
              {operator_namespace} --reset-then-reuse-values --set \
              defaultWriter.spec.objectStorage.bucket=<bucket>"
@@ -81,7 +81,7 @@ pub(super) fn select_writer(
     let mut spec = spec.clone();
     // The default Writer serves all namespaces unless the chart values restrict it.
     spec.entry("allowedStreams").or_insert_with(|| json!({ "from": "All" }));
-    Binding::Create(spec)
+    WriterSelection::Create(spec)
 }
 
 fn is_default(writer: &Writer) -> bool {
@@ -136,8 +136,8 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     const EARLIER_TIME: &str = "2030-01-01T00:00:00Z";
     const LATER_TIME: &str = "2030-01-02T00:00:00Z";
 
-    fn binding_to(namespace: &str, name: &str, ignored: &[&str]) -> Binding {
-        Binding::Existing {
+    fn binding_to(namespace: &str, name: &str, ignored: &[&str]) -> WriterSelection {
+        WriterSelection::Existing {
             writer: WriterName { namespace: namespace.into(), name: name.into() },
             ignored: ignored.iter().map(|name| (*name).to_owned()).collect(),
         }
@@ -147,12 +147,12 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         DefaultWriter { create, spec: Some(spec) }
     }
 
-    fn select_for_shop(writers: &[Arc<Writer>]) -> Binding {
+    fn select_for_shop(writers: &[Arc<Writer>]) -> WriterSelection {
         select_writer("shop", writers, OPERATOR_NAMESPACE, &DefaultWriter::default())
     }
 
     fn is_no_default(writers: &[Arc<Writer>]) -> bool {
-        matches!(select_for_shop(writers), Binding::NoDefault(_))
+        matches!(select_for_shop(writers), WriterSelection::NoDefault(_))
     }
 
     #[test]
@@ -211,12 +211,12 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         let default = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
         let expected = json!({"replicas": 3, "objectStorage": {"bucket": "acme"},
             "allowedStreams": {"from": "All"}});
-        assert_eq!(default, Binding::Create(expected.as_object().unwrap().clone()));
+        assert_eq!(default, WriterSelection::Create(expected.as_object().unwrap().clone()));
         let off = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(false, spec));
         let advice = "--set defaultWriter.create=true";
-        assert!(matches!(&off, Binding::NoDefault(text) if text.contains(advice)));
+        assert!(matches!(&off, WriterSelection::NoDefault(text) if text.contains(advice)));
         for lacking in [json!({}), json!({"objectStorage": {"bucket": ""}}), Value::Null] {
-            let Binding::NoObjectStorage(text) =
+            let WriterSelection::NoObjectStorage(text) =
                 select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, lacking))
             else {
                 panic!("expected NoObjectStorage");
@@ -234,7 +234,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
     fn default_writer_keeps_configured_allowed_streams() {
         let spec = json!({"objectStorage": {"bucket": "acme"}, "allowedStreams": {"from": "Same"}});
         let default = select_writer("shop", &[], OPERATOR_NAMESPACE, &settings(true, spec.clone()));
-        assert_eq!(default, Binding::Create(spec.as_object().unwrap().clone()));
+        assert_eq!(default, WriterSelection::Create(spec.as_object().unwrap().clone()));
     }
 
     #[test]
@@ -242,7 +242,7 @@ spec: {{objectStorage: {{bucket: abc}}, allowedStreams: {{from: {from}}}}}"
         let settings = settings(true, json!({"objectStorage": {"bucket": "acme"}}));
         let message = |writer: Arc<Writer>| {
             let bound = select_writer("shop", &[writer], OPERATOR_NAMESPACE, &settings);
-            let Binding::NoDefault(text) = bound else { panic!("{bound:?}") };
+            let WriterSelection::NoDefault(text) = bound else { panic!("{bound:?}") };
             text
         };
         let text = message(writer(OPERATOR_NAMESPACE, "default", EARLIER_TIME, "", "All"));

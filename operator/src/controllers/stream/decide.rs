@@ -10,12 +10,12 @@ use pyramid_crds::{Stream, Writer, annotation, finalizer};
 use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
 use serde_json::{Map, Value};
 
-use super::bind::{Binding, select_writer};
+use super::bind::{WriterSelection, select_writer};
 use super::declaration::{rights, settings};
 use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::{Declaration, DesiredState};
 use crate::controllers::cache::writers::{
-    Availability, WriterName, WriterTarget, allows_namespace, approves_namespace,
+    WriterAvailability, WriterName, WriterTarget, allows_namespace, approves_namespace,
 };
 use crate::controllers::reconcile_loop::{
     DeclarationLookup, failure_condition, summarize_conditions,
@@ -32,7 +32,7 @@ pub(super) struct StreamObservation<'a> {
     pub(super) namespace_uid: Option<&'a str>,
     pub(super) writers: &'a [Arc<Writer>],
     /// The availability of the bound Writer.
-    pub(super) availability: &'a Availability,
+    pub(super) availability: &'a WriterAvailability,
     pub(super) operator_namespace: &'a str,
     pub(super) default_writer: &'a DefaultWriter,
     pub(super) trust_domain: &'a str,
@@ -115,18 +115,18 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
             state.operator_namespace,
             state.default_writer,
         ) {
-            Binding::Existing { writer, ignored } => {
+            WriterSelection::Existing { writer, ignored } => {
                 let text = format!("Binding to Writer {writer}");
                 decision(StreamAction::Bind { writer, ignored }, pending(&text))
             }
-            Binding::Create(spec) => {
+            WriterSelection::Create(spec) => {
                 decision(StreamAction::CreateDefault(spec), pending("Creating the default Writer"))
             }
-            Binding::NoDefault(text) => decision(
+            WriterSelection::NoDefault(text) => decision(
                 StreamAction::Idle,
                 rejected_conditions(state, reasons::NO_DEFAULT_WRITER, text),
             ),
-            Binding::NoObjectStorage(text) => decision(
+            WriterSelection::NoObjectStorage(text) => decision(
                 StreamAction::Idle,
                 rejected_conditions(state, reasons::NO_OBJECT_STORAGE, text),
             ),
@@ -186,7 +186,7 @@ fn missing_writer_message(state: &StreamObservation<'_>, name: &WriterName, own:
     let is_default = name.namespace == state.operator_namespace && name.name == DEFAULT_NAME;
     let default =
         || select_writer(own, state.writers, state.operator_namespace, state.default_writer);
-    if is_default && matches!(default(), Binding::Create(_)) {
+    if is_default && matches!(default(), WriterSelection::Create(_)) {
         format!(
             "Writer {name} not found; create it, or create a Stream without spec.writerRef in \
              namespace {own} so that the operator recreates it"

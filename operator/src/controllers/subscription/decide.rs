@@ -11,7 +11,7 @@ use pyramid_protocol::pb::v1 as pb;
 
 use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::DesiredState;
-use crate::controllers::cache::writers::{Availability, WriterName, WriterTarget};
+use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
 use crate::controllers::reconcile_loop::{
     DeclarationLookup, failure_condition, summarize_conditions,
 };
@@ -28,7 +28,7 @@ pub(super) struct SubscriptionObservation<'a> {
     /// The Writer of the Streams, if it has been bootstrapped.
     pub(super) writer: Option<&'a WriterTarget>,
     /// The availability of that Writer.
-    pub(super) availability: &'a Availability,
+    pub(super) availability: &'a WriterAvailability,
     /// Other Writers that still hold this Subscription because of Streams that it used to have.
     pub(super) former_writers: &'a [WriterTarget],
     pub(super) trust_domain: &'a str,
@@ -293,7 +293,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     struct Fixture {
         streams: StreamList,
         writer: Option<WriterTarget>,
-        availability: Availability,
+        availability: WriterAvailability,
         former_writers: Vec<WriterTarget>,
         lookup: DeclarationLookup,
         is_in_bootstrap: bool,
@@ -305,7 +305,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             Self {
                 streams: StreamList(streams),
                 writer: Some(writer_target("w")),
-                availability: Availability::Up,
+                availability: WriterAvailability::Up,
                 former_writers: Vec::new(),
                 lookup,
                 is_in_bootstrap: true,
@@ -414,7 +414,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     #[test]
     fn writer_outage_affects_ready_but_not_programmed() {
         let mut fixture = Fixture::new(two_streams(), declared_lookup());
-        let mut ready_with = |availability: Availability| {
+        let mut ready_with = |availability: WriterAvailability| {
             fixture.availability = availability;
             let mut desired = fixture.decide(&full_subscription()).desired;
             assert_eq!(desired[2].status, True);
@@ -422,13 +422,13 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         };
         let text = "Writer a/w is down";
         assert_eq!(
-            ready_with(Availability::Down(text.to_owned())),
+            ready_with(WriterAvailability::Down(text.to_owned())),
             DesiredCondition::new("Ready", False, "WriterNotReady", text)
         );
-        let failing = ready_with(Availability::Restarting(std::time::Duration::from_secs(1)));
+        let failing = ready_with(WriterAvailability::Restarting(std::time::Duration::from_secs(1)));
         assert_eq!(failing, DesiredCondition::new("Ready", True, "Ready", "Pushers can attach"));
         let resolved = subscription("{streams: [{name: orders}, {name: none}]}");
-        fixture.availability = Availability::Down(text.to_owned());
+        fixture.availability = WriterAvailability::Down(text.to_owned());
         assert_eq!(summary(&fixture.decide(&resolved))[0], ("Ready", "False", "StreamNotFound"));
     }
 

@@ -401,10 +401,10 @@ async fn apply_status(
 /// with the current one. Instead, both the request and its result are hashed. A new leader starts
 /// empty and applies each child once.
 #[derive(Debug, Default)]
-pub(crate) struct AppliedChildren(Mutex<HashMap<String, Fingerprints>>);
+pub(crate) struct AppliedChildren(Mutex<HashMap<String, ChildFingerprints>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Fingerprints {
+struct ChildFingerprints {
     desired: u64,
     current: u64,
 }
@@ -417,7 +417,7 @@ impl AppliedChildren {
         current: Option<&K>,
     ) -> bool {
         let known = self.0.lock().get(&name(wanted)).copied();
-        let now = current.map(|current| Fingerprints {
+        let now = current.map(|current| ChildFingerprints {
             desired: fingerprint(wanted, true),
             current: fingerprint(current, false),
         });
@@ -430,7 +430,7 @@ impl AppliedChildren {
         wanted: &K,
         current: &K,
     ) {
-        let fingerprints = Fingerprints {
+        let fingerprints = ChildFingerprints {
             desired: fingerprint(wanted, true),
             current: fingerprint(current, false),
         };

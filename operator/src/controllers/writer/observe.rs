@@ -426,7 +426,8 @@ impl LiveObjects {
     }
 
     /// Returns whether the file system resize is waiting for a Pod restart. Online expansion gets
-    /// [`ONLINE_RESIZE_TIMEOUT`] to finish, and a Pod that has already restarted is not restarted again.
+    /// [`ONLINE_RESIZE_TIMEOUT`] to finish, and a Pod that has already restarted is not restarted
+    /// again.
     fn needs_restart(&self, claim: &PersistentVolumeClaim) -> bool {
         let conditions = claim.status.as_ref().and_then(|status| status.conditions.as_ref());
         let pending = conditions.into_iter().flatten().find(|condition| {

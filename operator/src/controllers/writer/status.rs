@@ -6,7 +6,7 @@ use kube::runtime::events::EventType;
 use pyramid_crds::annotation;
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{ConditionContext, find, reasons, types};
-use pyramid_crds::writer::{Recovered, RecoveredStream, WriterStatus};
+use pyramid_crds::writer::{RecoveredStream, RecoverySummary, WriterStatus};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::text::truncate;
 
@@ -84,7 +84,7 @@ impl StatusInputs<'_> {
     }
 
     /// Returns the result of a finished recovery. The replica forgets it on restart.
-    fn recovery_result(&self) -> Option<Recovered> {
+    fn recovery_result(&self) -> Option<RecoverySummary> {
         let finished =
             |recovery: &&pb::Recovery| recovery.step.is_empty() && recovery.error.is_empty();
         let recovery = self.recovery().filter(finished)?;
@@ -97,7 +97,7 @@ impl StatusInputs<'_> {
             loss: Some(stream.loss.clone()).filter(|loss| !loss.is_empty()),
         });
         let stream_count = i32::try_from(recovery.stream_count).unwrap_or(i32::MAX);
-        Some(Recovered { stream_count, streams: streams.collect() })
+        Some(RecoverySummary { stream_count, streams: streams.collect() })
     }
 
     /// Describes the progress of a recovery and its last error.
@@ -511,7 +511,7 @@ pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<
         note: condition.message.clone(),
     });
     let recovered = after.recovery.as_ref().filter(|_| before.recovery != after.recovery);
-    let recovered = recovered.map(|Recovered { stream_count, streams }| {
+    let recovered = recovered.map(|RecoverySummary { stream_count, streams }| {
         let losses = streams.iter().filter(|stream| stream.loss.is_some()).count();
         StatusEvent {
             type_: if losses == 0 { EventType::Normal } else { EventType::Warning },

@@ -141,7 +141,7 @@ pub(super) fn grant(
 const CLOCK_SKEW_SECONDS: u64 = 300;
 
 #[derive(Deserialize)]
-struct Claims {
+struct TokenClaims {
     /// A string or a list of strings.
     #[serde(default)]
     aud: Value,
@@ -160,7 +160,7 @@ struct Claims {
 pub(super) fn precheck_token(token: &str, now_ms: u64) -> Result<String, Error> {
     let refused = |reason: &str, outcome| Err(Error::Token { reason: reason.to_owned(), outcome });
     let other = "it is not a service account token";
-    let Some(Claims { aud, exp, sub }) = decode_claims(token) else {
+    let Some(TokenClaims { aud, exp, sub }) = decode_claims(token) else {
         return refused(other, IssueOutcome::BadToken);
     };
     let audiences = aud.as_array().map_or(slice::from_ref(&aud), Vec::as_slice);
@@ -178,7 +178,7 @@ pub(super) fn precheck_token(token: &str, now_ms: u64) -> Result<String, Error> 
 }
 
 /// Decodes the payload of a JSON Web Token.
-fn decode_claims(token: &str) -> Option<Claims> {
+fn decode_claims(token: &str) -> Option<TokenClaims> {
     let mut parts = token.split('.');
     let (_header, claims, _signature) = (parts.next()?, parts.next()?, parts.next()?);
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()

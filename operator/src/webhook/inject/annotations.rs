@@ -9,7 +9,7 @@ use pyramid_crds::annotation::{
 };
 use strsim::levenshtein;
 
-use super::refusal::{APPEND_STREAMS_MAX, RESERVED_PORTS, Refusal, SUBSCRIPTIONS_MAX};
+use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, RESERVED_PORTS, SUBSCRIPTIONS_MAX};
 use crate::kubernetes::quantity::Quantity;
 
 /// The prefix of all Pyramid annotations.
@@ -98,7 +98,9 @@ impl InjectionRequest {
     /// # Errors
     ///
     /// Fails if a value is invalid or a list is too long.
-    pub(super) fn read(annotations: &BTreeMap<&str, &str>) -> Result<InjectionMode, Refusal> {
+    pub(super) fn read(
+        annotations: &BTreeMap<&str, &str>,
+    ) -> Result<InjectionMode, InjectionRefusal> {
         let value = |name| annotations.get(name).map(|value| value.trim());
         let (subscriptions, append) = (value(SUBSCRIPTIONS), value(APPEND));
         if subscriptions.is_none() && append.is_none() {
@@ -138,14 +140,14 @@ impl InjectionRequest {
                 .collect(),
         };
         if requested.subscriptions.is_empty() && requested.append.is_empty() {
-            return Err(Refusal::EmptyAnnotations);
+            return Err(InjectionRefusal::EmptyAnnotations);
         }
         Ok(InjectionMode::Inject(requested))
     }
 }
 
-fn refusal(annotation: &'static str, value: &str, hint: &'static str) -> Refusal {
-    Refusal::Annotation { annotation, value: abbreviate(value), hint }
+fn refusal(annotation: &'static str, value: &str, hint: &'static str) -> InjectionRefusal {
+    InjectionRefusal::Annotation { annotation, value: abbreviate(value), hint }
 }
 
 /// Truncates a value for an error message.
@@ -168,18 +170,18 @@ fn split_list(text: &str) -> Vec<&str> {
     if text.is_empty() { Vec::new() } else { text.split(',').map(str::trim).collect() }
 }
 
-fn read_subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
+fn read_subscriptions(text: &str) -> Result<Vec<String>, InjectionRefusal> {
     let names = split_list(text);
     let hint = "use a comma-separated list of Subscriptions in the pod's namespace";
     check_names(SUBSCRIPTIONS, &names, name_error, hint)?;
     check_unique(SUBSCRIPTIONS, &names)?;
     if names.len() > SUBSCRIPTIONS_MAX {
-        return Err(Refusal::TooManySubscriptions { count: names.len() });
+        return Err(InjectionRefusal::TooManySubscriptions { count: names.len() });
     }
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 
-fn read_append(text: &str) -> Result<Vec<String>, Refusal> {
+fn read_append(text: &str) -> Result<Vec<String>, InjectionRefusal> {
     let names = split_list(text);
     if names == ["*"] {
         return Ok(vec!["*".to_owned()]);
@@ -193,12 +195,12 @@ fn read_append(text: &str) -> Result<Vec<String>, Refusal> {
     check_names(APPEND, &names, stream_problem, hint)?;
     check_unique(APPEND, &names)?;
     if names.len() > APPEND_STREAMS_MAX {
-        return Err(Refusal::TooManyAppends { count: names.len() });
+        return Err(InjectionRefusal::TooManyAppends { count: names.len() });
     }
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 
-fn check_unique(annotation: &'static str, names: &[&str]) -> Result<(), Refusal> {
+fn check_unique(annotation: &'static str, names: &[&str]) -> Result<(), InjectionRefusal> {
     let mut seen = BTreeSet::new();
     match names.iter().find(|name| !seen.insert(**name)) {
         Some(duplicate) => Err(refusal(annotation, duplicate, "remove the duplicate")),
@@ -212,13 +214,18 @@ fn check_names(
     names: &[&str],
     validate: impl Fn(&str) -> Option<&'static str>,
     hint: &'static str,
-) -> Result<(), Refusal> {
+) -> Result<(), InjectionRefusal> {
     for name in names {
         if name.is_empty() {
-            return Err(Refusal::EmptyName { annotation, hint });
+            return Err(InjectionRefusal::EmptyName { annotation, hint });
         }
         if let Some(problem) = validate(name) {
-            return Err(Refusal::Name { annotation, name: abbreviate(name), problem, hint });
+            return Err(InjectionRefusal::Name {
+                annotation,
+                name: abbreviate(name),
+                problem,
+                hint,
+            });
         }
     }
     Ok(())
@@ -241,7 +248,7 @@ fn name_error(name: &str) -> Option<&'static str> {
     }
 }
 
-fn read_port(text: &str) -> Result<u16, Refusal> {
+fn read_port(text: &str) -> Result<u16, InjectionRefusal> {
     let hint = "use the application's port, a number from 1 to 65535";
     // `parse` alone would accept a leading `+`.
     let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
@@ -254,26 +261,26 @@ fn read_port(text: &str) -> Result<u16, Refusal> {
     Ok(port)
 }
 
-fn read_readiness(text: &str) -> Result<Readiness, Refusal> {
+fn read_readiness(text: &str) -> Result<Readiness, InjectionRefusal> {
     let all = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
     let named = all.into_iter().find(|readiness| readiness.name() == text);
     named.ok_or_else(|| refusal(READINESS, text, "use Local, Connected or CaughtUp"))
 }
 
-fn read_cpu(annotation: &'static str, text: &str) -> Result<String, Refusal> {
+fn read_cpu(annotation: &'static str, text: &str) -> Result<String, InjectionRefusal> {
     let is_valid = Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero());
     let hint = "use a CPU quantity such as 100m or 0.5";
     if is_valid { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
 }
 
-fn read_memory(annotation: &'static str, text: &str) -> Result<String, Refusal> {
+fn read_memory(annotation: &'static str, text: &str) -> Result<String, InjectionRefusal> {
     let is_valid =
         Quantity::parse(text).is_some_and(|quantity| !quantity.is_zero() && quantity.is_whole());
     let hint = "use a memory quantity in whole bytes such as 128Mi";
     if is_valid { Ok(text.to_owned()) } else { Err(refusal(annotation, text, hint)) }
 }
 
-fn read_memory_limit(text: &str) -> Result<String, Refusal> {
+fn read_memory_limit(text: &str) -> Result<String, InjectionRefusal> {
     let limit = read_memory(MEMORY_LIMIT, text)?;
     if Quantity::parse(&limit) < Quantity::parse(MEMORY_LIMIT_MIN) {
         let hint = "the pusher needs at least 16Mi to start";
@@ -302,7 +309,7 @@ pub(super) fn unknown_annotation_warning(annotation: &str) -> String {
 mod tests {
     use super::*;
 
-    fn read(annotations: &[(&'static str, &str)]) -> Result<InjectionMode, Refusal> {
+    fn read(annotations: &[(&'static str, &str)]) -> Result<InjectionMode, InjectionRefusal> {
         InjectionRequest::read(&annotations.iter().copied().collect())
     }
 
@@ -311,15 +318,15 @@ mod tests {
         requested
     }
 
-    fn parse_with(name: &'static str, value: &str) -> Result<InjectionRequest, Refusal> {
+    fn parse_with(name: &'static str, value: &str) -> Result<InjectionRequest, InjectionRefusal> {
         Ok(expect_request(read(&[(SUBSCRIPTIONS, "orders"), (name, value)])?))
     }
 
-    fn subscriptions(text: &str) -> Result<Vec<String>, Refusal> {
+    fn subscriptions(text: &str) -> Result<Vec<String>, InjectionRefusal> {
         Ok(expect_request(read(&[(SUBSCRIPTIONS, text), (APPEND, "*")])?).subscriptions)
     }
 
-    fn append(text: &str) -> Result<Vec<String>, Refusal> {
+    fn append(text: &str) -> Result<Vec<String>, InjectionRefusal> {
         parse_with(APPEND, text).map(|requested| requested.append)
     }
 
@@ -327,8 +334,8 @@ mod tests {
         annotation: &'static str,
         value: &str,
         hint: &'static str,
-    ) -> Result<T, Refusal> {
-        Err(Refusal::Annotation { annotation, value: value.to_owned(), hint })
+    ) -> Result<T, InjectionRefusal> {
+        Err(InjectionRefusal::Annotation { annotation, value: value.to_owned(), hint })
     }
 
     const SUBSCRIPTION_NAMES: &str =
@@ -343,8 +350,8 @@ mod tests {
         name: &str,
         problem: &'static str,
         hint: &'static str,
-    ) -> Result<T, Refusal> {
-        Err(Refusal::Name { annotation, name: name.to_owned(), problem, hint })
+    ) -> Result<T, InjectionRefusal> {
+        Err(InjectionRefusal::Name { annotation, name: name.to_owned(), problem, hint })
     }
 
     #[test]
@@ -367,7 +374,11 @@ mod tests {
         for annotations in
             [&[(SUBSCRIPTIONS, "")][..], &[(APPEND, " ")], &[(SUBSCRIPTIONS, " \t"), (APPEND, "")]]
         {
-            assert_eq!(read(annotations), Err(Refusal::EmptyAnnotations), "{annotations:?}");
+            assert_eq!(
+                read(annotations),
+                Err(InjectionRefusal::EmptyAnnotations),
+                "{annotations:?}"
+            );
         }
         assert!(matches!(
             read(&[(SUBSCRIPTIONS, ""), (APPEND, "a")]),
@@ -448,9 +459,9 @@ mod tests {
     fn empty_and_duplicate_elements_are_refused() {
         for text in ["a,", ",a", "a,,b"] {
             let hint = SUBSCRIPTION_NAMES;
-            let empty = Refusal::EmptyName { annotation: SUBSCRIPTIONS, hint };
+            let empty = InjectionRefusal::EmptyName { annotation: SUBSCRIPTIONS, hint };
             assert_eq!(subscriptions(text), Err(empty));
-            let empty = Refusal::EmptyName { annotation: APPEND, hint: STREAM_NAMES };
+            let empty = InjectionRefusal::EmptyName { annotation: APPEND, hint: STREAM_NAMES };
             assert_eq!(append(text), Err(empty));
         }
         assert_eq!(
@@ -470,9 +481,12 @@ mod tests {
     fn at_most_16_subscriptions_and_64_streams() {
         let names = |count: usize| (0..count).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
         assert_eq!(subscriptions(&names(16)).unwrap().len(), 16);
-        assert_eq!(subscriptions(&names(17)), Err(Refusal::TooManySubscriptions { count: 17 }));
+        assert_eq!(
+            subscriptions(&names(17)),
+            Err(InjectionRefusal::TooManySubscriptions { count: 17 })
+        );
         assert_eq!(append(&names(64)).unwrap().len(), 64);
-        assert_eq!(append(&names(65)), Err(Refusal::TooManyAppends { count: 65 }));
+        assert_eq!(append(&names(65)), Err(InjectionRefusal::TooManyAppends { count: 65 }));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::annotations::{InjectionRequest, ResourceOverride};
-use super::refusal::{APPEND_PORT, OPS_PORT, PUSHER_CONTAINER, Refusal};
+use super::refusal::{APPEND_PORT, InjectionRefusal, OPS_PORT, PUSHER_CONTAINER};
 use crate::kubernetes::quantity::Quantity;
 use crate::settings;
 
@@ -81,7 +81,7 @@ impl PusherTemplate {
         requested: &InjectionRequest,
         grace_seconds: u64,
         pod_runs_as_root: bool,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, InjectionRefusal> {
         let mut resources = self.pusher.resources.clone();
         apply_override(&mut resources, "cpu", &requested.cpu)?;
         apply_override(&mut resources, "memory", &requested.memory)?;
@@ -196,7 +196,7 @@ fn apply_override(
     resources: &mut ResourceRequirements,
     resource: &'static str,
     amounts: &ResourceOverride,
-) -> Result<(), Refusal> {
+) -> Result<(), InjectionRefusal> {
     let put = |amounts: &mut Option<BTreeMap<String, Text>>, value: &Option<String>| {
         if let Some(value) = value {
             let amounts = amounts.get_or_insert_default();
@@ -217,7 +217,7 @@ fn apply_override(
     // The chart's values may not parse. In that case the API server reports the error.
     match (Quantity::parse(&request), Quantity::parse(&limit)) {
         (Some(parsed_request), Some(parsed_limit)) if parsed_request > parsed_limit => {
-            Err(Refusal::RequestAboveLimit { resource, request, limit })
+            Err(InjectionRefusal::RequestAboveLimit { resource, request, limit })
         }
         (_, _) => Ok(()),
     }

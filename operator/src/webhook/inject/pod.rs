@@ -1,20 +1,20 @@
 //! A view of the Pod fields that injection depends on, read from JSON.
 //!
 //! As in the API server, `null` counts as absent. A field of the wrong type is a
-//! [`Refusal::Malformed`], because the rest of the Pod cannot be interpreted reliably.
+//! [`InjectionRefusal::Malformed`], because the rest of the Pod cannot be interpreted reliably.
 
 use std::collections::BTreeMap;
 
 use pyramid_crds::annotation;
 use serde_json::{Map, Value};
 
-use super::refusal::Refusal;
+use super::refusal::InjectionRefusal;
 
 type JsonObject = Map<String, Value>;
 
 /// The fields of a Pod that injection depends on.
 #[derive(Debug)]
-pub(super) struct Pod<'a> {
+pub(super) struct PodView<'a> {
     pub(super) annotations: BTreeMap<&'a str, &'a str>,
     pub(super) has_labels: bool,
     pub(super) host_network: bool,
@@ -24,8 +24,8 @@ pub(super) struct Pod<'a> {
     pub(super) service_account: &'a str,
     pub(super) grace_seconds: Option<u64>,
     pub(super) has_init_containers: bool,
-    pub(super) init_containers: Vec<Container<'a>>,
-    pub(super) containers: Vec<Container<'a>>,
+    pub(super) init_containers: Vec<ContainerView<'a>>,
+    pub(super) containers: Vec<ContainerView<'a>>,
     pub(super) has_volumes: bool,
     /// The names of the Pod's volumes.
     pub(super) volumes: Vec<&'a str>,
@@ -36,7 +36,7 @@ pub(super) struct Pod<'a> {
 
 /// A regular container or an init container.
 #[derive(Debug)]
-pub(super) struct Container<'a> {
+pub(super) struct ContainerView<'a> {
     pub(super) name: Option<&'a str>,
     /// Whether this is a native sidecar. Only meaningful for init containers.
     pub(super) is_native_sidecar: bool,
@@ -49,13 +49,13 @@ pub(super) struct Container<'a> {
     pub(super) variables: Vec<&'a str>,
 }
 
-impl<'a> Pod<'a> {
+impl<'a> PodView<'a> {
     /// Extracts the relevant fields from a Pod.
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::Malformed`] if a field has the wrong type.
-    pub(super) fn read(pod: &'a Value) -> Result<Self, Refusal> {
+    /// Returns [`InjectionRefusal::Malformed`] if a field has the wrong type.
+    pub(super) fn read(pod: &'a Value) -> Result<Self, InjectionRefusal> {
         let pod = pod.as_object().ok_or_else(|| malformed_field("", "an object"))?;
         let metadata = get_object(pod, "metadata", "metadata")?;
         let spec =
@@ -90,13 +90,13 @@ impl<'a> Pod<'a> {
         self.annotations.get(annotation::INJECTED_BY).copied()
     }
 
-    pub(super) fn all_containers(&self) -> impl Iterator<Item = &Container<'a>> {
+    pub(super) fn all_containers(&self) -> impl Iterator<Item = &ContainerView<'a>> {
         self.init_containers.iter().chain(&self.containers)
     }
 }
 
-fn malformed_field(path: &str, expected: &'static str) -> Refusal {
-    Refusal::Malformed { path: path.to_owned(), expected }
+fn malformed_field(path: &str, expected: &'static str) -> InjectionRefusal {
+    InjectionRefusal::Malformed { path: path.to_owned(), expected }
 }
 
 fn get_field<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a Value> {
@@ -107,7 +107,7 @@ fn get_object<'a>(
     parent: &'a JsonObject,
     name: &str,
     path: &str,
-) -> Result<Option<&'a JsonObject>, Refusal> {
+) -> Result<Option<&'a JsonObject>, InjectionRefusal> {
     get_field(parent, name)
         .map(|value| value.as_object().ok_or_else(|| malformed_field(path, "an object")))
         .transpose()
@@ -117,7 +117,7 @@ fn get_list<'a>(
     parent: &'a JsonObject,
     name: &str,
     path: &str,
-) -> Result<Option<&'a [Value]>, Refusal> {
+) -> Result<Option<&'a [Value]>, InjectionRefusal> {
     get_field(parent, name)
         .map(|value| {
             value.as_array().map(Vec::as_slice).ok_or_else(|| malformed_field(path, "a list"))
@@ -129,7 +129,7 @@ fn get_string<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a str> {
     parent.get(name).and_then(Value::as_str).filter(|text| !text.is_empty())
 }
 
-fn get_string_map(object: Option<&JsonObject>) -> Result<BTreeMap<&str, &str>, Refusal> {
+fn get_string_map(object: Option<&JsonObject>) -> Result<BTreeMap<&str, &str>, InjectionRefusal> {
     let read = |(name, value): (&'_ String, &'_ Value)| match value.as_str() {
         Some(_) => Ok(()),
         None => Err(malformed_field(&format!("metadata.annotations[{name:?}]"), "a string")),
@@ -145,14 +145,17 @@ fn names(elements: Option<&[Value]>) -> Vec<&str> {
     elements.filter_map(|element| element.get("name")?.as_str()).collect()
 }
 
-fn is_windows(spec: &JsonObject) -> Result<bool, Refusal> {
+fn is_windows(spec: &JsonObject) -> Result<bool, InjectionRefusal> {
     let os = get_object(spec, "os", "spec.os")?.and_then(|os| get_string(os, "name"));
     let node = get_object(spec, "nodeSelector", "spec.nodeSelector")?
         .and_then(|labels| get_string(labels, "kubernetes.io/os"));
     Ok(os == Some("windows") || node == Some("windows"))
 }
 
-fn containers<'a>(spec: &'a JsonObject, name: &str) -> Result<Option<Vec<Container<'a>>>, Refusal> {
+fn containers<'a>(
+    spec: &'a JsonObject,
+    name: &str,
+) -> Result<Option<Vec<ContainerView<'a>>>, InjectionRefusal> {
     let path = format!("spec.{name}");
     let Some(elements) = get_list(spec, name, &path)? else { return Ok(None) };
     let read = |(index, element): (usize, &'a Value)| {
@@ -161,7 +164,7 @@ fn containers<'a>(spec: &'a JsonObject, name: &str) -> Result<Option<Vec<Contain
         let env = get_list(container, "env", &format!("{path}.env"))?;
         let ports = get_list(container, "ports", &format!("{path}.ports"))?;
         let mounts = get_list(container, "volumeMounts", &format!("{path}.volumeMounts"))?;
-        Ok(Container {
+        Ok(ContainerView {
             name: get_string(container, "name"),
             is_native_sidecar: get_string(container, "restartPolicy") == Some("Always"),
             mounts: names(mounts),

@@ -20,7 +20,7 @@ pub(super) const APPEND_STREAMS_MAX: usize = 64;
 
 /// The reason why a Pod is refused. The text is returned to the client that creates the Pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum InjectionRefusal {
     /// With host networking, the pusher's loopback port would be open to the whole node.
     #[error(
         "the pod uses the host network, where any process on the node could append through the \
@@ -110,7 +110,7 @@ pub(crate) enum Refusal {
     },
 }
 
-impl Refusal {
+impl InjectionRefusal {
     /// Returns the outcome to record in the metrics.
     pub(crate) fn outcome(&self) -> ReviewOutcome {
         match self {

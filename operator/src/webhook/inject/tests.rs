@@ -48,7 +48,7 @@ fn template() -> PusherTemplate {
     PusherTemplate::new("0.1.0", pusher())
 }
 
-fn inject_shop(pod: &Value) -> Result<InjectionResult, Refusal> {
+fn inject_shop(pod: &Value) -> Result<InjectionResult, InjectionRefusal> {
     inject(pod, "shop", &FakeSubscriptions, &template())
 }
 
@@ -700,7 +700,7 @@ fn annotations_override_chart_resources() {
 #[test]
 fn request_above_the_limit_is_refused() {
     let refused = inject_shop(&pod_with_resources(&[("memory-request", "129Mi")])).unwrap_err();
-    let expected = Refusal::RequestAboveLimit {
+    let expected = InjectionRefusal::RequestAboveLimit {
         resource: "memory",
         request: "129Mi".to_owned(),
         limit: "128Mi".to_owned(),

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::fake_writer::{DEADLINE, FakeWriter};
-use crate::{ANY_LOOPBACK_PORT, POLL_INTERVAL, Pusher, TIMING, eventually};
+use crate::{ANY_LOOPBACK_PORT, POLL_INTERVAL, TIMING, TestPusher, eventually};
 
 pub(crate) const TRUST_DOMAIN: &str = "test.local";
 pub(crate) const TOKEN: &str = "the token of shop/projector";
@@ -182,7 +182,7 @@ impl TestEnv {
         }
     }
 
-    pub(crate) async fn pusher(&self, config: pod::Config) -> Pusher {
+    pub(crate) async fn pusher(&self, config: pod::Config) -> TestPusher {
         let environment =
             pod::Environment { clock: self.clock.clone(), ..pod::Environment::default() };
         let stop = CancellationToken::new();
@@ -190,7 +190,7 @@ impl TestEnv {
         let mut task = JoinSet::new();
         task.spawn(pod::run(config, environment, sender, stop.clone()));
         let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
-        Pusher { local: local.unwrap(), ops: ops.unwrap(), stop, task }
+        TestPusher { local: local.unwrap(), ops: ops.unwrap(), stop, task }
     }
 
     /// Returns the certificate and the bundle in the pod's directory.
@@ -237,7 +237,7 @@ pub(crate) struct IssuerState {
 }
 
 #[derive(Clone)]
-struct Service(Arc<Mutex<IssuerState>>);
+struct FakeIssuerService(Arc<Mutex<IssuerState>>);
 
 /// A TLS listener that does not require client certificates.
 struct AnonymousTlsAccept {
@@ -285,7 +285,7 @@ impl FakeIssuer {
             requests_by_token: BTreeMap::new(),
             clock: world.clock.clone(),
         }));
-        let service = IssuerServer::new(Service(Arc::clone(&state)));
+        let service = IssuerServer::new(FakeIssuerService(Arc::clone(&state)));
         let accept = AnonymousTlsAccept { tcp, tls: TlsAcceptor::from(Arc::new(tls)) };
         let mut server = JoinSet::new();
         server.spawn(async move {
@@ -313,7 +313,7 @@ impl FakeIssuer {
 }
 
 #[tonic::async_trait]
-impl Issuer for Service {
+impl Issuer for FakeIssuerService {
     async fn issue(
         &self,
         request: Request<pb::IssueRequest>,

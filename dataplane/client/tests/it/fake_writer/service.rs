@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{FakeProducer, FakeStream, FakeWriterState, SharedState, TIME_MS, refusal};
 
-pub(crate) struct Service(pub(crate) Arc<SharedState>);
+pub(crate) struct FakeWriterService(pub(crate) Arc<SharedState>);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -47,7 +47,7 @@ fn info(name: &str, stream: &FakeStream) -> pb::StreamInfo {
 }
 
 #[tonic::async_trait]
-impl Writer for Service {
+impl Writer for FakeWriterService {
     type AppendStream = ResponseStream<pb::AppendResponse>;
     type ReadStream = ResponseStream<pb::ReadResponse>;
     type WatchStream = ResponseStream<pb::WatchResponse>;
@@ -66,7 +66,8 @@ impl Writer for Service {
             request.get_mut().message().await?;
             return Err(refusal.into());
         }
-        let session = Session { number, shared: Arc::clone(&self.0), broken: HashSet::new() };
+        let session =
+            FakeAppendSession { number, shared: Arc::clone(&self.0), broken: HashSet::new() };
         let responses = stream::unfold(
             (request.into_inner(), session),
             |(mut requests, mut session)| async move {
@@ -230,20 +231,20 @@ impl Writer for Service {
     }
 }
 
-struct Session {
+struct FakeAppendSession {
     /// The one-based number of this `Append` call.
     number: usize,
     shared: Arc<SharedState>,
     broken: HashSet<String>,
 }
 
-impl Drop for Session {
+impl Drop for FakeAppendSession {
     fn drop(&mut self) {
         self.shared.change(|state| state.ended_sessions += 1);
     }
 }
 
-impl Session {
+impl FakeAppendSession {
     /// Waits while this call is stalled, then for the configured append delay.
     async fn wait_before_read(&self) {
         let mut changed = self.shared.changed.subscribe();

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{HEALED_REQUEST_TIMEOUT, ScheduledAction, SimEnv};
 use crate::simulation::admin::{self, ORDERS, POLL_INTERVAL};
-use crate::simulation::machine::Crash;
+use crate::simulation::machine::CrashKind;
 use crate::simulation::network::Host;
 
 /// The maximum duration of a pause, a stall or a network fault. It allows for several elections.
@@ -57,7 +57,7 @@ impl SimEnv {
     }
 
     pub(super) fn kill_all(&mut self) {
-        (0..self.plan.replicas).for_each(|index| self.crash_writer(index, Crash::PowerCut));
+        (0..self.plan.replicas).for_each(|index| self.crash_writer(index, CrashKind::PowerCut));
     }
 
     pub(super) fn pause(&mut self, index: usize) {
@@ -129,7 +129,7 @@ impl SimEnv {
         self.load.record_permits.add_permits(self.plan.records_per_step);
         let time = self.random_duration(POLL_INTERVAL / 10);
         self.advance(time).await?;
-        self.writer[leader].crash(Crash::PowerCut);
+        self.writer[leader].crash(CrashKind::PowerCut);
         self.wait_for("another replica leads", |world| world.leader_changes() > 0).await?;
         self.writer[leader].start();
         self.converge().await

@@ -33,7 +33,7 @@ fn writer(yaml: &str) -> Arc<Writer> {
 /// The inputs of `decide` other than the Stream.
 struct Fixture {
     writers: Vec<Arc<Writer>>,
-    availability: Availability,
+    availability: WriterAvailability,
     settings: DefaultWriter,
     lookup: DeclarationLookup,
     objects_left: Option<u64>,
@@ -48,7 +48,7 @@ impl Fixture {
     fn new(lookup: DeclarationLookup) -> Self {
         Self {
             writers: vec![writer(WRITER_YAML)],
-            availability: Availability::Up,
+            availability: WriterAvailability::Up,
             settings: DefaultWriter::default(),
             lookup,
             objects_left: None,
@@ -187,14 +187,14 @@ fn ready_requires_a_bootstrap_entry() {
 #[test]
 fn writer_outage_affects_ready_but_not_programmed() {
     let bound = stream("", BOUND_SPEC, "");
-    let ready_of = |availability: Availability, lookup: DeclarationLookup| {
+    let ready_of = |availability: WriterAvailability, lookup: DeclarationLookup| {
         let mut fixture = Fixture::new(lookup);
         fixture.availability = availability;
         let decision = fixture.decide(&bound);
         let summary: Vec<_> = decision.desired.iter().map(|c| (c.status, c.reason)).collect();
         (decision.desired[0].message.clone(), summary)
     };
-    let down = || Availability::Down("Writer a/w is down".to_owned());
+    let down = || WriterAvailability::Down("Writer a/w is down".to_owned());
     let accepted = (True, "Accepted");
     let programmed = (True, "Programmed");
     let not_ready = (False, "WriterNotReady");
@@ -203,7 +203,7 @@ fn writer_outage_affects_ready_but_not_programmed() {
         ready_of(down(), declared()),
         ("Writer a/w is down".to_owned(), vec![not_ready, accepted, programmed])
     );
-    let restarting = ready_of(Availability::Restarting(Duration::from_secs(1)), declared());
+    let restarting = ready_of(WriterAvailability::Restarting(Duration::from_secs(1)), declared());
     assert_eq!(restarting.1, [(True, "Ready"), accepted, programmed]);
     let no_response = (Unknown, "AdminUnreachable");
     assert_eq!(ready_of(down(), failed_lookup()).1, [not_ready, accepted, no_response]);
