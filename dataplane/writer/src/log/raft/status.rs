@@ -12,6 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::log::raft::Consensus;
+use crate::log::raft::peers::OutageLog;
 use crate::log::raft::types::{StoredMembership, wal_log_id, wal_vote};
 use crate::log::wal::{Vote, WalUsage};
 
@@ -101,8 +102,13 @@ impl Consensus {
     /// Returns the `host:port` of the leader's Writer service, if another replica leads.
     #[must_use]
     pub fn leader_address(&self) -> Option<String> {
-        let leader = self.leader().filter(|leader| *leader != self.node_id())?;
-        Some(self.membership().membership().get_node(&leader)?.writer_address.clone())
+        self.writer_address(self.leader().filter(|leader| *leader != self.node_id())?)
+    }
+
+    /// Returns the `host:port` of a member's Writer service. It is empty for a single replica.
+    #[must_use]
+    pub fn writer_address(&self, node_id: u64) -> Option<String> {
+        Some(self.membership().membership().get_node(&node_id)?.writer_address.clone())
     }
 
     /// Waits for the outcome of an election that may be under way, so that a client is redirected
@@ -194,6 +200,11 @@ impl Consensus {
         let mut metrics = self.raft.server_metrics();
         loop {
             self.update_status();
+            if !self.is_replicated() {
+                // A single voter that leads has no timers to check, so an idle Writer avoids 50
+                // wake-ups per second.
+                self.raft.runtime_config().tick(self.leader_term().is_none());
+            }
             tokio::select! {
                 biased;
                 changed = metrics.changed() => {
@@ -242,7 +253,7 @@ impl Consensus {
             let before = *status;
             *status = before.next(self.node_id(), vote.term, leader, Instant::now());
             if self.is_replicated() && transfer.is_none() {
-                log_change(&before, status);
+                log_contact(&before, status, state, &mut self.shared.leader_outage.lock());
             }
             *status != before
         });
@@ -302,21 +313,26 @@ impl RaftStatus {
     }
 }
 
-/// Logs which leader this replica follows, and when it loses contact. The appender logs this
-/// replica's own leadership.
-fn log_change(before: &RaftStatus, now: &RaftStatus) {
-    let (term, is_same_term) = (now.term, now.term == before.term);
-    match (before.role, now.role) {
-        (Role::Leader, Role::Leaderless) if is_same_term => {
-            tracing::warn!(term, "lost contact with the majority; refusing appends");
+/// Logs each new leader, and the loss of contact within its term. The appender logs this replica's
+/// own leadership.
+fn log_contact(before: &RaftStatus, now: &RaftStatus, state: ServerState, outage: &mut OutageLog) {
+    let term = now.term;
+    let is_known_term = before.live_terms.is_some_and(|(_, last)| last == term);
+    if !is_known_term {
+        *outage = OutageLog::default();
+    }
+    match now.role {
+        Role::Leaderless if is_known_term && outage.admit_failure() => {
+            if state == ServerState::Leader {
+                tracing::warn!(term, "lost contact with the majority; refusing appends");
+            } else {
+                tracing::warn!(term, leader = before.leader, "lost contact with the leader");
+            }
         }
-        (Role::Follower, Role::Leaderless) if is_same_term => {
-            tracing::warn!(term, leader = before.leader, "lost contact with the leader");
-        }
-        (role, Role::Follower) if role != Role::Follower || !is_same_term => {
+        Role::Follower if !is_known_term || outage.admit_success() => {
             tracing::info!(term, leader = now.leader, "following the leader");
         }
-        (_, Role::Leader | Role::Follower | Role::Leaderless) => {}
+        Role::Leader | Role::Follower | Role::Leaderless => {}
     }
 }
 
