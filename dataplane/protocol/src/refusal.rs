@@ -111,7 +111,8 @@ impl From<Refusal> for Status {
 }
 
 /// Returns whether the same request should be resent. See `Refusal.retry` in `types.proto`.
-fn may_succeed_later(reason: Reason) -> bool {
+#[must_use]
+pub fn may_succeed_later(reason: Reason) -> bool {
     match reason {
         // The append is resent in a new session, after those that were refused before it.
         Reason::StaleRevision | Reason::SessionBroken => true,

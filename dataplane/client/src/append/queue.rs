@@ -5,6 +5,7 @@ use std::collections::{HashSet, VecDeque};
 
 use pyramid_protocol::limits::PRODUCER_BATCHES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
+use pyramid_protocol::refusal::may_succeed_later;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -147,35 +148,11 @@ impl AppendQueue {
         if refusal.effect() != Effect::NoEffect && entry.request.producer.is_none() {
             return false;
         }
-        match refusal.reason() {
-            Reason::NotLeader
-            | Reason::Unavailable
-            | Reason::ResourceExhausted
-            | Reason::WalFull
-            | Reason::Dropped
-            // A new connection is a new session for the Writer, which uses the current revision.
-            | Reason::StaleRevision => true,
-            Reason::SessionBroken => self.retrying_streams.contains(&entry.request.stream),
-            Reason::Unspecified
-            | Reason::Invalid
-            | Reason::NotFound
-            | Reason::Closed
-            | Reason::StreamRecreated
-            | Reason::WrongOffset
-            | Reason::EpochChanged
-            | Reason::Fenced
-            | Reason::OutOfOrder
-            | Reason::UnknownProducer
-            | Reason::TooManyProducers
-            | Reason::Trimmed
-            | Reason::BeyondNext
-            | Reason::AlreadyExists
-            | Reason::Foreign
-            | Reason::Damaged
-            | Reason::Internal
-            | Reason::Unimplemented
-            | Reason::Denied => false,
+        if refusal.reason() == Reason::SessionBroken {
+            return self.retrying_streams.contains(&entry.request.stream);
         }
+        // This includes a stale revision, because a new connection is a new session for the Writer.
+        may_succeed_later(refusal.reason())
     }
 
     fn drop_unsent_of_broken_streams(&mut self) {
