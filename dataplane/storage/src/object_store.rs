@@ -7,6 +7,7 @@ mod api;
 #[cfg(test)]
 mod contract;
 mod directory;
+mod layer;
 mod memory;
 mod retrying;
 #[cfg(feature = "s3")]
@@ -23,6 +24,7 @@ pub use self::{
         Object, ObjectKey, ObjectStore, Version,
     },
     directory::DirectoryStore,
+    layer::{StoreLayer, StoreRequest},
     memory::{Fault, FaultRates, MemoryStore, StoreOperation},
     retrying::RetryingStore,
     settings::{

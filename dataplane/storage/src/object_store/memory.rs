@@ -271,7 +271,7 @@ impl ObjectStore for MemoryStore {
     }
 }
 
-/// An [`ObjectStore`] method that a fault can be injected into.
+/// A method of [`ObjectStore`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum StoreOperation {
     Put,
@@ -282,7 +282,7 @@ pub enum StoreOperation {
 }
 
 impl StoreOperation {
-    fn action(self) -> &'static str {
+    pub(super) fn action(self) -> &'static str {
         match self {
             Self::Put => "put",
             Self::Get => "get",

@@ -1,16 +1,14 @@
 //! An object store wrapper that retries transient failures.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use pyramid_protocol::Backoff;
 use tokio::{
     sync::RwLock,
     time::{sleep, timeout},
 };
 
-use super::api::{Condition, Error, Listing, Object, ObjectKey, ObjectStore, Version};
+use super::{Error, ObjectStore, StoreLayer, StoreRequest};
 
 /// The first retry delay. It doubles after each attempt.
 const FIRST_WAIT: Duration = Duration::from_millis(100);
@@ -47,26 +45,24 @@ impl RetryingStore {
     pub fn new(store: Arc<dyn ObjectStore>, tries_max: u32) -> Self {
         Self { store, tries_max, link: Arc::default() }
     }
+}
 
-    /// Repeats `call` until it succeeds, fails permanently or runs out of attempts. `len` is the
-    /// maximum number of bytes that it transfers.
-    async fn retry<T, F, Fut>(
+impl StoreLayer for RetryingStore {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
         &self,
-        action: &'static str,
-        key: &str,
-        len: u64,
-        call: F,
-    ) -> Result<T, Error>
-    where
-        F: Fn() -> Fut,
-        Fut: Future<Output = Result<T, Error>>,
-    {
-        let limit = CALL_TIMEOUT + Duration::from_secs(len / RATE_MIN);
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        let limit = CALL_TIMEOUT + Duration::from_secs(request.len / RATE_MIN);
         let timed = || async {
-            timeout(limit, call()).await.unwrap_or_else(|_elapsed| {
+            timeout(limit, forward()).await.unwrap_or_else(|_elapsed| {
                 let reason =
                     format!("the object store sent no response within {} s", limit.as_secs());
-                Err(Error::unavailable(action, key, reason))
+                Err(Error::unavailable(request.operation.action(), request.key, reason))
             })
         };
         let mut result = {
@@ -85,46 +81,12 @@ impl RetryingStore {
     }
 }
 
-#[async_trait]
-impl ObjectStore for RetryingStore {
-    async fn put(
-        &self,
-        key: &ObjectKey,
-        bytes: Bytes,
-        condition: Condition,
-    ) -> Result<Version, Error> {
-        let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-        let put = || self.store.put(key, bytes.clone(), condition.clone());
-        self.retry("put", key.as_str(), len, put).await
-    }
-
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        let len = range.end.saturating_sub(range.start);
-        self.retry("get", key.as_str(), len, || self.store.get(key, range.clone())).await
-    }
-
-    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        self.retry("list", prefix, 0, || self.store.list(prefix, after)).await
-    }
-
-    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.retry("delete", key.as_str(), 0, || self.store.delete(key)).await
-    }
-
-    async fn locate(
-        &self,
-        key: &ObjectKey,
-        range: Range<u64>,
-        life: Duration,
-    ) -> Result<String, Error> {
-        self.retry("locate", key.as_str(), 0, || self.store.locate(key, range.clone(), life)).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
-    use crate::object_store::{Fault, MemoryStore, StoreOperation};
+    use crate::object_store::{Condition, Fault, MemoryStore, StoreOperation};
 
     #[tokio::test(start_paused = true)]
     async fn transient_errors_are_retried_up_to_the_limit() {

@@ -4,14 +4,11 @@
 //! Only chunks and snapshots allow the log to be purged and trimmed objects to be deleted. So when
 //! the volume is full, the WAL releases its spare files to free space for them.
 
-use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use pyramid_protocol::Threads;
-use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
-use pyramid_storage::{ObjectKey, ObjectStore};
+use pyramid_storage::ObjectStore;
+use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 
 use crate::log::disk::Disk;
 use crate::log::wal::Wal;
@@ -42,42 +39,23 @@ impl SharedVolume {
     }
 }
 
-#[tonic::async_trait]
-impl ObjectStore for SharedVolume {
-    async fn put(
+impl StoreLayer for SharedVolume {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
         &self,
-        key: &ObjectKey,
-        bytes: Bytes,
-        condition: Condition,
-    ) -> Result<Version, Error> {
-        let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
         loop {
-            let put = self.store.put(key, bytes.clone(), condition.clone()).await;
-            let is_full = matches!(put, Err(Error::StorageFull { .. }));
-            if !is_full || !self.free_space(len).await {
-                return put;
+            let result = forward().await;
+            let is_full = request.operation == StoreOperation::Put
+                && matches!(result, Err(Error::StorageFull { .. }));
+            if !is_full || !self.free_space(request.len).await {
+                return result;
             }
         }
-    }
-
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        self.store.get(key, range).await
-    }
-
-    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        self.store.list(prefix, after).await
-    }
-
-    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.store.delete(key).await
-    }
-
-    async fn locate(
-        &self,
-        key: &ObjectKey,
-        range: Range<u64>,
-        life: Duration,
-    ) -> Result<String, Error> {
-        self.store.locate(key, range, life).await
     }
 }

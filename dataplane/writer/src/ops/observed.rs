@@ -1,14 +1,11 @@
 //! Wrappers that record metrics for the disk and the object store.
 
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
-use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
-use pyramid_storage::{ObjectKey, ObjectStore};
+use pyramid_storage::ObjectStore;
+use pyramid_storage::object_store::{Error, Object, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_telemetry::health::HeartbeatCounter;
 use pyramid_telemetry::metrics::Histogram;
 use tokio::time::Instant;
@@ -116,14 +113,25 @@ pub(crate) struct ObservedStore {
     pub(crate) metrics: Arc<Metrics>,
 }
 
-impl ObservedStore {
-    async fn observe<T>(
+impl StoreLayer for ObservedStore {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
         &self,
-        call: StoreCall,
-        request: impl Future<Output = Result<T, Error>>,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
+        let call = match request.operation {
+            StoreOperation::Put => StoreCall::Put,
+            StoreOperation::Get => StoreCall::Get,
+            StoreOperation::List => StoreCall::List,
+            StoreOperation::Delete => StoreCall::Delete,
+            StoreOperation::Locate => StoreCall::Locate,
+        };
         let started = Instant::now();
-        let response = request.await;
+        let response = forward().await;
         let result = match &response {
             Ok(_) => StoreResult::Ok,
             Err(Error::NotFound { .. }) => StoreResult::NotFound,
@@ -136,51 +144,24 @@ impl ObservedStore {
         };
         self.metrics.store_calls.inc((call, result));
         self.metrics.store_latency.observe(call, started.elapsed());
+        if request.operation == StoreOperation::Put && response.is_ok() {
+            self.metrics.store_sent.inc_by(request.len);
+        }
         response
     }
-}
 
-#[tonic::async_trait]
-impl ObjectStore for ObservedStore {
-    async fn put(
-        &self,
-        key: &ObjectKey,
-        bytes: Bytes,
-        condition: Condition,
-    ) -> Result<Version, Error> {
-        let len = bytes.len() as u64;
-        let version = self.observe(StoreCall::Put, self.store.put(key, bytes, condition)).await?;
-        self.metrics.store_sent.inc_by(len);
-        Ok(version)
-    }
-
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        let object = self.observe(StoreCall::Get, self.store.get(key, range)).await?;
+    fn after_get(&self, object: &Object) {
         self.metrics.store_received.inc_by(object.bytes.len() as u64);
-        Ok(object)
-    }
-
-    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        self.observe(StoreCall::List, self.store.list(prefix, after)).await
-    }
-
-    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.observe(StoreCall::Delete, self.store.delete(key)).await
-    }
-
-    async fn locate(
-        &self,
-        key: &ObjectKey,
-        range: Range<u64>,
-        life: Duration,
-    ) -> Result<String, Error> {
-        self.observe(StoreCall::Locate, self.store.locate(key, range, life)).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use pyramid_storage::MemoryStore;
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use pyramid_storage::object_store::Condition;
+    use pyramid_storage::{MemoryStore, ObjectKey};
     use pyramid_telemetry::metrics::{Registry, text};
 
     use super::*;

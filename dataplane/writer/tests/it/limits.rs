@@ -7,8 +7,8 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{Effect, GetInfoRequest, Reason, Refusal};
-use pyramid_storage::ObjectKey;
-use pyramid_storage::object_store::Error;
+use pyramid_storage::ObjectStore;
+use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_writer::config::Config;
 use pyramid_writer::log::admission::AdmissionLimits;
 use pyramid_writer::log::disk::{Disk, File, Lock, Volume};
@@ -21,7 +21,7 @@ use crate::harness::{
 };
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::store::{HookedStore, Hooks, STORE_DOWN};
+use crate::store::STORE_DOWN;
 
 /// Flags for a WAL budget that is smaller than one segment.
 const SMALL_BUDGET: [&str; 4] = ["--wal-bytes-max", "3000000", "--segment-bytes", "16777216"];
@@ -399,6 +399,7 @@ impl Disk for LimitedDisk {
 /// the WAL has released its spare segments.
 #[derive(Debug)]
 struct SameVolume {
+    store: Arc<dyn ObjectStore>,
     disk: Arc<dyn Disk>,
     control: SpaceControl,
 }
@@ -408,12 +409,21 @@ fn spares(disk: &dyn Disk) -> usize {
     names.iter().filter(|name| name.starts_with("spare")).count()
 }
 
-impl Hooks for SameVolume {
-    fn before_put(&self, key: &ObjectKey) -> Result<(), Error> {
-        if self.control.check().is_err() && spares(&*self.disk) > 0 {
-            return Err(Error::StorageFull { action: "put", key: key.to_string() });
+impl StoreLayer for SameVolume {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        let is_put = request.operation == StoreOperation::Put;
+        if is_put && self.control.check().is_err() && spares(&*self.disk) > 0 {
+            return Err(Error::StorageFull { action: "put", key: request.key.to_owned() });
         }
-        Ok(())
+        forward().await
     }
 }
 
@@ -486,8 +496,8 @@ async fn spare_segments_are_released_for_a_chunk() {
     let started = dir.try_start_with(dir.config(&[]), |parts| {
         let limited_disk: Arc<dyn Disk> =
             Arc::new(LimitedDisk(Arc::clone(&parts.disk), control.clone()));
-        let hooks = SameVolume { disk: Arc::clone(&limited_disk), control: control.clone() };
-        parts.store = Arc::new(HookedStore { store: Arc::clone(&parts.store), hooks });
+        let (store, control) = (Arc::clone(&parts.store), control.clone());
+        parts.store = Arc::new(SameVolume { store, disk: Arc::clone(&limited_disk), control });
         parts.disk = Arc::clone(&limited_disk);
         disk = Some(limited_disk);
     });

@@ -15,7 +15,9 @@ use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, SystemEn
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_START};
 use pyramid_storage::key_object::KeyObject;
 use pyramid_storage::object_names::SnapshotName;
-use pyramid_storage::object_store::{FaultRates, Listing};
+use pyramid_storage::object_store::{
+    Error as StoreError, FaultRates, Listing, StoreLayer, StoreRequest,
+};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore, StreamKey};
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::sim::SimDisk;
@@ -30,7 +32,7 @@ use tokio::sync::{Notify, watch};
 use crate::harness::{CLUSTER, Writer, eventually, read, subscription, wait_until};
 use crate::machine::Machine;
 use crate::read::expect_refusal;
-use crate::store::{HookedStore, Hooks, names};
+use crate::store::names;
 
 /// The chunk age also sets how soon a change triggers a snapshot.
 const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
@@ -624,6 +626,7 @@ async fn recovery_tolerates_a_third_of_requests_failing() {
 /// Faults that one recovery encounters: a kill during a request, and stale listings.
 #[derive(Debug, Default)]
 struct RecoveryFaults {
+    store: Arc<MemoryStore>,
     /// The number of requests that complete before the process is killed.
     calls_left: AtomicU64,
     /// Whether the request during which the process is killed takes effect.
@@ -634,19 +637,27 @@ struct RecoveryFaults {
     unlisted: Vec<ObjectKey>,
 }
 
-impl Hooks for RecoveryFaults {
+impl StoreLayer for RecoveryFaults {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
     fn after_list(&self, listing: &mut Listing) {
         if self.stale_listings.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             listing.objects.retain(|object| !self.unlisted.contains(&object.key));
         }
     }
 
-    async fn around<T: Send>(&self, call: impl Future<Output = T> + Send) -> T {
+    async fn call<T: Send, F: Future<Output = Result<T, StoreError>> + Send>(
+        &self,
+        _request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, StoreError> {
         if self.calls_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
-            return call.await;
+            return forward().await;
         }
         if self.last_call_applies {
-            call.await;
+            drop(forward().await);
         }
         self.killed.notify_one();
         std::future::pending().await
@@ -661,12 +672,16 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
         loop {
             let mut machine = replacement_machine(&machine);
             let calls_left = AtomicU64::new(calls);
-            let hooks =
-                RecoveryFaults { calls_left, last_call_applies, ..RecoveryFaults::default() };
-            let store = Arc::new(HookedStore { store: Arc::clone(&machine.store) as _, hooks });
+            let store = Arc::clone(&machine.store);
+            let store = Arc::new(RecoveryFaults {
+                store,
+                calls_left,
+                last_call_applies,
+                ..RecoveryFaults::default()
+            });
             let is_done = tokio::select! {
                 biased;
-                () = store.hooks.killed.notified() => false,
+                () = store.killed.notified() => false,
                 report = recover_from(&machine, Arc::clone(&store) as _, TAKE_OVER) => {
                     assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 3, vec![])], "call {calls}");
                     true
@@ -700,13 +715,14 @@ async fn stale_listing_is_repeated() {
     // absence of chunk 1 leaves a gap, but a listing without the newest chunk looks complete.
     for (unlisted, stale_listings) in [(0, u32::MAX), (1, 5), (2, 5)] {
         let (unlisted, stale_listings) = (vec![chunks[unlisted].clone()], stale_listings.into());
-        let hooks = RecoveryFaults {
-            calls_left: u64::MAX.into(),
+        let (store, calls_left) = (Arc::clone(&machine.store), u64::MAX.into());
+        let store = RecoveryFaults {
+            store,
+            calls_left,
             unlisted,
             stale_listings,
             ..RecoveryFaults::default()
         };
-        let store = HookedStore { store: Arc::clone(&machine.store) as _, hooks };
         let machine = replacement_machine(&machine);
         let report = recover_from(&machine, Arc::new(store), TAKE_OVER).await.unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![])]);

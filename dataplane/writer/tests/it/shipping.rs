@@ -11,7 +11,9 @@ use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{StreamId, SystemEntropy};
 use pyramid_storage::key_object::KeyObject;
-use pyramid_storage::object_store::{Error, Fault, FaultRates, StoreOperation};
+use pyramid_storage::object_store::{
+    Error, Fault, FaultRates, StoreLayer, StoreOperation, StoreRequest,
+};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{
     ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, cluster_file,
@@ -29,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::store::{HookedStore, Hooks, chunk_bases, names};
+use crate::store::{chunk_bases, names};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_chunk_is_sealed_and_rest_stays_live() {
@@ -65,22 +67,32 @@ async fn old_record_is_sealed_into_a_small_chunk() {
 
 /// Records the keys of all puts, in order.
 #[derive(Debug, Default)]
-struct PutRecorder(Mutex<Vec<String>>);
+struct PutRecorder {
+    store: MemoryStore,
+    puts: Mutex<Vec<String>>,
+}
 
-impl Hooks for PutRecorder {
-    fn before_put(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.0.lock().unwrap().push(key.to_string());
-        Ok(())
+impl StoreLayer for PutRecorder {
+    fn inner(&self) -> &dyn ObjectStore {
+        &self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        if request.operation == StoreOperation::Put {
+            self.puts.lock().unwrap().push(request.key.to_owned());
+        }
+        forward().await
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_file_then_key_object_then_chunks_are_stored() {
     let dir = TestDir::new();
-    let store = Arc::new(HookedStore {
-        store: Arc::new(MemoryStore::new()),
-        hooks: PutRecorder::default(),
-    });
+    let store = Arc::new(PutRecorder::default());
     let of_replica = Arc::clone(&store);
     let config = dir.config(&["--object-prefix", "some/where"]);
     let started = dir.try_start_with(config, |parts| parts.store = of_replica).await;
@@ -92,7 +104,7 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
         assert_eq!(writer.seal("a").await.live_bytes, 0);
     }
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER)).unwrap();
-    let puts = store.hooks.0.lock().unwrap().clone();
+    let puts = store.puts.lock().unwrap().clone();
     assert_eq!(puts.len(), 5, "{puts:?}");
     assert_eq!(puts[0], names.cluster_file().to_string());
     let id = StreamId::new(stream_id).unwrap();
@@ -103,7 +115,7 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
         .map(|chunk| (chunk.stream_id, chunk.base_offset.get()))
         .collect();
     assert_eq!(chunks, [(id, 0), (id, 2), (id, 4)]);
-    let file = cluster_file::read(&*store.store, &names).await.unwrap();
+    let file = cluster_file::read(&store.store, &names).await.unwrap();
     assert_eq!(file.0.cluster_id, names.cluster_id());
     writer.stop().await;
 }

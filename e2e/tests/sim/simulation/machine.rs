@@ -1,6 +1,5 @@
 //! The simulated machine of one replica: its disk, clock and key file, and the real program.
 
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,11 +7,10 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context, ensure};
-use bytes::Bytes;
 use clap::Parser;
 use pyramid_protocol::{Clock, SeededEntropy, Threads, millis};
-use pyramid_storage::object_store::{Condition, Error, Listing, Object, Version};
-use pyramid_storage::{Keks, MemoryStore, ObjectKey, ObjectStore};
+use pyramid_storage::object_store::{Error, StoreLayer, StoreRequest};
+use pyramid_storage::{Keks, MemoryStore, ObjectStore};
 use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::sim::{Operation, SimDisk};
@@ -394,14 +392,6 @@ struct StoreClient {
 }
 
 impl StoreClient {
-    /// Holds back the request and the response while the process is frozen.
-    async fn call<T>(&self, call: impl Future<Output = T>) -> T {
-        self.wait_running().await;
-        let response = call.await;
-        self.wait_running().await;
-        response
-    }
-
     async fn wait_running(&self) {
         let mut is_frozen = self.is_frozen.clone();
         while *is_frozen.borrow_and_update() {
@@ -413,36 +403,21 @@ impl StoreClient {
     }
 }
 
-#[tonic::async_trait]
-impl ObjectStore for StoreClient {
-    async fn put(
+/// Holds back the request and the response while the process is frozen.
+impl StoreLayer for StoreClient {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
+    }
+
+    async fn call<T: Send, F: Future<Output = Result<T, Error>> + Send>(
         &self,
-        key: &ObjectKey,
-        bytes: Bytes,
-        condition: Condition,
-    ) -> Result<Version, Error> {
-        self.call(self.store.put(key, bytes, condition)).await
-    }
-
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, Error> {
-        self.call(self.store.get(key, range)).await
-    }
-
-    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
-        self.call(self.store.list(prefix, after)).await
-    }
-
-    async fn delete(&self, key: &ObjectKey) -> Result<(), Error> {
-        self.call(self.store.delete(key)).await
-    }
-
-    async fn locate(
-        &self,
-        key: &ObjectKey,
-        range: Range<u64>,
-        life: Duration,
-    ) -> Result<String, Error> {
-        self.call(self.store.locate(key, range, life)).await
+        _request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        self.wait_running().await;
+        let response = forward().await;
+        self.wait_running().await;
+        response
     }
 }
 

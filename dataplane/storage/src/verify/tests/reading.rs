@@ -1,7 +1,6 @@
 //! Tests verification with failing stores, and its progress, memory and concurrency limits.
 
 use std::{
-    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -9,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use pyramid_protocol::Entropy;
 use tokio::sync::Mutex;
@@ -20,8 +18,8 @@ use crate::{
     cluster_id::ClusterId,
     object_names::ObjectNames,
     object_store::{
-        Condition, DirectoryStore, Error as StoreError, Fault, FaultRates, Listing, MemoryStore,
-        Object, ObjectKey, ObjectStore, StoreOperation, Version,
+        Condition, DirectoryStore, Error as StoreError, Fault, FaultRates, MemoryStore, ObjectKey,
+        ObjectStore, StoreLayer, StoreOperation, StoreRequest,
     },
     verify::{
         Cluster, Error, FindingKind, Options, UNREADABLE_MAX, VerifyProgress, clusters,
@@ -64,49 +62,37 @@ impl InstrumentedStore {
     }
 }
 
-#[async_trait]
-impl ObjectStore for InstrumentedStore {
-    async fn put(&self, _: &ObjectKey, _: Bytes, _: Condition) -> Result<Version, StoreError> {
-        panic!("verification must not write")
+impl StoreLayer for InstrumentedStore {
+    fn inner(&self) -> &dyn ObjectStore {
+        &*self.store
     }
 
-    async fn get(&self, key: &ObjectKey, range: Range<u64>) -> Result<Object, StoreError> {
+    async fn call<T: Send, F: Future<Output = Result<T, StoreError>> + Send>(
+        &self,
+        request: StoreRequest<'_>,
+        forward: impl Fn() -> F + Send + Sync,
+    ) -> Result<T, StoreError> {
+        let StoreRequest { operation, key, len } = request;
+        if operation == StoreOperation::List {
+            return forward().await;
+        }
+        assert_eq!(operation, StoreOperation::Get, "verification must only read");
         self.gets.fetch_add(1, Ordering::Relaxed);
         let in_flight = self.in_flight.fetch_add(1, Ordering::Relaxed) + 1;
         self.in_flight_max.fetch_max(in_flight, Ordering::Relaxed);
-        self.largest_read.fetch_max(range.end - range.start, Ordering::Relaxed);
+        self.largest_read.fetch_max(len, Ordering::Relaxed);
         // Sleep so that all permitted reads overlap.
         tokio::time::sleep(Duration::from_millis(5)).await;
         if !self.unit_time.is_zero() {
-            for _ in 0..(range.end - range.start) / LINK_UNIT {
+            for _ in 0..len / LINK_UNIT {
                 let _link = self.link.lock().await;
                 tokio::time::sleep(self.unit_time).await;
             }
         }
-        let result = if self.lost.contains(key) {
-            Err(self.fault.clone())
-        } else {
-            self.store.get(key, range).await
-        };
+        let is_lost = self.lost.iter().any(|lost| lost.as_str() == key);
+        let result = if is_lost { Err(self.fault.clone()) } else { forward().await };
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
         result
-    }
-
-    async fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, StoreError> {
-        self.store.list(prefix, after).await
-    }
-
-    async fn delete(&self, _: &ObjectKey) -> Result<(), StoreError> {
-        panic!("verification must not delete")
-    }
-
-    async fn locate(
-        &self,
-        _: &ObjectKey,
-        _: Range<u64>,
-        _: Duration,
-    ) -> Result<String, StoreError> {
-        panic!("verification must not create URLs")
     }
 }
 
