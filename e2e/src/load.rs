@@ -17,7 +17,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
     self as pb, AppendRequest, AppendResponse, Effect, GetStreamRequest, InitProducerRequest,
-    Reason, Record, Refusal,
+    Reason, Refusal,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -629,14 +629,9 @@ impl LoadGenerator {
     pub(crate) fn generate(&self, count: u64, rng: &mut StdRng) -> (Vec<u64>, Records) {
         let first = self.next_number.fetch_add(count, Ordering::Relaxed);
         let numbers: Vec<u64> = (first..first + count).collect();
-        let records: Vec<Record> = numbers
-            .iter()
-            .map(|number| {
-                let length = rng.random_range(self.sizes.value_bytes.clone());
-                Record { value: record_body(*number, length).into(), headers: vec![] }
-            })
-            .collect();
-        (numbers, Records::encode(&records).expect("the append is within all limits"))
+        let mut length = || rng.random_range(self.sizes.value_bytes.clone());
+        let records = Records::from_values(numbers.iter().map(|it| record_body(*it, length())));
+        (numbers, records.expect("the append is within all limits"))
     }
 
     /// Waits until this many more records are acknowledged. Records of broken sessions never are,

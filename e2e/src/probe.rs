@@ -27,9 +27,7 @@ use pyramid_protocol::net::{self, BoxIo, Connect, TcpConnect};
 use pyramid_protocol::pb::v1::attach_request::Message as ToWriter;
 use pyramid_protocol::pb::v1::attach_response::Message as FromWriter;
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
-use pyramid_protocol::pb::v1::{
-    AppendRequest, AttachHello, AttachRequest, IssueRequest, Record, Refusal,
-};
+use pyramid_protocol::pb::v1::{AttachHello, AttachRequest, IssueRequest, Refusal};
 use pyramid_protocol::{Clock, Offset, Records, SpiffeId, SystemClock};
 use pyramid_tls::authority::{BACKDATED, IssuedCertificate};
 use pyramid_tls::{Tls, connect_without_identity, write_directory};
@@ -231,12 +229,7 @@ impl CallArgs {
     /// Appends one record.
     pub async fn append(self) -> anyhow::Result<ProbeOutcome> {
         let session = AppendSession::new(self.client()?, append::Options::default());
-        let record = Record { value: "probed".into(), ..Record::default() };
-        let request = AppendRequest {
-            stream: self.name,
-            records: Records::encode(&[record])?.bytes().clone(),
-            ..AppendRequest::default()
-        };
+        let request = Records::from_values(["probed"])?.request(&self.name);
         let response =
             timeout(WRITER_TIMEOUT, async { session.append(request).await.await }).await?;
         Ok(match response {

@@ -240,11 +240,7 @@ mod tests {
     }
 
     fn records(values: &[&str]) -> Records {
-        let records: Vec<_> = values
-            .iter()
-            .map(|value| pb::Record { value: value.to_string().into(), headers: vec![] })
-            .collect();
-        Records::encode(&records).unwrap()
+        Records::from_values(values).unwrap()
     }
 
     fn batch() -> Batch {

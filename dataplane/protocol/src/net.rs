@@ -12,8 +12,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_stream::Stream;
 use tonic::codegen::http::{Extensions, Uri};
@@ -367,6 +368,53 @@ impl Accept for TcpAccept {
     }
 }
 
+/// Creates both sides of an in-memory port. Unlike sockets, its connections suit tests with a paused
+/// clock, which then advances only while no data is in flight.
+#[must_use]
+pub fn pipes() -> (PipeConnect, PipeAccept) {
+    let (port, backlog) = mpsc::channel(16);
+    (PipeConnect { port, identity: None }, PipeAccept(backlog.into()))
+}
+
+/// Opens in-memory connections to a [`PipeAccept`], regardless of the address.
+#[derive(Clone)]
+pub struct PipeConnect {
+    port: mpsc::Sender<AcceptedConnection>,
+    /// The identity that the server sees.
+    pub identity: Option<SpiffeId>,
+}
+
+impl PipeConnect {
+    /// Opens a connection that buffers `bytes` in each direction.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the [`PipeAccept`] was dropped.
+    pub async fn open(&self, bytes: usize) -> io::Result<DuplexStream> {
+        let (client, server) = tokio::io::duplex(bytes);
+        let peer = Peer { identity: self.identity.clone(), ..Peer::default() };
+        let sent = self.port.send(AcceptedConnection::new(Box::new(server), peer)).await;
+        sent.map(|()| client).map_err(|_| io::ErrorKind::ConnectionRefused.into())
+    }
+}
+
+#[tonic::async_trait]
+impl Connect for PipeConnect {
+    async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
+        Ok(Box::new(self.open(1 << 16).await?))
+    }
+}
+
+/// Accepts in-memory connections. It fails once every [`PipeConnect`] has been dropped.
+pub struct PipeAccept(tokio::sync::Mutex<mpsc::Receiver<AcceptedConnection>>);
+
+#[tonic::async_trait]
+impl Accept for PipeAccept {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
+        self.0.lock().await.recv().await.ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+}
+
 /// Returns whether `address` (`host:port`) is guaranteed to be local. Host names other than
 /// `localhost` are not trusted, regardless of what they currently resolve to.
 #[must_use]
@@ -595,8 +643,8 @@ mod tests {
     async fn silent_client_is_disconnected() {
         let ConnectionAge { max, grace } = ConnectionAge::default();
         for (sends, expected) in [(false, FIRST_BYTES_TIMEOUT), (true, max + grace)] {
-            let (pipe, mut remote) = tokio::io::duplex(64);
-            let pipes = SingleAccept(Mutex::new(Some(pipe)));
+            let (connect, pipes) = pipes();
+            let mut remote = connect.open(64).await.unwrap();
             let mut incoming = std::pin::pin!(incoming_limited(pipes, ConnectionAge::default(), 1));
             let mut local = incoming.next().await.unwrap().unwrap();
             let start = tokio::time::Instant::now();
@@ -625,8 +673,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reads_return_eof_after_max_age_and_grace() {
         let age = ConnectionAge { max: Duration::from_secs(60), grace: Duration::from_secs(5) };
-        let (pipe, mut remote) = tokio::io::duplex(64);
-        let pipes = SingleAccept(Mutex::new(Some(pipe)));
+        let (connect, pipes) = pipes();
+        let mut remote = connect.open(64).await.unwrap();
         let mut incoming = std::pin::pin!(incoming_with_age(pipes, age));
         let mut local = incoming.next().await.unwrap().unwrap();
         let start = tokio::time::Instant::now();
@@ -646,19 +694,5 @@ mod tests {
         let mut received = Vec::new();
         remote.read_to_end(&mut received).await.unwrap();
         assert_eq!(received, b"bye");
-    }
-
-    /// Yields one connection and then blocks.
-    struct SingleAccept(Mutex<Option<tokio::io::DuplexStream>>);
-
-    #[tonic::async_trait]
-    impl Accept for SingleAccept {
-        async fn accept(&self) -> io::Result<AcceptedConnection> {
-            let pipe = self.0.lock().take();
-            match pipe {
-                Some(pipe) => Ok(AcceptedConnection::new(Box::new(pipe), Peer::default())),
-                None => std::future::pending().await,
-            }
-        }
     }
 }

@@ -124,6 +124,23 @@ impl Records {
         Self::check(bytes.into())
     }
 
+    /// Encodes and validates one record without headers per value.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Records::check`].
+    pub fn from_values(values: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, Error> {
+        let values = values.into_iter().map(|value| Bytes::copy_from_slice(value.as_ref()));
+        Self::encode(&values.map(|value| pb::Record { value, headers: vec![] }).collect::<Vec<_>>())
+    }
+
+    /// Returns a request that appends the records to `stream`, without a producer or a condition.
+    #[must_use]
+    pub fn request(&self, stream: &str) -> pb::AppendRequest {
+        let (stream, records) = (stream.to_owned(), self.bytes.clone());
+        pb::AppendRequest { stream, records, ..pb::AppendRequest::default() }
+    }
+
     /// Returns the encoded `records` field of a `RecordBatch`, including tags.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {

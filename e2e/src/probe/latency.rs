@@ -19,7 +19,7 @@ use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{
     Accepted, AppendRequest, AppendResponse, GetStreamRequest, Position, PushRequest, PushResponse,
-    Record, WrongOffset,
+    WrongOffset,
 };
 use pyramid_protocol::{Batch, Records};
 use serde::{Deserialize, Serialize};
@@ -139,12 +139,7 @@ impl ProduceArgs {
             let mut value = now_ns()?.to_be_bytes().to_vec();
             value.push(u8::from(number >= self.warm_up));
             value.resize(self.bytes, b'x');
-            let record = Record { value: value.into(), headers: Vec::new() };
-            let request = AppendRequest {
-                stream: self.stream.clone(),
-                records: Records::encode(&[record])?.bytes().clone(),
-                ..AppendRequest::default()
-            };
+            let request = Records::from_values([value])?.request(&self.stream);
             sent.send(Instant::now()).await.context("response stream has ended")?;
             requests.send(request).await.context("the pusher closed the call")?;
         }
@@ -285,11 +280,8 @@ mod tests {
 
     #[test]
     fn repeated_push_is_counted_once() {
-        let record = |counts| Record {
-            value: [&1_000_u64.to_be_bytes()[..], &[counts]].concat().into(),
-            headers: Vec::new(),
-        };
-        let records = Records::encode(&[record(0), record(1)]).unwrap();
+        let value = |counts: u8| [&1_000_u64.to_be_bytes()[..], &[counts]].concat();
+        let records = Records::from_values([value(0), value(1)]).unwrap();
         let batch = Batch::new(pyramid_protocol::Offset::new(0), 0, &records).encode();
         let next = Position { stream_id: 1, epoch: 1, offset: 2 };
         let push = PushRequest {

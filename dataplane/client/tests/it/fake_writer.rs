@@ -195,20 +195,12 @@ pub(crate) fn value(record: &pb::Record) -> String {
 }
 
 pub(crate) fn records<T: AsRef<str>>(values: &[T]) -> Records {
-    let records: Vec<_> = values
-        .iter()
-        .map(|value| pb::Record {
-            value: value.as_ref().as_bytes().to_vec().into(),
-            headers: vec![],
-        })
-        .collect();
-    Records::encode(&records).unwrap()
+    Records::from_values(values.iter().map(T::as_ref)).unwrap()
 }
 
 /// Returns a request that appends one record without a producer.
 pub(crate) fn request(stream: &str, value: &str) -> pb::AppendRequest {
-    let records = records(&[value]).bytes().clone();
-    pb::AppendRequest { stream: stream.to_owned(), records, ..pb::AppendRequest::default() }
+    records(&[value]).request(stream)
 }
 
 impl FakeWriter {

@@ -1,7 +1,6 @@
 //! Test helpers that build batches and chunks.
 
-use bytes::Bytes;
-use pyramid_protocol::{Batch, Entropy, Offset, Records, SeededEntropy, StreamId, pb::v1 as pb};
+use pyramid_protocol::{Batch, Entropy, Offset, Records, SeededEntropy, StreamId};
 
 use super::{ChunkIdentity, DIGEST_START, SealedChunk, seal};
 use crate::{cluster_id::ClusterId, keys::StreamKey, object_names::ObjectNames};
@@ -40,14 +39,7 @@ impl TestStream {
 
 /// Builds a batch with one record per value.
 pub(crate) fn batch<V: AsRef<[u8]>>(base: u64, time_ms: u64, values: &[V]) -> Batch {
-    let records: Vec<_> = values
-        .iter()
-        .map(|value| pb::Record {
-            value: Bytes::copy_from_slice(value.as_ref()),
-            headers: Vec::new(),
-        })
-        .collect();
-    Batch::new(Offset::new(base), time_ms, &Records::encode(&records).unwrap())
+    Batch::new(Offset::new(base), time_ms, &Records::from_values(values).unwrap())
 }
 
 /// Builds `count` batches from offset `base`. Each has two records of `len` bytes that compress to

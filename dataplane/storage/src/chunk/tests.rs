@@ -605,11 +605,7 @@ fn non_contiguous_frames_are_rejected() {
 fn largest_append_fits_in_one_frame() {
     let stream = TestStream::new(1);
     let value = vec![b'x'; (1 << 20) - 8];
-    let records = [&value, &value].map(|value| pyramid_protocol::pb::v1::Record {
-        value: Bytes::copy_from_slice(value),
-        headers: Vec::new(),
-    });
-    let records = Records::encode(&records).unwrap();
+    let records = Records::from_values([&value, &value]).unwrap();
     let batch = Batch::new(Offset::new(0), 1, &records);
     assert!(batch.encoded_len() > BATCH_LEN_MAX - 100);
     stream.seal(&[batch]).verify(&stream.identity()).unwrap();

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::net::{Accept, AcceptedConnection, Peer};
+use pyramid_protocol::net::{PipeConnect, pipes};
 use pyramid_telemetry::metrics::Registry;
 use pyramid_telemetry::ops;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
-use tokio::sync::{Mutex, mpsc};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -61,40 +60,18 @@ async fn request_body_is_not_awaited() {
     server.stop().await;
 }
 
-/// Accepts in-memory connections, so that tests can pause the clock.
-struct PipeListener(Mutex<mpsc::Receiver<DuplexStream>>);
-
-#[tonic::async_trait]
-impl Accept for PipeListener {
-    async fn accept(&self) -> std::io::Result<AcceptedConnection> {
-        let mut pipes = self.0.lock().await;
-        match pipes.recv().await {
-            Some(pipe) => Ok(AcceptedConnection::new(Box::new(pipe), Peer::default())),
-            None => std::future::pending().await,
-        }
-    }
-}
-
-/// Starts a server that takes its connections from a channel. It stops when the task set is
-/// dropped.
-fn serve(registry: Registry) -> (mpsc::Sender<DuplexStream>, JoinSet<()>) {
-    let (connections, pipes) = mpsc::channel(1);
-    let pipes = PipeListener(Mutex::new(pipes));
-    let mut server = JoinSet::new();
-    server.spawn(ops::serve(
-        pipes,
-        Arc::new(FakeHealth::default()),
-        registry,
-        CancellationToken::new(),
-    ));
+/// Starts a server on an in-memory port. It stops when the task set is dropped.
+fn serve(registry: Registry) -> (PipeConnect, JoinSet<()>) {
+    let ((connections, accept), mut server) = (pipes(), JoinSet::new());
+    let health = Arc::new(FakeHealth::default());
+    server.spawn(ops::serve(accept, health, registry, CancellationToken::new()));
     (connections, server)
 }
 
 /// Connects a client and sends `sent`.
-async fn connect(connections: &mpsc::Sender<DuplexStream>, sent: &[u8]) -> DuplexStream {
-    let (mut client, connection) = duplex(1_000);
+async fn connect(connections: &PipeConnect, sent: &[u8]) -> DuplexStream {
+    let mut client = connections.open(1_000).await.unwrap();
     client.write_all(sent).await.unwrap();
-    connections.send(connection).await.unwrap();
     client
 }
 
@@ -134,9 +111,8 @@ async fn connection_lifetime(sent: &[u8], pipe_bytes: usize) -> Duration {
         registry.register(format!("counter_{number}"), "One of many", counter);
     }
     let (connections, _server) = serve(registry);
-    let (mut client, connection) = duplex(pipe_bytes);
     let started = Instant::now();
-    connections.send(connection).await.unwrap();
+    let mut client = connections.open(pipe_bytes).await.unwrap();
     client.write_all(sent).await.unwrap();
     // The pipe breaks when the server drops its side.
     let ended = async {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::net::{
-    self, Accept, AcceptedConnection, BoxIo, Connect, ConnectionAge, Peer, TcpAccept, TcpConnect,
+    self, Accept, BoxIo, Connect, ConnectionAge, Peer, PipeConnect, TcpAccept, TcpConnect, pipes,
 };
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
@@ -17,8 +17,7 @@ use pyramid_tls::{
     CONNECT_TIMEOUT, ConnectError, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, RefusalReason, Tls,
 };
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
-use tokio::sync::{Mutex, mpsc};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
@@ -139,53 +138,19 @@ async fn calls_continue_after_connection_reaches_max_age() {
     }
 }
 
-/// In-memory connections, which work with a paused clock.
-#[derive(Clone)]
-struct PipeConnector(mpsc::Sender<DuplexStream>);
-
-struct PipeListener(Mutex<mpsc::Receiver<DuplexStream>>);
-
-fn pipes() -> (PipeConnector, PipeListener) {
-    let (sender, receiver) = mpsc::channel(2 * HANDSHAKES_MAX);
-    (PipeConnector(sender), PipeListener(Mutex::new(receiver)))
-}
-
-fn greet_over_pipes(server: &Tls) -> (PipeConnector, JoinSet<()>) {
+fn greet_over_pipes(server: &Tls) -> (PipeConnect, JoinSet<()>) {
     let (pipes, accept) = pipes();
     let mut serving = JoinSet::new();
     serving.spawn(greet(server.accept(accept)));
     (pipes, serving)
 }
 
-impl PipeConnector {
-    async fn open_idle_connection(&self) -> DuplexStream {
-        let (here, there) = duplex(1 << 16);
-        self.0.send(there).await.unwrap();
-        here
-    }
+/// Opens a connection without starting a handshake.
+async fn open_idle(pipes: &PipeConnect) -> BoxIo {
+    pipes.connect("localhost:1").await.unwrap()
 }
 
-#[async_trait::async_trait]
-impl Connect for PipeConnector {
-    async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
-        Ok(Box::new(self.open_idle_connection().await))
-    }
-}
-
-#[async_trait::async_trait]
-impl Accept for PipeListener {
-    async fn accept(&self) -> io::Result<AcceptedConnection> {
-        match self.0.lock().await.recv().await {
-            Some(pipe) => {
-                let peer = Peer { address: "pipe".to_owned(), ..Peer::default() };
-                Ok(AcceptedConnection::new(Box::new(pipe), peer))
-            }
-            None => Err(io::ErrorKind::NotConnected.into()),
-        }
-    }
-}
-
-async fn connect(client: &Tls, pipes: &PipeConnector) -> io::Result<BoxIo> {
+async fn connect(client: &Tls, pipes: &PipeConnect) -> io::Result<BoxIo> {
     client.connect(Arc::new(pipes.clone())).connect("localhost:1").await
 }
 
@@ -197,7 +162,7 @@ async fn excess_handshake_evicts_the_oldest() {
         let (pipes, _serving) = greet_over_pipes(&writer);
         let mut kept = Vec::new();
         for _ in 0..idle {
-            kept.push(pipes.open_idle_connection().await);
+            kept.push(open_idle(&pipes).await);
         }
         let start = Instant::now();
         let io = connect(&world.user(), &pipes).await.unwrap();
@@ -221,7 +186,7 @@ async fn completed_handshakes_release_their_slot() {
     let world = TestPki::new();
     let writer = world.writer();
     let (pipes, _serving) = greet_over_pipes(&writer);
-    let _silent = pipes.open_idle_connection().await;
+    let _silent = open_idle(&pipes).await;
     let client = world.user();
     for _ in 0..HANDSHAKES_MAX + 1 {
         let io = connect(&client, &pipes).await.unwrap();
@@ -236,7 +201,7 @@ async fn idle_client_is_dropped_after_5_s() {
     let writer = world.writer();
     let (pipes, _serving) = greet_over_pipes(&writer);
     let start = Instant::now();
-    let mut idle = pipes.open_idle_connection().await;
+    let mut idle = open_idle(&pipes).await;
     let mut received = Vec::new();
     let _result = idle.read_to_end(&mut received).await;
     assert_eq!((start.elapsed(), received), (HANDSHAKE_TIMEOUT, Vec::new()));
@@ -251,7 +216,7 @@ async fn refused_client_that_writes_first_reads_the_alert() {
     let (pipes, _serving) = greet_over_pipes(&writer);
     let connector = TlsConnector::from(Arc::new(world.raw_client(None)));
     let server = ServerName::try_from("localhost").unwrap();
-    let mut client = connector.connect(server, pipes.open_idle_connection().await).await.unwrap();
+    let mut client = connector.connect(server, open_idle(&pipes).await).await.unwrap();
     eventually(|| !refused(&writer).is_empty(), || "a refusal".to_owned()).await;
     client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     client.flush().await.unwrap();
@@ -304,7 +269,7 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
     let writer = world.writer();
     let (pipes, accept) = pipes();
     let accept = writer.accept(accept);
-    let mut noise = pipes.open_idle_connection().await;
+    let mut noise = open_idle(&pipes).await;
     noise.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let request =
         authority::Request { dns_names: vec![namespace_uid_name("4f1c")], ..user_request() };
@@ -315,7 +280,7 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
     assert_eq!(
         first.peer(),
         &Peer {
-            address: "pipe".to_owned(),
+            address: String::new(),
             identity: Some(user_id()),
             namespace_uid: Some("4f1c".into()),
         }

@@ -647,7 +647,6 @@ mod tests {
     use proptest::prelude::*;
     use pyramid_protocol::Records;
     use pyramid_protocol::limits::APPEND_BYTES_MAX;
-    use pyramid_protocol::pb::v1::Record;
     use stored::command::Command;
 
     use super::*;
@@ -660,9 +659,7 @@ mod tests {
     }
 
     fn records(values: &[&[u8]]) -> Records {
-        let record =
-            |value: &&[u8]| Record { value: Bytes::copy_from_slice(value), headers: vec![] };
-        Records::encode(&values.iter().map(record).collect::<Vec<_>>()).unwrap()
+        Records::from_values(values).unwrap()
     }
 
     /// Returns a single record whose encoding has `len` bytes.

@@ -90,11 +90,8 @@ async fn appends_wait_for_an_earlier_expectation() {
     assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(offsets(session.response().await), (1, 2));
     assert_eq!(offsets(session.response().await), (2, 3));
-    assert_eq!(
-        refusal_kind(session.response().await),
-        (Reason::WrongOffset, Effect::NoEffect, false)
-    );
-    assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
+    assert_eq!(session.refusal().await, (Reason::WrongOffset, Effect::NoEffect, false));
+    assert_eq!(session.refusal().await, SESSION_BROKEN);
     assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
@@ -338,7 +335,7 @@ async fn held_back_appends_count_against_memory() {
     for offset in 0..3 {
         assert_eq!(offsets(session.response().await), (offset, offset + 1));
     }
-    let refused = refusal_kind(session.response().await);
+    let refused = session.refusal().await;
     assert_eq!(refused, (Reason::ResourceExhausted, Effect::NoEffect, true));
     writer.stop().await;
 }
@@ -383,7 +380,7 @@ async fn shutdown_refuses_held_back_appends_without_effect() {
         assert_eq!(offsets(session.response().await), (0, 1));
         let refused = session.response().await;
         assert_eq!(refusal_kind(refused), (Reason::NotLeader, Effect::NoEffect, true));
-        assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
+        assert_eq!(session.refusal().await, SESSION_BROKEN);
         assert_closed_without_effect(&mut session).await;
     };
     timeout(DEADLINE, async { tokio::join!(stopped, responses) }).await.unwrap();
@@ -476,12 +473,9 @@ async fn retry_with_different_batching_leaves_no_gap() {
         session.send(request).await;
     }
     assert!(session.response().await.unwrap().duplicate);
-    assert_eq!(
-        refusal_kind(session.response().await),
-        (Reason::OutOfOrder, Effect::NoEffect, false)
-    );
-    assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
-    assert_eq!(refusal_kind(session.response().await), SESSION_BROKEN);
+    assert_eq!(session.refusal().await, (Reason::OutOfOrder, Effect::NoEffect, false));
+    assert_eq!(session.refusal().await, SESSION_BROKEN);
+    assert_eq!(session.refusal().await, SESSION_BROKEN);
     assert_eq!(writer.info("a").await.next_offset, 4);
     writer.stop().await;
 }
@@ -819,14 +813,8 @@ async fn sequence_gap_or_rewind_reports_expected_sequence() {
     session.send(from_producer(&producer, 4, &["4"])).await;
     session.send(from_producer(&producer, 3, &["3"])).await;
     assert_eq!(offsets(session.response().await), (2, 3));
-    assert_eq!(
-        refusal_kind(session.response().await),
-        (Reason::OutOfOrder, Effect::NoEffect, false)
-    );
-    assert_eq!(
-        refusal_kind(session.response().await),
-        (Reason::SessionBroken, Effect::NoEffect, true)
-    );
+    assert_eq!(session.refusal().await, (Reason::OutOfOrder, Effect::NoEffect, false));
+    assert_eq!(session.refusal().await, (Reason::SessionBroken, Effect::NoEffect, true));
     assert_eq!(writer.info("a").await.next_offset, 3);
     writer.stop().await;
 }
@@ -860,14 +848,8 @@ async fn append_does_not_overtake_a_refused_producer_append() {
     session.send(append("a", &["never: it must not overtake the refused one"])).await;
     assert_eq!(offsets(session.response().await), (0, 1));
     assert_eq!(offsets(session.response().await), (1, 2));
-    assert_eq!(
-        refusal_kind(session.response().await),
-        (Reason::OutOfOrder, Effect::NoEffect, false)
-    );
-    assert_eq!(
-        refusal_kind(session.response().await),
-        (Reason::SessionBroken, Effect::NoEffect, true)
-    );
+    assert_eq!(session.refusal().await, (Reason::OutOfOrder, Effect::NoEffect, false));
+    assert_eq!(session.refusal().await, (Reason::SessionBroken, Effect::NoEffect, true));
     assert_eq!(writer.info("a").await.next_offset, 2);
     writer.stop().await;
 }

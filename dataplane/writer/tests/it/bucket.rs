@@ -47,6 +47,22 @@ async fn bootstrap_with_record(machine: &Machine) -> Writer {
     writer
 }
 
+/// Bootstraps a cluster on a new machine, and ships one record of the stream `a`.
+async fn with_shipped_record() -> (Machine, Writer) {
+    let (machine, mut writer) = Machine::with_stream_a(&[]).await;
+    writer.ship("a", "0").await;
+    (machine, writer)
+}
+
+/// Returns a machine to which the volume of a killed Writer with one record was moved.
+async fn moved_after_kill() -> Machine {
+    let mut machine = Machine::new();
+    let writer = bootstrap_with_record(&machine).await;
+    machine.kill(writer).await;
+    machine.disk = machine.disk.copy(1);
+    machine
+}
+
 /// Returns the exit code and the message that the binary would print.
 fn failure(ended: Result<(), replica::Error>) -> (u8, String) {
     let error = ended.expect_err("the replica fails");
@@ -118,9 +134,7 @@ async fn copy_of_running_writer_is_refused_and_deletes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn refused_copy_stays_refused_after_original_stops() {
     for (is_killed, refusal) in [(false, superseded_failure()), (true, in_use_failure())] {
-        let mut machine = Machine::new();
-        let mut writer = bootstrap_with_record(&machine).await;
-        writer.seal("a").await;
+        let (mut machine, writer) = with_shipped_record().await;
         let copy = machine.copy();
         assert_eq!(failure(try_start(&copy).await), in_use_failure());
         if is_killed {
@@ -157,9 +171,7 @@ async fn challenge_gets_a_response_over_a_slow_network() {
 
 #[tokio::test(start_paused = true)]
 async fn challenge_gets_a_response_while_the_log_is_slow() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, mut writer) = with_shipped_record().await;
     // An idle Writer only reads cluster.json, every 5 s.
     sleep(Duration::from_secs(100)).await;
     let calls = machine.store.calls();
@@ -182,9 +194,7 @@ async fn challenge_gets_a_response_while_the_log_is_slow() {
 
 #[tokio::test(start_paused = true)]
 async fn writer_that_lost_its_volume_yields_its_objects() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, writer) = with_shipped_record().await;
     // Wait until the log has finished its background writes.
     sleep(Duration::from_secs(1)).await;
     // The volume is attached to another machine, and this one still reaches the object store.
@@ -203,11 +213,8 @@ async fn writer_that_lost_its_volume_yields_its_objects() {
 
 #[tokio::test(start_paused = true)]
 async fn challenge_timer_restarts_after_store_outage() {
-    let mut machine = Machine::new();
-    let writer = bootstrap_with_record(&machine).await;
+    let machine = moved_after_kill().await;
     let before = incarnation(&machine.store).await;
-    machine.kill(writer).await;
-    machine.disk = machine.disk.copy(1);
     let started = Instant::now();
     let outage = async {
         sleep(Duration::from_secs(15)).await;
@@ -226,10 +233,7 @@ async fn challenge_timer_restarts_after_store_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn sporadic_read_failures_do_not_restart_challenge_timer() {
-    let mut machine = Machine::new();
-    let writer = bootstrap_with_record(&machine).await;
-    machine.kill(writer).await;
-    machine.disk = machine.disk.copy(1);
+    let machine = moved_after_kill().await;
     machine.store.fail_at_random(FaultRates { fail_before: 200, ..STORE_DOWN }, 1);
     let started = Instant::now();
     let mut writer = machine.start(&[]).await;
@@ -242,9 +246,7 @@ async fn sporadic_read_failures_do_not_restart_challenge_timer() {
 
 #[tokio::test(start_paused = true)]
 async fn first_to_start_of_stopped_writer_and_copy_wins() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, writer) = with_shipped_record().await;
     writer.stop().await;
     let copy = machine.copy();
     let started = Instant::now();
@@ -284,10 +286,7 @@ async fn killed_writer_waits_only_when_moved_to_another_machine() {
 async fn lost_response_to_cluster_file_write_is_tolerated() {
     // The three writes are the challenge, the new incarnation, and the release on shutdown.
     for changes_before in 0..3 {
-        let mut machine = Machine::new();
-        let writer = bootstrap_with_record(&machine).await;
-        machine.kill(writer).await;
-        machine.disk = machine.disk.copy(1);
+        let machine = moved_after_kill().await;
         for _ in 0..changes_before {
             machine.store.fail_next(StoreOperation::Put, Fault::Delay(Duration::ZERO));
         }
@@ -319,9 +318,7 @@ async fn lost_challenge_responses_do_not_change_the_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_stops_the_running_writer() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, writer) = with_shipped_record().await;
     let copy = machine.copy();
     assert_eq!(failure(try_start(&copy).await), in_use_failure());
     let mut other = copy.start(&["--take-over"]).await;
@@ -334,9 +331,7 @@ async fn takeover_stops_the_running_writer() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_reclaims_objects_from_a_copy() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, writer) = with_shipped_record().await;
     let copy = machine.copy();
     writer.stop().await;
     let mut other = copy.start(&[]).await;
@@ -362,9 +357,7 @@ async fn takeover_reclaims_objects_from_a_copy() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_with_its_own_bucket_starts_with_takeover() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, mut writer) = with_shipped_record().await;
     let mut copy = machine.copy();
     // The objects are copied later than the volume.
     writer.append("a", &["original"]).await;
@@ -422,9 +415,7 @@ async fn publish_snapshot(writer: &mut Writer, store: &MemoryStore) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn newer_snapshot_stops_only_a_rolled_back_volume() {
-    let mut machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (mut machine, writer) = with_shipped_record().await;
     writer.stop().await;
 
     // Every snapshot that a Writer publishes is newer than its log was at startup.
@@ -457,9 +448,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
 
 #[tokio::test(start_paused = true)]
 async fn rollback_check_is_deferred_while_store_is_down() {
-    let mut machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (mut machine, mut writer) = with_shipped_record().await;
     let backup = machine.disk.after_kill();
     writer.append("a", &["1"]).await;
     publish_snapshot(&mut writer, &machine.store).await;
@@ -493,11 +482,8 @@ async fn wait_for_error(writer: &Writer, of: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn pending_challenge_is_not_reported_as_store_error() {
-    let mut machine = Machine::new();
-    let writer = bootstrap_with_record(&machine).await;
+    let machine = moved_after_kill().await;
     let before = incarnation(&machine.store).await;
-    machine.kill(writer).await;
-    machine.disk = machine.disk.copy(1);
     machine.store.fail_at_random(STORE_DOWN, 1);
     let writer = machine.start(&[]).await;
     wait_for_error(&writer, "injected failure").await;
@@ -514,9 +500,7 @@ async fn pending_challenge_is_not_reported_as_store_error() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_cluster_file_is_reported_until_restored() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, mut writer) = with_shipped_record().await;
     let (key, file) = (names().cluster_file(), cluster_file_of(&machine.store));
     machine.store.lose(&key);
     let missing = "the object store has no cluster.json";
@@ -561,9 +545,7 @@ async fn long_deletion_stops_when_cluster_file_is_gone() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
-    let machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (machine, writer) = with_shipped_record().await;
     writer.stop().await;
     let (key, cluster_id) = (names().cluster_file(), names().cluster_id().to_string());
     let other_id = "0a".repeat(16);
@@ -589,9 +571,7 @@ async fn invalid_cluster_file_is_untouched_and_blocks_shipping() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_empty_bucket_stays_empty() {
-    let mut machine = Machine::new();
-    let mut writer = bootstrap_with_record(&machine).await;
-    writer.seal("a").await;
+    let (mut machine, writer) = with_shipped_record().await;
     writer.stop().await;
     let right = std::mem::replace(&mut machine.store, Arc::new(MemoryStore::new()));
     let mut writer = machine.start(&[]).await;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::net::{
-    Accept, AcceptedConnection, BoxIo, Connect, Peer, TcpConnect, channel,
+    Accept, AcceptedConnection, BoxIo, Connect, PipeAccept, PipeConnect, TcpConnect, channel, pipes,
 };
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -25,8 +25,7 @@ use pyramid_writer::config::{Args, Config};
 use pyramid_writer::log::raft::RaftTiming;
 use pyramid_writer::replica::{self, Environment};
 use tempfile::TempDir;
-use tokio::io::{DuplexStream, duplex};
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::StreamExt;
@@ -140,10 +139,10 @@ impl TestDir {
     pub(crate) async fn bootstrap_with_tenants(&self) -> (Writer, TenantConnector) {
         let (tenants, writers, admins) = TenantConnector::new();
         let started = self.try_start_with(self.config(&[]), |parts| {
-            let writer = std::mem::replace(&mut parts.writer, Box::new(NoListener));
-            parts.writer = Box::new(Listener::new(writer, writers));
-            let admin = std::mem::replace(&mut parts.admin, Box::new(NoListener));
-            parts.admin = Box::new(Listener::new(admin, admins));
+            for (port, pipe) in [(&mut parts.writer, writers), (&mut parts.admin, admins)] {
+                let socket = std::mem::replace(port, Box::new(pipes().1));
+                *port = Box::new(BothPorts(socket, pipe));
+            }
         });
         let mut writer = started.await.expect("the replica starts");
         writer.bootstrap(CLUSTER).await.unwrap();
@@ -449,19 +448,11 @@ pub(crate) fn declaration(name: &str) -> pb::PutStream {
 }
 
 pub(crate) fn append(stream: &str, values: &[&str]) -> pb::AppendRequest {
-    pb::AppendRequest {
-        stream: stream.to_owned(),
-        records: records(values).bytes().clone(),
-        ..Default::default()
-    }
+    records(values).request(stream)
 }
 
 pub(crate) fn records(values: &[&str]) -> Records {
-    let records: Vec<_> = values
-        .iter()
-        .map(|value| pb::Record { value: (*value).to_owned().into(), headers: vec![] })
-        .collect();
-    Records::encode(&records).unwrap()
+    Records::from_values(values).unwrap()
 }
 
 pub(crate) fn read(stream: &str, from: u64) -> pb::ReadRequest {
@@ -586,6 +577,11 @@ impl Session {
         self.requests.send(request).await.unwrap();
     }
 
+    /// Expects the next response to be a refusal, and returns its [`kind_of`].
+    pub(crate) async fn refusal(&mut self) -> (Reason, Effect, bool) {
+        refusal_kind(self.response().await)
+    }
+
     pub(crate) async fn response(&mut self) -> Result<pb::Appended, Refusal> {
         let response =
             timeout(DEADLINE, self.responses.message()).await.expect("a response arrives");
@@ -596,20 +592,13 @@ impl Session {
     }
 }
 
-// The following types provide in-memory connections that carry a client identity.
-
-/// The buffer size of each direction of a connection.
-const PIPE_BYTES: usize = 1 << 16;
-
-type IncomingConnection = (DuplexStream, Option<SpiffeId>);
-
 /// The identity of the operator in the test trust domain.
 pub(crate) const OPERATOR: &str = "spiffe://td/operator";
 
 /// Opens connections to one replica.
 pub(crate) struct TenantConnector {
-    writer: mpsc::Sender<IncomingConnection>,
-    admin: mpsc::Sender<IncomingConnection>,
+    writer: PipeConnect,
+    admin: PipeConnect,
 }
 
 /// The clients of one identity.
@@ -620,12 +609,9 @@ pub(crate) struct Tenant {
 }
 
 impl TenantConnector {
-    /// Creates the connector, and the receivers of incoming connections for the Writer and Admin
-    /// ports.
-    pub(crate) fn new()
-    -> (Self, mpsc::Receiver<IncomingConnection>, mpsc::Receiver<IncomingConnection>) {
-        let (writer, writers) = mpsc::channel(16);
-        let (admin, admins) = mpsc::channel(16);
+    /// Also returns the listeners of the Writer and Admin ports.
+    pub(crate) fn new() -> (Self, PipeAccept, PipeAccept) {
+        let ((writer, writers), (admin, admins)) = (pipes(), pipes());
         (Self { writer, admin }, writers, admins)
     }
 
@@ -641,12 +627,13 @@ impl TenantConnector {
 
     /// Opens connections without TLS to the `Writer` service.
     pub(crate) fn writer_connector(&self) -> Arc<dyn Connect> {
-        Arc::new(Pipe { listener: self.writer.clone(), identity: None })
+        Arc::new(self.writer.clone())
     }
 
     fn connect(&self, identity: Option<&SpiffeId>) -> Tenant {
-        let to = |listener: &mpsc::Sender<IncomingConnection>| {
-            let connect = Pipe { listener: listener.clone(), identity: identity.cloned() };
+        let to = |port: &PipeConnect| {
+            let mut connect = port.clone();
+            connect.identity = identity.cloned();
             channel(Arc::new(connect), "in-memory:1").unwrap()
         };
         Tenant {
@@ -656,60 +643,16 @@ impl TenantConnector {
     }
 }
 
-/// Returns an in-memory listener, and a connector for it that has no identity.
-pub(crate) fn pipes() -> (Listener, Arc<dyn Connect>) {
-    let (listener, connections) = mpsc::channel(16);
-    (Listener::new(Box::new(NoListener), connections), Arc::new(Pipe { listener, identity: None }))
-}
-
-struct Pipe {
-    listener: mpsc::Sender<IncomingConnection>,
-    identity: Option<SpiffeId>,
-}
-
-#[tonic::async_trait]
-impl Connect for Pipe {
-    async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
-        let (here, there) = duplex(PIPE_BYTES);
-        let incoming = (there, self.identity.clone());
-        self.listener.send(incoming).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
-        Ok(Box::new(here))
-    }
-}
-
 /// A listener that accepts both socket and in-memory connections.
-pub(crate) struct Listener {
-    sockets: Box<dyn Accept>,
-    pipes: Mutex<mpsc::Receiver<IncomingConnection>>,
-}
-
-impl Listener {
-    pub(crate) fn new(sockets: Box<dyn Accept>, pipes: mpsc::Receiver<IncomingConnection>) -> Self {
-        Self { sockets, pipes: Mutex::new(pipes) }
-    }
-}
+struct BothPorts(Box<dyn Accept>, PipeAccept);
 
 #[tonic::async_trait]
-impl Accept for Listener {
+impl Accept for BothPorts {
     async fn accept(&self) -> io::Result<AcceptedConnection> {
-        let mut pipes = self.pipes.lock().await;
         tokio::select! {
-            accepted = self.sockets.accept() => accepted,
-            Some((io, identity)) = pipes.recv() => {
-                let peer = Peer { address: "in memory".to_owned(), identity, ..Peer::default() };
-                Ok(AcceptedConnection::new(Box::new(io), peer))
-            }
+            accepted = self.0.accept() => accepted,
+            Ok(accepted) = self.1.accept() => Ok(accepted),
         }
-    }
-}
-
-/// A listener that never accepts a connection.
-pub(crate) struct NoListener;
-
-#[tonic::async_trait]
-impl Accept for NoListener {
-    async fn accept(&self) -> io::Result<AcceptedConnection> {
-        std::future::pending().await
     }
 }
 

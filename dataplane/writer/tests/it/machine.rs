@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use pyramid_protocol::net::pipes;
 use pyramid_protocol::{Clock, SystemEntropy, Threads};
 use pyramid_storage::MemoryStore;
 use pyramid_writer::config::Config;
@@ -18,9 +19,7 @@ use pyramid_writer::replica::{self, Environment};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::harness::{
-    CLUSTER, Listener, NoListener, OpsPort, TenantConnector, TestDir, Writer, pipes,
-};
+use crate::harness::{CLUSTER, OpsPort, TenantConnector, TestDir, Writer};
 
 /// The wall clock time at the start of a test, since the Unix epoch.
 const START_TIME: Duration = Duration::from_secs(1_800_000_000);
@@ -127,7 +126,7 @@ impl Machine {
         raft: Option<RaftPort>,
     ) -> (Writer, oneshot::Receiver<()>, TenantConnector) {
         let (tenants, writers, admins) = TenantConnector::new();
-        let (ops, connect) = pipes();
+        let (connect, ops) = pipes();
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
             store: Arc::clone(&self.store) as _,
@@ -135,15 +134,15 @@ impl Machine {
             clock: Arc::clone(&self.clock) as _,
             entropy: Arc::new(SystemEntropy),
             threads: Threads::Inline,
-            writer: Box::new(Listener::new(Box::new(NoListener), writers)),
-            admin: Box::new(Listener::new(Box::new(NoListener), admins)),
+            writer: Box::new(writers),
+            admin: Box::new(admins),
             ops: Some(Box::new(ops)),
             raft,
             tls: None,
             phase: tokio::sync::watch::Sender::default(),
         };
         let address = "in memory".to_owned();
-        let ops = OpsPort::new(connect, address.clone());
+        let ops = OpsPort::new(Arc::new(connect), address.clone());
         let (writer, served) = Writer::spawn(config, environment, address, tenants.local(), ops);
         (writer, served, tenants)
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::net::{BoxIo, Connect};
+use pyramid_protocol::net::{BoxIo, Connect, pipes};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::replicas::{self, NewReplica};
 use pyramid_writer::config::Config;
@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{CLUSTER, Writer, eventually, pipes, wait_until};
+use crate::harness::{CLUSTER, Writer, eventually, wait_until};
 use crate::machine::Machine;
 
 /// The numbers of the replicas.
@@ -112,13 +112,13 @@ impl Cluster {
     /// Starts a replica on its disk, and waits until it serves or is waiting for bootstrap.
     pub(crate) async fn start(&mut self, replica: usize) {
         let killed = CancellationToken::new();
-        let (accept, raft) = pipes();
+        let (raft, accept) = pipes();
         let network = Arc::clone(&self.network);
         let connect = Arc::new(SimHost { network, number: replica, killed: killed.clone() });
         let port = RaftPort { accept: Box::new(accept), connect, identity: None };
         let config = self.configs[replica].clone();
         let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
-        let writers = tenants.writer_connector();
+        let (raft, writers) = (Arc::new(raft) as Arc<dyn Connect>, tenants.writer_connector());
         for (address, connect) in
             [(raft_address(replica), raft), (writer_address(replica), writers)]
         {

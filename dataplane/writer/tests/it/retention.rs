@@ -141,8 +141,7 @@ async fn closed_stream_is_exempt_from_retention() {
 fn incompressible_record() -> Bytes {
     let mut value = vec![0; 512 << 10];
     SeededEntropy::new(1).fill(&mut value);
-    let record = pb::Record { value: value.into(), headers: vec![] };
-    Records::encode(&[record]).unwrap().bytes().clone()
+    Records::from_values([value]).unwrap().bytes().clone()
 }
 
 #[tokio::test(start_paused = true)]
