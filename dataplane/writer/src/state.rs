@@ -126,16 +126,6 @@ impl State {
     }
 }
 
-/// The result of checking an append.
-enum AppendCheck {
-    /// Write the append. The stream then ends at `next`.
-    Write { next: Offset },
-    /// The append was already written.
-    Duplicate(Option<ProducerBatch>),
-    /// The append must not be written.
-    Refuse(AppendRefusal),
-}
-
 impl State {
     fn append_all(&mut self, ops: &[Op], applied: &mut ApplyResult) {
         applied.outcomes.reserve_exact(ops.len());
@@ -164,10 +154,9 @@ impl State {
         let Some(stream) = self.streams.stream(op.stream_id) else {
             return AppendOutcome::Refused(AppendRefusal::NoStream);
         };
-        let next = match verdict(stream, op, epoch) {
-            AppendCheck::Write { next } => next,
-            AppendCheck::Duplicate(batch) => {
-                return AppendOutcome::Duplicate(batch.map(|batch| AppendPosition {
+        match op.producer.map(|producer| stream.producers.check_duplicate(producer, op)) {
+            Some(DuplicateCheck::Recent(batch)) => {
+                return AppendOutcome::Duplicate(Some(AppendPosition {
                     first: Offset::new(batch.first_offset),
                     next: Offset::new(batch.first_offset.saturating_add(batch.record_count.into())),
                     // A recovery drops all producers, so the batch is from the current epoch.
@@ -175,7 +164,12 @@ impl State {
                     time_ms: batch.append_time_ms,
                 }));
             }
-            AppendCheck::Refuse(refused) => return AppendOutcome::Refused(refused),
+            Some(DuplicateCheck::Expired) => return AppendOutcome::Duplicate(None),
+            Some(DuplicateCheck::New) | None => {}
+        }
+        let next = match check_append(stream, op, epoch) {
+            Ok(next) => next,
+            Err(refused) => return AppendOutcome::Refused(refused),
         };
         let Some(stream) = self.streams.stream_mut(op.stream_id) else {
             return AppendOutcome::Refused(AppendRefusal::NoStream);
@@ -198,21 +192,8 @@ impl State {
     }
 }
 
-/// Runs the checks that follow the stream lookup. Their order determines which refusal is returned.
-fn verdict(stream: &Stream, op: &Op, epoch: u32) -> AppendCheck {
-    if let Some(producer) = op.producer {
-        match stream.producers.check_duplicate(producer, op) {
-            DuplicateCheck::Recent(batch) => return AppendCheck::Duplicate(Some(batch)),
-            DuplicateCheck::Expired => return AppendCheck::Duplicate(None),
-            DuplicateCheck::New => {}
-        }
-    }
-    match check_append(stream, op, epoch) {
-        Ok(next) => AppendCheck::Write { next },
-        Err(refused) => AppendCheck::Refuse(refused),
-    }
-}
-
+/// Checks an append that is not a duplicate, and returns the offset at which the stream would end.
+/// The order of the checks determines which refusal is returned.
 fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, AppendRefusal> {
     if op.stream_revision != stream.revision {
         return Err(AppendRefusal::StaleRevision { revision: stream.revision });

@@ -3,9 +3,9 @@
 //! Methods other than `Append` delegate to the sibling modules. Streaming calls observe shutdown
 //! and the end of leadership themselves, so that each can send its own final message.
 
-use std::collections::hash_map::{Entry, HashMap, RandomState};
-use std::collections::{HashSet, VecDeque};
-use std::hash::BuildHasher as _;
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::hash::{BuildHasher as _, RandomState};
+use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,7 +23,9 @@ use crate::api::limits::{MessageStream, RawRequest, respond, until_interrupted};
 use crate::api::streams::{self, deleted_refusal, existing_stream, parse_name};
 use crate::api::{attach, read};
 use crate::log::admission::Permit;
-use crate::log::appender::{Append, AppendResult, AppenderFailure, Leadership, SessionStream};
+use crate::log::appender::{
+    Append, AppendReply, AppendResult, AppenderFailure, Leadership, SessionStream,
+};
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, MemberPhase, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
@@ -377,9 +379,9 @@ impl Session {
         };
         self.member.metrics.record_append(&result, bytes, arrived_at.elapsed());
         self.set_response(number, bytes, result);
-        while let Some(held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
+        while let Some(mut held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
             self.held_bytes -= held.request.records.len();
-            self.admit(held);
+            self.enqueue(&mut held).unwrap_or_else(|refusal| self.refuse(&held, refusal));
         }
     }
 
@@ -396,32 +398,9 @@ impl Session {
                 self.held_bytes += bytes;
                 state.held.push_back(incoming);
             }
-            Some(_) | None => self.admit(incoming),
-        }
-    }
-
-    /// Queues an append. If it is refused, all later appends to its stream are refused as well.
-    fn admit(&mut self, incoming: IncomingAppend) {
-        let IncomingAppend { number, arrived_at, request, memory: _ } = incoming;
-        let stream = request.stream.clone();
-        let (has_producer, bytes) = (request.producer.is_some(), request.records.len());
-        match self.enqueue(request) {
-            Ok(result) => {
-                let queued =
-                    QueuedAppend { number, arrived_at, stream, has_producer, bytes, result };
-                self.queued.push_back(queued);
-            }
-            Err(refusal) => {
-                self.member.metrics.refused(Call::Append, &refusal);
-                self.broken_streams.insert(self.hasher.hash_one(&stream));
-                self.set_response(number, bytes, Err(refusal));
-                if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
-                    let text = format!(
-                        "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} \
-                         streams were refused; send later appends in a new session"
-                    );
-                    self.close(Refusal::new(Reason::SessionBroken, text));
-                }
+            Some(_) | None => {
+                self.enqueue(&mut incoming)
+                    .unwrap_or_else(|refusal| self.refuse(&incoming, refusal));
             }
         }
     }
@@ -433,82 +412,84 @@ impl Session {
         }
     }
 
-    fn enqueue(
-        &mut self,
-        request: pb::AppendRequest,
-    ) -> Result<oneshot::Receiver<AppendResult>, Refusal> {
-        let pb::AppendRequest {
-            stream,
-            stream_id,
-            records,
-            expected_next_offset,
-            epoch,
-            producer,
-            records_crc32c,
-        } = request;
-        if self.broken_streams.contains(&self.hasher.hash_one(&stream)) {
+    /// Validates an append and passes it to the appender. `incoming` is unchanged on error.
+    fn enqueue(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
+        let IncomingAppend { number, arrived_at, ref mut request, .. } = *incoming;
+        let stream = request.stream.as_str();
+        if self.broken_streams.contains(&self.hasher.hash_one(stream)) {
             return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
         }
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
         }
         let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
-        if !self.streams.contains_key(&stream) && self.streams.len() >= SESSION_STREAMS_MAX {
-            return Err(refusals::bad_request(format!(
-                "a session may append to at most {SESSION_STREAMS_MAX} streams; start another \
-                 session"
-            )));
-        }
-        let state = match self.streams.entry(stream.clone()) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(first) => {
-                let state = StreamState::resolve(member, caller, version, &stream)?;
+        let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
+        let state = match self.streams.get_mut(stream) {
+            Some(state) => state,
+            None if is_full => {
+                return Err(refusals::bad_request(format!(
+                    "a session may append to at most {SESSION_STREAMS_MAX} streams; start another \
+                     session"
+                )));
+            }
+            None => {
+                let state = StreamState::resolve(member, caller, version, stream)?;
                 self.account.mark_authorized();
-                first.insert(state)
+                self.streams.entry(stream.to_owned()).or_insert(state)
             }
         };
+        let StreamState { stream_id, revision: stream_revision, .. } = *state;
         if state.checked_version != version {
             member.view.read(|view, _| {
-                caller.check(
-                    Permission::Append,
-                    existing_stream(view, caller, &stream, state.stream_id)?,
-                    view,
-                )
+                let stored = existing_stream(view, caller, stream, stream_id)?;
+                caller.check(Permission::Append, stored, view)
             })?;
             state.checked_version = version;
         }
         if state.shared.is_broken() {
             return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
         }
-        if stream_id.is_some_and(|id| id != state.stream_id.get()) {
-            return Err(refusals::stream_recreated(&stream, state.stream_id.get()));
+        if request.stream_id.is_some_and(|id| id != stream_id.get()) {
+            return Err(refusals::stream_recreated(stream, stream_id.get()));
         }
-        let records = validate_records(records, records_crc32c)?;
-        let expectation =
-            expected_next_offset.map(|offset| parse_expectation(epoch, offset)).transpose()?;
-        let entry_producer = producer.map(parse_producer).transpose()?;
+        let records = validate_records(request.records.clone(), request.records_crc32c)?;
+        let expectation = parse_expectation(request)?;
+        let producer = request.producer.map(parse_producer).transpose()?;
         member.view.read(|view, _| {
-            let stored = existing_stream(view, caller, &stream, state.stream_id)?;
-            check_open(stored, caller, producer.map(|producer| producer.id))
+            let stored = existing_stream(view, caller, stream, stream_id)?;
+            check_open(stored, caller, request.producer.map(|producer| producer.id))
         })?;
-        let permit = reserve(member, state.stream_id, records.bytes().len())?;
+        let (bytes, record_count) = (records.bytes().len(), records.count());
+        let permit = reserve(member, stream_id, bytes)?;
 
-        let record_count = records.count();
-        let (reply, receiver) = oneshot::channel();
-
-        let append = Append {
-            stream_id: state.stream_id,
-            stream_revision: state.revision,
-            expectation,
-            producer: entry_producer,
-            records,
-            session: state.shared.clone(),
-            permit,
-            reply,
-        };
+        let (reply, result) = AppendReply::new(state.shared.clone(), permit);
+        let append = Append { stream_id, stream_revision, expectation, producer, records, reply };
         member.appender.append(append).map_err(refusals::queue_full)?;
-        state.record_queued(expectation.is_some(), producer, record_count);
-        Ok(receiver)
+        state.record_queued(expectation.is_some(), request.producer, record_count);
+        let (stream, has_producer) = (mem::take(&mut request.stream), producer.is_some());
+        self.queued.push_back(QueuedAppend {
+            number,
+            arrived_at,
+            stream,
+            has_producer,
+            bytes,
+            result,
+        });
+        Ok(())
+    }
+
+    /// Refuses an append that has not reached the appender, and all later ones to its stream.
+    fn refuse(&mut self, incoming: &IncomingAppend, refusal: Refusal) {
+        self.member.metrics.refused(Call::Append, &refusal);
+        self.broken_streams.insert(self.hasher.hash_one(incoming.request.stream.as_str()));
+        self.set_response(incoming.number, incoming.request.records.len(), Err(refusal));
+        if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
+            let text = format!(
+                "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} streams \
+                 were refused; send later appends in a new session"
+            );
+            self.close(Refusal::new(Reason::SessionBroken, text));
+        }
     }
 }
 
@@ -619,8 +600,11 @@ fn validate_records(records: Bytes, records_crc32c: Option<u32>) -> Result<Recor
     Ok(records)
 }
 
-fn parse_expectation(epoch: u32, offset: u64) -> Result<Expectation, Refusal> {
-    Expectation::new(epoch, Offset::new(offset))
+fn parse_expectation(request: &pb::AppendRequest) -> Result<Option<Expectation>, Refusal> {
+    let Some(offset) = request.expected_next_offset else { return Ok(None) };
+    let expectation = Expectation::new(request.epoch, Offset::new(offset));
+    expectation
+        .map(Some)
         .ok_or_else(|| refusals::bad_request("expected_next_offset is out of range"))
 }
 

@@ -16,14 +16,11 @@
 //! as there is no majority. Their waiters learn at once that the outcome is unknown.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::FuturesOrdered;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
 use pyramid_protocol::{Records, StreamId};
@@ -33,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::admission::Permit;
 use crate::log::log_time::{LogTime, RESYNC_INTERVAL};
-use crate::log::raft::{Consensus, ProposeError, RaftStatus};
+use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
 use crate::log::wal;
 use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Stamp};
 use crate::state::view::View;
@@ -65,12 +62,37 @@ pub struct Append {
     pub producer: Option<Producer>,
     /// The records to write.
     pub records: Records,
-    /// The state shared by all appends of this session to this stream.
-    pub session: SessionStream,
-    /// The reservation of the append's bytes in flight.
-    pub permit: Permit,
     /// Receives the result.
-    pub reply: oneshot::Sender<AppendResult>,
+    pub reply: AppendReply,
+}
+
+/// The way back from the appender to a session. Every result is delivered through this type.
+pub struct AppendReply {
+    session: SessionStream,
+    sender: oneshot::Sender<AppendResult>,
+    /// The admission permit. It is released just before the result is sent, so that the client's
+    /// next append is admitted.
+    permit: Permit,
+}
+
+impl AppendReply {
+    /// Creates the reply to an append that holds `permit`, and the receiver of its result.
+    #[must_use]
+    pub fn new(session: SessionStream, permit: Permit) -> (Self, oneshot::Receiver<AppendResult>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self { session, sender, permit }, receiver)
+    }
+
+    fn send(self, result: AppendResult) {
+        if !matches!(result, Ok(AppendOutcome::Appended(_) | AppendOutcome::Duplicate(_))) {
+            self.session.mark_broken();
+        }
+        drop(self.permit);
+        if self.sender.send(result).is_err() {
+            // The session has closed. This does not affect the append.
+            tracing::trace!("the session closed before its append completed");
+        }
+    }
 }
 
 /// The result of an append.
@@ -171,7 +193,7 @@ pub struct AppenderHandle {
 pub struct QueueFull;
 
 impl AppenderHandle {
-    /// Queues an append. The result is sent to its `reply` channel.
+    /// Queues an append. The result is sent to its `reply`.
     ///
     /// # Errors
     ///
@@ -269,9 +291,8 @@ pub struct Appender {
     /// The current term. It is set while this replica is the leader and has applied an entry of its
     /// own term.
     term: Option<LeaderTerm>,
-    in_flight: FuturesOrdered<Pin<Box<dyn Future<Output = EntryResult> + Send>>>,
-    /// The waiters of each entry in flight, or `None` if they were answered when leadership ended.
-    waiters: VecDeque<Option<EntryWaiters>>,
+    /// The proposed entries that have no result yet, oldest first.
+    in_flight: VecDeque<InFlightEntry>,
     /// Work that was dequeued but has not been added to an entry yet.
     carried_over: Option<AppenderRequest>,
 }
@@ -292,8 +313,14 @@ struct LeaderTerm {
 /// The result of proposing an entry.
 type EntryResult = Result<(LogId, Arc<ApplyResult>), ProposeError>;
 
+struct InFlightEntry {
+    proposal: Result<Proposal, ProposeError>,
+    /// This is `None` if the waiters were answered when leadership ended.
+    waiters: Option<EntryWaiters>,
+}
+
 enum EntryWaiters {
-    Appends(Vec<PendingAppend>),
+    Appends(Vec<AppendReply>),
     Command(oneshot::Sender<CommandResult>),
 }
 
@@ -328,8 +355,7 @@ impl Appender {
             time,
             leadership,
             term: None,
-            in_flight: FuturesOrdered::new(),
-            waiters: VecDeque::new(),
+            in_flight: VecDeque::new(),
             carried_over: None,
         };
         (appender, handle)
@@ -347,7 +373,7 @@ impl Appender {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                Some(done) = self.in_flight.next() => self.complete(done),
+                result = oldest_result(&mut self.in_flight) => self.complete(result),
                 // Wake-ups are expensive, so wait for a flush only when proposing is blocked.
                 Ok(()) = self.flushed.changed(), if !accepts => {}
                 Ok(()) = self.gate.log.changed(), if self.carried_over.is_some() => {}
@@ -388,8 +414,9 @@ impl Appender {
 
     /// Waits until no entry is in flight.
     async fn drain(&mut self) {
-        while let Some(done) = self.in_flight.next().await {
-            self.complete(done);
+        while !self.in_flight.is_empty() {
+            let result = oldest_result(&mut self.in_flight).await;
+            self.complete(result);
         }
     }
 
@@ -454,7 +481,7 @@ impl Appender {
     fn end_leadership(&mut self) {
         self.term = None;
         self.time.send_replace(None);
-        for waiters in self.waiters.iter_mut().filter_map(Option::take) {
+        for waiters in self.in_flight.iter_mut().filter_map(|entry| entry.waiters.take()) {
             waiters.complete(Err(AppenderFailure::Unknown));
         }
         if let Some(leadership) = self.leadership.send_replace(None) {
@@ -497,8 +524,7 @@ impl Appender {
             term.is_bootstrapped = true;
             self.term = Some(term);
             let proposal = self.consensus.propose(payload).await;
-            self.in_flight.push_back(Box::pin(async { proposal?.applied().await }));
-            self.waiters.push_back(Some(waiters));
+            self.in_flight.push_back(InFlightEntry { proposal, waiters: Some(waiters) });
         }
     }
 
@@ -544,7 +570,7 @@ impl Appender {
     /// Checks whether `work` fits in the log, in an entry that already has `before_bytes`.
     fn fits(&self, work: &AppenderRequest, before_bytes: usize) -> CapacityCheck {
         match work {
-            AppenderRequest::Append(append) if !append.session.is_broken() => {
+            AppenderRequest::Append(append) if !append.reply.session.is_broken() => {
                 self.gate.fits_append(before_bytes + append.records.bytes().len())
             }
             AppenderRequest::Append(_) => CapacityCheck::Fits,
@@ -555,7 +581,7 @@ impl Appender {
     /// Builds the next entry from as many queued appends as fit, or from a single command.
     fn next_entry(&mut self, stamp: Stamp) -> Option<(Bytes, EntryWaiters)> {
         let mut batch = BatchBuilder::default();
-        let mut pending = Vec::new();
+        let mut replies = Vec::new();
         while let Some(work) = self.next_work() {
             match self.fits(&work, batch.encoded_len()) {
                 CapacityCheck::Fits => {}
@@ -569,8 +595,8 @@ impl Appender {
                 }
             }
             match work {
-                AppenderRequest::Append(append) if append.session.is_broken() => {
-                    PendingAppend::from(append).complete(Err(AppenderFailure::SessionBroken));
+                AppenderRequest::Append(append) if append.reply.session.is_broken() => {
+                    append.reply.send(Err(AppenderFailure::SessionBroken));
                 }
                 AppenderRequest::Append(append) => {
                     let pushed = batch.push(
@@ -584,7 +610,7 @@ impl Appender {
                         self.carried_over = Some(AppenderRequest::Append(append));
                         break;
                     }
-                    pending.push(PendingAppend::from(append));
+                    replies.push(append.reply);
                 }
                 AppenderRequest::Command { .. } if !batch.is_empty() => {
                     self.carried_over = Some(work);
@@ -596,7 +622,7 @@ impl Appender {
                 }
             }
         }
-        batch.finish(stamp).map(|payload| (payload, EntryWaiters::Appends(pending)))
+        batch.finish(stamp).map(|payload| (payload, EntryWaiters::Appends(replies)))
     }
 
     /// Delivers the result of the oldest entry in flight to its waiters.
@@ -610,7 +636,7 @@ impl Appender {
         if let Some(term) = &mut self.term {
             term.draining |= result.is_err();
         }
-        if let Some(waiters) = self.waiters.pop_front().flatten() {
+        if let Some(waiters) = self.in_flight.pop_front().and_then(|entry| entry.waiters) {
             waiters.complete(result);
         }
         if let Some(term) = self.term.filter(|term| term.draining && self.in_flight.is_empty()) {
@@ -619,21 +645,34 @@ impl Appender {
     }
 }
 
+/// Waits until the oldest entry in flight is applied or dropped. Never completes if there is none.
+///
+/// # Cancel safety
+///
+/// No result is lost if the future is dropped.
+async fn oldest_result(in_flight: &mut VecDeque<InFlightEntry>) -> EntryResult {
+    match in_flight.front_mut().map(|entry| &mut entry.proposal) {
+        Some(Ok(proposal)) => proposal.applied().await,
+        Some(Err(error)) => Err(error.clone()),
+        None => std::future::pending().await,
+    }
+}
+
 impl EntryWaiters {
     fn complete(self, result: CommandResult) {
         match (self, result) {
-            (Self::Appends(pending), Ok((_, applied))) => {
+            (Self::Appends(replies), Ok((_, applied))) => {
                 assert_eq!(
                     applied.outcomes.len(),
-                    pending.len(),
+                    replies.len(),
                     "each append must have an outcome"
                 );
-                for (append, outcome) in pending.into_iter().zip(&applied.outcomes) {
-                    append.complete(Ok(*outcome));
+                for (reply, outcome) in replies.into_iter().zip(&applied.outcomes) {
+                    reply.send(Ok(*outcome));
                 }
             }
-            (Self::Appends(pending), Err(failure)) => {
-                pending.into_iter().for_each(|append| append.complete(Err(failure)));
+            (Self::Appends(replies), Err(failure)) => {
+                replies.into_iter().for_each(|reply| reply.send(Err(failure)));
             }
             // The caller may have stopped waiting, which does not affect the command.
             (Self::Command(reply), result) => drop(reply.send(result)),
@@ -643,38 +682,9 @@ impl EntryWaiters {
 
 fn refuse(work: AppenderRequest, failure: AppenderFailure) {
     match work {
-        AppenderRequest::Append(append) => PendingAppend::from(append).complete(Err(failure)),
+        AppenderRequest::Append(append) => append.reply.send(Err(failure)),
         // The caller may have stopped waiting.
         AppenderRequest::Command { reply, .. } => drop(reply.send(Err(failure))),
-    }
-}
-
-/// An append that is waiting for its result. Every result is delivered through this type.
-struct PendingAppend {
-    session: SessionStream,
-    reply: oneshot::Sender<AppendResult>,
-    /// The admission permit. It is released just before the result is sent, so that the client's
-    /// next append is admitted.
-    permit: Permit,
-}
-
-impl From<Append> for PendingAppend {
-    fn from(append: Append) -> Self {
-        let Append { session, reply, permit, .. } = append;
-        Self { session, reply, permit }
-    }
-}
-
-impl PendingAppend {
-    fn complete(self, result: AppendResult) {
-        if !matches!(result, Ok(AppendOutcome::Appended(_) | AppendOutcome::Duplicate(_))) {
-            self.session.mark_broken();
-        }
-        drop(self.permit);
-        if self.reply.send(result).is_err() {
-            // The session has closed. This does not affect the append.
-            tracing::trace!("the session closed before its append completed");
-        }
     }
 }
 

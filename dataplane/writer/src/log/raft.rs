@@ -129,13 +129,14 @@ pub struct Proposal(
 );
 
 impl Proposal {
-    /// Waits until the entry is applied locally.
+    /// Waits until the entry is applied locally. The call may be cancelled, but must not be repeated
+    /// once it has returned.
     ///
     /// # Errors
     ///
     /// Fails if this replica is not the leader or loses leadership.
-    pub async fn applied(self) -> Result<(LogId, Arc<ApplyResult>), ProposeError> {
-        match self.0.await {
+    pub async fn applied(&mut self) -> Result<(LogId, Arc<ApplyResult>), ProposeError> {
+        match (&mut self.0).await {
             Ok(Ok(written)) => Ok((wal_log_id(&written.log_id), written.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotProposed),
             // The channel closes without a result only when Raft stops.

@@ -4,7 +4,7 @@
 //! and step by step in tests ([`WalDriver::turn`]). In production, a second thread creates, recycles
 //! and removes files; otherwise the driver does that inline.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 use std::mem;
 use std::sync::Arc;
@@ -58,6 +58,7 @@ pub(crate) struct WalShared {
 pub(crate) struct WalState {
     pub(crate) log: LogicalLog,
     pub(crate) items: Vec<QueuedFrame>,
+    /// The callbacks of requests that are not durable yet, oldest first.
     pub(crate) callbacks: Vec<(u64, Callback)>,
     pub(crate) sequence: u64,
     /// The pending calls of [`Wal::release_space`](crate::log::wal::Wal::release_space).
@@ -123,6 +124,16 @@ impl WalShared {
         self.notify.notify_one();
     }
 
+    /// Makes a sleeping WAL thread wake up no later than `at`, after a turn on another thread.
+    fn wake_by(&self, at: Option<Duration>) {
+        let mut inner = self.inner.lock();
+        if let Some(at) = at.filter(|at| *at < inner.wakes_at) {
+            inner.wakes_at = at;
+            drop(inner);
+            self.wake();
+        }
+    }
+
     pub(crate) fn file(&self, start_lsn: u64) -> Option<Arc<dyn File>> {
         self.files.read().get(&start_lsn).cloned()
     }
@@ -153,20 +164,10 @@ pub struct WalDriver {
     shared: Arc<WalShared>,
     disk: Arc<dyn Disk>,
     file_worker: FileWorker,
-    callbacks: Callbacks,
     /// The requests to release space that were passed to the core.
     space_requests: Vec<oneshot::Sender<bool>>,
     opened_at: Instant,
-}
-
-/// The callbacks of requests that are not durable yet, oldest first.
-#[derive(Default)]
-struct Callbacks(VecDeque<(u64, Callback)>);
-
-impl std::fmt::Debug for Callbacks {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} callbacks", self.0.len())
-    }
+    is_closed: bool,
 }
 
 impl WalDriver {
@@ -176,22 +177,29 @@ impl WalDriver {
             shared,
             disk,
             file_worker: FileWorker::Inline,
-            callbacks: Callbacks::default(),
             space_requests: Vec::new(),
             opened_at: Instant::now(),
+            is_closed: false,
         }
+    }
+
+    /// Returns the time since the open.
+    pub(crate) fn now(&self) -> Duration {
+        self.opened_at.elapsed()
     }
 
     /// Writes until no work remains at `now`, the time since the open.
     pub fn turn(&mut self, now: Duration) -> TurnOutcome {
+        if self.is_closed {
+            return TurnOutcome::Stopped;
+        }
         self.shared.heartbeat.beat();
         let mut input = self.next_input();
         loop {
             let output = self.core.step(input, now);
             self.publish(output.flushed);
-            if let Some(fatal) = output.fatal {
-                self.fail(&fatal);
-                return TurnOutcome::Stopped;
+            if let Some(fatal) = &output.fatal {
+                return self.close(Some(fatal));
             }
             if let Some(work) = output.file_work {
                 self.start_file_work(work);
@@ -203,9 +211,8 @@ impl WalDriver {
                 // Queue the requests that arrived during the flush before the next block is built.
                 let queued = self.next_input();
                 let during_write = self.core.step(queued, now);
-                if let Some(fatal) = during_write.fatal {
-                    self.fail(&fatal);
-                    return TurnOutcome::Stopped;
+                if let Some(fatal) = &during_write.fatal {
+                    return self.close(Some(fatal));
                 }
                 if let Some(work) = during_write.file_work {
                     self.start_file_work(work);
@@ -216,11 +223,11 @@ impl WalDriver {
                     CoreInput::Written { result, buffer: write.block }
                 };
             } else if output.stopped {
-                self.close();
-                return TurnOutcome::Stopped;
+                return self.close(None);
             } else {
                 input = self.next_input();
                 if matches!(&input, CoreInput::Queue(items) if items.is_empty()) {
+                    self.shared.wake_by(output.wake_at);
                     return TurnOutcome::Idle(output.wake_at);
                 }
             }
@@ -243,7 +250,7 @@ impl WalDriver {
             }
             self.disk.resumed().await;
             let shared = Arc::clone(&self.shared);
-            match self.turn(self.opened_at.elapsed()) {
+            match self.turn(self.now()) {
                 TurnOutcome::Stopped => return,
                 TurnOutcome::Idle(None) => shared.notify.notified().await,
                 TurnOutcome::Idle(Some(at)) => {
@@ -266,8 +273,6 @@ impl WalDriver {
             self.space_requests.append(&mut inner.space_requests);
             return CoreInput::ReleaseSpace;
         }
-        let callbacks = mem::take(&mut inner.callbacks);
-        self.callbacks.0.extend(callbacks);
         let items = mem::take(&mut inner.items);
         if items.is_empty() && inner.is_stopping && !inner.stop_delivered {
             inner.stop_delivered = true;
@@ -294,6 +299,7 @@ impl WalDriver {
             }
         }
         let Some(flushed) = flushed else { return };
+        let mut durable = Vec::new();
         {
             let mut inner = self.shared.inner.lock();
             match flushed.sample() {
@@ -305,6 +311,8 @@ impl WalDriver {
             }
             if let Some(sequence) = flushed.sequence {
                 inner.log.flushed(sequence);
+                let count = inner.callbacks.partition_point(|(at, _)| *at <= sequence);
+                durable.extend(inner.callbacks.drain(..count));
             }
             let used_bytes = self.core.used_bytes(inner.log.needed_from());
             self.shared.used_bytes.store(used_bytes, Ordering::Relaxed);
@@ -313,8 +321,7 @@ impl WalDriver {
         self.shared
             .flushed
             .send_if_modified(|last| mem::replace(last, flushed.last) != flushed.last);
-        let Some(sequence) = flushed.sequence else { return };
-        while let Some((_, callback)) = self.callbacks.0.pop_front_if(|(at, _)| *at <= sequence) {
+        for (_, callback) in durable {
             callback(Ok(()));
         }
     }
@@ -353,34 +360,34 @@ impl WalDriver {
         }
     }
 
-    /// Stops the log and fails all outstanding requests.
-    fn fail(&mut self, fatal: &FatalError) {
-        self.close();
-        self.shared.fatal.send_replace(Some(fatal.clone()));
-        for (_, callback) in mem::take(&mut self.callbacks.0) {
-            callback(Err(fatal.clone().into()));
-        }
-    }
-
-    fn close(&mut self) {
-        // Shutdown waits for the file thread, so stop throttling it.
+    /// Stops the log and its threads, and fails all outstanding requests.
+    fn close(&mut self, fatal: Option<&FatalError>) -> TurnOutcome {
+        self.is_closed = true;
+        // Shutdown waits for the file thread, so stop throttling it. It exits with its channel.
         self.shared.throttle.set_urgent(true);
+        self.file_worker = FileWorker::Inline;
         let mut inner = self.shared.inner.lock();
         inner.is_closed = true;
         inner.items.clear();
         inner.space_requests.clear();
-        let remaining = mem::take(&mut inner.callbacks);
+        let callbacks = mem::take(&mut inner.callbacks);
         drop(inner);
-        self.callbacks.0.extend(remaining);
+        self.space_requests.clear();
+        if let Some(fatal) = fatal {
+            self.shared.fatal.send_replace(Some(fatal.clone()));
+        }
+        for (_, callback) in callbacks {
+            let stopped = || io::Error::other("the write-ahead log has stopped");
+            callback(Err(fatal.map_or_else(stopped, |fatal| fatal.clone().into())));
+        }
+        self.shared.wake();
+        TurnOutcome::Stopped
     }
 }
 
 impl Drop for WalDriver {
     fn drop(&mut self) {
-        self.close();
-        for (_, callback) in mem::take(&mut self.callbacks.0) {
-            callback(Err(io::Error::other("the write-ahead log has stopped")));
-        }
+        self.close(None);
     }
 }
 
@@ -423,13 +430,11 @@ pub(crate) fn run_file_work(
     }
 }
 
-/// A driver that the WAL thread shares with appending threads. The lock holder runs the driver, and
-/// removes it once the log has stopped or failed.
+/// A driver that the WAL thread shares with appending threads. The lock holder runs the driver.
 ///
 /// A small append is faster on the caller's thread, because the round trip to the WAL thread takes
 /// longer than the disk write.
-#[derive(Clone, Debug)]
-pub(crate) struct SharedDriver(Arc<Mutex<Option<WalDriver>>>);
+pub(crate) type SharedDriver = Arc<Mutex<WalDriver>>;
 
 /// Starts the WAL thread and the file thread. They exit when the log stops or fails.
 pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<JoinHandle<()>>)> {
@@ -448,62 +453,37 @@ pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<Join
             shared.wake();
         }
     })?;
-    let (shared, opened_at) = (Arc::clone(&driver.shared), driver.opened_at);
-    let driver = SharedDriver(Arc::new(Mutex::new(Some(driver))));
-    let clone = driver.clone();
-    let run = move || clone.run(&shared, opened_at);
+    let shared = Arc::clone(&driver.shared);
+    let driver = Arc::new(Mutex::new(driver));
+    let clone = Arc::clone(&driver);
+    let run = move || run_wal_thread(&clone, &shared);
     let writer = std::thread::Builder::new().name("wal".to_owned()).spawn(run)?;
     Ok((driver, vec![writer, files]))
 }
 
-impl SharedDriver {
-    fn run(&self, shared: &WalShared, opened_at: Instant) {
-        loop {
-            let mut driver = self.0.lock();
-            let turn = driver.as_mut().map(|driver| driver.turn(opened_at.elapsed()));
-            let Some(TurnOutcome::Idle(wake_at)) = turn else {
-                *driver = None;
-                return;
-            };
-            // An idle thread still wakes up periodically for its heartbeat.
-            let now = opened_at.elapsed();
-            let wait = wake_at
-                .map_or(HEARTBEAT_INTERVAL, |at| at.saturating_sub(now).min(HEARTBEAT_INTERVAL));
-            let mut inner = shared.inner.lock();
-            inner.wakes_at = now + wait;
-            // Unlock only now, so that the next lock holder can move the wake-up time forward.
-            drop(driver);
-            let is_quiet = |inner: &mut WalState| {
-                inner.items.is_empty()
-                    && inner.space_requests.is_empty()
-                    && inner.file_result.is_none()
-                    && (!inner.is_stopping || inner.stop_delivered)
-                    && inner.wakes_at == now + wait
-                    && !inner.is_closed
-            };
-            shared.wake.wait_while_for(&mut inner, is_quiet, wait);
-        }
-    }
-
-    /// Writes the queued requests on the calling thread. Returns `false` if another thread is
-    /// writing or the log has stopped.
-    pub(crate) fn turn(&self, shared: &WalShared) -> bool {
-        let Some(mut driver) = self.0.try_lock() else { return false };
-        match driver.as_mut().map_or(TurnOutcome::Stopped, |it| it.turn(it.opened_at.elapsed())) {
-            TurnOutcome::Stopped => {
-                *driver = None;
-                false
-            }
-            TurnOutcome::Idle(wake_at) => {
-                let mut inner = shared.inner.lock();
-                if let Some(at) = wake_at.filter(|at| *at < inner.wakes_at) {
-                    inner.wakes_at = at;
-                    drop(inner);
-                    shared.wake();
-                }
-                true
-            }
-        }
+/// Takes a turn whenever there is work, until the log stops or fails.
+fn run_wal_thread(driver: &Mutex<WalDriver>, shared: &WalShared) {
+    loop {
+        let mut driver = driver.lock();
+        let started = driver.now();
+        let TurnOutcome::Idle(wake_at) = driver.turn(started) else { return };
+        // An idle thread still wakes up periodically for its heartbeat.
+        let now = driver.now();
+        let wait =
+            wake_at.map_or(HEARTBEAT_INTERVAL, |at| at.saturating_sub(now).min(HEARTBEAT_INTERVAL));
+        let mut inner = shared.inner.lock();
+        inner.wakes_at = now + wait;
+        // Unlock only now, so that the next lock holder can move the wake-up time forward.
+        drop(driver);
+        let is_quiet = |inner: &mut WalState| {
+            inner.items.is_empty()
+                && inner.space_requests.is_empty()
+                && inner.file_result.is_none()
+                && (!inner.is_stopping || inner.stop_delivered)
+                && inner.wakes_at == now + wait
+                && !inner.is_closed
+        };
+        shared.wake.wait_while_for(&mut inner, is_quiet, wait);
     }
 }
 

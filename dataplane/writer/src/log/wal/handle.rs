@@ -505,7 +505,10 @@ impl Wal {
         }
         drop(inner);
         let driver = self.log.driver.get().filter(|_| write_on == WriteThread::Caller);
-        if !driver.is_some_and(|driver| driver.turn(shared)) {
+        if let Some(mut driver) = driver.and_then(|driver| driver.try_lock()) {
+            let now = driver.now();
+            driver.turn(now);
+        } else {
             shared.wake();
         }
         Ok(())
