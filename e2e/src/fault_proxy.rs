@@ -239,21 +239,11 @@ impl FaultProxy {
         self.plan.inner.lock().injected.clone()
     }
 
-    /// Returns the traffic for each kind of request.
+    /// Returns the number of requests of each kind.
     #[must_use]
-    pub fn traffic(&self) -> BTreeMap<S3Operation, Traffic> {
-        self.plan.inner.lock().traffic.clone()
+    pub fn requests(&self) -> BTreeMap<S3Operation, u64> {
+        self.plan.inner.lock().requests.clone()
     }
-}
-
-/// The traffic counters for one kind of request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
-    pub requests: u64,
-    /// The request body bytes that were forwarded to the server.
-    pub to_server: u64,
-    /// The response body bytes that were sent to the client.
-    pub to_client: u64,
 }
 
 /// The fault configuration and counters that all connections share.
@@ -272,7 +262,7 @@ struct PlanState {
     next: BTreeMap<S3Operation, VecDeque<Fault>>,
     hold: Option<HoldRule>,
     injected: BTreeMap<Fault, u64>,
-    traffic: BTreeMap<S3Operation, Traffic>,
+    requests: BTreeMap<S3Operation, u64>,
 }
 
 /// Selects the requests to hold.
@@ -310,7 +300,7 @@ impl FaultPlan {
             next: BTreeMap::new(),
             hold: None,
             injected: BTreeMap::new(),
-            traffic: BTreeMap::new(),
+            requests: BTreeMap::new(),
         };
         Self { inner: Mutex::new(inner), held: watch::Sender::new(false) }
     }
@@ -318,7 +308,7 @@ impl FaultPlan {
     /// Counts a request and decides what to do with it. A fault is counted later, once it happens.
     fn decide(&self, call: S3Operation, path: &str, conditional: bool) -> ProxyAction {
         let mut inner = self.inner.lock();
-        inner.traffic.entry(call).or_default().requests += 1;
+        *inner.requests.entry(call).or_default() += 1;
         if let Some(hold) = inner.hold.as_mut().filter(|hold| hold.matches(call, path)) {
             hold.number = hold.number.saturating_sub(1);
             if hold.number == 0 {
@@ -352,14 +342,6 @@ impl FaultPlan {
 
     fn record_injected(&self, fault: Fault) {
         *self.inner.lock().injected.entry(fault).or_default() += 1;
-    }
-
-    fn count_request_bytes(&self, call: S3Operation, bytes: usize) {
-        self.inner.lock().traffic.entry(call).or_default().to_server += bytes as u64;
-    }
-
-    fn count_response_bytes(&self, call: S3Operation, bytes: usize) {
-        self.inner.lock().traffic.entry(call).or_default().to_client += bytes as u64;
     }
 }
 
@@ -429,24 +411,13 @@ impl RequestForwarder {
             ["if-none-match", "if-match"].iter().any(|name| buffered.headers.contains_key(*name));
         match self.plan.decide(buffered.call, &buffered.path, conditional) {
             ProxyAction::Forward => {
-                let call = buffered.call;
-                let (head, body) = self.send_upstream(buffered).await?.into_parts();
-                let plan = Arc::clone(&self.plan);
-                let body = body.map_err(io::Error::other).map_frame(move |frame| {
-                    plan.count_response_bytes(call, frame.data_ref().map_or(0, Bytes::len));
-                    frame
-                });
-                Ok(Response::from_parts(head, body.boxed()))
+                let response = self.send_upstream(buffered).await?;
+                Ok(response.map(|body| body.map_err(io::Error::other).boxed()))
             }
             ProxyAction::Fault(fault) => self.fail(fault, buffered).await,
             ProxyAction::Hold(side) => {
                 if side == HoldPoint::After {
-                    self.send_upstream(buffered)
-                        .await?
-                        .into_body()
-                        .collect()
-                        .await
-                        .map_err(io::Error::other)?;
+                    self.send_and_buffer(buffered).await?;
                 }
                 self.plan.held.send_replace(true);
                 std::future::pending().await
@@ -455,7 +426,6 @@ impl RequestForwarder {
     }
 
     async fn fail(&self, fault: Fault, buffered: BufferedRequest) -> HttpResult {
-        let call = buffered.call;
         let response = match fault {
             Fault::InternalError => {
                 Ok(error_response(StatusCode::INTERNAL_SERVER_ERROR, "InternalError"))
@@ -509,10 +479,6 @@ impl RequestForwarder {
             }
         };
         self.plan.record_injected(fault);
-        if let Ok(response) = &response {
-            let len = hyper::body::Body::size_hint(response.body()).exact().unwrap_or(0);
-            self.plan.count_response_bytes(call, usize::try_from(len).unwrap_or(usize::MAX));
-        }
         response
     }
 
@@ -539,8 +505,7 @@ impl RequestForwarder {
         &self,
         buffered: BufferedRequest,
     ) -> Result<Response<Incoming>, io::Error> {
-        let BufferedRequest { call, method, path, headers, body } = buffered;
-        self.plan.count_request_bytes(call, body.len());
+        let BufferedRequest { method, path, headers, body, .. } = buffered;
         let uri: Uri = format!("http://{}{path}", self.server).parse().map_err(io::Error::other)?;
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method;

@@ -208,12 +208,6 @@ impl Seaweed {
         self.dir.join("ca.crt")
     }
 
-    /// Returns the PEM file of an unrelated CA with the same name.
-    #[must_use]
-    pub fn other_ca(&self) -> PathBuf {
-        self.dir.join("other-ca.crt")
-    }
-
     /// Creates a bucket with a unique name.
     pub async fn new_bucket(&self) -> anyhow::Result<String> {
         let bucket = format!("bucket-{}", self.buckets.fetch_add(1, Ordering::Relaxed));
@@ -316,26 +310,18 @@ pub(crate) fn identities() -> String {
     serde_json::json!({ "identities": identities }).to_string()
 }
 
-/// Writes `ca.crt`, `server.crt` and `server.key`, and `other-ca.crt` for a CA that differs only in
-/// its key.
+/// Writes `ca.crt`, `server.crt` and `server.key`.
 fn write_certificates(dir: &Path) -> anyhow::Result<()> {
-    let (ca, other) = (KeyPair::generate()?, KeyPair::generate()?);
-    let params = ca_params()?;
+    let (ca, mut params) = (KeyPair::generate()?, CertificateParams::new([])?);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "object store CA");
     std::fs::write(dir.join("ca.crt"), params.self_signed(&ca)?.pem())?;
-    std::fs::write(dir.join("other-ca.crt"), params.self_signed(&other)?.pem())?;
     let key = KeyPair::generate()?;
     let server = CertificateParams::new(["127.0.0.1".to_owned(), "localhost".to_owned()])?;
     let server = server.signed_by(&key, &Issuer::new(params, ca))?;
     std::fs::write(dir.join("server.crt"), server.pem())?;
     std::fs::write(dir.join("server.key"), key.serialize_pem())?;
     Ok(())
-}
-
-fn ca_params() -> anyhow::Result<CertificateParams> {
-    let mut params = CertificateParams::new([])?;
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "object store CA");
-    Ok(params)
 }
 
 #[cfg(test)]

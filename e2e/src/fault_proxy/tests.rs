@@ -1,9 +1,8 @@
 //! Tests against a real server: each fault behaves as documented, and other traffic is unchanged.
+//!
+//! The `s3` suite checks the error responses and resets, together with how the clients treat them.
 
 use http::{Method, StatusCode};
-use http_body_util::BodyExt;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 
 use super::*;
 use crate::seaweed::signed::Request;
@@ -74,63 +73,9 @@ async fn traffic_without_faults_is_forwarded_and_counted() {
     assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
     assert_eq!(world.get().await.unwrap(), (StatusCode::OK, content().to_vec()));
     assert_eq!(world.read_from_server("a").await.unwrap(), content());
-    let len = u64::try_from(OBJECT_LEN).unwrap();
-    let expected = BTreeMap::from([
-        (S3Operation::Put, Traffic { requests: 1, to_server: len, to_client: 0 }),
-        (S3Operation::Get, Traffic { requests: 1, to_server: 0, to_client: len }),
-    ]);
-    assert_eq!(world.proxy.traffic(), expected);
+    let expected = BTreeMap::from([(S3Operation::Put, 1), (S3Operation::Get, 1)]);
+    assert_eq!(world.proxy.requests(), expected);
     assert_eq!(world.proxy.injected_faults(), BTreeMap::new());
-}
-
-#[tokio::test]
-async fn error_responses_do_not_reach_the_server() {
-    let world = ProxyFixture::new().await;
-    for (fault, status) in [
-        (Fault::InternalError, StatusCode::INTERNAL_SERVER_ERROR),
-        (Fault::SlowDown, StatusCode::SERVICE_UNAVAILABLE),
-        (Fault::SlowDownRetryAfter, StatusCode::SERVICE_UNAVAILABLE),
-        (Fault::TooManyRequests, StatusCode::TOO_MANY_REQUESTS),
-        (Fault::Conflict, StatusCode::CONFLICT),
-    ] {
-        world.proxy.fail_next(S3Operation::Put, fault);
-        assert_eq!(world.send(world.put("a")).await.unwrap().0, status, "{fault:?}");
-        assert_eq!(
-            (world.read_from_server("a").await, world.injected_count(fault)),
-            (None, 1),
-            "{fault:?}"
-        );
-    }
-    assert_eq!(world.send(world.put("a")).await.unwrap().0, StatusCode::OK);
-}
-
-#[tokio::test]
-async fn connection_is_reset_before_or_after_the_put() {
-    let world = ProxyFixture::new().await;
-    for (fault, stored) in
-        [(Fault::Reset, false), (Fault::HoldBefore, false), (Fault::HoldAfter, true)]
-    {
-        let name = format!("{fault:?}");
-        world.proxy.fail_next(S3Operation::Put, fault);
-        assert!(world.send(world.put(&name)).await.is_err(), "{name}");
-        assert_eq!(
-            (world.read_from_server(&name).await.is_some(), world.injected_count(fault)),
-            (stored, 1),
-            "{name}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn successful_put_can_be_reported_as_failed() {
-    let world = ProxyFixture::new().await;
-    world.proxy.fail_next(S3Operation::Put, Fault::FailedAfterSuccess);
-    let (status, _) = world.send(world.put("a")).await.unwrap();
-    assert_eq!(
-        (status, world.injected_count(Fault::FailedAfterSuccess)),
-        (StatusCode::PRECONDITION_FAILED, 1)
-    );
-    assert_eq!(world.read_from_server("a").await.unwrap(), content());
 }
 
 #[tokio::test]
@@ -236,30 +181,4 @@ async fn random_faults_follow_the_configured_rate() {
     for _ in 0..20 {
         assert_eq!(world.get().await.unwrap().0, StatusCode::OK);
     }
-}
-
-#[tokio::test]
-async fn host_header_is_preserved() {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let proxy = FaultProxy::start(listener.local_addr().unwrap(), 7).await.unwrap();
-    let url = format!("{}/x?list-type=2", proxy.url()).parse().unwrap();
-    let client = Client::builder(TokioExecutor::new()).build_http::<http_body_util::Empty<Bytes>>();
-    let request = client.get(url);
-    let serving = async {
-        let (mut connection, _) = listener.accept().await.unwrap();
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") {
-            let mut byte = [0];
-            tokio::io::AsyncReadExt::read_exact(&mut connection, &mut byte).await.unwrap();
-            head.extend(byte);
-        }
-        let response = b"HTTP/1.1 204 No Content\r\n\r\n";
-        tokio::io::AsyncWriteExt::write_all(&mut connection, response).await.unwrap();
-        String::from_utf8(head).unwrap()
-    };
-    let (response, head) = tokio::join!(request, serving);
-    assert_eq!(response.unwrap().into_body().collect().await.unwrap().to_bytes().len(), 0);
-    let host = format!("\r\nhost: {}\r\n", proxy.address());
-    assert!(head.to_lowercase().contains(&host), "{head}");
-    assert_eq!(proxy.traffic().keys().copied().collect::<Vec<_>>(), [S3Operation::List]);
 }

@@ -1,5 +1,5 @@
 //! S3 requests signed with Signature Version 4. Tests use them to create buckets and to send
-//! invalid requests, which the production client cannot do.
+//! requests without a checksum, which the production client cannot do.
 
 use std::fmt::Write;
 use std::io::Write as _;
@@ -72,15 +72,13 @@ pub struct Request {
     path: String,
     headers: Vec<(&'static str, String)>,
     body: Bytes,
-    /// The body to send instead of the signed one.
-    tampered_body: Option<Bytes>,
 }
 
 impl Request {
     /// Creates a request without a body.
     #[must_use]
     pub fn new(method: Method, path: String) -> Self {
-        Self { method, path, headers: Vec::new(), body: Bytes::new(), tampered_body: None }
+        Self { method, path, headers: Vec::new(), body: Bytes::new() }
     }
 
     /// Adds a header. The name must be lowercase.
@@ -94,12 +92,6 @@ impl Request {
     #[must_use]
     pub fn body(self, body: Bytes) -> Self {
         Self { body, ..self }
-    }
-
-    /// Sends a different body than the one that is signed.
-    #[must_use]
-    pub fn tamper_body(self, body: Bytes) -> Self {
-        Self { tampered_body: Some(body), ..self }
     }
 
     /// Signs and sends the request, and returns the response status and body.
@@ -155,7 +147,7 @@ impl Request {
         for (name, value) in headers {
             request = request.header(name, value);
         }
-        Ok(request.body(Full::new(self.tampered_body.unwrap_or(self.body)))?)
+        Ok(request.body(Full::new(self.body))?)
     }
 }
 

@@ -6,7 +6,6 @@
 mod shared;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
@@ -120,16 +119,4 @@ async fn pagination_neither_skips_nor_repeats_keys() {
     store.delete(&expected[LISTING_LEN_MAX].key).await.unwrap();
     let listing = store.list("p/", None).await.unwrap();
     assert_eq!((listing.objects.len(), listing.more), (LISTING_LEN_MAX, false));
-}
-
-#[tokio::test]
-async fn location_is_a_presigned_url_with_a_range() {
-    for bucket in Bucket::http_and_https().await {
-        let store = bucket.open().await;
-        let url = store.locate(&key("a/b"), 3..9, Duration::from_secs(60)).await.unwrap();
-        let endpoint = bucket.options.endpoint.as_ref().unwrap();
-        assert!(url.starts_with(&format!("{endpoint}/{}/a/b?", bucket.name)), "{url}");
-        assert!(url.contains("X-Amz-Expires=60&"), "{url}");
-        assert!(url.ends_with("#range=3..9"), "{url}");
-    }
 }

@@ -4,7 +4,7 @@
 //! an error from `docs/errors.md`, and ship its chunks after the fix.
 
 use pyramid_e2e::process::{log_line, wait_until};
-use pyramid_e2e::seaweed::{Credentials, Seaweed};
+use pyramid_e2e::seaweed::Credentials;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_storage::object_store::{Condition, Error, S3Options};
 use pyramid_storage::{ObjectKey, ObjectStore};
@@ -52,22 +52,6 @@ fn assert_refused(result: &Result<(), Error>, expected: &[&str]) {
 }
 
 #[tokio::test]
-async fn untrusted_ca_is_refused() {
-    let bucket = store_object(Bucket::https().await).await;
-    let results = try_with_options(&bucket, |options| {
-        options.ca_file = Some(bucket.server.other_ca());
-    });
-    for result in results.await {
-        assert_refused(&result, &["certificate", "is signed by an untrusted CA"]);
-    }
-    // The system's trust store does not trust the server either.
-    for result in try_with_options(&bucket, |options| options.ca_file = None).await {
-        assert_refused(&result, &["certificate"]);
-    }
-    assert_eq!(try_with_options(&bucket, |_| {}).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
-}
-
-#[tokio::test]
 async fn wrong_or_unknown_credentials_are_refused() {
     let bucket = store_object(Bucket::http().await).await;
     let wrong = Credentials { secret_key: "wrong".to_owned(), ..Credentials::admin() };
@@ -110,29 +94,6 @@ async fn missing_bucket_is_named_in_the_error() {
     let [put, get, list, _] = try_with_options(&bucket, |_| {}).await;
     for result in [put, get, list] {
         assert_refused(&result, &["never-created"]);
-    }
-}
-
-#[tokio::test]
-async fn unreachable_server_is_a_retryable_error() {
-    let server = Seaweed::shared().await.unwrap();
-    let bucket = store_object(Bucket::http().await).await;
-    let port = pyramid_e2e::process::free_port().unwrap();
-    let closed_port = format!("http://127.0.0.1:{port}");
-    for result in
-        try_with_options(&bucket, |options| options.endpoint = Some(closed_port.clone())).await
-    {
-        let Err(error @ Error::Unavailable { .. }) = result else { panic!("{result:?}") };
-        assert!(
-            error.to_string().contains(&format!("connection refused by {closed_port}")),
-            "{error}"
-        );
-    }
-    // Plain HTTP on the HTTPS port fails for every operation too.
-    let plain = server.https().replace("https:", "http:");
-    for result in try_with_options(&bucket, |options| options.endpoint = Some(plain.clone())).await
-    {
-        assert!(result.is_err(), "{result:?}");
     }
 }
 

@@ -106,12 +106,8 @@ async fn start_env(
 
 /// Counts the Writer's requests to the bucket.
 fn count_requests(world: &TestEnv) -> u64 {
-    let traffic = world.proxy.traffic();
-    traffic
-        .iter()
-        .filter(|(call, _)| **call != S3Operation::Presigned)
-        .map(|(_, of)| of.requests)
-        .sum()
+    let requests = world.proxy.requests().into_iter();
+    requests.filter(|(call, _)| *call != S3Operation::Presigned).map(|(_, count)| count).sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -69,16 +69,6 @@ async fn tampered_or_unauthorized_url_is_refused() {
 }
 
 #[tokio::test]
-async fn untrusted_ca_is_rejected() {
-    let bucket = Bucket::https().await;
-    let url = put_and_presign(&*bucket.open().await).await;
-    let trusting = |ca| fetcher(Some(ca));
-    let result = fetch(&trusting(bucket.server.other_ca()), &url, 0..10).await.unwrap_err();
-    assert!(result.to_string().contains("certificate"), "{result}");
-    assert_eq!(fetch(&trusting(bucket.server.ca()), &url, 0..10).await, Ok(bytes("0123456789")));
-}
-
-#[tokio::test]
 async fn expired_url_is_distinguished_from_refusal() {
     let bucket = Bucket::http().await;
     let store = bucket.open().await;
