@@ -20,20 +20,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::try_join_all;
 use http_body_util::{BodyExt, Empty};
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use pyramid_client::append::Options as SessionOptions;
-use pyramid_client::connection::Options as ClientOptions;
+use pyramid_client::Reader;
 use pyramid_client::read::{Options, ReadEvent, Start};
-use pyramid_client::{AppendSession, Client, Reader};
-use pyramid_e2e::plain_writer;
-use pyramid_e2e::process::{Process, TestDir, wait_until};
-use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
-use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_e2e::process::{TestDir, release_program};
+use pyramid_e2e::seaweed::Seaweed;
+use pyramid_e2e::writer::{self, WriterApi};
+use pyramid_protocol::pb::v1::{AppendRequest, ChunkLocation};
 use pyramid_protocol::{Offset, Records};
 use pyramid_storage::{Fetcher, HttpSettings};
 use rand::rngs::StdRng;
@@ -58,37 +55,25 @@ struct ReadMeasurement {
     elapsed: Duration,
 }
 
-struct BenchEnv {
-    // This field is dropped first, so the Writer is killed before its store.
-    _writer: Process,
-    address: String,
-    calls: WriterClient<tonic::transport::Channel>,
-    _server: Seaweed,
-    _dir: TestDir,
-}
-
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let mut world = bootstrap().await?;
+    // The Writer is declared last, so it is killed before its store.
+    let (server, dir) = (Seaweed::start().await?, TestDir::new()?);
+    let spec = writer::spec(release_program("pyramid-writer")?, &dir)?;
+    let writer = spec.flags(server.new_bucket_flags(server.http(), &dir).await?).start().await?;
+    let api = WriterApi::of(&writer)?;
+    api.bootstrap().await?;
+    api.put_streams(["history"]).await?;
     let start = Instant::now();
-    append_history(&world).await?;
+    append_history(&api).await?;
     println!("appended {} MiB in {:.1} s", HISTORY_BYTES >> 20, start.elapsed().as_secs_f64());
-    let request = pb::SealRequest { stream: "history".into(), stream_id: None };
-    world.calls.seal(request).await?;
-    let calls = world.calls.clone();
-    wait_until("all is shipped", Duration::from_secs(900), async || {
-        let request = pb::GetStreamRequest { stream: "history".into(), min_next_offset: None };
-        let info = calls.clone().get_stream(request).await?.into_inner();
-        Ok(info.shipped_offset == info.next_offset)
-    })
-    .await?;
+    api.ship("history").await?;
     println!("shipped after {:.1} s", start.elapsed().as_secs_f64());
 
     let (mut plain, mut caught_up) = (Vec::new(), Vec::new());
     for _ in 0..RUNS {
-        let urls = locations(&mut world.calls).await?;
-        let of_plain = measure_downloads(&urls).await?;
-        let (record_bytes, took) = measure_catch_up(&world.address).await?;
+        let of_plain = measure_downloads(&api.locations("history").await?).await?;
+        let (record_bytes, took) = measure_catch_up(&api).await?;
         plain.push(ReadMeasurement { record_bytes, ..of_plain });
         caught_up.push(ReadMeasurement {
             record_bytes,
@@ -113,31 +98,8 @@ fn median_rates(mut runs: Vec<ReadMeasurement>) -> (f64, f64) {
     (rate(record_bytes), rate(stored_bytes))
 }
 
-async fn bootstrap() -> anyhow::Result<BenchEnv> {
-    let server = Seaweed::start().await?;
-    let bucket = server.new_bucket().await?;
-    let dir = TestDir::new()?;
-    let credentials = dir.join("credentials");
-    Credentials::admin().write_files(&credentials)?;
-    let flags = [
-        ["--object-store", &format!("s3://{bucket}")],
-        ["--s3-endpoint", &server.http()],
-        ["--s3-region", REGION],
-        ["--s3-credentials", &credentials.display().to_string()],
-    ];
-    let writer = plain_writer::spec(&dir, flags.as_flattened())?.start().await?;
-    let address = writer.value("writer")?.to_owned();
-    let calls = WriterClient::connect(format!("http://{address}")).await?;
-    let mut admin = plain_writer::bootstrap(&writer).await?;
-    wait_until("the stream is declared", Duration::from_secs(30), async || {
-        Ok(plain_writer::put_streams(&mut admin, ["history".to_owned()]).await.is_ok())
-    })
-    .await?;
-    Ok(BenchEnv { _writer: writer, address, calls, _server: server, _dir: dir })
-}
-
 /// Generates realistic records, with repeated field names and random numbers.
-fn generate_appends() -> anyhow::Result<Vec<Bytes>> {
+fn generate_appends() -> anyhow::Result<Vec<AppendRequest>> {
     let mut rng = StdRng::seed_from_u64(17);
     let mut record = || {
         let mut text = String::with_capacity(RECORD_BYTES + 64);
@@ -146,75 +108,29 @@ fn generate_appends() -> anyhow::Result<Vec<Bytes>> {
             text += &format!("{{\"order\":\"{id:016x}\",\"price_cents\":{price},\"open\":true}},");
         }
         text.truncate(RECORD_BYTES);
-        pb::Record { value: text.into(), headers: vec![] }
+        text
     };
-    (0..DISTINCT_APPENDS)
-        .map(|_| {
-            let records: Vec<_> = (0..RECORDS_PER_APPEND).map(|_| record()).collect();
-            Ok(Records::encode(&records)?.bytes().clone())
-        })
-        .collect()
+    let mut records = || Records::from_values((0..RECORDS_PER_APPEND).map(|_| record()));
+    (0..DISTINCT_APPENDS).map(|_| Ok(records()?.request("history"))).collect()
 }
 
-async fn append_history(world: &BenchEnv) -> anyhow::Result<()> {
-    let client = Client::new(ClientOptions::tcp(vec![world.address.clone()]))?;
-    let options = SessionOptions { in_flight_max: 16, ..Default::default() };
-    let session = AppendSession::new(client, options);
-    let appends = generate_appends()?;
-    let mut pending = FuturesUnordered::new();
+async fn append_history(api: &WriterApi) -> anyhow::Result<()> {
+    let (session, mut pending) = (api.session(16)?, Vec::new());
     let count = HISTORY_BYTES / (RECORD_BYTES * RECORDS_PER_APPEND);
-    for records in appends.iter().cycle().take(count) {
-        let request = pb::AppendRequest {
-            stream: "history".to_owned(),
-            records: records.clone(),
-            ..Default::default()
-        };
+    for request in generate_appends()?.into_iter().cycle().take(count) {
         pending.push(session.append(request).await);
-        while let Some(Some(response)) = futures::FutureExt::now_or_never(pending.next()) {
-            response.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
-        }
     }
-    while let Some(response) = pending.next().await {
-        response.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
-    }
+    try_join_all(pending).await.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;
     Ok(())
 }
 
-/// Returns the URL of each chunk in order.
-async fn locations(
-    calls: &mut WriterClient<tonic::transport::Channel>,
-) -> anyhow::Result<Vec<String>> {
-    let mut urls = Vec::new();
-    let mut from = 0;
-    loop {
-        let request = pb::ReadRequest {
-            stream: "history".to_owned(),
-            start: Some(pb::read_request::Start::Offset(from)),
-            want_locations: true,
-            ..Default::default()
-        };
-        let mut items = calls.read(request).await?.into_inner();
-        loop {
-            match items.message().await?.and_then(|item| item.item) {
-                Some(pb::read_response::Item::Chunk(location)) => {
-                    from = location.next_offset;
-                    urls.push(location.url);
-                }
-                Some(pb::read_response::Item::CaughtUp(_)) => return Ok(urls),
-                Some(pb::read_response::Item::Moved(_)) | None => break,
-                Some(_) => {}
-            }
-        }
-    }
-}
-
-async fn measure_downloads(urls: &[String]) -> anyhow::Result<ReadMeasurement> {
+async fn measure_downloads(locations: &[ChunkLocation]) -> anyhow::Result<ReadMeasurement> {
     let client: HttpClient<HttpConnector, Empty<Bytes>> =
         HttpClient::builder(TokioExecutor::new()).build_http();
     let start = Instant::now();
     let mut stored_bytes = 0;
-    for url in urls {
-        let url = url.split('#').next().context("a URL")?.parse()?;
+    for location in locations {
+        let url = location.url.split('#').next().context("a URL")?.parse()?;
         let mut response = client.get(url).await?;
         ensure!(response.status().is_success(), "{}", response.status());
         while let Some(frame) = response.frame().await {
@@ -225,13 +141,12 @@ async fn measure_downloads(urls: &[String]) -> anyhow::Result<ReadMeasurement> {
 }
 
 /// Reads the history and returns the size of its values and the elapsed time.
-async fn measure_catch_up(address: &str) -> anyhow::Result<(u64, Duration)> {
-    let client = Client::new(ClientOptions::tcp(vec![address.to_owned()]))?;
+async fn measure_catch_up(api: &WriterApi) -> anyhow::Result<(u64, Duration)> {
     let mut options = Options::new("history".parse()?, Start::Offset(Offset::new(0)));
     let settings = HttpSettings { ca_file: None, allows_plain_http: true };
     options.fetcher = Some(Fetcher::new().with_http(settings)?);
     let start = Instant::now();
-    let mut reader = Reader::new(client, options);
+    let mut reader = Reader::new(api.client.clone(), options);
     let mut records = 0;
     while let Some(item) = reader.next().await {
         if let ReadEvent::Batches(batches) = item? {

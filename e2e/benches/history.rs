@@ -20,11 +20,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use pyramid_client::append::Options as SessionOptions;
-use pyramid_client::connection::Options;
-use pyramid_client::{AppendSession, Client};
-use pyramid_e2e::plain_writer;
+use pyramid_client::AppendSession;
 use pyramid_e2e::process::{Process, ProcessSpec, TestDir, release_program};
+use pyramid_e2e::writer::{self, WriterApi};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
@@ -45,10 +43,12 @@ const WAL_BYTES_MAX: &str = "2000000000";
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let dir = TestDir::new()?;
-    let spec = plain_writer::spec(&dir, &["--wal-bytes-max", WAL_BYTES_MAX])?;
+    let spec = writer::spec(release_program("pyramid-writer")?, &dir)?;
+    let spec = spec.flags([("--wal-bytes-max", WAL_BYTES_MAX)]);
     let mut writer = spec.start().await?;
-    let mut admin = plain_writer::bootstrap(&writer).await?;
-    plain_writer::put_streams(&mut admin, (0..STREAMS).map(stream_name)).await?;
+    let api = WriterApi::of(&writer)?;
+    api.bootstrap().await?;
+    api.put_streams((0..STREAMS).map(stream_name)).await?;
     println!("{} WAL budget, {STREAMS} streams", format_megabytes(WAL_BYTES_MAX.parse()?));
     println!(
         "{:>9} {:>9} {:>9} {:>12} {:>9} {:>13} {:>13}",
@@ -56,9 +56,10 @@ async fn main() -> anyhow::Result<()> {
     );
     let (mut appended, mut sequence) = (0, 0);
     for stop in HISTORY_SIZES {
+        let api = WriterApi::of(&writer)?;
         let (before, start) = (appended, Instant::now());
         while appended < stop {
-            appended += append(&writer, (stop - appended).min(GB / 4), sequence).await?;
+            appended += append(&api, (stop - appended).min(GB / 4), sequence).await?;
             sequence += 1;
         }
         let rate = (appended - before) as f64 / start.elapsed().as_secs_f64() / 1e6;
@@ -100,11 +101,10 @@ fn format_megabytes(bytes: u64) -> String {
 }
 
 /// Appends about `bytes` of records across all streams and returns the exact amount.
-async fn append(writer: &Process, bytes: u64, sequence: u64) -> anyhow::Result<u64> {
+async fn append(api: &WriterApi, bytes: u64, sequence: u64) -> anyhow::Result<u64> {
     let mut producers = JoinSet::new();
     for stream in 0..STREAMS {
-        let client = Client::new(Options::tcp(vec![writer.value("writer")?.to_owned()]))?;
-        producers.spawn(produce(client, stream, sequence, bytes / STREAMS));
+        producers.spawn(produce(api.session(16)?, stream, sequence, bytes / STREAMS));
     }
     let mut appended = 0;
     while let Some(produced) = producers.join_next().await {
@@ -113,21 +113,19 @@ async fn append(writer: &Process, bytes: u64, sequence: u64) -> anyhow::Result<u
     Ok(appended)
 }
 
-async fn produce(client: Client, stream: u64, sequence: u64, bytes: u64) -> anyhow::Result<u64> {
-    let session =
-        AppendSession::new(client, SessionOptions { in_flight_max: 16, ..Default::default() });
+async fn produce(
+    session: AppendSession,
+    stream: u64,
+    sequence: u64,
+    bytes: u64,
+) -> anyhow::Result<u64> {
     let (mut appended, mut number, mut pending) = (0, sequence << 32, Vec::new());
     while appended < bytes {
         let records: Vec<pb::Record> = (number..number + RECORDS_PER_APPEND).map(record).collect();
         number += RECORDS_PER_APPEND;
         let records = Records::encode(&records)?;
         appended += u64::try_from(records.bytes().len())?;
-        let request = pb::AppendRequest {
-            stream: stream_name(stream),
-            records: records.bytes().clone(),
-            ..Default::default()
-        };
-        pending.push(session.append(request).await);
+        pending.push(session.append(records.request(&stream_name(stream))).await);
     }
     for response in pending {
         response.await.map_err(|refusal| anyhow::anyhow!("{}", refusal.message))?;

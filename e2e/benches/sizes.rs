@@ -17,11 +17,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pyramid_client::append::Options as SessionOptions;
-use pyramid_client::connection::Options;
-use pyramid_client::{AppendSession, Client};
-use pyramid_e2e::plain_writer;
-use pyramid_e2e::process::TestDir;
+use pyramid_client::AppendSession;
+use pyramid_e2e::process::{TestDir, release_program};
+use pyramid_e2e::writer::{self, WriterApi};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1 as pb;
 use rand::rngs::StdRng;
@@ -56,14 +54,15 @@ async fn main() -> anyhow::Result<()> {
     for size in RECORD_SIZES {
         // Each size gets a new Writer, so that no uploads from the previous size are in flight.
         let dir = TestDir::new()?;
-        let writer = plain_writer::spec(&dir, &[])?.start().await?;
-        let mut admin = plain_writer::bootstrap(&writer).await?;
-        plain_writer::put_streams(&mut admin, (0..PRODUCERS).map(stream_name)).await?;
+        let writer = writer::spec(release_program("pyramid-writer")?, &dir)?.start().await?;
+        let api = WriterApi::of(&writer)?;
+        api.bootstrap().await?;
+        api.put_streams((0..PRODUCERS).map(stream_name)).await?;
         let mut producers = JoinSet::new();
         let start = Instant::now();
         for number in 0..PRODUCERS {
-            let client = Client::new(Options::tcp(vec![writer.value("writer")?.to_owned()]))?;
-            producers.spawn(produce(client, number, letters.clone(), size, start + RUN_DURATION));
+            let session = api.session(IN_FLIGHT)?;
+            producers.spawn(produce(session, number, letters.clone(), size, start + RUN_DURATION));
         }
         let mut records = 0;
         while let Some(produced) = producers.join_next().await {
@@ -86,15 +85,13 @@ fn stream_name(producer: usize) -> String {
 
 /// Appends until `end` and returns the number of acknowledged records.
 async fn produce(
-    client: Client,
+    session: AppendSession,
     number: usize,
     letters: Bytes,
     size: usize,
     end: Instant,
 ) -> anyhow::Result<usize> {
     let count = (APPEND_BYTES / size).max(1);
-    let options = SessionOptions { in_flight_max: IN_FLIGHT, ..Default::default() };
-    let session = AppendSession::new(client, options);
     let (mut acknowledged, mut pending) = (0, VecDeque::new());
     let mut next = number * POOL_BYTES / PRODUCERS;
     loop {
@@ -105,9 +102,7 @@ async fn produce(
                 .map(|at| pb::Record { value: letters.slice(at..at + size), headers: vec![] })
                 .collect();
             next += count * size;
-            let records = Records::encode(&records)?.bytes().clone();
-            let request =
-                pb::AppendRequest { stream: stream_name(number), records, ..Default::default() };
+            let request = Records::encode(&records)?.request(&stream_name(number));
             pending.push_back(session.append(request).await);
             if pending.len() < IN_FLIGHT {
                 continue;

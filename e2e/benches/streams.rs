@@ -16,11 +16,8 @@
 
 use std::time::{Duration, Instant};
 
-use pyramid_client::append::Options as SessionOptions;
-use pyramid_client::connection::Options;
-use pyramid_client::{AppendSession, Client};
-use pyramid_e2e::plain_writer;
-use pyramid_e2e::process::{Process, TestDir};
+use pyramid_e2e::process::{TestDir, release_program};
+use pyramid_e2e::writer::{self, WriterApi};
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
@@ -38,9 +35,10 @@ const LATENCY_SAMPLES: usize = 500;
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let dir = TestDir::new()?;
-    let spec = plain_writer::spec(&dir, &[])?;
+    let spec = writer::spec(release_program("pyramid-writer")?, &dir)?;
     let mut writer = spec.start().await?;
-    let mut admin = plain_writer::bootstrap(&writer).await?;
+    let mut api = WriterApi::of(&writer)?;
+    api.bootstrap().await?;
     let empty = writer.memory_bytes("VmRSS")?;
     println!(
         "{:>8} {:>12} {:>10} {:>10} {:>10} {:>10}",
@@ -51,24 +49,24 @@ async fn main() -> anyhow::Result<()> {
         let start = Instant::now();
         for first in (there..count).step_by(STREAMS_PER_BATCH) {
             let names = (first..count.min(first + STREAMS_PER_BATCH)).map(stream_name);
-            plain_writer::put_streams(&mut admin, names).await?;
+            api.put_streams(names).await?;
         }
         let created = (count - there) as f64 / start.elapsed().as_secs_f64();
         for first in (there..count).step_by(STREAMS_PER_BATCH) {
-            append_to_each(&writer, first..count.min(first + STREAMS_PER_BATCH)).await?;
+            append_to_each(&api, first..count.min(first + STREAMS_PER_BATCH)).await?;
         }
         there = count;
         let memory = writer.memory_bytes("VmRSS")?;
-        let mut latencies = measure_sequential_appends(&writer, count).await?;
+        let mut latencies = measure_sequential_appends(&api, count).await?;
         latencies.sort_unstable();
         let (p50, p99) = (latencies[LATENCY_SAMPLES / 2], latencies[LATENCY_SAMPLES * 99 / 100]);
 
         writer.kill().await?;
         let start = Instant::now();
         writer = spec.start().await?;
-        append_to_each(&writer, 0..1).await?;
+        api = WriterApi::of(&writer)?;
+        append_to_each(&api, 0..1).await?;
         let restart = start.elapsed();
-        admin = plain_writer::bootstrap(&writer).await?;
 
         println!(
             "{count:>8} {created:>10.0}/s {:>7} MB {:>7.0} ms {:>7.2} ms {:>7.2} ms",
@@ -99,19 +97,12 @@ fn to_millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-fn session(writer: &Process) -> anyhow::Result<AppendSession> {
-    let client = Client::new(Options::tcp(vec![writer.value("writer")?.to_owned()]))?;
-    Ok(AppendSession::new(client, SessionOptions { in_flight_max: 256, ..Default::default() }))
-}
-
 fn request(stream: usize) -> anyhow::Result<pb::AppendRequest> {
-    let record = pb::Record { value: vec![b'x'; RECORD_BYTES].into(), headers: vec![] };
-    let records = Records::encode(&[record])?.bytes().clone();
-    Ok(pb::AppendRequest { stream: stream_name(stream), records, ..Default::default() })
+    Ok(Records::from_values([[b'x'; RECORD_BYTES]])?.request(&stream_name(stream)))
 }
 
-async fn append_to_each(writer: &Process, streams: std::ops::Range<usize>) -> anyhow::Result<()> {
-    let session = session(writer)?;
+async fn append_to_each(api: &WriterApi, streams: std::ops::Range<usize>) -> anyhow::Result<()> {
+    let session = api.session(256)?;
     let mut pending = Vec::new();
     for stream in streams {
         pending.push(session.append(request(stream)?).await);
@@ -124,10 +115,10 @@ async fn append_to_each(writer: &Process, streams: std::ops::Range<usize>) -> an
 
 /// Measures sequential appends that are spread over all streams.
 async fn measure_sequential_appends(
-    writer: &Process,
+    api: &WriterApi,
     streams: usize,
 ) -> anyhow::Result<Vec<Duration>> {
-    let session = session(writer)?;
+    let session = api.session(256)?;
     let mut latencies = Vec::new();
     for number in 0..LATENCY_SAMPLES {
         let request = request(number * 7919 % streams)?;

@@ -1,9 +1,9 @@
 //! The harness of the end-to-end tests.
 //!
-//! A run starts the programs as processes ([`process`]) and records what appenders ([`load`]) and
-//! [`readers`] observe, together with the injected faults, in a [`history`]. [`check`] then
-//! verifies that history. The checker needs no model of the Writer: a complete read at the end
-//! determines the order of all appends, and each guarantee is a comparison with that order.
+//! A run starts the programs as processes ([`process`], [`writer`]) and records what appenders
+//! ([`load`]) and [`readers`] observe, together with the injected faults, in a [`history`].
+//! [`check`] then verifies that history. The checker needs no model of the Writer: a complete read
+//! at the end determines the order of all appends, and each guarantee is a comparison with it.
 //!
 //! [`identities`] issues certificates for the programs and the tests. Object storage is a real S3
 //! server ([`seaweed`]) behind a [`fault_proxy`]. A [`volume`] is a disk that can fill up or lose
@@ -23,10 +23,10 @@ pub mod identities;
 pub mod load;
 pub mod metrics;
 pub mod network;
-pub mod plain_writer;
 pub mod probe;
 pub mod process;
 pub mod producer;
 pub mod readers;
 pub mod seaweed;
 pub mod volume;
+pub mod writer;

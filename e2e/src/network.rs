@@ -110,10 +110,7 @@ impl Host {
     /// Wraps a program so that it runs on this host.
     #[must_use]
     pub fn spec(self, spec: ProcessSpec) -> ProcessSpec {
-        let namespace = format!("--net=/run/netns/{self}");
-        let mut arguments = vec![namespace, spec.program.display().to_string()];
-        arguments.extend(spec.arguments);
-        ProcessSpec { program: "nsenter".into(), arguments, ..spec }
+        spec.through("nsenter", [format!("--net=/run/netns/{self}")])
     }
 
     /// Brings the link between this host and the bridge up or down.

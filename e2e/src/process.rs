@@ -2,6 +2,7 @@
 //! killed when their handles are dropped.
 
 use std::ffi::OsStr;
+use std::fmt::Display;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -156,6 +157,42 @@ struct OutputLog {
 }
 
 impl ProcessSpec {
+    /// Describes a program without arguments, whose log is in `dir`.
+    #[must_use]
+    pub fn new(name: &str, program: impl Into<PathBuf>, ready: &str, dir: &TestDir) -> Self {
+        let (name, log) = (name.to_owned(), dir.join(format!("{name}.log")));
+        Self { name, program: program.into(), arguments: Vec::new(), ready: ready.to_owned(), log }
+    }
+
+    /// Adds arguments.
+    #[must_use]
+    pub fn args(mut self, arguments: impl IntoIterator<Item: Display>) -> Self {
+        self.arguments.extend(arguments.into_iter().map(|argument| argument.to_string()));
+        self
+    }
+
+    /// Calls [`Self::set`] for each flag.
+    #[must_use]
+    pub fn flags(mut self, flags: impl IntoIterator<Item = (&'static str, impl Display)>) -> Self {
+        flags.into_iter().for_each(|(flag, value)| self.set(flag, value));
+        self
+    }
+
+    /// Adds a flag with a value, or replaces its value.
+    pub fn set(&mut self, flag: &str, value: impl Display) {
+        match self.arguments.iter_mut().skip_while(|argument| *argument != flag).nth(1) {
+            Some(old) => *old = value.to_string(),
+            None => self.arguments.extend([flag.to_owned(), value.to_string()]),
+        }
+    }
+
+    /// Starts the program through a `wrapper` such as `env`, with the wrapper's `arguments`.
+    #[must_use]
+    pub fn through(self, wrapper: &str, arguments: impl IntoIterator<Item: Display>) -> Self {
+        let wrapped = Self { program: wrapper.into(), arguments: Vec::new(), ..self };
+        wrapped.args(arguments).args([self.program.display()]).args(self.arguments)
+    }
+
     /// Starts the program and waits until it is ready.
     ///
     /// # Errors
@@ -408,13 +445,7 @@ mod tests {
     use super::*;
 
     fn spec(dir: &TestDir, script: &str) -> ProcessSpec {
-        ProcessSpec {
-            name: "sample".into(),
-            program: "/bin/sh".into(),
-            arguments: vec!["-c".into(), script.into()],
-            ready: "ready ".into(),
-            log: dir.join("sample.log"),
-        }
+        ProcessSpec::new("sample", "/bin/sh", "ready ", dir).args(["-c", script])
     }
 
     const READY_SCRIPT: &str = "echo hello; echo ready port=7 admin=8; while :; do sleep 1; done";

@@ -30,7 +30,7 @@ use tokio::sync::OnceCell;
 
 use self::signed::Request;
 pub use self::signed::{Credentials, REGION};
-use crate::process::{DEADLINE, free_port, log_tail, wait_until};
+use crate::process::{DEADLINE, TestDir, free_port, log_tail, wait_until};
 
 /// The supervisor script. `$1` is the server's directory, `$2` lists its ports, and the rest is its
 /// command line. The input line `kill` stops the server, and the end of input also removes the
@@ -213,6 +213,22 @@ impl Seaweed {
         let bucket = format!("bucket-{}", self.buckets.fetch_add(1, Ordering::Relaxed));
         self.create_bucket(&bucket).await?;
         Ok(bucket)
+    }
+
+    /// Creates a bucket, and returns the flags with which a Writer reaches it at `endpoint`. The
+    /// credentials are written to `dir`.
+    pub async fn new_bucket_flags(
+        &self,
+        endpoint: String,
+        dir: &TestDir,
+    ) -> anyhow::Result<[(&'static str, String); 4]> {
+        Credentials::admin().write_files(&dir.join("credentials"))?;
+        Ok([
+            ("--object-store", format!("s3://{}", self.new_bucket().await?)),
+            ("--s3-endpoint", endpoint),
+            ("--s3-region", REGION.to_owned()),
+            ("--s3-credentials", dir.join("credentials").display().to_string()),
+        ])
     }
 
     /// Creates a bucket unless it already exists.

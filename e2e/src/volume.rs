@@ -110,9 +110,7 @@ impl Volume {
     /// Wraps a program so that it runs in the disk's mount namespace.
     #[must_use]
     pub fn spec(&self, spec: ProcessSpec) -> ProcessSpec {
-        let mut arguments = vec![self.namespace(), path_string(&spec.program)];
-        arguments.extend(spec.arguments);
-        ProcessSpec { program: "nsenter".into(), arguments, ..spec }
+        spec.through("nsenter", [self.namespace()])
     }
 
     /// Returns the path under which this process can reach a file on the disk.
@@ -276,13 +274,8 @@ mod tests {
         let dir = TestDir::new().unwrap();
         let volume = volume(&dir).await;
         let script = "cd \"$0\" && exec 3>open && echo ready && while :; do sleep 1; done";
-        let spec = ProcessSpec {
-            name: "user".into(),
-            program: "/bin/sh".into(),
-            arguments: vec!["-c".into(), script.into(), path_string(&dir.join("disk"))],
-            ready: "ready".into(),
-            log: dir.join("user.log"),
-        };
+        let spec = ProcessSpec::new("user", "/bin/sh", "ready", &dir);
+        let spec = spec.args(["-c", script, &path_string(&dir.join("disk"))]);
         let _user = volume.spec(spec).start().await.unwrap();
         assert!(volume.join("open").exists());
         assert!(!dir.join("disk/open").exists(), "the mount leaked out of its namespace");

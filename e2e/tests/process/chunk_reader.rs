@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use pyramid_e2e::process::{capture_stdout, program};
 use pyramid_protocol::pb::v1::{Header, Record};
-use pyramid_protocol::{Entropy, SystemEntropy};
+use pyramid_protocol::{Entropy, Records, SystemEntropy};
 use serde_json::{Deserializer, Value};
 use tokio::process::Command;
 
@@ -26,7 +26,7 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
     // The digest of the second chunk continues that of the first one.
     for _ in 0..2 {
         append(&world).await.unwrap();
-        next_offset = world.ship(STREAM).await.unwrap().next_offset;
+        next_offset = world.api.ship(STREAM).await.unwrap().next_offset;
     }
     world.running.writer.take().unwrap().kill().await.unwrap();
 
@@ -34,7 +34,7 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
     let reader =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/chunk-reader/read_chunk.py");
     let kek_file = world.dir.join("kek").display().to_string();
-    let stored = read_files_recursively(&world.dir.join("store"));
+    let stored = read_files_recursively(&world.dir.join("objects"));
     let mut record_count = 0;
     for path in stored.keys().filter(|path| path.ends_with(".pyc")) {
         let arguments = [path.as_str(), "--kek-file", kek_file.as_str()];
@@ -69,7 +69,10 @@ async fn append(world: &TestEnv) -> anyhow::Result<()> {
         vec![record(b"long ".repeat(100_000))],
         vec![record(b"last".to_vec())],
     ];
-    world.append_all(STREAM, appends).await
+    for records in appends {
+        world.api.append(STREAM, &Records::encode(&records)?).await?;
+    }
+    Ok(())
 }
 
 /// Runs a command and parses its output as a sequence of JSON values.

@@ -82,7 +82,10 @@ async fn acknowledged_records_survive_every_crash_point() {
     suite.options = TestEnvOptions { has_bucket: true, flags, ..TestEnvOptions::default() };
     suite.value_bytes = VALUE_BYTES;
     let kill_all = async |run: &mut TestRun| {
-        run.world.put_streams((0..EXTRA_STREAMS).map(|number| format!("other-{number}"))).await?;
+        run.world
+            .api
+            .put_streams((0..EXTRA_STREAMS).map(|number| format!("other-{number}")))
+            .await?;
         for (number, crash_point) in crash_points().enumerate() {
             let side = if number.is_multiple_of(2) { HoldPoint::Before } else { HoldPoint::After };
             let killed = kill_at(run, crash_point, side).await;
@@ -96,7 +99,7 @@ async fn acknowledged_records_survive_every_crash_point() {
 
 /// Kills the Writer while the proxy or the kernel holds it at this crash point.
 async fn kill_at(run: &mut TestRun, crash_point: Fault, side: HoldPoint) -> anyhow::Result<()> {
-    let proxy = &run.world.bucket.as_ref().context("the run has no bucket")?.proxy;
+    let proxy = run.world.proxy.as_ref().context("the run has no bucket")?;
     if crash_point == Fault::KillInUpload {
         proxy.hold_call_at(S3Operation::Put, run.rng.random_range(HELD_PUT_RANGE), side);
     }
@@ -123,7 +126,7 @@ async fn keep_appending(run: &TestRun) -> anyhow::Result<()> {
         run.load.record_permits.add_permits(RECORDS_PER_ROUND);
         run.load.wait_acknowledged(RECORDS_PER_ROUND as u64 / 2).await?;
         wait_until("chunks are uploaded", PROGRESS_TIMEOUT, async || {
-            let stream = run.world.stream(ORDERS).await;
+            let stream = run.world.api.stream(ORDERS).await;
             Ok(stream.is_ok_and(|info| info.next_offset - info.shipped_offset < UNSHIPPED_MAX))
         })
         .await?;
@@ -138,7 +141,7 @@ async fn wait_for_crash_point(
     side: HoldPoint,
 ) -> anyhow::Result<Option<OpenGate>> {
     if crash_point == Fault::KillInUpload {
-        world.bucket.as_ref().context("the run has no bucket")?.proxy.wait_until_held().await;
+        world.proxy.as_ref().context("the run has no bucket")?.wait_until_held().await;
         return Ok(None);
     }
     if crash_point == Fault::KillInPurge {

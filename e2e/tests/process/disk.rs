@@ -50,14 +50,8 @@ async fn first_start_without_space_fails_cleanly() {
     let entries = || std::fs::read_dir(disk.join("")).unwrap().count();
     let before = entries();
     for directory in [place.join("data"), place.clone()] {
-        let arguments = ["dev", "--data-dir", directory.to_str().unwrap()];
-        let spec = ProcessSpec {
-            name: "dev".to_owned(),
-            program: program("pyramid").unwrap(),
-            arguments: arguments.map(str::to_owned).into(),
-            ready: "Pyramid is ready".to_owned(),
-            log: dir.join("dev.log"),
-        };
+        let spec = ProcessSpec::new("dev", program("pyramid").unwrap(), "Pyramid is ready", &dir);
+        let spec = spec.args(["dev", "--data-dir", directory.to_str().unwrap()]);
         let error = disk.spec(spec).start().await.unwrap_err().to_string();
         for expected in ["exit status: 74", "not enough space: the log needs 128 MiB, "] {
             assert!(error.contains(expected), "{error}");

@@ -17,7 +17,7 @@ use pyramid_e2e::process::{
 use pyramid_protocol::net::{TcpConnect, channel};
 use pyramid_protocol::pb::v1::consumer_client::ConsumerClient;
 use pyramid_protocol::pb::v1::push_response::Answer;
-use pyramid_protocol::pb::v1::{Accepted, Position, PushRequest, Record, WrongOffset};
+use pyramid_protocol::pb::v1::{Accepted, Position, PushRequest, WrongOffset};
 use pyramid_protocol::{Batch, Offset, Records};
 use rusqlite::Connection;
 use tokio::io::AsyncWriteExt;
@@ -255,7 +255,7 @@ fn start_producer(command: &[String], flags: &[&str], dir: &TestDir) -> anyhow::
 /// Waits until the stream has at least `len` records.
 async fn wait_for_end(world: &TestEnv, len: u64) -> anyhow::Result<()> {
     wait_until("the producer appends", PROGRESS_TIMEOUT, async || {
-        Ok(world.stream(ORDERS).await?.next_offset >= len)
+        Ok(world.api.stream(ORDERS).await?.next_offset >= len)
     })
     .await
 }
@@ -265,11 +265,7 @@ fn position_at(offset: u64) -> Position {
 }
 
 fn batch(base: u64, bodies: &[&str]) -> Bytes {
-    let records: Vec<Record> = bodies
-        .iter()
-        .map(|body| Record { value: Bytes::copy_from_slice(body.as_bytes()), headers: vec![] })
-        .collect();
-    let records = Records::encode(&records).expect("the records are within all limits");
+    let records = Records::from_values(bodies).expect("the records are within all limits");
     Batch::new(Offset::new(base), 1, &records).encode()
 }
 
@@ -330,18 +326,12 @@ impl Postgresql {
              -c unix_socket_directories= -c log_line_prefix= 2>&1"
         );
         let data = data.display().to_string();
-        let arguments = ["-c", &script, "sh"].into_iter().chain(DROP_PRIVILEGES).chain([
+        let spec = ProcessSpec::new("postgresql", "/bin/sh", "LOG:  database system is ready", dir);
+        let spec = spec.args(["-c", &script, "sh"]).args(DROP_PRIVILEGES).args([
             server.as_str(),
             "-D",
             &data,
         ]);
-        let spec = ProcessSpec {
-            name: "postgresql".to_owned(),
-            program: "/bin/sh".into(),
-            arguments: arguments.map(str::to_owned).collect(),
-            ready: "LOG:  database system is ready".to_owned(),
-            log: dir.join("postgresql.log"),
-        };
         let url = format!("postgresql://orders@127.0.0.1:{port}/postgres");
         Ok(Self { url, programs, _server: spec.start().await? })
     }

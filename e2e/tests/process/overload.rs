@@ -17,9 +17,7 @@ use pyramid_e2e::process::{Process, log_line, wait_until};
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
-use pyramid_protocol::pb::v1::{
-    AppendRequest, ReadRequest, ReadResponse, Record, Refusal, read_request,
-};
+use pyramid_protocol::pb::v1::{ReadRequest, ReadResponse, Refusal, read_request};
 use pyramid_protocol::{Batch, Records};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -71,7 +69,7 @@ async fn overload_stays_within_all_limits() {
     let flags = vec![("--memory-bytes-max", MEMORY_BYTES), ("--wal-bytes-max", WAL_BYTES)];
     suite.options = TestEnvOptions { flags, ..TestEnvOptions::default() };
     let overload = async |run: &mut TestRun| {
-        run.world.put_streams([FLOOD_STREAM.to_owned()]).await?;
+        run.world.api.put_streams([FLOOD_STREAM]).await?;
         run.wait_for_load().await?;
         overload(run).await?;
         run.check_tasks()
@@ -90,7 +88,7 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
 
     let mut stalled = Vec::new();
     for _ in 0..CONNECTIONS {
-        stalled.push(run.world.client()?.read(follow_request(0)).await?.into_inner());
+        stalled.push(run.world.api.calls()?.read(follow_request(0)).await?.into_inner());
     }
     application.pause().await?;
     let mut peaks = ResourcePeaks::default();
@@ -127,7 +125,7 @@ async fn overload(run: &TestRun) -> anyhow::Result<()> {
 
     let last = stalled.pop().context("no reader is stalled")?;
     drop(stalled);
-    let flooded = run.world.stream(FLOOD_STREAM).await?.next_offset;
+    let flooded = run.world.api.stream(FLOOD_STREAM).await?.next_offset;
     timeout(PROGRESS_TIMEOUT, catch_up(run, last, flooded))
         .await
         .context("a stalled reader did not catch up")??;
@@ -170,10 +168,7 @@ async fn send_flood(
     appends: usize,
     counts: Arc<ResponseCounts>,
 ) -> anyhow::Result<()> {
-    let record = Record { value: vec![7; APPEND_BYTES].into(), headers: vec![] };
-    let records = Records::encode(&[record])?.bytes().clone();
-    let request =
-        AppendRequest { stream: FLOOD_STREAM.to_owned(), records, ..AppendRequest::default() };
+    let request = Records::from_values([vec![7; APPEND_BYTES]])?.request(FLOOD_STREAM);
     let mut writer = WriterClient::new(endpoint.open()?);
     loop {
         // Without cancellation, the connection would keep sending the abandoned requests.
@@ -209,8 +204,13 @@ async fn catch_up(
         );
         log_line(&format!("the reader resumes at {next_offset}: {}", lost.message()));
         sleep(RETRY_DELAY).await;
-        responses =
-            run.world.client()?.read(follow_request(next_offset)).await.map(Response::into_inner);
+        responses = run
+            .world
+            .api
+            .calls()?
+            .read(follow_request(next_offset))
+            .await
+            .map(Response::into_inner);
     }
     Ok(())
 }

@@ -23,9 +23,7 @@ use pyramid_protocol::net::channel;
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::raft_client::RaftClient;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
-use pyramid_protocol::pb::v1::{
-    AppendEntriesRequest, AppendRequest, Effect, Record, Refusal, VoteRequest,
-};
+use pyramid_protocol::pb::v1::{AppendEntriesRequest, Effect, Refusal, VoteRequest};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};
@@ -119,9 +117,9 @@ struct FaultInjector<'a> {
 
 impl<'a> FaultInjector<'a> {
     async fn start(run: &'a mut TestRun) -> anyhow::Result<Self> {
-        run.world.put_streams([SCRATCH_STREAM.to_owned()]).await?;
+        run.world.api.put_streams([SCRATCH_STREAM]).await?;
         let producer = Arc::new(SteadyProducer::default());
-        let (client, load) = (run.world.retrying_client.clone(), Arc::clone(&run.load));
+        let (client, load) = (run.world.api.client.clone(), Arc::clone(&run.load));
         run.tasks.spawn(Arc::clone(&producer).run(client, ORDERS, load, run.rng.random()));
         Ok(Self { run, producer })
     }
@@ -310,7 +308,7 @@ impl<'a> FaultInjector<'a> {
 
     async fn filler_producer(&self) -> anyhow::Result<Producer> {
         let options = append::Options { timeout: PROGRESS_TIMEOUT, ..append::Options::default() };
-        let client = &self.run.world.retrying_client;
+        let client = &self.run.world.api.client;
         Ok(Producer::open(client, SCRATCH_STREAM.parse()?, "filler", ResumeState::New, options)
             .await?)
     }
@@ -318,7 +316,7 @@ impl<'a> FaultInjector<'a> {
     /// Kills the leader during an outage of the object store. Its successor must accept appends
     /// without the store, and ship them afterwards.
     async fn fail_over_without_store(&mut self, leader: Host) -> anyhow::Result<()> {
-        self.run.world.bucket.as_ref().unwrap().proxy.refuse_connections().await;
+        self.run.world.proxy.as_ref().unwrap().refuse_connections().await;
         self.cluster_mut().take(leader)?.kill().await?;
         self.wait_for_failover(leader).await?;
         let (cluster, mut filler) = (self.cluster(), self.filler_producer().await?);
@@ -328,8 +326,8 @@ impl<'a> FaultInjector<'a> {
         })
         .await?;
         self.wait_for_append().await?;
-        self.run.world.bucket.as_ref().unwrap().proxy.accept_connections().await?;
-        self.run.world.ship(SCRATCH_STREAM).await.map(drop)
+        self.run.world.proxy.as_ref().unwrap().accept_connections().await?;
+        self.run.world.api.ship(SCRATCH_STREAM).await.map(drop)
     }
 
     /// Kills two replicas. The remaining one must refuse appends, list both in its error, and still
@@ -337,7 +335,7 @@ impl<'a> FaultInjector<'a> {
     async fn kill_majority(&mut self, survivor: Host) -> anyhow::Result<()> {
         let mut shipped = 0;
         wait_until("a chunk is shipped", PROGRESS_TIMEOUT, async || {
-            shipped = self.run.world.stream(ORDERS).await?.shipped_offset;
+            shipped = self.run.world.api.stream(ORDERS).await?.shipped_offset;
             Ok(shipped > 0)
         })
         .await?;
@@ -362,9 +360,7 @@ impl<'a> FaultInjector<'a> {
     /// Sends an append to one replica, which must not acknowledge it.
     async fn expect_refusal(&self, host: Host) -> anyhow::Result<Refusal> {
         let channel = channel(self.run.world.identities.user(), &address(host, WRITER_PORT))?;
-        let records = Records::encode(&[Record::default()])?.bytes().clone();
-        let request =
-            AppendRequest { stream: SCRATCH_STREAM.to_owned(), records, ..Default::default() };
+        let request = Records::from_values([""])?.request(SCRATCH_STREAM);
         let call = async {
             let requests = tokio_stream::iter([request]);
             WriterClient::new(channel).append(requests).await?.into_inner().message().await
@@ -443,8 +439,7 @@ impl<'a> FaultInjector<'a> {
 }
 
 async fn append_filler(producer: &mut Producer) -> anyhow::Result<()> {
-    let record = Record { value: vec![0; FILLER_BYTES].into(), headers: Vec::new() };
-    let result = producer.append(&Records::encode(&[record])?).await.await;
+    let result = producer.append(&Records::from_values([vec![0; FILLER_BYTES]])?).await.await;
     ensure!(result.is_ok(), "{result:?}");
     Ok(())
 }

@@ -277,13 +277,13 @@ impl TestRun {
         // An append that its appender abandoned may still be written, so the end is read again each
         // time.
         wait_until("everything is pushed", PROGRESS_TIMEOUT, async || {
-            let end = self.world.stream(ORDERS).await?.next_offset;
+            let end = self.world.api.stream(ORDERS).await?.next_offset;
             Ok(self.world.position(ORDERS)? == Some(end))
         })
         .await?;
         for stream in STREAMS {
             wait_until("the audit has everything", PROGRESS_TIMEOUT, async || {
-                let end = self.world.stream(stream).await?.next_offset;
+                let end = self.world.api.stream(stream).await?.next_offset;
                 Ok(self.audit.position(stream)? == Some(end))
             })
             .await?;
@@ -323,7 +323,7 @@ impl TestRun {
             self.source(stream).read_final(ReadPath::Writer).await?;
         }
         for stream in STREAMS {
-            let info = self.world.ship(stream).await?;
+            let info = self.world.api.ship(stream).await?;
             let call = Invocation::Chunks { stream: stream.to_owned() };
             let op = self.recorder.invoke("checker", call);
             self.recorder.ok("checker", op, OperationResult::Chunks { count: info.chunk_count });

@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use aes_kw::{KeyInit, KwAes256};
-use anyhow::Context;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use futures::TryStreamExt;
 use prost::Message;
+use pyramid_client::Reader;
+use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_e2e::process::log_line;
-use pyramid_protocol::pb::v1::{
-    ChunkContent, ChunkLocation, ReadRequest, Record, read_request, read_response,
-};
-use pyramid_protocol::{Batch, Entropy, SystemEntropy};
+use pyramid_protocol::pb::v1::ChunkContent;
+use pyramid_protocol::{Batch, Entropy, Offset, Records, SystemEntropy};
 use sha2::{Digest, Sha256};
 
 use crate::world::{TestEnv, TestEnvOptions};
@@ -143,52 +143,28 @@ pub(crate) fn read_files_recursively(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Generates alternating compressible and incompressible records.
-fn generate_records() -> Vec<Record> {
-    (0..RECORDS_PER_APPEND)
-        .map(|number| {
-            let mut noise = [0; NOISE_BYTES];
-            SystemEntropy.fill(&mut noise);
-            let value = if number % 2 == 0 {
-                format!(
-                    "{PLAINTEXT_MARKER} {PLAINTEXT_MARKER} {PLAINTEXT_MARKER} {}",
-                    SystemEntropy.u64()
-                )
-                .into_bytes()
-            } else {
-                noise.to_vec()
-            };
-            Record { value: value.into(), headers: vec![] }
-        })
-        .collect()
+fn generate_records() -> Records {
+    let values = (0..RECORDS_PER_APPEND).map(|number| {
+        if number % 2 == 0 {
+            return format!("{0} {0} {0} {1}", PLAINTEXT_MARKER, SystemEntropy.u64()).into_bytes();
+        }
+        let mut noise = vec![0; NOISE_BYTES];
+        SystemEntropy.fill(&mut noise);
+        noise
+    });
+    Records::from_values(values).unwrap()
 }
 
-/// Reads the whole stream, either as chunk locations or as batches.
-async fn read(
-    world: &TestEnv,
-    want_locations: bool,
-) -> anyhow::Result<(Vec<ChunkLocation>, Vec<Batch>)> {
-    let (mut locations, mut batches) = (Vec::new(), Vec::new());
-    let request = ReadRequest {
-        stream: STREAM.to_owned(),
-        start: Some(read_request::Start::Offset(0)),
-        want_locations,
-        ..ReadRequest::default()
-    };
-    let mut responses = world.client()?.read(request).await?.into_inner();
-    while let Some(response) = responses.message().await? {
-        match response.item.context("read response is empty")? {
-            read_response::Item::Chunk(location) => locations.push(location),
-            read_response::Item::Batches(more) => {
-                for batch in more.batches {
-                    batches.push(Batch::decode(batch)?);
-                }
-            }
-            read_response::Item::CaughtUp(_) => break,
-            read_response::Item::Start(_) | read_response::Item::Moved(_) => {}
-            read_response::Item::Refused(refusal) => anyhow::bail!("{refusal:?}"),
+/// Reads the batches of the whole stream from the Writer.
+async fn read(world: &TestEnv) -> anyhow::Result<Vec<Batch>> {
+    let options = Options::new(STREAM.parse()?, Start::Offset(Offset::START));
+    let (mut reader, mut batches) = (Reader::new(world.api.client.clone(), options), Vec::new());
+    while let Some(event) = reader.try_next().await? {
+        if let ReadEvent::Batches(read) = event {
+            batches.extend(read.batches.iter().cloned());
         }
     }
-    Ok((locations, batches))
+    Ok(batches)
 }
 
 /// Returns the plaintexts and digests to search for, and the CRC-32C checksums.
@@ -219,11 +195,13 @@ fn forbidden_patterns(batches: &[Batch]) -> (ForbiddenPatterns, BTreeSet<u32>) {
 #[tokio::test]
 async fn the_object_store_reveals_nothing() {
     let mut world = TestEnv::bootstrap(TestEnvOptions::default(), &[STREAM]).await.unwrap();
-    world.append_all(STREAM, (0..APPENDS).map(|_| generate_records())).await.unwrap();
-    world.ship(STREAM).await.unwrap();
-    let (locations, none) = read(&world, true).await.unwrap();
-    let (_, batches) = read(&world, false).await.unwrap();
-    assert_eq!((none.len(), batches.len()), (0, APPENDS));
+    for _ in 0..APPENDS {
+        world.api.append(STREAM, &generate_records()).await.unwrap();
+    }
+    world.api.ship(STREAM).await.unwrap();
+    let locations = world.api.locations(STREAM).await.unwrap();
+    let batches = read(&world).await.unwrap();
+    assert_eq!(batches.len(), APPENDS);
     world.running.writer.take().unwrap().kill().await.unwrap();
 
     let (mut needles, checksums) = forbidden_patterns(&batches);
@@ -233,7 +211,7 @@ async fn the_object_store_reveals_nothing() {
     let in_log: BTreeSet<&str> = log.values().flat_map(|bytes| needles.find(bytes)).collect();
     assert!(in_log.contains("the marker") && in_log.contains("a value"), "{in_log:?}");
 
-    let stored = read_files_recursively(&world.dir.join("store"));
+    let stored = read_files_recursively(&world.dir.join("objects"));
     let chunks: Vec<&Vec<u8>> = filter_by_extension(&stored, ".pyc");
     let content = ChunkContent { batches: batches.iter().map(Batch::encode).collect() };
     needles.add_encoded("SHA-256 of everything", &Sha256::digest(content.encode_to_vec()));

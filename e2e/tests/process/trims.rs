@@ -6,15 +6,13 @@
 //! figures do not include delivery. The CPU time does include the keep-alive pings and reports of
 //! the pushers, which weigh more per append on a slow machine.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::{FutureExt, StreamExt, stream};
-use pyramid_e2e::plain_writer::{self, CLUSTER_ID};
 use pyramid_e2e::process::{DEADLINE, Process, TestDir, log_line, program};
+use pyramid_e2e::writer::{self, SMALL_SEGMENTS, WriterApi};
 use pyramid_protocol::Records;
-use pyramid_protocol::net::{TcpConnect, channel};
 use pyramid_protocol::pb::v1::append_response::Answer;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
@@ -49,23 +47,23 @@ async fn pushers_stay_attached_and_idle_during_trims() {
 
 async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
     // The Watch calls of 300 pushers reserve 300 MiB.
-    let flags = ["--memory-bytes-max", "4294967296", "--segment-bytes", "16777216"];
-    let writer =
-        plain_writer::spec_for_binary(program("pyramid-writer")?, dir, &flags)?.start().await?;
-    let mut admin = plain_writer::bootstrap(&writer).await?;
+    let spec = writer::spec(program("pyramid-writer")?, dir)?.flags([SMALL_SEGMENTS]);
+    let writer = spec.flags([("--memory-bytes-max", 4_u64 << 30)]).start().await?;
+    let api = WriterApi::of(&writer)?;
+    api.bootstrap().await?;
     let others = (1..count * 10 / 3).map(|number| format!("stream-{number}"));
     let streams: Vec<String> = others.chain([TRIM_STREAM.to_owned()]).collect();
     let all = streams.iter().cloned().chain([APPEND_STREAM.to_owned()]);
-    plain_writer::put_streams(&mut admin, all).await?;
-    admin.put_subscriptions(put_subscription(streams.clone())).await?;
-    let mut load = TrimWorkload::start(&writer, count).await?;
+    api.put_streams(all).await?;
+    api.put_subscription(SUBSCRIPTION, &streams).await?;
+    let mut load = TrimWorkload::start(&writer, api.calls()?, count).await?;
     let end = load.session.append(TRIM_STREAM, 2 * count).await?;
 
     log_line(&format!("trims: {count} pushers, {} streams", streams.len()));
     load.measure("no pushers").await?;
     let mut pushers = Vec::new();
     for number in 0..count {
-        pushers.push(SimulatedPusher::attach(&writer, number, &streams, end).await?);
+        pushers.push(SimulatedPusher::attach(api.calls()?, number, &streams, end).await?);
     }
     load.measure("pushers").await?;
 
@@ -82,17 +80,6 @@ async fn compare(dir: &TestDir, count: u32) -> anyhow::Result<()> {
         ensure!(message.is_none(), "the attachment has changed or ended: {message:?}");
     }
     writer.kill().await
-}
-
-fn put_subscription(streams: Vec<String>) -> pb::PutSubscriptionsRequest {
-    let name = SUBSCRIPTION.to_owned();
-    let object = Some(pb::ObjectRef { uid: name.clone(), ..Default::default() });
-    let put = pb::PutSubscription { object, name, streams, ..Default::default() };
-    pb::PutSubscriptionsRequest { cluster_id: CLUSTER_ID.to_vec().into(), subscriptions: vec![put] }
-}
-
-fn connect(writer: &Process) -> anyhow::Result<WriterClient<Channel>> {
-    Ok(WriterClient::new(channel(Arc::new(TcpConnect), writer.value("writer")?)?))
 }
 
 async fn next<T>(responses: &mut Streaming<T>) -> anyhow::Result<T> {
@@ -116,10 +103,8 @@ struct RawAppendSession {
 impl RawAppendSession {
     /// Appends `count` records at once, and returns the next offset.
     async fn append(&mut self, stream: &str, count: u32) -> anyhow::Result<u64> {
-        let record = pb::Record { value: vec![7; 100].into(), headers: vec![] };
-        let records = Records::encode(&vec![record; usize::try_from(count)?])?.bytes().clone();
-        let stream = stream.to_owned();
-        self.requests.send(pb::AppendRequest { stream, records, ..Default::default() }).await?;
+        let records = Records::from_values((0..count).map(|_| [7; 100]))?;
+        self.requests.send(records.request(stream)).await?;
         let answer = next(&mut self.responses).await?.answer;
         let Some(Answer::Appended(appended)) = answer else { anyhow::bail!("{answer:?}") };
         Ok(appended.next_offset())
@@ -136,8 +121,11 @@ struct TrimWorkload<'a> {
 }
 
 impl<'a> TrimWorkload<'a> {
-    async fn start(writer: &'a Process, rounds: u32) -> anyhow::Result<Self> {
-        let mut client = connect(writer)?;
+    async fn start(
+        writer: &'a Process,
+        mut client: WriterClient<Channel>,
+        rounds: u32,
+    ) -> anyhow::Result<Self> {
         let (requests, receiver) = mpsc::channel(1);
         let responses = client.append(ReceiverStream::new(receiver)).await?.into_inner();
         let session = RawAppendSession { requests, responses };
@@ -200,12 +188,11 @@ struct SimulatedPusher {
 impl SimulatedPusher {
     /// Opens the calls and consumes their initial messages. `end` is that of the trimmed stream.
     async fn attach(
-        writer: &Process,
+        mut client: WriterClient<Channel>,
         number: u32,
         streams: &[String],
         end: u64,
     ) -> anyhow::Result<Self> {
-        let mut client = connect(writer)?;
         let (subscription, pod) = (SUBSCRIPTION.to_owned(), format!("pod-{number}"));
         let hello = pb::AttachHello { subscription, pod, ..Default::default() };
         let reports = stream::repeat(()).then(|()| sleep(REPORT_INTERVAL));

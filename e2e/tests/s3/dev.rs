@@ -24,25 +24,13 @@ const INTERRUPTION_NOTICE: &str = "read interrupted, ";
 pub(crate) struct DevProcess {
     pub(crate) dir: TestDir,
     /// The flags that configure the object store.
-    store: Vec<String>,
+    store: Vec<(&'static str, String)>,
     process: Option<Process>,
 }
 
 impl DevProcess {
     pub(crate) async fn start(bucket: &Bucket) -> Self {
-        let dir = TestDir::new().unwrap();
-        let path = |path: Option<&std::path::PathBuf>| path.unwrap().display().to_string();
-        let store: Vec<String> = [
-            ("--object-store", format!("s3://{}", bucket.name)),
-            ("--object-prefix", "dev".to_owned()),
-            ("--s3-endpoint", bucket.options.endpoint.clone().unwrap()),
-            ("--s3-region", bucket.options.region.clone().unwrap()),
-            ("--s3-ca", path(bucket.options.ca_file.as_ref())),
-            ("--s3-credentials", path(bucket.options.credentials_dir.as_ref())),
-        ]
-        .into_iter()
-        .flat_map(|(flag, value)| [flag.to_owned(), value])
-        .collect();
+        let (dir, store) = (TestDir::new().unwrap(), bucket.flags().collect());
         let mut dev = Self { dir, store, process: None };
         dev.restart().await;
         dev
@@ -61,20 +49,11 @@ impl DevProcess {
 
     /// Describes a `pyramid dev` with this data directory and the same bucket.
     pub(crate) fn spec(&self, dir: &str) -> ProcessSpec {
-        let data = self.dir.join(dir).display().to_string();
-        let mut arguments = vec!["dev".to_owned(), "--data-dir".to_owned(), data];
-        for flag in ["--listen", "--admin-listen", "--local-listen"] {
-            arguments.extend([flag.to_owned(), "127.0.0.1:0".to_owned()]);
-        }
-        arguments.extend(["--chunk-bytes", CHUNK_BYTES].map(str::to_owned));
-        arguments.extend(self.store.clone());
-        ProcessSpec {
-            name: dir.to_owned(),
-            program: program("pyramid").unwrap(),
-            arguments,
-            ready: "Pyramid is ready.".to_owned(),
-            log: self.dir.join(format!("{dir}.log")),
-        }
+        ProcessSpec::new(dir, program("pyramid").unwrap(), "Pyramid is ready.", &self.dir)
+            .args(["dev", "--chunk-bytes", CHUNK_BYTES, "--object-prefix", "dev"])
+            .flags([("--data-dir", self.dir.join(dir).display())])
+            .flags(["--listen", "--admin-listen", "--local-listen"].map(|it| (it, "127.0.0.1:0")))
+            .flags(self.store.clone())
     }
 
     /// Runs a CLI command and returns its exit code and standard output.

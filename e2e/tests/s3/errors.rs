@@ -6,6 +6,7 @@
 use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_e2e::seaweed::Credentials;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_storage::object_store::{Condition, Error, S3Options};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
@@ -106,8 +107,8 @@ const STARTUP_MESSAGE: &str = "the object store is unavailable; the write-ahead 
 const UPLOAD_MESSAGE: &str = "chunk upload failed";
 
 async fn shipping_error(world: &TestEnv) -> anyhow::Result<String> {
-    let info = world.admin()?.get_info(pb::GetInfoRequest {}).await?.into_inner();
-    Ok(info.shipping_error)
+    let call = async |mut admin: AdminClient<_>| admin.get_info(pb::GetInfoRequest {}).await;
+    Ok(world.api.call_admin(call).await?.shipping_error)
 }
 
 /// Checks that the Writer serves despite its broken store, logs the reason at startup and on
@@ -116,7 +117,7 @@ async fn expect_shipping_error(world: &mut TestEnv, why: &str) {
     world.start().await.unwrap();
     world.put_stream(STREAM, 1 << 20).await.unwrap();
     world.append(STREAM, &values(0)).await.unwrap();
-    world.seal(STREAM).await.unwrap();
+    world.api.seal(STREAM).await.unwrap();
     for line in [STARTUP_MESSAGE, UPLOAD_MESSAGE] {
         let is_logged = |log: &str| log.lines().any(|it| it.contains(line) && it.contains(why));
         let output = wait_until(line, DEADLINE, async || Ok(is_logged(&world.log()))).await;
@@ -126,7 +127,7 @@ async fn expect_shipping_error(world: &mut TestEnv, why: &str) {
     wait_until("the Admin service reports the reason", DEADLINE, is_reported).await.unwrap();
     // The Writer still accepts appends.
     world.append(STREAM, &values(1)).await.unwrap();
-    let info = world.info(STREAM).await.unwrap();
+    let info = world.api.stream(STREAM).await.unwrap();
     assert_eq!((info.next_offset, info.shipped_offset, info.chunk_count), (40, 0, 0));
     world.assert_values(STREAM, &[values(0), values(1)].concat(), false).await.unwrap();
     log_line(&format!("shipping error: {}", shipping_error(world).await.unwrap()));
@@ -134,8 +135,7 @@ async fn expect_shipping_error(world: &mut TestEnv, why: &str) {
 
 /// Checks that after the fix, everything is shipped and readable and the error is cleared.
 async fn expect_shipped(world: &TestEnv) {
-    world.seal(STREAM).await.unwrap();
-    let info = world.wait_until_shipped(STREAM).await.unwrap();
+    let info = world.api.ship(STREAM).await.unwrap();
     assert_eq!((info.next_offset, info.chunk_count), (40, 2));
     let all = [values(0), values(1)].concat();
     world.assert_values(STREAM, &all, false).await.unwrap();
@@ -162,7 +162,7 @@ async fn wrong_secret_can_be_fixed_without_a_restart() {
     let wrong = Credentials { secret_key: "wrong".to_owned(), ..Credentials::admin() };
     let mut world = TestEnv::prepare(Bucket::http().await, 42).await.unwrap();
     let dir = world.bucket.credentials("changing", &wrong);
-    world.set_flag("--s3-credentials", &dir.display().to_string());
+    world.spec.set("--s3-credentials", dir.display());
     expect_shipping_error(&mut world, "the secret key does not match the access key").await;
     Credentials::admin().write_files(&dir).unwrap();
     expect_shipped(&world).await;

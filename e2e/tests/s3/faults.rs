@@ -2,15 +2,14 @@
 
 use pyramid_e2e::fault_proxy::{Fault, HoldPoint, S3Operation};
 use pyramid_e2e::process::{log_line, wait_until};
+use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::append_response::Answer;
-use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Effect, Reason, Refusal};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
-use crate::world::{Bucket, DEADLINE, TestEnv, append_response};
+use crate::world::{Bucket, DEADLINE, TestEnv};
 
 const STREAMS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
@@ -38,8 +37,8 @@ const CALLS_PER_CHUNK: u64 = 3;
 const CALLS_PER_STREAM: u64 = 2;
 
 /// An appender that remembers what it appended.
-struct RecordingAppender {
-    calls: WriterClient<Channel>,
+struct RecordingAppender<'a> {
+    world: &'a TestEnv,
     record_bytes: usize,
     /// Random bytes that keep chunks from compressing.
     noise: Vec<u8>,
@@ -47,12 +46,12 @@ struct RecordingAppender {
     values: Vec<Vec<Vec<u8>>>,
 }
 
-impl RecordingAppender {
-    fn new(world: &TestEnv, seed: u64, record_bytes: usize) -> Self {
+impl<'a> RecordingAppender<'a> {
+    fn new(world: &'a TestEnv, seed: u64, record_bytes: usize) -> Self {
         let mut noise = vec![0; NOISE_BYTES];
         StdRng::seed_from_u64(seed).fill(&mut noise[..]);
         let values = vec![Vec::new(); STREAMS.len()];
-        Self { calls: world.writer_client().unwrap(), record_bytes, noise, values }
+        Self { world, record_bytes, noise, values }
     }
 
     /// Appends once to each stream and stops at the first refusal.
@@ -62,7 +61,8 @@ impl RecordingAppender {
             let new: Vec<Vec<u8>> = numbers
                 .map(|number| value(&self.noise, stream, number, self.record_bytes))
                 .collect();
-            match append_response(&mut self.calls, stream, &new).await.unwrap() {
+            let records = Records::from_values(&new).unwrap();
+            match self.world.api.try_append(stream, &records).await.unwrap() {
                 Answer::Appended(_) => values.extend(new),
                 Answer::Refused(refusal) => return Err(refusal),
             }
@@ -71,11 +71,10 @@ impl RecordingAppender {
     }
 
     /// Ships everything, verifies both read paths and returns the number of chunks.
-    async fn check(&self, world: &TestEnv) -> anyhow::Result<u64> {
-        let mut chunks = 0;
+    async fn check(&self) -> anyhow::Result<u64> {
+        let (world, mut chunks) = (self.world, 0);
         for (stream, values) in STREAMS.iter().zip(&self.values) {
-            world.seal(stream).await?;
-            chunks += world.wait_until_shipped(stream).await?.chunk_count;
+            chunks += world.api.ship(stream).await?.chunk_count;
             world.assert_values(stream, values, false).await?;
             world.assert_values(stream, values, true).await?;
         }
@@ -127,8 +126,7 @@ async fn random_faults_lose_nothing_and_retries_are_bounded() {
         load.append().await.unwrap();
     }
     for stream in STREAMS {
-        world.seal(stream).await.unwrap();
-        world.wait_until_shipped(stream).await.unwrap();
+        world.api.ship(stream).await.unwrap();
     }
     let request_count = count_requests(&world);
     for fault in Fault::ALL {
@@ -141,7 +139,7 @@ async fn random_faults_lose_nothing_and_retries_are_bounded() {
         world.assert_values(stream, values, true).await.unwrap();
     }
     world.proxy.clear_random_faults();
-    let chunks = load.check(&world).await.unwrap();
+    let chunks = load.check().await.unwrap();
     let injected = world.proxy.injected_faults();
     for fault in Fault::ALL {
         assert!(injected.contains_key(&fault), "{fault:?} was not injected: {injected:?}");
@@ -164,7 +162,7 @@ async fn shipping_resumes_after_the_store_restarts() {
         wait_until("chunks are shipped", DEADLINE, async || {
             let mut chunks = 0;
             for stream in STREAMS {
-                chunks += world.info(stream).await?.chunk_count;
+                chunks += world.api.stream(stream).await?.chunk_count;
             }
             Ok(chunks >= minimum)
         })
@@ -190,7 +188,7 @@ async fn shipping_resumes_after_the_store_restarts() {
     world.proxy.refuse_connections().await;
     load.append().await.unwrap();
     world.proxy.accept_connections().await.unwrap();
-    let chunks = load.check(&world).await.unwrap();
+    let chunks = load.check().await.unwrap();
     log_line(&format!("killed store: {chunks} chunks"));
     assert!(chunks >= 6 * 8, "too quiet: {chunks} chunks");
 }
@@ -212,7 +210,7 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
 
     // First, the store accepts requests and never responds.
     world.proxy.hold_at(1, HoldPoint::Before);
-    world.seal(STREAMS[0]).await.unwrap();
+    world.api.seal(STREAMS[0]).await.unwrap();
     timeout(DEADLINE, world.proxy.wait_until_held()).await.expect("the Writer calls the store");
     let before = count_requests(&world);
     for _ in 0..ROUNDS {
@@ -244,7 +242,7 @@ async fn store_outage_blocks_no_append_until_wal_is_full() {
 
     // Once the store is back, everything is shipped without intervention.
     world.proxy.accept_connections().await.unwrap();
-    let chunks = load.check(&world).await.unwrap();
+    let chunks = load.check().await.unwrap();
     log_line(&format!(
         "full log: {appended} bytes, {chunks} chunks; {request_count} requests to a silent store during \
          {appends} appends"

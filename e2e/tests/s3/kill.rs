@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use anyhow::Context;
 use pyramid_e2e::fault_proxy::{HoldPoint, S3Operation};
 use pyramid_e2e::process::log_line;
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_e2e::writer::CLUSTER_ID;
+use pyramid_protocol::pb::v1::ChunkLocation;
 use pyramid_storage::{ClusterId, ObjectNames, cluster_file};
 use tokio::time::timeout;
 
-use crate::world::{Bucket, CLUSTER_ID, DEADLINE, TestEnv, values};
+use crate::world::{Bucket, DEADLINE, TestEnv, values};
 
 /// The requests of an upload: put the stream key, put the chunk, and read the chunk's header back.
 /// The first request of each process reads `cluster.json`.
@@ -28,24 +29,12 @@ fn is_chunk(path: &str) -> bool {
 
 /// Returns the keys of the chunks that the Writer references for a stream.
 async fn referenced_chunks(world: &TestEnv, stream: &str) -> anyhow::Result<Vec<String>> {
-    let request = pb::ReadRequest {
-        stream: stream.to_owned(),
-        start: Some(pb::read_request::Start::Offset(0)),
-        want_locations: true,
-        ..Default::default()
+    let bucket = format!("/{}/", world.bucket.name);
+    let key = |location: &ChunkLocation| {
+        let (path, _) = location.url.split_once('?').context("the URL is not signed")?;
+        Ok(path.split_once(&bucket).context("the URL names another bucket")?.1.to_owned())
     };
-    let mut items = world.writer_client()?.read(request).await?.into_inner();
-    let mut keys = Vec::new();
-    while let Some(item) = items.message().await? {
-        if let Some(pb::read_response::Item::Chunk(location)) = item.item {
-            let (path, _) = location.url.split_once('?').context("the URL is not signed")?;
-            let bucket = format!("/{}/", world.bucket.name);
-            keys.push(
-                path.split_once(&bucket).context("the URL names another bucket")?.1.to_owned(),
-            );
-        }
-    }
-    Ok(keys)
+    world.api.locations(stream).await?.iter().map(key).collect()
 }
 
 async fn kill_at_every_call(side: HoldPoint) {
@@ -68,11 +57,11 @@ async fn kill_at_every_call(side: HoldPoint) {
         world.put_stream(&stream, 1 << 20).await.unwrap();
         world.append(&stream, &values(round)).await.unwrap();
         world.proxy.hold_next(call, path, side);
-        world.seal(&stream).await.unwrap();
+        world.api.seal(&stream).await.unwrap();
         timeout(DEADLINE, world.proxy.wait_until_held())
             .await
             .expect("the upload reaches this request");
-        let info = world.info(&stream).await.unwrap();
+        let info = world.api.stream(&stream).await.unwrap();
         assert_eq!((info.shipped_offset, info.chunk_count), (0, 0), "round {round}");
         world.kill_writer().await.unwrap();
         // Drop the dead process's connections, so its requests are not attributed to the next one.
@@ -87,7 +76,7 @@ async fn kill_at_every_call(side: HoldPoint) {
         world.kill_writer().await.unwrap();
         world.proxy.release();
         world.start_writer().await.unwrap();
-        world.wait_until_shipped(&stream).await.unwrap();
+        world.api.wait_until_shipped(&stream).await.unwrap();
         world.assert_values(&stream, &values(round), false).await.unwrap();
         streams.push((round, stream));
     }

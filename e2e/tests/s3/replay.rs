@@ -5,27 +5,22 @@
 
 use std::sync::Arc;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::try_join_all;
 use parking_lot::Mutex;
-use pyramid_client::AppendSession;
-use pyramid_client::append::Options;
 use pyramid_e2e::counting_proxy::CountingProxy;
 use pyramid_e2e::process::{ProcessSpec, free_port, log_line, program, wait_until};
-use pyramid_protocol::Batch;
 use pyramid_protocol::net::{TcpAccept, incoming, server};
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Answer;
-use pyramid_protocol::pb::v1::{
-    self as pb, Accepted, Position, PushRequest, PushResponse, WrongOffset,
-};
+use pyramid_protocol::pb::v1::{Accepted, Position, PushRequest, PushResponse, WrongOffset};
+use pyramid_protocol::{Batch, Records};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::world::{Bucket, CLUSTER_ID, DEADLINE, TestEnv, append, object_ref};
+use crate::world::{Bucket, DEADLINE, TestEnv};
 
 /// The default size of the replayed values, which [`BYTES_VARIABLE`] overrides.
 const HISTORY_BYTES: usize = 128 << 20;
@@ -117,44 +112,18 @@ impl Consumer for VerifyingConsumer {
 /// Appends and ships the history part by part.
 async fn write_history(world: &TestEnv, noise: &[u8], record_count: usize) {
     world.put_stream("history", 8 << 20).await.unwrap();
-    let options = Options { in_flight_max: 16, timeout: DEADLINE, ..Options::default() };
-    let session = AppendSession::new(world.client().unwrap(), options);
+    let session = world.api.session(16).unwrap();
     for part in (0..record_count).step_by(RECORDS_PER_PART) {
-        let mut pending = FuturesUnordered::new();
+        let mut pending = Vec::new();
         for first in (part..part + RECORDS_PER_PART).step_by(RECORDS_PER_APPEND) {
-            let values: Vec<_> =
-                (first..first + RECORDS_PER_APPEND).map(|number| value(noise, number)).collect();
-            pending.push(session.append(append("history", &values)).await);
-            while let Some(Some(response)) = futures::FutureExt::now_or_never(pending.next()) {
-                response.unwrap();
-            }
+            let values = (first..first + RECORDS_PER_APPEND).map(|number| value(noise, number));
+            let request = Records::from_values(values).unwrap().request("history");
+            pending.push(session.append(request).await);
         }
-        while let Some(response) = pending.next().await {
-            response.unwrap();
-        }
-        world.seal("history").await.unwrap();
-        let info = world.wait_until_shipped("history").await.unwrap();
+        try_join_all(pending).await.unwrap();
+        let info = world.api.ship("history").await.unwrap();
         assert_eq!(info.next_offset, u64::try_from(part + RECORDS_PER_PART).unwrap());
     }
-}
-
-/// Subscribes the pusher's identity to the history.
-async fn subscribe(world: &TestEnv, pusher: String) {
-    let subscription = pb::PutSubscription {
-        object: Some(object_ref("replay")),
-        name: "replay".to_owned(),
-        streams: vec!["history".to_owned()],
-        start_from: pb::StartFrom::Earliest.into(),
-        mode: pb::DeliveryMode::Broadcast.into(),
-        service_accounts: vec![pusher],
-        ..Default::default()
-    };
-    let request = pb::PutSubscriptionsRequest {
-        cluster_id: CLUSTER_ID.to_vec().into(),
-        subscriptions: vec![subscription],
-    };
-    let response = world.admin().unwrap().put_subscriptions(request).await.unwrap().into_inner();
-    assert!(response.results.iter().all(|result| result.refused.is_none()), "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,18 +133,15 @@ async fn replay_bypasses_the_writer() {
     let bucket = Bucket::https().await;
     let store = CountingProxy::start(bucket.server.https_address()).await.unwrap();
     let mut world = TestEnv::prepare(bucket, 31).await.unwrap();
-    let ca = world.bucket.server.ca().display().to_string();
-    world.set_flag("--s3-endpoint", &format!("https://{}", store.address()));
-    world.set_flag("--s3-ca", &ca);
-    world.enable_tls().unwrap();
+    world.spec.set("--s3-endpoint", format!("https://{}", store.address()));
+    let identities = world.enable_tls().unwrap();
     world.start().await.unwrap();
-    let identities = world.identities.clone().unwrap();
     let mut noise = vec![0; NOISE_BYTES];
     StdRng::seed_from_u64(31).fill(&mut noise[..]);
     write_history(&world, &noise, record_count).await;
     let written = start.elapsed();
 
-    subscribe(&world, identities.pusher_identity().unwrap()).await;
+    world.api.put_subscription("replay", &["history"]).await.unwrap();
 
     let application = Arc::new(VerifyingConsumer { noise, ..VerifyingConsumer::default() });
     let accept = TcpAccept::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
@@ -185,25 +151,14 @@ async fn replay_bypasses_the_writer() {
         ConsumerServer::from_arc(Arc::clone(&application)).max_decoding_message_size(8 << 20);
     serving.spawn(server().add_service(service).serve_with_incoming(incoming(accept)));
 
-    let writer = ([127, 0, 0, 1], world.writer_port).into();
-    let between = CountingProxy::start(writer).await.unwrap();
-    let arguments = [
-        ("--writer", between.address().to_string()),
-        ("--subscriptions", "replay".to_owned()),
-        ("--ops-listen", "127.0.0.1:0".to_owned()),
-        ("--app-port", port.to_string()),
-        ("--local", format!("127.0.0.1:{}", free_port().unwrap())),
-        ("--tls", identities.pusher.display().to_string()),
-        ("--object-store-ca", ca),
-    ];
-    let arguments = arguments.iter().flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]);
-    let pusher = ProcessSpec {
-        name: "pusher".to_owned(),
-        program: program("pyramid-pusher").unwrap(),
-        arguments: arguments.collect(),
-        ready: "ready ".to_owned(),
-        log: world.dir.join("pusher.log"),
-    };
+    let between = CountingProxy::start(world.api.addresses[0].parse().unwrap()).await.unwrap();
+    let ca = world.bucket.server.ca();
+    let pusher =
+        ProcessSpec::new("pusher", program("pyramid-pusher").unwrap(), "ready ", &world.dir)
+            .args(["--writer", &between.address().to_string(), "--subscriptions", "replay"])
+            .args(["--ops-listen", "127.0.0.1:0", "--app-port", &port.to_string()])
+            .flags([("--local", format!("127.0.0.1:{}", free_port().unwrap()))])
+            .flags([("--tls", identities.pusher.display()), ("--object-store-ca", ca.display())]);
     let stored = store.sent_by_server();
     let start = Instant::now();
     let pusher = pusher.start().await.unwrap();

@@ -1,40 +1,32 @@
 //! A real Writer with its chunks in a bucket, behind a fault proxy.
 
 use std::path::PathBuf;
+use std::slice;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use futures::StreamExt;
+use pyramid_client::Reader;
 use pyramid_client::read::{Options, ReadEvent, Start};
-use pyramid_client::{Client, Reader, connection};
 use pyramid_e2e::fault_proxy::FaultProxy;
 use pyramid_e2e::identities::Identities;
 pub(crate) use pyramid_e2e::process::DEADLINE;
-use pyramid_e2e::process::{Process, ProcessSpec, TestDir, free_port, program, wait_until};
+use pyramid_e2e::process::{Process, ProcessSpec, TestDir, free_port, program};
 use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
-use pyramid_protocol::net::{Connect, TcpConnect, channel};
-use pyramid_protocol::pb::v1::admin_client::AdminClient;
-use pyramid_protocol::pb::v1::append_response::Answer;
-use pyramid_protocol::pb::v1::writer_client::WriterClient;
-use pyramid_protocol::pb::v1::{self as pb, put_stream_result};
+use pyramid_e2e::writer::{self, SMALL_SEGMENTS, WriterApi};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Records};
 use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
-use pyramid_storage::{Fetcher, HttpSettings, Keks, ObjectStore};
-use tokio::time::timeout;
-use tonic::transport::Channel;
-
-pub(crate) const CLUSTER_ID: [u8; 16] = [9; 16];
+use pyramid_storage::{Fetcher, HttpSettings, ObjectStore};
 
 pub(crate) struct TestEnv {
     pub(crate) bucket: Bucket,
     pub(crate) proxy: FaultProxy,
-    pub(crate) writer_port: u16,
-    pub(crate) admin_port: u16,
+    pub(crate) api: WriterApi,
+    admin_address: String,
     pub(crate) dir: TestDir,
-    spec: ProcessSpec,
-    pub(crate) writer: Option<Process>,
-    /// The certificates, or `None` to run without TLS and access control.
-    pub(crate) identities: Option<Identities>,
+    pub(crate) spec: ProcessSpec,
+    writer: Option<Process>,
 }
 
 /// A record's offset and value.
@@ -57,68 +49,31 @@ impl TestEnv {
     pub(crate) async fn prepare(bucket: Bucket, seed: u64) -> anyhow::Result<Self> {
         let proxy = FaultProxy::start(bucket.server.address(), seed).await?;
         let dir = TestDir::new()?;
-        let kek = Keks::generate("kek-1", &pyramid_protocol::SystemEntropy);
-        std::fs::write(dir.join("kek"), kek.as_bytes())?;
-        let (writer_port, admin_port) = (free_port()?, free_port()?);
-        let path = |name: &str| dir.join(name).display().to_string();
-        let credentials =
-            bucket.options.credentials_dir.as_ref().context("no credentials are configured")?;
-        let region = bucket.options.region.clone().context("no region is configured")?;
-        let arguments = [
-            ("--data-dir", path("data")),
-            ("--kek-file", path("kek")),
-            ("--listen", format!("127.0.0.1:{writer_port}")),
-            ("--admin-listen", format!("127.0.0.1:{admin_port}")),
-            ("--ops-listen", "127.0.0.1:0".to_owned()),
-            ("--segment-bytes", (16 << 20).to_string()),
-            ("--object-store", format!("s3://{}", bucket.name)),
-            ("--object-prefix", "some/where".to_owned()),
-            ("--s3-endpoint", proxy.url()),
-            ("--s3-region", region),
-            ("--s3-credentials", credentials.display().to_string()),
-        ]
-        .into_iter()
-        .flat_map(|(flag, value)| [flag.to_owned(), value])
-        .collect();
-        let spec = ProcessSpec {
-            name: "writer".to_owned(),
-            program: program("pyramid-writer")?,
-            arguments,
-            ready: "ready ".to_owned(),
-            log: dir.join("writer.log"),
-        };
-        let (writer, identities) = (None, None);
-        Ok(Self { bucket, proxy, writer_port, admin_port, dir, spec, writer, identities })
+        let [address, admin_address] =
+            [free_port()?, free_port()?].map(|port| format!("127.0.0.1:{port}"));
+        let spec = writer::spec(program("pyramid-writer")?, &dir)?
+            .flags([("--listen", &address), ("--admin-listen", &admin_address)])
+            .flags([SMALL_SEGMENTS])
+            .flags(bucket.flags())
+            .flags([("--object-prefix", "some/where"), ("--s3-endpoint", &proxy.url())]);
+        let api = WriterApi::new(vec![address], slice::from_ref(&admin_address), None)?;
+        Ok(Self { bucket, proxy, api, admin_address, dir, spec, writer: None })
     }
 
-    /// Sets or replaces a flag of the Writer.
-    pub(crate) fn set_flag(&mut self, flag: &str, value: &str) {
-        let arguments = &mut self.spec.arguments;
-        match arguments.iter().position(|argument| argument == flag) {
-            Some(index) => value.clone_into(&mut arguments[index + 1]),
-            None => arguments.extend([flag.to_owned(), value.to_owned()]),
-        }
-    }
-
-    /// Enables TLS and access control.
-    pub(crate) fn enable_tls(&mut self) -> anyhow::Result<()> {
+    /// Enables TLS and access control, and returns the certificates.
+    pub(crate) fn enable_tls(&mut self) -> anyhow::Result<Identities> {
         let identities = Identities::generate(&self.dir.join("tls"))?;
-        self.set_flag("--tls", &identities.writer.display().to_string());
-        self.identities = Some(identities);
-        Ok(())
+        self.spec.set("--tls", identities.writer.display());
+        let (addresses, admins) =
+            (self.api.addresses.clone(), slice::from_ref(&self.admin_address));
+        self.api = WriterApi::new(addresses, admins, Some(identities.clone()))?;
+        Ok(identities)
     }
 
     /// Starts the Writer for the first time and bootstraps its cluster.
     pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
         self.start_writer().await?;
-        let request =
-            pb::BootstrapRequest { cluster_id: CLUSTER_ID.to_vec().into(), replicas: Vec::new() };
-        self.admin()?.bootstrap(request).await.context("bootstrap the cluster")?;
-        Ok(())
-    }
-
-    fn connect(&self, of: impl Fn(&Identities) -> Arc<dyn Connect>) -> Arc<dyn Connect> {
-        self.identities.as_ref().map_or_else(|| Arc::new(TcpConnect) as _, of)
+        self.api.bootstrap().await
     }
 
     pub(crate) async fn start_writer(&mut self) -> anyhow::Result<()> {
@@ -142,78 +97,15 @@ impl TestEnv {
         self.writer.take().context("the Writer is not running")?.kill().await
     }
 
-    pub(crate) fn admin(&self) -> anyhow::Result<AdminClient<Channel>> {
-        let address = format!("127.0.0.1:{}", self.admin_port);
-        Ok(AdminClient::new(channel(self.connect(Identities::operator), &address)?))
-    }
-
-    pub(crate) fn writer_client(&self) -> anyhow::Result<WriterClient<Channel>> {
-        let address = format!("127.0.0.1:{}", self.writer_port);
-        Ok(WriterClient::new(channel(self.connect(Identities::user), &address)?))
-    }
-
-    pub(crate) fn client(&self) -> anyhow::Result<Client> {
-        let address = format!("127.0.0.1:{}", self.writer_port);
-        let connect = self.connect(Identities::user);
-        Ok(Client::new(connection::Options {
-            connect,
-            call_timeout: DEADLINE,
-            ..connection::Options::tcp(vec![address])
-        })?)
-    }
-
     /// Declares a stream with this chunk size.
     pub(crate) async fn put_stream(&self, name: &str, chunk_bytes: u64) -> anyhow::Result<()> {
         let settings = pb::StreamSettings { chunk_bytes, chunk_age_ms: 0, ..Default::default() };
-        let put = pb::PutStream {
-            object: Some(object_ref(name)),
-            name: name.to_owned(),
-            settings: Some(settings),
-            rights: self.identities.as_ref().map(Identities::rights).transpose()?,
-            expected: None,
-        };
-        let request =
-            pb::PutStreamsRequest { cluster_id: CLUSTER_ID.to_vec().into(), streams: vec![put] };
-        // A bootstrapped Writer may not have been elected yet.
-        wait_until("the stream is declared", DEADLINE, async || {
-            let Ok(response) = self.admin()?.put_streams(request.clone()).await else {
-                return Ok(false);
-            };
-            let result = response.into_inner().results.pop().and_then(|result| result.result);
-            ensure!(matches!(result, Some(put_stream_result::Result::Stream(_))), "{result:?}");
-            Ok(true)
-        })
-        .await
-    }
-
-    pub(crate) async fn info(&self, stream: &str) -> anyhow::Result<pb::StreamInfo> {
-        let request = pb::GetStreamRequest { stream: stream.to_owned(), min_next_offset: None };
-        Ok(self.client()?.get_stream(request).await?)
+        self.api.put_streams_with([name], Some(settings)).await
     }
 
     /// Sends the values as one append and expects an acknowledgement.
     pub(crate) async fn append(&self, stream: &str, values: &[Vec<u8>]) -> anyhow::Result<()> {
-        let response = append_response(&mut self.writer_client()?, stream, values).await?;
-        ensure!(matches!(response, Answer::Appended(_)), "{response:?}");
-        Ok(())
-    }
-
-    /// Seals the open chunk of a stream.
-    pub(crate) async fn seal(&self, stream: &str) -> anyhow::Result<()> {
-        let request = pb::SealRequest { stream: stream.to_owned(), stream_id: None };
-        self.client()?.seal(request).await.context("seal")?;
-        Ok(())
-    }
-
-    /// Waits until a fully sealed stream is in the bucket.
-    pub(crate) async fn wait_until_shipped(&self, stream: &str) -> anyhow::Result<pb::StreamInfo> {
-        let mut info = pb::StreamInfo::default();
-        wait_until("all is shipped", DEADLINE, async || {
-            info = self.info(stream).await?;
-            Ok(info.shipped_offset == info.next_offset)
-        })
-        .await?;
-        Ok(info)
+        self.api.append(stream, &Records::from_values(values)?).await
     }
 
     /// Reads a whole stream through the Writer or, with `from_chunks`, directly from its chunks.
@@ -226,7 +118,7 @@ impl TestEnv {
         let mut options = Options::new(stream.parse()?, start);
         options.fetcher = from_chunks.then(|| fetcher(self.bucket.options.ca_file.clone()));
         options.give_up_after = Some(DEADLINE);
-        let mut reader = Reader::new(self.client()?, options);
+        let mut reader = Reader::new(self.api.client.clone(), options);
         let mut rows = Vec::new();
         while let Some(item) = reader.next().await {
             let ReadEvent::Batches(batches) = item? else { continue };
@@ -259,10 +151,6 @@ impl TestEnv {
     }
 }
 
-pub(crate) fn object_ref(name: &str) -> pb::ObjectRef {
-    pb::ObjectRef { uid: format!("uid-{name}"), generation: 1, ..Default::default() }
-}
-
 /// Returns twenty record values that are unique to this round.
 pub(crate) fn values(round: u64) -> Vec<Vec<u8>> {
     (0..20).map(|number| format!("record {number} of round {round}").into_bytes()).collect()
@@ -272,32 +160,6 @@ pub(crate) fn values(round: u64) -> Vec<Vec<u8>> {
 pub(crate) fn fetcher(ca_file: Option<PathBuf>) -> Fetcher {
     let settings = HttpSettings { ca_file, allows_plain_http: true };
     Fetcher::new().with_http(settings).unwrap()
-}
-
-/// Builds an append request for these values.
-pub(crate) fn append(stream: &str, values: &[Vec<u8>]) -> pb::AppendRequest {
-    let record = |value: &Vec<u8>| pb::Record { value: value.clone().into(), headers: vec![] };
-    let records: Vec<_> = values.iter().map(record).collect();
-    let records = Records::encode(&records).unwrap().bytes().clone();
-    pb::AppendRequest { stream: stream.to_owned(), records, ..Default::default() }
-}
-
-/// Sends the values as one append and returns the Writer's response.
-pub(crate) async fn append_response(
-    calls: &mut WriterClient<Channel>,
-    stream: &str,
-    values: &[Vec<u8>],
-) -> anyhow::Result<Answer> {
-    let request = tokio_stream::iter([append(stream, values)]);
-    let responding = async {
-        let mut responses = calls.append(request).await?.into_inner();
-        responses
-            .message()
-            .await?
-            .and_then(|response| response.answer)
-            .context("append response is empty")
-    };
-    timeout(DEADLINE, responding).await.context("wait for the append response")?
 }
 
 /// A bucket and the options to access it.
@@ -352,6 +214,20 @@ impl Bucket {
         let dir = self.dir.join(name);
         credentials.write_files(&dir).unwrap();
         dir
+    }
+
+    /// Returns the flags with which a Writer reaches this bucket.
+    pub(crate) fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
+        let S3Options { endpoint, region, ca_file, credentials_dir } = self.options.clone();
+        let text = |path: PathBuf| path.display().to_string();
+        let flags = [
+            ("--object-store", Some(format!("s3://{}", self.name))),
+            ("--s3-endpoint", endpoint),
+            ("--s3-region", region),
+            ("--s3-ca", ca_file.map(text)),
+            ("--s3-credentials", credentials_dir.map(text)),
+        ];
+        flags.into_iter().filter_map(|(flag, value)| Some((flag, value?)))
     }
 
     pub(crate) async fn open(&self) -> Arc<dyn ObjectStore> {

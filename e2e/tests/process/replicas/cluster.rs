@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::future::{select_all, try_join_all};
+use pyramid_e2e::identities::Identities;
 use pyramid_e2e::load::PROGRESS_TIMEOUT;
 use pyramid_e2e::network::Host;
-use pyramid_e2e::process::{Process, ProcessSpec, wait_until};
+use pyramid_e2e::process::{Process, ProcessSpec, TestDir, wait_until};
 use pyramid_e2e::volume::Volume;
 use pyramid_protocol::net::channel;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -16,11 +17,9 @@ use pyramid_protocol::replicas::{self, NewReplica};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::world::{CliFlag, ProcessSpecs};
-
-pub(super) const WRITER_PORT: u16 = 7400;
+pub(crate) const WRITER_PORT: u16 = 7400;
 pub(super) const RAFT_PORT: u16 = 7401;
-const ADMIN_PORT: u16 = 7402;
+pub(crate) const ADMIN_PORT: u16 = 7402;
 
 /// The delay between two `GetInfo` calls to a replica.
 const POLL_DELAY: Duration = Duration::from_millis(50);
@@ -29,9 +28,9 @@ pub(super) fn address(host: Host, port: u16) -> String {
     format!("{}:{port}", host.ip())
 }
 
-/// Returns the address of the Writer service of each replica.
-pub(crate) fn writer_addresses() -> Vec<String> {
-    Host::ALL.map(|host| address(host, WRITER_PORT)).into()
+/// Returns the address of this port on each replica.
+pub(crate) fn addresses(port: u16) -> Vec<String> {
+    Host::ALL.map(|host| address(host, port)).into()
 }
 
 /// The replicas. Their node ids are the numbers of their hosts.
@@ -41,19 +40,21 @@ pub(crate) struct Replica {
     /// The process, or `None` while it is down.
     process: Option<Process>,
     pub(super) disk: Volume,
-    pub(crate) admin: AdminClient<Channel>,
+    admin: AdminClient<Channel>,
     pub(super) spec: ProcessSpec,
     host: Host,
 }
 
 impl Cluster {
-    /// Creates the disks and the command lines, but starts nothing.
+    /// Creates the disks and derives the command lines from that of `writer`, but starts nothing.
     pub(crate) async fn new(
-        specs: &ProcessSpecs<'_>,
-        flags: &[CliFlag],
+        writer: &ProcessSpec,
+        dir: &TestDir,
+        identities: &Identities,
         disk_bytes: u64,
     ) -> anyhow::Result<Self> {
-        let replicas = Host::ALL.map(|host| Replica::new(host, specs, flags, disk_bytes));
+        let replicas =
+            Host::ALL.map(|host| Replica::new(host, writer, dir, identities, disk_bytes));
         Ok(Self(try_join_all(replicas).await?))
     }
 
@@ -136,12 +137,13 @@ impl Cluster {
 impl Replica {
     async fn new(
         host: Host,
-        specs: &ProcessSpecs<'_>,
-        flags: &[CliFlag],
+        writer: &ProcessSpec,
+        dir: &TestDir,
+        identities: &Identities,
         disk_bytes: u64,
     ) -> anyhow::Result<Self> {
         let name = format!("replica-{}", host.number());
-        let mount_point = specs.dir.join(&name);
+        let mount_point = dir.join(&name);
         let disk =
             Volume::new(&mount_point.with_extension("img"), &mount_point, disk_bytes).await?;
         let listeners = [
@@ -149,10 +151,11 @@ impl Replica {
             ("--raft-listen", address(host, RAFT_PORT)),
             ("--admin-listen", address(host, ADMIN_PORT)),
         ];
-        let spec = specs.writer(&mount_point.join("data"), [flags, &listeners].concat())?;
-        let spec = ProcessSpec { name, log: mount_point.with_extension("log"), ..spec };
+        let spec = ProcessSpec { name, log: mount_point.with_extension("log"), ..writer.clone() };
+        let spec =
+            spec.flags(listeners).flags([("--data-dir", mount_point.join("data").display())]);
         let spec = host.spec(disk.spec(spec));
-        let admin = channel(specs.identities.operator(), &address(host, ADMIN_PORT))?;
+        let admin = channel(identities.operator(), &address(host, ADMIN_PORT))?;
         Ok(Self { process: None, disk, admin: AdminClient::new(admin), spec, host })
     }
 
