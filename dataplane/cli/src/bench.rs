@@ -14,6 +14,7 @@ use pyramid_client::{Client, Reader};
 use pyramid_protocol::limits::APPEND_RECORDS_MAX;
 use pyramid_protocol::{Offset, StreamName, millis};
 use pyramid_storage::Fetcher;
+use pyramid_writer::config::size;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -99,7 +100,7 @@ async fn measure(
 }
 
 /// The largest value that fits into a record, after its tag and length prefix.
-const RECORD_BYTES_MAX: i64 = (1 << 20) - 4;
+const RECORD_BYTES_MAX: u64 = (1 << 20) - 4;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -125,9 +126,9 @@ struct AppendArgs {
     records: u16,
 
     /// Size of each record value in bytes.
-    #[arg(long, default_value_t = 1024, value_name = "BYTES",
-        value_parser = clap::value_parser!(u32).range(1..=RECORD_BYTES_MAX))]
-    record_bytes: u32,
+    #[arg(long, default_value_t = 1024, value_name = "SIZE",
+        value_parser = size::within(1..=RECORD_BYTES_MAX))]
+    record_bytes: u64,
 
     /// Maximum number of unacknowledged appends per producer.
     #[arg(long, default_value_t = 16, value_name = "N",
@@ -235,7 +236,7 @@ fn format_disruptions(appended: &AppendStats, is_idempotent: bool) -> String {
 const READ_DURATION: Duration = Duration::from_secs(1);
 const RECORDS_PER_APPEND: u16 = 100;
 /// The largest record size at which [`RECORDS_PER_APPEND`] records fit into one append.
-const READ_RECORD_BYTES_MAX: i64 = 16 << 10;
+const READ_RECORD_BYTES_MAX: u64 = 16 << 10;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -254,9 +255,9 @@ struct ReadArgs {
     megabytes: u32,
 
     /// Size of each record value in bytes.
-    #[arg(long, default_value_t = 1024, value_name = "BYTES",
-        value_parser = clap::value_parser!(u32).range(1..=READ_RECORD_BYTES_MAX))]
-    record_bytes: u32,
+    #[arg(long, default_value_t = 1024, value_name = "SIZE",
+        value_parser = size::within(1..=READ_RECORD_BYTES_MAX))]
+    record_bytes: u64,
 
     /// Number of concurrent readers. Each one reads the whole stream.
     #[arg(long, default_value_t = 1, value_name = "N",
@@ -273,7 +274,7 @@ async fn run_read(
     temp: &TempStream,
 ) -> anyhow::Result<BenchResult> {
     let ReadArgs { megabytes, record_bytes, readers, chunks } = args;
-    let append_bytes = u64::from(record_bytes) * u64::from(RECORDS_PER_APPEND);
+    let append_bytes = record_bytes * u64::from(RECORDS_PER_APPEND);
     let appends = (u64::from(megabytes) * 1_000_000).div_ceil(append_bytes);
     let records = appends * u64::from(RECORDS_PER_APPEND);
     let load = Workload {

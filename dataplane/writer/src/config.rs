@@ -1,5 +1,7 @@
 //! Parses flags and environment variables into a validated [`Config`].
 
+pub mod size;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,6 +22,9 @@ const STREAM_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
 /// The minimum WAL budget. A smaller log would be full before the first stream is created.
 const WAL_BYTES_MIN: u64 = 1 << 20;
+
+/// The default size of a WAL segment.
+pub const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The default of the shortest election timeout.
 const ELECTION_TIMEOUT_MS: u64 = 500;
@@ -183,13 +188,23 @@ fn object_prefix(text: &str) -> Result<String, &'static str> {
     })
 }
 
+/// Parses the size of a WAL segment.
+///
+/// # Errors
+///
+/// The error states the rule that the size violates.
+pub fn parse_segment_bytes(text: &str) -> Result<u64, String> {
+    let bytes = size::within(16 << 20..=1 << 30)(text)?;
+    if bytes.is_multiple_of(4096) { Ok(bytes) } else { Err("must be a multiple of 4096".into()) }
+}
+
 /// Chunk thresholds, and the disk and memory limits of a replica.
 #[derive(Clone, Debug, ClapArgs)]
 pub struct LimitArgs {
-    /// Seal a chunk when it reaches this many bytes of records (1 to 67108864). The size is reduced
+    /// Seal a chunk when its records reach this size (at most 64MiB). The size is reduced
     /// automatically if the memory limit is less than 12 times this value plus 64 MiB.
-    #[arg(long, env = "PYRAMID_CHUNK_BYTES", default_value_t = 8 << 20, value_name = "BYTES",
-        value_parser = clap::value_parser!(u64).range(1..=CHUNK_BYTES_MAX))]
+    #[arg(long, env = "PYRAMID_CHUNK_BYTES", default_value_t = 8 << 20, value_name = "SIZE",
+        value_parser = size::within(1..=CHUNK_BYTES_MAX))]
     pub chunk_bytes: u64,
 
     /// Seal a chunk when its oldest record reaches this age in milliseconds.
@@ -200,19 +215,20 @@ pub struct LimitArgs {
     /// Maximum disk space for the write-ahead log (at least 1 MiB). One segment is reserved as a
     /// spare. Appends are throttled when the rest is 70% full, and refused when it is 90% full.
     /// Default: 60% of the volume, at most 32 GiB.
-    #[arg(long, env = "PYRAMID_WAL_BYTES_MAX", value_name = "BYTES",
-        value_parser = clap::value_parser!(u64).range(WAL_BYTES_MIN..))]
+    #[arg(long, env = "PYRAMID_WAL_BYTES_MAX", value_name = "SIZE",
+        value_parser = size::within(WAL_BYTES_MIN..=u64::MAX))]
     pub wal_bytes_max: Option<u64>,
 
-    /// Size of a write-ahead log segment in bytes. Must be a multiple of 4096 between 16 MiB and 1
-    /// GiB. Cannot be changed for an existing data directory.
-    #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = 64 << 20, value_name = "BYTES",
-        value_parser = clap::value_parser!(u64).range(16 << 20..=1 << 30))]
+    /// Size of a write-ahead log segment. Must be a multiple of 4096 between 16MiB and 1GiB. Cannot
+    /// be changed for an existing data directory.
+    #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = SEGMENT_BYTES, value_name = "SIZE",
+        value_parser = parse_segment_bytes)]
     pub segment_bytes: u64,
 
-    /// Memory limit of this process in bytes. Default: the cgroup limit, or else the machine's
-    /// memory.
-    #[arg(long, env = "PYRAMID_MEMORY_BYTES_MAX", value_name = "BYTES")]
+    /// Memory limit of this process, such as 512MiB or 2GB. Default: the cgroup limit, or else the
+    /// machine's memory.
+    #[arg(long, env = "PYRAMID_MEMORY_BYTES_MAX", value_name = "SIZE",
+        value_parser = size::within(0..=u64::MAX))]
     pub memory_bytes_max: Option<u64>,
 
     /// The part of the memory limit that other components in the same process use.
@@ -311,9 +327,6 @@ pub enum Error {
          the memory limit of its container or cgroup, or use a larger machine"
     )]
     MemoryLimit { bytes: u64, bytes_min: u64 },
-    /// The segment size is not a multiple of the block alignment.
-    #[error("--segment-bytes {bytes}: must be a multiple of 4096")]
-    SegmentBytes { bytes: u64 },
 }
 
 impl ReplicaArgs {
@@ -334,9 +347,6 @@ impl ReplicaArgs {
         let memory = limits.memory()?;
         let LimitArgs { chunk_bytes, chunk_age_ms, wal_bytes_max, segment_bytes, .. } = limits;
         let (object_store, object_prefix) = objects.into_settings(&object_store)?;
-        if segment_bytes % 4096 != 0 {
-            return Err(Error::SegmentBytes { bytes: segment_bytes });
-        }
         let process_bytes_max = usize::try_from(memory.in_flight).unwrap_or(usize::MAX);
         Ok(Config {
             data_dir,
@@ -435,6 +445,18 @@ mod tests {
                 format!("'{given}' for '--object-prefix <PREFIX>': use up to 512 letters");
             assert!(error.contains(&expected), "{error}");
         }
+    }
+
+    #[test]
+    fn size_flags_accept_units() {
+        let sizes = ["--chunk-bytes=1MB", "--segment-bytes=16MiB"];
+        let limits = ["--wal-bytes-max=1GiB", "--memory-bytes-max=512MiB"];
+        let LimitArgs { chunk_bytes, segment_bytes, wal_bytes_max, memory_bytes_max, .. } =
+            parse(&[sizes, limits].concat()).unwrap().limits;
+        assert_eq!((chunk_bytes, segment_bytes), (1_000_000, 16 << 20));
+        assert_eq!((wal_bytes_max, memory_bytes_max), (Some(1 << 30), Some(512 << 20)));
+        let error = parse(&["--segment-bytes=20MB"]).unwrap_err();
+        assert!(error.contains("must be a multiple of 4096"), "{error}");
     }
 
     #[test]

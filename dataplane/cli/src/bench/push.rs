@@ -18,6 +18,7 @@ use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Answer;
 use pyramid_protocol::pb::v1::{self as pb, PushRequest, PushResponse};
 use pyramid_protocol::{Batch, Records};
+use pyramid_writer::config::size;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -55,9 +56,9 @@ pub(super) struct Args {
     seconds: u32,
 
     /// Size of each record value in bytes.
-    #[arg(long, default_value_t = 1024, value_name = "BYTES",
-        value_parser = clap::value_parser!(u32).range(1..=1 << 19))]
-    record_bytes: u32,
+    #[arg(long, default_value_t = 1024, value_name = "SIZE",
+        value_parser = size::within(1..=1 << 19))]
+    record_bytes: u64,
 
     #[command(flatten)]
     chunks: ChunkArgs,

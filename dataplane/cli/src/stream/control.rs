@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use pyramid_client::Client;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Entropy, StreamName, SystemEntropy};
+use pyramid_writer::config::size;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +33,7 @@ const SHIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 Examples:
   pyramid stream create orders
   pyramid stream create invoices payments      # Create two streams
-  pyramid stream create clicks --chunk-bytes 1048576 --chunk-age-ms 60000
+  pyramid stream create clicks --chunk-bytes 1MiB --chunk-age-ms 60000
   pyramid stream create audit --append reports --no-default-permissions
   pyramid stream create visits --max-age 7d --max-bytes 10GiB
 
@@ -44,9 +45,8 @@ pub(super) struct CreateArgs {
     #[arg(value_name = "STREAM", required = true)]
     names: Vec<StreamName>,
 
-    /// Seal a chunk when it reaches this size in bytes (at most 64 MiB). Default: the Writer's
-    /// setting.
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..=64 << 20))]
+    /// Seal a chunk when it reaches this size (at most 64MiB). Default: the Writer's setting.
+    #[arg(long, value_name = "SIZE", value_parser = size::within(1..=64 << 20))]
     chunk_bytes: Option<u64>,
 
     /// Seal a chunk when its oldest record reaches this age in milliseconds. Default: the Writer's
@@ -453,16 +453,6 @@ pub(super) fn to_json(info: &pb::StreamInfo) -> Value {
 /// The duration suffixes and their lengths in milliseconds.
 const AGE_UNITS: [(&str, u64); 5] =
     [("w", 604_800_000), ("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
-const SIZE_UNITS: [(&str, u64); 8] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("kB", 1_000),
-];
 
 /// The flags that limit retention.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -567,20 +557,19 @@ fn age_text(age_ms: u64) -> String {
 }
 
 fn parse_age(text: &str) -> Result<u64, String> {
-    scaled(text, &AGE_UNITS)
+    let age_ms = AGE_UNITS.iter().find_map(|(unit, unit_ms)| {
+        text.strip_suffix(unit)?.trim_end().parse::<u64>().ok()?.checked_mul(*unit_ms)
+    });
+    age_ms
+        .filter(|age_ms| *age_ms > 0)
         .ok_or_else(|| "expected a positive number with a unit, such as 7d or 12h".to_owned())
 }
 
+/// Requires a unit, because a forgotten one would trim almost the whole stream.
 fn parse_size(text: &str) -> Result<u64, String> {
-    scaled(text, &SIZE_UNITS)
+    size::parse(text)
+        .filter(|bytes| *bytes > 0 && text.ends_with('B'))
         .ok_or_else(|| "expected a positive number with a unit, such as 10GiB or 500MB".to_owned())
-}
-
-fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (number, factor) =
-        units.iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, *factor)))?;
-    let number: u64 = number.trim_end().parse().ok()?;
-    number.checked_mul(factor).filter(|all| *all > 0)
 }
 
 #[cfg(test)]
@@ -591,13 +580,8 @@ mod tests {
     fn ages_and_sizes_are_numbers_with_a_unit() {
         let ages = ["90s", "5m", "12h", "7d", "2 w"].map(|text| parse_age(text).unwrap());
         assert_eq!(ages, [90_000, 300_000, 43_200_000, 604_800_000, 1_209_600_000]);
-        let sizes = ["1KiB", "3MiB", "2GiB", "1TiB", "5kB", "5MB", "5GB", "5TB"];
-        let sizes = sizes.map(|text| parse_size(text).unwrap());
-        let thousand = |power| 5 * 1_000_u64.pow(power);
-        let decimal = [1, 2, 3, 4].map(thousand);
-        assert_eq!(sizes[..4], [1 << 10, 3 << 20, 2 << 30, 1 << 40]);
-        assert_eq!(sizes[4..], decimal);
-        for bad in ["", "7", "d", "0d", "-1d", "1.5h", "7days", "99999999999999999999d"] {
+        assert_eq!(parse_size("3MiB"), Ok(3 << 20));
+        for bad in ["", "7", "d", "0d", "0MB", "-1d", "1.5h", "7days", "99999999999999999999d"] {
             assert!(parse_age(bad).is_err() && parse_size(bad).is_err(), "{bad}");
         }
     }
