@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use pyramid_protocol::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
-use pyramid_writer::config::ObjectArgs;
+use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::wal;
@@ -42,7 +42,8 @@ Examples:
 
 Recovers every record that was shipped to the object store. Records that were not shipped cannot
 be recovered. If an application has already consumed such records, its stream halts and reports
-the last safe offset. After the recovery, start `pyramid dev` with the same data directory.
+the last safe offset. After the recovery, start `pyramid dev` with the same data directory. The
+recovered Writer has one replica, even if the lost Writer had several.
 
 Recovery first checks whether the old Writer is still running, which takes up to 20 seconds. It
 is safe to interrupt and rerun at any time.
@@ -72,6 +73,11 @@ pub(crate) struct Args {
     /// Cluster id, as 32 hexadecimal digits. Default: the only cluster in the object store.
     #[arg(long, value_name = "ID")]
     cluster: Option<ClusterId>,
+
+    /// Size of the new log's segments. Start the Writer with the same value.
+    #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = SEGMENT_BYTES, value_name = "SIZE",
+        value_parser = parse_segment_bytes)]
+    segment_bytes: u64,
 
     /// Recover even if the old Writer is still running. The old Writer stops within seconds, and
     /// its unshipped records are lost.
@@ -201,7 +207,8 @@ impl RecoveryJob {
             // Streams that are in no snapshot are recovered without permissions.
             dev_dir::write(&path.join(dev_dir::GRANTS_PENDING_FILE), b"")?;
             let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
-            let wal = wal::Config::new(bytes_max, 0);
+            let wal =
+                wal::Config { segment_bytes: args.segment_bytes, ..wal::Config::new(bytes_max, 0) };
             recovery.run(&mut directory, &wal).await.map_err(explain_error)
         })
         .await
@@ -278,7 +285,7 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
 
 /// Returns the command that starts the recovered Writer.
 fn next_command(args: &Args) -> String {
-    let Args { data_dir, object_store, objects, .. } = args;
+    let Args { data_dir, object_store, objects, segment_bytes, .. } = args;
     let ObjectArgs { object_prefix, s3_endpoint, s3_region, s3_ca, s3_credentials } = objects;
     let path = |path: &Path| path.display().to_string();
     let flags = [
@@ -289,6 +296,7 @@ fn next_command(args: &Args) -> String {
         ("--s3-region", s3_region.clone()),
         ("--s3-ca", s3_ca.as_deref().map(path)),
         ("--s3-credentials", s3_credentials.as_deref().map(path)),
+        ("--segment-bytes", (*segment_bytes != SEGMENT_BYTES).then(|| segment_bytes.to_string())),
     ];
     let arguments = flags.iter().filter_map(|(flag, value)| {
         value.as_ref().map(|value| format!(" {flag} {}", shell_quote(value)))
@@ -338,6 +346,7 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         None => format!("would recover {streams} of cluster {cluster_id}"),
     });
     lines.push("Newer records that were never shipped cannot be recovered.".to_owned());
+    lines.push("A recovered Writer has one replica, even if the lost one had several.".to_owned());
     lines.extend(next.map(|next| format!("Start the Writer: {next}")));
     lines
 }
@@ -375,6 +384,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         "complete": report.is_complete(),
         "cluster_id": names.cluster_id().to_string(),
         "epoch": report.epoch,
+        "replicas": 1,
         "snapshot": report.snapshot.as_ref().map(ToString::to_string),
         "unreadable_snapshots": unreadable.collect::<Vec<_>>(),
         "streams": streams.collect::<Vec<_>>(),

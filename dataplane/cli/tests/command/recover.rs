@@ -62,6 +62,20 @@ fn lost_log_is_rebuilt_from_the_objects() {
 }
 
 #[test]
+fn recovered_log_has_the_requested_segment_size() {
+    let mut dev = stopped_dev();
+    delete_log(&dev.data_dir());
+    let output = dev.run(["recover", "--segment-bytes", "16MiB"]).ok();
+    assert!(output.contains("\nA recovered Writer has one replica"), "{output}");
+    assert!(output.ends_with(" --segment-bytes 16777216\n"), "{output}");
+    let error = run(&mut dev.dev()).expect_failure(78);
+    assert!(error.ends_with("set --segment-bytes back to 16777216\n"), "{error}");
+    dev = dev.with_flags(&["--segment-bytes", "16MiB"]);
+    dev.restart();
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");
+}
+
+#[test]
 fn recovery_into_a_new_directory_copies_the_key() {
     let dev = stopped_dev();
     let mut other = DevProcess::start();
