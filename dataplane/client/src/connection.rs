@@ -72,7 +72,7 @@ pub enum Error {
     /// No replica responded in time. Retry later. The call may have taken effect.
     #[error("no response from the Writer at {address}: {}", .last.message)]
     NoAnswer {
-        /// The replica that was tried last.
+        /// A replica that reported that it has no leader, or else the one that was tried last.
         address: String,
         /// The last error from that replica or the network.
         last: Box<Refusal>,
@@ -244,8 +244,11 @@ impl Client {
             }
             let retry_at = Instant::now() + delay.unwrap_or_default();
             if retry_at >= deadline {
-                let (address, last) = (writer.address().to_owned(), retry.final_error(refusal));
-                return Err(Error::NoAnswer { address, last: Box::new(last) });
+                let address = retry.explained_by().unwrap_or(writer.address()).to_owned();
+                return Err(Error::NoAnswer {
+                    address,
+                    last: Box::new(retry.final_error(refusal)),
+                });
             }
             sleep_until(retry_at).await;
         }

@@ -27,8 +27,15 @@ pub struct Retry {
     backoff: Backoff,
     /// The start of the current round and the number of its failed attempts.
     round: Option<(Instant, usize)>,
-    /// The last report from a replica without a leader, and its time.
-    no_leader: Option<(String, Instant)>,
+    no_leader: Option<NoLeaderReport>,
+}
+
+/// The last refusal from a replica that knows no leader.
+#[derive(Clone, Debug)]
+struct NoLeaderReport {
+    address: String,
+    message: String,
+    received_at: Instant,
 }
 
 impl Default for Retry {
@@ -67,7 +74,11 @@ impl Retry {
         writer.report_failure(refusal);
         let leader = leader_address(refusal);
         if leader == Some("") {
-            self.no_leader = Some((refusal.message.clone(), Instant::now()));
+            self.no_leader = Some(NoLeaderReport {
+                address: writer.address().to_owned(),
+                message: refusal.message.clone(),
+                received_at: Instant::now(),
+            });
         } else if refusal.reason() != Reason::Unavailable {
             self.no_leader = None;
         }
@@ -90,11 +101,18 @@ impl Retry {
     /// this prefers a recent "no leader" message, which lists the unreachable replicas.
     #[must_use]
     pub fn final_error(&self, refusal: Refusal) -> Refusal {
-        match &self.no_leader {
-            Some((message, at)) if at.elapsed() < NO_LEADER_REPORT_TTL => {
-                Refusal { message: message.clone(), ..refusal }
-            }
-            Some(_) | None => refusal,
+        match self.recent_report() {
+            Some(report) => Refusal { message: report.message.clone(), ..refusal },
+            None => refusal,
         }
+    }
+
+    /// Returns the address of the replica whose message [`Retry::final_error`] substitutes, if any.
+    pub(crate) fn explained_by(&self) -> Option<&str> {
+        self.recent_report().map(|report| report.address.as_str())
+    }
+
+    fn recent_report(&self) -> Option<&NoLeaderReport> {
+        self.no_leader.as_ref().filter(|report| report.received_at.elapsed() < NO_LEADER_REPORT_TTL)
     }
 }

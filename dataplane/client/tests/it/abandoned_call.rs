@@ -18,12 +18,18 @@ use crate::fake_writer::{FakeWriter, request};
 /// The number of 1 MB appends that exceeds the HTTP/2 window of an unread call.
 const WINDOW_FILLING_APPENDS: usize = 8;
 
+/// The only address at which an in-memory Writer accepts connections.
+const ADDRESS: &str = "127.0.0.1:1";
+
 /// Opens in-memory connections, so that a paused clock only advances while no data is in flight.
 struct PipeConnect(mpsc::Sender<DuplexStream>);
 
 #[tonic::async_trait]
 impl Connect for PipeConnect {
-    async fn connect(&self, _address: &str) -> io::Result<BoxIo> {
+    async fn connect(&self, address: &str) -> io::Result<BoxIo> {
+        if address != ADDRESS {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
         let (here, there) = duplex(1 << 16);
         self.0.send(there).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
         Ok(Box::new(here))
@@ -44,7 +50,7 @@ impl Accept for PipeAccept {
 pub(crate) fn start_in_memory(streams: &[&str]) -> (FakeWriter, Client) {
     let (sender, pipes) = mpsc::channel(1);
     let accept = PipeAccept(Mutex::new(pipes));
-    let address = "127.0.0.1:1".parse().unwrap();
+    let address = ADDRESS.parse().unwrap();
     let writer = FakeWriter::start_on(accept, address, streams, ConnectionAge::default());
     let options = connection::Options {
         connect: Arc::new(PipeConnect(sender)),

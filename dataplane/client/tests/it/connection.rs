@@ -107,6 +107,18 @@ async fn call_times_out_without_a_reachable_replica() {
     assert!(matches!(client.get_stream(get("a")).await, Err(Error::NoAnswer { .. })));
 }
 
+#[tokio::test(start_paused = true)]
+async fn error_names_the_replica_that_has_no_leader() {
+    let (writer, client) = start_in_memory(&["a"]);
+    writer.change(|state| state.leader = Some(String::new()));
+    // Each round of attempts ends at the replica that is down.
+    client.set_addresses(&[writer.address.to_string(), "down:1".to_owned()]).unwrap();
+    let error = client.get_stream(get("a")).await.unwrap_err();
+    let Error::NoAnswer { address, last } = error else { panic!("{error}") };
+    assert_eq!(address, writer.address.to_string());
+    assert_eq!(last.message, refusal(Reason::NotLeader).message);
+}
+
 #[tokio::test]
 async fn addresses_can_be_changed_at_runtime() {
     let (old, new) = (FakeWriter::start().await, FakeWriter::start().await);
