@@ -47,7 +47,8 @@ Examples:
                  --kek-file kek --writer writer.example:7400 --tls tls
 
 Every object is read in full and decrypted, and each chunk is checked against its predecessor.
-Missing chunks at the end of a stream can only be detected by comparing with a Writer.
+Missing chunks at the end of a stream can only be detected by comparing with a Writer. Records
+that are not shipped yet are not checked.
 
 Without --object-store, the object store flags that `pyramid dev` was last started with apply.
 
@@ -109,13 +110,13 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let (store, names) = open(&source.settings, &source.prefix, cluster).await?;
     let cluster = names.cluster_id();
     // Query the Writer first, so that every chunk it references has already been uploaded.
-    let writer = match source.writer {
-        Some(connection) => Some(writer_view(connection, cluster, &streams).await?),
-        None => None,
+    let (writer, unshipped) = match source.writer {
+        Some(connection) => Some(writer_view(connection, cluster, &streams).await?).unzip(),
+        None => (None, None),
     };
     let listed = writer.as_ref().map(|writer| writer.streams.keys().copied().collect());
     let report = verify_all(store, &names, &source.keks, streams, writer).await?;
-    ignore_closed(print_report(&report, listed.as_ref(), output))?;
+    ignore_closed(print_report(&report, listed.as_ref(), unshipped, output))?;
     Ok(report_exit_code(&report))
 }
 
@@ -159,7 +160,7 @@ pub(crate) async fn verify_recovery(
         let trimmed = u64::try_from(before - report.findings.len())?;
         report.finding_count = report.finding_count.saturating_sub(trimmed);
     }
-    ignore_closed(print_report(&report, Some(&listed), output))?;
+    ignore_closed(print_report(&report, Some(&listed), None, output))?;
     Ok(report_exit_code(&report))
 }
 
@@ -313,16 +314,17 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 const ITEM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Queries the Writer for the chunks of the named streams, or of all streams if `names` is empty.
+/// Also returns the number of their records that are not shipped yet.
 ///
-/// The Writer returns them as the locations of a read. Only the SHA-256 of each chunk's head is
-/// kept, and the chunk keys are discarded.
+/// The Writer returns the chunks as the locations of a read. Only the SHA-256 of each chunk's head
+/// is kept, and the chunk keys are discarded.
 async fn writer_view(
     connection: connection::Args,
     cluster_id: ClusterId,
     names: &[String],
-) -> anyhow::Result<WriterView> {
+) -> anyhow::Result<(WriterView, u64)> {
     let client = connection.target()?.client().await?;
-    let mut streams = BTreeMap::new();
+    let (mut streams, mut unshipped) = (BTreeMap::new(), 0);
     let mut after = String::new();
     loop {
         let request = pb::ListStreamsRequest { after, prefix: String::new(), limit: PAGE_LEN };
@@ -332,13 +334,15 @@ async fn writer_view(
                 continue;
             }
             let Some(stream_id) = StreamId::new(info.stream_id) else { continue };
+            unshipped +=
+                info.next_offset.saturating_sub(info.shipped_offset.max(info.first_offset));
             if let Some(expected) = expected_chunks(&client, info, cluster_id).await? {
                 streams.insert(stream_id, expected);
             }
         }
         after = match page.streams.last() {
             Some(last) if page.more => last.name.clone(),
-            Some(_) | None => return Ok(WriterView { streams }),
+            Some(_) | None => return Ok((WriterView { streams }, unshipped)),
         };
     }
 }
@@ -497,16 +501,22 @@ const UNLISTED_SUFFIX: &str = " (not listed)";
 /// The maximum number of findings, and of notes, in text output. JSON output has no such limit.
 const PRINTED_FINDINGS_MAX: usize = 100;
 
-/// Prints the report. `listed` holds the Writer's streams, if a Writer was queried.
+/// Prints the report. If a Writer was queried, `listed` holds its streams, and `unshipped` the
+/// number of records that are only in its log.
 fn print_report(
     report: &Report,
     listed: Option<&BTreeSet<StreamId>>,
+    unshipped: Option<u64>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    output.print_all(to_text(report, listed), [to_json(report, listed)])
+    output.print_all(to_text(report, listed, unshipped), [to_json(report, listed, unshipped)])
 }
 
-fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> {
+fn to_text(
+    report: &Report,
+    listed: Option<&BTreeSet<StreamId>>,
+    unshipped: Option<u64>,
+) -> Vec<String> {
     let rows: Vec<Vec<String>> = report
         .streams
         .iter()
@@ -555,6 +565,7 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
         format_bytes(report.bytes),
         report.cluster_id
     ));
+    lines.extend(unshipped_line(unshipped));
     lines.push(match (report.is_clean(), listed.is_some()) {
         (true, true) => {
             "clean: all objects are intact, and every chunk that the Writer references exists"
@@ -568,6 +579,17 @@ fn to_text(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Vec<String> 
         (false, _) => format!("not clean: {}", pluralize(report.finding_count, "finding")),
     });
     lines
+}
+
+fn unshipped_line(unshipped: Option<u64>) -> Option<String> {
+    match unshipped {
+        Some(0) => None,
+        Some(count) => Some(format!(
+            "not checked: {} that the Writer has not shipped yet; see `pyramid stream seal --help`",
+            pluralize(count, "record")
+        )),
+        None => Some("not checked: any records that the Writer has not shipped yet".to_owned()),
+    }
 }
 
 fn overflow_line(count: u64, noun: &str) -> Option<String> {
@@ -682,7 +704,7 @@ fn note_text(note: &Note) -> String {
     }
 }
 
-fn to_json(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Value {
+fn to_json(report: &Report, listed: Option<&BTreeSet<StreamId>>, unshipped: Option<u64>) -> Value {
     let streams = report.streams.iter().map(|stream| {
         json!({
             "name": stream.name,
@@ -715,6 +737,7 @@ fn to_json(report: &Report, listed: Option<&BTreeSet<StreamId>>) -> Value {
         "cluster_id": report.cluster_id.to_string(),
         "epoch": report.epoch,
         "compared_with_writer": listed.is_some(),
+        "unshipped_records": unshipped,
         "objects": report.objects,
         "bytes": report.bytes,
         "streams": streams.collect::<Vec<_>>(),

@@ -58,6 +58,8 @@ fn intact_store_is_clean_running_or_stopped() {
     let mut stopped = report(&verify(&dev), 0);
     assert_eq!(stopped["compared_with_writer"], json!(false));
     stopped["compared_with_writer"] = json!(true);
+    assert_eq!(stopped["unshipped_records"], json!(null));
+    stopped["unshipped_records"] = json!(0);
     stopped["streams"][0]["listed"] = json!(true);
     // The size of `cluster.json` depends on whether the Writer is running.
     stopped["bytes"] = found["bytes"].clone();
@@ -68,6 +70,18 @@ fn intact_store_is_clean_running_or_stopped() {
     assert_eq!(rows[0], ["STREAM", "FIRST", "NEXT", "CHUNKS", "RECORDS", "STORED", "UNCOMPRESSED"]);
     assert_eq!(rows[1][..5], ["orders", "0", "6", "3", "6"]);
     assert!(output.contains("\nclean: all objects are intact; missing"), "{output}");
+}
+
+#[test]
+fn unshipped_records_are_reported_as_not_checked() {
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
+    dev.run(["stream", "seal", "orders", "--wait"]).ok();
+    assert!(!dev.run(["verify"]).ok().contains("not checked"));
+    dev.run(["stream", "append", "orders", "coffee", "milk"]).ok();
+    assert_eq!(report(&verify(&dev), 0)["unshipped_records"], 2);
+    assert!(dev.run(["verify"]).ok().contains("\nnot checked: 2 records that the Writer"));
+    dev.signal(Signal::SIGTERM);
+    assert!(dev.run(["verify"]).ok().contains("\nnot checked: any records that the Writer"));
 }
 
 #[test]
