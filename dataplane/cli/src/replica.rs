@@ -254,9 +254,11 @@ fn statuses(members: &[pb::GetInfoResponse]) -> Vec<ReplicaStatus> {
             Some(_) => "leaderless",
             None => "unknown",
         };
+        let from_peer = peers().find(|it| it.node_id == id).map(|it| &it.writer_address);
+        let address = from_peer.or(own.map(|info| &info.writer_address));
         ReplicaStatus {
             id,
-            address: peers().find(|it| it.node_id == id).map(|it| it.writer_address.clone()),
+            address: address.filter(|address| !address.is_empty()).cloned(),
             role,
             term: own.map(|info| info.term),
             matched_index,
@@ -290,6 +292,7 @@ mod tests {
             leader_id,
             term,
             peers,
+            writer_address: format!("h{node_id}:1"),
             committed_index: 100,
             wal_bytes_max: 1,
             ..pb::GetInfoResponse::default()
@@ -308,6 +311,13 @@ mod tests {
             "3 h3:1 unknown - 97 3 12 s -",
         ];
         assert_eq!(lines(&[member(1, 2, 7), member(2, 2, 7)]), expected);
+    }
+
+    #[test]
+    fn last_running_replica_is_listed_with_its_address() {
+        let expected =
+            ["1 h1:1 unknown - - - - -", "2 h2:1 leaderless 7 - - - -", "3 h3:1 unknown - - - - -"];
+        assert_eq!(lines(&[member(2, 0, 7)]), expected);
     }
 
     #[test]
