@@ -121,6 +121,13 @@ impl Accept for Box<dyn Accept> {
     }
 }
 
+#[tonic::async_trait]
+impl Accept for Arc<dyn Accept> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
+        (**self).accept().await
+    }
+}
+
 /// A connection with an attached value that is dropped when the connection is.
 pub struct Connection<T> {
     io: BoxIo,

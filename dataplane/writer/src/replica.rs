@@ -45,7 +45,7 @@ use crate::api::ports;
 use crate::config::Config;
 use crate::log::data_dir::{DataDir, DataDirState, WalIdentity};
 use crate::log::disk::{Disk, RealDisk};
-use crate::log::raft::RaftPort;
+use crate::log::raft::{self, RaftPort};
 use crate::log::{handover, wal};
 use crate::member::MemberPhase;
 use crate::memory::Memory;
@@ -161,6 +161,7 @@ async fn serve(
             () = shutdown.cancelled() => break Ok(()),
             error = wait_for_failure(running.as_mut()) => break Err(error),
             Some(served) = servers.join_next() => break server_exited(served),
+            () = refuse_peers(&parts) => {}
             Some(BootstrapCall { cluster_id, kind, reply }) = bootstrap_calls.recv() => {
                 let result = bootstrap(&mut directory, &mut to_recover, cluster_id, kind, &parts);
                 let result = match result {
@@ -192,6 +193,17 @@ async fn serve(
     };
     ops.stop().await;
     outcome
+}
+
+/// Refuses the calls of other replicas until a member has taken the Raft port. Never completes.
+async fn refuse_peers(parts: &MemberParts) {
+    let accept = parts.raft_port.lock().as_ref().map(|port| Arc::clone(&port.accept));
+    if let Some(accept) = accept
+        && let Err(error) = Box::pin(raft::serve_empty(accept)).await
+    {
+        tracing::warn!(error = error_chain(&error), "serving the Raft port failed");
+    }
+    pending::<()>().await;
 }
 
 fn initial_phase(contents: DataDirState) -> MemberPhase {
@@ -363,7 +375,8 @@ async fn raft_port(
         Some(tls) => Arc::new(tls.connect(Arc::new(TcpConnect)).expecting(tls.identity().clone())),
         None => Arc::new(TcpConnect),
     };
-    Ok((RaftPort { accept, connect, identity: tls.map(|tls| tls.identity().clone()) }, address))
+    let identity = tls.map(|tls| tls.identity().clone());
+    Ok((RaftPort { accept: accept.into(), connect, identity }, address))
 }
 
 async fn bind(

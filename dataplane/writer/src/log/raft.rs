@@ -26,7 +26,7 @@ mod types;
 mod window;
 mod wire;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,8 +44,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::client::ClientFactory;
-use self::peers::Peers;
+use self::peers::{OutageLog, Peers};
 use self::service::RaftService;
+pub(crate) use self::service::serve_empty;
 pub use self::status::{PeerStatus, RaftStatus, Role};
 use self::storage::{LogStore, RaftNode, StateMachine};
 pub(crate) use self::thread::RaftThread;
@@ -84,7 +85,7 @@ impl RaftTiming {
 /// The network between replicas.
 pub struct RaftPort {
     /// The listener of the `Raft` service.
-    pub accept: Box<dyn Accept>,
+    pub accept: Arc<dyn Accept>,
     /// Connects to the `Raft` service of other replicas.
     pub connect: Arc<dyn Connect>,
     /// The TLS identity that all replicas of the Writer share, or `None` without TLS.
@@ -162,7 +163,7 @@ struct SharedStatus {
     majority_usage: Mutex<Option<WalUsage>>,
     /// The term in which this replica started a leadership transfer, and its target.
     transfer: Mutex<Option<(u64, u64)>>,
-    damaged_lsn: Arc<OnceLock<u64>>,
+    leader_outage: Mutex<OutageLog>,
 }
 
 /// Initializes the lookup tables of openraft's histograms. This takes about as long as opening the
@@ -184,7 +185,6 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
         ClientFactory::new(Arc::clone(&peers), port.as_ref().map(|it| Arc::clone(&it.connect)));
     let voters = view.read(|state, _| state.membership().map_or(0, |(_, known)| known.nodes.len()));
     let (log, flushed) = LogStore::new(wal.clone(), identity.node_id, voters);
-    let damaged_lsn = Arc::clone(&log.damaged_lsn);
     let node = Raft::new(identity.node_id, config, clients, log, StateMachine { view });
     let starting = async move {
         let raft = Box::pin(DeterministicRng::<TokioRuntime>::scope(seed, node)).await;
@@ -199,7 +199,7 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
         status: watch::Sender::default(),
         majority_usage: Mutex::default(),
         transfer: Mutex::default(),
-        damaged_lsn,
+        leader_outage: Mutex::default(),
     };
     let consensus = Consensus { raft: raft.clone(), flushed, shared: Arc::new(shared) };
     // Both tasks stop with the thread.
@@ -395,12 +395,6 @@ impl Consensus {
     /// Sets the ids of the KEKs that this replica announces to the others.
     pub fn set_kek_ids<'a>(&self, ids: impl Iterator<Item = &'a str>) {
         self.shared.peers.set_kek_ids(ids);
-    }
-
-    /// Returns the position of a damaged block in the log, if reading it has stopped Raft.
-    #[must_use]
-    pub fn damaged_lsn(&self) -> Option<u64> {
-        self.shared.damaged_lsn.get().copied()
     }
 
     /// Waits until Raft stops on its own, after a disk failure or an entry that cannot be applied,

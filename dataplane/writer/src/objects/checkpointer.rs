@@ -6,7 +6,9 @@
 //! retained checkpoints needs.
 //!
 //! A follower only writes checkpoints and purges, once it has applied the leader's snapshot entry.
-//! Every replica retains the log that another one still needs, until its own log is half full.
+//! Every replica retains the log that another one still needs, until its own log has used half of
+//! its budget. A full disk does not end that: space can be freed, but a replica that is left behind
+//! is lost for good.
 //!
 //! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
 
@@ -30,6 +32,7 @@ use crate::log::raft::Consensus;
 use crate::log::wal::{LogId, Wal};
 use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, open};
 use crate::objects::handle::{LeaderPeriod, ShipperHandle};
+use crate::objects::retry::LogLimiter;
 use crate::objects::snapshot::{self, Error};
 use crate::state::State;
 use crate::state::live_index::LiveIndex;
@@ -88,6 +91,7 @@ pub struct Checkpointer {
     on_disk: Vec<CheckpointInfo>,
     last: LastCheckpoint,
     write_retry: RetryTimer,
+    log_limiter: LogLimiter,
     /// The snapshot publisher, or `None` unless this replica is the leader.
     publisher: Option<SnapshotPublisher>,
 }
@@ -126,7 +130,8 @@ impl Checkpointer {
         // The log that was replayed at startup counts towards the next checkpoint.
         let lsn = on_disk.last().map_or(0, |newest| newest.flushed_lsn);
         let last = LastCheckpoint { at: Instant::now(), lsn, len_bytes: 0 };
-        Self { parts, limits, on_disk, last, write_retry: RetryTimer::READY, publisher: None }
+        let (write_retry, log_limiter) = (RetryTimer::READY, LogLimiter::new());
+        Self { parts, limits, on_disk, last, write_retry, log_limiter, publisher: None }
     }
 
     /// Runs until `shutdown`, which cancels a snapshot upload in flight.
@@ -266,7 +271,7 @@ impl Checkpointer {
         if self.on_disk.len() < RETAINED_CHECKPOINTS { None } else { each.min().flatten() }
     }
 
-    async fn purge(&self) {
+    async fn purge(&mut self) {
         let CheckpointerParts { view, wal, consensus, shipper, .. } = &self.parts;
         let usage = shipper.local_usage();
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
@@ -282,6 +287,13 @@ impl Checkpointer {
         // Appends are throttled only well above half of the budget, so retaining the log for an
         // absent replica never throttles them.
         if let Some(needed_from) = consensus.needed_from().filter(|_| !wal.usage().is_half_full()) {
+            if usage.is_disk_full && upto >= Some(needed_from) && self.log_limiter.admit(()) {
+                tracing::warn!(
+                    needed_from,
+                    "the disk is full, and the log is retained for a replica that is behind; free \
+                     space, or let that replica catch up"
+                );
+            }
             upto = upto.min(needed_from.checked_sub(1));
         }
         let purged = wal.log_state().purged.map(|purged| purged.upto.index);

@@ -144,6 +144,12 @@ fn write_followers(scrape: &mut Scrape<'_>, peers: &[PeerStatus], last_index: u6
     let labeled = || ids.iter().map(|id| [("peer", id.as_str())]).zip(peers);
     let matched = |peer: &PeerStatus| peer.matched_index.unwrap_or(0);
     scrape.gauges(
+        "peer_reachable",
+        None,
+        "1 if the follower is in contact, by peer; reported by the leader only",
+        labeled().map(|(labels, peer)| (labels, u64::from(peer.is_reachable))),
+    )?;
+    scrape.gauges(
         "peer_matched_index",
         None,
         "Highest log index that each follower has flushed, by peer; 0 until it has responded; \

@@ -31,9 +31,15 @@ pub enum Error {
          restart"
     )]
     Log(#[source] wal::FatalError),
-    /// An old part of the log, which startup does not scan, turned out to be damaged.
-    #[error("read the write-ahead log")]
-    DamagedLog(#[source] wal::OpenError),
+    /// One of several replicas has read a damaged block of its log while running.
+    #[error(
+        "acknowledged data is damaged at byte {lsn} of the log; this replica has stopped, so that \
+         another one leads with its own copy; check the disk before you start it again"
+    )]
+    DamagedLog {
+        /// The position of the block.
+        lsn: u64,
+    },
     /// The objects belong to another Writer, or are newer than the volume.
     #[error("use the object store")]
     Bucket(#[source] bucket::StopReason),
@@ -67,7 +73,8 @@ impl Error {
                 checkpoint::Error::Io { .. } => 74,
                 checkpoint::Error::Unsupported { .. } => 78,
             },
-            Self::OpenLog(error) | Self::DamagedLog(error) => match error {
+            Self::DamagedLog { .. } => 75,
+            Self::OpenLog(error) => match error {
                 wal::OpenError::Io { .. } => 74,
                 wal::OpenError::Quarantined { .. } => 75,
                 wal::OpenError::OtherReplica { .. } => 76,

@@ -425,12 +425,8 @@ pub(super) async fn wait_for_failure(running: Option<&mut RunningMember>) -> Err
         biased;
         fatal = running.wal.fatal() => Error::Log(fatal),
         stop = running.member.shipper.parts.stopped() => Error::Bucket(stop),
-        stopped = running.consensus.stopped() => match running.consensus.damaged_lsn() {
-            Some(at_lsn) => {
-                let what = "a block that another replica needs fails its checksum".to_owned();
-                Error::DamagedLog(wal::OpenError::Quarantined { at_lsn, what })
-            }
-            None => Error::Raft(stopped),
-        },
+        // A leader could neither ship nor replicate these entries, but the next one has a copy.
+        lsn = running.wal.damaged(), if running.consensus.is_replicated() => Error::DamagedLog { lsn },
+        stopped = running.consensus.stopped() => Error::Raft(stopped),
     }
 }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use pyramid_protocol::net::{BoxIo, Connect, pipes};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::replicas::{self, NewReplica};
+use pyramid_protocol::text::error_chain;
 use pyramid_writer::config::Config;
 use pyramid_writer::log::raft::{RaftPort, RaftTiming};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, duplex, split};
@@ -115,7 +116,7 @@ impl Cluster {
         let (raft, accept) = pipes();
         let network = Arc::clone(&self.network);
         let connect = Arc::new(SimHost { network, number: replica, killed: killed.clone() });
-        let port = RaftPort { accept: Box::new(accept), connect, identity: None };
+        let port = RaftPort { accept: Arc::new(accept), connect, identity: None };
         let config = self.configs[replica].clone();
         let (writer, served, tenants) = self.machines[replica].spawn_with_port(config, Some(port));
         let (raft, writers) = (Arc::new(raft) as Arc<dyn Connect>, tenants.writer_connector());
@@ -151,6 +152,14 @@ impl Cluster {
         let (writer, killed) = self.running[replica].take().expect("the replica is running");
         writer.stop().await;
         killed.cancel();
+    }
+
+    /// Waits until a replica exits by itself, and returns its exit code and message.
+    pub(crate) async fn failure_of(&mut self, replica: usize) -> (u8, String) {
+        let (writer, killed) = self.running[replica].take().expect("the replica was started");
+        let error = writer.wait_for_exit().await.unwrap_err();
+        killed.cancel();
+        (error.exit_code(), error_chain(&error))
     }
 
     /// Waits until any running replica serves as the leader, and returns it.

@@ -228,7 +228,7 @@ impl SimMachine {
         self.phase = phase.subscribe();
         let (host, addresses) = (self.host(), ReplicaAddresses::for_replica(self.index));
         let raft = self.observer.is_some().then(|| RaftPort {
-            accept: self.network.listen(host, &addresses.raft),
+            accept: self.network.listen(host, &addresses.raft).into(),
             connect: self.network.connector(host),
             identity: None,
         });

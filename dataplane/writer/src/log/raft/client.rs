@@ -3,6 +3,8 @@
 //! There are two connections to each peer: one for log entries, and one for everything else.
 
 use std::collections::HashMap;
+use std::error::Error;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +49,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum age at which connections to a replica that refuses this one are replaced.
 const RECONNECT_AFTER: Duration = Duration::from_secs(1);
+
+/// The error of a call to a peer that accepts connections, or once did, but sends nothing.
+const NO_RESPONSE: &str = "the replica does not respond; it may be paused, overloaded or cut off";
 
 type CallError = RPCError<TypeConfig>;
 type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>;
@@ -147,7 +152,7 @@ impl PeerClient {
         self.peers.receive(header, |sender| *sender == self.target).map(drop)
     }
 
-    /// Logs when calls to the peer start or stop failing. Every error makes openraft back off.
+    /// Logs that calls to the peer fail, or succeed again. Every error makes openraft back off.
     fn report<T>(&self, result: Result<T, Status>) -> Result<T, CallError> {
         if result.as_ref().is_err_and(|status| status.code() == Code::PermissionDenied) {
             self.pool.reconnect(&self.address);
@@ -182,14 +187,33 @@ impl PeerClient {
     }
 }
 
-/// Returns the message of a peer's refusal, or the innermost cause of a transport error.
+/// Returns the message of a peer's refusal, or what a transport error says about the peer.
 fn describe(status: &Status) -> String {
-    let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
-    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
+    if status.source().is_none() {
+        return status.message().to_owned();
+    }
+    let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
+    let cause = causes.find_map(<dyn Error>::downcast_ref::<io::Error>);
+    let closed = [
+        ErrorKind::BrokenPipe,
+        ErrorKind::ConnectionAborted,
+        ErrorKind::ConnectionReset,
+        ErrorKind::NotConnected,
+        ErrorKind::UnexpectedEof,
+    ];
+    match cause {
+        Some(cause) if cause.kind() == ErrorKind::ConnectionRefused => {
+            "connection refused; the replica is not running".to_owned()
+        }
+        Some(cause) if cause.kind() == ErrorKind::TimedOut => NO_RESPONSE.to_owned(),
+        // The cause is a name that does not resolve, a missing route or a refused certificate.
+        Some(cause) if !closed.contains(&cause.kind()) => cause.to_string(),
+        Some(_) | None => "the connection was lost".to_owned(),
+    }
 }
 
 fn stall_error() -> Status {
-    Status::deadline_exceeded(format!("no response within {STALL_TIMEOUT:?}"))
+    Status::deadline_exceeded(NO_RESPONSE)
 }
 
 impl NetBackoff<TypeConfig> for PeerClient {
@@ -431,5 +455,21 @@ impl<'s> AppendPipeline<'s> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transport_errors_are_described_without_library_text() {
+        let of =
+            |kind, text: &str| describe(&Status::from_error(io::Error::new(kind, text).into()));
+        assert_eq!(of(ErrorKind::TimedOut, "TLS handshake"), NO_RESPONSE);
+        assert_eq!(of(ErrorKind::UnexpectedEof, "no close_notify"), "the connection was lost");
+        assert_eq!(describe(&Status::from_error("h2 error".into())), "the connection was lost");
+        assert_eq!(of(ErrorKind::InvalidData, "expired certificate"), "expired certificate");
+        assert_eq!(describe(&Status::permission_denied("not a member")), "not a member");
     }
 }

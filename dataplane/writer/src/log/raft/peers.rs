@@ -28,6 +28,9 @@ const CLOCK_TOLERANCE_MS: u64 = 1_000;
 /// leader retries more often than that.
 const SNAPSHOT_ATTEMPT_TTL: Duration = Duration::from_secs(15);
 
+/// How often an outage is logged while it lasts or recurs.
+const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The error with which a follower refuses entries that do not fit in its log.
 pub(super) const NO_SPACE: &str = "the replica's log is full or stalled";
 
@@ -55,6 +58,7 @@ pub(super) struct PeerRecord {
     pub(super) error: Option<String>,
     /// The newest term in which the peer has sent entries or a heartbeat as the leader.
     pub(super) leader_term: Option<u64>,
+    outage: OutageLog,
     snapshot_attempt: Option<Instant>,
     kek_ids: Vec<u8>,
 }
@@ -65,6 +69,30 @@ pub(super) struct LastContact {
     pub(super) at: Instant,
     pub(super) usage: WalUsage,
     wall_ms: u64,
+}
+
+/// Rate-limits the log lines about a connection that is down or keeps failing.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OutageLog {
+    failure_logged_at: Option<Instant>,
+    /// Whether the last line was about a failure.
+    is_down: bool,
+}
+
+impl OutageLog {
+    /// Returns whether to log a failure, which happens once per [`OUTAGE_LOG_INTERVAL`] at most.
+    pub(super) fn admit_failure(&mut self) -> bool {
+        let is_due = self.failure_logged_at.is_none_or(|at| at.elapsed() >= OUTAGE_LOG_INTERVAL);
+        if is_due {
+            *self = Self { failure_logged_at: Some(Instant::now()), is_down: true };
+        }
+        is_due
+    }
+
+    /// Returns whether to log a success, which happens once after each logged failure.
+    pub(super) fn admit_success(&mut self) -> bool {
+        std::mem::take(&mut self.is_down)
+    }
 }
 
 impl PeerRecord {
@@ -162,18 +190,17 @@ impl Peers {
         record.leader_term = record.leader_term.max(term);
     }
 
-    /// Stores the outcome of a call to a peer. Returns whether it differs from the last one.
+    /// Stores the outcome of a call to a peer. Returns whether to log it.
     pub(super) fn set_error(&self, node_id: u64, error: Option<String>) -> bool {
         let mut records = self.records.lock();
-        let PeerRecord { error: last, contact, .. } = records.entry(node_id).or_default();
+        let PeerRecord { error: last, contact, outage, .. } = records.entry(node_id).or_default();
         // A full follower still accepts the empty request that starts each call.
         let is_full = contact.is_some_and(|contact| contact.usage.refuses_appends());
         if error.is_none() && is_full && last.as_deref() == Some(NO_SPACE) {
             return false;
         }
-        let is_changed = last.is_some() != error.is_some();
         *last = error;
-        is_changed
+        if last.is_some() { outage.admit_failure() } else { outage.admit_success() }
     }
 
     /// Records that a replica needs purged entries. Returns whether that is new.
@@ -242,6 +269,18 @@ mod tests {
     const NOW_MS: u64 = 500_000_000;
     const DAY_AHEAD_MS: u64 = NOW_MS + 86_400_000;
     const DAY_BEHIND_MS: u64 = NOW_MS - 86_400_000;
+
+    #[tokio::test(start_paused = true)]
+    async fn flapping_connection_is_logged_once_a_minute() {
+        let mut log = OutageLog::default();
+        assert!(!log.admit_success());
+        let mut flap = || [log.admit_failure(), log.admit_success()];
+        assert_eq!([flap(), flap()], [[true; 2], [false; 2]]);
+        tokio::time::advance(Duration::from_secs(59)).await;
+        assert_eq!(flap(), [false; 2]);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(flap(), [true; 2]);
+    }
 
     #[test]
     fn one_wrong_clock_of_three_is_outvoted() {

@@ -4,6 +4,7 @@
 //! entries until the log has space for them, because openraft treats a failed write as fatal.
 
 use std::collections::VecDeque;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -46,7 +48,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 96;
 /// a Writer share.
 pub(super) async fn serve(
     service: RaftService,
-    accept: Box<dyn Accept>,
+    accept: Arc<dyn Accept>,
     identity: Option<SpiffeId>,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
@@ -63,6 +65,16 @@ pub(super) async fn serve(
         .add_service(InterceptedService::new(service, authorize))
         .serve_with_incoming_shutdown(net::incoming(accept), stop.cancelled_owned())
         .await
+}
+
+/// Refuses all calls on the Raft port of a replica without data, which would otherwise seem to hang.
+/// Dropping the future closes the connections.
+pub(crate) async fn serve_empty(accept: Arc<dyn Accept>) -> Result<(), tonic::transport::Error> {
+    let refuse = |_: Request<()>| -> Result<Request<()>, Status> {
+        Err(Status::permission_denied("the replica has an empty volume, and is not a member"))
+    };
+    let service = InterceptedService::new(Routes::default(), refuse);
+    net::server().serve_with_incoming_shutdown(service, net::incoming(accept), pending()).await
 }
 
 /// The implementation of the `Raft` service.

@@ -4,7 +4,7 @@ use std::collections::Bound;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{RangeBounds, RangeInclusive};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
@@ -47,16 +47,13 @@ pub(super) struct LogStore {
     /// during the flush.
     voters: usize,
     node_id: u64,
-    /// The position of a damaged block that replication has found. openraft keeps only the text of
-    /// an error.
-    pub(super) damaged_lsn: Arc<OnceLock<u64>>,
 }
 
 impl LogStore {
     /// Returns the store, and a watch on the stamp of the newest flushed appender entry.
     pub(super) fn new(wal: Wal, node_id: u64, voters: usize) -> (Self, watch::Receiver<Stamp>) {
         let (flushed, newest) = watch::channel(Stamp::default());
-        (Self { wal: Arc::new(wal), flushed, voters, node_id, damaged_lsn: Arc::default() }, newest)
+        (Self { wal: Arc::new(wal), flushed, voters, node_id }, newest)
     }
 
     /// Reads the entries in `start..end`, or a prefix of about `bytes_max`.
@@ -139,11 +136,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Some(_) => read(),
             None => self.wal.threads().spawn_blocking(read).await.map_err(io::Error::other)?,
         };
-        if let Err(ReadError::Damaged { lsn }) = &entries {
-            self.damaged_lsn.get_or_init(|| *lsn);
-        }
         match entries {
-            // A new leader has truncated the log during the read, and this replication is ending.
+            // The entries were purged during the read, and this replication is ending.
             Err(ReadError::Moved { .. }) => Ok(Vec::new()),
             entries => entries?.into_iter().map(from_wal).collect(),
         }

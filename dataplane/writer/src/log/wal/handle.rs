@@ -86,6 +86,8 @@ struct OpenLog {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// The driver of the WAL thread. It is unset if the caller runs the driver.
     driver: OnceLock<SharedDriver>,
+    /// The LSN of a damaged block that a read has found.
+    damaged_lsn: watch::Sender<Option<u64>>,
 }
 
 impl Drop for OpenLog {
@@ -196,8 +198,15 @@ impl Wal {
         shared.flushed_lsn.store(core.end_lsn(), Ordering::Relaxed);
         let driver = WalDriver::new(core, Arc::clone(&shared), disk);
         let (identity, open_count) = (*identity, start.open_count);
-        let threads = Mutex::default();
-        let log = OpenLog { shared, identity, open_count, reads, threads, driver: OnceLock::new() };
+        let log = OpenLog {
+            shared,
+            identity,
+            open_count,
+            reads,
+            threads: Mutex::default(),
+            driver: OnceLock::new(),
+            damaged_lsn: watch::Sender::default(),
+        };
         Ok((Self { log: Arc::new(log), cursor: Mutex::new(None) }, opened, driver))
     }
 
@@ -345,7 +354,11 @@ impl Wal {
         range: Range<u64>,
         max_bytes: Option<u64>,
     ) -> Result<Vec<LogEntry>, ReadError> {
-        read::entries(&self.log.shared, &self.cursor, range, max_bytes)
+        let entries = read::entries(&self.log.shared, &self.cursor, range, max_bytes);
+        if let Err(ReadError::Damaged { lsn }) = &entries {
+            self.log.damaged_lsn.send_replace(Some(*lsn));
+        }
+        entries
     }
 
     /// Returns the entry with this id.
@@ -449,6 +462,13 @@ impl Wal {
         let mut fatal = self.log.shared.fatal.subscribe();
         let failed = fatal.wait_for(Option::is_some).await;
         failed.ok().and_then(|fatal| fatal.clone()).expect("the handle keeps the sender alive")
+    }
+
+    /// Waits until a read finds a damaged block, and returns its LSN. The log keeps running.
+    pub(crate) async fn damaged(&self) -> u64 {
+        let mut damaged = self.log.damaged_lsn.subscribe();
+        let found = damaged.wait_for(Option::is_some).await;
+        found.ok().and_then(|lsn| *lsn).expect("the handle keeps the sender alive")
     }
 
     /// Returns the threads on which blocking reads should run.

@@ -19,11 +19,11 @@ const LIMITED_ENTRIES_MAX: usize = 4096;
 /// The reason why an entry cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The entry was truncated or purged during the read. The caller may retry.
+    /// The entry was truncated, or was purged during the read. The caller may retry.
     #[error("entry {index} was removed from the log")]
     Moved { index: u64 },
 
-    /// The block that contains the entry is damaged. The replica must be replaced.
+    /// The block that contains the entry, or one that leads to it, is damaged.
     #[error("the block at byte {lsn} of the log is damaged")]
     Damaged { lsn: u64 },
 
@@ -141,6 +141,8 @@ impl BlockScan<'_> {
     fn entries(&mut self, wanted: &[LogId]) -> Result<Vec<LogEntry>, ReadError> {
         let mut found = Vec::with_capacity(wanted.len());
         let mut at = self.lsn;
+        // An invalid header looks like the end of a segment, until an entry turns out to be missing.
+        let mut invalid_at = None;
         while let Some(missing) = wanted.get(found.len()) {
             let moved = ReadError::Moved { index: missing.index };
             let checked = self.header_at(at)?;
@@ -148,7 +150,12 @@ impl BlockScan<'_> {
                 return Err(moved);
             }
             let Some(checked) = checked else {
-                at = self.next_segment(at).ok_or(moved)?;
+                let lsn = *invalid_at.get_or_insert(at);
+                at = match self.next_segment(at) {
+                    Some(next) => next,
+                    None if self.is_purged(at) => return Err(moved),
+                    None => return Err(ReadError::Damaged { lsn }),
+                };
                 continue;
             };
             self.lsn = at;
@@ -170,6 +177,7 @@ impl BlockScan<'_> {
                         return Ok(found);
                     }
                     found.push(entry);
+                    invalid_at = None;
                 }
             }
             at = next;

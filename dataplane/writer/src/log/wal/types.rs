@@ -254,13 +254,13 @@ impl WalUsage {
     /// They normally yield to appends, until a filling log shows that they are falling behind.
     #[must_use]
     pub fn background_priority(&self) -> Priority {
-        if self.is_half_full() { Priority::Normal } else { Priority::Low }
+        if self.is_disk_full || self.is_half_full() { Priority::Normal } else { Priority::Low }
     }
 
-    /// Returns whether the log has used more than half of its budget, or the disk is full.
+    /// Returns whether the log has used more than half of its budget.
     #[must_use]
     pub fn is_half_full(&self) -> bool {
-        self.is_disk_full || self.is_above(CATCH_UP_PERCENT)
+        self.is_above(CATCH_UP_PERCENT)
     }
 
     /// Returns the fraction of the admission budget to use, in thousandths. It falls linearly to

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::SystemEntropy;
 use pyramid_protocol::pb::v1::Reason;
-use pyramid_protocol::text::error_chain;
 use pyramid_storage::cluster_file::{self, ClusterFile};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::{Fault, StoreOperation};
@@ -92,8 +91,7 @@ impl Cluster {
     async fn first_failure(&mut self) -> (u8, String) {
         let exited = async || ALL_REPLICAS.into_iter().find(|it| self[*it].running.is_finished());
         let replica = eventually("an exit", exited).await;
-        let error = (&mut self[replica].running).await.unwrap().unwrap_err();
-        (error.exit_code(), error_chain(&error))
+        self.failure_of(replica).await
     }
 
     fn assert_running(&self) {
@@ -394,6 +392,91 @@ async fn follower_with_a_full_disk_catches_up_later() {
     cluster.wait_until_caught_up(full).await;
     cluster.make_leader(full).await;
     assert_eq!(cluster[full].seal("a").await.next_offset, 8 * MIB / RECORD_BYTES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_does_not_purge_what_an_absent_replica_needs() {
+    let flags = ["--wal-bytes-max", "67108864", "--chunk-age-ms", "1000"];
+    let mut cluster = Cluster::with_stream_a(&flags).await;
+    let old = cluster.leader().await;
+    let [full, absent] = other_replicas(old);
+    cluster.kill(absent).await;
+    cluster.fill(old, 8 * MIB).await;
+    cluster.machines[full].disk.set_capacity(Some(0));
+    // The disk turns out to be full when the log has filled a segment and needs another spare.
+    let mut session = cluster[old].session().await;
+    for _ in 0..2 * MIB / RECORD_BYTES {
+        session.send(append("a", &[&"x".repeat(RECORD_BYTES as usize)])).await;
+    }
+    sleep(Duration::from_secs(10)).await;
+    cluster.machines[full].disk.set_capacity(None);
+
+    cluster.kill(old).await;
+    cluster.start(absent).await;
+    assert_eq!(cluster.leader().await, full);
+    cluster.wait_until_caught_up(absent).await;
+}
+
+/// Returns a cluster that reads its log from the disks, and ships only on request.
+async fn without_cache() -> Cluster {
+    let mut cluster = Cluster::new(&["--wal-bytes-max", "268435456", "--chunk-bytes", "33554432"]);
+    cluster.configs.iter_mut().for_each(|config| config.cache_bytes_max = 0);
+    cluster.start_with_stream_a().await;
+    cluster
+}
+
+/// Flips a bit at `offset` in a block with a large record, in the middle of the first segment.
+/// Returns the start of the message that reports it.
+fn damage_log(machine: &Machine, offset: usize) -> String {
+    let mut lsn = 0;
+    let flip = |bytes: &mut Vec<u8>| {
+        let is_block = |at: usize| bytes[at..].starts_with(b"PWB1");
+        lsn = (1 << 20..).step_by(4096).find(|at| is_block(*at) && !is_block(at + 4096)).unwrap();
+        bytes[lsn + offset] ^= 1;
+    };
+    machine.disk.damage("wal/0000000000000000.wal", flip).unwrap();
+    format!("acknowledged data is damaged at byte {lsn} of the log")
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_exits_if_a_follower_needs_a_damaged_block() {
+    let (in_header, in_record) = (8, 5_000);
+    for offset in [in_header, in_record] {
+        let mut cluster = without_cache().await;
+        let damaged = cluster.leader().await;
+        let [intact, absent] = other_replicas(damaged);
+        cluster.kill(absent).await;
+        cluster.fill(damaged, 5 * MIB).await;
+        cluster[damaged].seal("a").await;
+        let expected = damage_log(&cluster.machines[damaged], offset);
+        cluster.start(absent).await;
+        let (code, text) = cluster.failure_of(damaged).await;
+        assert!(code == 75 && text.starts_with(&expected), "{code}: {text}");
+
+        assert_eq!(cluster.leader().await, intact);
+        cluster.wait_until_caught_up(absent).await;
+        let series = |replica| format!("peer_reachable{{peer=\"{}\"}}", node_id(replica));
+        wait_for_metric(&cluster[intact], &series(damaged), 0.0).await;
+        wait_for_metric(&cluster[intact], &series(absent), 1.0).await;
+        wait_for_metric(&cluster[intact], "replicas_reachable", 2.0).await;
+        // Startup does not need the damaged block.
+        cluster.start(damaged).await;
+        cluster[intact].append("a", &["x"]).await;
+        cluster.wait_until_caught_up(damaged).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_leader_ships_records_that_are_damaged_on_the_last() {
+    let mut cluster = without_cache().await;
+    let damaged = cluster.leader().await;
+    cluster.fill(damaged, 2 * MIB).await;
+    let expected = damage_log(&cluster.machines[damaged], 5_000);
+    cluster[damaged].seal_only("a").await;
+    let (code, text) = cluster.failure_of(damaged).await;
+    assert!(code == 75 && text.starts_with(&expected), "{code}: {text}");
+    let next = cluster.leader().await;
+    assert_eq!(cluster[next].wait_until_shipped("a").await.next_offset, 2 * MIB / RECORD_BYTES);
 }
 
 #[tokio::test(start_paused = true)]

@@ -158,6 +158,32 @@ async fn empty_disk_does_not_return_under_its_old_id() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leader_reports_why_a_replica_is_missing() {
+    async fn expect_error(cluster: &mut Cluster, expected: &str) {
+        wait_until(expected, async || {
+            cluster[0].append("a", &["x"]).await;
+            sleep(Duration::from_millis(200)).await;
+            cluster[0].get_info().await.peers[1].error == expected
+        })
+        .await;
+    }
+    let mut cluster = Cluster::with_stream_a(&[]).await;
+    cluster.transfer(cluster.leader().await, 1).await.unwrap();
+    cluster.network.isolate(2);
+    let silent = "the replica does not respond; it may be paused, overloaded or cut off";
+    expect_error(&mut cluster, silent).await;
+    cluster.network.heal();
+    cluster.kill(2).await;
+    expect_error(&mut cluster, "connection refused; the replica is not running").await;
+    cluster.machines[2].disk = SimDisk::new();
+    cluster.start(2).await;
+    expect_error(&mut cluster, "the replica has an empty volume, and is not a member").await;
+    let request = pb::AdoptRequest { cluster_id: CLUSTER.to_vec().into(), node_id: 3 };
+    cluster[2].admin.adopt(request).await.unwrap();
+    expect_error(&mut cluster, "replica 3 has another volume than the one it joined with").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn replaced_disk_is_not_counted_as_a_voter() {
     let mut cluster = Cluster::with_stream_a(&[]).await;
     cluster.transfer(cluster.leader().await, 1).await.unwrap();
