@@ -52,7 +52,8 @@ pub struct WriterApi {
 }
 
 impl WriterApi {
-    /// Connects to the Writer and Admin services of all replicas, with TLS if there are `identities`.
+    /// Connects to the Writer and Admin services of all replicas, with TLS if there are
+    /// `identities`.
     pub fn new(
         addresses: Vec<String>,
         admins: &[String],
@@ -85,8 +86,8 @@ impl WriterApi {
         Ok(AppendSession::new(client(&self.user, &self.addresses)?, options))
     }
 
-    /// Repeats an Admin call on the replicas in turn until one serves it. A leader may not have been
-    /// elected yet.
+    /// Repeats an Admin call on the replicas in turn until one serves it. A leader may not have
+    /// been elected yet.
     pub async fn call_admin<T>(
         &self,
         call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,

@@ -12,8 +12,8 @@ use super::shop::{CONSUMER_DEPLOYMENT, Shop, TIMEOUT_FLAG};
 
 /// The lifetime of the Pods' certificates.
 pub(crate) const POD_CERT_LIFETIME_SECONDS: u32 = 360;
-/// The interval between certificate checks. With the lifetimes in `VALUES`, every certificate is
-/// renewed within 4 minutes, and more frequent checks would only slow down other scenarios.
+/// The interval between certificate checks. With the lifetimes in `CHART_VALUES`, every certificate
+/// is renewed within 4 minutes, and more frequent checks would only slow down other scenarios.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A program that holds a certificate, and the prefix of its metrics.

@@ -623,7 +623,7 @@ impl SimEnv {
             // Even the first upload of an object may be lost.
             Scenario::LostKeyObjects => self.lose_key_objects(),
             Scenario::SlowApplication => {
-                self.application.set_defect(ApplicationDefect::Slow(TIME_PER_RECORD))
+                self.application.set_defect(ApplicationDefect::Slow(TIME_PER_RECORD));
             }
             Scenario::PoisonRecord => {
                 let offset = self.rng.random_range(0..POISON_OFFSET_MAX);
