@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -175,7 +176,7 @@ impl SimDisk {
             }
             match piece {
                 UnsyncedData::Sector { node, sector } => {
-                    state.node_mut(node, |node| node.flush(sector));
+                    state.node_mut(node, |node| node.flush(sector..sector + 1));
                 }
                 UnsyncedData::Length { node } => state.node_mut(node, |node| {
                     let len = node.live.len();
@@ -346,9 +347,9 @@ impl SimDiskState {
             if node.length_is_dirty && node.live.len() != node.durable.len() {
                 pieces.push(UnsyncedData::Length { node: *id });
             }
-            for sector in &node.dirty {
-                if node.sector_differs(*sector) {
-                    pieces.push(UnsyncedData::Sector { node: *id, sector: *sector });
+            for sector in node.dirty.iter().cloned().flatten().collect::<BTreeSet<_>>() {
+                if node.sector_differs(sector) {
+                    pieces.push(UnsyncedData::Sector { node: *id, sector });
                 }
             }
         }
@@ -539,8 +540,8 @@ impl Drop for SimLock {
 struct Inode {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// The sectors of `live` that the next sync writes.
-    dirty: BTreeSet<usize>,
+    /// The ranges of sectors of `live` that the next sync writes. They may overlap.
+    dirty: Vec<Range<usize>>,
     /// Whether the next sync writes the length.
     length_is_dirty: bool,
     /// The additional space that overwrites have consumed under copy-on-write.
@@ -574,19 +575,18 @@ impl Inode {
             range.copy_from_slice(bytes);
         }
         if !bytes.is_empty() {
-            self.dirty.extend(at / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES);
+            self.dirty.push(at / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
         }
     }
 
-    fn range(&self, sector: usize) -> std::ops::Range<usize> {
-        let start = sector * SECTOR_BYTES;
-        start..(start + SECTOR_BYTES).min(self.live.len())
+    fn byte_range(&self, sectors: Range<usize>) -> Range<usize> {
+        sectors.start * SECTOR_BYTES..(sectors.end * SECTOR_BYTES).min(self.live.len())
     }
 
     /// Returns whether the durable sector differs from the cached one. Bytes beyond the durable
     /// length count as zeros.
     fn sector_differs(&self, sector: usize) -> bool {
-        let range = self.range(sector);
+        let range = self.byte_range(sector..sector + 1);
         let live = self.live.get(range.clone()).unwrap_or_default();
         let mut durable =
             self.durable.get(range.start.min(self.durable.len())..).unwrap_or_default().to_vec();
@@ -594,9 +594,9 @@ impl Inode {
         live != durable.as_slice()
     }
 
-    /// Makes one sector durable, extending the durable length if necessary.
-    fn flush(&mut self, sector: usize) {
-        let range = self.range(sector);
+    /// Makes sectors durable, extending the durable length if necessary.
+    fn flush(&mut self, sectors: Range<usize>) {
+        let range = self.byte_range(sectors);
         if self.durable.len() < range.end {
             set_len(&mut self.durable, range.end);
         }
@@ -611,8 +611,8 @@ impl Inode {
         if std::mem::take(&mut self.length_is_dirty) {
             set_len(&mut self.durable, self.live.len());
         }
-        for sector in std::mem::take(&mut self.dirty) {
-            self.flush(sector);
+        for sectors in std::mem::take(&mut self.dirty) {
+            self.flush(sectors);
         }
     }
 
