@@ -93,7 +93,7 @@ fn new_writer_takes_steps_in_order() {
         !matches!(step, WriterAction::Wait(_) | WriterAction::Stable | WriterAction::ApplyChildren)
     });
     let names: Vec<_> = acts.iter().map(|step| format!("{step:?}")).collect();
-    let prefixes = ["AssignClusterId", "CreateKek", "Bootstrap", "StampClaim", "RecordMember"];
+    let prefixes = ["AssignClusterId", "CreateKek", "Bootstrap", "AnnotateClaim", "RecordMember"];
     assert_eq!(names.len(), prefixes.len(), "{names:?}");
     for (name, prefix) in names.iter().zip(prefixes) {
         assert!(name.starts_with(prefix), "{names:?}");
@@ -179,9 +179,14 @@ fn crash_at_any_step_bootstraps_one_cluster() {
         }
     }
     let crashed_at: Vec<_> = crashed_at.iter().map(|step| format!("{step:?}")).collect();
-    for step in
-        ["AssignClusterId", "CreateKek", "ApplyChildren", "Bootstrap", "StampClaim", "RecordMember"]
-    {
+    for step in [
+        "AssignClusterId",
+        "CreateKek",
+        "ApplyChildren",
+        "Bootstrap",
+        "AnnotateClaim",
+        "RecordMember",
+    ] {
         assert!(
             crashed_at.iter().any(|crashed| crashed.starts_with(step)),
             "{step}: {crashed_at:?}"
