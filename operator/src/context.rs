@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::runtime::events::{Event, EventType, Recorder};
+use kube::runtime::events::{Event, EventType, Recorder, Reporter};
+use parking_lot::Mutex;
 use pyramid_protocol::text::error_chain;
 use tokio::sync::watch;
 
@@ -21,7 +22,7 @@ pub(crate) struct Context {
     /// The CA and the trust bundle, updated whenever the CA Secret changes.
     pub(crate) trust: watch::Receiver<Arc<CaSecretData>>,
     pub(crate) writers: WriterPool,
-    pub(crate) recorder: Recorder,
+    pub(crate) recorder: EventRecorder,
     pub(crate) metrics: Metrics,
 }
 
@@ -46,9 +47,38 @@ impl Context {
             action: reason.to_owned(),
             secondary: related,
         };
-        if let Err(error) = self.recorder.publish(&event, object).await {
+        if let Err(error) = self.recorder.current().publish(&event, object).await {
             tracing::debug!(error = error_chain(&error), reason, "failed to publish event");
         }
+    }
+}
+
+/// The number of events after which the recorder forgets the earlier ones.
+const EVENTS_REMEMBERED_MAX: usize = 1_000;
+
+/// A [`Recorder`] that is replaced regularly. kube's recorder keeps the events of the last six
+/// minutes and scans them for each new one, which is too expensive when many Streams are created.
+pub(crate) struct EventRecorder {
+    client: kube::Client,
+    reporter: Reporter,
+    /// The current recorder and the number of its events.
+    current: Mutex<(Recorder, usize)>,
+}
+
+impl EventRecorder {
+    pub(crate) fn new(client: kube::Client, reporter: Reporter) -> Self {
+        let current = Mutex::new((Recorder::new(client.clone(), reporter.clone()), 0));
+        Self { client, reporter, current }
+    }
+
+    /// Returns the recorder for one event.
+    fn current(&self) -> Recorder {
+        let (recorder, events) = &mut *self.current.lock();
+        if *events == EVENTS_REMEMBERED_MAX {
+            (*recorder, *events) = (Recorder::new(self.client.clone(), self.reporter.clone()), 0);
+        }
+        *events += 1;
+        recorder.clone()
     }
 }
 
@@ -57,7 +87,8 @@ mod tests {
     use std::io;
     use std::time::Duration;
 
-    use kube::runtime::events::Reporter;
+    use http::{Method, Request, Response};
+    use kube::client::Body;
     use pyramid_protocol::SystemClock;
     use pyramid_protocol::net::{BoxIo, Connect};
     use pyramid_tls::Authority;
@@ -87,9 +118,28 @@ mod tests {
                 namespace: "pyramid-system".to_owned(),
                 trust,
                 writers: WriterPool::plain(Arc::new(RefusingConnector)),
-                recorder: Recorder::new(client, Reporter::from("test")),
+                recorder: EventRecorder::new(client, Reporter::from("test")),
                 metrics: Metrics::default(),
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_event_is_aggregated_up_to_the_limit() {
+        let methods = Arc::new(Mutex::new(Vec::new()));
+        let received = Arc::clone(&methods);
+        let echo = tower::service_fn(move |request: Request<Body>| {
+            received.lock().push(request.method().clone());
+            async move { Ok::<_, kube::Error>(Response::new(request.into_body())) }
+        });
+        let context = Context::for_tests(kube::Client::new(echo, "shop"), Settings::for_tests());
+        let object = ObjectReference::default();
+        for _ in 0..=EVENTS_REMEMBERED_MAX {
+            context
+                .publish_event(&object, None, EventType::Normal, "StreamBound", String::new())
+                .await;
+        }
+        let repeats = vec![Method::PATCH; EVENTS_REMEMBERED_MAX - 1];
+        assert_eq!(*methods.lock(), [vec![Method::POST], repeats, vec![Method::POST]].concat());
     }
 }

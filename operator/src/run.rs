@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use kube::Client;
 use kube::core::DeserializeGuard;
-use kube::runtime::events::{Recorder, Reporter};
+use kube::runtime::events::Reporter;
 use kube::runtime::reflector::Store;
 use pyramid_crds::Subscription;
 use pyramid_protocol::net::TcpAccept;
@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::checks::audit;
-use crate::context::Context;
+use crate::context::{Context, EventRecorder};
 use crate::controllers;
 use crate::kubernetes;
 use crate::kubernetes::FIELD_MANAGER;
@@ -144,7 +144,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         namespace: config.namespace.clone(),
         trust,
         writers,
-        recorder: Recorder::new(client, reporter),
+        recorder: EventRecorder::new(client, reporter),
         metrics,
     });
     let stop = ShutdownTokens { all: shutdown, serving: CancellationToken::new() };

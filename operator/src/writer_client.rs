@@ -39,8 +39,9 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The page size of `ListConfig`. A full page fits into [`RESPONSE_BYTES_MAX`] even with the
 /// longest names that Kubernetes allows.
 const PAGE_OBJECTS: u32 = 100;
-/// The timeout for all pages of a listing. Listing 100,000 streams takes a few seconds.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for all pages of a listing. 100,000 streams take 1,000 calls in sequence, which is
+/// a few seconds on an idle Writer and much longer on a busy one.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// A listing fails above this many streams and subscriptions. Each takes about 600 bytes of memory.
 const OBJECTS_MAX: usize = 200_000;
 

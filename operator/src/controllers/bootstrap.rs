@@ -6,7 +6,7 @@
 
 mod render;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ use futures::FutureExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
-use kube::runtime::controller::Action;
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt};
 use parking_lot::Mutex;
@@ -28,11 +27,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::render::{
-    IssuerLocation, UnresolvedObjects, WriterInfo, carry_over, is_visible_in, render,
-    truncate_to_capacity,
+    IssuerLocation, UnresolvedObjects, WriterInfo, carry_over, render, truncate_to_capacity,
 };
 use crate::context::Context;
 use crate::controllers::cache::Cache;
+use crate::controllers::cache::queue::Requeue;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::WriterName;
 use crate::controllers::reconcile_loop::{self, Error};
@@ -80,9 +79,9 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
 async fn reconcile(
     namespace: Arc<PartialObjectMeta<Namespace>>,
     reconciler: Arc<BootstrapReconciler>,
-) -> Result<Action, Error> {
+) -> Result<Requeue, Error> {
     if let Some(wait) = reconciler.throttle.wait(&namespace.name_any()) {
-        return Ok(Action::requeue(wait));
+        return Ok(Requeue::After(wait));
     }
     reconcile_loop::run_instrumented(
         &reconciler.cache,
@@ -94,16 +93,16 @@ async fn reconcile(
 }
 
 impl BootstrapReconciler {
-    async fn write(&self, object: &PartialObjectMeta<Namespace>) -> Result<Action, Error> {
+    async fn write(&self, object: &PartialObjectMeta<Namespace>) -> Result<Requeue, Error> {
         if object.metadata.deletion_timestamp.is_some() {
-            return Ok(Action::await_change());
+            return Ok(Requeue::OnChange);
         }
         let namespace = &*object.name_any();
         let cache = &self.cache;
         let before = cache.bootstrap_config(namespace).unwrap_or_default();
         let mut unresolved = UnresolvedObjects::default();
         // There may be thousands of Streams, so they are borrowed instead of cloned.
-        let all_streams = cache.stores.streams.state();
+        let all_streams = cache.stream_index.visible_in(namespace);
         let mut streams: Vec<&Stream> = Vec::new();
         for guarded in &all_streams {
             let full_name =
@@ -112,9 +111,7 @@ impl BootstrapReconciler {
                 unresolved.streams.insert(full_name());
                 continue;
             };
-            if is_visible_in(stream, namespace)
-                && let Some(writer) = WriterName::from_stream(stream)
-            {
+            if let Some(writer) = WriterName::from_stream(stream) {
                 // The Writer may be undecodable, or may no longer allow the Stream.
                 if cache.writer(&writer).is_some() {
                     unresolved.streams.insert(full_name());
@@ -145,9 +142,9 @@ impl BootstrapReconciler {
         let map_ref = ObjectRef::<ConfigMap>::new(CONFIG_MAP).within(namespace);
         let existing = cache.stores.bootstraps.get(&map_ref);
         if streams.is_empty() && subscriptions.is_empty() && existing.is_none() {
-            return Ok(Action::await_change());
+            return Ok(Requeue::OnChange);
         }
-        self.throttle.record(namespace);
+        self.throttle.record(namespace, streams.len());
         let mut bootstrap = self.render(&streams, &subscriptions).await?;
         carry_over(&mut bootstrap, &before, &unresolved);
         let bundle = cache.context.trust.borrow().bundle_pem.clone();
@@ -164,7 +161,7 @@ impl BootstrapReconciler {
             self.apply(namespace, &data).await?;
         }
         let wait = cache.context.settings.waits.resync();
-        Ok(Action::requeue(with_jitter(&retry_key(object), 0, wait)))
+        Ok(Requeue::After(with_jitter(&retry_key(object), 0, wait)))
     }
 
     /// Renders the configuration. The result depends only on the given objects.
@@ -175,7 +172,7 @@ impl BootstrapReconciler {
     ) -> Result<Bootstrap, Error> {
         let all = self.cache.stores.writers.state();
         let readable = || all.iter().filter_map(|guarded| guarded.0.as_ref().ok());
-        let mut used: Vec<WriterName> =
+        let mut used: BTreeSet<WriterName> =
             subscriptions.iter().map(|(_, writer)| writer.clone()).collect();
         used.extend(streams.iter().copied().filter_map(WriterName::from_stream));
         let mut writers = BTreeMap::new();
@@ -271,25 +268,28 @@ fn is_namespace_deleted(status: &kube::core::Status) -> bool {
     status.is_not_found() || (status.is_forbidden() && status.message.contains("being terminated"))
 }
 
-/// The minimum interval between two reconciliations of a namespace. Each one scans all Streams and
-/// may rewrite the whole ConfigMap.
+/// The minimum interval between two reconciliations of a namespace. Each one may rewrite the whole
+/// ConfigMap.
 const THROTTLE_PERIOD: Duration = Duration::from_secs(1);
+/// The interval grows by this much for each Stream, so that rendering takes only a fraction of it.
+const THROTTLE_PER_STREAM: Duration = Duration::from_micros(100);
 
-/// Coalesces bursts of changes by tracking when each namespace was last reconciled.
+/// Coalesces bursts of changes by tracking when each namespace may be reconciled again.
 #[derive(Debug, Default)]
 pub(super) struct NamespaceThrottle(Mutex<HashMap<String, Instant>>);
 
 impl NamespaceThrottle {
-    pub(super) fn record(&self, namespace: &str) {
-        let mut passes = self.0.lock();
-        passes.retain(|_, read_at| read_at.elapsed() < THROTTLE_PERIOD);
-        passes.insert(namespace.to_owned(), Instant::now());
+    pub(super) fn record(&self, namespace: &str, streams: usize) {
+        let now = Instant::now();
+        let period = THROTTLE_PERIOD + THROTTLE_PER_STREAM * streams.try_into().unwrap_or(u32::MAX);
+        let mut due = self.0.lock();
+        due.retain(|_, at| *at > now);
+        due.insert(namespace.to_owned(), now + period);
     }
 
     /// Returns how long the next reconciliation of the namespace has to wait.
     pub(super) fn wait(&self, namespace: &str) -> Option<Duration> {
-        let passes = self.0.lock();
-        let wait = THROTTLE_PERIOD.saturating_sub(passes.get(namespace)?.elapsed());
+        let wait = self.0.lock().get(namespace)?.saturating_duration_since(Instant::now());
         (!wait.is_zero()).then_some(wait)
     }
 }
@@ -322,11 +322,13 @@ spec: {{objectStorage: {{bucket: abc {storage}}}}}"
     async fn throttle_delays_each_namespace_separately() {
         let throttle = NamespaceThrottle::default();
         assert_eq!(throttle.wait("shop"), None);
-        throttle.record("shop");
+        throttle.record("shop", 0);
+        throttle.record("large", 100_000);
         tokio::time::advance(Duration::from_millis(300)).await;
         assert_eq!(throttle.wait("shop"), Some(Duration::from_millis(700)));
         assert_eq!(throttle.wait("bank"), None);
         tokio::time::advance(Duration::from_millis(700)).await;
         assert_eq!(throttle.wait("shop"), None);
+        assert_eq!(throttle.wait("large"), Some(Duration::from_secs(10)));
     }
 }

@@ -5,12 +5,13 @@
 //! change affects to the work queues.
 
 pub(crate) mod declarations;
+mod index;
+pub(crate) mod queue;
 pub(crate) mod retries;
 pub(crate) mod watch;
 pub(crate) mod writers;
 
-use std::collections::{BTreeSet, HashSet};
-use std::convert::Infallible;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
@@ -25,15 +26,22 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::declarations::{DeclarationCache, ObjectKey};
+use self::index::StreamIndex;
+use self::queue::WorkQueue;
 use self::retries::RetryTracker;
 use self::writers::{StreamBindings, WriterAvailability, WriterName, WriterTarget};
 use crate::context::Context;
 use crate::writer_client::{AdminError, ReplicaClient};
 
+/// The number of deleted objects of one namespace that are cleaned up before other namespaces get a
+/// turn.
+const CLEANUPS_PER_TURN: usize = 10;
+
 /// The shared state of the controllers that reconcile from watches.
 pub(crate) struct Cache {
     pub(crate) context: Arc<Context>,
     pub(crate) stores: ReflectorStores,
+    pub(crate) stream_index: StreamIndex,
     pub(crate) queues: WorkQueues,
     pub(crate) declarations: DeclarationCache,
     pub(crate) retries: RetryTracker,
@@ -89,12 +97,20 @@ impl DeletedObjects {
         self.retry.notified().await;
     }
 
-    /// Waits until the set is not empty, and drains it.
+    /// Waits until the set is not empty, and removes a few objects of each namespace.
     pub(crate) async fn take(&self) -> Vec<ObjectKey> {
         loop {
-            let names = std::mem::take(&mut *self.names.lock());
+            let (mut namespace, mut count) = (String::new(), 0);
+            let has_turn = |name: &ObjectKey| {
+                if name.namespace != namespace {
+                    (namespace, count) = (name.namespace.clone(), 0);
+                }
+                count += 1;
+                count <= CLEANUPS_PER_TURN
+            };
+            let names: Vec<_> = self.names.lock().extract_if(.., has_turn).collect();
             if !names.is_empty() {
-                return names.into_iter().collect();
+                return names;
             }
             self.added.notified().await;
         }
@@ -111,6 +127,7 @@ impl Cache {
             context,
             bindings: bound,
             stores,
+            stream_index: StreamIndex::default(),
             queues: WorkQueues::default(),
             declarations: DeclarationCache::default(),
             retries: RetryTracker::default(),
@@ -124,6 +141,7 @@ impl Cache {
         let ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps } =
             &self.stores;
         let synced = async {
+            self.stream_index.wait_for_sync().await;
             streams.wait_until_ready().await.is_ok()
                 && subscriptions.wait_until_ready().await.is_ok()
                 && writers.wait_until_ready().await.is_ok()
@@ -224,86 +242,20 @@ impl Cache {
     }
 }
 
-/// A deduplicating work queue. It is bounded by the number of objects, so adding never blocks.
-pub(crate) struct WorkQueue<K: Resource<DynamicType = ()>> {
-    waiting: Mutex<HashSet<ObjectRef<K>>>,
-    added: Notify,
-}
-
-impl<K: Resource<DynamicType = ()>> Default for WorkQueue<K> {
-    fn default() -> Self {
-        Self { waiting: Mutex::default(), added: Notify::new() }
-    }
-}
-
-impl<K: Resource<DynamicType = ()> + 'static> WorkQueue<K> {
-    pub(crate) fn push(&self, object: ObjectRef<K>) {
-        self.extend([object]);
-    }
-
-    pub(crate) fn push_all(&self, objects: &[Arc<K>]) {
-        self.extend(objects.iter().map(|object| ObjectRef::from_obj(&**object)));
-    }
-
-    pub(crate) fn extend(&self, objects: impl IntoIterator<Item = ObjectRef<K>>) {
-        self.waiting.lock().extend(objects);
-        self.added.notify_one();
-    }
-
-    /// Returns an endless stream of the queued objects, in no particular order, for a single
-    /// consumer.
-    pub(crate) fn stream(
-        self: Arc<Self>,
-    ) -> impl futures::Stream<Item = Result<ObjectRef<K>, Infallible>> + Send {
-        futures::stream::unfold((self, Vec::new()), |(queue, mut taken)| async move {
-            loop {
-                if let Some(next) = taken.pop() {
-                    return Some((Ok(next), (queue, taken)));
-                }
-                taken = queue.waiting.lock().drain().collect();
-                if taken.is_empty() {
-                    queue.added.notified().await;
-                }
-            }
-        })
-    }
-}
-
-/// Returns the namespaces whose service accounts may use the Stream. These are the namespaces in
-/// its access lists and its own, whose Subscriptions may always read it.
-pub(crate) fn authorized_namespaces(stream: &Stream) -> BTreeSet<String> {
-    let own = stream.namespace().unwrap_or_default();
-    let spec = &stream.spec;
-    let lists = [&spec.appenders, &spec.subscribers, &spec.managers];
-    let named = lists
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|reference| reference.namespace_or(&own).to_owned());
-    named.chain([own.clone()]).collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
-    use futures::{FutureExt, StreamExt};
-
     use super::*;
 
     #[tokio::test]
-    async fn queue_deduplicates_objects() {
-        let queue = Arc::<WorkQueue<ConfigMap>>::default();
-        let [a, b] = ["a", "b"].map(|name| ObjectRef::<ConfigMap>::new(name).within("ns"));
-        queue.extend([a.clone(), b.clone(), a.clone()]);
-        let mut stream = pin!(Arc::clone(&queue).stream());
-        let mut taken = vec![stream.next().await.unwrap().unwrap().name];
-        taken.push(stream.next().await.unwrap().unwrap().name);
-        taken.sort();
-        assert_eq!(taken, ["a", "b"]);
-        assert!(stream.next().now_or_never().is_none());
-        // A dequeued object can be queued again, even while the consumer is waiting.
-        queue.push(a.clone());
-        assert_eq!(stream.next().await.unwrap().unwrap(), a);
+    async fn deletions_of_one_namespace_do_not_delay_others() {
+        let deleted = DeletedObjects::default();
+        let many: Vec<_> = (10..25).map(|name| ObjectKey::stream("a", &name.to_string())).collect();
+        let other = [ObjectKey::stream("b", "orders")];
+        for name in many.iter().chain(&other) {
+            deleted.add(name.clone());
+        }
+        let (first, rest) = many.split_at(CLEANUPS_PER_TURN);
+        assert_eq!(deleted.take().await, [first, &other].concat());
+        assert_eq!(deleted.take().await, rest);
     }
 }

@@ -5,12 +5,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
+use futures::{StreamExt, stream};
 use kube::core::DeserializeGuard;
-use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
 use kube::runtime::reflector::Store;
-use kube::runtime::{Config, applier};
 use kube::{Resource, ResourceExt};
 use pyramid_crds::condition::ConditionStatus::{self, False, True, Unknown};
 use pyramid_crds::condition::{reasons, types};
@@ -19,10 +17,11 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DeclarationState, ObjectKey};
+use crate::controllers::cache::queue::{Requeue, WorkQueue};
 use crate::controllers::cache::retries::{FailureClass, retry_key};
 use crate::controllers::cache::writers::{WriterAvailability, WriterTarget};
-use crate::controllers::cache::{Cache, WorkQueue};
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::kubernetes::FIELD_MANAGER;
 use crate::metrics::Controller;
@@ -63,33 +62,37 @@ impl Error {
 }
 
 /// Reconciles the objects in `queue` until `shutdown`, and requeues failed ones with backoff.
+/// Reconciliations that have started are completed.
 pub(super) async fn run<K>(
     cache: Arc<Cache>,
     queue: Arc<WorkQueue<K>>,
     store: Store<K>,
     concurrency: u16,
     shutdown: CancellationToken,
-    reconcile: impl Fn(Arc<K>, Arc<Cache>) -> BoxFuture<'static, Result<Action, Error>>,
+    reconcile: impl Fn(Arc<K>, Arc<Cache>) -> BoxFuture<'static, Result<Requeue, Error>>,
 ) where
     K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
 {
-    let queue = queue.stream().take_until(shutdown.cancelled_owned().boxed());
-    let config = Config::default().concurrency(concurrency);
-    applier(reconcile, error_policy, cache, store, queue, config)
-        .for_each(|_result| std::future::ready(()))
+    let (cache, queue, store, reconcile) = (&cache, &queue, &store, &reconcile);
+    stream::unfold((), |()| async move { Some((queue.next().await, ())) })
+        .take_until(shutdown.cancelled_owned())
+        .for_each_concurrent(usize::from(concurrency), |name| async move {
+            let requeue = match store.get(&name) {
+                Some(object) => reconcile(Arc::clone(&object), Arc::clone(cache))
+                    .await
+                    .unwrap_or_else(|error| back_off(cache, &*object, &error)),
+                None => Requeue::OnChange,
+            };
+            queue.finish(name, requeue);
+        })
         .await;
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
-fn error_policy<K: Resource<DynamicType = ()>>(
-    object: Arc<K>,
-    error: &Error,
-    cache: Arc<Cache>,
-) -> Action {
-    let name = retry_key(&*object);
+fn back_off(cache: &Cache, object: &impl Resource<DynamicType = ()>, error: &Error) -> Requeue {
+    let name = retry_key(object);
     let wait = cache.retries.record_failure(&name, error.failure_class());
     tracing::warn!(name, ?wait, error = error_chain(error), "reconciliation failed, retrying");
-    Action::requeue(wait)
+    Requeue::After(wait)
 }
 
 /// Runs one reconciliation, records its metrics, and resets the object's backoff if it succeeds.
@@ -97,8 +100,8 @@ pub(super) async fn run_instrumented(
     cache: &Cache,
     controller: Controller,
     object: &impl Resource<DynamicType = ()>,
-    reconciliation: impl Future<Output = Result<Action, Error>>,
-) -> Result<Action, Error> {
+    reconciliation: impl Future<Output = Result<Requeue, Error>>,
+) -> Result<Requeue, Error> {
     let start = Instant::now();
     let result = reconciliation.await;
     cache.context.metrics.record_reconcile(controller, result.is_ok(), start.elapsed());
@@ -116,13 +119,18 @@ pub(super) enum DeclarationLookup {
     Failed(AdminError),
 }
 
+/// Returns [`DeclarationLookup::Pending`] while a large Writer's first listing is being read.
 pub(super) async fn look_up(
     cache: &Cache,
     writer: &WriterTarget,
     name: &ObjectKey,
 ) -> DeclarationLookup {
     let known = cache.declarations.lookup(&cache.context.writers, writer, name).await;
-    known.map_or_else(DeclarationLookup::Failed, DeclarationLookup::Done)
+    match known {
+        Ok(Some(known)) => DeclarationLookup::Done(known),
+        Ok(None) => DeclarationLookup::Pending,
+        Err(error) => DeclarationLookup::Failed(error),
+    }
 }
 
 pub(super) async fn report_drift(cache: &Cache, object: &impl Resource<DynamicType = ()>) {
@@ -139,7 +147,7 @@ pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
     error: &str,
     accepted_type: &'static str,
     owned: &[&'static str],
-) -> Result<Action, Error> {
+) -> Result<Requeue, Error> {
     let text = format!("Invalid spec: {error}");
     let accepted = DesiredCondition::new(accepted_type, False, reasons::INVALID_SPEC, text);
     let desired = [
@@ -156,7 +164,7 @@ pub(super) async fn report_invalid<K: Resource<DynamicType = ()>>(
     let fields = vec![("observedGeneration", json!(object.meta().generation))];
     let update = StatusUpdate { manager: FIELD_MANAGER, fields, types: owned, desired: &desired };
     status::write(client, &current, &update).await.map_err(Error::kube("update status"))?;
-    Ok(Action::requeue(cache.context.settings.waits.resync()))
+    Ok(Requeue::After(cache.context.settings.waits.resync()))
 }
 
 /// Returns the status, reason and message of `Programmed` after a failed call to the Writer.

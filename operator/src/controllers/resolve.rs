@@ -132,7 +132,7 @@ impl StreamLookup for Cache {
     }
 
     fn list_in_namespace(&self, namespace: &str) -> Vec<Arc<DeserializeGuard<Stream>>> {
-        self.stores.streams.state_filter(|object| object.namespace().as_deref() == Some(namespace))
+        self.stream_index.owned_by(namespace)
     }
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
+use kube::core::DeserializeGuard;
 use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
 use parking_lot::Mutex;
@@ -24,6 +25,8 @@ use pyramid_crds::{Stream, Subscription};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use self::delivery::{DeliverySummary, summarize_delivery, to_i64};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats};
+use crate::controllers::cache::queue::{Requeue, WorkQueue};
 use crate::controllers::cache::retries::FailureClass;
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
 use crate::controllers::resolve::resolve;
@@ -248,8 +252,13 @@ fn enqueue(cache: &Cache, name: &ObjectKey) {
 async fn clean_up(cache: &Cache) {
     let mut retry_queue = RetryQueue::default();
     loop {
-        let names = tokio::select! {
-            names = cache.deleted.take() => names,
+        let retries = tokio::select! {
+            names = cache.deleted.take() => {
+                clean_up_all(cache, names, &mut retry_queue).await;
+                // Cleanups that need no call never wait, and must not block the thread.
+                yield_now().await;
+                continue;
+            }
             names = retry_queue.take_due() => names,
             () = cache.deleted.retry_requested() => {
                 let names = retry_queue.take_all();
@@ -259,7 +268,9 @@ async fn clean_up(cache: &Cache) {
                 names
             }
         };
-        clean_up_all(cache, names, &mut retry_queue).await;
+        for name in retries {
+            cache.deleted.add(name);
+        }
     }
 }
 
@@ -354,37 +365,65 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherRe
     }
 }
 
+/// Writes the statistics of Streams. A backlog can last for hours, so namespaces take turns and
+/// each Stream is read again when its turn comes.
 async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
-    let mut throttle = new_throttle(cache);
-    while receiver.changed().await.is_ok() {
-        receiver.mark_unchanged();
-        throttle.prune();
-        let bootstrapped =
-            cache.bootstrapped_writers().into_iter().map(|writer| (writer.name.clone(), writer));
-        let bootstrapped: BTreeMap<WriterName, WriterTarget> = bootstrapped.collect();
-        for guarded in cache.stores.streams.state() {
-            let Ok(stream) = &guarded.0 else { continue };
-            write_stream(cache, &mut throttle, stream, &bootstrapped).await;
+    let queue = WorkQueue::<DeserializeGuard<Stream>>::default();
+    let find = async {
+        while receiver.changed().await.is_ok() {
+            let writers = writers_by_name(cache);
+            for guarded in cache.stores.streams.state() {
+                let Ok(stream) = &guarded.0 else { continue };
+                if changed_stats(cache, stream, &writers).is_some() {
+                    queue.push(ObjectRef::from_obj(&*guarded));
+                }
+                consume_budget().await;
+            }
         }
+    };
+    let write = async {
+        let mut throttle = new_throttle(cache);
+        loop {
+            let name = queue.next().await;
+            if let Some(guarded) = cache.stores.streams.get(&name)
+                && let Ok(stream) = &guarded.0
+                && let Some(numbers) = changed_stats(cache, stream, &writers_by_name(cache))
+            {
+                let (status, fields) = (json!(stream.status), stream_fields(numbers));
+                throttle.prune();
+                write_stats(cache, &mut throttle, stream, status, fields).await;
+            }
+            queue.finish(name, Requeue::OnChange);
+        }
+    };
+    tokio::select! {
+        biased;
+        () = write => {}
+        () = find => {}
     }
 }
 
-async fn write_stream(
+fn writers_by_name(cache: &Cache) -> BTreeMap<WriterName, WriterTarget> {
+    cache.bootstrapped_writers().into_iter().map(|writer| (writer.name.clone(), writer)).collect()
+}
+
+/// Returns the statistics of a Stream if its status shows different ones.
+fn changed_stats(
     cache: &Cache,
-    throttle: &mut WriteThrottle,
     stream: &Stream,
-    bootstrapped: &BTreeMap<WriterName, WriterTarget>,
-) {
-    let own = stream.namespace().unwrap_or_default();
-    let uid = stream.uid().unwrap_or_default();
-    let Some(writer) = WriterName::from_stream(stream).and_then(|name| bootstrapped.get(&name))
-    else {
-        return;
-    };
-    let name = ObjectKey::stream(&own, &stream.name_any());
-    let Some(numbers) = cache.declarations.stream_stats(writer, &name, &uid) else { return };
-    let status = json!(stream.status);
-    write_stats(cache, throttle, stream, status, stream_fields(numbers)).await;
+    writers: &BTreeMap<WriterName, WriterTarget>,
+) -> Option<StreamStats> {
+    let writer = writers.get(&WriterName::from_stream(stream)?)?;
+    let name = ObjectKey::stream(stream.metadata.namespace.as_deref()?, &stream.name_any());
+    let numbers =
+        cache.declarations.stream_stats(writer, &name, stream.metadata.uid.as_deref()?)?;
+    let is_shown = stream.status.as_ref().is_some_and(|status| {
+        let current = [numbers.first_offset, numbers.next_offset, numbers.size_bytes];
+        [status.first_offset, status.next_offset, status.size_bytes]
+            == current.map(to_i64).map(Some)
+            && status.recovery_point == log_time(numbers.unshipped_since_ms)
+    });
+    (!is_shown).then_some(numbers)
 }
 
 /// Writes statistics to an object's status if they have changed and the throttle allows it.

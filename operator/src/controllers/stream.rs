@@ -13,7 +13,6 @@ use json_patch::{AddOperation, PatchOperation, RemoveOperation, TestOperation};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::DeserializeGuard;
-use kube::runtime::controller::Action;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use pyramid_crds::condition::types;
@@ -25,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use self::decide::{StreamAction, StreamDecision, StreamObservation, decide, known_stream_id};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
+use crate::controllers::cache::queue::Requeue;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
@@ -52,7 +52,7 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
 async fn reconcile(
     guarded: Arc<DeserializeGuard<Stream>>,
     cache: Arc<Cache>,
-) -> Result<Action, Error> {
+) -> Result<Requeue, Error> {
     match &guarded.0 {
         Ok(stream) => {
             let reconciliation = StreamReconciliation::new(&cache, stream).run();
@@ -105,13 +105,16 @@ impl<'a> StreamReconciliation<'a> {
     /// Executes steps until one is final. Calls to the Writer are followed by the next step
     /// immediately. A change to a Kubernetes object is final, because its watch event triggers the
     /// next reconciliation.
-    async fn run(mut self) -> Result<Action, Error> {
+    async fn run(mut self) -> Result<Requeue, Error> {
         let waits = self.cache.context.settings.waits;
         for _ in 0..STEPS_MAX {
             let decision = self.decide();
             match &decision.step {
                 StreamAction::LookUp(writer) => {
                     self.lookup = reconcile_loop::look_up(self.cache, writer, &self.name).await;
+                    if self.lookup == DeclarationLookup::Pending {
+                        break;
+                    }
                 }
                 StreamAction::ReadNamespace => {
                     self.namespace_uid = Some(self.read_namespace_uid().await?);
@@ -140,7 +143,7 @@ impl<'a> StreamReconciliation<'a> {
                     self.write(&decision).await?;
                     // An idle Stream is woken by watch events, so a periodic resync is enough.
                     let resync = with_jitter(&retry_key(self.stream), 0, waits.resync());
-                    return Ok(Action::requeue(self.availability.requeue_after(resync)));
+                    return Ok(Requeue::After(self.availability.requeue_after(resync)));
                 }
                 StreamAction::Requeue
                 | StreamAction::Retry
@@ -155,16 +158,19 @@ impl<'a> StreamReconciliation<'a> {
                 }
             }
         }
-        Ok(Action::requeue(waits.progress()))
+        Ok(Requeue::After(waits.progress()))
     }
 
     fn decide(&self) -> StreamDecision {
         let Self { cache, stream, namespace, .. } = self;
-        let writers = cache.stores.writers.state();
+        let bound = WriterName::from_stream(stream);
+        // The decision needs the other Writers only if the Stream has none.
+        let own = bound.as_ref().and_then(|name| cache.writer(name)).filter(|it| it.0.is_ok());
+        let writers = own.map_or_else(|| cache.stores.writers.state(), |writer| vec![writer]);
         let writers: Vec<_> =
             writers.iter().filter_map(|guarded| guarded.0.clone().ok().map(Arc::new)).collect();
         let full_name = self.name.to_string();
-        let bound = WriterName::from_stream(stream).map(|name| name.to_string());
+        let bound = bound.map(|name| name.to_string());
         let bootstrap = cache.bootstrap_config(namespace);
         let named = bootstrap.as_ref().and_then(|bootstrap| bootstrap.writer_of(&full_name));
         decide(&StreamObservation {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use futures::FutureExt;
 use kube::ResourceExt;
 use kube::core::DeserializeGuard;
-use kube::runtime::controller::Action;
 use pyramid_crds::Subscription;
 use pyramid_crds::condition::ConditionStatus::Unknown;
 use pyramid_crds::condition::{find, reasons, types};
@@ -20,6 +19,7 @@ use self::decide::{SubscriptionAction, SubscriptionDecision, SubscriptionObserva
 use crate::controllers::bootstrap::route;
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
+use crate::controllers::cache::queue::Requeue;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{WriterAvailability, WriterTarget};
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
@@ -51,11 +51,11 @@ pub(crate) async fn run(cache: Arc<Cache>, shutdown: CancellationToken) {
 async fn reconcile(
     guarded: Arc<DeserializeGuard<Subscription>>,
     cache: Arc<Cache>,
-) -> Result<Action, Error> {
+) -> Result<Requeue, Error> {
     let reconciliation = async {
         match &guarded.0 {
             // A Subscription has no finalizer. It is removed from the Writer after it is deleted.
-            Ok(found) if found.metadata.deletion_timestamp.is_some() => Ok(Action::await_change()),
+            Ok(found) if found.metadata.deletion_timestamp.is_some() => Ok(Requeue::OnChange),
             Ok(found) => SubscriptionReconciliation::new(&cache, found).run().await,
             Err(invalid) => {
                 reconcile_loop::report_invalid(
@@ -100,13 +100,16 @@ impl<'a> SubscriptionReconciliation<'a> {
         }
     }
 
-    async fn run(mut self) -> Result<Action, Error> {
+    async fn run(mut self) -> Result<Requeue, Error> {
         let waits = self.cache.context.settings.waits;
         for _ in 0..STEPS_MAX {
             let decision = self.decide();
             match &decision.step {
                 SubscriptionAction::LookUp(writer) => {
                     self.lookup = reconcile_loop::look_up(self.cache, writer, &self.name).await;
+                    if self.lookup == DeclarationLookup::Pending {
+                        break;
+                    }
                 }
                 SubscriptionAction::Put { writer, put, is_drift } => {
                     self.lookup = match self.put(writer, put, *is_drift).await {
@@ -128,11 +131,11 @@ impl<'a> SubscriptionReconciliation<'a> {
                     }
                     let resync = with_jitter(&retry_key(self.subscription), 0, waits.resync());
                     let wait = self.availability.requeue_after(resync);
-                    return Ok(Action::requeue(wait));
+                    return Ok(Requeue::After(wait));
                 }
             }
         }
-        Ok(Action::requeue(waits.progress()))
+        Ok(Requeue::After(waits.progress()))
     }
 
     fn decide(&self) -> SubscriptionDecision {

@@ -34,8 +34,8 @@ pub(crate) struct IssuerLocation<'a> {
     pub(crate) cluster_domain: &'a str,
 }
 
-/// Renders the configuration of one namespace from the Streams that are visible in it (see
-/// [`is_visible_in`]), its Subscriptions with their Writers, and the Writers that those use.
+/// Renders the configuration of one namespace from the Streams that are visible in it, its
+/// Subscriptions with their Writers, and the Writers that those use.
 pub(crate) fn render(
     streams: &[&Stream],
     subscriptions: &[(&Subscription, WriterName)],
@@ -55,7 +55,7 @@ pub(crate) fn render(
         else {
             continue;
         };
-        bootstrap.writers.insert(name.to_string(), address(&name, entry, domain));
+        bootstrap.writers.entry(name.to_string()).or_insert_with(|| address(&name, entry, domain));
         bootstrap.streams.insert(format!("{own}/{}", stream.name_any()), name.to_string());
     }
     for (subscription, name) in subscriptions {
@@ -71,19 +71,6 @@ pub(crate) fn render(
 pub(crate) fn route(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
     let port = u16::try_from(subscription.spec.target.port).ok()?;
     Some(SubscriptionRoute { writer: writer.to_string(), port })
-}
-
-/// Returns whether a service account of `namespace` may use the Stream.
-pub(super) fn is_visible_in(stream: &Stream, namespace: &str) -> bool {
-    let own = stream.metadata.namespace.as_deref().unwrap_or_default();
-    let spec = &stream.spec;
-    let lists = [&spec.appenders, &spec.subscribers, &spec.managers];
-    own == namespace
-        || lists
-            .into_iter()
-            .flatten()
-            .flatten()
-            .any(|reference| reference.namespace_or(own) == namespace)
 }
 
 fn address(name: &WriterName, entry: &WriterInfo<'_>, cluster_domain: &str) -> WriterAddress {
@@ -243,7 +230,6 @@ fn entry_len(name: &str, value: &impl Serialize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controllers::cache::authorized_namespaces;
 
     fn stream(namespace: &str, name: &str, spec: &str) -> Stream {
         let yaml = format!("metadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}");
@@ -325,22 +311,6 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("a")), 1);
         assert_eq!(named(&writer("a", OPEN_WRITER_SPEC), name("b")), 0);
         assert_eq!(named(&writer("a", "{objectStorage: {bucket: abc}}"), name("a")), 0);
-    }
-
-    #[test]
-    fn stream_is_visible_in_own_and_listed_namespaces() {
-        let spec = "{appenders: [{serviceAccount: a}, {namespace: web, serviceAccount: a}],
-            subscribers: [{namespace: bank, serviceAccount: '*'}],
-            managers: [{namespace: ops, serviceAccount: m}]}";
-        let orders = stream("shop", "orders", spec);
-        let expected = ["bank", "ops", "shop", "web"].map(str::to_owned);
-        assert!(expected.iter().all(|namespace| is_visible_in(&orders, namespace)));
-        assert!(!is_visible_in(&orders, "other"));
-        assert_eq!(authorized_namespaces(&orders), expected.into());
-        assert_eq!(
-            authorized_namespaces(&stream("shop", "orders", "{}")),
-            ["shop".to_owned()].into()
-        );
     }
 
     #[test]

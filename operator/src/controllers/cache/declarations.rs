@@ -210,6 +210,8 @@ struct CacheState {
     /// The number of listings started so far.
     listings: u64,
     last_failure: Option<(Instant, AdminError)>,
+    /// The last time that a first listing timed out although it was making progress.
+    last_slow_listing: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -237,37 +239,52 @@ impl CacheState {
     fn lookup(&self, name: &ObjectKey) -> DeclarationState {
         self.entries.get(name).map(|entry| entry.state.clone()).unwrap_or_default()
     }
+
+    /// Records that the first listing exceeded [`FIRST_LISTING_TIMEOUT`]. If pages have arrived,
+    /// the Writer is only large, and reporting a failure would make all of its Streams unready.
+    fn record_timeout(&mut self, writer: &WriterName) {
+        if self.entries.is_empty() {
+            let message = "the initial listing has not completed yet".to_owned();
+            let error = AdminError::Unreachable { address: writer.to_string(), message };
+            self.last_failure = Some((Instant::now(), error));
+        } else {
+            self.last_slow_listing = Some(Instant::now());
+        }
+    }
 }
 
 impl DeclarationCache {
     /// Returns the cached state of `name`, after reading the Writer's first listing if necessary.
+    /// Returns `None` if that listing is making progress but takes longer.
     pub(crate) async fn lookup(
         &self,
         writers: &writer_client::WriterPool,
         writer: &WriterTarget,
         name: &ObjectKey,
-    ) -> Result<DeclarationState, AdminError> {
+    ) -> Result<Option<DeclarationState>, AdminError> {
         let view = self.writer_state(writer);
         let _reading = view.listing_lock.lock().await;
-        {
-            let state = view.state.lock();
-            if state.is_synced {
-                return Ok(state.lookup(name));
-            }
-            if let Some((_, error)) =
-                state.last_failure.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_CACHE_TTL)
+        let is_recent = |at: &Instant| at.elapsed() < FAILURE_CACHE_TTL;
+        loop {
             {
-                return Err(error.clone());
+                let state = view.state.lock();
+                if state.is_synced {
+                    return Ok(Some(state.lookup(name)));
+                }
+                if let Some((_, error)) =
+                    state.last_failure.as_ref().filter(|(at, _)| is_recent(at))
+                {
+                    return Err(error.clone());
+                }
+                if state.last_slow_listing.as_ref().is_some_and(is_recent) {
+                    return Ok(None);
+                }
+            }
+            match timeout(FIRST_LISTING_TIMEOUT, Box::pin(self.read(writers, writer))).await {
+                Ok(read) => return read.map(|_| Some(view.state.lock().lookup(name))),
+                Err(_elapsed) => view.state.lock().record_timeout(&writer.name),
             }
         }
-        let read = timeout(FIRST_LISTING_TIMEOUT, Box::pin(self.read(writers, writer))).await;
-        read.unwrap_or_else(|_elapsed| {
-            let message = "the initial listing has not completed yet".to_owned();
-            let error = AdminError::Unreachable { address: writer.name.to_string(), message };
-            view.state.lock().last_failure = Some((Instant::now(), error.clone()));
-            Err(error)
-        })?;
-        Ok(view.state.lock().lookup(name))
     }
 
     /// Refreshes the cache from a listing and returns the names that have drifted. On failure, the
@@ -562,6 +579,25 @@ mod tests {
             (name, declared)
         };
         names.into_iter().map(declared).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_first_listing_fails_only_without_progress() {
+        let writers = writer_client::WriterPool::plain(Arc::new(pyramid_protocol::net::TcpConnect));
+        let orders = ObjectKey::stream("shop", "orders");
+        let after_timeout = async |page| {
+            let declarations = DeclarationCache::default();
+            declarations.add_page(&writer(), declarations.start_listing(&writer()), page);
+            declarations.writer_state(&writer()).state.lock().record_timeout(&writer().name);
+            let known = declarations.lookup(&writers, &writer(), &orders).await;
+            known.map_err(|error| error.to_string())
+        };
+        assert_eq!(
+            after_timeout(vec![listed_object("bank/a", &declaration(1, false))]).await,
+            Ok(None)
+        );
+        let error = "no response from a/w: the initial listing has not completed yet";
+        assert_eq!(after_timeout(Vec::new()).await, Err(error.to_owned()));
     }
 
     #[test]

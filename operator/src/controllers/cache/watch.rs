@@ -12,7 +12,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
-use kube::core::{DeserializeGuard, PartialObjectMeta};
+use kube::core::{DeserializeGuard, PartialObjectMeta, Selector, SelectorExt};
 use kube::runtime::WatchStreamExt;
 use kube::runtime::reflector::{ObjectRef, store};
 use kube::runtime::watcher::{self, Event};
@@ -26,9 +26,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::declarations::ObjectKey;
+use super::index::authorized_namespaces;
 use super::retries::retry_key;
 use super::writers::{StreamBindings, WriterName, WriterTarget, outage_reason};
-use super::{Cache, ReflectorStores, authorized_namespaces};
+use super::{Cache, ReflectorStores};
 use crate::context::Context;
 use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_config};
 
@@ -162,24 +163,15 @@ async fn watch_trust_bundle(cache: Arc<Cache>, shutdown: CancellationToken) {
 }
 
 impl Cache {
-    fn on_stream(
-        &self,
-        previous: &mut FingerprintMap<Stream, StreamFingerprint>,
-        event: &Event<GuardedObject<Stream>>,
-    ) {
+    fn on_stream(&self, (): &mut (), event: &Event<GuardedObject<Stream>>) {
         match event {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => {
-                let before = std::mem::take(previous);
                 let streams = self.stores.streams.state();
                 self.bindings.replace(&streams);
-                for object in streams {
-                    previous.insert(ObjectRef::from_obj(&*object), StreamFingerprint::new(&object));
-                }
                 // A relist does not report deletions.
-                for deleted in before.keys().filter(|name| !previous.contains_key(name)) {
-                    let namespace = deleted.namespace.as_deref().unwrap_or_default();
-                    self.deleted.add(ObjectKey::stream(namespace, &deleted.name));
+                for (namespace, name) in self.stream_index.replace(streams) {
+                    self.deleted.add(ObjectKey::stream(&namespace, &name));
                 }
                 self.enqueue_all();
             }
@@ -187,22 +179,29 @@ impl Cache {
                 self.bindings.set(guarded);
                 let reference = ObjectRef::from_obj(guarded);
                 let current = StreamFingerprint::new(guarded);
-                let before = previous.insert(reference.clone(), current);
+                let stored = self.stores.streams.get(&reference);
+                let previous = stored.and_then(|stream| self.stream_index.insert(stream));
+                let before = previous.as_deref().map(StreamFingerprint::new);
                 if before == Some(current) {
                     return;
                 }
                 // A namespace that was removed from the access lists is updated at its next resync.
                 // That is safe because the stale entry grants no permission.
                 if before.is_none_or(|before| before.routing != current.routing) {
-                    self.enqueue_namespaces(&client_namespaces(guarded));
+                    let mut namespaces = client_namespaces(guarded);
+                    namespaces.retain(|namespace| self.lacks_route(namespace, guarded));
+                    self.enqueue_namespaces(&namespaces);
                 }
                 self.queues.streams.push(reference);
                 self.enqueue_subscriptions_of(guarded);
+                if let Some(previous) = previous.filter(|it| it.labels() != guarded.labels()) {
+                    self.enqueue_subscriptions_of(&previous);
+                }
             }
             Event::Delete(guarded) => {
                 let reference = ObjectRef::from_obj(guarded);
                 self.bindings.remove(&reference);
-                previous.remove(&reference);
+                self.stream_index.remove(guarded);
                 self.enqueue_namespaces(&client_namespaces(guarded));
                 let (namespace, name) = key(guarded);
                 self.retries.reset(&retry_key(guarded));
@@ -210,6 +209,18 @@ impl Cache {
                 self.enqueue_subscriptions_of(guarded);
             }
         }
+    }
+
+    /// Returns whether the Stream has a Writer to which the namespace's `pyramid-bootstrap` does
+    /// not map it. Most new Streams are already covered by the wildcard entry of their namespace.
+    fn lacks_route(&self, namespace: &str, guarded: &GuardedObject<Stream>) -> bool {
+        let Some(writer) = guarded.0.as_ref().ok().and_then(WriterName::from_stream) else {
+            return false;
+        };
+        let (own, name) = key(guarded);
+        self.bootstrap_config(namespace).is_none_or(|bootstrap| {
+            bootstrap.writer_of(&format!("{own}/{name}")) != Some(&writer.to_string())
+        })
     }
 
     fn on_subscription(
@@ -315,23 +326,16 @@ impl Cache {
         self.enqueue_namespaces([&namespace.to_owned()]);
         let Self { stores, queues, .. } = self;
         let is_inside = |meta: &ObjectMeta| meta.namespace.as_deref() == Some(namespace);
-        queues.streams.push_all(&stores.streams.state_filter(|stream| is_inside(stream.meta())));
+        queues.streams.push_all(&self.stream_index.owned_by(namespace));
         queues
             .subscriptions
             .push_all(&stores.subscriptions.state_filter(|object| is_inside(object.meta())));
     }
 
-    /// Enqueues the Subscriptions that name the Stream or may select it.
+    /// Enqueues the Subscriptions that name or select the Stream.
     fn enqueue_subscriptions_of(&self, stream: &GuardedObject<Stream>) {
-        let (namespace, name) = key(stream);
         let uses = |guarded: &GuardedObject<Subscription>| {
-            let Ok(subscription) = &guarded.0 else { return false };
-            let own = subscription.namespace().unwrap_or_default();
-            let named = subscription.spec.streams.iter().flatten();
-            let mut named =
-                named.map(|reference| (reference.namespace_or(&own), reference.name.as_str()));
-            (subscription.spec.selector.is_some() && own == namespace)
-                || named.any(|key| key == (namespace.as_str(), name.as_str()))
+            guarded.0.as_ref().is_ok_and(|subscription| refers_to(subscription, stream.meta()))
         };
         let found = self.stores.subscriptions.state_filter(uses);
         self.queues.subscriptions.push_all(&found);
@@ -377,6 +381,19 @@ impl Cache {
         let subscriptions = self.stores.subscriptions.state();
         self.queues.subscriptions.push_all(&subscriptions);
     }
+}
+
+/// Returns whether the Subscription names or selects the Stream. The selector is evaluated here,
+/// because resolving it again would scan the whole namespace for each changed Stream.
+fn refers_to(subscription: &Subscription, stream: &ObjectMeta) -> bool {
+    let own = subscription.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = stream.namespace.as_deref().unwrap_or_default();
+    let is_named = subscription.spec.streams.iter().flatten().any(|reference| {
+        stream.name.as_ref() == Some(&reference.name) && reference.namespace_or(own) == namespace
+    });
+    let selector = subscription.spec.selector.as_ref().filter(|_| own == namespace);
+    let selector = selector.and_then(|selector| Selector::try_from(selector.clone()).ok());
+    is_named || selector.is_some_and(|it| it.matches(&stream.labels.clone().unwrap_or_default()))
 }
 
 /// Returns the namespace and name of an object.
@@ -472,7 +489,12 @@ pub(crate) fn start(
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use kube::client::Body;
+
     use super::*;
+    use crate::controllers::cache::queue::Requeue;
+    use crate::settings::Settings;
 
     /// Returns the fingerprint of a Writer with the given status.
     fn observe(ready: &str, members: &str, streams: i32) -> WriterFingerprint {
@@ -493,6 +515,47 @@ status:
     }
 
     const MEMBERS_YAML: &str = "[{name: w-writer-0, id: '1'}]";
+
+    #[tokio::test]
+    async fn stream_change_enqueues_only_its_subscriptions() {
+        let (streams, mut write_streams) = store();
+        let (subscriptions, mut write_subscriptions) = store();
+        let (writers, namespaces, bootstraps) = (store().0, store().0, store().0);
+        let stores = ReflectorStores { streams, subscriptions, writers, namespaces, bootstraps };
+        let client = kube::Client::new(tower::service_fn(never_respond), "shop");
+        let context = Context::for_tests(client, Settings::for_tests());
+        let cache = Cache::new(Arc::new(context), stores, Arc::default());
+        for (metadata, spec) in [
+            ("name: red, namespace: shop", "selector: {matchLabels: {team: red}}"),
+            ("name: blue, namespace: shop", "selector: {matchLabels: {team: blue}}"),
+            ("name: elsewhere, namespace: web", "selector: {}, streams: [{name: orders}]"),
+            ("name: named, namespace: web", "streams: [{name: orders, namespace: shop}]"),
+        ] {
+            let yaml = format!("{{metadata: {{{metadata}}}, spec: {{{spec}}}}}");
+            let subscription = DeserializeGuard(Ok(serde_saphyr::from_str(&yaml).unwrap()));
+            write_subscriptions.apply_watcher_event(&Event::Apply(subscription));
+        }
+        let mut enqueued_by_label = |team: &str| {
+            let metadata = format!("name: orders, namespace: shop, labels: {{team: {team}}}");
+            let yaml = format!("{{metadata: {{{metadata}}}, spec: {{}}}}");
+            let event = Event::Apply(DeserializeGuard(Ok(serde_saphyr::from_str(&yaml).unwrap())));
+            write_streams.apply_watcher_event(&event);
+            cache.on_stream(&mut (), &event);
+            let mut names = BTreeSet::new();
+            while let Some(subscription) = cache.queues.subscriptions.next().now_or_never() {
+                names.insert(subscription.name.clone());
+                cache.queues.subscriptions.finish(subscription, Requeue::OnChange);
+            }
+            Vec::from_iter(names)
+        };
+        assert_eq!(enqueued_by_label("red"), ["named", "red"]);
+        assert_eq!(enqueued_by_label("blue"), ["blue", "named", "red"]);
+        assert_eq!(enqueued_by_label("green"), ["blue", "named"]);
+    }
+
+    async fn never_respond(_: http::Request<Body>) -> kube::Result<http::Response<Body>> {
+        std::future::pending().await
+    }
 
     #[test]
     fn ready_writer_resets_backoff() {

@@ -220,14 +220,34 @@ pub(crate) struct StreamBindings {
 struct BindingsState {
     is_synced: bool,
     writers: HashMap<ObjectRef<GuardedStream>, WriterName>,
+    /// The number of times that each Writer occurs in `writers`.
+    counts: HashMap<WriterName, usize>,
+}
+
+impl BindingsState {
+    /// Sets or removes the Writer of a Stream, and returns whether that changed anything.
+    fn set(&mut self, stream: ObjectRef<GuardedStream>, writer: Option<WriterName>) -> bool {
+        if self.writers.get(&stream) == writer.as_ref() {
+            return false;
+        }
+        if let Some(before) = self.writers.remove(&stream)
+            && let Some(count) = self.counts.remove(&before).filter(|count| *count > 1)
+        {
+            self.counts.insert(before, count - 1);
+        }
+        if let Some(writer) = writer {
+            *self.counts.entry(writer.clone()).or_default() += 1;
+            self.writers.insert(stream, writer);
+        }
+        true
+    }
 }
 
 impl StreamBindings {
     /// Returns the number of Streams bound to the Writer, or `None` before the watch has synced.
     pub(crate) fn count(&self, writer: &WriterName) -> Option<usize> {
         let state = self.state.lock();
-        let count = || state.writers.values().filter(|bound| *bound == writer).count();
-        state.is_synced.then(count)
+        state.is_synced.then(|| state.counts.get(writer).copied().unwrap_or_default())
     }
 
     /// Waits until the Stream count of any Writer changes. Only one waiter is supported.
@@ -238,14 +258,14 @@ impl StreamBindings {
     /// Replaces all bindings. A Stream that cannot be decoded keeps its previous Writer.
     pub(crate) fn replace(&self, streams: &[Arc<GuardedStream>]) {
         let mut state = self.state.lock();
-        let mut before = std::mem::take(&mut state.writers);
+        let mut before = std::mem::take(&mut *state).writers;
         for stream in streams {
             let key = ObjectRef::from_obj(&**stream);
             let writer = match &stream.0 {
                 Ok(stream) => WriterName::from_stream(stream),
                 Err(_) => before.remove(&key),
             };
-            state.writers.extend(writer.map(|writer| (key, writer)));
+            state.set(key, writer);
         }
         state.is_synced = true;
         drop(state);
@@ -256,20 +276,13 @@ impl StreamBindings {
     pub(super) fn set(&self, stream: &GuardedStream) {
         let Ok(readable) = &stream.0 else { return };
         let (key, writer) = (ObjectRef::from_obj(stream), WriterName::from_stream(readable));
-        let mut state = self.state.lock();
-        let before = match writer.clone() {
-            Some(writer) => state.writers.insert(key, writer),
-            None => state.writers.remove(&key),
-        };
-        drop(state);
-        if before != writer {
+        if self.state.lock().set(key, writer) {
             self.changed.notify_one();
         }
     }
 
     pub(super) fn remove(&self, stream: &ObjectRef<GuardedStream>) {
-        let before = self.state.lock().writers.remove(stream);
-        if before.is_some() {
+        if self.state.lock().set(stream.clone(), None) {
             self.changed.notify_one();
         }
     }
