@@ -27,7 +27,7 @@ use pyramid_protocol::net::{self, BoxIo, Connect, TcpConnect};
 use pyramid_protocol::pb::v1::attach_request::Message as ToWriter;
 use pyramid_protocol::pb::v1::attach_response::Message as FromWriter;
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
-use pyramid_protocol::pb::v1::{AttachHello, AttachRequest, IssueRequest, Refusal};
+use pyramid_protocol::pb::v1::{AttachHello, AttachRequest, IssueRequest, Reason, Refusal};
 use pyramid_protocol::{Clock, Offset, Records, SpiffeId, SystemClock};
 use pyramid_tls::authority::{BACKDATED, IssuedCertificate};
 use pyramid_tls::{Tls, connect_without_identity, write_directory};
@@ -359,7 +359,10 @@ impl PostArgs {
     }
 }
 
-/// Opens requests to the webhook and never completes them.
+/// The number of concurrent calls that the issuer allows on one connection.
+const ISSUER_CALLS_PER_CONNECTION: u32 = 16;
+
+/// Opens requests to the webhook and the issuer, and never completes them.
 #[derive(Clone, Debug, Args)]
 pub struct FloodArgs {
     #[command(flatten)]
@@ -367,7 +370,7 @@ pub struct FloodArgs {
     /// Address of the webhook, as host:port.
     #[arg(long, default_value = WEBHOOK_ADDRESS)]
     address: String,
-    /// Requests to open per second, each on its own connection.
+    /// Requests to open per second, to each of the two servers.
     #[arg(long, default_value_t = 200)]
     rate: u32,
     /// Duration of the flood in seconds.
@@ -386,31 +389,58 @@ impl Connect for FixedAddress {
 }
 
 impl FloodArgs {
-    /// Floods the webhook and returns the number of opened requests.
+    /// Floods both servers. Returns the number of requests opened to each, and whether the issuer
+    /// refused one as incomplete, which shows that the flood reached it.
     pub async fn run(self) -> anyhow::Result<ProbeOutcome> {
-        let address = lookup_host(&self.address).await?.next().context("webhook host not found")?;
-        let connect = connect(&self.bootstrap_dir, Arc::new(FixedAddress(address)))?;
+        let issuer = self.bootstrap_dir.config()?.issuer;
+        let (_, mut calls) = tokio::try_join!(
+            self.flood(&self.address, "/inject", 1),
+            self.flood(&issuer, "/pyramid.v1.Issuer/Issue", ISSUER_CALLS_PER_CONNECTION),
+        )?;
+        let mut is_refused = false;
+        while !is_refused && let Some(headers) = calls.join_next().await {
+            let status = headers?.ok().as_ref().and_then(tonic::Status::from_header_map);
+            let reason = status.map(|status| Refusal::from_status(&status).reason());
+            is_refused = matches!(reason, Some(Reason::Invalid | Reason::ResourceExhausted));
+        }
+        let started = self.rate * self.seconds;
+        Ok(ProbeOutcome::Done(json!({"started": started, "refused_by_issuer": is_refused})))
+    }
+
+    /// Opens requests to one server and returns their tasks.
+    async fn flood(
+        &self,
+        address: &str,
+        path: &'static str,
+        per_connection: u32,
+    ) -> anyhow::Result<JoinSet<anyhow::Result<http::HeaderMap>>> {
+        let found = lookup_host(address).await?.next();
+        let found = found.with_context(|| format!("{address} not found"))?;
+        let connect = connect(&self.bootstrap_dir, Arc::new(FixedAddress(found)))?;
         let mut pace = interval(Duration::from_secs(1) / self.rate);
         let mut requests = JoinSet::new();
-        let count = self.rate * self.seconds;
-        for _ in 0..count {
-            pace.tick().await;
-            requests
-                .spawn(send_partial_request(net::channel(Arc::clone(&connect), &self.address)?));
-            while requests.try_join_next().is_some() {}
+        for _ in 0..(self.rate * self.seconds).div_ceil(per_connection) {
+            let channel = net::channel(Arc::clone(&connect), address)?;
+            for _ in 0..per_connection {
+                pace.tick().await;
+                requests.spawn(send_partial_request(channel.clone(), path));
+            }
         }
-        Ok(ProbeOutcome::Done(json!({"started": count})))
+        Ok(requests)
     }
 }
 
-/// Sends the first byte of a review, and waits until the webhook gives up.
-async fn send_partial_request(mut channel: Channel) -> anyhow::Result<()> {
+/// Sends the first byte of a request, waits until the server gives up, and returns the headers of
+/// its response.
+async fn send_partial_request(
+    mut channel: Channel,
+    path: &'static str,
+) -> anyhow::Result<http::HeaderMap> {
     let start = Ok::<_, tonic::Status>(Frame::data(Bytes::from_static(b"{")));
     let body = Body::new(StreamBody::new(stream::iter([start]).chain(stream::pending())));
-    let request = http::Request::post("/inject").body(body)?;
+    let request = http::Request::post(path).body(body)?;
     poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
-    channel.call(request).await?;
-    Ok(())
+    Ok(channel.call(request).await?.into_parts().0.headers)
 }
 
 /// Simulates a service mesh proxy that starts slowly and exits on SIGTERM.

@@ -22,7 +22,7 @@ enum ProbeCommand {
     Attach(CallArgs),
     /// Send a request to the webhook.
     Post(PostArgs),
-    /// Open requests to the webhook and never complete them.
+    /// Open requests to the webhook and the issuer, and never complete them.
     Flood(FloodArgs),
     /// Act as a service mesh proxy.
     Mesh(MeshProxyArgs),

@@ -429,6 +429,8 @@ impl RateLimiter {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use bytes::Bytes;
     use k8s_openapi::ByteString;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -684,6 +686,40 @@ mod tests {
         let counts = (count(Reason::ResourceExhausted), count(Reason::Invalid));
         assert_eq!(counts, (51, BUFFERED_REQUESTS_MAX - 1));
         assert_eq!(metrics.issuer_requests.get(IssueOutcome::Limited), 51);
+    }
+
+    /// Forged tokens with plausible claims each occupy a slot while the API server is asked.
+    #[tokio::test(start_paused = true)]
+    async fn forged_tokens_do_not_block_other_clients() {
+        let silent = tower::service_fn(|_: Request<kube::client::Body>| {
+            std::future::pending::<Result<Response<kube::client::Body>, kube::Error>>()
+        });
+        let issuer = Issuer {
+            client: Client::new(silent, "shop"),
+            trust: watch::channel(Arc::new(trust())).1,
+            access: deny_all(),
+            lifetimes: PkiSettings::default(),
+            clock: Arc::new(SystemClock),
+            metrics: Metrics::default(),
+        };
+        let (limit, requests) = (RateLimiter::default(), FairLimit::new(REQUESTS_MAX));
+        let service = Arc::new(IssuerService { issuer, limit, requests });
+        let claims = json!({"aud": ISSUER_AUDIENCE, "sub": "system:serviceaccount:shop:web"});
+        let token = format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string()));
+        let send = |source: [u8; 4]| {
+            let service = Arc::clone(&service);
+            let request = IssueRequest { token: token.clone(), csr_pem: String::new() };
+            async move { service.respond(source.into(), request).await.unwrap_err().result() }
+        };
+        let mut flood = JoinSet::new();
+        for _ in 0..REQUESTS_MAX + 50 {
+            flood.spawn(send([10, 0, 0, 2]));
+            yield_now().await;
+        }
+        // The other client is not refused. Its request reaches the API server.
+        assert_eq!(send([10, 0, 0, 1]).await, IssueOutcome::ApiServer);
+        let outcomes = flood.join_all().await;
+        assert_eq!(outcomes.iter().filter(|it| **it == IssueOutcome::Limited).count(), 51);
     }
 
     #[tokio::test(start_paused = true)]

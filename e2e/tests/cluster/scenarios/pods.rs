@@ -41,14 +41,21 @@ pub(crate) async fn restricted_pods_run_and_jobs_complete(cluster: &Cluster) -> 
     shop.delete().await
 }
 
-/// A Pod starts receiving without a restart once its Subscription is created.
+/// A Pod starts receiving without a restart once its Subscription is created. The Pod runs as root
+/// and has a low `ndots`, and its pusher must work with both.
 pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "early-pod").await?;
     let annotation = "--annotations=pyramid.dev/subscriptions=orders-projector";
     let warned = shop.dry_run_pod(&[annotation]).await?;
     let text = "Warning: Subscription early-pod/orders-projector does not exist";
     ensure!(warned.success && warned.stderr.contains(text), "{warned:?}");
-    shop.apply_examples(&["stream", "consumer", "job"]).await?;
+    shop.apply_examples(&["stream", "job"]).await?;
+    let non_root = "securityContext:\n        runAsNonRoot: true\n        runAsUser: 65532";
+    let unusual = "dnsConfig: {options: [{name: ndots, value: '3'}]}\n      \
+                   securityContext:\n        runAsUser: 0";
+    let consumer = example("consumer")?;
+    ensure!(consumer.contains(non_root), "the example has changed: {consumer}");
+    shop.apply(&consumer.replace(non_root, unusual)).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"]).await?;
     shop.wait(&["--for=condition=Available", "deployment/orders-projector"]).await?;
     let pod = async || {

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::authorization::{ProbePod, copy_bootstrap};
 use super::fake_webhooks::{FakeWebhookServer, WebhookConfiguration, chart_configuration};
@@ -137,47 +137,79 @@ pub(crate) async fn direct_calls_have_no_side_effects(cluster: &Cluster) -> anyh
     shop.delete().await
 }
 
-/// One Pod opens 200 requests per second and completes none. Annotated Pods in another namespace
-/// are still created at the usual speed.
+/// One Pod opens 200 requests per second each to the webhook and the issuer, and completes none.
+/// In another namespace, annotated Pods are still created and certificates are still issued.
 pub(crate) async fn request_flood_delays_no_other_pod(cluster: &Cluster) -> anyhow::Result<()> {
     let flooding = Shop::new(cluster, "webhook-flood").await?;
     flooding.apply_examples(&["stream"]).await?;
-    copy_bootstrap(cluster, flooding.namespace, flooding.namespace).await?;
-    let pod = ProbePod { cluster, namespace: flooding.namespace, pod: "flood" }.create().await?;
-    pod.wait_ready().await?;
     let shop = Shop::new(cluster, "webhook-beside-flood").await?;
+    let start_pod = async |namespace, pod| {
+        copy_bootstrap(cluster, flooding.namespace, namespace).await?;
+        ProbePod { cluster, namespace, pod }.create().await?.wait_ready().await
+    };
+    let (pod, other) = tokio::try_join!(
+        start_pod(flooding.namespace, "flood"),
+        start_pod(shop.namespace, "other")
+    )?;
     let created = async || {
         let start = Instant::now();
         expect_admitted(&shop, &[PUSHER_ANNOTATION]).await?;
         anyhow::Ok(start.elapsed())
     };
+    let issued = async || {
+        let start = Instant::now();
+        let response = other.probe(&["issue", "--token=/token/token"], None).await?;
+        ensure!(response["done"]["for_clients"] == true, "{response}");
+        anyhow::Ok(start.elapsed())
+    };
     let mut usual = Vec::new();
-    for _ in 0..10 {
+    for _ in 0..5 {
         usual.push(created().await?);
     }
+    let usual_issue = issued().await?;
 
-    let mut during = Vec::new();
-    let mut flood = pin!(pod.probe(&["flood", "--rate=200", "--seconds=10"], None));
-    let flooded = loop {
-        tokio::select! {
-            flooded = &mut flood => break flooded?,
-            took = created() => during.push(took?),
-        }
+    let (mut during, mut issues) = (Vec::new(), Vec::new());
+    let flooded = tokio::select! {
+        flooded = pod.probe(&["flood", "--rate=200", "--seconds=10"], None) => flooded?,
+        error = repeat(Duration::ZERO, created, &mut during) => return Err(error),
+        // The issuer allows each Pod one request per second.
+        error = repeat(Duration::from_secs(1), issued, &mut issues) => return Err(error),
     };
-    ensure!(flooded["done"]["started"] == 2000, "{flooded}");
+    ensure!(flooded["done"] == json!({"started": 2000, "refused_by_issuer": true}), "{flooded}");
     // If the webhook had no capacity left, the API server would wait for seconds and then fail.
     let (usual, during) = (median(usual)?, median(during)?);
     ensure!(
         during < usual + Duration::from_secs(1),
         "{during:?} during the flood, usually {usual:?}"
     );
+    // A request that had to wait for an incomplete one to time out would take five seconds longer.
+    let issue = median(issues)?;
+    ensure!(
+        issue < usual_issue + Duration::from_secs(4),
+        "a certificate took {issue:?} during the flood, usually {usual_issue:?}"
+    );
     flooding.delete().await?;
     shop.delete().await
 }
 
+/// Repeats a measurement with pauses until it fails.
+async fn repeat(
+    pause: Duration,
+    measure: impl AsyncFn() -> anyhow::Result<Duration>,
+    times: &mut Vec<Duration>,
+) -> anyhow::Error {
+    loop {
+        sleep(pause).await;
+        match measure().await {
+            Ok(time) => times.push(time),
+            Err(error) => return error,
+        }
+    }
+}
+
 fn median(mut times: Vec<Duration>) -> anyhow::Result<Duration> {
     times.sort_unstable();
-    times.get(times.len() / 2).copied().context("no Pod was created")
+    times.get(times.len() / 2).copied().context("no request completed")
 }
 
 /// A snapshot of the operators' health.
