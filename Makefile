@@ -25,7 +25,7 @@ KUBECTL := $(CLIENTS)/kubectl/kubectl
 HELM := $(CLIENTS)/helm/helm
 PROMETHEUS_MODULE := 0.316.0
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE)
-API_TOOLS := $(KUBERNETES_BIN)/etcd $(KUBERNETES_BIN)/kube-apiserver
+API_TOOLS := $(KUBERNETES_BIN)/etcd $(KUBERNETES_BIN)/kube-apiserver $(HELM)
 CLUSTER_TOOLS := $(KUBERNETES_BIN)/etcd $(KUBERNETES_PARTS:%=$(KUBERNETES_BIN)/%) $(COREDNS) $(KUBECTL) $(HELM)
 
 .DEFAULT_GOAL := help
@@ -36,7 +36,7 @@ PROGRAMS := pyramid-operator pyramid-writer pyramid-pusher pyramid orders pyrami
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 .PHONY: help build programs images test-images demo-programs demo demo-ha examples examples-all generate check test torture \
-	bench bench-failover bench-recovery tools api-tools kubernetes cluster-tools cluster-packages cluster-up cluster-down cluster-test cluster-test-ipv6 cluster-figures \
+	bench bench-failover bench-operator bench-recovery tools api-tools kubernetes cluster-tools cluster-packages cluster-up cluster-down cluster-test cluster-test-ipv6 cluster-figures \
 	monitoring-test lint metrics fmt docs sim canaries fuzz
 
 help: ## list the targets
@@ -123,6 +123,10 @@ endif
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/peers/failover.py --programs $(TARGET)/$(PLATFORM)/dist
 
+bench-operator: programs api-tools ## measure the operator with STREAMS Streams on a real API server
+	PYRAMID_PROGRAMS=$(abspath $(TARGET))/$(PLATFORM)/dist PYRAMID_STREAMS=$(or $(STREAMS),2000) \
+		$(CARGO) test --workspace --locked --test api -- --ignored scale::
+
 bench-recovery: programs tools ## measure the recovery of 10,000 chunks and of 10 GB from S3
 	e2e/peers/recovery.py $(TARGET)/$(PLATFORM)/dist $(WEED)
 
@@ -186,7 +190,7 @@ pip:
 cluster-tools: cluster-packages $(CLUSTER_TOOLS) tools ## build the parts of a Kubernetes cluster
 	@ln -sfn $(CLUSTER_TOOLS) .tools/
 
-api-tools: $(API_TOOLS) ## build an API server and its etcd
+api-tools: $(API_TOOLS) ## build an API server and its etcd, and install helm
 	@mkdir -p .tools
 	@ln -sfn $(API_TOOLS) .tools/
 

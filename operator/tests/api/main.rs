@@ -1,13 +1,15 @@
 //! Tests of behavior that depends on API server guarantees. All tests share one real API server and
 //! etcd on loopback; no other cluster components run.
 //!
-//! `make api-tools` builds both binaries.
+//! `make api-tools` builds both binaries and installs helm.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "test code")]
 
 mod authority;
+mod chart;
 mod issuer;
 mod lease;
 mod program;
+mod scale;
 mod silence;
 mod world;

@@ -1,0 +1,155 @@
+//! Renders the chart with helm and checks the effect of values that a test cluster cannot show,
+//! such as those for `OpenShift` and EKS.
+
+use std::process::Command;
+
+use pyramid_operator::settings::Settings;
+use serde_json::{Value, json};
+
+const HELM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.tools/helm");
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/pyramid");
+
+/// The result of an installation as a dry run.
+struct Release {
+    objects: Vec<Value>,
+    notes: String,
+}
+
+impl Release {
+    fn with(values: &Value) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("values.json");
+        std::fs::write(&file, values.to_string()).unwrap();
+        let output = Command::new(HELM)
+            .args(["install", "pyramid", CHART, "--namespace=pyramid-system", "--dry-run=client"])
+            .args(["--set=crds.install=false", "--output=json", "--values"])
+            .arg(file)
+            .output()
+            .expect("helm is missing; install it with `make api-tools`");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let release: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let documents = release["manifest"].as_str().unwrap().split("\n---\n");
+        Self {
+            objects: documents.map(|text| serde_saphyr::from_str(text).unwrap()).collect(),
+            notes: release["info"]["notes"].as_str().unwrap().to_owned(),
+        }
+    }
+
+    fn object(&self, kind: &str, name: &str) -> &Value {
+        let is_wanted = |it: &&Value| it["kind"] == kind && it["metadata"]["name"] == name;
+        self.objects.iter().find(is_wanted).unwrap_or_else(|| panic!("no {kind} {name}"))
+    }
+
+    fn operator_pod(&self) -> &Value {
+        &self.object("Deployment", "pyramid-operator")["spec"]["template"]
+    }
+
+    fn settings(&self) -> Settings {
+        let text = &self.object("ConfigMap", "pyramid-operator")["data"]["settings.yaml"];
+        serde_saphyr::from_str(text.as_str().unwrap()).unwrap()
+    }
+
+    /// Returns the verbs that a `ClusterRole` allows on a resource.
+    fn verbs(&self, role: &str, resource: &str) -> Vec<&str> {
+        let rules = list(&self.object("ClusterRole", role)["rules"]).iter();
+        let rules = rules.filter(|rule| list(&rule["resources"]).contains(&json!(resource)));
+        rules.flat_map(|rule| list(&rule["verbs"])).filter_map(Value::as_str).collect()
+    }
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+#[test]
+fn secrets_cannot_be_listed_or_deleted() {
+    let release = Release::with(&json!({}));
+    let verbs = release.verbs("pyramid-operator-writer-namespace", "secrets");
+    assert_eq!(verbs, ["get", "create", "patch"]);
+    assert_eq!(release.verbs("pyramid-operator", "secrets"), [""; 0]);
+}
+
+#[test]
+fn broad_permissions_can_be_turned_off() {
+    let values = json!({"operator": {"podAudit": false}, "injector": {"caBundle": "cm9vdAo="}});
+    let release = Release::with(&values);
+    for resource in ["pods", "mutatingwebhookconfigurations"] {
+        assert_eq!(release.verbs("pyramid-operator", resource), ["get"], "{resource}");
+    }
+    let settings = release.settings();
+    assert!(!settings.pod_audit && !settings.writes_webhook_bundle);
+    let webhook = release.object("MutatingWebhookConfiguration", "pyramid-sidecar-injector");
+    assert_eq!(webhook["webhooks"][0]["clientConfig"]["caBundle"], "cm9vdAo=");
+}
+
+#[test]
+fn openshift_gets_its_dns_port_and_no_fs_group() {
+    let release = Release::with(&json!({"writer": {"podSecurityContext": {"fsGroup": null}}}));
+    assert_eq!(release.settings().writer_security_context.fs_group, None);
+    let egress = list(&release.object("NetworkPolicy", "pyramid-operator")["spec"]["egress"]);
+    let dns = json!({"port": 5353, "protocol": "UDP"});
+    assert!(egress.iter().any(|rule| list(&rule["ports"]).contains(&dns)), "{egress:?}");
+}
+
+#[test]
+fn host_network_avoids_the_kubelet_port_and_keeps_dns() {
+    let release = Release::with(&json!({"operator": {"hostNetwork": true}}));
+    let pod = &release.operator_pod()["spec"];
+    assert_eq!(pod["hostNetwork"], true);
+    assert_eq!(pod["dnsPolicy"], "ClusterFirstWithHostNet");
+    let operator = &pod["containers"][0];
+    assert!(list(&operator["args"]).contains(&json!("--webhook-listen=[::]:10260")), "{operator}");
+    assert_eq!(operator["ports"][0], json!({"name": "webhook", "containerPort": 10260}));
+}
+
+#[test]
+fn autoscaler_may_evict_the_operator() {
+    let release = Release::with(&json!({}));
+    let pod = release.operator_pod();
+    let volumes = list(&pod["spec"]["volumes"]).iter();
+    let local = volumes.filter(|volume| volume.get("emptyDir").is_some());
+    let local: Vec<&str> = local.filter_map(|volume| volume["name"].as_str()).collect();
+    let annotation = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+    assert_eq!(pod["metadata"]["annotations"][annotation], local.join(","));
+}
+
+#[test]
+fn webhook_port_can_be_limited_to_the_api_server() {
+    let peers = json!([{"ipBlock": {"cidr": "10.0.0.0/24"}}]);
+    let release = Release::with(&json!({"networkPolicy": {"webhookFrom": peers}}));
+    let ingress = list(&release.object("NetworkPolicy", "pyramid-operator")["spec"]["ingress"]);
+    let webhook = ingress.iter().filter(|rule| rule["ports"][0]["port"] == 10250);
+    assert_eq!(webhook.map(|rule| &rule["from"]).collect::<Vec<_>>(), [&peers]);
+}
+
+#[test]
+fn writer_namespace_can_be_created_and_is_kept() {
+    let values = json!({"writerNamespaces": ["events"], "createNamespaces": ["events"]});
+    let release = Release::with(&values);
+    let namespace = release.object("Namespace", "events");
+    assert_eq!(namespace["metadata"]["annotations"]["helm.sh/resource-policy"], "keep");
+}
+
+#[test]
+fn labels_annotations_and_pod_settings_are_passed_on() {
+    let variable = json!({"name": "TZ", "value": "UTC"});
+    let release = Release::with(&json!({
+        "commonLabels": {"team": "platform"},
+        "serviceAccount": {"annotations": {"note": "x"}},
+        "operator": {"extraEnv": [variable], "podSecurityContext": {"runAsUser": 1000}},
+    }));
+    for object in release.objects.iter().filter(|object| !object.is_null()) {
+        assert_eq!(object["metadata"]["labels"]["team"], "platform", "{object}");
+    }
+    let account = release.object("ServiceAccount", "pyramid-operator");
+    assert_eq!(account["metadata"]["annotations"], json!({"note": "x"}));
+    let pod = &release.operator_pod()["spec"];
+    assert_eq!(pod["securityContext"]["runAsUser"], 1000);
+    assert_eq!(list(&pod["containers"][0]["env"]).last(), Some(&variable));
+}
+
+#[test]
+fn notes_name_the_images_that_point_to_localhost() {
+    let notes = Release::with(&json!({"image": {"repository": "example.com/operator"}})).notes;
+    assert!(notes.contains("\n  pusher.image.repository, writer.image.repository\n"), "{notes}");
+}

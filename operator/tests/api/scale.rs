@@ -1,0 +1,360 @@
+//! Runs the operator with many Streams and prints how much time and memory it needs.
+//! `make bench-operator STREAMS=100000` runs this test alone.
+//!
+//! The operator, the Writer, the API server and etcd are real. The test stands in for the
+//! `StatefulSet` controller and the kubelet. The operator runs in its own mount namespace, where
+//! `/etc/hosts` resolves the Writer's name.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use http::Request;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
+use kube::ResourceExt as _;
+use kube::api::{Patch, PatchParams};
+use kube::client::Body;
+use pyramid_crds::Writer;
+use pyramid_crds::condition::{is_true, types};
+use pyramid_e2e::metrics::{fetch_page, parse_samples};
+use pyramid_e2e::process::{
+    DEADLINE, Process, ProcessSpec, TestDir, free_port, log_line, program, wait_until,
+};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::world::{TestEnv, TestObject, install_crds};
+
+/// The namespace of the operator and the Writer.
+const SYSTEM_NAMESPACE: &str = "scale";
+const WRITER_HOST: &str = "main-writer-0.main-writer-peers.scale.svc.cluster.local";
+/// The operator always calls port 7402, so the Writer gets a loopback address of its own.
+const WRITER_ADDRESS: &str = "127.0.74.2";
+/// Resyncs are off, so that they hide no lost event and do not look like a relist.
+const SETTINGS: &str = "{writerImage: 'writer:1', writerNamespaces: [scale], \
+                        pusher: {image: 'pusher:1'}, \
+                        waits: {leaseSeconds: 60, resyncSeconds: 86400}}";
+
+/// Half of the Streams are in one namespace, and the others in namespaces of this size.
+const SMALL_NAMESPACE_LEN: usize = 100;
+/// The Stream of another tenant, whose access list keeps changing.
+const OTHER_STREAM: &str = "/apis/pyramid.dev/v1alpha1/namespaces/bank/streams/payments";
+
+/// The limits that docs/kubernetes.md states.
+const REVOCATION_MAX: Duration = Duration::from_secs(60);
+const BASE_BYTES: u64 = 128 << 20;
+const OBJECT_BYTES: u64 = 8 << 10;
+
+const READY_STREAMS: &[(&str, &str)] = &[("kind", "Stream"), ("type", "Ready"), ("status", "True")];
+const READY_SUBSCRIPTIONS: &[(&str, &str)] =
+    &[("kind", "Subscription"), ("type", "Ready"), ("status", "True")];
+const OBJECTS: &str = "pyramid_objects";
+const RECONCILES: &str = "pyramid_operator_reconcile_total";
+const OF_STREAMS: &[(&str, &str)] = &[("controller", "stream")];
+
+#[expect(clippy::disallowed_methods, reason = "tests are configured through the environment")]
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
+/// Returns a program from the directory `PYRAMID_PROGRAMS`, or from this build.
+fn find_program(name: &str) -> PathBuf {
+    variable("PYRAMID_PROGRAMS")
+        .map_or_else(|| program(name).unwrap(), |directory| Path::new(&directory).join(name))
+}
+
+struct Installation {
+    world: TestEnv,
+    directory: TestDir,
+    ops_address: String,
+}
+
+impl Installation {
+    fn path(&self, name: &str) -> String {
+        self.directory.join(name).display().to_string()
+    }
+
+    fn start_operator(&self) -> Process {
+        fs::write(self.path("settings.yaml"), SETTINGS).unwrap();
+        fs::write(self.path("hosts"), format!("{WRITER_ADDRESS} {WRITER_HOST}\n")).unwrap();
+        let script = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
+        ProcessSpec::new("operator", find_program("pyramid-operator"), "", &self.directory)
+            .args([
+                "--namespace",
+                SYSTEM_NAMESPACE,
+                "--pod=operator-0",
+                "--ops-listen",
+                &self.ops_address,
+            ])
+            .args(["--webhook-listen=127.0.0.1:0", "--issuer-listen=127.0.0.1:0"])
+            .args(["--identity", &self.path("identity"), "--settings", &self.path("settings.yaml")])
+            .through("env", [format!("KUBECONFIG={}", self.world.server.kubeconfig().display())])
+            .through(
+                "unshare",
+                ["--map-root-user", "--mount", "sh", "-c", script, &self.path("hosts")],
+            )
+            .spawn()
+            .unwrap()
+    }
+
+    /// Creates the default Writer, and runs it as its Pod would.
+    async fn start_writer(&self) -> Process {
+        let writer = json!({
+            "metadata": {"name": "main", "annotations": {"pyramid.dev/is-default-writer": "true"}},
+            "spec": {"objectStorage": {"bucket": "events"}, "allowedStreams": {"from": "All"}},
+        });
+        self.post(&collection(SYSTEM_NAMESPACE, "writers"), &typed("Writer", writer)).await;
+        let set: StatefulSet = self.wait_for_object("main-writer").await;
+        for name in ["tls", "kek"] {
+            let secret: Secret = self.wait_for_object(&format!("main-writer-{name}")).await;
+            fs::create_dir(self.path(name)).unwrap();
+            for (file, content) in secret.data.unwrap() {
+                fs::write(self.directory.join(name).join(file), content.0).unwrap();
+            }
+        }
+        let arguments = [
+            format!("--data-dir={}", self.path("data")),
+            format!("--tls={}", self.path("tls")),
+            format!("--kek-file={}", self.path("kek")),
+            format!("--object-store=file:{}", self.path("objects")),
+            format!("--admin-listen={WRITER_ADDRESS}:7402"),
+            "--listen=127.0.0.1:0".to_owned(),
+            "--ops-listen=127.0.0.1:0".to_owned(),
+            format!("--memory-bytes-max={}", 4_u64 << 30),
+        ];
+        let spec =
+            ProcessSpec::new("writer", find_program("pyramid-writer"), "ready ", &self.directory);
+        let process = spec.args(arguments).start().await.unwrap();
+        self.report_running(&set).await;
+        let is_ready = async || {
+            let status = self.world.get::<Writer>("main").await.and_then(|writer| writer.status);
+            Ok(status.is_some_and(|status| is_true(&status.conditions, types::READY)))
+        };
+        wait_until("the Writer is ready", DEADLINE, is_ready).await.unwrap();
+        process
+    }
+
+    /// Creates the bound claim and the running Pod of the `StatefulSet`.
+    async fn report_running(&self, set: &StatefulSet) {
+        let size = json!({"storage": "10Gi"});
+        let claim = json!({
+            "metadata": {"name": "data-main-writer-0"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": size}},
+        });
+        let claim: PersistentVolumeClaim = self.world.create(claim).await;
+        self.set_status(&claim, json!({"phase": "Bound"})).await;
+        let owner = json!({
+            "apiVersion": "apps/v1", "kind": "StatefulSet", "name": "main-writer",
+            "uid": set.uid(), "controller": true,
+        });
+        let pod = json!({
+            "metadata": {
+                "name": "main-writer-0",
+                "labels": {"controller-revision-hash": "1"},
+                "ownerReferences": [owner],
+            },
+            "spec": {
+                "serviceAccountName": "main-writer",
+                "containers": [{"name": "writer", "image": "writer:1"}],
+            },
+        });
+        let pod: Pod = self.world.create(pod).await;
+        let status = json!({
+            "podIP": WRITER_ADDRESS,
+            "conditions": [{"type": "Ready", "status": "True"}],
+            "containerStatuses": [{"name": "writer", "state": {"running": {}}}],
+        });
+        self.set_status(&pod, status).await;
+        let status = json!({"observedGeneration": 1, "updateRevision": "1", "replicas": 1});
+        self.set_status(set, status).await;
+    }
+
+    async fn wait_for_object<K: TestObject>(&self, name: &str) -> K {
+        let exists = async || Ok(self.world.get::<K>(name).await.is_some());
+        wait_until(&format!("{name} exists"), DEADLINE, exists).await.unwrap();
+        self.world.get(name).await.unwrap()
+    }
+
+    async fn set_status<K: TestObject>(&self, object: &K, status: Value) {
+        let (api, patch) = (self.world.api::<K>(), Patch::Merge(json!({"status": status})));
+        api.patch_status(&object.name_any(), &PatchParams::default(), &patch).await.unwrap();
+    }
+
+    async fn post(&self, path: &str, object: &Value) {
+        let request = Request::post(path).header("content-type", "application/json");
+        let request = request.body(object.to_string().into_bytes()).unwrap();
+        self.world.client.request_text(request).await.unwrap();
+    }
+
+    async fn patch(&self, path: &str, patch: &Value) -> Value {
+        let request = Request::patch(path).header("content-type", "application/json-patch+json");
+        let request = request.body(patch.to_string().into_bytes()).unwrap();
+        self.world.client.request(request).await.unwrap()
+    }
+
+    async fn create_namespace(&self, name: &str) {
+        self.post("/api/v1/namespaces", &json!({"metadata": {"name": name}})).await;
+    }
+
+    /// Creates a namespace with Streams. The first Stream names no Writer, is shared with another
+    /// namespace, and has a Subscription that selects it.
+    async fn create_tenant(&self, namespace: &str, streams: usize) {
+        self.create_namespace(namespace).await;
+        let subscription = json!({
+            "metadata": {"name": "projector"},
+            "spec": {"selector": {"matchLabels": {"app": "orders-0"}}},
+        });
+        let subscription = typed("Subscription", subscription);
+        self.post(&collection(namespace, "subscriptions"), &subscription).await;
+        let create = |number| async move {
+            let spec = match number {
+                0 => json!({"subscribers": [{"namespace": "bank", "serviceAccount": "*"}]}),
+                _ => json!({"writerRef": {"namespace": SYSTEM_NAMESPACE, "name": "main"}}),
+            };
+            let name = format!("orders-{number}");
+            let stream = json!({"metadata": {"name": name, "labels": {"app": name}}, "spec": spec});
+            self.post(&collection(namespace, "streams"), &typed("Stream", stream)).await;
+        };
+        stream::iter(0..streams).for_each_concurrent(32, create).await;
+    }
+
+    /// Replaces the readers of [`OTHER_STREAM`], and returns how long it takes until the Writer has
+    /// applied the change.
+    async fn revoke(&self) -> Duration {
+        let start = Instant::now();
+        let account = format!("reader-{}", jiff::Timestamp::now().as_microsecond());
+        let readers = json!([{"serviceAccount": account}]);
+        let patch = json!([{"op": "add", "path": "/spec/subscribers", "value": readers}]);
+        let generation = self.patch(OTHER_STREAM, &patch).await["metadata"]["generation"].as_i64();
+        let is_applied = async || {
+            let request = Request::get(OTHER_STREAM).body(Vec::new())?;
+            let stream: Value = self.world.client.request(request).await?;
+            let mut conditions = stream["status"]["conditions"].as_array().into_iter().flatten();
+            Ok(conditions.any(|it| {
+                it["type"] == "Programmed"
+                    && it["status"] == "True"
+                    && it["observedGeneration"].as_i64() >= generation
+            }))
+        };
+        wait_until("the change is applied", DEADLINE, is_applied).await.unwrap();
+        start.elapsed()
+    }
+
+    /// Changes the CRD, which makes the API server close all watches on Streams and discard their
+    /// history. A watch can only be resumed if a Stream is written in the meantime.
+    async fn expire_stream_watches(&self) {
+        let watch = Request::get(format!("{}?watch=true", collection("bank", "streams")));
+        let watch = self.world.client.send(watch.body(Body::empty()).unwrap()).await.unwrap();
+        let crd = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/streams.pyramid.dev";
+        let path = "/spec/versions/0/schema/openAPIV3Schema/description";
+        self.patch(crd, &json!([{"op": "add", "path": path, "value": "Changed"}])).await;
+        watch.into_body().collect_bytes().await.unwrap();
+    }
+
+    /// Sums the series of one of the operator's metrics that have these labels.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "these are counts")]
+    async fn metric(&self, name: &str, labels: &[(&str, &str)]) -> usize {
+        let page = fetch_page(&self.ops_address, "/metrics").await.unwrap_or_default();
+        let found = parse_samples(&page).filter(|sample| {
+            sample.name == name
+                && labels.iter().all(|(key, value)| sample.label(key) == Some(value))
+        });
+        found.map(|sample| sample.value as usize).sum()
+    }
+
+    /// Waits until a metric reaches `goal`, while another tenant keeps revoking access. Returns the
+    /// duration of the slowest revocation.
+    async fn wait_for_metric(&self, name: &str, labels: &[(&str, &str)], goal: usize) -> Duration {
+        let (mut slowest, mut last, mut progress_at) = (Duration::ZERO, 0, Instant::now());
+        loop {
+            slowest = slowest.max(self.revoke().await);
+            let value = self.metric(name, labels).await;
+            if value >= goal {
+                return slowest;
+            }
+            // The revocations cause a few reconciliations themselves.
+            if value > last + goal / 100 {
+                (last, progress_at) = (value, Instant::now());
+            }
+            assert!(progress_at.elapsed() < DEADLINE, "{name} is stuck at {value} of {goal}");
+            sleep(Duration::from_secs(5)).await;
+        }
+    }
+}
+
+fn collection(namespace: &str, plural: &str) -> String {
+    format!("/apis/pyramid.dev/v1alpha1/namespaces/{namespace}/{plural}")
+}
+
+fn typed(kind: &str, mut object: Value) -> Value {
+    object["apiVersion"] = json!("pyramid.dev/v1alpha1");
+    object["kind"] = json!(kind);
+    object
+}
+
+/// Prints the figures of a phase and checks the operator's peak memory.
+fn report(phase: &str, start: Instant, slowest: Duration, operator: &Process, objects: usize) {
+    let [now, peak] = ["VmRSS", "VmHWM"].map(|field| operator.memory_bytes(field).unwrap());
+    log_line(&format!(
+        "{phase}: {:.0?}, slowest revocation {slowest:.1?}, operator memory {} MiB, peak {} MiB",
+        start.elapsed(),
+        now >> 20,
+        peak >> 20
+    ));
+    assert!(peak <= BASE_BYTES + OBJECT_BYTES * u64::try_from(objects).unwrap(), "{peak} bytes");
+}
+
+#[tokio::test]
+#[ignore = "takes minutes and needs the API server for itself; run `make bench-operator`"]
+async fn many_streams_become_ready_and_delay_no_other_tenant() {
+    let streams: usize = variable("PYRAMID_STREAMS").map_or(2_000, |text| text.parse().unwrap());
+    let small = streams / 2 / SMALL_NAMESPACE_LEN;
+    let objects = streams + small + 1;
+    let cluster = Installation {
+        world: TestEnv::new(SYSTEM_NAMESPACE).await,
+        directory: TestDir::new().unwrap(),
+        ops_address: format!("127.0.0.1:{}", free_port().unwrap()),
+    };
+    install_crds(&cluster.world.client).await;
+    let start = Instant::now();
+    let operator = cluster.start_operator();
+    let _writer = cluster.start_writer().await;
+    cluster.create_namespace("bank").await;
+    let other = typed("Stream", json!({"metadata": {"name": "payments"}}));
+    cluster.post(&collection("bank", "streams"), &other).await;
+    report("one Stream", start, cluster.revoke().await, &operator, 1);
+
+    let start = Instant::now();
+    let create = async {
+        cluster.create_tenant("large", streams - small * SMALL_NAMESPACE_LEN).await;
+        for number in 0..small {
+            cluster.create_tenant(&format!("small-{number}"), SMALL_NAMESPACE_LEN).await;
+        }
+    };
+    let ready = cluster.wait_for_metric(OBJECTS, READY_STREAMS, streams + 1);
+    let ((), slowest) = tokio::join!(create, ready);
+    cluster.wait_for_metric(OBJECTS, READY_SUBSCRIPTIONS, small + 1).await;
+    report(&format!("{streams} Streams ready"), start, slowest, &operator, objects);
+    assert!(slowest < REVOCATION_MAX);
+
+    // During a relist, the operator holds two copies of each Stream.
+    let start = Instant::now();
+    let before = cluster.metric(RECONCILES, OF_STREAMS).await;
+    operator.pause().await.unwrap();
+    cluster.expire_stream_watches().await;
+    operator.resume().unwrap();
+    let slowest = cluster.wait_for_metric(RECONCILES, OF_STREAMS, before + streams).await;
+    report("relist", start, slowest, &operator, objects);
+
+    assert!(operator.terminate(DEADLINE).await.unwrap().success());
+    let start = Instant::now();
+    let operator = cluster.start_operator();
+    let slowest = cluster.wait_for_metric(RECONCILES, OF_STREAMS, streams).await;
+    report("restart", start, slowest, &operator, objects);
+    // A failed reconciliation would have made its Stream unready.
+    let failed = [("controller", "stream"), ("result", "error")];
+    assert_eq!(cluster.metric(RECONCILES, &failed).await, 0);
+    assert_eq!(cluster.metric(OBJECTS, READY_STREAMS).await, streams + 1);
+}
