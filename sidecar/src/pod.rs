@@ -118,7 +118,7 @@ pub async fn run(
         readiness: config.readiness,
         pushes_max: config.pushes_max,
         timing: config.timing,
-        certificate: Arc::new(move || tls.borrow().as_ref().map(certificate)),
+        certificate: Arc::new(move || tls.borrow().as_ref().map(certificate_metrics)),
         tasks,
         stop,
     };

@@ -191,7 +191,7 @@ pub async fn run_with(
         timing,
         certificate: Arc::new({
             let tls = tls.clone();
-            move || tls.as_ref().map(certificate)
+            move || tls.as_ref().map(certificate_metrics)
         }),
         tasks: JoinSet::new(),
         stop: shutdown.child_token(),
