@@ -608,6 +608,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
     let log = member.wal.log_state();
     let raft = member.consensus.status();
     let peers = member.consensus.peers().into_iter().map(peer_info).collect();
+    let writer_address = member.consensus.writer_address(member.node_id).unwrap_or_default();
     let keks = kek_infos(member);
     let shipping_error = member.shipper.last_error();
     member.view.read(|state, _| {
@@ -629,6 +630,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
             open_seals: u64::try_from(state.open_seal_count()).unwrap_or(u64::MAX),
             leader_id: raft.leader.unwrap_or(0),
             peers,
+            writer_address,
             too_far_behind: member.consensus.is_too_far_behind(),
             free_disk_bytes: member.free_disk_bytes(),
             shipping_error,
