@@ -273,10 +273,19 @@ impl<'a> RecoveryScan<'a> {
             return Ok(());
         }
         let others = sizes.collect::<Result<Vec<_>, _>>()?;
-        if others.is_empty() || others.iter().any(|other| *other != found) {
-            return Ok(());
-        }
-        Err(OpenError::SegmentBytes { found, configured })
+        // A single file may have been truncated, but then a new log has lost nothing.
+        let is_setting = if others.is_empty() {
+            found > block::ALIGN_LSN && self.is_new()?
+        } else {
+            others.iter().all(|other| *other == found)
+        };
+        if is_setting { Err(OpenError::SegmentBytes { found, configured }) } else { Ok(()) }
+    }
+
+    /// Returns whether the log has only its first block, as after `pyramid recover`.
+    fn is_new(&self) -> Result<bool, OpenError> {
+        let names = self.disk.list(segment::DIR).map_err(io_error("list", segment::DIR))?;
+        Ok(!segment::is_used(self.disk, &names).map_err(io_error("read", segment::DIR))?)
     }
 
     /// Returns whether a segment starts with a valid block that carries a different identity.

@@ -301,12 +301,20 @@ fn segment_size_mismatch_is_distinguished_from_damage() {
     };
     let whole = config().segment_bytes;
     assert!(opens(whole_log(), whole).is_ok());
-    let error = opens(whole_log(), 2 * whole).unwrap_err();
-    let is_reported = matches!(
-        error,
-        OpenError::SegmentBytes { found, configured } if found == whole && configured == 2 * whole
-    );
-    assert!(is_reported, "{error}");
+    for disk in [whole_log(), new_disk()] {
+        let error = opens(disk, 2 * whole).unwrap_err();
+        let OpenError::SegmentBytes { found, configured } = error else { panic!("{error}") };
+        assert_eq!((found, configured), (whole, 2 * whole));
+    }
+
+    // A single file is damaged if it has a second block, or if it is too short to tell.
+    for len in [4096, 8192] {
+        let cut = new_disk();
+        cut.damage(FIRST_SEGMENT, |bytes| bytes[4096] = 1).unwrap();
+        cut.damage(FIRST_SEGMENT, |bytes| bytes.truncate(len)).unwrap();
+        let error = opens(cut, whole).unwrap_err();
+        assert!(matches!(error, OpenError::Quarantined { .. }), "{len}: {error}");
+    }
 
     let cut = whole_log();
     cut.damage(SECOND_SEGMENT, |bytes| bytes.truncate(bytes.len() / 2)).unwrap();
