@@ -201,8 +201,12 @@ pub enum Error {
          reached its open file limit, uses TLS and trusts the client certificate"
     )]
     Closed,
-    /// The server is overloaded, or it is another program that waits for the client to speak first.
-    #[error("the server did not finish the handshake within {0:?}; check that it speaks TLS")]
+    /// The kernel accepted the connection, but the process did not respond. This does not point to
+    /// TLS: a server without it rejects the handshake at once.
+    #[error(
+        "the server accepted the connection but did not respond within {0:?}; it may be paused, \
+         overloaded or still starting"
+    )]
     Timeout(Duration),
     /// The handshake failed with another TLS error.
     #[error("TLS: {0}")]

@@ -232,6 +232,7 @@ async fn unresponsive_server_times_out_after_4_s() {
     let start = Instant::now();
     let error = connect_error(connect(&world.user(), &pipes).await);
     assert!(matches!(error, ConnectError::Timeout(CONNECT_TIMEOUT)), "{error}");
+    assert!(!error.to_string().contains("TLS"), "a paused server has no TLS problem: {error}");
     assert_eq!(start.elapsed(), CONNECT_TIMEOUT);
 }
 
