@@ -14,9 +14,9 @@ use pyramid_storage::Keks;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::admin::AdminConnection;
+use crate::admin::{AdminConnection, CallerIdentity};
 use crate::connection;
-use crate::output::{Output, format_table, print_notice};
+use crate::output::{Output, format_table, pluralize, print_notice};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait before printing the reason for a delay. The Writer reloads its key file within
@@ -100,9 +100,23 @@ async fn rotate(
     let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
     // Check first that the Writer uses this file, to avoid modifying the wrong one.
     let mut admin = connection.target()?.admin().await?;
+    let replica = admin.leader_info().await?;
+    let is_replicated = !replica.peers.is_empty();
+    // A follower never reports a key as unused, so the command would wait forever.
+    ensure!(
+        replica.leader || !is_replicated,
+        "replica {} is not the leader; list the Admin addresses of all replicas in --admin",
+        replica.node_id
+    );
     check_file(&kek_file, &mut admin).await?;
     let id = add_key(&kek_file)?;
     let path = kek_file.display();
+    // The replicas of `pyramid dev` share one key file.
+    if is_replicated && !matches!(admin.caller(), CallerIdentity::Dev { .. }) {
+        print_notice(&format!(
+            "copy {path} to every replica; the rotation starts once all running replicas have it"
+        ));
+    }
     let json = json!({ "key": id, "kek_file": path.to_string() });
     if no_wait {
         return output.print(
@@ -175,7 +189,7 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
         0 => "waiting for old snapshots and the objects of deleted streams to be removed, which \
              takes a few minutes; Ctrl-C stops waiting but not the rotation"
             .to_owned(),
-        _ => format!("waiting for the keys of {streams} streams to be re-wrapped"),
+        _ => format!("waiting for the keys of {} to be re-wrapped", pluralize(streams, "stream")),
     })
 }
 

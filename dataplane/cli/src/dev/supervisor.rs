@@ -39,6 +39,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The exit code of a replica after an internal error. All other failure codes mean that a restart
 /// would fail in the same way.
 const EXIT_INTERNAL_ERROR: i32 = 70;
+/// The exit code of a replica whose data is damaged, or older than the object store.
+const QUARANTINED: i32 = 75;
 
 /// The settings that a child needs in addition to the parent's flags. They are passed as
 /// `--as-replica`.
@@ -195,7 +197,7 @@ async fn wait_for_majority_failure(children: &mut JoinSet<anyhow::Result<()>>) -
         if let Some(exited) = children.join_next().await
             && let Err(error) = exited.context("supervise a replica").flatten()
         {
-            print_notice(&format!("{error:#}; fix the cause above, then restart `pyramid dev`"));
+            print_notice(&format!("{error:#}"));
         }
     }
     anyhow!("{} of {count} replicas have failed, so there is no majority", count - children.len())
@@ -218,7 +220,15 @@ impl ReplicaProcess {
             let status = self.run_once(&mut started).await;
             let status = status.with_context(|| format!("run replica {id}"))?;
             let is_restartable = matches!(status.code(), None | Some(0 | EXIT_INTERNAL_ERROR));
-            ensure!(is_restartable, "replica {id} failed ({status})");
+            ensure!(
+                status.code() != Some(QUARANTINED),
+                "replica {id} has damaged or outdated data and stays stopped; leave its files \
+                 in place; the Writer continues while a majority of its replicas is running"
+            );
+            ensure!(
+                is_restartable,
+                "replica {id} failed ({status}); fix the cause above, then restart `pyramid dev`"
+            );
             if self.stop.is_cancelled() {
                 return Ok(());
             }

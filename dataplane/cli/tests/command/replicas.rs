@@ -59,6 +59,10 @@ fn commands_continue_after_the_leader_is_killed() {
 
     // The killed replica is restarted, catches up, and can lead again.
     wait_until_caught_up(&dev, 3);
+    let first = &dev.startup_info["replicas"][0];
+    let admin = first["admin"].as_str().unwrap();
+    let listed = dev.run(["replica", "list", "--admin", admin, "--output", "json"]).json();
+    assert_eq!(listed[0]["address"], first["writer"], "a replica reports its own address");
     dev.run(["replica", "transfer", "--to", &leader["id"].to_string()]).ok();
     let restarted = wait_until_caught_up(&dev, 3).remove(0);
     assert_eq!((&restarted["id"], &restarted["address"]), (&leader["id"], &leader["address"]));
@@ -67,6 +71,23 @@ fn commands_continue_after_the_leader_is_killed() {
     for command in [["sub", "status"], ["keys", "status"], ["verify", "--output=json"]] {
         dev.run(command).ok();
     }
+}
+
+#[test]
+fn rotation_completes_only_after_the_rewrap() {
+    let dev = start().with_orders(&["tea"]);
+    wait_until_caught_up(&dev, 3);
+    let errors = dev.startup_info["replicas"].as_array().unwrap().iter().map(|replica| {
+        let admin = replica["admin"].as_str().unwrap();
+        dev.run(["keys", "rotate", "--admin", admin, "--kek-file", "missing"]).expect_failure(1)
+    });
+    let errors = errors.collect::<String>();
+    assert!(errors.contains("is not the leader; list the Admin addresses"), "{errors}");
+
+    let rotated = dev.run(["keys", "rotate"]);
+    assert_eq!(rotated.code, Some(0), "{rotated:?}");
+    let keys = dev.run(["keys", "status", "--output", "json"]).json();
+    assert_eq!(keys.iter().map(|key| &key["stream_count"]).collect::<Vec<_>>(), [0, 1]);
 }
 
 #[test]
@@ -102,5 +123,6 @@ fn damaged_replicas_are_not_restarted() {
     damage(2).unwrap();
     let error = run(&mut dev.dev()).expect_failure(1);
     assert!(error.ends_with("2 of 3 replicas have failed, so there is no majority\n"), "{error}");
-    assert!(!error.contains("restarting"), "{error}");
+    assert!(error.contains("replica 2 has damaged or outdated data and stays stopped"), "{error}");
+    assert!(!error.contains("restarting") && !error.contains("fix the cause"), "{error}");
 }
