@@ -153,7 +153,7 @@ impl BlockScan<'_> {
                 let lsn = *invalid_at.get_or_insert(at);
                 at = match self.next_segment(at) {
                     Some(next) => next,
-                    None if self.is_purged(at) => return Err(moved),
+                    None if self.is_purged(at) || self.is_truncated(*missing) => return Err(moved),
                     None => return Err(ReadError::Damaged { lsn }),
                 };
                 continue;
@@ -204,6 +204,12 @@ impl BlockScan<'_> {
         self.shared.file(self.segment_start(lsn)).is_none()
     }
 
+    /// Returns whether the entry was truncated after the read was planned. The scan then skips its
+    /// block in favour of the one that replaces it.
+    fn is_truncated(&self, id: LogId) -> bool {
+        self.shared.inner.lock().log.id_at(id.index) != Some(id)
+    }
+
     fn segment_start(&self, lsn: u64) -> u64 {
         lsn - lsn % self.shared.config.segment_bytes
     }
@@ -238,7 +244,25 @@ impl BlockScan<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
+    use crate::log::disk::{Disk, sim::SimDisk};
+    use crate::log::wal::Config;
+
+    #[test]
+    fn missing_entry_is_damage_unless_it_was_truncated() {
+        let mut log = LogicalLog::new(0);
+        log.push(LogEntry { id: LogId { term: 2, index: 1 }, payload: Bytes::new() }, 1);
+        let files = BTreeMap::from([(0, SimDisk::new().create("segment").unwrap())]);
+        let shared = WalShared::new(Config::new(1 << 20, 0), 0, log, files);
+        let scan = |term| {
+            let mut scan = BlockScan { shared: &shared, lsn: 0, max_bytes: 1, read_bytes: 0 };
+            scan.entries(&[LogId { term, index: 1 }]).unwrap_err()
+        };
+        assert!(matches!(scan(2), ReadError::Damaged { lsn: 0 }));
+        assert!(matches!(scan(1), ReadError::Moved { index: 1 }));
+    }
 
     #[test]
     fn read_continues_from_the_cursor() {
