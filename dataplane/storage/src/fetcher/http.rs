@@ -47,7 +47,7 @@ use crate::{
     },
 };
 
-/// The maximum size in bytes of one piece of a body.
+/// The maximum size in bytes of one read from a response body.
 pub(super) const PIECE_LEN_MAX: u64 = 256 << 10;
 
 pub(super) const ACTION: &str = "fetch";

@@ -1,7 +1,7 @@
 //! The server side of the Raft transport, which passes the requests of peers to openraft.
 //!
-//! It refuses requests that are not from a member or not for this replica. It also holds back
-//! entries until the log has space for them, because openraft treats a failed write as fatal.
+//! It refuses requests that are not from a member or not for this replica. It also applies
+//! backpressure until the log has space, because openraft treats a failed write as fatal.
 
 use std::collections::VecDeque;
 use std::future::pending;
