@@ -139,7 +139,7 @@ async fn wait_for_crash_point(
     world: &TestEnv,
     crash_point: Fault,
     side: HoldPoint,
-) -> anyhow::Result<Option<OpenGate>> {
+) -> anyhow::Result<Option<FileOpenBarrier>> {
     if crash_point == Fault::KillInUpload {
         world.proxy.as_ref().context("the run has no bucket")?.wait_until_held().await;
         return Ok(None);
@@ -152,10 +152,10 @@ async fn wait_for_crash_point(
 
 /// Holds the Writer before it writes a new checkpoint file, or between the rename and the directory
 /// sync, for which it opens the directory.
-async fn hold_at_checkpoint(dir: &Path, side: HoldPoint) -> anyhow::Result<OpenGate> {
+async fn hold_at_checkpoint(dir: &Path, side: HoldPoint) -> anyhow::Result<FileOpenBarrier> {
     // The directory is created with the first checkpoint.
     wait_until("a checkpoint is written", PROGRESS_TIMEOUT, async || Ok(dir.exists())).await?;
-    let gate = OpenGate::new(dir)?;
+    let gate = FileOpenBarrier::new(dir)?;
     let has_started = Cell::new(false);
     gate.hold(|name| {
         let starts = name.ends_with(TEMP_EXTENSION);
@@ -168,7 +168,7 @@ async fn hold_at_checkpoint(dir: &Path, side: HoldPoint) -> anyhow::Result<OpenG
 
 /// Holds the Writer between purging its oldest segment and the directory sync, for which it opens
 /// the directory.
-async fn hold_at_purge(log: &Path) -> anyhow::Result<OpenGate> {
+async fn hold_at_purge(log: &Path) -> anyhow::Result<FileOpenBarrier> {
     loop {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(log)? {
@@ -176,7 +176,7 @@ async fn hold_at_purge(log: &Path) -> anyhow::Result<OpenGate> {
         }
         files.retain(|name| !name.to_string_lossy().starts_with(SPARE_PREFIX));
         let oldest = log.join(files.iter().min().context("the WAL has no segment")?);
-        let gate = OpenGate::new(log)?;
+        let gate = FileOpenBarrier::new(log)?;
         // Start over if the segment was purged before the gate was in place.
         if oldest.exists() {
             gate.hold(|_| !oldest.exists()).await?;
@@ -185,14 +185,14 @@ async fn hold_at_purge(log: &Path) -> anyhow::Result<OpenGate> {
     }
 }
 
-/// Blocks `open` calls with fanotify permission events. Dropping the gate releases them.
-pub(crate) struct OpenGate {
+/// Blocks `open` calls with fanotify permission events. Dropping the barrier releases them.
+pub(crate) struct FileOpenBarrier {
     fanotify: Fanotify,
     /// Becomes readable when an event is pending.
     ready: AsyncFd<OwnedFd>,
 }
 
-impl OpenGate {
+impl FileOpenBarrier {
     /// Watches a directory and its entries. This process must not open them, or it blocks itself.
     pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK;

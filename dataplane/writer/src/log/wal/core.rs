@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::log::wal::block::{self, BlockPlacement, CheckedHeader};
-use crate::log::wal::files::{FileWork, FileWorkResult, SegmentFiles};
+use crate::log::wal::files::{FileOperation, FileOperationResult, SegmentFiles};
 use crate::log::wal::frame::{self, Frame, SegmentHead};
 use crate::log::wal::log::ScanStart;
 use crate::log::wal::types::{
@@ -44,10 +44,10 @@ pub enum CoreInput {
     /// durable.
     DiskFull(BlockWrite),
     /// A file operation finished.
-    FileWorkDone {
-        /// The [`FileWork::number`] of the operation.
+    FileOperationDone {
+        /// The [`FileOperation::number`] of the operation.
         number: u64,
-        result: FileWorkResult,
+        result: FileOperationResult,
     },
     /// Another file on the volume needs space, so a spare should be removed. See
     /// [`WalCore::has_released_space`].
@@ -62,8 +62,8 @@ pub struct CoreOutput {
     /// The next write. Its result is reported with [`CoreInput::Written`] or
     /// [`CoreInput::DiskFull`].
     pub write: Option<BlockWrite>,
-    /// A background file operation. Its result is reported with [`CoreInput::FileWorkDone`].
-    pub file_work: Option<FileWork>,
+    /// A background file operation. Its result is reported with [`CoreInput::FileOperationDone`].
+    pub file_operation: Option<FileOperation>,
     /// The progress of durability since the last step.
     pub flushed: Option<FlushResult>,
     /// The time, relative to the open, at which to step again if no event occurs.
@@ -279,8 +279,8 @@ impl WalCore {
                 }
             }
             CoreInput::DiskFull(write) => self.retry = Some((self.files.on_disk_full(now), write)),
-            CoreInput::FileWorkDone { number, result } => {
-                if let (FileWorkResult::Ready, Some((at, _))) = (&result, &mut self.retry) {
+            CoreInput::FileOperationDone { number, result } => {
+                if let (FileOperationResult::Ready, Some((at, _))) = (&result, &mut self.retry) {
                     // The operation may have freed space, so retry immediately.
                     *at = now;
                 }
@@ -304,11 +304,11 @@ impl WalCore {
             return output;
         }
         if self.retry.is_some() {
-            output.file_work = self.files.make_space(&self.config, now);
+            output.file_operation = self.files.make_space(&self.config, now);
             output.stopped = self.is_stopping && !self.files.is_working();
         } else if !self.is_stopping || self.queued_frames > 0 {
             // During shutdown, do not create spares that only later appends would need.
-            output.file_work = self.files.next_work(&self.config, now);
+            output.file_operation = self.files.next_work(&self.config, now);
         }
         let idle_at = self.idle_at.filter(|_| self.in_flight.is_none());
         let retry_at = self.retry.as_ref().map(|(at, _)| *at);
@@ -522,7 +522,7 @@ mod tests {
     use super::*;
     use crate::log::wal::LogEntry;
     use crate::log::wal::block::BlockHeader;
-    use crate::log::wal::files::{FileWorkKind, Segment};
+    use crate::log::wal::files::{FileOperationKind, Segment};
 
     const IDENTITY: WalIdentity =
         WalIdentity { cluster_id: [1; 16], node_id: 5, disk_id: [2; 16], wal_id: [3; 16] };
@@ -752,8 +752,10 @@ mod tests {
         core.step(write_completed(), MS);
         let output = append(&mut core, 5, 30_000);
         assert!(output.write.is_none() && output.fatal.is_none());
-        let output =
-            core.step(CoreInput::FileWorkDone { number: 6, result: FileWorkResult::Ready }, MS);
+        let output = core.step(
+            CoreInput::FileOperationDone { number: 6, result: FileOperationResult::Ready },
+            MS,
+        );
         assert_eq!(output.write.unwrap().spare, Some(6));
     }
 
@@ -792,10 +794,10 @@ mod tests {
         files.free(10);
         let mut retired = Vec::new();
         for (now, result) in [
-            (MS, FileWorkResult::DiskFull),
-            (2 * MS, FileWorkResult::Ready),
-            (101 * MS, FileWorkResult::Ready),
-            (101 * MS, FileWorkResult::Ready),
+            (MS, FileOperationResult::DiskFull),
+            (2 * MS, FileOperationResult::Ready),
+            (101 * MS, FileOperationResult::Ready),
+            (101 * MS, FileOperationResult::Ready),
         ] {
             let work = files.next_work(&config(), now);
             retired.push(work.and_then(|work| work.kind.segment()));
@@ -813,16 +815,20 @@ mod tests {
         let mut core = core_at(136 << 10);
         core.files = SegmentFiles::new(segments, &[]);
         let nothing = || CoreInput::Queue(Vec::new());
-        let FileWork { number, kind } = core.step(nothing(), MS).file_work.unwrap();
-        assert_eq!(kind, FileWorkKind::Fill);
-        let output =
-            core.step(CoreInput::FileWorkDone { number, result: FileWorkResult::DiskFull }, MS);
+        let FileOperation { number, kind } = core.step(nothing(), MS).file_operation.unwrap();
+        assert_eq!(kind, FileOperationKind::Fill);
+        let output = core.step(
+            CoreInput::FileOperationDone { number, result: FileOperationResult::DiskFull },
+            MS,
+        );
         assert_eq!(output.wake_at, Some(101 * MS));
         core.files.free(10);
         let mut output = core.step(nothing(), 2 * MS);
-        while let Some(FileWork { number, .. }) = output.file_work {
-            output = core
-                .step(CoreInput::FileWorkDone { number, result: FileWorkResult::Ready }, 2 * MS);
+        while let Some(FileOperation { number, .. }) = output.file_operation {
+            output = core.step(
+                CoreInput::FileOperationDone { number, result: FileOperationResult::Ready },
+                2 * MS,
+            );
         }
         assert_eq!(core.step(nothing(), 200 * MS).wake_at, None);
     }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::log::disk::{self, Disk, File};
 use crate::log::wal::core::{BlockWrite, CoreInput, FlushResult, QueuedFrame, WalCore};
-use crate::log::wal::files::{FileWork, FileWorkKind, FileWorkResult};
+use crate::log::wal::files::{FileOperation, FileOperationKind, FileOperationResult};
 use crate::log::wal::log::LogicalLog;
 use crate::log::wal::segment::{self, io_error};
 use crate::log::wal::types::{AvailableSpace, Callback, Config, FatalError, LogId};
@@ -63,7 +63,7 @@ pub(crate) struct WalState {
     pub(crate) sequence: u64,
     /// The pending calls of [`Wal::release_space`](crate::log::wal::Wal::release_space).
     pub(crate) space_requests: Vec<oneshot::Sender<bool>>,
-    file_result: Option<(u64, FileWorkResult)>,
+    file_result: Option<(u64, FileOperationResult)>,
     pub(crate) is_stopping: bool,
     /// Whether [`CoreInput::Stop`] has been passed to the core.
     stop_delivered: bool,
@@ -154,7 +154,7 @@ pub(crate) enum FileWorker {
     /// The driver runs them during its turn.
     Inline,
     /// The driver sends them to a dedicated thread.
-    Thread(SyncSender<FileWork>),
+    Thread(SyncSender<FileOperation>),
 }
 
 /// Writes the log's blocks and completes its requests.
@@ -201,8 +201,8 @@ impl WalDriver {
             if let Some(fatal) = &output.fatal {
                 return self.close(Some(fatal));
             }
-            if let Some(work) = output.file_work {
-                self.start_file_work(work);
+            if let Some(work) = output.file_operation {
+                self.start_file_operation(work);
             }
             if let Some(write) = output.write {
                 let result = self.write(&write);
@@ -214,8 +214,8 @@ impl WalDriver {
                 if let Some(fatal) = &during_write.fatal {
                     return self.close(Some(fatal));
                 }
-                if let Some(work) = during_write.file_work {
-                    self.start_file_work(work);
+                if let Some(work) = during_write.file_operation {
+                    self.start_file_operation(work);
                 }
                 input = if is_disk_full(&result) {
                     CoreInput::DiskFull(write)
@@ -267,7 +267,7 @@ impl WalDriver {
     fn next_input(&mut self) -> CoreInput {
         let mut inner = self.shared.inner.lock();
         if let Some((number, result)) = inner.file_result.take() {
-            return CoreInput::FileWorkDone { number, result };
+            return CoreInput::FileOperationDone { number, result };
         }
         if !inner.space_requests.is_empty() {
             self.space_requests.append(&mut inner.space_requests);
@@ -342,14 +342,15 @@ impl WalDriver {
         file.sync().map_err(io_error("sync", &path))
     }
 
-    fn start_file_work(&self, work: FileWork) {
+    fn start_file_operation(&self, work: FileOperation) {
         if let Some(start_lsn) = work.kind.segment() {
             // Concurrent readers detect the reuse of the file from the block headers.
             self.shared.files.write().remove(&start_lsn);
         }
         match &self.file_worker {
             FileWorker::Inline => {
-                let result = run_file_work(&self.disk, &self.shared.config, work, &mut || true);
+                let result =
+                    run_file_operation(&self.disk, &self.shared.config, work, &mut || true);
                 self.shared.inner.lock().file_result = Some((work.number, result));
             }
             FileWorker::Thread(sender) => {
@@ -401,32 +402,32 @@ fn is_disk_full(result: &Result<(), FatalError>) -> bool {
     is_full
 }
 
-pub(crate) fn run_file_work(
+pub(crate) fn run_file_operation(
     disk: &Arc<dyn Disk>,
     config: &Config,
-    work: FileWork,
+    work: FileOperation,
     pause: &mut dyn FnMut() -> bool,
-) -> FileWorkResult {
-    let FileWork { number, kind } = work;
+) -> FileOperationResult {
+    let FileOperation { number, kind } = work;
     let done = match kind {
-        FileWorkKind::Fill => {
+        FileOperationKind::Fill => {
             segment::create_spare(disk.as_ref(), number, config.segment_bytes, pause)
         }
-        FileWorkKind::Recycle(start_lsn) => segment::recycle(disk.as_ref(), start_lsn, number),
-        FileWorkKind::Remove(start_lsn) => segment::remove(disk.as_ref(), start_lsn),
-        FileWorkKind::Discard => segment::discard(disk.as_ref(), number),
+        FileOperationKind::Recycle(start_lsn) => segment::recycle(disk.as_ref(), start_lsn, number),
+        FileOperationKind::Remove(start_lsn) => segment::remove(disk.as_ref(), start_lsn),
+        FileOperationKind::Discard => segment::discard(disk.as_ref(), number),
     };
     match done {
-        Ok(()) => FileWorkResult::Ready,
+        Ok(()) => FileOperationResult::Ready,
         Err(FatalError::Io { action, path, source }) if disk::is_full(&source) => {
             tracing::warn!(
                 action,
                 path,
                 "no disk space for the next log segment; refusing appends"
             );
-            FileWorkResult::DiskFull
+            FileOperationResult::DiskFull
         }
-        Err(fatal) => FileWorkResult::Failed(fatal),
+        Err(fatal) => FileOperationResult::Failed(fatal),
     }
 }
 
@@ -444,7 +445,7 @@ pub(crate) fn start(mut driver: WalDriver) -> io::Result<(SharedDriver, Vec<Join
     let files = std::thread::Builder::new().name("wal-files".to_owned()).spawn(move || {
         while let Ok(work) = receiver.recv() {
             let mut started = Instant::now();
-            let result = run_file_work(&disk, &shared.config, work, &mut || {
+            let result = run_file_operation(&disk, &shared.config, work, &mut || {
                 let is_urgent = shared.throttle.pause(started.elapsed());
                 started = Instant::now();
                 is_urgent

@@ -31,15 +31,15 @@ pub struct Segment {
 
 /// A background file operation. The driver reports its result with the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FileWork {
+pub struct FileOperation {
     /// Identifies the operation, and the spare that it creates or removes.
     pub number: u64,
-    pub kind: FileWorkKind,
+    pub kind: FileOperationKind,
 }
 
 /// The kinds of file operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileWorkKind {
+pub enum FileOperationKind {
     /// Creates a zero-filled spare.
     Fill,
     /// Turns the segment that starts at this LSN into a spare.
@@ -52,7 +52,7 @@ pub enum FileWorkKind {
 
 /// The result of a file operation.
 #[derive(Debug)]
-pub enum FileWorkResult {
+pub enum FileOperationResult {
     /// The operation succeeded, and any spare that it created is ready.
     Ready,
     /// The disk is full.
@@ -61,7 +61,7 @@ pub enum FileWorkResult {
     Failed(FatalError),
 }
 
-impl FileWorkKind {
+impl FileOperationKind {
     /// Returns the segment that this operation retires, if any.
     #[must_use]
     pub fn segment(self) -> Option<u64> {
@@ -87,7 +87,7 @@ pub struct SegmentFiles {
     /// The purged segments that have not been recycled or removed yet, oldest first.
     purged_segments: VecDeque<u64>,
     ready: VecDeque<SpareSegment>,
-    in_progress: Option<FileWork>,
+    in_progress: Option<FileOperation>,
     next_number: u64,
     /// The current retry delay, if the last attempt found the disk full.
     retry_delay: Option<Duration>,
@@ -95,7 +95,7 @@ pub struct SegmentFiles {
     /// A recycle or remove operation that found the disk full. It may be partially done, so it is
     /// retried under the same number. Later segments wait for it, because recovery must not find a
     /// gap.
-    retry_work: Option<FileWork>,
+    retry_work: Option<FileOperation>,
     /// When to retry the operation in `retry_work`.
     retry_work_at: Option<Duration>,
     /// This is set when a write to a preallocated file found the disk full, as happens on
@@ -187,7 +187,7 @@ impl SegmentFiles {
     }
 
     /// Starts and returns the next file operation, if one is needed.
-    pub(super) fn next_work(&mut self, config: &Config, now: Duration) -> Option<FileWork> {
+    pub(super) fn next_work(&mut self, config: &Config, now: Duration) -> Option<FileOperation> {
         if self.in_progress.is_some() {
             return None;
         }
@@ -219,22 +219,22 @@ impl SegmentFiles {
                 spares_min.max(config.wal_bytes_max / config.segment_bytes / SPARES_DIVISOR);
             let is_within_budget = to_u64(self.segments.len()) + ready < config.files_max();
             if ready < spares_max && is_within_budget && !self.skips_recycling {
-                FileWorkKind::Recycle(start_lsn)
+                FileOperationKind::Recycle(start_lsn)
             } else {
-                FileWorkKind::Remove(start_lsn)
+                FileOperationKind::Remove(start_lsn)
             }
         } else if (ready < spares_min || self.skips_recycling)
             && self.may_fill(config)
             && self.retry_at.is_none_or(|at| at <= now)
         {
-            FileWorkKind::Fill
+            FileOperationKind::Fill
         } else {
             return None;
         };
-        if kind == FileWorkKind::Fill {
+        if kind == FileOperationKind::Fill {
             self.retry_at = None;
         }
-        self.in_progress = Some(FileWork { number: self.next_number, kind });
+        self.in_progress = Some(FileOperation { number: self.next_number, kind });
         self.next_number += 1;
         self.in_progress
     }
@@ -265,15 +265,15 @@ impl SegmentFiles {
 
     /// Frees a file, or if necessary a spare, for a write that found the disk full. Until that
     /// write succeeds, no entry that frees space can be written.
-    pub(super) fn make_space(&mut self, config: &Config, now: Duration) -> Option<FileWork> {
+    pub(super) fn make_space(&mut self, config: &Config, now: Duration) -> Option<FileOperation> {
         let work = self.next_work(config, now);
         if self.in_progress.is_none() { self.discard_spare() } else { work }
     }
 
     /// Starts removing a spare, if there is one.
-    fn discard_spare(&mut self) -> Option<FileWork> {
+    fn discard_spare(&mut self) -> Option<FileOperation> {
         let SpareSegment { number, .. } = self.ready.pop_back()?;
-        self.in_progress = Some(FileWork { number, kind: FileWorkKind::Discard });
+        self.in_progress = Some(FileOperation { number, kind: FileOperationKind::Discard });
         self.in_progress
     }
 
@@ -289,37 +289,37 @@ impl SegmentFiles {
     pub(super) fn complete_work(
         &mut self,
         number: u64,
-        result: FileWorkResult,
+        result: FileOperationResult,
         now: Duration,
     ) -> Result<(), FatalError> {
         let Some(work) = self.in_progress.take_if(|work| work.number == number) else {
             return Ok(());
         };
         match result {
-            FileWorkResult::Ready | FileWorkResult::DiskFull
-                if work.kind == FileWorkKind::Discard =>
+            FileOperationResult::Ready | FileOperationResult::DiskFull
+                if work.kind == FileOperationKind::Discard =>
             {
                 // If the spare could not be removed, the next startup finds it.
                 self.has_released = true;
                 Ok(())
             }
-            FileWorkResult::Ready => {
+            FileOperationResult::Ready => {
                 match work.kind {
-                    FileWorkKind::Fill => {
+                    FileOperationKind::Fill => {
                         self.ready.push_back(SpareSegment { number, is_recycled: false });
                         self.skips_recycling = false;
                     }
-                    FileWorkKind::Recycle(_) => {
+                    FileOperationKind::Recycle(_) => {
                         self.ready.push_back(SpareSegment { number, is_recycled: true });
                     }
-                    FileWorkKind::Remove(_) | FileWorkKind::Discard => {}
+                    FileOperationKind::Remove(_) | FileOperationKind::Discard => {}
                 }
                 self.retry_delay = None;
                 Ok(())
             }
-            FileWorkResult::DiskFull => {
+            FileOperationResult::DiskFull => {
                 let retry_delay = self.next_retry_delay();
-                if work.kind == FileWorkKind::Fill {
+                if work.kind == FileOperationKind::Fill {
                     // The partially filled file has been removed.
                     self.has_released = true;
                     self.retry_at = Some(now + retry_delay);
@@ -329,7 +329,7 @@ impl SegmentFiles {
                 }
                 Ok(())
             }
-            FileWorkResult::Failed(fatal) => Err(fatal),
+            FileOperationResult::Failed(fatal) => Err(fatal),
         }
     }
 
