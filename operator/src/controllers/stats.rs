@@ -35,7 +35,7 @@ use self::delivery::{DeliverySummary, summarize_delivery, to_i64};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats};
 use crate::controllers::cache::queue::{Requeue, WorkQueue};
-use crate::controllers::cache::retries::FailureClass;
+use crate::controllers::cache::retries::{FailureClass, backoff};
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
 use crate::controllers::resolve::resolve;
 use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate, log_time};
@@ -251,16 +251,18 @@ fn enqueue(cache: &Cache, name: &ObjectKey) {
 
 async fn clean_up(cache: &Cache) {
     let mut retry_queue = RetryQueue::default();
+    let backoffs = WriterBackoffs::default();
     loop {
         let retries = tokio::select! {
             names = cache.deleted.take() => {
-                clean_up_all(cache, names, &mut retry_queue).await;
+                clean_up_all(cache, &backoffs, names, &mut retry_queue).await;
                 // Cleanups that need no call never wait, and must not block the thread.
                 yield_now().await;
                 continue;
             }
             names = retry_queue.take_due() => names,
             () = cache.deleted.retry_requested() => {
+                backoffs.clear();
                 let names = retry_queue.take_all();
                 for name in &names {
                     cache.retries.reset(&cleanup_key(name));
@@ -274,13 +276,19 @@ async fn clean_up(cache: &Cache) {
     }
 }
 
-/// Cleans up Writers concurrently, so that an unresponsive one delays only its own declarations.
-async fn clean_up_all(cache: &Cache, names: Vec<ObjectKey>, retry_queue: &mut RetryQueue) {
+/// Runs one turn of cleanups, concurrently for all Writers, and queues the failed ones for a retry.
+async fn clean_up_all(
+    cache: &Cache,
+    backoffs: &WriterBackoffs,
+    names: Vec<ObjectKey>,
+    retry_queue: &mut RetryQueue,
+) {
     let bootstrapped = cache.bootstrapped_writers();
+    backoffs.retain(&bootstrapped);
     let mut by_writer: Vec<BoxFuture<'_, Vec<(ObjectKey, Duration)>>> = Vec::new();
     for writer in &bootstrapped {
         let held = names.iter().filter(|name| cache.declarations.has_declaration(writer, name));
-        let clean_up = move |name| clean_up_declaration(cache, writer, name).boxed();
+        let clean_up = move |name| clean_up_declaration(cache, backoffs, writer, name).boxed();
         by_writer.push(clean_up_sequentially(held.cloned().collect(), clean_up).boxed());
     }
     let pending: Vec<_> =
@@ -297,16 +305,25 @@ async fn clean_up_all(cache: &Cache, names: Vec<ObjectKey>, retry_queue: &mut Re
 /// Cleans up one declaration. On failure, returns the class of the failure and the retry delay.
 async fn clean_up_declaration(
     cache: &Cache,
+    backoffs: &WriterBackoffs,
     writer: &WriterTarget,
     name: ObjectKey,
 ) -> Result<(), (FailureClass, Duration)> {
-    orphans::clean_up(cache, writer, &name).await.map_err(|error| {
-        let failure = error.failure_class();
-        let wait = cache.retries.record_failure(&cleanup_key(&name), failure);
-        let error = &error as &dyn std::error::Error;
-        tracing::warn!(%name, ?wait, error, "failed to clean up an orphaned declaration, retrying");
-        (failure, wait)
-    })
+    if let Some(wait) = backoffs.remaining(writer) {
+        return Err((FailureClass::Transient, wait));
+    }
+    let Err(error) = orphans::clean_up(cache, writer, &name).await else {
+        backoffs.reset(writer);
+        return Ok(());
+    };
+    let failure = error.failure_class();
+    let wait = match failure {
+        FailureClass::Transient => backoffs.record_failure(writer),
+        FailureClass::Permanent => cache.retries.record_failure(&cleanup_key(&name), failure),
+    };
+    let error = &error as &dyn std::error::Error;
+    tracing::warn!(%name, ?wait, error, "failed to clean up an orphaned declaration, retrying");
+    Err((failure, wait))
 }
 
 /// Cleans up `names` sequentially and returns the failed ones with their retry delays. Stops at the
@@ -531,6 +548,42 @@ fn log_failure(written: Result<bool, kube::Error>, namespace: &str, name: &str) 
     }
 }
 
+/// The Writers whose cleanups failed transiently, each with its number of consecutive failures and
+/// the end of its backoff. A turn waits for all Writers, so without a backoff every turn would wait
+/// for the timeout of an unresponsive one.
+#[derive(Debug, Default)]
+struct WriterBackoffs(Mutex<HashMap<WriterTarget, (u32, Instant)>>);
+
+impl WriterBackoffs {
+    /// Returns the rest of the Writer's backoff, or `None` if it may be called.
+    fn remaining(&self, writer: &WriterTarget) -> Option<Duration> {
+        let (_, until) = *self.0.lock().get(writer)?;
+        Some(until.saturating_duration_since(Instant::now())).filter(|wait| !wait.is_zero())
+    }
+
+    /// Starts the Writer's next backoff and returns its length.
+    fn record_failure(&self, writer: &WriterTarget) -> Duration {
+        let mut backoffs = self.0.lock();
+        let failures = backoffs.get(writer).map_or(1, |(failures, _)| failures.saturating_add(1));
+        let wait = backoff(failures, FailureClass::Transient);
+        backoffs.insert(writer.clone(), (failures, Instant::now() + wait));
+        wait
+    }
+
+    fn reset(&self, writer: &WriterTarget) {
+        self.0.lock().remove(writer);
+    }
+
+    /// Forgets all Writers except `writers`.
+    fn retain(&self, writers: &[WriterTarget]) {
+        self.0.lock().retain(|writer, _| writers.contains(writer));
+    }
+
+    fn clear(&self) {
+        self.0.lock().clear();
+    }
+}
+
 /// Failed cleanups and the times of their next attempts.
 #[derive(Debug, Default)]
 struct RetryQueue(BTreeMap<ObjectKey, Instant>);
@@ -594,13 +647,15 @@ impl WriteThrottle {
 
 #[cfg(test)]
 mod tests {
-    use std::future::ready;
+    use std::future::{pending, ready};
+    use std::io;
 
     use futures::FutureExt as _;
     use http::{Request, Response};
     use kube::client::Body;
     use kube::runtime::reflector::{self, Store};
     use kube::runtime::watcher::Event;
+    use pyramid_protocol::net::{BoxIo, Connect};
     use serde::de::DeserializeOwned;
     use tokio::sync::mpsc;
     use tokio::time::advance;
@@ -610,6 +665,7 @@ mod tests {
     use crate::controllers::cache::ReflectorStores;
     use crate::controllers::cache::declarations::DesiredState;
     use crate::settings::Settings;
+    use crate::writer_client::WriterPool;
 
     fn store<K>(objects: Vec<Value>) -> Store<K>
     where
@@ -631,21 +687,40 @@ mod tests {
         })
     }
 
-    /// Returns a cache with the Writer shop/w, the named Streams, and a Subscription to the first
-    /// one.
-    fn cache(client: kube::Client, names: &[String]) -> Cache {
+    /// Returns the bootstrapped Writer `w` of a namespace.
+    fn writer_object(namespace: &str) -> Value {
         let mut writer = object("Writer", "w", &json!({"objectStorage": {"bucket": "abc"}}));
+        writer["metadata"]["namespace"] = json!(namespace);
         writer["status"] = json!({
             "clusterID": "00112233445566778899aabbccddeeff",
             "members": [{"name": "w-writer-0", "id": "1"}],
         });
+        writer
+    }
+
+    /// Records that the Writer holds the stream `name` of its own namespace.
+    fn declare(cache: &Cache, writer: &WriterTarget, name: &str) -> ObjectKey {
+        let put = pb::PutStream {
+            object: Some(pb::ObjectRef { uid: name.to_owned(), ..pb::ObjectRef::default() }),
+            ..pb::PutStream::default()
+        };
+        let wanted = DesiredState::stream(&put);
+        let declared = wanted.to_declaration(1, Some(StreamStats::default()));
+        let key = ObjectKey::stream(&writer.name.namespace, name);
+        cache.declarations.put(writer, &key, wanted, declared);
+        key
+    }
+
+    /// Returns a cache with the Writer shop/w, the named Streams, and a Subscription to the first
+    /// one.
+    fn cache(client: kube::Client, names: &[String]) -> Cache {
         let bound = json!({"writerRef": {"name": "w"}});
         let streams = names.iter().map(|name| object("Stream", name, &bound));
         let spec = json!({"streams": [{"name": names[0]}]});
         let stores = ReflectorStores {
             streams: store(streams.collect()),
             subscriptions: store(vec![object("Subscription", "projector", &spec)]),
-            writers: store(vec![writer]),
+            writers: store(vec![writer_object("shop")]),
             namespaces: store(Vec::new()),
             bootstraps: store(Vec::new()),
         };
@@ -653,20 +728,73 @@ mod tests {
         let cache = Cache::new(Arc::new(context), stores, Arc::default());
         let bootstrapped = cache.bootstrapped_writers().remove(0);
         for name in names {
-            let put = pb::PutStream {
-                object: Some(pb::ObjectRef { uid: name.clone(), ..pb::ObjectRef::default() }),
-                ..pb::PutStream::default()
-            };
-            let wanted = DesiredState::stream(&put);
-            let declared = wanted.to_declaration(1, Some(StreamStats::default()));
-            cache.declarations.put(
-                &bootstrapped,
-                &ObjectKey::stream("shop", name),
-                wanted,
-                declared,
-            );
+            declare(&cache, &bootstrapped, name);
         }
         cache
+    }
+
+    /// A connector whose connections are never established.
+    struct HangingConnector;
+
+    #[tonic::async_trait]
+    impl Connect for HangingConnector {
+        async fn connect(&self, _: &str) -> io::Result<BoxIo> {
+            pending().await
+        }
+    }
+
+    /// Returns a cache with 100 deleted Streams in each of the Writers shop/w and bank/w. Calls to
+    /// a Writer hang, but the streams of bank/w are already closed and need none.
+    fn cache_with_deleted_streams(client: kube::Client) -> Cache {
+        let stores = ReflectorStores {
+            streams: store(Vec::new()),
+            subscriptions: store(Vec::new()),
+            writers: store(vec![writer_object("shop"), writer_object("bank")]),
+            namespaces: store(Vec::new()),
+            bootstraps: store(Vec::new()),
+        };
+        let writers = WriterPool::plain(Arc::new(HangingConnector));
+        let context = Context { writers, ..Context::for_tests(client, Settings::for_tests()) };
+        let cache = Cache::new(Arc::new(context), stores, Arc::default());
+        for writer in cache.bootstrapped_writers() {
+            for index in 0..100 {
+                let name = declare(&cache, &writer, &format!("s{index}"));
+                cache.declarations.set_closed(&writer, &name, writer.name.namespace == "bank");
+                cache.deleted.add(name);
+            }
+        }
+        cache
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hanging_writer_does_not_delay_every_cleanup_turn() {
+        let (sender, mut requested) = mpsc::channel(4_096);
+        // Each cleanup starts by asking the API server for the object.
+        let service = tower::service_fn(move |request: Request<Body>| {
+            sender.try_send(request.uri().path().to_owned()).unwrap();
+            let status = json!({"status": "Failure", "reason": "NotFound", "code": 404});
+            ready(Response::builder().status(404).body(Body::from(status.to_string().into_bytes())))
+        });
+        let cache = cache_with_deleted_streams(kube::Client::new(service, "shop"));
+        let mut time_of_cleanups = async |namespace: &str, count: usize| {
+            let start = Instant::now();
+            for _ in 0..count {
+                while !requested.recv().await.unwrap().contains(namespace) {}
+            }
+            start.elapsed()
+        };
+        let test = async {
+            // Only the first of the ten turns waits for the timeout of 5 s.
+            assert_eq!(time_of_cleanups("/bank/", 100).await, 5 * SECOND);
+            cache.deleted.retry_now();
+            assert_eq!(time_of_cleanups("/shop/", 1).await, Duration::ZERO);
+            // Without such a request, the Writer is tried again after its backoff.
+            assert!(time_of_cleanups("/shop/", 1).await >= SECOND);
+        };
+        tokio::select! {
+            result = timeout(600 * SECOND, test) => result.unwrap(),
+            () = clean_up(&cache) => panic!("the loop exited"),
+        }
     }
 
     #[tokio::test(start_paused = true)]
