@@ -16,6 +16,7 @@ use pyramid_protocol::text::error_chain;
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{DeclarationState, ObjectKey};
@@ -79,6 +80,7 @@ pub(super) async fn run<K>(
         .for_each_concurrent(usize::from(concurrency), |name| async move {
             let requeue = match store.get(&name) {
                 Some(object) => reconcile(Arc::clone(&object), Arc::clone(cache))
+                    .instrument(tracing::info_span!("reconciling object", "object.ref" = %name))
                     .await
                     .unwrap_or_else(|error| back_off(cache, &*object, &error)),
                 None => Requeue::OnChange,
