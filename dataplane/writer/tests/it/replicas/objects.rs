@@ -413,8 +413,10 @@ async fn full_disk_does_not_purge_what_an_absent_replica_needs() {
 
     cluster.kill(old).await;
     cluster.start(absent).await;
-    assert_eq!(cluster.leader().await, full);
+    // Either replica may lead in the end: a leader whose disk was full hands over when it can.
     cluster.wait_until_caught_up(absent).await;
+    let leader = cluster.leader().await;
+    assert!(cluster[leader].info("a").await.next_offset >= 8 * MIB / RECORD_BYTES);
 }
 
 /// Returns a cluster that reads its log from the disks, and ships only on request.
