@@ -411,12 +411,12 @@ async fn full_disk_does_not_purge_what_an_absent_replica_needs() {
     sleep(Duration::from_secs(10)).await;
     cluster.machines[full].disk.set_capacity(None);
 
+    let applied = cluster[old].get_info().await.applied_index;
     cluster.kill(old).await;
     cluster.start(absent).await;
-    // Either replica may lead in the end: a leader whose disk was full hands over when it can.
-    cluster.wait_until_caught_up(absent).await;
-    let leader = cluster.leader().await;
-    assert!(cluster[leader].info("a").await.next_offset >= 8 * MIB / RECORD_BYTES);
+    // Either replica may lead in the end, because a leader whose disk was full hands over.
+    let has_applied = async || cluster[absent].get_info().await.applied_index >= applied;
+    wait_until("catching up", has_applied).await;
 }
 
 /// Returns a cluster that reads its log from the disks, and ships only on request.
