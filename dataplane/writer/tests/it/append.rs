@@ -860,8 +860,13 @@ async fn acknowledged_record_survives_power_cut() {
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     for records in 1..=3 {
-        writer.append("a", &["x"]).await;
-        // The clock has not advanced since the response, so nothing was flushed after it.
+        let mut session = writer.session().await;
+        machine.disk.set_stalled(true);
+        session.send(append("a", &["x"])).await;
+        let early = timeout(Duration::from_secs(1), session.response()).await;
+        assert!(early.is_err(), "the response came before the flush: {early:?}");
+        machine.disk.set_stalled(false);
+        session.response().await.unwrap();
         let disk = machine.disk.after_power_cut(|_| false);
         // Tasks of the old process may outlive it for a moment.
         machine.disk.crash_at(machine.disk.operations());
