@@ -19,7 +19,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::log::disk::{self, Disk, File};
-use crate::log::wal::core::{BlockWrite, CoreInput, FlushResult, QueuedFrame, WalCore};
+use crate::log::wal::core::{CoreInput, FlushResult, QueuedFrame, WalCore};
 use crate::log::wal::files::{FileOperation, FileOperationKind, FileOperationResult};
 use crate::log::wal::log::LogicalLog;
 use crate::log::wal::segment::{self, io_error};
@@ -188,7 +188,8 @@ impl WalDriver {
         self.opened_at.elapsed()
     }
 
-    /// Writes until no work remains at `now`, the time since the open.
+    /// Writes and syncs blocks, and runs the callbacks of their requests, until no work remains at
+    /// `now`, the time since the open.
     pub fn turn(&mut self, now: Duration) -> TurnOutcome {
         if self.is_closed {
             return TurnOutcome::Stopped;
@@ -197,40 +198,50 @@ impl WalDriver {
         let mut input = self.next_input();
         loop {
             let output = self.core.step(input, now);
-            self.publish(output.flushed);
+            self.report_space();
+            if let Some(flushed) = output.flushed {
+                for (_, on_flushed) in self.mark_durable(flushed) {
+                    on_flushed(Ok(()));
+                }
+            }
             if let Some(fatal) = &output.fatal {
                 return self.close(Some(fatal));
             }
             if let Some(work) = output.file_operation {
                 self.start_file_operation(work);
             }
-            if let Some(write) = output.write {
-                let result = self.write(&write);
-                // Under sustained load, a turn never returns.
-                self.shared.heartbeat.beat();
-                // Queue the requests that arrived during the flush before the next block is built.
-                let queued = self.next_input();
-                let during_write = self.core.step(queued, now);
-                if let Some(fatal) = &during_write.fatal {
-                    return self.close(Some(fatal));
+            let Some(write) = output.write else {
+                if output.stopped {
+                    return self.close(None);
                 }
-                if let Some(work) = during_write.file_operation {
-                    self.start_file_operation(work);
-                }
-                input = if is_disk_full(&result) {
-                    CoreInput::DiskFull(write)
-                } else {
-                    CoreInput::Written { result, buffer: write.block }
-                };
-            } else if output.stopped {
-                return self.close(None);
-            } else {
                 input = self.next_input();
                 if matches!(&input, CoreInput::Queue(items) if items.is_empty()) {
                     self.shared.wake_by(output.wake_at);
                     return TurnOutcome::Idle(output.wake_at);
                 }
+                continue;
+            };
+            let path = segment::segment_path(write.start_lsn);
+            let result = self.open_segment(&path, write.start_lsn, write.spare).and_then(|file| {
+                file.write_at(&write.block, write.at).map_err(io_error("write", &path))?;
+                file.sync().map_err(io_error("sync", &path))
+            });
+            // Under sustained load, a turn never returns.
+            self.shared.heartbeat.beat();
+            // Queue the requests that arrived during the flush before the next block is built.
+            let queued = self.next_input();
+            let during_write = self.core.step(queued, now);
+            if let Some(fatal) = &during_write.fatal {
+                return self.close(Some(fatal));
             }
+            if let Some(work) = during_write.file_operation {
+                self.start_file_operation(work);
+            }
+            input = if is_disk_full(&result) {
+                CoreInput::DiskFull(write)
+            } else {
+                CoreInput::Written { result, buffer: write.block }
+            };
         }
     }
 
@@ -281,7 +292,8 @@ impl WalDriver {
         CoreInput::Queue(items)
     }
 
-    fn publish(&mut self, flushed: Option<FlushResult>) {
+    /// Publishes the free space, and answers the requests to release some.
+    fn report_space(&mut self) {
         let is_disk_full = self.core.is_disk_full();
         self.shared.is_disk_full.store(is_disk_full, Ordering::Relaxed);
         // After the disk was full, appends are refused until a new spare is complete.
@@ -298,7 +310,10 @@ impl WalDriver {
                 request.send(released).ok();
             }
         }
-        let Some(flushed) = flushed else { return };
+    }
+
+    /// Advances the durable end of the log, and returns the callbacks that are now due.
+    fn mark_durable(&self, flushed: FlushResult) -> Vec<(u64, Callback)> {
         let mut durable = Vec::new();
         {
             let mut inner = self.shared.inner.lock();
@@ -321,25 +336,23 @@ impl WalDriver {
         self.shared
             .flushed
             .send_if_modified(|last| mem::replace(last, flushed.last) != flushed.last);
-        for (_, callback) in durable {
-            callback(Ok(()));
-        }
+        durable
     }
 
-    fn write(&self, write: &BlockWrite) -> Result<(), FatalError> {
-        let path = segment::segment_path(write.start_lsn);
-
-        if let Some(spare) = write.spare {
-            segment::activate(self.disk.as_ref(), spare, write.start_lsn)?;
-            let file = self.disk.open(&path).map_err(io_error("open", &path))?;
-            self.shared.files.write().insert(write.start_lsn, file);
+    /// Returns the file of a segment. If the segment is new, `spare` is renamed to it first.
+    fn open_segment(
+        &self,
+        path: &str,
+        start_lsn: u64,
+        spare: Option<u64>,
+    ) -> Result<Arc<dyn File>, FatalError> {
+        if let Some(spare) = spare {
+            segment::activate(self.disk.as_ref(), spare, start_lsn)?;
+            let file = self.disk.open(path).map_err(io_error("open", path))?;
+            self.shared.files.write().insert(start_lsn, file);
         }
-        let file = self
-            .shared
-            .file(write.start_lsn)
-            .ok_or_else(|| io_error("open", &path)(io::Error::from(io::ErrorKind::NotFound)))?;
-        file.write_at(&write.block, write.at).map_err(io_error("write", &path))?;
-        file.sync().map_err(io_error("sync", &path))
+        let missing = || io_error("open", path)(io::ErrorKind::NotFound.into());
+        self.shared.file(start_lsn).ok_or_else(missing)
     }
 
     fn start_file_operation(&self, work: FileOperation) {
