@@ -15,6 +15,7 @@ use pyramid_protocol::limits::{APPEND_BYTES_MAX, WATCH_STREAMS_MAX};
 use pyramid_protocol::pb::v1::writer_server::Writer;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Offset, Records, StreamId};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -24,13 +25,13 @@ use crate::api::streams::{self, deleted_refusal, existing_stream, parse_name};
 use crate::api::{attach, read};
 use crate::log::admission::Permit;
 use crate::log::appender::{
-    Append, AppendReply, AppendResult, AppenderFailure, Leadership, SessionStream,
+    AppendReply, AppendResult, AppenderFailure, AppenderRequest, Leadership, SessionStream,
 };
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, MemberPhase, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::Call;
-use crate::state::entry::{Expectation, Producer};
+use crate::state::entry::{Append, Expectation, Producer};
 use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream};
 
 /// The memory that a `Watch` call needs per stream: several copies of the name and the last
@@ -324,8 +325,15 @@ impl Session {
                 result = oldest_result(&mut self.queued) => self.complete(result),
                 // The appender completes in-flight appends and refuses the rest.
                 refusal = &mut self.interrupted, if can_read => self.close(refusal),
-                request = self.requests.message(), if can_read => match request {
-                    Ok(Some((request, memory))) => self.receive(request, memory),
+                read = self.requests.message::<pb::AppendRequest>(), if can_read => match read {
+                    Ok(Some((request, memory))) => {
+                        let number = self.returned_count + self.responses.len();
+                        self.responses.push_back(None);
+                        self.in_flight_bytes += request.records.len();
+                        let arrived_at = Instant::now();
+                        let mut new = IncomingAppend { number, arrived_at, request, memory };
+                        self.submit(&mut new).unwrap_or_else(|refusal| self.refuse(&new, refusal));
+                    }
                     Ok(None) => self.is_closing = true,
                     Err(status) => self.close_on_read_error(status),
                 }
@@ -381,27 +389,7 @@ impl Session {
         self.set_response(number, bytes, result);
         while let Some(mut held) = self.streams.get_mut(&stream).and_then(StreamState::next_held) {
             self.held_bytes -= held.request.records.len();
-            self.enqueue(&mut held).unwrap_or_else(|refusal| self.refuse(&held, refusal));
-        }
-    }
-
-    /// Submits an append, or holds it back until earlier appends to its stream complete.
-    fn receive(&mut self, request: pb::AppendRequest, memory: Option<MemoryReservation>) {
-        let (number, bytes) = (self.returned_count + self.responses.len(), request.records.len());
-        self.responses.push_back(None);
-        self.in_flight_bytes += bytes;
-        let mut incoming = IncomingAppend { number, arrived_at: Instant::now(), request, memory };
-        match self.streams.get_mut(&incoming.request.stream) {
-            Some(state) if !state.held.is_empty() || state.must_wait(&incoming.request) => {
-                let memory = || self.account.track(MemoryShare::Calls, bytes);
-                incoming.memory.get_or_insert_with(memory);
-                self.held_bytes += bytes;
-                state.held.push_back(incoming);
-            }
-            Some(_) | None => {
-                self.enqueue(&mut incoming)
-                    .unwrap_or_else(|refusal| self.refuse(&incoming, refusal));
-            }
+            self.submit(&mut held).unwrap_or_else(|refusal| self.refuse(&held, refusal));
         }
     }
 
@@ -412,46 +400,37 @@ impl Session {
         }
     }
 
-    /// Validates an append and passes it to the appender. `incoming` is unchanged on error.
-    fn enqueue(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
-        let IncomingAppend { number, arrived_at, ref mut request, .. } = *incoming;
-        let stream = request.stream.as_str();
-        if self.broken_streams.contains(&self.hasher.hash_one(stream)) {
-            return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
-        }
+    /// Validates an append and passes it to the appender, or holds it back until earlier appends to
+    /// its stream complete. `incoming` is unchanged on error.
+    fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
         if self.configuration.has_changed().unwrap_or(false) {
             self.config_version = *self.configuration.borrow_and_update();
         }
         let (member, caller, version) = (&*self.member, &self.caller, self.config_version);
+        let IncomingAppend { number, arrived_at, ref mut request, ref mut memory } = *incoming;
+        let (stream, bytes) = (request.stream.as_str(), request.records.len());
         let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
         let state = match self.streams.get_mut(stream) {
-            Some(state) => state,
-            None if is_full => {
-                return Err(refusals::bad_request(format!(
-                    "a session may append to at most {SESSION_STREAMS_MAX} streams; start another \
-                     session"
-                )));
+            Some(state) if state.must_wait(number, request) => {
+                memory.get_or_insert_with(|| self.account.track(MemoryShare::Calls, bytes));
+                let (request, memory) = (mem::take(request), memory.take());
+                state.held.push_back(IncomingAppend { number, arrived_at, request, memory });
+                self.held_bytes += bytes;
+                return Ok(());
             }
+            Some(_) | None if self.broken_streams.contains(&self.hasher.hash_one(stream)) => {
+                return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
+            }
+            Some(state) => state,
+            None if is_full => return Err(too_many_streams()),
             None => {
                 let state = StreamState::resolve(member, caller, version, stream)?;
                 self.account.mark_authorized();
                 self.streams.entry(stream.to_owned()).or_insert(state)
             }
         };
+        state.check(member, caller, version, request)?;
         let StreamState { stream_id, revision: stream_revision, .. } = *state;
-        if state.checked_version != version {
-            member.view.read(|view, _| {
-                let stored = existing_stream(view, caller, stream, stream_id)?;
-                caller.check(Permission::Append, stored, view)
-            })?;
-            state.checked_version = version;
-        }
-        if state.shared.is_broken() {
-            return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
-        }
-        if request.stream_id.is_some_and(|id| id != stream_id.get()) {
-            return Err(refusals::stream_recreated(stream, stream_id.get()));
-        }
         let records = validate_records(request.records.clone(), request.records_crc32c)?;
         let expectation = parse_expectation(request)?;
         let producer = request.producer.map(parse_producer).transpose()?;
@@ -459,22 +438,19 @@ impl Session {
             let stored = existing_stream(view, caller, stream, stream_id)?;
             check_open(stored, caller, request.producer.map(|producer| producer.id))
         })?;
-        let (bytes, record_count) = (records.bytes().len(), records.count());
-        let permit = reserve(member, stream_id, bytes)?;
+        let (permit, record_count) = (reserve(member, stream_id, bytes)?, records.count());
 
         let (reply, result) = AppendReply::new(state.shared.clone(), permit);
-        let append = Append { stream_id, stream_revision, expectation, producer, records, reply };
-        member.appender.append(append).map_err(refusals::queue_full)?;
+        let append = Append { stream_id, stream_revision, expectation, producer, records };
+        match member.appender.queue.try_send(AppenderRequest::Append(append, reply)) {
+            Ok(()) => {}
+            Err(TrySendError::Closed(append)) => append.refuse(AppenderFailure::NotLeader),
+            Err(TrySendError::Full(_)) => return Err(refusals::queue_full()),
+        }
         state.record_queued(expectation.is_some(), request.producer, record_count);
         let (stream, has_producer) = (mem::take(&mut request.stream), producer.is_some());
-        self.queued.push_back(QueuedAppend {
-            number,
-            arrived_at,
-            stream,
-            has_producer,
-            bytes,
-            result,
-        });
+        let queued = QueuedAppend { number, arrived_at, stream, has_producer, bytes, result };
+        self.queued.push_back(queued);
         Ok(())
     }
 
@@ -528,15 +504,42 @@ impl StreamState {
         }
     }
 
-    /// Returns whether an append must be held back. An uncertain append holds back later ones, and
-    /// a change of producer waits for all earlier appends. Everything else is pipelined.
-    fn must_wait(&self, request: &pb::AppendRequest) -> bool {
-        self.in_flight > 0 && (self.is_uncertain || self.producer != producer_of(request))
+    /// Checks that the session may still append to the stream that `request` refers to.
+    fn check(
+        &mut self,
+        member: &Member,
+        caller: &Caller,
+        config_version: u64,
+        request: &pb::AppendRequest,
+    ) -> Result<(), Refusal> {
+        if self.checked_version != config_version {
+            member.view.read(|view, _| {
+                let stored = existing_stream(view, caller, &request.stream, self.stream_id)?;
+                caller.check(Permission::Append, stored, view)
+            })?;
+            self.checked_version = config_version;
+        }
+        if self.shared.is_broken() {
+            return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
+        }
+        if request.stream_id.is_some_and(|id| id != self.stream_id.get()) {
+            return Err(refusals::stream_recreated(&request.stream, self.stream_id.get()));
+        }
+        Ok(())
+    }
+
+    /// Returns whether an append must be held back. An uncertain or held-back append holds back
+    /// later ones, and a change of producer waits for all earlier appends. Everything else is
+    /// pipelined.
+    fn must_wait(&self, number: usize, request: &pb::AppendRequest) -> bool {
+        self.held.front().is_some_and(|oldest| oldest.number < number)
+            || (self.in_flight > 0 && (self.is_uncertain || self.producer != producer_of(request)))
     }
 
     /// Removes and returns the oldest held-back append if it may proceed.
     fn next_held(&mut self) -> Option<IncomingAppend> {
-        if self.must_wait(&self.held.front()?.request) {
+        let oldest = self.held.front()?;
+        if self.must_wait(oldest.number, &oldest.request) {
             return None;
         }
         let next = self.held.pop_front();
@@ -573,6 +576,12 @@ impl StreamState {
             self.next_sequence = None;
         }
     }
+}
+
+fn too_many_streams() -> Refusal {
+    refusals::bad_request(format!(
+        "a session may append to at most {SESSION_STREAMS_MAX} streams; start another session"
+    ))
 }
 
 /// Reserves the bytes of an append, unless the log or State is full or too many bytes are in flight.

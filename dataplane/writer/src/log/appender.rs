@@ -20,10 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
-use pyramid_protocol::{Records, StreamId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -32,12 +30,12 @@ use crate::log::admission::Permit;
 use crate::log::log_time::{LogTime, RESYNC_INTERVAL};
 use crate::log::raft::{Consensus, Proposal, ProposeError, RaftStatus};
 use crate::log::wal;
-use crate::state::entry::{BatchBuilder, Entry, Expectation, LogId, Producer, Stamp};
+use crate::state::entry::{self, Append, Entry, LogId, Stamp};
 use crate::state::view::View;
 use crate::state::{AppendOutcome, ApplyResult};
 
 /// The capacity of the queue. When it is full, appends are refused and commands wait.
-const QUEUE_LEN_MAX: usize = 16_384;
+pub(crate) const QUEUE_LEN_MAX: usize = 16_384;
 
 /// An idle leader writes a time-only entry when the newest entry reaches this age, because the next
 /// leader resumes running time from the newest entry.
@@ -49,22 +47,6 @@ const SAVE_TIME_AT_STOP_AFTER: Duration = Duration::from_secs(60);
 
 /// The delay before a command is retried while the log is full.
 const LOG_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// An append that has passed validation and admission.
-pub struct Append {
-    /// The target stream.
-    pub stream_id: StreamId,
-    /// The stream revision that the session saw at its first append to the stream.
-    pub stream_revision: u32,
-    /// If set, the append is written only if the stream ends at this position.
-    pub expectation: Option<Expectation>,
-    /// If set, the append is deduplicated by its producer sequence.
-    pub producer: Option<Producer>,
-    /// The records to write.
-    pub records: Records,
-    /// Receives the result.
-    pub reply: AppendReply,
-}
 
 /// The way back from the appender to a session. Every result is delivered through this type.
 pub struct AppendReply {
@@ -170,9 +152,21 @@ impl SessionStream {
     }
 }
 
-enum AppenderRequest {
-    Append(Append),
-    Command { command: Command, reply: oneshot::Sender<CommandResult> },
+/// Work in the appender's queue, and the way back for its result.
+pub(crate) enum AppenderRequest {
+    Append(Append, AppendReply),
+    Command(Command, oneshot::Sender<CommandResult>),
+}
+
+impl AppenderRequest {
+    /// Fails work that has not been proposed, and so is definitely not written.
+    pub(crate) fn refuse(self, failure: AppenderFailure) {
+        match self {
+            Self::Append(_, reply) => reply.send(Err(failure)),
+            // The caller may have stopped waiting.
+            Self::Command(_, reply) => drop(reply.send(Err(failure))),
+        }
+    }
 }
 
 /// The result of a command.
@@ -181,35 +175,14 @@ pub type CommandResult = Result<(LogId, Arc<ApplyResult>), AppenderFailure>;
 /// A cloneable handle for submitting work to the appender.
 #[derive(Clone)]
 pub struct AppenderHandle {
-    queue: mpsc::Sender<AppenderRequest>,
+    /// The queue to the Raft thread. It is closed once the appender has stopped.
+    pub(crate) queue: mpsc::Sender<AppenderRequest>,
     transfers: mpsc::Sender<TransferRequest>,
     time: watch::Receiver<Option<LogTime>>,
     leadership: watch::Receiver<Option<Leadership>>,
 }
 
-/// The appender's queue is full. The caller should retry later.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the append queue is full with {QUEUE_LEN_MAX} entries; retry")]
-pub struct QueueFull;
-
 impl AppenderHandle {
-    /// Queues an append. The result is sent to its `reply`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`QueueFull`] without queuing the append.
-    pub fn append(&self, append: Append) -> Result<(), QueueFull> {
-        match self.queue.try_send(AppenderRequest::Append(append)) {
-            Ok(()) => Ok(()),
-            // The appender has stopped, so the append is definitely not written.
-            Err(mpsc::error::TrySendError::Closed(work)) => {
-                refuse(work, AppenderFailure::NotLeader);
-                Ok(())
-            }
-            Err(mpsc::error::TrySendError::Full(_)) => Err(QueueFull),
-        }
-    }
-
     /// Queues a command and waits for its result. Waits for capacity if the queue is full.
     ///
     /// # Errors
@@ -217,7 +190,7 @@ impl AppenderHandle {
     /// Fails if the command has no outcome from the state machine.
     pub async fn command(&self, command: Command) -> CommandResult {
         let (reply, result) = oneshot::channel();
-        let queued = self.queue.send(AppenderRequest::Command { command, reply }).await;
+        let queued = self.queue.send(AppenderRequest::Command(command, reply)).await;
         queued.map_err(|_| AppenderFailure::NotLeader)?;
         result.await.unwrap_or(Err(AppenderFailure::Unknown))
     }
@@ -313,15 +286,22 @@ struct LeaderTerm {
 /// The result of proposing an entry.
 type EntryResult = Result<(LogId, Arc<ApplyResult>), ProposeError>;
 
+/// A proposed entry and its waiters. It has none left if leadership has ended since.
 struct InFlightEntry {
     proposal: Result<Proposal, ProposeError>,
-    /// This is `None` if the waiters were answered when leadership ended.
-    waiters: Option<EntryWaiters>,
+    /// The replies to the entry's appends, in order.
+    replies: Vec<AppendReply>,
+    command_reply: Option<oneshot::Sender<CommandResult>>,
 }
 
-enum EntryWaiters {
-    Appends(Vec<AppendReply>),
-    Command(oneshot::Sender<CommandResult>),
+impl InFlightEntry {
+    fn fail(&mut self, failure: AppenderFailure) {
+        self.replies.drain(..).for_each(|reply| reply.send(Err(failure)));
+        if let Some(reply) = self.command_reply.take() {
+            // The caller may have stopped waiting.
+            reply.send(Err(failure)).ok();
+        }
+    }
 }
 
 impl Appender {
@@ -398,9 +378,7 @@ impl Appender {
         }
         self.time.send_replace(None);
         self.queue.close();
-        while let Some(work) = self.next_work() {
-            refuse(work, AppenderFailure::NotLeader);
-        }
+        self.refuse_queued();
         // Without a majority, the entries in flight never complete.
         let mut status = self.consensus.watch_status();
         let term = self.term.map(|term| term.term);
@@ -481,58 +459,78 @@ impl Appender {
     fn end_leadership(&mut self) {
         self.term = None;
         self.time.send_replace(None);
-        for waiters in self.in_flight.iter_mut().filter_map(|entry| entry.waiters.take()) {
-            waiters.complete(Err(AppenderFailure::Unknown));
-        }
+        self.in_flight.iter_mut().for_each(|entry| entry.fail(AppenderFailure::Unknown));
         if let Some(leadership) = self.leadership.send_replace(None) {
             leadership.ended.cancel();
         }
     }
 
+    /// Proposes entries until the queue is empty or the next entry must wait. An entry holds as many
+    /// queued appends as fit, or a single command.
     async fn propose_queued(&mut self) {
-        loop {
-            let Some(mut term) = self.term else {
-                while let Some(work) = self.next_work() {
-                    refuse(work, AppenderFailure::NotLeader);
+        if self.term.is_none() {
+            self.refuse_queued();
+        }
+        while let Some(term) = self.term
+            && let Some(stamp) = self.next_stamp(&term)
+        {
+            let mut command = (!term.is_bootstrapped).then(|| self.bootstrap());
+            let (mut appends, mut replies, mut data_len) = (Vec::new(), Vec::new(), 0);
+            while command.is_none()
+                && let Some(work) = self.next_work()
+            {
+                match (self.fits(&work, appends.len(), data_len), work) {
+                    (_, AppenderRequest::Append(_, reply)) if reply.session.is_broken() => {
+                        reply.send(Err(AppenderFailure::SessionBroken));
+                    }
+                    (CapacityCheck::Fits, AppenderRequest::Append(append, reply)) => {
+                        data_len += append.records.bytes().len();
+                        appends.push(append);
+                        replies.push(reply);
+                    }
+                    (CapacityCheck::Fits, AppenderRequest::Command(queued, reply)) => {
+                        command = Some((queued, reply));
+                    }
+                    (CapacityCheck::FitsLater, work) => {
+                        self.carried_over = Some(work);
+                        break;
+                    }
+                    (CapacityCheck::LogFull, work) => work.refuse(AppenderFailure::LogFull),
                 }
-                return;
-            };
-            let flushed = *self.flushed.borrow();
-            if flushed.term == term.term && flushed.number < term.next_number {
-                self.gate.flushed(flushed.number);
             }
-            if !self.may_propose(&term) {
-                return;
-            }
-            let now = Instant::now();
-            let Some(time) = self.resync_clock(now) else { return };
-            let stamp = Stamp {
-                term: term.term,
-                number: term.next_number,
-                time_ms: time.log_ms(now),
-                running_ms: time.running_ms(now),
+            let (payload, command_reply) = match command {
+                Some((command, reply)) => (Entry::Control { stamp, command }.encode(), Some(reply)),
+                None if appends.is_empty() => return,
+                None => (entry::encode_appends(stamp, appends), None),
             };
-            let entry = if term.is_bootstrapped {
-                self.next_entry(stamp)
-            } else {
-                Some(self.bootstrap(stamp))
-            };
-            let Some((payload, waiters)) = entry else { return };
             self.gate.record_proposed(stamp.number, payload.len());
-            term.next_number += 1;
-            term.saved_ms = stamp.running_ms;
-            term.is_bootstrapped = true;
-            self.term = Some(term);
+            let (next_number, saved_ms) = (stamp.number + 1, stamp.running_ms);
+            self.term = Some(LeaderTerm { next_number, saved_ms, is_bootstrapped: true, ..term });
             let proposal = self.consensus.propose(payload).await;
-            self.in_flight.push_back(InFlightEntry { proposal, waiters: Some(waiters) });
+            self.in_flight.push_back(InFlightEntry { proposal, replies, command_reply });
         }
     }
 
-    /// Builds the entry that records the cluster id.
-    fn bootstrap(&self, stamp: Stamp) -> (Bytes, EntryWaiters) {
+    /// Returns the stamp of the next entry, or `None` if it must wait for the entries in flight.
+    fn next_stamp(&mut self, term: &LeaderTerm) -> Option<Stamp> {
+        let flushed = *self.flushed.borrow();
+        if flushed.term == term.term && flushed.number < term.next_number {
+            self.gate.flushed(flushed.number);
+        }
+        if !self.may_propose(term) {
+            return None;
+        }
+        let now = Instant::now();
+        let time = self.resync_clock(now)?;
+        let (time_ms, running_ms) = (time.log_ms(now), time.running_ms(now));
+        Some(Stamp { term: term.term, number: term.next_number, time_ms, running_ms })
+    }
+
+    /// Builds the command that records the cluster id.
+    fn bootstrap(&self) -> (Command, oneshot::Sender<CommandResult>) {
         let command = Command::Bootstrap(Bootstrap { cluster_id: self.cluster_id.to_vec().into() });
         // The result is not needed. If the entry is dropped, it is built again.
-        (Entry::Control { stamp, command }.encode(), EntryWaiters::Command(oneshot::channel().0))
+        (command, oneshot::channel().0)
     }
 
     /// Returns the leader's clock, after resynchronizing it with the wall clock if that is due. The
@@ -557,8 +555,7 @@ impl Appender {
         if is_due {
             // The result is not needed.
             let (reply, _) = oneshot::channel();
-            self.carried_over =
-                Some(AppenderRequest::Command { command: Command::SetTime(SetTime {}), reply });
+            self.carried_over = Some(AppenderRequest::Command(Command::SetTime(SetTime {}), reply));
         }
         is_due
     }
@@ -567,77 +564,52 @@ impl Appender {
         self.carried_over.take().or_else(|| self.queue.try_recv().ok())
     }
 
-    /// Checks whether `work` fits in the log, in an entry that already has `before_bytes`.
-    fn fits(&self, work: &AppenderRequest, before_bytes: usize) -> CapacityCheck {
-        match work {
-            AppenderRequest::Append(append) if !append.reply.session.is_broken() => {
-                self.gate.fits_append(before_bytes + append.records.bytes().len())
-            }
-            AppenderRequest::Append(_) => CapacityCheck::Fits,
-            AppenderRequest::Command { command, .. } => self.gate.fits_command(command),
+    fn refuse_queued(&mut self) {
+        while let Some(work) = self.next_work() {
+            work.refuse(AppenderFailure::NotLeader);
         }
     }
 
-    /// Builds the next entry from as many queued appends as fit, or from a single command.
-    fn next_entry(&mut self, stamp: Stamp) -> Option<(Bytes, EntryWaiters)> {
-        let mut batch = BatchBuilder::default();
-        let mut replies = Vec::new();
-        while let Some(work) = self.next_work() {
-            match self.fits(&work, batch.encoded_len()) {
-                CapacityCheck::Fits => {}
-                CapacityCheck::FitsLater => {
-                    self.carried_over = Some(work);
-                    break;
-                }
-                CapacityCheck::LogFull => {
-                    refuse(work, AppenderFailure::LogFull);
-                    continue;
-                }
+    /// Checks whether `work` fits in the log, and in an entry that already has `op_count` appends
+    /// with `data_len` bytes of records.
+    fn fits(&self, work: &AppenderRequest, op_count: usize, data_len: usize) -> CapacityCheck {
+        let (in_log, fits_entry) = match work {
+            AppenderRequest::Append(append, _) => {
+                let data_len = data_len + append.records.bytes().len();
+                let in_log = self.gate.fits_append(entry::batch_len(op_count, data_len));
+                (in_log, entry::fits_one_entry(op_count + 1, data_len))
             }
-            match work {
-                AppenderRequest::Append(append) if append.reply.session.is_broken() => {
-                    append.reply.send(Err(AppenderFailure::SessionBroken));
-                }
-                AppenderRequest::Append(append) => {
-                    let pushed = batch.push(
-                        append.stream_id,
-                        append.stream_revision,
-                        append.expectation,
-                        append.producer,
-                        &append.records,
-                    );
-                    if pushed.is_err() {
-                        self.carried_over = Some(AppenderRequest::Append(append));
-                        break;
-                    }
-                    replies.push(append.reply);
-                }
-                AppenderRequest::Command { .. } if !batch.is_empty() => {
-                    self.carried_over = Some(work);
-                    break;
-                }
-                AppenderRequest::Command { command, reply } => {
-                    let entry = Entry::Control { stamp, command };
-                    return Some((entry.encode(), EntryWaiters::Command(reply)));
-                }
+            AppenderRequest::Command(command, _) => {
+                (self.gate.fits_command(command), op_count == 0)
             }
-        }
-        batch.finish(stamp).map(|payload| (payload, EntryWaiters::Appends(replies)))
+        };
+        if in_log == CapacityCheck::Fits && !fits_entry { CapacityCheck::FitsLater } else { in_log }
     }
 
     /// Delivers the result of the oldest entry in flight to its waiters.
     fn complete(&mut self, result: EntryResult) {
-        let result = match result {
-            Ok((_, applied)) if applied.voided => Err(AppenderFailure::Dropped),
-            Ok(applied) => Ok(applied),
-            Err(ProposeError::NotProposed) => Err(AppenderFailure::NotLeader),
-            Err(ProposeError::Unknown) => Err(AppenderFailure::Unknown),
-        };
+        let Some(mut entry) = self.in_flight.pop_front() else { return };
         if let Some(term) = &mut self.term {
-            term.draining |= result.is_err();
+            let is_accepted = result.as_ref().is_ok_and(|(_, applied)| !applied.voided);
+            term.draining |= !is_accepted;
         }
-        if let Some(waiters) = self.in_flight.pop_front().and_then(|entry| entry.waiters) {
-            waiters.complete(result);
+        match result {
+            Ok((_, applied)) if applied.voided => entry.fail(AppenderFailure::Dropped),
+            Ok((at, applied)) => {
+                assert!(
+                    entry.replies.is_empty() || entry.replies.len() == applied.outcomes.len(),
+                    "each append must have an outcome"
+                );
+                for (reply, outcome) in entry.replies.into_iter().zip(&applied.outcomes) {
+                    reply.send(Ok(*outcome));
+                }
+                if let Some(reply) = entry.command_reply {
+                    // The caller may have stopped waiting, which does not affect the command.
+                    reply.send(Ok((at, applied))).ok();
+                }
+            }
+            Err(ProposeError::NotProposed) => entry.fail(AppenderFailure::NotLeader),
+            Err(ProposeError::Unknown) => entry.fail(AppenderFailure::Unknown),
         }
         if let Some(term) = self.term.filter(|term| term.draining && self.in_flight.is_empty()) {
             self.resume(term.term, term.saved_ms);
@@ -655,36 +627,6 @@ async fn oldest_result(in_flight: &mut VecDeque<InFlightEntry>) -> EntryResult {
         Some(Ok(proposal)) => proposal.applied().await,
         Some(Err(error)) => Err(error.clone()),
         None => std::future::pending().await,
-    }
-}
-
-impl EntryWaiters {
-    fn complete(self, result: CommandResult) {
-        match (self, result) {
-            (Self::Appends(replies), Ok((_, applied))) => {
-                assert_eq!(
-                    applied.outcomes.len(),
-                    replies.len(),
-                    "each append must have an outcome"
-                );
-                for (reply, outcome) in replies.into_iter().zip(&applied.outcomes) {
-                    reply.send(Ok(*outcome));
-                }
-            }
-            (Self::Appends(replies), Err(failure)) => {
-                replies.into_iter().for_each(|reply| reply.send(Err(failure)));
-            }
-            // The caller may have stopped waiting, which does not affect the command.
-            (Self::Command(reply), result) => drop(reply.send(result)),
-        }
-    }
-}
-
-fn refuse(work: AppenderRequest, failure: AppenderFailure) {
-    match work {
-        AppenderRequest::Append(append) => append.reply.send(Err(failure)),
-        // The caller may have stopped waiting.
-        AppenderRequest::Command { reply, .. } => drop(reply.send(Err(failure))),
     }
 }
 
@@ -759,13 +701,13 @@ struct ProposalGate {
     unflushed: VecDeque<(u64, u64)>,
 }
 
-/// Whether an entry fits in the log.
+/// Whether work fits in the log.
 #[derive(Debug, PartialEq, Eq)]
 enum CapacityCheck {
     Fits,
-    /// The entry may fit after a flush, or once the next segment has been created.
+    /// The work may fit in the next entry, after a flush, or once the next segment has been created.
     FitsLater,
-    /// The entry does not fit until space is freed.
+    /// The work does not fit until space is freed.
     LogFull,
 }
 

@@ -206,7 +206,7 @@ mod tests {
 
     use super::*;
     use crate::log::wal::fixture;
-    use crate::state::entry::{BatchBuilder, Stamp};
+    use crate::state::entry::{Append, Stamp, encode_appends};
     use crate::state::tests::fixture::{ORDERS, TestLog, id};
     use crate::state::view::StateImage;
 
@@ -261,13 +261,13 @@ mod tests {
 
     #[test]
     fn small_batch_does_not_pin_its_entry() {
-        let mut appends = BatchBuilder::default();
-        for value_bytes in [100, 10_000] {
+        let appends = [100, 10_000].map(|value_bytes| {
             let record = pb::Record { value: vec![0; value_bytes].into(), headers: vec![] };
             let records = pyramid_protocol::Records::encode(&[record]).unwrap();
-            appends.push(id(ORDERS), 1, None, None, &records).unwrap();
-        }
-        let payload = appends.finish(Stamp::default()).unwrap();
+            let stream_id = id(ORDERS);
+            Append { stream_id, stream_revision: 1, expectation: None, producer: None, records }
+        });
+        let payload = encode_appends(Stamp::default(), appends.into());
         let location = endless_batches(100).next().unwrap();
         let small = compact_batch(&payload, location).unwrap();
         assert!(payload.is_unique(), "a small batch must be copied");

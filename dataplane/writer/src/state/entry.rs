@@ -509,90 +509,63 @@ const fn malformed(what: &'static str) -> Error {
     Error::Malformed { what }
 }
 
-/// Packs appends into one entry, up to [`ENTRY_BYTES_MAX`] and [`OPS_MAX`], or one larger append.
-///
-/// The record bytes are copied once, by [`BatchBuilder::finish`], into the buffer that the
-/// write-ahead log writes and that readers are served from.
-#[derive(Debug, Default)]
-pub struct BatchBuilder {
-    ops: Vec<Op>,
-    records: Vec<Bytes>,
-    data_len: usize,
+/// An append that has passed validation and is not part of an entry yet.
+#[derive(Clone, Debug)]
+pub struct Append {
+    /// The target stream.
+    pub stream_id: StreamId,
+    /// The stream revision that the session saw at its first append to the stream.
+    pub stream_revision: u32,
+    /// If set, the append is written only if the stream ends at this position.
+    pub expectation: Option<Expectation>,
+    /// If set, the append is deduplicated by its producer sequence.
+    pub producer: Option<Producer>,
+    /// The records to write.
+    pub records: Records,
 }
 
-/// The append does not fit. Finish this entry and push the append into the next one.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the entry is full; finish it and put the append into the next one")]
-pub struct EntryFull;
+/// Returns the payload length of `op_count` appends that have `data_len` bytes of records in total.
+#[must_use]
+pub fn batch_len(op_count: usize, data_len: usize) -> usize {
+    BATCH_HEADER_LEN + op_count * OP_LEN + data_len
+}
 
-impl BatchBuilder {
-    /// Adds an append and returns its index within the entry.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`EntryFull`] and adds nothing if the append does not fit. An empty builder never
-    /// fails.
-    pub fn push(
-        &mut self,
-        stream_id: StreamId,
-        stream_revision: u32,
-        expectation: Option<Expectation>,
-        producer: Option<Producer>,
-        records: &Records,
-    ) -> Result<u32, EntryFull> {
-        let bytes = records.bytes();
-        let full = self.encoded_len() + OP_LEN + bytes.len() > ENTRY_BYTES_MAX
-            || self.ops.len() == OPS_MAX;
-        if full && !self.ops.is_empty() {
-            return Err(EntryFull);
-        }
-        let place = u32::try_from(self.ops.len()).map_err(|_| EntryFull)?;
-        self.ops.push(Op {
+/// Returns whether one entry may hold `op_count` appends that have `data_len` bytes of records in
+/// total. A single append always fits.
+#[must_use]
+pub fn fits_one_entry(op_count: usize, data_len: usize) -> bool {
+    op_count == 1 || (op_count <= OPS_MAX && batch_len(op_count, data_len) <= ENTRY_BYTES_MAX)
+}
+
+/// Encodes at least one append as a payload. The record bytes are copied once, into the buffer that
+/// the write-ahead log writes and that readers are served from.
+///
+/// # Panics
+///
+/// Panics if the records have 4 GiB or more, which [`fits_one_entry`] rules out.
+#[must_use]
+pub fn encode_appends(stamp: Stamp, appends: Vec<Append>) -> Bytes {
+    let to_u32 = |len: usize| u32::try_from(len).expect("an entry has less than 4 GiB");
+    let (mut ops, mut data_len) = (Vec::with_capacity(appends.len()), 0);
+    for &Append { stream_id, stream_revision, expectation, producer, ref records } in &appends {
+        ops.push(Op {
             stream_id,
             stream_revision,
             expectation,
             producer,
             record_count: records.count(),
             records_crc32c: records.crc32c(),
-            data_pos: u32::try_from(self.data_len).map_err(|_| EntryFull)?,
-            data_len: u32::try_from(bytes.len()).map_err(|_| EntryFull)?,
+            data_pos: to_u32(data_len),
+            data_len: to_u32(records.bytes().len()),
         });
-        self.data_len += bytes.len();
-        self.records.push(bytes.clone());
-        Ok(place)
+        data_len += records.bytes().len();
     }
-
-    /// Returns the number of appends.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.ops.len()
+    let mut bytes = Vec::with_capacity(batch_len(ops.len(), data_len));
+    encode_batch(&mut bytes, stamp, &ops, data_len);
+    for append in appends {
+        bytes.put_slice(append.records.bytes());
     }
-
-    /// Returns whether there are no appends.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
-    }
-
-    /// Returns the length of the payload that [`Self::finish`] would produce now.
-    #[must_use]
-    pub fn encoded_len(&self) -> usize {
-        BATCH_HEADER_LEN + self.ops.len() * OP_LEN + self.data_len
-    }
-
-    /// Returns the payload and resets the builder. Returns `None` if there are no appends.
-    pub fn finish(&mut self, stamp: Stamp) -> Option<Bytes> {
-        if self.ops.is_empty() {
-            return None;
-        }
-        let mut bytes = Vec::with_capacity(self.encoded_len());
-        encode_batch(&mut bytes, stamp, &self.ops, self.data_len);
-        for records in &self.records {
-            bytes.put_slice(records);
-        }
-        *self = Self::default();
-        Some(bytes.into())
-    }
+    bytes.into()
 }
 
 /// The kind of an entry, which can be read without decoding the whole payload.
@@ -662,28 +635,20 @@ mod tests {
         Records::from_values(values).unwrap()
     }
 
-    /// Returns a single record whose encoding has `len` bytes.
-    fn records_of_len(len: usize) -> Records {
-        let empty = records(&[&vec![0; len]]).bytes().len() - len;
-        let records = records(&[&vec![0; len - empty]]);
-        assert_eq!(records.bytes().len(), len);
-        records
+    fn append(records: Records) -> Append {
+        Append { stream_id: id(1), stream_revision: 1, expectation: None, producer: None, records }
     }
 
     /// Returns the batch that the golden file contains.
     fn batch() -> Bytes {
-        let mut builder = BatchBuilder::default();
-        let one = records(&[b"one"]);
-        assert_eq!(builder.push(id(0x11_2233_4455), 4, None, None, &one), Ok(0));
-        let expectation = Expectation::new(2, Offset::new(99));
-        let producer = Producer::new(77, 5, 1000);
-        let two = records(&[b"two", b"three"]);
-        assert_eq!(builder.push(id(ID_MAX), 1, expectation, producer, &two), Ok(1));
-        assert_eq!((builder.len(), builder.is_empty()), (2, false));
-        let len = builder.encoded_len();
-        let payload = builder.finish(STAMP).unwrap();
+        let (one, two) = (records(&[b"one"]), records(&[b"two", b"three"]));
+        let len = batch_len(2, one.bytes().len() + two.bytes().len());
+        let (expectation, producer) =
+            (Expectation::new(2, Offset::new(99)), Producer::new(77, 5, 1000));
+        let one = Append { stream_id: id(0x11_2233_4455), stream_revision: 4, ..append(one) };
+        let two = Append { stream_id: id(ID_MAX), expectation, producer, ..append(two) };
+        let payload = encode_appends(STAMP, vec![one, two]);
         assert_eq!(payload.len(), len);
-        assert_eq!(builder.finish(STAMP), None);
         payload
     }
 
@@ -867,46 +832,27 @@ mod tests {
     #[test]
     fn entry_holds_exactly_1_mib() {
         let capacity = ENTRY_BYTES_MAX - BATCH_HEADER_LEN - 2 * OP_LEN;
-        let half = records_of_len(capacity / 2);
-        for (more, fits) in [(0, true), (1, false)] {
-            let mut builder = BatchBuilder::default();
-            builder.push(id(1), 1, None, None, &half).unwrap();
-            let before = builder.encoded_len();
-            let pushed =
-                builder.push(id(1), 1, None, None, &records_of_len(capacity - capacity / 2 + more));
-            assert_eq!(pushed.is_ok(), fits);
-            if fits {
-                assert_eq!(builder.encoded_len(), ENTRY_BYTES_MAX);
-            } else {
-                assert_eq!((builder.len(), builder.encoded_len()), (1, before));
-            }
-        }
+        assert_eq!(batch_len(2, capacity), 1 << 20);
+        assert_eq!([capacity, capacity + 1].map(|len| fits_one_entry(2, len)), [true, false]);
     }
 
     #[test]
     fn oversized_append_gets_its_own_entry() {
         let half = vec![0; 1024 * 1024 - 64];
         let large = records(&[&half, &half]);
-        assert!(large.bytes().len() > ENTRY_BYTES_MAX && large.bytes().len() <= APPEND_BYTES_MAX);
-        let small = records(&[b"small"]);
-        let mut builder = BatchBuilder::default();
-        assert_eq!(builder.push(id(1), 1, None, None, &large), Ok(0));
-        assert_eq!(builder.push(id(1), 1, None, None, &small), Err(EntryFull));
-        let payload = builder.finish(STAMP).unwrap();
+        let len = large.bytes().len();
+        assert!(len > ENTRY_BYTES_MAX && len <= APPEND_BYTES_MAX);
+        assert_eq!([1, 2].map(|op_count| fits_one_entry(op_count, len)), [true, false]);
+        let payload = encode_appends(STAMP, vec![append(large.clone())]);
         assert_eq!(stored_append(&payload, 0).unwrap().records, large.bytes());
-        assert_eq!(builder.push(id(1), 1, None, None, &small), Ok(0));
-        assert_eq!(builder.push(id(1), 1, None, None, &large), Err(EntryFull));
     }
 
     #[test]
     fn entry_holds_4096_appends() {
         let small = records(&[b"x"]);
-        let mut builder = BatchBuilder::default();
-        for place in 0..4096 {
-            assert_eq!(builder.push(id(1), 1, None, None, &small), Ok(place));
-        }
-        assert_eq!(builder.push(id(1), 1, None, None, &small), Err(EntryFull));
-        let payload = builder.finish(STAMP).unwrap();
+        let fits = |op_count| fits_one_entry(op_count, op_count * small.bytes().len());
+        assert_eq!([4096, 4097].map(fits), [true, false]);
+        let payload = encode_appends(STAMP, vec![append(small.clone()); 4096]);
         assert_eq!(stored_append(&payload, 4095).unwrap().records, small.bytes());
         assert_eq!(Entry::decode(&payload).unwrap().encode(), payload);
     }
@@ -934,25 +880,25 @@ mod tests {
                 1..20,
             ),
         ) {
-            let mut builder = BatchBuilder::default();
             let mut expected = Vec::new();
-            for (stream_id, revision, expectation, producer, values) in &appends {
+            for (stream_id, stream_revision, expectation, producer, values) in appends {
                 let values: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
                 let records = records(&values);
                 let expectation = expectation
                     .and_then(|(epoch, offset)| Expectation::new(epoch, Offset::new(offset)));
                 let producer = producer.and_then(|(id, epoch, first)| Producer::new(id, epoch, first));
-                builder.push(id(*stream_id), *revision, expectation, producer, &records).unwrap();
-                expected.push((id(*stream_id), *revision, expectation, producer, records));
+                let stream_id = id(stream_id);
+                expected.push(Append { stream_id, stream_revision, expectation, producer, records });
             }
-            let payload = builder.finish(STAMP).unwrap();
+            let payload = encode_appends(STAMP, expected.clone());
             let Entry::Batch { ops, data, .. } = Entry::decode(&payload).unwrap() else {
                 panic!("not a batch");
             };
             prop_assert_eq!(ops.len(), expected.len());
-            for (op, (stream_id, revision, expectation, producer, records)) in ops.iter().zip(expected) {
+            for (op, append) in ops.iter().zip(expected) {
+                let Append { stream_id, stream_revision, expectation, producer, records } = append;
                 prop_assert_eq!(op.stream_id, stream_id);
-                prop_assert_eq!(op.stream_revision, revision);
+                prop_assert_eq!(op.stream_revision, stream_revision);
                 prop_assert_eq!(op.expectation, expectation);
                 prop_assert_eq!(op.producer, producer);
                 prop_assert_eq!(op.record_count, records.count());
