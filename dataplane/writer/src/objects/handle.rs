@@ -126,13 +126,13 @@ impl ShipperHandle {
         let Some(running_ms) = self.appender.running_ms() else { return false };
         let wait = self.defaults.delete_wait;
         self.view.read(|state, _| {
-            let mut marked = state.streams().filter_map(|stream| stream.marked.first());
+            let mut marked = state.streams_with_pending_chunks().filter_map(|it| it.marked.first());
             state.all_deleting().any(|(_, item)| {
                 is_due(item, running_ms, wait) && !is_unreferenced(item, snapshots)
             }) || marked.any(|item| {
                 has_elapsed(item.marked_ms, running_ms, wait)
                     && !snapshots.all_at_or_after(item.index)
-            }) || (is_rewrapped(state) && !snapshots_use_active_kek(state, snapshots))
+            }) || (!snapshots_use_active_kek(state, snapshots) && is_rewrapped(state))
         })
     }
 
@@ -289,7 +289,7 @@ fn snapshots_use_active_kek(state: &State, snapshots: &SnapshotRetention) -> boo
     state.snapshot().is_none() || snapshots.all_at_or_after(state.keys_changed_index())
 }
 
-/// Returns whether all stream keys and key objects use the active KEK.
+/// Returns whether all stream keys and key objects use the active KEK. This visits every stream.
 fn is_rewrapped(state: &State) -> bool {
     state.streams().all(|stream| stream.uses_only_kek(state.kek_id()))
 }

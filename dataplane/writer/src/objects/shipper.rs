@@ -208,7 +208,7 @@ impl Shipper {
 
     fn upload_open(&mut self) {
         let open: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let open = state.streams().filter(|stream| !stream.open_seals.is_empty());
+            let open = state.streams_with_pending_chunks().filter(|it| !it.open_seals.is_empty());
             open.map(|stream| stream.id).filter(|id| !self.uploading.contains(id)).collect()
         });
         for stream_id in open {

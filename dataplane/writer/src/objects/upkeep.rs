@@ -167,7 +167,7 @@ impl ObjectCleaner {
 
     async fn delete_marked(&mut self, running_ms: u64) -> Result<(), Error> {
         let due: Vec<_> = self.handle.view.read(|state, _| {
-            let due = state.streams().filter_map(|stream| {
+            let due = state.streams_with_pending_chunks().filter_map(|stream| {
                 Some((stream.id, self.last_deletable_chunk(stream, running_ms)?))
             });
             due.collect()

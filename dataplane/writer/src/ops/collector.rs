@@ -231,7 +231,8 @@ fn keys_in_use(member: &Member) -> u64 {
 
 impl StateSample {
     fn read(state: &State, live: &LiveIndex, pushers: &[Pusher]) -> Self {
-        let oldest_seals = state.streams().filter_map(|stream| stream.open_seals.first());
+        let oldest_seals =
+            state.streams_with_pending_chunks().filter_map(|it| it.open_seals.first());
         let next_offsets = if state.stream_count() > SERIES_MAX {
             Vec::new()
         } else {

@@ -225,13 +225,14 @@ impl State {
             return Err(ControlRefusal::BeyondNext { next: stream.next });
         }
         let (id, intent, sealed_running_ms) = (stream.id, at.index, self.running_ms);
-        self.existing_stream_mut(id)?.open_seals.push(stored::OpenSeal {
+        let seal = stored::OpenSeal {
             base_offset: base.get(),
             next_offset: next.get(),
             intent,
             uploader: command.uploader,
             sealed_running_ms,
-        });
+        };
+        self.resize(id, |stream| stream.open_seals.push(seal))?;
         *change = Some(StateChange::Sealed { stream_id: id, intent, next });
         Ok(ControlOutcome::Sealed { intent })
     }

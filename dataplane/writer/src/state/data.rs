@@ -145,6 +145,12 @@ impl State {
         self.streams.iter()
     }
 
+    /// Returns the streams with open seals or marked chunks, in unspecified order. Other streams
+    /// are not visited, so background tasks can call this on every tick.
+    pub fn streams_with_pending_chunks(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.streams.pending()
+    }
+
     /// Returns the number of streams.
     #[must_use]
     pub fn stream_count(&self) -> usize {
@@ -154,7 +160,7 @@ impl State {
     /// Returns the number of sealed but unshipped ranges across all streams.
     #[must_use]
     pub fn open_seal_count(&self) -> usize {
-        self.streams.iter().map(|stream| stream.open_seals.len()).sum()
+        self.streams.pending().map(|stream| stream.open_seals.len()).sum()
     }
 
     /// Returns whether a stream with this id was ever created. Such an id is never accepted again.

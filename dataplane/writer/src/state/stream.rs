@@ -98,6 +98,11 @@ impl Stream {
         self.open_seals.iter().find(|seal| seal.intent == intent)
     }
 
+    /// Returns whether the stream has a chunk to upload or to delete.
+    fn has_pending_chunks(&self) -> bool {
+        !self.open_seals.is_empty() || !self.marked.is_empty()
+    }
+
     /// Commits a chunk. The caller has verified that it matches the first open seal.
     pub(super) fn commit(&mut self, chunk: ChunkRef, digest_after: [u8; DIGEST_LEN]) {
         self.open_seals.remove(0);
@@ -235,6 +240,8 @@ pub(super) struct StreamShards {
 struct StreamShard {
     /// The streams whose id maps to this shard.
     streams: BTreeMap<StreamId, Arc<Stream>>,
+    /// The subset of `streams` with open seals or marked chunks.
+    pending: BTreeSet<StreamId>,
     /// The ids of deleted streams that map to this shard.
     deleted: BTreeSet<StreamId>,
     /// The subset of `deleted` that may still have objects.
@@ -258,12 +265,13 @@ impl StreamShards {
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
-    /// Changes to its permissions, chunks or number of producers must use [`StreamShards::resize`].
+    /// Changes to its permissions, seals, chunks or number of producers must use
+    /// [`StreamShards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }
 
-    /// Modifies a stream and updates the memory estimate.
+    /// Modifies a stream, and updates the memory estimate and the set of pending streams.
     pub(super) fn resize<T>(
         &mut self,
         id: StreamId,
@@ -272,9 +280,19 @@ impl StreamShards {
         let stream = self.stream_mut(id)?;
         let before = stream_bytes(stream);
         let result = change(stream);
-        let after = stream_bytes(stream);
+        let (after, is_pending) = (stream_bytes(stream), stream.has_pending_chunks());
         self.memory_bytes = self.memory_bytes - before + after;
+        self.set_pending(id, is_pending);
         Some(result)
+    }
+
+    fn set_pending(&mut self, id: StreamId, is_pending: bool) {
+        let pending = &mut self.shard_mut(id).pending;
+        if is_pending {
+            pending.insert(id);
+        } else {
+            pending.remove(&id);
+        }
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -294,6 +312,7 @@ impl StreamShards {
         let (id, name) = (stream.id, stream.name.clone());
         self.memory_bytes += stream_bytes(&stream);
         self.names_mut(&name).insert(name, id);
+        self.set_pending(id, stream.has_pending_chunks());
         self.shard_mut(id).streams.insert(id, Arc::new(stream));
     }
 
@@ -309,6 +328,7 @@ impl StreamShards {
         let stream = self.shard_mut(id).streams.remove(&id)?;
         self.memory_bytes -= stream_bytes(&stream);
         self.names_mut(&stream.name).remove(&stream.name);
+        self.set_pending(id, false);
         self.insert_deleted(id);
         let chunks = stream.chunks.len() + stream.marked.len();
         let objects = chunks + usize::from(stream.key_object_r.is_some());
@@ -347,6 +367,10 @@ impl StreamShards {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.shards.iter().flat_map(|shard| shard.streams.values())
+    }
+
+    pub(super) fn pending(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.shards.iter().flat_map(|shard| &shard.pending).filter_map(|id| self.stream(*id))
     }
 
     pub(super) fn deleted(&self) -> impl Iterator<Item = StreamId> {

@@ -56,6 +56,27 @@ fn seals_must_be_contiguous_and_within_the_stream() {
 }
 
 #[test]
+fn stream_is_pending_while_it_has_seals_or_marked_chunks() {
+    let mut log = TestLog::with_orders(1);
+    log.appended(op(ORDERS, 1));
+    log.command(key_stored(ORDERS, 3));
+    let first = log.next_id().index;
+    let chunks_deleted = stored::ChunksDeleted { stream_id: ORDERS, base_offset: 0 };
+    for (command, expected) in [
+        (seal(ORDERS, 0, 1), 1),
+        (commit_command(commit(first, 0, 1, (0, 1))), 0),
+        (trim(ORDERS, 1), 1),
+        (Command::ChunksDeleted(chunks_deleted), 0),
+        (seal(ORDERS, 1, 2), 1),
+        (delete(ORDERS), 0),
+    ] {
+        log.command(command.clone());
+        assert_eq!(log.state.streams_with_pending_chunks().count(), expected, "{command:?}");
+        assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state, "{command:?}");
+    }
+}
+
+#[test]
 fn chunks_commit_in_offset_order_with_chained_digests() {
     let (mut log, [first, second]) = log_with_two_seals();
     let above = ControlRefusal::PreviousChunkMissing { shipped: Offset::START };
