@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap};
 use tokio::sync::Notify;
+use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 
 use self::declarations::{DeclarationCache, ObjectKey};
@@ -47,6 +48,8 @@ pub(crate) struct Cache {
     pub(crate) retries: RetryTracker,
     /// Deleted objects whose declarations may still exist in Writers.
     pub(crate) deleted: DeletedObjects,
+    /// Whether the watch on Streams is reading a list from the API server.
+    pub(crate) is_listing_streams: Sender<bool>,
     bindings: Arc<StreamBindings>,
     bootstraps: Mutex<ParsedBootstraps>,
 }
@@ -132,6 +135,7 @@ impl Cache {
             declarations: DeclarationCache::default(),
             retries: RetryTracker::default(),
             deleted: DeletedObjects::default(),
+            is_listing_streams: Sender::new(false),
             bootstraps: Mutex::default(),
         }
     }

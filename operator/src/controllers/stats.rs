@@ -28,12 +28,12 @@ use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::error::Elapsed;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::delivery::{DeliverySummary, summarize_delivery, to_i64};
 use crate::controllers::cache::Cache;
-use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats};
+use crate::controllers::cache::declarations::{ObjectKey, ObjectKind, StreamStats, scan_pause};
 use crate::controllers::cache::queue::{Requeue, WorkQueue};
 use crate::controllers::cache::retries::{FailureClass, backoff};
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
@@ -42,7 +42,6 @@ use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUp
 use crate::controllers::subscription::is_paused;
 use crate::kubernetes::STATS_MANAGER;
 use crate::metrics::Controller;
-use crate::writer_client::AdminError;
 
 /// The number of Writers that are cleaned up concurrently.
 const CONCURRENCY: usize = 8;
@@ -207,30 +206,28 @@ fn record_poll(cache: &Cache, states: &PollStates, writer: &WriterTarget, has_re
             cache.deleted.add(name);
         }
     }
-    if has_recovered {
+    if cache.declarations.take_deferred_lookups(writer) || has_recovered {
         cache.on_writer_reachable(&writer.name);
     }
 }
 
-/// Refreshes a Writer's declarations and returns its pusher reports, or `None` if it did not
-/// respond.
+/// Refreshes a Writer's declarations if that is due, and returns its pusher reports, or `None` if
+/// it did not respond.
 async fn poll_writer(cache: &Cache, writer: &WriterTarget) -> Option<AttachedPushers> {
     let start = Instant::now();
     let writers = &cache.context.writers;
     let polled = async {
-        let differs = cache.declarations.read(writers, writer).await?;
-        let stats = writer.replica(writers)?.stats().await?;
-        Ok::<_, AdminError>((differs, stats))
+        if cache.declarations.is_listing_due(writer) {
+            for name in cache.declarations.read(writers, writer).await? {
+                enqueue(cache, &name);
+            }
+        }
+        writer.replica(writers)?.stats().await
     };
     let polled = polled.await;
     cache.context.metrics.record_reconcile(Controller::Stats, polled.is_ok(), start.elapsed());
     match polled {
-        Ok((differs, stats)) => {
-            for name in differs {
-                enqueue(cache, &name);
-            }
-            Some(Arc::new(stats.pushers))
-        }
+        Ok(stats) => Some(Arc::new(stats.pushers)),
         Err(error) => {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(writer = %writer.name, error, "failed to poll Writer statistics");
@@ -384,24 +381,33 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherRe
 
 /// Writes the statistics of Streams. A backlog can last for hours, so namespaces take turns and
 /// each Stream is read again when its turn comes.
+///
+/// Writes pause during a relist. The API server retains 75 s of events, or the last 100, so after a
+/// longer list they would keep the watch from starting, and the list would be repeated forever.
 async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherReports>>) {
     let queue = WorkQueue::<DeserializeGuard<Stream>>::default();
     let find = async {
         while receiver.changed().await.is_ok() {
             let writers = writers_by_name(cache);
-            for guarded in cache.stores.streams.state() {
+            let streams = cache.stores.streams.state();
+            let pause = scan_pause(streams.len());
+            for guarded in streams {
                 let Ok(stream) = &guarded.0 else { continue };
                 if changed_stats(cache, stream, &writers).is_some() {
                     queue.push(ObjectRef::from_obj(&*guarded));
                 }
                 consume_budget().await;
             }
+            sleep(pause).await;
         }
     };
     let write = async {
         let mut throttle = new_throttle(cache);
+        let mut is_listing = cache.is_listing_streams.subscribe();
         loop {
             let name = queue.next().await;
+            // This cannot fail, because the cache owns the sender.
+            drop(is_listing.wait_for(|is_listing| !is_listing).await);
             if let Some(guarded) = cache.stores.streams.get(&name)
                 && let Ok(stream) = &guarded.0
                 && let Some(numbers) = changed_stats(cache, stream, &writers_by_name(cache))
@@ -823,6 +829,28 @@ mod tests {
         tokio::select! {
             () = test => {}
             () = write_subscriptions(&cache, receiver.clone()) => panic!("the loop exited"),
+            () = write_streams(&cache, receiver) => panic!("the loop exited"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_stats_are_not_written_during_a_relist() {
+        let (sender, mut written) = mpsc::channel(16);
+        let service = tower::service_fn(move |request: Request<Body>| {
+            sender.try_send(()).unwrap();
+            async move { Ok::<_, kube::Error>(Response::new(request.into_body())) }
+        });
+        let cache = cache(kube::Client::new(service, "shop"), &["orders".to_owned()]);
+        let (sender, receiver) = watch::channel(Arc::<PusherReports>::default());
+        let test = async {
+            for is_listing in [true, false] {
+                cache.is_listing_streams.send_replace(is_listing);
+                sender.send(Arc::default()).unwrap();
+                assert_eq!(timeout(600 * SECOND, written.recv()).await.is_err(), is_listing);
+            }
+        };
+        tokio::select! {
+            () = test => {}
             () = write_streams(&cache, receiver) => panic!("the loop exited"),
         }
     }

@@ -23,7 +23,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::decide::{StreamAction, StreamDecision, StreamObservation, decide, known_stream_id};
 use crate::controllers::cache::Cache;
-use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
+use crate::controllers::cache::declarations::{
+    DesiredState, FAILURE_CACHE_TTL, ObjectKey, StreamStats,
+};
 use crate::controllers::cache::queue::Requeue;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
@@ -113,7 +115,8 @@ impl<'a> StreamReconciliation<'a> {
                 StreamAction::LookUp(writer) => {
                     self.lookup = reconcile_loop::look_up(self.cache, writer, &self.name).await;
                     if self.lookup == DeclarationLookup::Pending {
-                        break;
+                        // The end of the listing enqueues the Stream. Only a failure needs a timer.
+                        return Ok(Requeue::After(FAILURE_CACHE_TTL));
                     }
                 }
                 StreamAction::ReadNamespace => {

@@ -122,14 +122,19 @@ impl ObjectSummary {
     ) where
         K: Resource<DynamicType = ()> + Clone + 'static,
     {
-        for (r#type, status) in types.iter().flat_map(|it| STATUSES.map(|status| (*it, status))) {
-            self.objects.insert((kind, r#type, status.as_str()), 0);
-        }
-        // Count without collecting, because there may be 100,000 objects.
+        // Count by position instead of by name, because there may be 100,000 objects.
+        let mut counts = vec![STATUSES.map(|status| (status, 0)); types.len()];
         for object in store.state() {
-            for (r#type, status) in object_statuses(types, &object, &conditions) {
-                *self.objects.entry((kind, r#type, status.as_str())).or_default() += 1;
+            let statuses = object_statuses(types, &object, &conditions);
+            for (counts, (_, current)) in counts.iter_mut().zip(statuses) {
+                for (status, count) in counts {
+                    *count += i64::from(*status == current);
+                }
             }
+        }
+        for (r#type, counts) in types.iter().zip(counts) {
+            let series = counts.map(|(status, count)| ((kind, *r#type, status.as_str()), count));
+            self.objects.extend(series);
         }
     }
 

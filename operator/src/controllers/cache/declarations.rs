@@ -1,8 +1,8 @@
 //! The [`DeclarationCache`], which mirrors the streams and subscriptions declared in each Writer.
 //!
 //! A declaration that the Writer is known to hold is not sent again, so starting the operator costs
-//! a few listings instead of one call per object. Listings are refreshed every few seconds, which
-//! corrects stale entries.
+//! a few listings instead of one call per object. Listings are refreshed every few seconds, or less
+//! often for a very large Writer, which corrects stale entries.
 //!
 //! There may be 100,000 streams, so entries are small, listings are processed page by page, and no
 //! function copies all entries.
@@ -26,10 +26,18 @@ use crate::writer_client::{self, AdminError};
 
 /// How long a failed listing is cached, so that the objects of an unresponsive Writer do not delay
 /// those of other Writers. The next successful listing clears the failure.
-const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
+pub(crate) const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
 /// How long a reconciliation waits for the first listing. The statistics controller completes
 /// listings that take longer.
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after a pass over all objects, for each object. It is 50 s for 100,000 objects.
+const SCAN_PAUSE_PER_OBJECT: Duration = Duration::from_micros(500);
+
+/// Returns the minimum pause between two passes over this many objects. It grows with their number,
+/// so that periodic passes take a bounded share of the CPU.
+pub(crate) fn scan_pause(objects: usize) -> Duration {
+    SCAN_PAUSE_PER_OBJECT * objects.try_into().unwrap_or(u32::MAX)
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum ObjectKind {
@@ -204,6 +212,8 @@ struct WriterState {
 struct CacheState {
     /// Whether a listing has completed.
     is_synced: bool,
+    /// The end of the pause after the last complete listing.
+    next_listing_at: Option<Instant>,
     entries: HashMap<ObjectKey, CacheEntry>,
     /// The number of local changes so far.
     changes: u64,
@@ -307,6 +317,19 @@ impl DeclarationCache {
                 Err(error)
             }
         }
+    }
+
+    /// Returns whether the [`scan_pause`] after the Writer's last listing is over.
+    pub(crate) fn is_listing_due(&self, writer: &WriterTarget) -> bool {
+        self.writer_state(writer).state.lock().next_listing_at.is_none_or(|at| at <= Instant::now())
+    }
+
+    /// Returns true once if a slow first listing has completed. The caller must then enqueue the
+    /// objects whose lookups returned `None`.
+    pub(crate) fn take_deferred_lookups(&self, writer: &WriterTarget) -> bool {
+        let view = self.writer_state(writer);
+        let mut state = view.state.lock();
+        state.is_synced && state.last_slow_listing.take().is_some()
     }
 
     /// Forgets a cached failure, so that the next lookup calls the Writer immediately.
@@ -505,6 +528,7 @@ impl DeclarationCache {
             declared.is_some() || put.is_some()
         });
         state.is_synced = true;
+        state.next_listing_at = Some(Instant::now() + scan_pause(state.entries.len()));
         state.last_failure = None;
         differs
     }
@@ -598,6 +622,32 @@ mod tests {
         );
         let error = "no response from a/w: the initial listing has not completed yet";
         assert_eq!(after_timeout(Vec::new()).await, Err(error.to_owned()));
+    }
+
+    #[test]
+    fn deferred_lookups_resume_once_after_the_listing() {
+        let declarations = DeclarationCache::default();
+        let listing = declarations.start_listing(&writer());
+        let page = vec![listed_object("bank/a", &declaration(1, false))];
+        declarations.add_page(&writer(), listing, page);
+        declarations.writer_state(&writer()).state.lock().record_timeout(&writer().name);
+        assert!(!declarations.take_deferred_lookups(&writer()));
+        declarations.finish_listing(&writer(), listing);
+        assert_eq!([(); 2].map(|()| declarations.take_deferred_lookups(&writer())), [true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pause_between_listings_grows_with_their_size() {
+        for (streams, pause_ms) in [(20, 10), (2_000, 1_000)] {
+            let declarations = DeclarationCache::default();
+            assert!(declarations.is_listing_due(&writer()));
+            let listed = |number| listed_object(&format!("shop/s{number}"), &declaration(1, false));
+            apply_listing(&declarations, (0..streams).map(listed).collect());
+            tokio::time::advance(Duration::from_millis(pause_ms - 1)).await;
+            assert!(!declarations.is_listing_due(&writer()));
+            tokio::time::advance(Duration::from_millis(1)).await;
+            assert!(declarations.is_listing_due(&writer()));
+        }
     }
 
     #[test]

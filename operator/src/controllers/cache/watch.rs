@@ -165,8 +165,12 @@ async fn watch_trust_bundle(cache: Arc<Cache>, shutdown: CancellationToken) {
 impl Cache {
     fn on_stream(&self, (): &mut (), event: &Event<GuardedObject<Stream>>) {
         match event {
-            Event::Init | Event::InitApply(_) => {}
+            Event::Init => {
+                self.is_listing_streams.send_replace(true);
+            }
+            Event::InitApply(_) => {}
             Event::InitDone => {
+                self.is_listing_streams.send_replace(false);
                 let streams = self.stores.streams.state();
                 self.bindings.replace(&streams);
                 // A relist does not report deletions.
