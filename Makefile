@@ -123,9 +123,10 @@ endif
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/peers/failover.py --programs $(TARGET)/$(PLATFORM)/dist
 
+# The Go settings let the API server trade memory for CPU time, of which it needs the most.
 bench-operator: programs api-tools ## measure the operator with STREAMS Streams on a real API server
 	PYRAMID_PROGRAMS=$(abspath $(TARGET))/$(PLATFORM)/dist PYRAMID_STREAMS=$(or $(STREAMS),2000) \
-		$(CARGO) test --workspace --locked --test api -- --ignored scale::
+		GOGC=300 GOMEMLIMIT=14GiB $(CARGO) test --workspace --locked --test api -- --ignored scale::
 
 bench-recovery: programs tools ## measure the recovery of 10,000 chunks and of 10 GB from S3
 	e2e/peers/recovery.py $(TARGET)/$(PLATFORM)/dist $(WEED)

@@ -47,6 +47,9 @@ const REVOCATION_MAX: Duration = Duration::from_secs(60);
 const BASE_BYTES: u64 = 128 << 20;
 const OBJECT_BYTES: u64 = 8 << 10;
 
+/// The interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+
 const READY_STREAMS: &[(&str, &str)] = &[("kind", "Stream"), ("type", "Ready"), ("status", "True")];
 const READY_SUBSCRIPTIONS: &[(&str, &str)] =
     &[("kind", "Subscription"), ("type", "Ready"), ("status", "True")];
@@ -251,6 +254,8 @@ impl Installation {
         let path = "/spec/versions/0/schema/openAPIV3Schema/description";
         self.patch(crd, &json!([{"op": "add", "path": path, "value": "Changed"}])).await;
         watch.into_body().collect_bytes().await.unwrap();
+        // Any write makes the new history start after the last event of the closed watches.
+        self.create_namespace("after-expiry").await;
     }
 
     /// Sums the series of one of the operator's metrics that have these labels.
@@ -267,12 +272,21 @@ impl Installation {
     /// Waits until a metric reaches `goal`, while another tenant keeps revoking access. Returns the
     /// duration of the slowest revocation.
     async fn wait_for_metric(&self, name: &str, labels: &[(&str, &str)], goal: usize) -> Duration {
-        let (mut slowest, mut last, mut progress_at) = (Duration::ZERO, 0, Instant::now());
+        let start = Instant::now();
+        let (mut slowest, mut last) = (Duration::ZERO, 0);
+        let (mut progress_at, mut logged_at) = (start, start);
         loop {
             slowest = slowest.max(self.revoke().await);
             let value = self.metric(name, labels).await;
             if value >= goal {
                 return slowest;
+            }
+            if logged_at.elapsed() >= PROGRESS_INTERVAL {
+                logged_at = Instant::now();
+                log_line(&format!(
+                    "  {:.0?}: {name} is {value} of {goal}, slowest revocation {slowest:.1?}",
+                    start.elapsed()
+                ));
             }
             // The revocations cause a few reconciliations themselves.
             if value > last + goal / 100 {
@@ -281,6 +295,18 @@ impl Installation {
             assert!(progress_at.elapsed() < DEADLINE, "{name} is stuck at {value} of {goal}");
             sleep(Duration::from_secs(5)).await;
         }
+    }
+
+    /// Waits until no Stream is being reconciled, and returns the number of reconciliations so far.
+    async fn wait_until_idle(&self) -> usize {
+        let mut count = self.metric(RECONCILES, OF_STREAMS).await;
+        let is_idle = async || {
+            sleep(Duration::from_secs(2)).await;
+            let before = std::mem::replace(&mut count, self.metric(RECONCILES, OF_STREAMS).await);
+            Ok(count > 0 && count == before)
+        };
+        wait_until("the operator is idle", DEADLINE, is_idle).await.unwrap();
+        count
     }
 }
 
@@ -294,8 +320,8 @@ fn typed(kind: &str, mut object: Value) -> Value {
     object
 }
 
-/// Prints the figures of a phase and checks the operator's peak memory.
-fn report(phase: &str, start: Instant, slowest: Duration, operator: &Process, objects: usize) {
+/// Prints the figures of a phase and returns the operator's peak memory.
+fn report(phase: &str, start: Instant, slowest: Duration, operator: &Process) -> u64 {
     let [now, peak] = ["VmRSS", "VmHWM"].map(|field| operator.memory_bytes(field).unwrap());
     log_line(&format!(
         "{phase}: {:.0?}, slowest revocation {slowest:.1?}, operator memory {} MiB, peak {} MiB",
@@ -303,7 +329,11 @@ fn report(phase: &str, start: Instant, slowest: Duration, operator: &Process, ob
         now >> 20,
         peak >> 20
     ));
-    assert!(peak <= BASE_BYTES + OBJECT_BYTES * u64::try_from(objects).unwrap(), "{peak} bytes");
+    peak
+}
+
+fn memory_bytes_max(objects: usize) -> u64 {
+    BASE_BYTES + OBJECT_BYTES * u64::try_from(objects).unwrap()
 }
 
 #[tokio::test]
@@ -324,7 +354,8 @@ async fn many_streams_become_ready_and_delay_no_other_tenant() {
     cluster.create_namespace("bank").await;
     let other = typed("Stream", json!({"metadata": {"name": "payments"}}));
     cluster.post(&collection("bank", "streams"), &other).await;
-    report("one Stream", start, cluster.revoke().await, &operator, 1);
+    let peak = report("one Stream", start, cluster.revoke().await, &operator);
+    assert!(peak <= memory_bytes_max(1));
 
     let start = Instant::now();
     let create = async {
@@ -334,25 +365,31 @@ async fn many_streams_become_ready_and_delay_no_other_tenant() {
         }
     };
     let ready = cluster.wait_for_metric(OBJECTS, READY_STREAMS, streams + 1);
-    let ((), slowest) = tokio::join!(create, ready);
+    let ((), revocation) = tokio::join!(create, ready);
     cluster.wait_for_metric(OBJECTS, READY_SUBSCRIPTIONS, small + 1).await;
-    report(&format!("{streams} Streams ready"), start, slowest, &operator, objects);
-    assert!(slowest < REVOCATION_MAX);
+    report(&format!("{streams} Streams ready"), start, revocation, &operator);
 
     // During a relist, the operator holds two copies of each Stream.
+    let before = cluster.wait_until_idle().await;
     let start = Instant::now();
-    let before = cluster.metric(RECONCILES, OF_STREAMS).await;
     operator.pause().await.unwrap();
     cluster.expire_stream_watches().await;
     operator.resume().unwrap();
     let slowest = cluster.wait_for_metric(RECONCILES, OF_STREAMS, before + streams).await;
-    report("relist", start, slowest, &operator, objects);
+    let first_peak = report("relist", start, slowest, &operator);
 
     assert!(operator.terminate(DEADLINE).await.unwrap().success());
     let start = Instant::now();
     let operator = cluster.start_operator();
     let slowest = cluster.wait_for_metric(RECONCILES, OF_STREAMS, streams).await;
-    report("restart", start, slowest, &operator, objects);
+    // Reconciliations that had to wait for the Writer's listing are repeated afterwards.
+    cluster.wait_until_idle().await;
+    let second_peak = report("restart", start, slowest, &operator);
+
+    // The limits are checked last, so that a long run prints the figures of all phases.
+    assert!(revocation < REVOCATION_MAX, "{revocation:?}");
+    let peak = first_peak.max(second_peak);
+    assert!(peak <= memory_bytes_max(objects), "{peak} bytes");
     // A failed reconciliation would have made its Stream unready.
     let failed = [("controller", "stream"), ("result", "error")];
     assert_eq!(cluster.metric(RECONCILES, &failed).await, 0);
