@@ -18,14 +18,14 @@
 //! row that the MAC covers. Write access to the object store is therefore not enough to trigger a
 //! large allocation.
 //!
-//! A frame fits in a CPU core's cache. Each frame is fully processed before the next one, using
-//! buffers that all frames of an object share.
+//! Four compressed frames fit in a CPU core's cache. They are encrypted and authenticated before the
+//! next one is compressed, using buffers that all frames of an object share.
 
 use std::{mem, ops::Range};
 
 use blake3::Hasher;
 use bytes::{Buf, BufMut};
-use pyramid_cipher::{BLOCK_LEN, IV_LEN};
+use pyramid_cipher::{BLOCK_LEN, IV_LEN, Message, PARALLEL_MESSAGES};
 use pyramid_protocol::Entropy;
 use zeroize::Zeroize;
 use zstd::zstd_safe;
@@ -135,48 +135,82 @@ impl FrameRow {
     }
 }
 
-/// Compresses and encrypts one frame, and appends the ciphertext to `object`.
-///
-/// # Panics
-///
-/// Panics if the frame exceeds 4 GiB. Callers enforce much lower limits.
-pub(crate) fn seal(
-    plain: &PlainFrame<'_>,
-    binding: &FrameBinding<'_>,
-    compressor: &mut Compressor,
-    entropy: &dyn Entropy,
-    object: &mut Vec<u8>,
-) -> FrameRow {
-    let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a frame is below 4 GiB");
-    let packed = compressor.compress(plain.bytes);
-    let packed_bytes = packed.unwrap_or(plain.bytes);
-    let mut iv = [0; IV_LEN];
-    entropy.fill(&mut iv);
-    let row = FrameRow {
-        first_offset: plain.first_offset,
-        first_time_ms: plain.first_time_ms,
-        batch_count: plain.batch_count,
-        plain_len: length(plain.bytes),
-        packed_len: length(packed_bytes),
-        compressed: packed.is_some(),
-        iv,
-        tag: [0; TAG_LEN],
-    };
-    seal_packed(row, packed_bytes, binding, object)
+/// Compresses, encrypts and authenticates the frames of one object.
+pub(crate) struct FrameSealer<'a> {
+    /// The binding of the first frame that is not encrypted yet.
+    binding: FrameBinding<'a>,
+    entropy: &'a dyn Entropy,
+    compressor: Compressor,
+    object: Vec<u8>,
+    /// The rows of the encrypted frames.
+    rows: Vec<FrameRow>,
+    /// The frames at the end of `object` that are not encrypted yet, and their positions.
+    pending: Vec<(FrameRow, Range<usize>)>,
 }
 
-/// Encrypts already compressed bytes and stores the tag in the row.
-fn seal_packed(
-    mut row: FrameRow,
-    packed: &[u8],
-    binding: &FrameBinding<'_>,
-    object: &mut Vec<u8>,
-) -> FrameRow {
-    let start = object.len();
-    pyramid_cipher::encrypt(binding.keys.encryption(), &row.iv, packed, object);
-    let (_, ciphertext) = object.split_at(start);
-    row.tag = tag(&row, binding, ciphertext).finish();
-    row
+impl<'a> FrameSealer<'a> {
+    /// Creates a sealer that appends to `object`. `binding` belongs to the first frame.
+    pub(crate) fn new(
+        binding: FrameBinding<'a>,
+        entropy: &'a dyn Entropy,
+        object: Vec<u8>,
+    ) -> Self {
+        let compressor = Compressor::new();
+        Self { binding, entropy, compressor, object, rows: Vec::new(), pending: Vec::new() }
+    }
+
+    /// Adds the next frame.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the frame exceeds 4 GiB. Callers enforce much lower limits.
+    pub(crate) fn push(&mut self, plain: &PlainFrame<'_>) {
+        let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a frame is below 4 GiB");
+        let packed = self.compressor.compress(plain.bytes);
+        let packed_bytes = packed.unwrap_or(plain.bytes);
+        let mut iv = [0; IV_LEN];
+        self.entropy.fill(&mut iv);
+        let row = FrameRow {
+            first_offset: plain.first_offset,
+            first_time_ms: plain.first_time_ms,
+            batch_count: plain.batch_count,
+            plain_len: length(plain.bytes),
+            packed_len: length(packed_bytes),
+            compressed: packed.is_some(),
+            iv,
+            tag: [0; TAG_LEN],
+        };
+        let start = self.object.len();
+        pyramid_cipher::append_padded(packed_bytes, &mut self.object);
+        self.pending.push((row, start..self.object.len()));
+        if self.pending.len() == PARALLEL_MESSAGES {
+            self.encrypt_pending();
+        }
+    }
+
+    /// Returns the rows and the object.
+    pub(crate) fn finish(mut self) -> (Vec<FrameRow>, Vec<u8>) {
+        self.encrypt_pending();
+        (self.rows, self.object)
+    }
+
+    fn encrypt_pending(&mut self) {
+        let Some(start) = self.pending.first().map(|(_, range)| range.start) else { return };
+        let (_, mut rest) = self.object.split_at_mut(start);
+        let mut messages = Vec::with_capacity(PARALLEL_MESSAGES);
+        for (row, range) in &self.pending {
+            let (padded, later) = rest.split_at_mut(range.len());
+            messages.push(Message::new(row.iv, padded));
+            rest = later;
+        }
+        pyramid_cipher::encrypt(self.binding.keys.encryption(), &mut messages);
+        for (mut row, range) in self.pending.drain(..) {
+            let ciphertext = self.object.get(range).expect("the frame is part of the object");
+            row.tag = tag(&row, &self.binding, ciphertext).finish();
+            self.rows.push(row);
+            self.binding.number += 1;
+        }
+    }
 }
 
 /// Authenticates, decrypts and decompresses one frame.
@@ -503,7 +537,7 @@ pub(crate) fn seal_forged(
     object: &mut Vec<u8>,
 ) -> FrameRow {
     let len = u32::try_from(forged.packed.len()).expect("a frame is below 4 GiB");
-    let row = FrameRow {
+    let mut row = FrameRow {
         first_offset: forged.first_offset,
         first_time_ms: forged.first_time_ms,
         batch_count: forged.batch_count,
@@ -513,7 +547,12 @@ pub(crate) fn seal_forged(
         iv: [7; IV_LEN],
         tag: [0; TAG_LEN],
     };
-    seal_packed(row, &forged.packed, binding, object)
+    let start = object.len();
+    pyramid_cipher::append_padded(&forged.packed, object);
+    let (_, frame) = object.split_at_mut(start);
+    pyramid_cipher::encrypt(binding.keys.encryption(), &mut [Message::new(row.iv, frame)]);
+    row.tag = tag(&row, binding, frame).finish();
+    row
 }
 
 #[cfg(test)]
@@ -565,10 +604,11 @@ mod tests {
     }
 
     fn sealed_frame(plain: &PlainFrame<'_>, binding: &FrameBinding<'_>) -> (FrameRow, Vec<u8>) {
-        let mut ciphertext = Vec::new();
         let entropy = SeededEntropy::new(9);
-        let row = seal(plain, binding, &mut Compressor::new(), &entropy, &mut ciphertext);
-        (row, ciphertext)
+        let mut sealer = FrameSealer::new(*binding, &entropy, Vec::new());
+        sealer.push(plain);
+        let (mut rows, ciphertext) = sealer.finish();
+        (rows.remove(0), ciphertext)
     }
 
     #[test]

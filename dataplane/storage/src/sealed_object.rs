@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 use crate::{
     cluster_id::ClusterId,
     frame::{
-        self, Compressor, CorruptError, Decompressor, FrameBinding, FrameTable, PlainFrame,
+        self, CorruptError, Decompressor, FrameBinding, FrameSealer, FrameTable, PlainFrame,
         TableBounds,
     },
     keys::{ChunkKey, FrameKeys, KEK_ID_BYTES_MAX, Keks, UnwrapError, WRAPPED_KEY_LEN},
@@ -132,15 +132,17 @@ pub(crate) fn seal(
     let frames = content.chunks(frame::TARGET_LEN);
     let frame_count = u32::try_from(frames.len()).ok()?;
     let head_len = frame::head_len(HEADER_LEN, frame_count)?;
-    let mut object = frame::reserve(head_len, frames.len(), content.len());
-    let mut compressor = Compressor::new();
-    let (mut rows, mut first_offset) = (Vec::with_capacity(frames.len()), 0);
+    let object = frame::reserve(head_len, frames.len(), content.len());
+    let binding = FrameBinding { number: 0, context: &context, keys: &keys };
+    let mut sealer = FrameSealer::new(binding, entropy, object);
     for (number, bytes) in (0..).zip(frames) {
-        let plain = PlainFrame { first_offset, bytes, ..PlainFrame::default() };
-        let binding = FrameBinding { number, context: &context, keys: &keys };
-        rows.push(frame::seal(&plain, &binding, &mut compressor, entropy, &mut object));
-        first_offset += TARGET_LEN;
+        sealer.push(&PlainFrame {
+            first_offset: number * TARGET_LEN,
+            bytes,
+            ..PlainFrame::default()
+        });
     }
+    let (rows, mut object) = sealer.finish();
     let (kek_id, wrapped_key) = keks.wrap_chunk_key(&key);
     let header = ObjectHeader {
         name: *name,
