@@ -43,6 +43,9 @@ use crate::file_url;
 /// blocking threads available.
 const CONCURRENT_CALLS_MAX: usize = 64;
 
+/// The number of bytes at the start of an object that its version covers with a cryptographic hash.
+const VERSION_HASHED_BYTES: usize = 64 << 10;
+
 /// An object store that keeps each object in a file under one directory.
 #[derive(Clone, Debug)]
 pub struct DirectoryStore {
@@ -220,6 +223,7 @@ impl RootDir {
             .write_all(bytes)
             .and_then(|()| file.sync_all())
             .map_err(failed)
+            .inspect(|()| evict_from_page_cache(&file))
             .and_then(|()| self.move_into_place(&written, key, condition));
         if moved.is_err() {
             // If this fails, the next `open` removes the file.
@@ -386,8 +390,20 @@ fn is_absent(source: &io::Error) -> bool {
 
 /// Computes an object's version from its content, because timestamps and inodes can repeat when a
 /// file is replaced twice in quick succession. The hash is never stored.
+///
+/// Only small objects are ever replaced, so a checksum is enough for the rest of a large one.
 fn version(bytes: &[u8]) -> Version {
-    Version::new(&hex::encode(blake3::hash(bytes).as_bytes()))
+    let (start, rest) = bytes.split_at(bytes.len().min(VERSION_HASHED_BYTES));
+    let (hash, checksum) = (blake3::hash(start), crc32c::crc32c(rest));
+    Version::new(&format!("{hash}-{}-{checksum:08x}", bytes.len()))
+}
+
+/// Frees the cached pages of a synced file. Most objects are never read again, and would displace
+/// the write-ahead log from the page cache.
+fn evict_from_page_cache(file: &File) {
+    // This is only a hint, so a failure is harmless.
+    #[cfg(target_os = "linux")]
+    nix::fcntl::posix_fadvise(file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED).ok();
 }
 
 /// Selects the keys of a listing.
