@@ -35,8 +35,9 @@ pub const MEMORY_BYTES_MIN: u64 = 192 << 20;
 /// The memory of an empty Writer: code, threads, Raft and WAL block buffers.
 const BASE_BYTES: u64 = 64 << 20;
 
-/// The maximum size of the entry cache. Older entries are read from disk.
-const CACHE_BYTES_MAX: u64 = 512 << 20;
+/// The maximum size of the entry cache. Older entries are read from the segments, which the page
+/// cache usually holds. A larger cache would keep the same bytes in memory twice.
+const CACHE_BYTES_MAX: u64 = 128 << 20;
 
 /// The maximum bytes in flight, regardless of the memory limit.
 const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
