@@ -5,7 +5,7 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | [`types`], [`storage`] | openraft's types, and its storage traits on the WAL and the state |
+//! | [`types`], [`entries`] | openraft's types, and its storage traits on the WAL and the state |
 //! | [`wire`], [`peers`] | the messages between replicas, and what their headers reveal |
 //! | [`client`], [`window`], [`service`] | the two sides of the transport |
 //! | [`status`] | roles, and the state of the peers |
@@ -15,10 +15,10 @@
 //! ([`DeterministicRng`]), which is random in production.
 
 mod client;
+mod entries;
 mod peers;
 mod service;
 mod status;
-mod storage;
 #[cfg(test)]
 mod suite;
 mod thread;
@@ -44,11 +44,11 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::client::ClientFactory;
+use self::entries::{LogStore, RaftNode, StateMachine};
 use self::peers::{OutageLog, Peers};
 use self::service::RaftService;
 pub(crate) use self::service::serve_empty;
 pub use self::status::{PeerStatus, RaftStatus, Role};
-use self::storage::{LogStore, RaftNode, StateMachine};
 pub(crate) use self::thread::RaftThread;
 use self::types::{Payload, TypeConfig, wal_log_id};
 use crate::log::wal::{LogId, Wal, WalIdentity, WalUsage};
