@@ -5,7 +5,8 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | [`types`], [`entries`] | openraft's types, and its storage traits on the WAL and the state |
+//! | [`types`] | openraft's types, and their conversions |
+//! | [`entries`] | proposing, storing and applying entries |
 //! | [`wire`], [`peers`] | the messages between replicas, and what their headers reveal |
 //! | [`client`], [`window`], [`service`] | the two sides of the transport |
 //! | [`status`] | roles, and the state of the peers |
@@ -29,10 +30,8 @@ mod wire;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, InitializeError, RaftError};
-use openraft::impls::ProgressResponder;
+use openraft::errors::{InitializeError, RaftError};
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::{Raft, ReadPolicy, SnapshotPolicy};
 use openraft_rt_tokio::TokioRuntime;
@@ -45,14 +44,14 @@ use tokio::time::timeout;
 
 use self::client::ClientFactory;
 use self::entries::{LogStore, RaftNode, StateMachine};
+pub use self::entries::{Proposal, ProposeError};
 use self::peers::{OutageLog, Peers};
 use self::service::RaftService;
 pub(crate) use self::service::serve_empty;
 pub use self::status::{PeerStatus, RaftStatus, Role};
 pub(crate) use self::thread::RaftThread;
-use self::types::{Payload, TypeConfig, wal_log_id};
-use crate::log::wal::{LogId, Wal, WalIdentity, WalUsage};
-use crate::state::ApplyResult;
+use self::types::wal_log_id;
+use crate::log::wal::{Wal, WalIdentity, WalUsage};
 use crate::state::entry::Stamp;
 use crate::state::view::View;
 
@@ -112,39 +111,6 @@ pub(crate) struct RaftParts {
 #[derive(Debug, thiserror::Error)]
 #[error("start raft: {0}")]
 pub struct StartError(String);
-
-/// The reason why a proposal was not applied.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProposeError {
-    /// The entry is not in any log and never will be.
-    #[error("this replica is not the leader")]
-    NotProposed,
-    /// The entry was in the log, and may or may not be applied.
-    #[error("leadership was lost while the entry was in flight")]
-    Unknown,
-}
-
-/// A proposal that is in flight.
-pub struct Proposal(
-    openraft::alias::OneshotReceiverOf<TypeConfig, openraft::raft::ClientWriteResult<TypeConfig>>,
-);
-
-impl Proposal {
-    /// Waits until the entry is applied locally. The call may be cancelled, but must not be repeated
-    /// once it has returned.
-    ///
-    /// # Errors
-    ///
-    /// Fails if this replica is not the leader or loses leadership.
-    pub async fn applied(&mut self) -> Result<(LogId, Arc<ApplyResult>), ProposeError> {
-        match (&mut self.0).await {
-            Ok(Ok(written)) => Ok((wal_log_id(&written.log_id), written.data)),
-            Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotProposed),
-            // The channel closes without a result only when Raft stops.
-            Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
-        }
-    }
-}
 
 /// A cloneable handle to the Raft node.
 #[derive(Clone)]
@@ -272,20 +238,6 @@ impl Consensus {
     #[must_use]
     pub fn node_id(&self) -> u64 {
         self.shared.peers.own.node_id
-    }
-
-    /// Proposes an encoded entry, which is ordered after all earlier proposals.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::NotProposed`] if Raft has stopped.
-    pub async fn propose(&self, payload: Bytes) -> Result<Proposal, ProposeError> {
-        let (responder, result) = ProgressResponder::complete_only();
-        self.raft
-            .client_write_ff(Payload(payload), Some(responder))
-            .await
-            .map_err(|_| ProposeError::NotProposed)?;
-        Ok(Proposal(result))
     }
 
     /// Watches the stamp of the newest appender entry that is flushed locally.

@@ -1,4 +1,8 @@
-//! Adapts the WAL and the [`View`] to openraft's storage traits.
+//! The path of an entry through openraft.
+//!
+//! [`Consensus::propose`] passes the entry in. openraft stores it in the WAL through [`LogStore`]
+//! and replicates it. Once it is committed, [`StateMachine`] applies it to the [`View`] and sends the
+//! result to its [`Proposal`].
 
 use std::collections::Bound;
 use std::fmt::Debug;
@@ -6,18 +10,23 @@ use std::io;
 use std::ops::{RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
+use openraft::errors::ClientWriteError;
+use openraft::impls::ProgressResponder;
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, LogState, OptionalSend, Raft, RaftLogReader, RaftSnapshotBuilder};
 use pyramid_protocol::Canary;
 use tokio::sync::{oneshot, watch};
 
+use crate::log::raft::Consensus;
 use crate::log::raft::types::{
     EntryOf, LogIdOf, Payload, SnapshotRef, StoredMembership, TypeConfig, VoteOf, from_wal, log_id,
     membership, stored_membership, to_wal, vote, wal_log_id, wal_vote,
 };
 use crate::log::wal::{self, LogId, ReadError, Wal, WriteThread};
+use crate::state::ApplyResult;
 use crate::state::entry::{self, Entry, Stamp};
 use crate::state::view::View;
 
@@ -34,6 +43,55 @@ const APPLY_BYTES_MAX: u64 = 8 << 20;
 /// takes as long as the disk write. For larger appends it is better to prepare the next entry
 /// during the write.
 const INLINE_BYTES_MAX: usize = 16 << 10;
+
+/// The reason why a proposal was not applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// The entry is not in any log and never will be.
+    #[error("this replica is not the leader")]
+    NotProposed,
+    /// The entry was in the log, and may or may not be applied.
+    #[error("leadership was lost while the entry was in flight")]
+    Unknown,
+}
+
+/// A proposal that is in flight.
+pub struct Proposal(
+    openraft::alias::OneshotReceiverOf<TypeConfig, openraft::raft::ClientWriteResult<TypeConfig>>,
+);
+
+impl Proposal {
+    /// Waits until the entry is applied locally. The call may be cancelled, but must not be repeated
+    /// once it has returned.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this replica is not the leader or loses leadership.
+    pub async fn applied(&mut self) -> Result<(LogId, Arc<ApplyResult>), ProposeError> {
+        match (&mut self.0).await {
+            Ok(Ok(written)) => Ok((wal_log_id(&written.log_id), written.data)),
+            Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotProposed),
+            // The channel closes without a result only when Raft stops.
+            Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
+        }
+    }
+}
+
+impl Consensus {
+    /// Proposes an encoded entry, which is ordered after all earlier proposals.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NotProposed`] if Raft has stopped.
+    pub async fn propose(&self, payload: Bytes) -> Result<Proposal, ProposeError> {
+        let (responder, result) = ProgressResponder::complete_only();
+        self.raft
+            .client_write_ff(Payload(payload), Some(responder))
+            .await
+            .map_err(|_| ProposeError::NotProposed)?;
+        Ok(Proposal(result))
+    }
+}
 
 /// Implements openraft's log storage on the WAL.
 ///
