@@ -23,9 +23,10 @@ use http::{Request, Response, Uri};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kube::client::Body;
 use kube::core::ObjectMeta;
-use kube::runtime::watcher;
+use kube::runtime::{utils, watcher};
 use kube::{Client, Resource};
 use pyramid_crds::annotation;
+use pyramid_protocol::Backoff;
 use pyramid_protocol::text::error_chain;
 use tokio::time::timeout;
 
@@ -40,11 +41,11 @@ pub(crate) const STATS_MANAGER: &str = "pyramid-operator-stats";
 
 /// The timeout of one request, including retries and the response body.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A list page above this size is requested again with a smaller limit. A hundred typical Streams
-/// take 300 KiB. Decoding expands a page by at most a factor of ten.
+/// A list page above this size is requested again with a smaller limit. A page of typical Streams
+/// takes 1.2 MiB. Decoding expands a page by at most a factor of ten.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// The factor by which the limit shrinks after an oversized page.
-const PAGE_SHRINK_FACTOR: u32 = 10;
+const PAGE_SHRINK_FACTOR: u32 = 4;
 /// The prefix of the query parameter that sets the page size.
 const LIMIT_PARAMETER: &str = "limit=";
 
@@ -140,8 +141,9 @@ fn parameters(uri: &Uri) -> impl Iterator<Item = &str> {
 }
 
 /// The number of objects per list page. A page is decoded whole before its objects are stripped, so
-/// this determines the memory that a watch needs during its initial list.
-pub(crate) const PAGE_LEN: u32 = 100;
+/// this determines the memory that a watch needs during its initial list. The API server scans all
+/// remaining objects for each page, so smaller pages make a list of 100,000 Streams take a minute.
+pub(crate) const PAGE_LEN: u32 = 400;
 /// The number of Stream labels that selectors can match, in name order. A label takes up to 380
 /// bytes.
 const LABELS_MAX: usize = 32;
@@ -156,6 +158,31 @@ const WATCH_SECONDS: u32 = 200;
 /// supports streaming lists.
 pub(crate) fn watch_config() -> watcher::Config {
     watcher::Config::default().page_size(PAGE_LEN).timeout(WATCH_SECONDS)
+}
+
+/// The delays between the attempts of a watch that fails. kube's default waits for up to a minute,
+/// which would add to the time that a revocation takes after an outage of the API server.
+const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+
+struct WatchBackoff(Backoff);
+
+impl Iterator for WatchBackoff {
+    type Item = Duration;
+
+    fn next(&mut self) -> Option<Duration> {
+        Some(self.0.next_delay())
+    }
+}
+
+impl utils::Backoff for WatchBackoff {
+    fn reset(&mut self) {
+        self.0.reset();
+    }
+}
+
+/// Returns the backoff for all watches.
+pub(crate) fn watch_backoff() -> impl utils::Backoff {
+    WatchBackoff(WATCH_BACKOFF)
 }
 
 /// Removes all metadata except for the identity and lifecycle state of the object.
@@ -284,13 +311,19 @@ mod tests {
             let page = ListParams::default().labels("team=shop").limit(len);
             config_maps.list(&page).await.unwrap().items.len()
         };
-        assert_eq!((listed(3).await, listed(25).await), (3, 2));
+        assert_eq!((listed(3).await, listed(32).await), (3, 2));
         let requested = requested.lock().unwrap();
         let path = "/api/v1/namespaces/shop/configmaps?limit=";
         assert_eq!(
             *requested,
-            [3, 25, 2].map(|len| format!("{path}{len}&labelSelector=team%3Dshop"))
+            [3, 32, 8, 2].map(|len| format!("{path}{len}&labelSelector=team%3Dshop"))
         );
+    }
+
+    #[test]
+    fn failed_watch_is_retried_at_least_every_five_seconds() {
+        let delays: Vec<_> = watch_backoff().take(6).map(|delay| delay.as_secs()).collect();
+        assert_eq!(delays, [1, 2, 4, 5, 5, 5]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -33,7 +33,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::kubernetes::watch_config;
+use crate::kubernetes::{watch_backoff, watch_config};
 use crate::webhook::inject::SUBSCRIPTIONS_MAX;
 use crate::webhook::subscriptions::{SubscriptionAccess, SubscriptionLookup};
 
@@ -61,9 +61,9 @@ async fn audit(context: &Context, subscriptions: &dyn SubscriptionLookup) {
     let running = watch_config().fields("status.phase!=Succeeded,status.phase!=Failed");
     let disabled = watch_config().labels(&format!("{INJECTION}={DISABLED}"));
     let api = Api::<PartialObjectMeta<Pod>>::all(context.client.clone());
-    let mut pod_events = pin!(watcher(api, running).default_backoff());
+    let mut pod_events = pin!(watcher(api, running).backoff(watch_backoff()));
     let api = Api::<PartialObjectMeta<Namespace>>::all(context.client.clone());
-    let mut namespace_events = pin!(watcher(api, disabled).default_backoff());
+    let mut namespace_events = pin!(watcher(api, disabled).backoff(watch_backoff()));
     let by_chart = context.settings.excluded_namespaces.iter().map(String::as_str);
     let excluded =
         SYSTEM_NAMESPACES.into_iter().chain([context.namespace.as_str()]).chain(by_chart);

@@ -31,7 +31,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::{FIELD_MANAGER, error_message, watch_config};
+use crate::kubernetes::{FIELD_MANAGER, error_message, watch_backoff, watch_config};
 use crate::settings::Settings;
 
 /// The name of the webhook configuration.
@@ -336,7 +336,7 @@ pub async fn watch(
 ) {
     let secrets: Api<Secret> = Api::namespaced(client, &namespace);
     let by_name = watch_config().fields(&format!("metadata.name={CA_SECRET_NAME}"));
-    let events = watcher(secrets, by_name).default_backoff();
+    let events = watcher(secrets, by_name).backoff(watch_backoff());
     let mut events = std::pin::pin!(events);
     loop {
         let event = tokio::select! {

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::kubernetes::{CA_MANAGER, error_message, watch_config};
+use crate::kubernetes::{CA_MANAGER, error_message, watch_backoff, watch_config};
 use crate::metrics::Controller;
 use crate::pki::authority::{WEBHOOK_CONFIGURATION, has_root};
 
@@ -118,7 +118,7 @@ async fn reconcile(
     }
     let api: Api<MutatingWebhookConfiguration> = Api::all(context.client.clone());
     let by_name = watch_config().fields(&format!("metadata.name={WEBHOOK_CONFIGURATION}"));
-    let events = watcher(api.clone(), by_name).default_backoff();
+    let events = watcher(api.clone(), by_name).backoff(watch_backoff());
     let mut events = std::pin::pin!(events);
     let mut trust = context.trust.clone();
     let mut observed: Option<MutatingWebhookConfiguration> = None;

@@ -9,7 +9,7 @@ use kube::runtime::reflector::{self, ObjectRef, Store};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use pyramid_crds::Subscription;
 
-use crate::kubernetes::{strip_metadata, watch_config};
+use crate::kubernetes::{strip_metadata, watch_backoff, watch_config};
 
 /// A lookup of the Subscriptions that Pods reference.
 pub(crate) trait SubscriptionLookup: Send + Sync {
@@ -37,7 +37,8 @@ pub(crate) fn watch(
     client: kube::Client,
 ) -> (Store<GuardedSubscription>, impl Future<Output = ()> + Send) {
     let (store, writer) = reflector::store();
-    let events = watcher(Api::<GuardedSubscription>::all(client), watch_config()).default_backoff();
+    let events =
+        watcher(Api::<GuardedSubscription>::all(client), watch_config()).backoff(watch_backoff());
     let events = events.modify(strip_subscription).reflect(writer);
     let fill = async move {
         let mut events = pin!(events);

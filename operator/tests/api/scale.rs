@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use http::Request;
+use http_body_util::BodyExt as _;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use kube::ResourceExt as _;
@@ -258,6 +259,20 @@ impl Installation {
         self.create_namespace("after-expiry").await;
     }
 
+    /// Waits until the API server has reloaded its own cache, and so serves watches on Streams again.
+    async fn wait_for_stream_watches(&self) {
+        let is_served = async || {
+            let watch = Request::get(format!("{}?watch=true", collection("bank", "streams")));
+            let Ok(watch) = self.world.client.send(watch.body(Body::empty())?).await else {
+                return Ok(false);
+            };
+            let first = watch.into_body().frame().await.transpose()?;
+            let event = first.and_then(|frame| frame.into_data().ok());
+            Ok(event.is_some_and(|event| event.starts_with(br#"{"type":"ADDED""#)))
+        };
+        wait_until("the API server serves watches", DEADLINE, is_served).await.unwrap();
+    }
+
     /// Sums the series of one of the operator's metrics that have these labels.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "these are counts")]
     async fn metric(&self, name: &str, labels: &[(&str, &str)]) -> usize {
@@ -371,23 +386,27 @@ async fn many_streams_become_ready_and_delay_no_other_tenant() {
 
     // During a relist, the operator holds two copies of each Stream.
     let before = cluster.wait_until_idle().await;
-    let start = Instant::now();
     operator.pause().await.unwrap();
     cluster.expire_stream_watches().await;
     operator.resume().unwrap();
-    let slowest = cluster.wait_for_metric(RECONCILES, OF_STREAMS, before + streams).await;
-    let first_peak = report("relist", start, slowest, &operator);
+    let start = Instant::now();
+    cluster.wait_for_stream_watches().await;
+    log_line(&format!("the API server served no watch for {:.0?}", start.elapsed()));
+    let start = Instant::now();
+    let in_relist = cluster.wait_for_metric(RECONCILES, OF_STREAMS, before + streams).await;
+    let first_peak = report("relist", start, in_relist, &operator);
 
     assert!(operator.terminate(DEADLINE).await.unwrap().success());
     let start = Instant::now();
     let operator = cluster.start_operator();
-    let slowest = cluster.wait_for_metric(RECONCILES, OF_STREAMS, streams).await;
+    let in_restart = cluster.wait_for_metric(RECONCILES, OF_STREAMS, streams).await;
     // Reconciliations that had to wait for the Writer's listing are repeated afterwards.
     cluster.wait_until_idle().await;
-    let second_peak = report("restart", start, slowest, &operator);
+    let second_peak = report("restart", start, in_restart, &operator);
 
     // The limits are checked last, so that a long run prints the figures of all phases.
-    assert!(revocation < REVOCATION_MAX, "{revocation:?}");
+    let slowest = revocation.max(in_relist).max(in_restart);
+    assert!(slowest < REVOCATION_MAX, "{slowest:?}");
     let peak = first_peak.max(second_peak);
     assert!(peak <= memory_bytes_max(objects), "{peak} bytes");
     // A failed reconciliation would have made its Stream unready.

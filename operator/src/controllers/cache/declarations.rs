@@ -332,11 +332,13 @@ impl DeclarationCache {
         state.is_synced && state.last_slow_listing.take().is_some()
     }
 
-    /// Forgets a cached failure, so that the next lookup calls the Writer immediately.
+    /// Forgets a cached failure and ends the pause between listings, so that the next lookup or poll
+    /// calls the Writer immediately.
     pub(crate) fn clear_failure(&self, writer: &WriterName) {
         let writers = self.writers.lock();
         for (_, view) in writers.iter().filter(|(other, _)| other.name == *writer) {
-            view.state.lock().last_failure = None;
+            let mut state = view.state.lock();
+            (state.last_failure, state.next_listing_at) = (None, None);
         }
     }
 
@@ -648,6 +650,15 @@ mod tests {
             tokio::time::advance(Duration::from_millis(1)).await;
             assert!(declarations.is_listing_due(&writer()));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writer_is_listed_again_as_soon_as_it_recovers() {
+        let declarations = DeclarationCache::default();
+        apply_listing(&declarations, vec![listed_object("shop/a", &declaration(1, false))]);
+        assert!(!declarations.is_listing_due(&writer()));
+        declarations.clear_failure(&writer().name);
+        assert!(declarations.is_listing_due(&writer()));
     }
 
     #[test]

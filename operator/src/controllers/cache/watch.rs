@@ -31,7 +31,7 @@ use super::retries::retry_key;
 use super::writers::{StreamBindings, WriterName, WriterTarget, outage_reason};
 use super::{Cache, ReflectorStores};
 use crate::context::Context;
-use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_config};
+use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_backoff, watch_config};
 
 type GuardedObject<K> = DeserializeGuard<K>;
 /// The fingerprint of each object as of its last event.
@@ -420,7 +420,7 @@ async fn run<K, S: Default>(
     let api = Api::<K>::all(cache.context.client.clone());
     let mut state = S::default();
     let mut events =
-        pin!(watcher::watcher(api, config).default_backoff().modify(strip).reflect(store));
+        pin!(watcher::watcher(api, config).backoff(watch_backoff()).modify(strip).reflect(store));
     loop {
         let event = tokio::select! {
             biased;

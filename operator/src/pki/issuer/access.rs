@@ -16,7 +16,7 @@ use pyramid_crds::stream::{ANY_ACCOUNT, Account};
 use pyramid_crds::{Stream, Subscription};
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::watch_config;
+use crate::kubernetes::{watch_backoff, watch_config};
 
 /// An object that may have failed to deserialize, in which case it grants no access.
 type GuardedObject<K> = DeserializeGuard<K>;
@@ -131,7 +131,7 @@ impl AccessWatch {
     /// Watches Streams until `shutdown`.
     pub async fn run(mut self, client: Client, shutdown: CancellationToken) {
         let api = Api::<GuardedObject<Stream>>::all(client);
-        let mut events = pin!(watcher(api, watch_config()).default_backoff());
+        let mut events = pin!(watcher(api, watch_config()).backoff(watch_backoff()));
         while let Some(Some(event)) = shutdown.run_until_cancelled(events.next()).await {
             match event {
                 Ok(event) => self.apply(event),
