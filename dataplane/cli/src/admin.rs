@@ -79,7 +79,7 @@ impl AdminConnection {
     }
 
     /// Sends a request to the leader, and again to the next one if leadership changes. The request
-    /// must be safe to repeat. The outer error means that there is no leader.
+    /// must be safe to repeat. The outer error means that no leader was found.
     async fn call<R: Clone, T, F: Future<Output = Result<T, Status>>>(
         &mut self,
         request: R,

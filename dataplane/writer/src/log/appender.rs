@@ -13,7 +13,7 @@
 //! stream, so that a session never has gaps.
 //!
 //! When leadership ends, the entries in flight may still commit, or may stay undecided for as long
-//! as there is no majority. Their waiters learn at once that the outcome is unknown.
+//! as a majority is unreachable. Their waiters learn at once that the outcome is unknown.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -482,7 +482,7 @@ impl Bucket {
         }
     }
 
-    /// Stops the Writer and never returns, unless this replica is no longer the leader. In that
+    /// Stops the Writer and never returns, unless this replica has lost leadership. In that
     /// case the conflicting objects may come from the next leader.
     async fn stop<T>(&self, why: StopReason) -> Result<T, Error> {
         self.read_barrier().await?;
@@ -626,7 +626,7 @@ impl Bucket {
         claim: &mut ClaimProgress,
         found: FileVersion,
     ) -> Result<FileVersion, Error> {
-        // If the file is missing, there is no holder to challenge.
+        // A missing file names no holder to challenge.
         let Some((file, version)) = found else { return self.read().await };
         tracing::warn!(
             "checking whether the Writer that last used the objects of this cluster is still \

@@ -290,8 +290,8 @@ impl ChunkUploader {
         let started = Instant::now();
         self.prepare(&stream).await?;
         within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await??;
-        // There is no timeout here, because the log may be full for hours, and a retry would upload
-        // the chunk again.
+        // The commit has no timeout, because the log may be full for hours, and a retry would
+        // upload the chunk again.
         self.commit(stream_id, seal, sealed).await?;
         self.metrics.upload_latency.observe(started.elapsed());
         Ok(UploadResult::Shipped)

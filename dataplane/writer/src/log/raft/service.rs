@@ -32,7 +32,7 @@ use crate::log::raft::types::TypeConfig;
 use crate::log::raft::wire;
 use crate::log::wal::{AvailableSpace, LogId, Wal};
 
-/// The HTTP/2 window of a call and of a connection. It is no smaller than the leader's own window.
+/// The HTTP/2 window of a call and of a connection. It is at least the leader's own window.
 const HTTP2_WINDOW_BYTES: u32 = 16 << 20;
 
 /// How long entries wait for space in the log before they are refused.

@@ -110,7 +110,7 @@ impl SimEnv {
     }
 
     /// Requests a leadership transfer to a random replica, even to one that is down. Returns
-    /// `false` if there is no leader.
+    /// `false` if the Writer has no leader.
     pub(super) fn transfer(&mut self) -> bool {
         let Some(from) = self.writer.leader() else { return false };
         let (network, to) = (self.network.clone(), self.pick_others(from, 1)[0]);
