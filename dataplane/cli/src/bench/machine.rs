@@ -145,7 +145,7 @@ fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
     let sealed = rate(&mut || {
         let digest_after = identity.digest_after(&batches);
         let sealed = seal(&identity, &batches, digest_after, &SystemEntropy)?;
-        sealed.verify(&identity, &batches)?;
+        sealed.verify(&identity)?;
         latest = sealed.bytes().clone();
         Ok(())
     })?;

@@ -82,9 +82,8 @@ pub struct SealedChunk {
 
 /// Seals consecutive batches under a new random key and assigns a unique object key.
 ///
-/// `digest_after` must come from [`ChunkIdentity::digest_after`]. The checksums of the batches are
-/// left to [`SealedChunk::verify`], which must pass before the chunk is stored. Both take
-/// milliseconds per megabyte, so call them on a blocking thread.
+/// `digest_after` must come from [`ChunkIdentity::digest_after`]; [`SealedChunk::verify`] checks it
+/// against the content. Sealing takes about 5 ms per megabyte, so call this on a blocking thread.
 ///
 /// # Errors
 ///
@@ -194,7 +193,8 @@ fn frames(batches: &[Batch]) -> impl Iterator<Item = &[Batch]> {
     })
 }
 
-/// Copies the batches of a frame into `buffer`, because zstd needs contiguous input.
+/// Verifies the batches of a frame and copies them into `buffer`, because zstd needs contiguous
+/// input.
 fn encode_frame<'a>(
     batches: &[Batch],
     buffer: &'a mut Vec<u8>,
@@ -202,6 +202,8 @@ fn encode_frame<'a>(
     let first = batches.first().ok_or(SealError::Empty)?;
     buffer.clear();
     for batch in batches {
+        let base_offset = batch.base_offset;
+        batch.verify().map_err(|_| SealError::DamagedBatch { base_offset })?;
         encode_batch(batch, buffer);
     }
     Ok(frame::PlainFrame {
@@ -274,27 +276,23 @@ impl SealedChunk {
         u64::from(self.chunk_ref.head_len)
     }
 
-    /// Opens the chunk as a reader would, which checks all MACs and the checksum of each batch, and
-    /// compares its content with the original `batches`. This runs before every upload, so that a
-    /// memory error or a codec bug cannot corrupt the only copy.
+    /// Opens the chunk as a reader would, and compares the digest of its content with the digest of
+    /// the original batches. This runs before every upload, so that a memory error or a codec bug
+    /// cannot corrupt the only copy.
     ///
     /// # Errors
     ///
     /// Fails if the chunk cannot be opened or its content differs. The caller should seal the range
     /// again.
-    pub fn verify(
-        &self,
-        identity: &ChunkIdentity<'_>,
-        batches: &[Batch],
-    ) -> Result<(), DamagedError> {
+    pub fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
         let ChunkIdentity { names, stream_id, stream_key, .. } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
-        let mut remaining = Some(batches);
-        chunk.open_each(&self.bytes, |opened| {
-            remaining = remaining.and_then(|remaining| remaining.strip_prefix(opened.as_slice()));
+        let mut digest = DigestChain::new(stream_key, self.digest_before);
+        chunk.open_each(&self.bytes, |batches| {
+            batches.iter().for_each(|batch| digest.push(batch));
         })?;
         let header = chunk.header();
-        let is_whole = remaining.is_some_and(<[Batch]>::is_empty)
+        let is_whole = digest.digest() == self.digest_after
             && header.digest_after == self.digest_after
             && header.digest_before == self.digest_before;
         if is_whole { Ok(()) } else { Err(DamagedError::new(self.key.as_str())) }
@@ -380,41 +378,30 @@ mod tests {
     #[test]
     fn verify_detects_any_flipped_bit() {
         let stream = TestStream::new(1);
-        let batches = [batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])];
-        let sealed = stream.seal(&batches);
-        sealed.verify(&stream.identity(), &batches).unwrap();
+        let sealed =
+            stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])]);
+        sealed.verify(&stream.identity()).unwrap();
         for at in 0..sealed.bytes.len() {
             let mut bytes = sealed.bytes.to_vec();
             bytes[at] ^= 1;
             let flipped = SealedChunk { bytes: bytes.into(), ..sealed.clone() };
-            assert!(flipped.verify(&stream.identity(), &batches).is_err(), "byte {at}");
+            assert!(flipped.verify(&stream.identity()).is_err(), "byte {at}");
         }
     }
 
     #[test]
     fn verify_detects_wrong_content_under_valid_macs() {
-        let stream = TestStream::new(1);
-        let right = run(7, 30, 20_000);
-        let mut changed = right.clone();
-        changed[20] = batch(47, right[20].append_time_ms, &["wrong", "records"]);
-        let verified = |batches: &[Batch]| {
-            let sealed = stream.seal(batches);
-            assert_eq!(open(&stream, &sealed.bytes).open_all(&sealed.bytes).unwrap(), batches);
-            sealed.verify(&stream.identity(), &right[..29]).is_ok()
+        let (stream, right, wrong) =
+            (TestStream::new(1), batch(7, 1_000, &["right"]), batch(7, 1_000, &["wrong"]));
+        let identity = stream.identity();
+        let digest_after = identity.digest_after(std::slice::from_ref(&right));
+        let verified = |batch| {
+            let sealed = seal(&identity, &[batch], digest_after, &stream.entropy).unwrap();
+            let chunk = Chunk::open("chunk", &stream.key, &sealed.bytes).unwrap();
+            assert!(chunk.open_all(&sealed.bytes).is_ok());
+            sealed.verify(&identity).is_ok()
         };
-        let sealed = [&right[..29], &right[..28], &right[..], &right[1..29], &changed[..29]];
-        assert_eq!(sealed.map(verified), [true, false, false, false, false]);
-    }
-
-    #[test]
-    fn verify_detects_a_batch_that_was_already_damaged() {
-        let (stream, good) = (TestStream::new(1), batch(0, 5, &["a"]));
-        for damaged in [
-            [Batch { records_crc32c: good.records_crc32c ^ 1, ..good.clone() }],
-            [Batch { records: Bytes::from_static(b"\x2a\x03\x0a\x01b"), ..good.clone() }],
-        ] {
-            assert!(stream.seal(&damaged).verify(&stream.identity(), &damaged).is_err());
-        }
+        assert_eq!([verified(right), verified(wrong)], [true, false]);
     }
 
     #[test]
@@ -582,7 +569,12 @@ mod tests {
         );
         let good = batch(0, 5, &["a"]);
         let at_the_end = Batch { base_offset: offset(u64::MAX), ..good.clone() };
-        for damaged in [Batch { record_count: 0, ..good.clone() }, at_the_end] {
+        for damaged in [
+            Batch { records_crc32c: good.records_crc32c ^ 1, ..good.clone() },
+            Batch { records: Bytes::from_static(b"\x2a\x03\x0a\x01b"), ..good.clone() },
+            Batch { record_count: 0, ..good.clone() },
+            at_the_end,
+        ] {
             let base_offset = damaged.base_offset;
             assert_eq!(sealed(vec![damaged]), Err(SealError::DamagedBatch { base_offset }));
         }
@@ -640,7 +632,7 @@ mod tests {
                 next = batches.last().unwrap().next_offset().get();
             }
             let sealed = stream.seal(&batches);
-            sealed.verify(&stream.identity(), &batches).unwrap();
+            sealed.verify(&stream.identity()).unwrap();
             prop_assert_eq!(open(&stream, sealed.bytes()).open_all(sealed.bytes()), Ok(batches));
         }
 

@@ -608,6 +608,5 @@ fn largest_append_fits_in_one_frame() {
     let records = Records::from_values([&value, &value]).unwrap();
     let batch = Batch::new(Offset::new(0), 1, &records);
     assert!(batch.encoded_len() > BATCH_LEN_MAX - 100);
-    let batches = [batch];
-    stream.seal(&batches).verify(&stream.identity(), &batches).unwrap();
+    stream.seal(&[batch]).verify(&stream.identity()).unwrap();
 }

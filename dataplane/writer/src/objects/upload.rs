@@ -21,7 +21,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Backoff, Batch, Entropy, Offset, StreamId, millis};
 use pyramid_storage::StreamKey;
-use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealError, SealedChunk};
+use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealedChunk};
 use pyramid_storage::object_store::Condition;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -92,20 +92,19 @@ fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
     }
 }
 
-/// Builds a chunk and verifies that it contains `batches`, so that a memory error or a codec bug
-/// does not reach the object store.
+/// Builds a chunk and verifies that its content has the digest `digest_after`, so that a memory
+/// error or a codec bug does not reach the object store.
 fn seal_and_verify(
     identity: &ChunkIdentity<'_>,
-    batches: &[Batch],
+    batches: Vec<Batch>,
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
 ) -> Result<SealedChunk, Error> {
-    let sealed = chunk::seal(identity, batches, digest_after, entropy).map_err(Error::Seal)?;
-    let Err(error) = sealed.verify(identity, batches) else { return Ok(sealed) };
-    Err(match batches.iter().find(|batch| batch.verify().is_err()) {
-        Some(batch) => Error::Seal(SealError::DamagedBatch { base_offset: batch.base_offset }),
-        None => Error::Damaged(error),
-    })
+    let sealed = chunk::seal(identity, &batches, digest_after, entropy).map_err(Error::Seal)?;
+    // Verification needs only the digest.
+    drop(batches);
+    sealed.verify(identity).map_err(Error::Damaged)?;
+    Ok(sealed)
 }
 
 impl ChunkUploader {
@@ -290,8 +289,8 @@ impl ChunkUploader {
         let started = Instant::now();
         self.prepare(&stream).await?;
         within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await??;
-        // The commit has no timeout, because the log may be full for hours, and a retry would
-        // upload the chunk again.
+        // There is no timeout here, because the log may be full for hours, and a retry would upload
+        // the chunk again.
         self.commit(stream_id, seal, sealed).await?;
         self.metrics.upload_latency.observe(started.elapsed());
         Ok(UploadResult::Shipped)
@@ -373,8 +372,7 @@ impl ChunkUploader {
             let digest_after = identity.digest_after(&batches);
             // The receiver is gone after a failure.
             let _gone = sender.send(digest_after);
-            let sealed = seal_and_verify(&identity, &batches, digest_after, &*entropy)?;
-            drop(batches);
+            let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy)?;
             memory.shrink_to(sealed.chunk_ref().total_len);
             Ok((sealed, memory))
         });
@@ -461,11 +459,9 @@ mod tests {
             digest_before: chunk::DIGEST_START,
         };
         let digest = identity.digest_after(&batches("right"));
-        let build = |batches| seal_and_verify(&identity, batches, digest, &entropy).map(drop);
-        let right = batches("right");
-        build(&right).unwrap();
-        let changed = [Batch { records: batches("wrong").remove(0).records, ..right[0].clone() }];
-        let built = build(&changed);
-        assert!(matches!(built, Err(Error::Seal(SealError::DamagedBatch { .. }))), "{built:?}");
+        let build = |value| seal_and_verify(&identity, batches(value), digest, &entropy).map(drop);
+        build("right").unwrap();
+        let changed = build("wrong");
+        assert!(matches!(changed, Err(Error::Damaged(_))), "{changed:?}");
     }
 }
