@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use pyramid_protocol::batch::FIXED_LEN;
-use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_protocol::{Batch, Offset, Priority, StreamId};
 
 use crate::log::wal::{self, Wal};
 use crate::state::entry::{self, stored_append};
@@ -13,6 +13,9 @@ use crate::state::view::View;
 
 /// The size of the protobuf tag and length that precede a batch in a response.
 const FIELD_LEN_MAX: usize = 6;
+
+/// The maximum batch bytes that [`read_range`] looks up while it holds the lock of the [`View`].
+const LOOKUP_BYTES_MAX: usize = 1 << 20;
 
 /// The reason why live batches cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -51,27 +54,33 @@ pub async fn read(
         return Ok(batches);
     }
     // Some entries are not cached.
-    read_log(view, wal, stream_id, locations).await
+    read_log(view, wal, stream_id, locations, None).await
 }
 
-/// Reads batches like [`read`], for callers that retain many of them, such as the chunk builder.
+/// Reads all batches from `from` to `end` for a chunk.
 ///
-/// Small batches are copied so that they do not pin large entries in memory. The read always runs
-/// on a blocking thread, because it takes milliseconds even if all entries are cached.
+/// Small batches are copied so that they do not pin large entries in memory. That takes
+/// milliseconds even if all entries are cached, so it runs as background work and yields the CPU to
+/// appends.
 ///
 /// # Errors
 ///
 /// Fails like [`read`].
-pub async fn read_many(
+pub async fn read_range(
     view: &View,
     wal: &Wal,
     stream_id: StreamId,
-    from: Offset,
+    mut from: Offset,
     end: Offset,
-    bytes_max: usize,
+    priority: Priority,
 ) -> Result<Vec<Batch>, Error> {
-    let locations = find_batches(view, stream_id, from, end, bytes_max)?;
-    read_log(view, wal, stream_id, locations).await
+    let mut locations = Vec::new();
+    while from < end {
+        let found = find_batches(view, stream_id, from, end, LOOKUP_BYTES_MAX)?;
+        from = found.last().ok_or(Error::Moved)?.next();
+        locations.extend(found);
+    }
+    read_log(view, wal, stream_id, locations, Some(priority)).await
 }
 
 /// Looks up the batches of a read in the live index.
@@ -113,19 +122,24 @@ fn is_live(view: &View, stream_id: StreamId, location: LiveBatch) -> bool {
     view.read(|_, live| live.batch_at(stream_id, location.base)) == Some(location)
 }
 
-/// Reads batches of one stream from the cache or the segments, on a blocking thread.
+/// Reads batches of one stream from the cache or the segments, on a blocking thread. With a
+/// `priority`, the read is queued with other background work.
 async fn read_log(
     view: &View,
     wal: &Wal,
     stream_id: StreamId,
     locations: Vec<LiveBatch>,
+    priority: Option<Priority>,
 ) -> Result<Vec<Batch>, Error> {
     let Some(first) = locations.first().copied() else { return Ok(Vec::new()) };
     let (wal, threads) = (wal.clone(), wal.threads());
     // Reusing one handle lets each read continue from the cursor of the previous one.
-    let reading = threads
-        .spawn_blocking(move || batches(&locations, |index| payload(&wal, index), compact_batch));
-    match reading.await {
+    let read = move || batches(&locations, |index| payload(&wal, index), compact_batch);
+    let result = match priority {
+        Some(priority) => threads.spawn_background(priority, read).await,
+        None => threads.spawn_blocking(read).await,
+    };
+    match result {
         // Shipping and deletion always remove the first live batch of a stream first.
         Ok(Err(Error::Log { source: wal::ReadError::Moved { .. }, .. }))
             if !is_live(view, stream_id, first) =>
@@ -250,13 +264,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn read_many_runs_on_a_blocking_thread() {
+    async fn range_is_read_in_the_background_if_it_is_live() {
         let TestLog { state, live, .. } = TestLog::with_orders(1);
         let view = View::new(StateImage { state, live, ..StateImage::default() });
         let (wal, _driver) = fixture::empty();
-        let end = Offset::new(1);
-        let read = read_many(&view, &wal, id(ORDERS), Offset::START, end, 1).now_or_never();
-        assert!(read.is_none(), "{read:?}");
+        let read = |end| {
+            let end = Offset::new(end);
+            read_range(&view, &wal, id(ORDERS), Offset::START, end, Priority::Low).now_or_never()
+        };
+        let results = [read(1), read(100)];
+        assert!(matches!(results, [None, Some(Err(Error::Moved))]), "{results:?}");
     }
 
     #[test]

@@ -51,9 +51,6 @@ const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of built chunks per stream that wait for upload, regardless of size.
 const BUILT_CHUNKS_MAX: usize = 64;
 
-/// The maximum number of batch bytes per read from the log.
-const READ_BYTES_MAX: usize = 1 << 20;
-
 pub(super) struct ChunkUploader {
     pub(super) wal: Wal,
     pub(super) chunks: ChunkStore,
@@ -326,22 +323,13 @@ impl ChunkUploader {
         stream_id: StreamId,
         seal: OpenSeal,
     ) -> Result<Option<Vec<Batch>>, Error> {
-        let (mut from, end) = (Offset::new(seal.base_offset), Offset::new(seal.next_offset));
-        let mut batches = Vec::new();
-        while from < end {
-            let (view, wal) = (&self.handle.view, &self.wal);
-            let read = live::read_many(view, wal, stream_id, from, end, READ_BYTES_MAX);
-            match read.await {
-                Ok(read) => {
-                    let Some(last) = read.last() else { return Ok(None) };
-                    from = last.next_offset();
-                    batches.extend(read);
-                }
-                Err(live::Error::Moved) => return Ok(None),
-                Err(error) => return Err(Error::Read(error)),
-            }
+        let (from, end) = (Offset::new(seal.base_offset), Offset::new(seal.next_offset));
+        let priority = self.handle.usage(&self.wal).background_priority();
+        match live::read_range(&self.handle.view, &self.wal, stream_id, from, end, priority).await {
+            Ok(batches) => Ok(Some(batches)),
+            Err(live::Error::Moved) => Ok(None),
+            Err(error) => Err(Error::Read(error)),
         }
-        Ok(Some(batches))
     }
 
     /// Starts building and verifying a chunk on a background thread. The returned receiver yields
