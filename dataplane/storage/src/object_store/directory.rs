@@ -43,6 +43,9 @@ use crate::file_url;
 /// blocking threads available.
 const CONCURRENT_CALLS_MAX: usize = 64;
 
+/// The maximum number of bytes that a put writes between two syncs.
+const PIECE_BYTES: usize = 1 << 20;
+
 /// The number of bytes at the start of an object that its version covers with a cryptographic hash.
 const VERSION_HASHED_BYTES: usize = 64 << 10;
 
@@ -219,11 +222,8 @@ impl RootDir {
         self.check_mounted("put", key.as_str())?;
         let failed = |source| io_error("put", key.as_str(), &source);
         let (written, mut file) = self.new_file().map_err(failed)?;
-        let moved = file
-            .write_all(bytes)
-            .and_then(|()| file.sync_all())
+        let moved = write_synced(&mut file, bytes)
             .map_err(failed)
-            .inspect(|()| evict_from_page_cache(&file))
             .and_then(|()| self.move_into_place(&written, key, condition));
         if moved.is_err() {
             // If this fails, the next `open` removes the file.
@@ -396,6 +396,21 @@ fn version(bytes: &[u8]) -> Version {
     let (start, rest) = bytes.split_at(bytes.len().min(VERSION_HASHED_BYTES));
     let (hash, checksum) = (blake3::hash(start), crc32c::crc32c(rest));
     Version::new(&format!("{hash}-{}-{checksum:08x}", bytes.len()))
+}
+
+/// Writes and syncs a file in pieces, so that a flush of the write-ahead log on the same disk waits
+/// for at most one piece.
+fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<()> {
+    for (number, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
+        if number > 0 {
+            file.sync_data()?;
+            evict_from_page_cache(file);
+        }
+        file.write_all(piece)?;
+    }
+    file.sync_all()?;
+    evict_from_page_cache(file);
+    Ok(())
 }
 
 /// Frees the cached pages of a synced file. Most objects are never read again, and would displace
