@@ -154,8 +154,8 @@ impl Threads {
     /// Runs CPU-intensive work, in FIFO order within each priority and one job per core. Requires a
     /// tokio runtime.
     ///
-    /// The work must not hold locks that other tasks wait for. Dropping the handle cancels work
-    /// that has not started.
+    /// The work can be preempted for a long time, so it must hold shared locks only for brief
+    /// lookups. Dropping the handle cancels work that has not started.
     #[expect(clippy::disallowed_methods, reason = "the handle owns the task")]
     pub fn spawn_background<T: Send + 'static>(
         self,

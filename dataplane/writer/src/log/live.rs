@@ -76,6 +76,10 @@ pub async fn read_range(
 ) -> Result<Vec<Batch>, Error> {
     let mut locations = Vec::new();
     while from < end {
+        if !locations.is_empty() {
+            // A chunk can have a million batches.
+            tokio::task::yield_now().await;
+        }
         let found = find_batches(view, stream_id, from, end, LOOKUP_BYTES_MAX)?;
         from = found.last().ok_or(Error::Moved)?.next();
         locations.extend(found);
@@ -269,11 +273,10 @@ mod tests {
         let view = View::new(StateImage { state, live, ..StateImage::default() });
         let (wal, _driver) = fixture::empty();
         let read = |end| {
-            let end = Offset::new(end);
-            read_range(&view, &wal, id(ORDERS), Offset::START, end, Priority::Low).now_or_never()
+            read_range(&view, &wal, id(ORDERS), Offset::START, Offset::new(end), Priority::Low)
         };
-        let results = [read(1), read(100)];
-        assert!(matches!(results, [None, Some(Err(Error::Moved))]), "{results:?}");
+        let results = (read(1).now_or_never(), read(100).await);
+        assert!(matches!(results, (None, Err(Error::Moved))), "{results:?}");
     }
 
     #[test]
