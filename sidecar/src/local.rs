@@ -76,16 +76,19 @@ pub(crate) async fn serve(
     health.set_serving::<LocalServer<LocalService>>().await;
     health.set_serving::<WriterServer<LocalService>>().await;
     // Reflection is safe here: only the application can connect, and the .proto files are public.
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(LOCAL_DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()
-        .expect("the build generates valid descriptors");
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(LOCAL_DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let valid = "the build generates valid descriptors";
     let serving = net::server()
         .add_service(service)
         .add_service(as_writer)
         .add_service(health_service)
-        .add_service(reflection)
+        .add_service(reflection().build_v1().expect(valid))
+        // Python's client knows only this older version.
+        .add_service(reflection().build_v1alpha().expect(valid))
         .serve_with_incoming_shutdown(net::incoming(accept), stop.clone().cancelled_owned());
     let last_calls = async {
         stop.cancelled().await;

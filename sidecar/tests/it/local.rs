@@ -169,6 +169,30 @@ async fn reflection_and_health_are_served() {
 }
 
 #[tokio::test]
+async fn older_reflection_version_is_served() {
+    use tonic_reflection::pb::v1alpha::{
+        self, server_reflection_client, server_reflection_request, server_reflection_response,
+    };
+
+    let (_writer, _application, pusher) = start_all().await;
+    let channel = channel(Arc::new(TcpConnect), &pusher.local.to_string()).unwrap();
+    let symbol = "pyramid.v1.Local".to_owned();
+    let message = server_reflection_request::MessageRequest::FileContainingSymbol(symbol);
+    let request =
+        v1alpha::ServerReflectionRequest { message_request: Some(message), host: String::new() };
+    let responses = server_reflection_client::ServerReflectionClient::new(channel)
+        .server_reflection_info(futures::stream::iter([request]))
+        .await;
+    let response =
+        responses.unwrap().into_inner().message().await.unwrap().unwrap().message_response;
+    let is_file = matches!(
+        response,
+        Some(server_reflection_response::MessageResponse::FileDescriptorResponse(_))
+    );
+    assert!(is_file, "{response:?}");
+}
+
+#[tokio::test]
 async fn chunks_are_opened_for_a_local_reader() {
     let (writer, _application, pusher) = start_all().await;
     let mut local = local_client(&pusher).await;
