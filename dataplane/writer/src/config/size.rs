@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 /// The unit suffixes and their sizes in bytes.
-const UNITS: [(&str, u64); 8] = [
+const UNITS: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -12,6 +12,7 @@ const UNITS: [(&str, u64); 8] = [
     ("GB", 1_000_000_000),
     ("MB", 1_000_000),
     ("kB", 1_000),
+    ("KB", 1_000),
 ];
 
 /// Parses a whole number with an optional unit. Returns `None` if it is malformed or overflows.
@@ -42,6 +43,7 @@ mod tests {
         assert_eq!(binary, [7, 1 << 10, 3 << 20, 2 << 30, 1 << 40].map(Some));
         let decimal = ["5kB", "5MB", "5GB", "5TB"].map(parse);
         assert_eq!(decimal, [1, 2, 3, 4].map(|power| Some(5 * 1_000_u64.pow(power))));
+        assert_eq!(parse("5KB"), Some(5_000));
         for text in ["", "MiB", "-1", "1.5GiB", "512M", "512mib", "99999999TiB"] {
             assert_eq!(parse(text), None, "{text}");
         }
