@@ -27,7 +27,7 @@ SECONDS = 2
 # The number of streams in row 18. NATS needs half a minute to create three times as many.
 STREAMS = 3_000
 # Row 21 builds this many chunks concurrently, each just below the maximum chunk size.
-CHUNKS, CHUNK_RECORDS = 10, 60_000
+CHUNKS, CHUNK_RECORDS = 20, 60_000
 # Row 22 appends four times the capacity of its WAL.
 LOG_APPENDS = 2_000
 PROCESSOR = "server CPU time per record"
