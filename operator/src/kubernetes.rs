@@ -180,7 +180,7 @@ impl utils::Backoff for WatchBackoff {
     }
 }
 
-/// Returns the backoff for all watches.
+/// Returns the backoff for watches. The Writer controller keeps the default of kube.
 pub(crate) fn watch_backoff() -> impl utils::Backoff {
     WatchBackoff(WATCH_BACKOFF)
 }
