@@ -12,6 +12,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::checksum::crc32c;
 use crate::offset::Offset;
 use crate::pb::v1 as pb;
 use crate::records::{self, Records};
@@ -104,7 +105,7 @@ impl Batch {
     ///
     /// Returns [`Error::Damaged`] on a mismatch.
     pub fn verify(&self) -> Result<(), Error> {
-        if crc32c::crc32c(&self.records) == self.records_crc32c {
+        if crc32c(&self.records) == self.records_crc32c {
             Ok(())
         } else {
             Err(Error::Damaged { base_offset: self.base_offset.get() })
@@ -179,7 +180,7 @@ impl Batch {
             base_offset: offset,
             append_time_ms: self.append_time_ms,
             record_count: self.record_count - skipped,
-            records_crc32c: crc32c::crc32c(&records),
+            records_crc32c: crc32c(&records),
             records,
         })
     }
@@ -203,7 +204,7 @@ impl Batch {
             base_offset: self.base_offset,
             append_time_ms: self.append_time_ms,
             record_count: self.record_count - rest.record_count,
-            records_crc32c: crc32c::crc32c(&records),
+            records_crc32c: crc32c(&records),
             records,
         })
     }

@@ -1,10 +1,28 @@
-//! Combines the CRC-32C checksums of two consecutive byte strings.
+//! CRC-32C (RFC 3720, B.4), the checksum of records and of the Writer's files.
+
+use crc_fast::{CrcAlgorithm, Digest};
 
 /// The CRC-32C polynomial in reflected form: the lowest power is in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// The polynomial x⁸. Appending a byte multiplies a checksum by it.
 const BYTE_SHIFT_POLYNOMIAL: u32 = 1 << 23;
+
+/// Returns the CRC-32C of `bytes`.
+#[must_use]
+pub fn crc32c(bytes: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(bytes)
+}
+
+/// Returns the CRC-32C of two concatenated byte strings, given the checksum of the first.
+#[must_use]
+#[expect(clippy::cast_possible_truncation, reason = "the checksum has 32 bits")]
+pub fn crc32c_append(first: u32, second: &[u8]) -> u32 {
+    // A checksum is the inverted state of the algorithm.
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!first));
+    digest.update(second);
+    digest.finalize() as u32
+}
 
 /// Returns the CRC-32C of two concatenated byte strings, given their checksums and the length of
 /// the second.
@@ -40,6 +58,25 @@ fn multiply(mut a: u32, mut b: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checksums_match_another_implementation() {
+        assert_eq!(crc32c(b"123456789"), 0xe306_9283);
+        let bytes: Vec<u8> =
+            (0..70_000_u32).map(|at| at.wrapping_mul(41).to_le_bytes()[1]).collect();
+        // The library chooses its code by length and alignment.
+        for len in (0..1100).chain([4096, 65_535, 69_000]) {
+            let bytes = &bytes[len % 67..][..len];
+            assert_eq!(crc32c(bytes), crc32c::crc32c(bytes), "{len}");
+            for first in [0, 0x1234_5678, u32::MAX] {
+                assert_eq!(
+                    crc32c_append(first, bytes),
+                    crc32c::crc32c_append(first, bytes),
+                    "{len}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn combined_checksum_matches_concatenated_bytes() {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
 use crate::bootstrap::Bootstrap;
+use crate::checksum::crc32c;
 use crate::offset::Offset;
 use crate::pb::v1::Refusal;
 use crate::{Batch, Grantee, Records, SpiffeId, StreamName, records, refusal};
@@ -37,7 +38,7 @@ fn fuzz_records(bytes: &[u8]) {
 fn fuzz_batch(bytes: &[u8]) {
     let Ok(batch) = Batch::decode(Bytes::copy_from_slice(bytes)) else { return };
     assert_eq!(batch.encode(), bytes, "a batch has two encodings");
-    let batch = Batch { records_crc32c: crc32c::crc32c(&batch.records), ..batch };
+    let batch = Batch { records_crc32c: crc32c(&batch.records), ..batch };
     let (base, next) = (batch.base_offset.get(), batch.next_offset().get());
     for offset in [base, base + 1, base + (next - base) / 2, next - 1, next] {
         let Ok(rest) = batch.skip_to(Offset::new(offset)) else { continue };

@@ -54,19 +54,19 @@ pub mod replicas;
 mod spiffe_id;
 pub mod stream_name;
 pub mod text;
+pub mod threads;
 
 pub use backoff::Backoff;
 pub use batch::Batch;
 pub use canary::Canary;
 pub use directory::{create_directory, sync_directory};
-pub use environment::{
-    Clock, Entropy, Priority, SeededEntropy, SystemClock, SystemEntropy, Threads, millis,
-};
+pub use environment::{Clock, Entropy, SeededEntropy, SystemClock, SystemEntropy, millis};
 pub use offset::{Offset, Position, StreamId};
 pub use operator_term::{OperatorTerm, ParseOperatorTermError};
 pub use records::Records;
 pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};
 pub use stream_name::StreamName;
+pub use threads::{Priority, Threads};
 
 /// Defines a test that replays the calling crate's `tests/corpus/<name>` directories through the
 /// `TARGETS` of the calling module, a list of `(name, fn(&[u8]))` pairs.

@@ -5,6 +5,7 @@
 use bytes::{Buf, Bytes};
 use prost::Message;
 
+use crate::checksum::crc32c;
 use crate::limits::{
     APPEND_BYTES_MAX, APPEND_RECORDS_MAX, HEADER_BYTES_MAX, HEADERS_MAX, RECORD_BYTES_MAX,
     RESERVED_HEADER_PREFIX,
@@ -106,7 +107,7 @@ impl Records {
         if count == 0 {
             return Err(Error::Empty);
         }
-        let crc32c = crc32c::crc32c(&bytes);
+        let crc32c = crc32c(&bytes);
         Ok(Self { bytes, count, crc32c })
     }
 

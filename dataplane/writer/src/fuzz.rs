@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
+use pyramid_protocol::checksum::{crc32c, crc32c_append};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
@@ -38,7 +39,7 @@ pub const TARGETS: [(&str, FuzzTarget); 5] = [
 
 /// Fuzzes the identity file of a data directory, with a valid checksum.
 fn identity(bytes: &[u8]) {
-    let file = [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat();
+    let file = [bytes, &crc32c(bytes).to_le_bytes()].concat();
     if let Ok(identity) = WalIdentity::decode(&file) {
         assert_eq!(identity.encode(), file);
     }
@@ -95,7 +96,7 @@ fn with_checksums(bytes: &[u8]) -> Bytes {
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         let Some(payload) = tail.get(..len) else { break };
         head[24..28].fill(0);
-        let crc = crc32c::crc32c_append(crc32c::crc32c(head), payload);
+        let crc = crc32c_append(crc32c(head), payload);
         head[24..28].copy_from_slice(&crc.to_le_bytes());
         rest = tail.get_mut(len.next_multiple_of(frame::ALIGN)..).unwrap_or_default();
     }

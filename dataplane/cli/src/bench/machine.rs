@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::threads::run_steps;
 use pyramid_protocol::{Batch, Offset, Records, StreamId, SystemEntropy};
 use pyramid_storage::chunk::{ChunkIdentity, DIGEST_START, seal};
 use pyramid_storage::{Chunk, ClusterId, ObjectNames, StreamKey};
@@ -143,9 +144,8 @@ fn measure_chunk_throughput() -> anyhow::Result<(f64, f64)> {
     };
     let mut latest = Bytes::new();
     let sealed = rate(&mut || {
-        let digest_after = identity.digest_after(&batches);
-        let sealed = seal(&identity, &batches, digest_after, &SystemEntropy)?;
-        sealed.verify(&identity)?;
+        let sealed = seal(&identity, &batches, &SystemEntropy)?;
+        run_steps(sealed.verify(&identity))?;
         latest = sealed.bytes().clone();
         Ok(())
     })?;

@@ -344,8 +344,7 @@ impl FakeWriter {
                 stream_key: &stream.key,
                 digest_before: stream.digest,
             };
-            let digest_after = identity.digest_after(&live);
-            let sealed = chunk::seal(&identity, &live, digest_after, &self.entropy).unwrap();
+            let sealed = chunk::seal(&identity, &live, &self.entropy).unwrap();
             let store = Arc::clone(&self.store);
             let (names, key) = (self.names.clone(), stream.key.clone());
             let (id, chunk) = (identity.stream_id, sealed.chunk_ref().clone());

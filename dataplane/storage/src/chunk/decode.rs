@@ -219,29 +219,28 @@ impl Chunk {
     /// Fails if a frame or the total length does not match the head.
     pub fn open_all(&self, bytes: &[u8]) -> Result<Vec<Batch>, DamagedError> {
         let mut all = Vec::new();
-        self.open_each(bytes, |batches| all.extend(batches))?;
+        for batches in self.open_frames(bytes)? {
+            all.extend(batches?);
+        }
         Ok(all)
     }
 
-    /// Passes the batches of each frame to `take` in order, so that only one frame is in memory at
-    /// a time. `bytes` must be exactly the whole chunk.
-    pub(super) fn open_each(
+    /// Iterates over the batches of each frame, so that only one frame is in memory at a time.
+    /// `bytes` must be exactly the whole chunk.
+    pub(super) fn open_frames(
         &self,
         bytes: &[u8],
-        mut take: impl FnMut(Vec<Batch>),
-    ) -> Result<(), DamagedError> {
-        let mut open = || {
-            if u64::try_from(bytes.len()) != Ok(self.header.total_len) {
-                return Err(CorruptError);
-            }
-            let mut decompressor = Decompressor::default();
-            for frame in 0..self.frame_count() {
-                let ciphertext = self.table.ciphertext(frame, bytes).ok_or(CorruptError)?;
-                take(self.try_open_frame(frame, ciphertext, &mut decompressor)?);
-            }
-            Ok(())
-        };
-        open().map_err(DamagedError::for_object(&self.object))
+    ) -> Result<impl Iterator<Item = Result<Vec<Batch>, DamagedError>>, DamagedError> {
+        if u64::try_from(bytes.len()) != Ok(self.header.total_len) {
+            return Err(DamagedError::new(&self.object));
+        }
+        let mut decompressor = Decompressor::default();
+        Ok((0..self.frame_count()).map(move |frame| {
+            let ciphertext = self.table.ciphertext(frame, bytes).ok_or(CorruptError);
+            ciphertext
+                .and_then(|ciphertext| self.try_open_frame(frame, ciphertext, &mut decompressor))
+                .map_err(DamagedError::for_object(&self.object))
+        }))
     }
 
     fn try_open_frame(

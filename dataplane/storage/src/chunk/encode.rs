@@ -1,9 +1,16 @@
 //! Seals batches into a chunk and builds the reference that the log stores for it.
+//!
+//! The `async` functions here do no I/O. They end a [step](pyramid_protocol::threads) after each
+//! frame, and are meant for background threads.
 
 use std::ops::Range;
 
 use bytes::Bytes;
-use pyramid_protocol::{Batch, Entropy, Offset, StreamId, pb::stored::v1 as stored};
+use pyramid_protocol::{
+    Batch, Entropy, Offset, StreamId,
+    pb::stored::v1 as stored,
+    threads::{end_step, run_steps},
+};
 use sha2::{Digest, Sha256};
 
 use super::{
@@ -42,10 +49,12 @@ pub struct ChunkIdentity<'a> {
 impl ChunkIdentity<'_> {
     /// Returns the stream's digest after `batches`. Computing it separately allows the next chunk,
     /// which needs it, to be sealed concurrently with this one.
-    #[must_use]
-    pub fn digest_after(&self, batches: &[Batch]) -> [u8; DIGEST_LEN] {
+    pub async fn digest_after(&self, batches: &[Batch]) -> [u8; DIGEST_LEN] {
         let mut digest = DigestChain::new(self.stream_key, self.digest_before);
-        batches.iter().for_each(|batch| digest.push(batch));
+        for batches in frames(batches) {
+            batches.iter().for_each(|batch| digest.push(batch));
+            end_step().await;
+        }
         digest.digest()
     }
 }
@@ -80,15 +89,28 @@ pub struct SealedChunk {
     digest_after: [u8; DIGEST_LEN],
 }
 
-/// Seals consecutive batches under a new random key and assigns a unique object key.
-///
-/// `digest_after` must come from [`ChunkIdentity::digest_after`]; [`SealedChunk::verify`] checks it
-/// against the content. Sealing takes about 5 ms per megabyte, so call this on a blocking thread.
+/// Seals consecutive batches under a new random key and assigns a unique object key. This takes
+/// about 3 ms per megabyte on the calling thread.
 ///
 /// # Errors
 ///
 /// Fails if the batches are not a valid range of one stream, or if the range is too large.
 pub fn seal(
+    identity: &ChunkIdentity<'_>,
+    batches: &[Batch],
+    entropy: &dyn Entropy,
+) -> Result<SealedChunk, SealError> {
+    let digest_after = run_steps(identity.digest_after(batches));
+    run_steps(seal_in_steps(identity, batches, digest_after, entropy))
+}
+
+/// Works like [`seal`], but takes the result of [`ChunkIdentity::digest_after`].
+/// [`SealedChunk::verify`] checks it against the content.
+///
+/// # Errors
+///
+/// Fails like [`seal`].
+pub async fn seal_in_steps(
     identity: &ChunkIdentity<'_>,
     batches: &[Batch],
     digest_after: [u8; DIGEST_LEN],
@@ -111,6 +133,7 @@ pub fn seal(
     let (mut sealer, mut buffer) = (FrameSealer::new(binding, entropy, object), Vec::new());
     for batches in frames {
         sealer.push(&encode_frame(batches, &mut buffer)?);
+        end_step().await;
     }
     let (rows, mut object) = sealer.finish();
 
@@ -284,13 +307,14 @@ impl SealedChunk {
     ///
     /// Fails if the chunk cannot be opened or its content differs. The caller should seal the range
     /// again.
-    pub fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
+    pub async fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
         let ChunkIdentity { names, stream_id, stream_key, .. } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
         let mut digest = DigestChain::new(stream_key, self.digest_before);
-        chunk.open_each(&self.bytes, |batches| {
-            batches.iter().for_each(|batch| digest.push(batch));
-        })?;
+        for batches in chunk.open_frames(&self.bytes)? {
+            batches?.iter().for_each(|batch| digest.push(batch));
+            end_step().await;
+        }
         let header = chunk.header();
         let is_whole = digest.digest() == self.digest_after
             && header.digest_after == self.digest_after
@@ -364,6 +388,8 @@ impl Chunk {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Waker};
+
     use proptest::prelude::*;
     use prost::Message;
     use pyramid_protocol::pb::v1 as pb;
@@ -380,13 +406,30 @@ mod tests {
         let stream = TestStream::new(1);
         let sealed =
             stream.seal(&[batch(7, 1_000, &["first", "second"]), batch(9, 1_001, &["third"])]);
-        sealed.verify(&stream.identity()).unwrap();
+        run_steps(sealed.verify(&stream.identity())).unwrap();
         for at in 0..sealed.bytes.len() {
             let mut bytes = sealed.bytes.to_vec();
             bytes[at] ^= 1;
             let flipped = SealedChunk { bytes: bytes.into(), ..sealed.clone() };
-            assert!(flipped.verify(&stream.identity()).is_err(), "byte {at}");
+            assert!(run_steps(flipped.verify(&stream.identity())).is_err(), "byte {at}");
         }
+    }
+
+    #[test]
+    fn every_frame_is_a_step_of_its_own() {
+        fn count_steps<T>(work: impl Future<Output = T>) -> usize {
+            let (mut work, mut context) = (Box::pin(work), Context::from_waker(Waker::noop()));
+            (0..).find(|_| work.as_mut().poll(&mut context).is_ready()).unwrap()
+        }
+        let (stream, value) = (TestStream::new(1), "x".repeat(frame::TARGET_LEN));
+        let batches = [7, 8, 9].map(|offset| batch(offset, 1_000, &[value.as_str()]));
+        let (identity, sealed) = (stream.identity(), stream.seal(&batches));
+        let steps = [
+            count_steps(identity.digest_after(&batches)),
+            count_steps(seal_in_steps(&identity, &batches, DIGEST_START, &stream.entropy)),
+            count_steps(sealed.verify(&identity)),
+        ];
+        assert_eq!(steps, [3; 3]);
     }
 
     #[test]
@@ -394,12 +437,14 @@ mod tests {
         let (stream, right, wrong) =
             (TestStream::new(1), batch(7, 1_000, &["right"]), batch(7, 1_000, &["wrong"]));
         let identity = stream.identity();
-        let digest_after = identity.digest_after(std::slice::from_ref(&right));
+        let digest_after = run_steps(identity.digest_after(std::slice::from_ref(&right)));
         let verified = |batch| {
-            let sealed = seal(&identity, &[batch], digest_after, &stream.entropy).unwrap();
+            let sealed =
+                run_steps(seal_in_steps(&identity, &[batch], digest_after, &stream.entropy));
+            let sealed = sealed.unwrap();
             let chunk = Chunk::open("chunk", &stream.key, &sealed.bytes).unwrap();
             assert!(chunk.open_all(&sealed.bytes).is_ok());
-            sealed.verify(&identity).is_ok()
+            run_steps(sealed.verify(&identity)).is_ok()
         };
         assert_eq!([verified(right), verified(wrong)], [true, false]);
     }
@@ -505,7 +550,7 @@ mod tests {
         let first = stream.seal(first);
         let identity = ChunkIdentity { digest_before: first.digest_after(), ..stream.identity() };
         assert_eq!(
-            identity.digest_after(second),
+            run_steps(identity.digest_after(second)),
             sealed.digest_after(),
             "chunk boundaries must not affect the digest"
         );
@@ -551,7 +596,7 @@ mod tests {
     fn seal_rejects_invalid_ranges() {
         let stream = TestStream::new(1);
         let sealed = |batches: Vec<Batch>| {
-            let sealed = seal(&stream.identity(), &batches, DIGEST_START, &stream.entropy);
+            let sealed = seal(&stream.identity(), &batches, &stream.entropy);
             sealed.map(|sealed| sealed.bytes().len())
         };
         assert_eq!(sealed(Vec::new()), Err(SealError::Empty));
@@ -632,7 +677,7 @@ mod tests {
                 next = batches.last().unwrap().next_offset().get();
             }
             let sealed = stream.seal(&batches);
-            sealed.verify(&stream.identity()).unwrap();
+            run_steps(sealed.verify(&stream.identity())).unwrap();
             prop_assert_eq!(open(&stream, sealed.bytes()).open_all(sealed.bytes()), Ok(batches));
         }
 

@@ -33,7 +33,7 @@ impl TestStream {
 
     pub(crate) fn seal(&self, batches: &[Batch]) -> SealedChunk {
         let identity = self.identity();
-        seal(&identity, batches, identity.digest_after(batches), &self.entropy).unwrap()
+        seal(&identity, batches, &self.entropy).unwrap()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Checks that damaged, substituted and forged chunks are rejected.
 
 use bytes::Bytes;
+use pyramid_protocol::threads::run_steps;
 use pyramid_protocol::{
     Batch, Offset, Records, StreamId,
     pb::{stored::v1 as stored, v1 as pb},
@@ -197,7 +198,7 @@ async fn chunk_cannot_be_substituted_for_another() {
         ("another intent", ChunkIdentity { intent: 6, ..identity }, &batches),
         ("another history", ChunkIdentity { digest_before: [1; 32], ..identity }, &batches),
     ] {
-        let other = seal(&identity, batches, identity.digest_after(batches), entropy).unwrap();
+        let other = seal(&identity, batches, entropy).unwrap();
         // The store returns a different chunk that was sealed under the same stream key.
         let [by_itself, by_ref, by_location] = readers.open(other.bytes());
         assert!(by_itself.is_ok(), "{what}: the chunk is valid on its own");
@@ -608,5 +609,5 @@ fn largest_append_fits_in_one_frame() {
     let records = Records::from_values([&value, &value]).unwrap();
     let batch = Batch::new(Offset::new(0), 1, &records);
     assert!(batch.encoded_len() > BATCH_LEN_MAX - 100);
-    stream.seal(&[batch]).verify(&stream.identity()).unwrap();
+    run_steps(stream.seal(&[batch]).verify(&stream.identity())).unwrap();
 }

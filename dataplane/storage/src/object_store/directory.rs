@@ -29,6 +29,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use pyramid_protocol::checksum::{crc32c, crc32c_append};
 use pyramid_protocol::{create_directory, sync_directory};
 use tokio::sync::Semaphore;
 
@@ -43,8 +44,9 @@ use crate::file_url;
 /// blocking threads available.
 const CONCURRENT_CALLS_MAX: usize = 64;
 
-/// The maximum number of bytes that a put writes between two syncs.
-const PIECE_BYTES: usize = 1 << 20;
+/// The maximum number of bytes that a put writes between two syncs. In measurements, pieces of
+/// 1 MiB raised the p99 of appends on the same disk by half.
+const PIECE_BYTES: usize = 256 << 10;
 
 /// The number of bytes at the start of an object that its version covers with a cryptographic hash.
 const VERSION_HASHED_BYTES: usize = 64 << 10;
@@ -222,14 +224,15 @@ impl RootDir {
         self.check_mounted("put", key.as_str())?;
         let failed = |source| io_error("put", key.as_str(), &source);
         let (written, mut file) = self.new_file().map_err(failed)?;
-        let moved = write_synced(&mut file, bytes)
-            .map_err(failed)
-            .and_then(|()| self.move_into_place(&written, key, condition));
+        let moved = write_synced(&mut file, bytes).map_err(failed).and_then(|checksum| {
+            self.move_into_place(&written, key, condition)?;
+            Ok(version_with_checksum(bytes, checksum))
+        });
         if moved.is_err() {
             // If this fails, the next `open` removes the file.
             let _ignored = fs::remove_file(&written);
         }
-        moved.map(|()| version(bytes))
+        moved
     }
 
     fn move_into_place(
@@ -393,24 +396,30 @@ fn is_absent(source: &io::Error) -> bool {
 ///
 /// Only small objects are ever replaced, so a checksum is enough for the rest of a large one.
 fn version(bytes: &[u8]) -> Version {
-    let (start, rest) = bytes.split_at(bytes.len().min(VERSION_HASHED_BYTES));
-    let (hash, checksum) = (blake3::hash(start), crc32c::crc32c(rest));
+    version_with_checksum(bytes, crc32c(bytes))
+}
+
+/// Works like [`version`], given the CRC-32C of `bytes`.
+fn version_with_checksum(bytes: &[u8], checksum: u32) -> Version {
+    let hash = blake3::hash(bytes.get(..VERSION_HASHED_BYTES).unwrap_or(bytes));
     Version::new(&format!("{hash}-{}-{checksum:08x}", bytes.len()))
 }
 
 /// Writes and syncs a file in pieces, so that a flush of the write-ahead log on the same disk waits
-/// for at most one piece.
-fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<()> {
+/// for at most one piece. Returns the CRC-32C of `bytes`.
+fn write_synced(file: &mut File, bytes: &[u8]) -> io::Result<u32> {
+    let mut checksum = 0;
     for (number, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
         if number > 0 {
             file.sync_data()?;
             evict_from_page_cache(file);
         }
         file.write_all(piece)?;
+        checksum = crc32c_append(checksum, piece);
     }
     file.sync_all()?;
     evict_from_page_cache(file);
-    Ok(())
+    Ok(checksum)
 }
 
 /// Frees the cached pages of a synced file. Most objects are never read again, and would displace
@@ -532,6 +541,18 @@ mod tests {
         store.put(&key("a/b"), CONTENT, Condition::Absent).await.unwrap_err();
         assert_eq!(temporary_files(store.root()), Vec::<PathBuf>::new());
         assert_eq!(fs::read(store.root().join("a/b")).unwrap(), CONTENT);
+    }
+
+    #[tokio::test]
+    async fn version_covers_every_piece_of_a_large_object() {
+        let root = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::open(root.path()).await.unwrap();
+        let mut bytes = vec![1; 2 * PIECE_BYTES + 1];
+        let put = store.put(&key("a"), bytes.clone().into(), Condition::Absent).await.unwrap();
+        let read = store.get(&key("a"), 0..u64::MAX).await.unwrap();
+        assert_eq!((&*read.bytes, read.version.as_ref()), (&*bytes, Some(&put)));
+        bytes[PIECE_BYTES] = 2;
+        assert_ne!(version(&bytes), put);
     }
 
     #[tokio::test]

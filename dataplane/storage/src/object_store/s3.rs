@@ -42,6 +42,7 @@ use aws_sdk_s3::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::{Clock, SystemClock};
 use tokio::time::timeout;
 
@@ -259,7 +260,7 @@ impl ObjectStore for S3Store {
         condition: Condition,
     ) -> Result<Version, Error> {
         let signature = BodySignature::of(bytes.clone(), self.has_tls).await;
-        let checksum = BASE64_STANDARD.encode(crc32c::crc32c(&bytes).to_be_bytes());
+        let checksum = BASE64_STANDARD.encode(crc32c(&bytes).to_be_bytes());
         let put = self
             .client
             .put_object()

@@ -161,7 +161,7 @@ impl TestBucket {
             digest_before,
         };
         change(&mut identity);
-        seal(&identity, batches, identity.digest_after(batches), &self.entropy).unwrap()
+        seal(&identity, batches, &self.entropy).unwrap()
     }
 
     /// Seals a chunk of `orders` again, as a second upload attempt would.

@@ -91,7 +91,7 @@ fn chunk() -> Bytes {
         digest_before: DIGEST_START,
     };
     let (batches, entropy) = (batches(), SeededEntropy::new(3));
-    let sealed = seal(&identity, &batches, identity.digest_after(&batches), &entropy).unwrap();
+    let sealed = seal(&identity, &batches, &entropy).unwrap();
     sealed.bytes().clone()
 }
 

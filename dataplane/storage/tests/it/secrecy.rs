@@ -37,7 +37,7 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
         digest_before: DIGEST_START,
     };
     let batches = std::slice::from_ref(&batch);
-    let sealed = seal(&identity, batches, identity.digest_after(batches), &entropy).unwrap();
+    let sealed = seal(&identity, batches, &entropy).unwrap();
     let name = "a stream's name";
     let key_object =
         KeyObject { stream_id, name: name.to_owned(), key: stream_key.clone(), settings: None };

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use bytes::{Buf as _, BufMut as _};
 use prost::Message as _;
 use pyramid_protocol::Entropy;
+use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::pb::stored::v1::{Membership, Node};
 
 use crate::log::disk::{self, Disk, Volume};
@@ -210,7 +211,7 @@ impl DataDir {
             } else {
                 let encoded = Membership { nodes, ..Membership::default() }.encode_to_vec();
                 let file = disk.create(VOTERS_FILE)?;
-                file.write_at(&[&crc32c::crc32c(&encoded).to_le_bytes(), &*encoded].concat(), 0)?;
+                file.write_at(&[&crc32c(&encoded).to_le_bytes(), &*encoded].concat(), 0)?;
                 file.sync()?;
             }
             disk.sync_dir("")
@@ -279,14 +280,14 @@ impl WalIdentity {
         bytes.put_u64_le(self.node_id);
         bytes.put_slice(&self.disk_id);
         bytes.put_slice(&self.wal_id);
-        bytes.put_u32_le(crc32c::crc32c(&bytes));
+        bytes.put_u32_le(crc32c(&bytes));
         bytes
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Error> {
         const DAMAGED_ERROR: Error = Error::Quarantined { what: "damaged" };
         let (checked, crc) = bytes.split_at_checked(CHECKED_LEN).ok_or(DAMAGED_ERROR)?;
-        if crc != crc32c::crc32c(checked).to_le_bytes() {
+        if crc != crc32c(checked).to_le_bytes() {
             return Err(DAMAGED_ERROR);
         }
         let mut fields = checked.strip_prefix(MAGIC.as_slice()).ok_or(DAMAGED_ERROR)?;
@@ -324,7 +325,7 @@ pub(crate) fn initial_voters(disk: &dyn Disk, identity: &WalIdentity) -> Result<
             let bytes = read.map_err(io_error("read", VOTERS_FILE))?;
             let intact = bytes
                 .split_first_chunk()
-                .filter(|(crc, encoded)| u32::from_le_bytes(**crc) == crc32c::crc32c(encoded));
+                .filter(|(crc, encoded)| u32::from_le_bytes(**crc) == crc32c(encoded));
             let decoded = intact.and_then(|(_, encoded)| Membership::decode(encoded).ok());
             decoded.ok_or(Error::Quarantined { what: "damaged" })?.nodes
         }
@@ -622,7 +623,7 @@ mod tests {
         for other in [2, 4] {
             disk.damage("identity", |bytes| {
                 bytes[8] = other;
-                let crc = crc32c::crc32c(&bytes[..CHECKED_LEN]);
+                let crc = crc32c(&bytes[..CHECKED_LEN]);
                 bytes[CHECKED_LEN..].copy_from_slice(&crc.to_le_bytes());
             })
             .unwrap();

@@ -17,6 +17,10 @@ const FIELD_LEN_MAX: usize = 6;
 /// The maximum batch bytes that [`read_range`] looks up while it holds the lock of the [`View`].
 const LOOKUP_BYTES_MAX: usize = 1 << 20;
 
+/// A read with [`Priority::Low`] offers its core to other threads after this many bytes. They would
+/// otherwise wait for the end of its time slice.
+const YIELD_BYTES: usize = 512 << 10;
+
 /// The reason why live batches cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -137,8 +141,16 @@ async fn read_log(
 ) -> Result<Vec<Batch>, Error> {
     let Some(first) = locations.first().copied() else { return Ok(Vec::new()) };
     let (wal, threads) = (wal.clone(), wal.threads());
+    let mut read_bytes = 0;
     // Reusing one handle lets each read continue from the cursor of the previous one.
-    let read = move || batches(&locations, |index| payload(&wal, index), compact_batch);
+    let next_payload = move |index| {
+        if priority == Some(Priority::Low) && read_bytes >= YIELD_BYTES {
+            read_bytes = 0;
+            std::thread::yield_now();
+        }
+        payload(&wal, index).inspect(|payload| read_bytes += payload.len())
+    };
+    let read = move || batches(&locations, next_payload, compact_batch);
     let result = match priority {
         Some(priority) => threads.spawn_background(priority, read).await,
         None => threads.spawn_blocking(read).await,
@@ -170,7 +182,7 @@ fn payload(wal: &Wal, index: u64) -> Result<Bytes, wal::ReadError> {
 /// Extracts batches from the entries that `payload` loads.
 fn batches(
     locations: &[LiveBatch],
-    payload: impl Fn(u64) -> Result<Bytes, wal::ReadError>,
+    mut payload: impl FnMut(u64) -> Result<Bytes, wal::ReadError>,
     batch: fn(&Bytes, LiveBatch) -> Result<Batch, Error>,
 ) -> Result<Vec<Batch>, Error> {
     let mut batches = Vec::with_capacity(locations.len());

@@ -23,6 +23,12 @@ const PRESSURE_DIVISOR: u64 = 8;
 /// and two for the batches, each of which may pin twice its length of log in memory.
 pub const CHUNK_MEMORY_FACTOR: u64 = 3;
 
+/// The time that every build may spend waiting for idle CPU time, regardless of its size.
+const IDLE_TIME_MIN: Duration = Duration::from_millis(250);
+
+/// A build that is slower than this lacks idle CPU time. A free core is five to ten times as fast.
+const IDLE_BYTES_PER_MS_MIN: u64 = 25_000;
+
 /// Shipper settings, including the defaults for streams that do not override them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShipperSettings {
@@ -92,6 +98,11 @@ pub(super) enum SealExtent {
     OneChunk,
 }
 
+/// Returns how long a chunk may be built on idle CPU time alone, before it competes with appends.
+pub(super) fn idle_time_max(record_bytes: u64) -> Duration {
+    IDLE_TIME_MIN + Duration::from_millis(record_bytes / IDLE_BYTES_PER_MS_MIN)
+}
+
 /// The next step in building the chunks of one stream.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum NextBuild {
@@ -145,6 +156,12 @@ mod tests {
     ) -> Option<SealExtent> {
         SealThresholds::new(&settings, DEFAULTS, is_under_pressure)
             .due(&unsealed_tail(len_bytes), now_ms)
+    }
+
+    #[test]
+    fn idle_time_grows_with_the_chunk() {
+        let times_ms = [0, 8 << 20, CHUNK_BYTES_MAX].map(|bytes| millis(idle_time_max(bytes)));
+        assert_eq!(times_ms, [250, 585, 2_934]);
     }
 
     #[test]

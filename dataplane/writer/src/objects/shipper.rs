@@ -32,7 +32,7 @@ use crate::objects::plan::{self, TICK_INTERVAL};
 pub use crate::objects::plan::{CHUNK_MEMORY_FACTOR, ShipperSettings};
 use crate::objects::retry::LogLimiter;
 use crate::objects::upkeep::{ObjectCleaner, ObjectDeleter};
-use crate::objects::upload::{ChunkMemory, ChunkUploader, UploadSlots};
+use crate::objects::upload::{BuildSlots, ChunkMemory, ChunkUploader, UploadSlots};
 
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
@@ -121,7 +121,8 @@ impl Shipper {
             entropy: Arc::clone(&handle.parts.entropy),
             metrics: Arc::clone(metrics),
             memory,
-            slots: UploadSlots::new(UPLOADS_MAX),
+            build_slots: BuildSlots::new(handle.parts.chunks.threads.cores()),
+            upload_slots: UploadSlots::new(UPLOADS_MAX),
             log_limiter: Mutex::new(LogLimiter::new()),
             period: Arc::clone(period),
             handle: handle.clone(),

@@ -5,8 +5,8 @@
 //! orphaned object. The seal stays open, and the next attempt uses a new name.
 //!
 //! Later chunks are built while one is uploaded. Building needs only the log and the CPU, and is
-//! limited by [`ChunkMemory`]. All object store requests belong to the upload, and are limited by
-//! [`UploadSlots`].
+//! limited by [`ChunkMemory`] and [`BuildSlots`]. All object store requests belong to the upload,
+//! and are limited by [`UploadSlots`].
 
 mod limits;
 
@@ -28,8 +28,8 @@ use tokio::time::{Instant, sleep};
 use tokio::try_join;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::limits::{ChunkContent, ChunkPermit, UploadResult};
-pub(super) use self::limits::{ChunkMemory, UploadSlots};
+use self::limits::{BuildPermit, ChunkContent, ChunkPermit, UploadResult};
+pub(super) use self::limits::{BuildSlots, ChunkMemory, UploadSlots};
 use crate::log::live;
 use crate::log::wal::Wal;
 use crate::metrics::{Metrics, UploadFailure};
@@ -57,7 +57,8 @@ pub(super) struct ChunkUploader {
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) memory: ChunkMemory,
-    pub(super) slots: UploadSlots,
+    pub(super) build_slots: BuildSlots,
+    pub(super) upload_slots: UploadSlots,
     pub(super) log_limiter: Mutex<LogLimiter<UploadFailure>>,
     pub(super) period: Arc<LeaderPeriod>,
     pub(super) handle: ShipperHandle,
@@ -91,16 +92,17 @@ fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
 
 /// Builds a chunk and verifies that its content has the digest `digest_after`, so that a memory
 /// error or a codec bug does not reach the object store.
-fn seal_and_verify(
+async fn seal_and_verify(
     identity: &ChunkIdentity<'_>,
     batches: Vec<Batch>,
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
 ) -> Result<SealedChunk, Error> {
-    let sealed = chunk::seal(identity, &batches, digest_after, entropy).map_err(Error::Seal)?;
+    let sealed = chunk::seal_in_steps(identity, &batches, digest_after, entropy).await;
+    let sealed = sealed.map_err(Error::Seal)?;
     // Verification needs only the digest.
     drop(batches);
-    sealed.verify(identity).map_err(Error::Damaged)?;
+    sealed.verify(identity).await.map_err(Error::Damaged)?;
     Ok(sealed)
 }
 
@@ -209,6 +211,7 @@ impl ChunkUploader {
                 }
                 continue;
             };
+            let permit = self.build_slots.acquire(memory).await;
             self.metrics.uploads.inc();
             let Some(batches) = self.batches(stream_id, seal).await? else {
                 // If the seal is still open, fail so that the caller backs off instead of spinning.
@@ -217,7 +220,7 @@ impl ChunkUploader {
             };
             let digest_before = newest.map_or(stream.last_digest, |(_, digest)| digest);
             let (building, digest_after) =
-                self.build(&stream, epoch, seal, digest_before, batches, memory)?;
+                self.build(&stream, epoch, seal, digest_before, batches, permit)?;
             if queue.send(building).await.is_err() || !builds_ahead {
                 return Ok(());
             }
@@ -238,14 +241,14 @@ impl ChunkUploader {
             let (sealed, _memory) = chunk.await.expect("sealing does not panic")?;
             // The chunk has released most of its memory, which the next build may be waiting for.
             progress.notify_one();
-            let permit = self.slots.acquire().await;
+            let permit = self.upload_slots.acquire().await;
             let uploaded = self.upload(stream_id, seal, &sealed).await;
             let result = match &uploaded {
                 Ok(result) => *result,
                 Err(error) if error.is_overload() => UploadResult::Overloaded,
                 Err(_) => UploadResult::Other,
             };
-            self.slots.release(permit, result);
+            self.upload_slots.release(permit, result);
             // Nothing is uploaded for a deleted stream, so that case proves nothing about the
             // store.
             if uploaded? == UploadResult::Shipped {
@@ -341,13 +344,14 @@ impl ChunkUploader {
         seal: OpenSeal,
         digest_before: [u8; DIGEST_LEN],
         batches: Vec<Batch>,
-        mut memory: ChunkPermit,
+        permit: BuildPermit,
     ) -> Result<(ChunkBuild, oneshot::Receiver<[u8; DIGEST_LEN]>), Error> {
         let stream_key = self.chunks.stream_key(stream).map_err(Error::Key)?;
         let (names, entropy) = (self.chunks.names.clone(), Arc::clone(&self.entropy));
         let (stream_id, (sender, digest_after)) = (stream.id, oneshot::channel());
         let priority = self.handle.usage(&self.wal).background_priority();
-        let chunk = self.chunks.threads.spawn_background(priority, move || {
+        let idle_time_max = plan::idle_time_max(self.content(stream_id, seal).record_bytes);
+        let chunk = self.chunks.threads.spawn_steps(priority, idle_time_max, async move {
             let identity = ChunkIdentity {
                 names: &names,
                 epoch,
@@ -357,11 +361,11 @@ impl ChunkUploader {
                 stream_key: &stream_key,
                 digest_before,
             };
-            let digest_after = identity.digest_after(&batches);
+            let digest_after = identity.digest_after(&batches).await;
             // The receiver is gone after a failure.
             let _gone = sender.send(digest_after);
-            let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy)?;
-            memory.shrink_to(sealed.chunk_ref().total_len);
+            let sealed = seal_and_verify(&identity, batches, digest_after, &*entropy).await?;
+            let memory = permit.finish(sealed.chunk_ref().total_len);
             Ok((sealed, memory))
         });
         Ok((ChunkBuild { seal, chunk }, digest_after))
@@ -424,6 +428,7 @@ impl ChunkUploader {
 #[cfg(test)]
 mod tests {
     use pyramid_protocol::pb::v1::Record;
+    use pyramid_protocol::threads::run_steps;
     use pyramid_protocol::{Records, SeededEntropy};
     use pyramid_storage::{ClusterId, ObjectNames};
 
@@ -446,8 +451,10 @@ mod tests {
             stream_key: &StreamKey::random(&entropy),
             digest_before: chunk::DIGEST_START,
         };
-        let digest = identity.digest_after(&batches("right"));
-        let build = |value| seal_and_verify(&identity, batches(value), digest, &entropy).map(drop);
+        let digest = run_steps(identity.digest_after(&batches("right")));
+        let build = |value| {
+            run_steps(seal_and_verify(&identity, batches(value), digest, &entropy)).map(drop)
+        };
         build("right").unwrap();
         let changed = build("wrong");
         assert!(matches!(changed, Err(Error::Damaged(_))), "{changed:?}");

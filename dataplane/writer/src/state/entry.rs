@@ -712,7 +712,7 @@ mod tests {
             assert_eq!(op.records(&data).unwrap(), expected.bytes());
             let stored = stored_append(&payload, place).unwrap();
             assert_eq!(stored, StoredAppend { op: *op, records: expected.bytes().clone() });
-            assert_eq!(op.records_crc32c, crc32c::crc32c(&stored.records));
+            assert_eq!(op.records_crc32c, pyramid_protocol::checksum::crc32c(&stored.records));
             assert!(payload.as_ptr_range().contains(&stored.records.as_ptr()), "copied");
         }
         assert_eq!(stored_append(&payload, 2), Err(malformed("no such append")));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::pb::stored::v1::{
     ChunkRef, MarkedChunk, ObjectRef, OpenSeal, SafeOffset, WrappedKey,
 };
@@ -438,7 +439,7 @@ fn id_shard(id: StreamId) -> usize {
 }
 
 fn name_shard(name: &StreamName) -> usize {
-    usize::from(crc32c::crc32c(name.as_str().as_bytes()).to_le_bytes()[0])
+    usize::from(crc32c(name.as_str().as_bytes()).to_le_bytes()[0])
 }
 
 #[cfg(test)]

@@ -767,10 +767,9 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
         let record = pb::Record { value: intent.to_string().into(), headers: Vec::new() };
         let records = Records::encode(&[record]).unwrap();
         let batches = [Batch::new(Offset::new(intent), 1_000 + intent, &records)];
-        let digest_after = identity.digest_after(&batches);
-        let sealed = chunk::seal(&identity, &batches, digest_after, &entropy).unwrap();
+        let sealed = chunk::seal(&identity, &batches, &entropy).unwrap();
         store.tamper(sealed.key(), sealed.bytes().clone());
-        digest_before = digest_after;
+        digest_before = sealed.digest_after();
     }
 }
 

@@ -93,7 +93,7 @@ async fn put_sends_condition_and_signed_checksum() {
     assert_eq!(sent("if-none-match"), [None, Some("*"), None]);
     assert_eq!(sent("if-match"), [None, None, Some("\"before\"")]);
     let sha256 = hex::encode(Sha256::digest(&body));
-    let crc32c = BASE64_STANDARD.encode(crc32c::crc32c(&body).to_be_bytes());
+    let crc32c = BASE64_STANDARD.encode(crc32c(&body).to_be_bytes());
     for one in &received {
         assert_eq!((one.method.as_str(), &one.body), ("PUT", &body));
         assert_eq!(one.target.split('?').next(), Some("/chunks/dev/a.pyc"), "path style");
@@ -120,7 +120,7 @@ async fn put_over_tls_does_not_hash_the_body() {
     store.put(&key("a"), body.clone(), Condition::None).await.unwrap();
     let one = server.single_request();
     assert_eq!(one.header("x-amz-content-sha256"), Some("UNSIGNED-PAYLOAD"));
-    let crc32c = BASE64_STANDARD.encode(crc32c::crc32c(&body).to_be_bytes());
+    let crc32c = BASE64_STANDARD.encode(crc32c(&body).to_be_bytes());
     assert_eq!(one.header("x-amz-checksum-crc32c"), Some(crc32c.as_str()));
 }
 

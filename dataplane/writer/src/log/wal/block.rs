@@ -23,6 +23,7 @@
 //! blocks are never accepted, because every header contains its LSN.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use pyramid_protocol::checksum::{crc32c, crc32c_append};
 
 use crate::log::wal::frame::{self, Frame};
 use crate::log::wal::types::Config;
@@ -82,7 +83,7 @@ pub struct CheckedHeader {
 /// Returns the seed of a log's header checksums, which makes blocks of other logs invalid.
 #[must_use]
 pub fn seed(wal_id: &[u8; 16]) -> u32 {
-    crc32c::crc32c(wal_id)
+    crc32c(wal_id)
 }
 
 impl BlockHeader {
@@ -129,7 +130,7 @@ impl BlockHeader {
         fields.put_u64_le(self.term);
         fields.put_u32_le(self.flags);
         fields.put_u32_le(self.frames_crc);
-        let header_crc = crc32c::crc32c_append(seed, &fields);
+        let header_crc = crc32c_append(seed, &fields);
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);
         bytes.put_u32_le(header_crc);
@@ -150,7 +151,7 @@ impl BlockHeader {
     pub fn decode_anywhere(bytes: &[u8], seed: u32) -> Option<CheckedHeader> {
         let mut fields = bytes.get(..HEADER_LEN)?.strip_prefix(MAGIC.as_slice())?;
         let header_crc = fields.try_get_u32_le().ok()?;
-        if crc32c::crc32c_append(seed, fields) != header_crc {
+        if crc32c_append(seed, fields) != header_crc {
             return None;
         }
         let header = Self {
@@ -213,7 +214,7 @@ pub fn encode<'a>(
         let at = out.len();
         frame.encode(out);
         let header = out.get(at..at + frame::HEADER_LEN).unwrap_or_default();
-        frames_crc = crc32c::crc32c_append(frames_crc, header);
+        frames_crc = crc32c_append(frames_crc, header);
         frame_count += 1;
         if let (Frame::Entry(entry), None) = (frame, first_index) {
             first_index = Some(entry.id.index);
@@ -254,7 +255,7 @@ pub fn decode_body(
     let mut frames_crc = 0;
     for _ in 0..header.frame_count {
         let head = body.get(..frame::HEADER_LEN).ok_or(frame::DecodeError::Incomplete)?;
-        frames_crc = crc32c::crc32c_append(frames_crc, head);
+        frames_crc = crc32c_append(frames_crc, head);
         frames.push(Frame::decode(&mut body)?);
     }
     if frames_crc != header.frames_crc || !body.is_empty() {

@@ -29,6 +29,7 @@
 //! written once the volume has been verified against the bucket.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use pyramid_protocol::checksum::{crc32c, crc32c_append};
 
 use crate::log::wal::types::{LogEntry, LogId, PurgeMark, Vote, WalIdentity};
 
@@ -144,7 +145,7 @@ impl Frame {
         header.put_u32_le(u32::try_from(payload.len()).expect("a payload is smaller than 4 GiB"));
         put_log_id(&mut header, id);
         header.put_u64_le(0);
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&header), payload);
+        let crc = crc32c_append(crc32c(&header), payload);
         if let Some(field) = header.get_mut(CRC_OFFSET) {
             field.copy_from_slice(&crc.to_le_bytes());
         }
@@ -178,7 +179,7 @@ impl Frame {
         let mut payload = bytes.split_to(HEADER_LEN + padded);
         payload.advance(HEADER_LEN);
         payload.truncate(len);
-        if crc32c::crc32c_append(crc32c::crc32c(&blank), &payload) != crc {
+        if crc32c_append(crc32c(&blank), &payload) != crc {
             return Err(DecodeError::Damaged);
         }
         // Unknown flags must not be ignored.
@@ -385,7 +386,7 @@ pub(crate) mod tests {
             let mut bytes = encode_frame(&Frame::Idle);
             bytes[at] = value;
             bytes[CRC_OFFSET].fill(0);
-            let crc = crc32c::crc32c(&bytes);
+            let crc = crc32c(&bytes);
             bytes[CRC_OFFSET].copy_from_slice(&crc.to_le_bytes());
             let kind = bytes[0];
             assert_eq!(

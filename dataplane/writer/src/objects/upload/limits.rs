@@ -1,4 +1,5 @@
-//! The limits on uploads: [`ChunkMemory`] for memory, and [`UploadSlots`] for concurrency.
+//! The limits on uploads: [`ChunkMemory`] for memory, and [`BuildSlots`] and [`UploadSlots`] for
+//! concurrency.
 
 use std::sync::Arc;
 
@@ -79,10 +80,43 @@ impl ChunkMemory {
 
 impl ChunkPermit {
     /// Releases all memory except that of the finished object.
-    pub(super) fn shrink_to(&mut self, object_bytes: u64) {
+    fn shrink_to(&mut self, object_bytes: u64) {
         let object_bytes = usize::try_from(object_bytes).unwrap_or(usize::MAX);
         let unused = self.0.num_permits().saturating_sub(object_bytes);
         drop(self.0.split(unused));
+    }
+}
+
+/// Limits the chunks that are being read or built to one per core, in FIFO order.
+///
+/// Additional builds would only wait for a thread with their records in memory. With this limit,
+/// the allocator can pass the memory of one build to the next, instead of faulting in new pages.
+pub(crate) struct BuildSlots(Arc<Semaphore>);
+
+/// The slot and the memory of a chunk that is being read or built.
+pub(super) struct BuildPermit {
+    _slot: OwnedSemaphorePermit,
+    memory: ChunkPermit,
+}
+
+impl BuildSlots {
+    pub(crate) fn new(cores: usize) -> Self {
+        Self(Arc::new(Semaphore::new(cores)))
+    }
+
+    /// Waits for a slot. The memory is reserved first, so that a slot never waits for an upload.
+    pub(super) async fn acquire(&self, memory: ChunkPermit) -> BuildPermit {
+        let slot = Arc::clone(&self.0).acquire_owned().await;
+        BuildPermit { _slot: slot.expect("the semaphore is never closed"), memory }
+    }
+}
+
+impl BuildPermit {
+    /// Releases the slot, and all memory except that of the finished object.
+    pub(super) fn finish(self, object_bytes: u64) -> ChunkPermit {
+        let mut memory = self.memory;
+        memory.shrink_to(object_bytes);
+        memory
     }
 }
 
@@ -188,6 +222,17 @@ mod tests {
         assert_eq!(free_mib(), 0);
         drop(larger_than_all);
         assert_eq!(free_mib(), 64);
+    }
+
+    #[test]
+    fn build_waits_until_a_core_is_free() {
+        let (memory, slots) = (ChunkMemory::new(64 * MIB, 8 * MIB), BuildSlots::new(2));
+        let start = || slots.acquire(memory.acquire(mib(1)).now_or_never().unwrap()).now_or_never();
+        let (first, _second) = (start().unwrap(), start().unwrap());
+        assert!(start().is_none(), "both cores are busy");
+        let _waits_for_upload = first.finish(MIB);
+        assert_eq!(memory.free.available_permits(), (64 - 3 - 1) << 20);
+        assert!(start().is_some(), "a built chunk must not hold its slot");
     }
 
     #[test]
