@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from systems import (S2, Nats, NatsAtomic, NatsDefault, NatsReplicated, NatsReplicatedAtomic, Pyramid,
-                     PyramidOnS3, PyramidReplicated, PyramidWithSmallLog, S2OnS3, Store)
+                     PyramidOnS3, PyramidReplicated, PyramidWithLargeLog, PyramidWithSmallLog, S2OnS3, Store)
 
 RUNS = 3
 # The duration of one load, in seconds.
@@ -27,10 +27,16 @@ SECONDS = 2
 # The number of streams in row 18. NATS needs half a minute to create three times as many.
 STREAMS = 3_000
 # Row 21 builds this many chunks concurrently, each just below the maximum chunk size.
-CHUNKS, CHUNK_RECORDS = 20, 60_000
+CHUNKS, CHUNK_RECORDS = 24, 60_000
+# The pause in row 21 between the load and the first measurement.
+SETTLE_SECONDS = 3
 # Row 22 appends four times the capacity of its WAL.
 LOG_APPENDS = 2_000
+# Above this share of steal time, other virtual machines distort the figures, especially percentiles.
+STEAL_MAX = 0.01
 PROCESSOR = "server CPU time per record"
+BESIDE_CHUNKS_UNITS = {"p99": "ms", "p99 while chunks are built": "ms", "ratio of the two": "times",
+                       "chunks shipped in that time": "MB/s"}
 SYNCED_NATS = (Nats, NatsAtomic, NatsReplicated, NatsReplicatedAtomic)
 
 
@@ -52,7 +58,7 @@ class Row:
         return self.unit[name] if isinstance(self.unit, dict) else self.unit
 
     def is_better_below(self, name):
-        return self.unit_of(name) in ("ms", "µs", "KB")
+        return self.unit_of(name) in ("ms", "µs", "KB", "times")
 
 
 def rate(report):
@@ -91,7 +97,6 @@ def one_append(system):
 
 def append_beside_chunks(system):
     """One append at a time: on an idle Writer, and while it builds chunks from earlier records."""
-    quiet = one_append(system)["p99"]
     records = system.directory / "records"
     # Random hexadecimal digits compress to half their size.
     records.write_text("".join(f"{os.urandom(511).hex()}\n" for _ in range(CHUNK_RECORDS)))
@@ -99,14 +104,21 @@ def append_beside_chunks(system):
     system.stream("create", "--chunk-bytes", 64 << 20, *names)
     for name in names:
         system.stream("append", name, "--file", records)
-    sealing = [system.start_stream("seal", name, "--wait") for name in names]
+    chunk_bytes = records.stat().st_size
+    # Writing back this file, or filling spare WAL segments, would inflate the quiet figure.
+    records.unlink()
+    time.sleep(SETTLE_SECONDS)
+    quiet = one_append(system)["p99"]
+    # With --wait, the commands would poll the Writer and compete with the appends.
+    for name in names:
+        system.stream("seal", name)
+    shipped_before, start = system.count_shipped(names), time.monotonic()
     beside = one_append(system)["p99"]
-    already_done = all(seal.poll() is not None for seal in sealing)
-    for seal in sealing:
-        seal.wait()
-    if already_done:
+    shipped, seconds = system.count_shipped(names), time.monotonic() - start
+    if shipped == CHUNKS:
         raise RuntimeError("all chunks were built before the appends ended: raise CHUNKS")
-    return {"p99": quiet, "p99 while chunks are built": beside}
+    return {"p99": quiet, "p99 while chunks are built": beside, "ratio of the two": beside / quiet,
+            "chunks shipped in that time": (shipped - shipped_before) * chunk_bytes / seconds / 1e6}
 
 
 def push(per_second, p50, p99):
@@ -207,9 +219,9 @@ ROWS = [
         {"created": 5.2, "memory per stream": 3.5, "kill -9 to the first append": 0.2}),
     Row(19, "kill -9 to the first append", "ms", (Pyramid, Nats, S2), first_append, {"": 0.2}),
     Row(20, "8 readers of 100 B records", "/s", (Pyramid, NatsAtomic, S2), fan_out, {"": 1.3}),
-    # No other system builds chunks. The second figure should be at most twice the first.
-    Row(21, "one append at a time", "ms", (Pyramid,), append_beside_chunks,
-        {"p99": None, "p99 while chunks are built": None}),
+    # No other system builds chunks. The ratio should be at most 2.
+    Row(21, "one append at a time", BESIDE_CHUNKS_UNITS, (PyramidWithLargeLog,), append_beside_chunks,
+        dict.fromkeys(BESIDE_CHUNKS_UNITS)),
     # No other system has a log with a budget.
     Row(22, "16 x 1000 records of 1024 B, four times the WAL", {"": "MB/s", "refused appends": ""},
         (PyramidWithSmallLog,), more_than_the_log, {"": None, "refused appends": None}),
@@ -254,6 +266,12 @@ def medians(row, contestants, count):
                 runs[label].append(row.measure(running))
     return {label: {name: statistics.median(run[name] for run in results) for name in row.goals}
             for label, results in runs.items()}
+
+
+def stolen_seconds():
+    """Returns how long the hypervisor has given this machine's cores to others, averaged over the cores."""
+    ticks = int(Path("/proc/stat").read_text().split()[8])
+    return ticks / os.sysconf("SC_CLK_TCK") / os.cpu_count()
 
 
 def cells(row, name, figures, baselines):
@@ -331,10 +349,15 @@ def main():
                 contestants = {system.name: (system, tools) for system in row.systems if tools.can_run(system)}
                 for baseline in baselines:
                     contestants[baseline.name] = (row.systems[0], tools.with_programs(baseline))
+                stolen_before, start = stolen_seconds(), time.monotonic()
                 figures = medians(row, contestants, arguments.runs)
+                steal = (stolen_seconds() - stolen_before) / (time.monotonic() - start)
+                if steal > STEAL_MAX:
+                    print(f"warning: row {row.number} ran with {steal:.1%} steal time", file=sys.stderr)
                 for name in row.goals:
                     print_line(cells(row, name, figures, baselines))
-                results.append({"row": row.number, "title": row.title, "unit": row.unit, **figures})
+                results.append({"row": row.number, "title": row.title, "unit": row.unit, "steal": steal,
+                                **figures})
         finally:
             for store in tools.stores:
                 store.stop(signal.SIGKILL)

@@ -138,15 +138,21 @@ class Pyramid(System):
         self.stream("create", *(f"idle-{number:08}" for number in range(streams)))
 
     def stream(self, *arguments):
-        """Runs `pyramid stream`."""
-        with self.start_stream(*arguments) as running:
-            if running.wait() != 0:
-                raise RuntimeError(f"pyramid stream {arguments[0]}: {running.returncode}")
+        """Runs `pyramid stream` and returns its output."""
+        command = [self.tools.pyramid, "stream", *map(str, arguments)]
+        return subprocess.run(command, cwd=self.directory, stdout=subprocess.PIPE, check=True).stdout
 
-    def start_stream(self, *arguments):
-        """Starts `pyramid stream` and returns its process."""
-        return subprocess.Popen([self.tools.pyramid, "stream", *map(str, arguments)], cwd=self.directory,
-                                stdout=subprocess.DEVNULL)
+    def count_shipped(self, names):
+        """Returns how many of the streams have all their records in the object store."""
+        streams = map(json.loads, self.stream("ls", "--output", "json").splitlines())
+        return sum(it["name"] in names and it["shipped_offset"] == it["next_offset"] for it in streams)
+
+
+class PyramidWithLargeLog(Pyramid):
+    """Pyramid with a WAL so large that row 21 causes neither early seals nor urgent builds."""
+
+    name = "Pyramid with a large log"
+    options = ("--wal-bytes-max", 8 << 30)
 
 
 class PyramidWithSmallLog(Pyramid):
