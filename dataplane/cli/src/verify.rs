@@ -685,10 +685,14 @@ fn note_text(note: &Note) -> String {
     let Note { kind, object, stream, offsets } = note;
     let location = describe_location(stream.as_ref(), *offsets, object.as_deref());
     match kind {
-        NoteKind::Extra => format!("{location}: intact, but not needed"),
+        NoteKind::Extra => format!(
+            "{location}: intact, but redundant; do not delete it, because the Writer may reference \
+             this copy, and deletes orphaned objects itself"
+        ),
         NoteKind::BadExtra { problem } => {
             format!(
-                "{location}: {}, but not needed, because another object replaces it",
+                "{location}: {}, but another object replaces it; this is harmless unless verify \
+                 reports a finding while the Writer runs",
                 problem.as_str()
             )
         }
