@@ -16,7 +16,7 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
-use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::pb::v1::{self as pb, FaultKind, Reason, Refusal};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
 use pyramid_storage::chunk::{ChunkReader, LocateError, ReadError, StartPosition as ChunkStart};
@@ -317,6 +317,19 @@ fn store_refusal(error: &object_store::Error) -> Refusal {
     Refusal::new(Reason::Unavailable, message)
 }
 
+/// Returns the refusal of `member`, which cannot read a chunk. A replica that reaches another
+/// object store cannot judge the original one.
+fn read_refusal(member: &Member, error: &ReadError) -> Refusal {
+    if member.consensus.report().faults.iter().any(|fault| fault.kind() == FaultKind::OtherStore) {
+        let message = format!(
+            "replica {} does not reach the Writer's original object store; retry, and see its log",
+            member.node_id
+        );
+        return Refusal::new(Reason::Unavailable, message);
+    }
+    chunk_refusal(error)
+}
+
 fn chunk_refusal(error: &ReadError) -> Refusal {
     match error {
         ReadError::Damaged(damaged) => {
@@ -476,7 +489,7 @@ impl ReadSession {
             Err(error) => {
                 // The chunk of a stalled reader may have been trimmed and deleted.
                 self.member.view.read(|state, _| self.step(state))?;
-                return Err(chunk_refusal(&error));
+                return Err(read_refusal(&self.member, &error));
             }
         };
         if batches.is_none() {
@@ -672,7 +685,8 @@ async fn offset_at_time(
         Some(chunk) => {
             let start = ChunkStart::Time(time_ms);
             let mut chunk = open(member, account, &stream, chunk, start)?;
-            let batches = chunk.reader.next().await.map_err(|error| chunk_refusal(&error))?;
+            let batches =
+                chunk.reader.next().await.map_err(|error| read_refusal(member, &error))?;
             batches.and_then(|batches| batches.first().map(|batch| batch.base_offset))
         }
         None => in_log.map(|batch| batch.base),

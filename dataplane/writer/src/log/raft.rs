@@ -405,7 +405,9 @@ impl Consensus {
 
     /// Stops Raft and waits for its tasks.
     pub async fn shutdown(&self) {
-        if let Err(error) = self.raft.shutdown().await {
+        // If this future of openraft is dropped, every later call panics, so it gets its own task.
+        let raft = self.raft.clone();
+        if let Ok(Err(error)) = tokio::spawn(async move { raft.shutdown().await }).await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
     }

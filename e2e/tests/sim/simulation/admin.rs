@@ -192,13 +192,16 @@ pub(super) async fn ship(
 ) -> anyhow::Result<()> {
     let mut writer = writer(network)?;
     let seal = SealRequest { stream: stream.to_owned(), stream_id: None };
-    while writer.seal(seal.clone()).await.is_err() {
-        sleep(POLL_INTERVAL).await;
-    }
+    let sealed = loop {
+        match writer.seal(seal.clone()).await {
+            Ok(response) => break response.into_inner().sealed_offset,
+            Err(_) => sleep(POLL_INTERVAL).await,
+        }
+    };
     let op = recorder.invoke("checker", Invocation::Chunks { stream: stream.to_owned() });
     loop {
         if let Some(info) = info(&mut writer, stream).await
-            && info.shipped_offset == info.next_offset
+            && info.shipped_offset >= sealed
         {
             recorder.ok("checker", op, OperationResult::Chunks { count: info.chunk_count });
             return Ok(());

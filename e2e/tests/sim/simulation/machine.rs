@@ -225,8 +225,11 @@ impl SimMachine {
         self
     }
 
-    /// Starts the Writer on the current disk contents.
+    /// Starts the Writer on the current disk contents, unless it is running.
     pub(super) fn start(&mut self) {
+        if self.is_started() {
+            return;
+        }
         self.runs.push((Instant::now(), None));
         self.shutdown = CancellationToken::new();
         self.is_frozen = watch::Sender::default();
@@ -257,6 +260,7 @@ impl SimMachine {
         };
         if let Some(observer) = self.observer.clone() {
             let (index, phase, network) = (self.index, self.phase.clone(), self.network.clone());
+            observer.set_disk(index, self.disk.clone(), self.wal);
             self.watchers.spawn(observer.follow(index, phase.clone()));
             self.watchers.spawn(balance_clients(network, index, phase));
             self.watchers.spawn(slow_down_disk(self.disk.clone(), self.defect.subscribe()));
@@ -311,7 +315,7 @@ impl SimMachine {
     pub(super) fn set_paused(&self, is_paused: bool) {
         let is_paused = is_paused && self.is_started();
         self.network.set_paused(self.host(), is_paused);
-        self.disk.set_stalled(is_paused);
+        self.disk.set_stalled(is_paused || self.defect() == Some(Fault::StalledDisk));
         self.is_frozen.send_replace(is_paused || !self.is_started());
     }
 
@@ -425,7 +429,8 @@ async fn slow_down_disk(disk: SimDisk, mut defect: watch::Receiver<Option<Fault>
     while defect.wait_for(|it| *it == Some(Fault::SlowDisk)).await.is_ok() {
         disk.set_stalled(true);
         sleep(SLOW_FLUSH_TIME).await;
-        disk.set_stalled(false);
+        // The defect may have changed during the sleep.
+        disk.set_stalled(*defect.borrow() == Some(Fault::StalledDisk));
         sleep(Duration::from_millis(2)).await;
     }
 }

@@ -13,13 +13,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1::Membership;
-use pyramid_writer::log::wal::{LogEntry, LogId, Wal};
+use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_writer::log::wal::{self, LogEntry, LogId, Wal};
 use pyramid_writer::member::{Member, MemberPhase};
 use pyramid_writer::state::State;
 use pyramid_writer::state::entry::Entry;
 use tokio::sync::watch;
 
 use super::machine::{WallClock, serving_member};
+use super::objects::open_log;
 
 /// A leader may use its own clock while that is up to a second ahead. The rest is for rounding.
 const CLOCK_TOLERANCE_MS: u64 = 1_010;
@@ -28,14 +30,14 @@ const CLOCK_TOLERANCE_MS: u64 = 1_010;
 #[derive(Clone)]
 pub(super) struct InvariantChecker(Arc<Mutex<InvariantState>>);
 
-/// The machine of a replica, and the last entry that the replica has flushed.
-type ObservedNode = (usize, watch::Receiver<Option<LogId>>);
-
 struct InvariantState {
     /// The wall clock of each replica.
     clocks: Vec<Arc<WallClock>>,
-    /// The replicas by node id. They remain known while they are down.
-    nodes: BTreeMap<u64, ObservedNode>,
+    /// The disk of each machine's latest process.
+    disks: BTreeMap<usize, (SimDisk, wal::Config)>,
+    /// The machine of each node id, and the last entry that it has flushed while serving. Nodes
+    /// remain known while they are down.
+    nodes: BTreeMap<u64, (usize, watch::Receiver<Option<LogId>>)>,
     /// How far the clocks of a majority have ever been ahead of the true time.
     skew_max_ms: u64,
     /// The index of the leader of each term.
@@ -46,9 +48,10 @@ struct InvariantState {
 
 impl InvariantChecker {
     pub(super) fn new(clocks: Vec<Arc<WallClock>>) -> Self {
-        let (nodes, skew_max_ms, leaders, committed) = Default::default();
+        let (disks, nodes, skew_max_ms, leaders, committed) = Default::default();
         Self(Arc::new(Mutex::new(InvariantState {
             clocks,
+            disks,
             nodes,
             skew_max_ms,
             leaders,
@@ -66,6 +69,11 @@ impl InvariantChecker {
         let observations = self.0.lock();
         let leaders = observations.leaders.values();
         leaders.clone().zip(leaders.skip(1)).filter(|(one, next)| one != next).count()
+    }
+
+    /// Records the disk on which a process of the machine with this index starts.
+    pub(super) fn set_disk(&self, index: usize, disk: SimDisk, config: wal::Config) {
+        self.0.lock().disks.insert(index, (disk, config));
     }
 
     /// Checks one process of the replica with this index, until the task is dropped.
@@ -135,22 +143,31 @@ impl InvariantState {
             ],
             state.membership().map(|(_, stored)| voter_sets(stored)).unwrap_or_default(),
         ];
-        let is_quorum = |counts: &dyn Fn(&ObservedNode) -> bool| {
+        let is_quorum = |counts: &dyn Fn(&u64) -> bool| {
             let is_majority = |set: &Vec<u64>| {
-                let count = set.iter().filter(|id| self.nodes.get(id).is_some_and(counts)).count();
-                set.is_empty() || 2 * count > set.len()
+                set.is_empty() || 2 * set.iter().filter(|id| counts(id)).count() > set.len()
             };
             memberships.iter().any(|sets| sets.iter().all(is_majority))
         };
         let has_entry = |last: LogId| last.term >= id.term && last.index >= id.index;
-        assert!(
-            is_quorum(&|(_, flushed)| flushed.borrow().is_some_and(has_entry)),
-            "{id:?} was committed without durable copies on a majority of {memberships:?}"
-        );
+        let has_flushed = |node: &u64| {
+            self.nodes.get(node).is_some_and(|it| it.1.borrow().is_some_and(has_entry))
+        };
+        if !is_quorum(&has_flushed) {
+            // A replica acknowledges entries before it serves, and only its disk shows those.
+            let durable = self.durable_ends();
+            assert!(
+                is_quorum(
+                    &|node| has_flushed(node) || durable.get(node).copied().is_some_and(has_entry)
+                ),
+                "{id:?} was committed without durable copies on a majority of {memberships:?}: \
+                 the disks end at {durable:?}"
+            );
+        }
 
+        let skew_ms = |node: &u64| self.nodes.get(node).map(|it| self.clocks[it.0].skew_max_ms());
         let skews = self.clocks.iter().map(|clock| clock.skew_max_ms());
-        let reached =
-            skews.filter(|ms| is_quorum(&|(index, _)| self.clocks[*index].skew_max_ms() >= *ms));
+        let reached = skews.filter(|ms| is_quorum(&|node| skew_ms(node) >= Some(*ms)));
         self.skew_max_ms = reached.fold(self.skew_max_ms, u64::max);
         let limit_ms = self.clocks[0].true_ms() + self.skew_max_ms + CLOCK_TOLERANCE_MS;
         assert!(
@@ -158,6 +175,15 @@ impl InvariantState {
             "no majority of clocks has reached the log time of {id:?}"
         );
         self.committed.push((entry, state));
+    }
+
+    /// Returns, by node id, the last entry that would survive a power cut now.
+    fn durable_ends(&self) -> BTreeMap<u64, LogId> {
+        let ends = self.disks.values().filter_map(|(disk, config)| {
+            let log = open_log(disk.after_power_cut(|_| false), *config).ok()??;
+            Some((log.node_id, log.wal.log_state().last?))
+        });
+        ends.collect()
     }
 }
 

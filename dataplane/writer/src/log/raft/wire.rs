@@ -113,6 +113,9 @@ pub(super) fn decode_append_result(
     })
 }
 
+/// The padding of a vote request, which exceeds the 9,000 bytes of a jumbo frame.
+const VOTE_PADDING: &[u8] = &[0; 10 << 10];
+
 pub(super) fn encode_vote_request(
     header: pb::RaftHeader,
     request: &VoteRequest<TypeConfig>,
@@ -122,6 +125,7 @@ pub(super) fn encode_vote_request(
         vote: Some(encode_vote(&request.vote)),
         last_log: request.last_log_id.as_ref().map(encode_log_id),
         leadership_transfer: request.leadership_transfer,
+        padding: VOTE_PADDING.into(),
     }
 }
 

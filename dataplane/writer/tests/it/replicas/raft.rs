@@ -239,6 +239,7 @@ async fn votes_from_another_cluster_or_volume_are_refused() {
             vote: Some(pb::RaftVote { term: 99, node_id, committed: false }),
             last_log: Some(pb::LogId { term: 98, index: 999 }),
             leadership_transfer: true,
+            ..Default::default()
         };
         assert_eq!(raft.vote(request).await.unwrap_err().code(), Code::PermissionDenied);
     }
