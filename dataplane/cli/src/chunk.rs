@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use pyramid_protocol::{Batch, StreamId};
 use pyramid_storage::chunk::{ChunkHeader, ChunkOutline, DigestChain, outline};
@@ -115,13 +115,14 @@ fn verify(
     stream: &KeyObject,
 ) -> anyhow::Result<VerifiedChunk> {
     let chunk = Chunk::open(name, &stream.key, bytes).context(
-        "cannot decrypt the chunk with the stream key; either the chunk is damaged or the key \
-         object belongs to another stream",
+        "cannot decrypt the chunk with the stream key; either the chunk is damaged or forged, or \
+         the key object belongs to another stream",
     )?;
     let batches = chunk.open_all(bytes)?;
-    let mut digest = DigestChain::new(&stream.key, outline.header.digest_before);
+    let digests = outline.header.digests(&stream.key).context("decrypt the digests")?;
+    let mut digest = DigestChain::new(&stream.key, digests.before);
     batches.iter().for_each(|batch| digest.push(batch));
-    if digest.digest() != outline.header.digest_after {
+    if digest.digest() != digests.after {
         bail!("{name} is damaged: its records do not match its digest");
     }
     let records = batches.iter().map(|batch| u64::from(batch.record_count)).sum();
@@ -152,20 +153,31 @@ fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>
     Ok(found)
 }
 
-/// Returns the first candidate that can be decrypted.
+/// Returns the first candidate that can be decrypted and has the chunk's key generation.
 fn open_key(
     candidates: &[PathBuf],
     header: &ChunkHeader,
     keks: &Keks,
 ) -> anyhow::Result<KeyObject> {
-    let mut last_error = None;
+    let (mut last_error, mut other) = (None, None);
     for path in candidates {
         let name = path.display().to_string();
         let bytes = fs::read(path).with_context(|| format!("read {name}"))?;
         match KeyObject::open(&name, &bytes, header.cluster_id, header.stream_id, keks) {
-            Ok(key) => return Ok(key),
+            Ok(object) if header.digests(&object.key).is_some() => return Ok(object),
+            Ok(object) => other = Some(object),
             Err(error) => last_error = Some(error),
         }
+    }
+    if let Some(object) = other {
+        ensure!(
+            !header.needs_newer_key(&object.key),
+            "the chunk needs generation {} of the stream key, but the key object ends at generation \
+             {}; use the newest key object and key file",
+            header.key_generation,
+            object.key.generation()
+        );
+        return Ok(object);
     }
     match last_error {
         Some(error) => Err(error).context(
@@ -187,7 +199,10 @@ fn to_text(outline: &ChunkOutline) -> String {
         ("batches", header.batch_count.to_string()),
         ("intent", format!("{}, generation {}", header.intent, header.generation)),
         ("content", format!("zstd, {} uncompressed", format_bytes(header.plain_bytes))),
-        ("cipher", "AES-256-CBC with keyed BLAKE3".to_owned()),
+        (
+            "cipher",
+            format!("AES-256-CBC with keyed BLAKE3, key generation {}", header.key_generation),
+        ),
         ("length", format!("{}, including a {head_len} B head", format_bytes(header.total_len))),
         ("frames", frames.len().to_string()),
     ];
@@ -232,6 +247,7 @@ fn to_json(outline: &ChunkOutline, verified: Option<&VerifiedChunk>) -> Value {
         "batch_count": header.batch_count,
         "intent": header.intent,
         "generation": header.generation,
+        "key_generation": header.key_generation,
         "plain_bytes": header.plain_bytes,
         "total_len": header.total_len,
         "head_len": head_len,

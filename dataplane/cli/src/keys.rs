@@ -34,9 +34,9 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the Writer's keys and whether they are still in use.
+    /// Show the Writer's keys, whether they are still in use, and the progress of a rotation.
     Status(StatusArgs),
-    /// Add a new key to the Writer's key file and re-wrap all stream keys with it.
+    /// Add a new key to the Writer's key file and give every stream a new key generation.
     Rotate(RotateArgs),
 }
 
@@ -46,6 +46,9 @@ Examples:
   pyramid keys status
 
 A new key is waiting until all running replicas have the same key material under its id.
+
+STREAMS counts the streams whose key is wrapped with that key. Once a retiring key has none, it
+cannot decrypt any record that is appended from then on.
 
 A key is unused when nothing in the object store is encrypted with it. Remove it from the key
 file once no backup depends on it.")]
@@ -57,10 +60,11 @@ Examples:
   pyramid keys rotate
   pyramid keys rotate --no-wait                # Track progress with `pyramid keys status`
 
-The Writer picks up the new key within seconds. It then re-wraps every stream key and replaces
-the key objects and snapshots in the object store. Chunks are not rewritten, because their keys
-are wrapped by the stream keys. When the rotation is complete, nothing in the object store
-depends on the older keys.")]
+The Writer picks up the new key within seconds. It then adds a generation to every stream key,
+which protects all later chunks, and replaces the key objects and snapshots in the object store.
+When the rotation is complete, nothing in the object store depends on the older keys.
+
+Existing chunks are not rewritten. An old key and a copy of an old key object still decrypt them.")]
 struct RotateArgs {
     /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
     #[arg(long, value_name = "FILE")]
@@ -92,7 +96,10 @@ async fn status(connection: connection::Args, output: &mut Output) -> anyhow::Re
     let lines = format_table(1, &["KEY", "STREAMS", "STATE"], &rows);
     let waiting = keys.iter().filter(|key| key_state(key) == "waiting");
     let notes = waiting.map(|key| format!("key {} is waiting: {}", key.id, key.waiting));
-    output.print_all(lines.into_iter().chain(notes), keys.iter().map(to_json))
+    let progress = keys.iter().find(|key| key.active).and_then(|key| {
+        Some(format!("rotation to key {}: {}", key.id, pending_step(&key.id, &keys)?))
+    });
+    output.print_all(lines.into_iter().chain(notes).chain(progress), keys.iter().map(to_json))
 }
 
 async fn rotate(
@@ -137,7 +144,7 @@ async fn rotate(
         let pending = pending_step(&id, &keys);
         let Some(pending) = pending else { break };
         if start.elapsed() >= NOTICE_DELAY && pending != last_notice {
-            print_notice(&format!("added key {id}; {pending}"));
+            print_notice(&format!("added key {id}; {pending}; Ctrl-C does not stop the rotation"));
             last_notice = pending;
         }
         sleep(POLL_INTERVAL).await;
@@ -191,12 +198,15 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     if older.iter().all(|key| key.unused) {
         return None;
     }
-    let streams = older.iter().map(|key| key.stream_count).max().unwrap_or(0);
-    Some(match streams {
-        0 => "waiting for old snapshots and the objects of deleted streams to be removed, which \
-             takes a few minutes; Ctrl-C stops waiting but not the rotation"
+    let count = |keys: &[pb::KekInfo]| keys.iter().map(|key| key.stream_count).sum::<u64>();
+    Some(match count(older) {
+        0 => "all streams have a new key generation; waiting for old key objects, old snapshots \
+              and the objects of deleted streams to be removed, which takes a few minutes"
             .to_owned(),
-        _ => format!("waiting for the keys of {} to be re-wrapped", pluralize(streams, "stream")),
+        left => format!(
+            "waiting for {left} of {} to get a new key generation",
+            pluralize(count(keys), "stream")
+        ),
     })
 }
 
@@ -310,16 +320,14 @@ mod tests {
             unused,
             ..Default::default()
         };
-        let (old, new) = (key("a", 3, false), key("b", 0, false));
+        let (old, new) = (key("a", 3, false), key("b", 7, false));
         let pending = |keys: &[pb::KekInfo]| pending_step("b", keys).unwrap_or_default();
         assert!(
             pending(std::slice::from_ref(&old))
                 .starts_with("waiting for the Writer to load the new key")
         );
-        assert!(pending(&[old, new.clone()]).starts_with("waiting for the keys of 3 streams"));
-        assert!(
-            pending(&[key("a", 0, false), new.clone()]).starts_with("waiting for old snapshots")
-        );
+        assert!(pending(&[old, new.clone()]).starts_with("waiting for 3 of 10 streams"));
+        assert!(pending(&[key("a", 0, false), new.clone()]).starts_with("all streams have"));
         assert_eq!(pending_step("b", &[key("a", 0, true), new]), None);
     }
 

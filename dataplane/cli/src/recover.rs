@@ -16,6 +16,7 @@ use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::wal;
 use pyramid_writer::objects::recover::{
     Error, LostStream, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
+    SkippedObject,
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -337,6 +338,9 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
     for snapshot in &report.unreadable_snapshots {
         lines.push(format!("fell back to an older snapshot: {}", snapshot.reason));
     }
+    for SkippedObject { key, reason } in &report.ignored_objects {
+        lines.push(format!("ignored {key}: {reason}"));
+    }
     let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
     let cluster_id = names.cluster_id();
     lines.push(match next {
@@ -385,9 +389,11 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
     });
     let lost = report.lost_streams.iter();
     let lost = lost.map(|lost| json!({"name": lost.name, "stream_id": lost.stream_id.get()}));
-    let unreadable = report.unreadable_snapshots.iter();
-    let unreadable =
-        unreadable.map(|one| json!({"object": one.key.to_string(), "reason": one.reason}));
+    let skipped = |objects: &[SkippedObject]| -> Vec<Value> {
+        let to_json =
+            |one: &SkippedObject| json!({"object": one.key.to_string(), "reason": one.reason});
+        objects.iter().map(to_json).collect()
+    };
     json!({
         "recovered": next.is_some(),
         "complete": report.is_complete(),
@@ -395,7 +401,8 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         "epoch": report.epoch,
         "replicas": 1,
         "snapshot": report.snapshot.as_ref().map(ToString::to_string),
-        "unreadable_snapshots": unreadable.collect::<Vec<_>>(),
+        "unreadable_snapshots": skipped(&report.unreadable_snapshots),
+        "ignored_objects": skipped(&report.ignored_objects),
         "streams": streams.collect::<Vec<_>>(),
         "lost_streams": lost.collect::<Vec<_>>(),
         "next_command": next,

@@ -649,8 +649,9 @@ fn remediation(kind: &FindingKind) -> String {
                 .to_owned()
         }
         FindingKind::MissingKey => {
-            "the stream's key object k/<stream id>-*.pyk is missing, so its chunks cannot be \
-             decrypted; restore the key object from a backup of the bucket"
+            "the stream's key object k/<stream id>-*.pyk is missing or outdated, so its chunks cannot \
+             be decrypted; restore the newest one from a backup of the bucket, and use the newest \
+             key file"
                 .to_owned()
         }
         FindingKind::WrongKek { kek_id, is_known: true } => format!(

@@ -1,7 +1,7 @@
 //! A chunk stores consecutive batches of one stream, compressed, encrypted and authenticated.
 //!
 //! ```text
-//! header (224) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
+//! header (256) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
 //! ```
 //!
 //! [`ChunkHeader`] documents the header, and `frame.rs` documents the table, the frames and the
@@ -12,6 +12,9 @@
 //! returns its URL and keys, and [`ChunkReader`] reads it back. Every kind of corruption is
 //! reported as [`DamagedError`] without a reason, so an attacker who modifies objects learns
 //! nothing from the errors.
+//!
+//! A reader gets the keys of the frames and of the MAC, so it could build a chunk that passes that
+//! check. The header therefore has a second MAC, the writer MAC, under a key that no reader gets.
 //!
 //! A chunk deliberately exposes no unkeyed digest or checksum of the plaintext. Batches carry a
 //! CRC-32C, but it is encrypted with them.
@@ -31,8 +34,8 @@ pub use self::{
     decode::Chunk,
     encode::{ChunkIdentity, SealError, SealedChunk, head_len, lost, seal, seal_with_digest},
     format::{
-        ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, FRAMES_MAX,
-        Frame, HEADER_LEN, PLAIN_BYTES_MAX, outline,
+        ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, Digests,
+        FRAMES_MAX, Frame, HEADER_LEN, PLAIN_BYTES_MAX, outline,
     },
     reader::{ChunkReader, FRAMES_AHEAD_MAX, LocateError, ReadError, StartPosition, location},
 };

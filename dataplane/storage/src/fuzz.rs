@@ -65,7 +65,11 @@ fn fuzz_sealed_objects(bytes: &[u8]) {
         && key.name.len() < 1_000
     {
         let again = open(&key.seal(CLUSTER, &keks, &entropy)).expect("a resealed key object opens");
-        assert_eq!((again.name, again.settings), (key.name, key.settings));
+        assert_eq!(
+            (again.name, again.settings, again.origin),
+            (key.name, key.settings, key.origin)
+        );
+        assert_eq!(again.key, key.key);
     }
 }
 

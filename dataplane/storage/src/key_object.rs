@@ -1,8 +1,8 @@
 //! A key object stores a stream's key, name and settings, sealed under a KEK.
 //!
 //! The key file and the bucket are therefore enough to restore every shipped record. A key object
-//! is stored before the first chunk of its stream. Deleting all key objects of a stream makes its
-//! chunks unreadable.
+//! is stored before the first chunk of each key generation, and holds all generations so far.
+//! Deleting all key objects of a stream makes its chunks unreadable.
 
 use bytes::Bytes;
 use prost::Message;
@@ -32,6 +32,19 @@ pub struct KeyObject {
     pub key: StreamKey,
     /// The stream's settings, for recovery.
     pub settings: Option<pb::StreamSettings>,
+    pub origin: Origin,
+}
+
+/// Where a key object comes from. A recovery needs it to distinguish the leftovers of a fenced
+/// Writer from newer streams and keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The epoch in which the stream was created.
+    pub created_epoch: u32,
+    /// The log index of the entry that created the stream.
+    pub created_index: u64,
+    /// The epoch in which the key object was stored.
+    pub stored_epoch: u32,
 }
 
 /// An error from opening a key object or a snapshot.
@@ -72,14 +85,18 @@ impl KeyObject {
     ///
     /// # Panics
     ///
-    /// Panics if the name and settings exceed 60 KiB. Valid names have at most 512 bytes.
+    /// Panics if the name and settings exceed 30 KiB. Valid names have at most 512 bytes.
     #[must_use]
     pub fn seal(&self, cluster_id: ClusterId, keks: &Keks, entropy: &dyn Entropy) -> Bytes {
+        let Origin { created_epoch, created_index, stored_epoch } = self.origin;
         let mut message = stored::StreamKey {
             stream_id: self.stream_id.get(),
             name: self.name.clone(),
-            key: Bytes::copy_from_slice(self.key.as_bytes()),
+            key: Bytes::copy_from_slice(&self.key.to_bytes()),
             settings: self.settings,
+            created_epoch,
+            created_index,
+            stored_epoch,
         };
         let content = Zeroizing::new(message.encode_to_vec());
         wipe(&mut message.key);
@@ -105,13 +122,15 @@ impl KeyObject {
         let content = content.map_err(|error| OpenError::of(object, error))?;
         // Decoding from a slice gives the message its own copy of the key, which can be wiped.
         let message = stored::StreamKey::decode(content.as_slice()).map_err(|_| damaged())?;
-        let stored::StreamKey { stream_id: found, name, key: mut bytes, settings } = message;
+        let stored::StreamKey { stream_id: found, name, key: mut bytes, settings, .. } = message;
+        let stored::StreamKey { created_epoch, created_index, stored_epoch, .. } = message;
+        let origin = Origin { created_epoch, created_index, stored_epoch };
         let key = StreamKey::from_slice(&bytes).ok_or_else(damaged);
         wipe(&mut bytes);
         if found != stream_id.get() {
             return Err(damaged().into());
         }
-        Ok(Self { stream_id, name, key: key?, settings })
+        Ok(Self { stream_id, name, key: key?, settings, origin })
     }
 }
 
@@ -161,6 +180,7 @@ mod tests {
                 chunk_age_ms: 6,
                 ..Default::default()
             }),
+            origin: Origin { created_epoch: 1, created_index: 2, stored_epoch: 3 },
         }
     }
 
@@ -180,7 +200,7 @@ mod tests {
     fn key_object_round_trips() {
         let opened = open(&sealed_key_object(7), 7, &keks(1)).unwrap();
         let expected = key_object(7);
-        assert_eq!(opened.key.as_bytes(), expected.key.as_bytes());
+        assert_eq!((opened.key, opened.origin), (expected.key, expected.origin));
         assert_eq!(
             (opened.stream_id, opened.name, opened.settings),
             (expected.stream_id, expected.name, expected.settings)
@@ -190,7 +210,10 @@ mod tests {
 
     #[test]
     fn largest_key_object_is_within_the_limit() {
-        let longest = KeyObject { name: "n".repeat(60 << 10), ..key_object(7) };
+        let mut keys = vec![0; crate::keys::KEY_GENERATIONS_MAX * 32];
+        SeededEntropy::new(1).fill(&mut keys);
+        let key = StreamKey::from_slice(&keys).unwrap();
+        let longest = KeyObject { name: "n".repeat(30 << 10), key, ..key_object(7) };
         let bytes = longest.seal(CLUSTER, &keks(1), &SeededEntropy::new(2));
         assert!(u64::try_from(bytes.len()).unwrap() <= KEY_OBJECT_BYTES_MAX);
     }

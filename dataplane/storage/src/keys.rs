@@ -2,16 +2,20 @@
 //!
 //! ```text
 //! KEK          32 bytes from a file, several by id; the newest wraps, all unwrap
-//!  └ stream    32 random bytes, one for the life of a stream id; stored wrapped by a KEK
-//!     ├ digest     HKDF-SHA256(stream key, "pyramid digest v1")
-//!     └ chunk      32 random bytes for each chunk; stored in its header, wrapped by the stream key
+//!  └ stream    generations of 32 random bytes; a rotation adds one; stored wrapped by a KEK
+//!     ├ digest     HKDF-SHA256(first generation, "pyramid digest v1")
+//!     ├ writer     HKDF-SHA256(generation, "pyramid chunk writer v1")
+//!     └ chunk      32 random bytes for each chunk; stored in its header, wrapped by a generation
 //!        ├ enc     HKDF-SHA256(chunk key, "pyramid chunk enc v1")
-//!        └ mac     HKDF-SHA256(chunk key, "pyramid chunk mac v1")
+//!        ├ mac     HKDF-SHA256(chunk key, "pyramid chunk mac v1")
+//!        └ pads    HKDF-SHA256(chunk key, "pyramid chunk digest before v1" or "… after v1")
 //! ```
 //!
-//! HKDF uses no salt and takes the label as `info`. Keys are wrapped into 40 bytes with AES-256 key
-//! wrap (RFC 3394). Key wrap detects a wrong key and needs no nonce, so one KEK can wrap any number
-//! of keys.
+//! Readers get only `enc` and `mac`.
+//!
+//! HKDF uses no salt and takes the label as `info`. Keys are wrapped with AES-256 key wrap
+//! (RFC 3394), which adds 8 bytes. Key wrap detects a wrong key and needs no nonce, so one KEK can
+//! wrap any number of keys.
 //!
 //! All key types hide their bytes in `Debug` output and zero their memory on drop.
 
@@ -30,8 +34,14 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use crate::cluster_id::decode_hex;
 
-/// The length of a wrapped key in bytes.
-pub const WRAPPED_KEY_LEN: usize = 40;
+/// The number of bytes that key wrap adds.
+const WRAP_OVERHEAD: usize = 8;
+
+/// The length of a single wrapped key in bytes.
+pub const WRAPPED_KEY_LEN: usize = KEY_LEN + WRAP_OVERHEAD;
+
+/// The maximum number of generations of a stream key. They take half of a key object.
+pub const KEY_GENERATIONS_MAX: usize = 1_024;
 
 /// The length of every key in bytes.
 pub const KEY_LEN: usize = 32;
@@ -53,38 +63,80 @@ pub enum UnwrapError {
     WrongKey { kek_id: String },
 }
 
-/// The key that wraps all chunk keys of one stream.
-#[derive(Clone, Debug)]
-pub struct StreamKey(Secret);
+/// The key of one stream, with all its generations. They are numbered from 1. The newest one
+/// protects new chunks, and the others keep older chunks readable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamKey(Vec<Secret>);
 
 impl StreamKey {
+    /// Creates a key with one generation.
     #[must_use]
     pub fn random(entropy: &dyn Entropy) -> Self {
-        Self(Secret::random(entropy))
+        Self(vec![Secret::random(entropy)])
     }
 
-    /// Returns `None` unless `bytes` has exactly 32 bytes.
+    /// Adds a random generation. Returns `None` if the key has [`KEY_GENERATIONS_MAX`].
+    #[must_use]
+    pub fn rotate(mut self, entropy: &dyn Entropy) -> Option<Self> {
+        self.0.push(Secret::random(entropy));
+        (self.0.len() <= KEY_GENERATIONS_MAX).then_some(self)
+    }
+
+    /// Returns the number of the newest generation.
+    #[must_use]
+    pub fn generation(&self) -> u32 {
+        u32::try_from(self.0.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns whether this key has all generations of `older`.
+    #[must_use]
+    pub fn extends(&self, older: &Self) -> bool {
+        self.0.starts_with(&older.0)
+    }
+
+    /// Returns `None` unless `bytes` has 32 bytes for each of 1 to [`KEY_GENERATIONS_MAX`]
+    /// generations.
     pub(crate) fn from_slice(bytes: &[u8]) -> Option<Self> {
-        Secret::from_slice(bytes).map(Self)
+        if !(1..=KEY_GENERATIONS_MAX * KEY_LEN).contains(&bytes.len()) {
+            return None;
+        }
+        bytes.chunks(KEY_LEN).map(Secret::from_slice).collect::<Option<_>>().map(Self)
     }
 
-    /// Exposes the raw key so that it can be sealed into a key object.
-    pub(crate) fn as_bytes(&self) -> &[u8; KEY_LEN] {
-        self.0.as_bytes()
+    /// Exposes the raw generations, oldest first, so that they can be wrapped or sealed.
+    pub(crate) fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
+        let mut bytes = Zeroizing::new(Vec::with_capacity(self.0.len() * KEY_LEN));
+        self.0.iter().for_each(|key| bytes.extend_from_slice(key.as_bytes()));
+        bytes
     }
 
+    /// Wraps a chunk key with the newest generation.
     pub(crate) fn wrap(&self, key: &ChunkKey) -> [u8; WRAPPED_KEY_LEN] {
-        wrap(&self.0, &key.0)
+        wrap(self.0.last().expect("there is always a generation"), &key.0)
     }
 
-    /// Unwraps a chunk key. Returns `None` if it was not wrapped by this key.
-    pub(crate) fn unwrap(&self, wrapped: &[u8]) -> Option<ChunkKey> {
-        unwrap(&self.0, wrapped).map(ChunkKey)
+    /// Unwraps a chunk key. Returns `None` if it was not wrapped by this generation.
+    pub(crate) fn unwrap(&self, generation: u32, wrapped: &[u8]) -> Option<ChunkKey> {
+        unwrap(self.by_generation(generation)?, wrapped).map(ChunkKey)
     }
 
-    /// Derives the key of the stream's digest chain.
+    /// Returns whether any generation has wrapped this chunk key.
+    pub(crate) fn has_wrapped(&self, wrapped: &[u8]) -> bool {
+        self.0.iter().any(|key| unwrap(key, wrapped).is_some())
+    }
+
+    /// Derives the key with which a Writer authenticates the heads of chunks.
+    pub(crate) fn writer_key(&self, generation: u32) -> Option<Secret> {
+        Some(derive(self.by_generation(generation)?, "pyramid chunk writer v1"))
+    }
+
+    /// Derives the key of the stream's digest chain, which no rotation changes.
     pub(crate) fn digest_key(&self) -> Secret {
-        derive(&self.0, "pyramid digest v1")
+        derive(self.0.first().expect("there is always a generation"), "pyramid digest v1")
+    }
+
+    fn by_generation(&self, generation: u32) -> Option<&Secret> {
+        self.0.get(usize::try_from(generation.checked_sub(1)?).ok()?)
     }
 }
 
@@ -95,6 +147,13 @@ pub(crate) struct ChunkKey(Secret);
 impl ChunkKey {
     pub(crate) fn random(entropy: &dyn Entropy) -> Self {
         Self(Secret::random(entropy))
+    }
+
+    /// Encrypts or decrypts a digest with a one-time pad. `position` is `before` or `after`.
+    pub(crate) fn mask_digest(&self, position: &str, mut digest: [u8; KEY_LEN]) -> [u8; KEY_LEN] {
+        let pad = derive(&self.0, &format!("pyramid chunk digest {position} v1"));
+        digest.iter_mut().zip(pad.as_bytes()).for_each(|(byte, pad)| *byte ^= pad);
+        digest
     }
 
     /// Derives the frame keys. `kind` is `chunk` or the kind of a sealed object.
@@ -132,7 +191,10 @@ impl Keks {
     #[must_use]
     pub fn wrap(&self, key: &StreamKey) -> stored::WrappedKey {
         let (kek_id, kek) = self.newest();
-        stored::WrappedKey { kek_id: kek_id.to_owned(), wrapped: wrap(kek, &key.0).to_vec().into() }
+        let bytes = key.to_bytes();
+        let mut wrapped = vec![0; bytes.len() + WRAP_OVERHEAD];
+        wrap_into(kek, &bytes, &mut wrapped);
+        stored::WrappedKey { kek_id: kek_id.to_owned(), wrapped: wrapped.into() }
     }
 
     /// Unwraps a stream key.
@@ -142,7 +204,11 @@ impl Keks {
     /// Fails if the KEK is missing from the key file or does not match.
     pub fn unwrap(&self, wrapped: &stored::WrappedKey) -> Result<StreamKey, UnwrapError> {
         let stored::WrappedKey { kek_id, wrapped } = wrapped;
-        self.unwrap_secret(kek_id, wrapped).map(StreamKey)
+        self.unwrap_with(kek_id, |kek| {
+            let mut bytes = Zeroizing::new(vec![0; wrapped.len().checked_sub(WRAP_OVERHEAD)?]);
+            unwrap_into(kek, wrapped, &mut bytes)?;
+            StreamKey::from_slice(&bytes)
+        })
     }
 
     /// Wraps a key with the newest KEK, and also returns the id of that KEK.
@@ -156,32 +222,42 @@ impl Keks {
         kek_id: &str,
         wrapped: &[u8],
     ) -> Result<ChunkKey, UnwrapError> {
-        self.unwrap_secret(kek_id, wrapped).map(ChunkKey)
+        self.unwrap_with(kek_id, |kek| unwrap(kek, wrapped).map(ChunkKey))
     }
 
-    fn unwrap_secret(&self, kek_id: &str, wrapped: &[u8]) -> Result<Secret, UnwrapError> {
+    fn unwrap_with<T>(
+        &self,
+        kek_id: &str,
+        unwrap: impl FnOnce(&Secret) -> Option<T>,
+    ) -> Result<T, UnwrapError> {
         let Some(kek) = self.by_id(kek_id) else {
             return Err(UnwrapError::UnknownKek { kek_id: kek_id.to_owned() });
         };
-        unwrap(kek, wrapped).ok_or_else(|| UnwrapError::WrongKey { kek_id: kek_id.to_owned() })
+        unwrap(kek).ok_or_else(|| UnwrapError::WrongKey { kek_id: kek_id.to_owned() })
     }
 }
 
 fn wrap(by: &Secret, key: &Secret) -> [u8; WRAPPED_KEY_LEN] {
     let mut wrapped = [0; WRAPPED_KEY_LEN];
-    KwAes256::new(by.as_bytes().into())
-        .wrap_key(key.as_bytes(), &mut wrapped)
-        .expect("a 32-byte key wraps into 40 bytes");
+    wrap_into(by, key.as_bytes(), &mut wrapped);
     wrapped
 }
 
+fn wrap_into(by: &Secret, keys: &[u8], wrapped: &mut [u8]) {
+    KwAes256::new(by.as_bytes().into())
+        .wrap_key(keys, wrapped)
+        .expect("the output is 8 bytes longer than the keys");
+}
+
 fn unwrap(by: &Secret, wrapped: &[u8]) -> Option<Secret> {
-    if wrapped.len() != WRAPPED_KEY_LEN {
+    Secret::fill_with(|key| unwrap_into(by, wrapped, key))
+}
+
+fn unwrap_into(by: &Secret, wrapped: &[u8], keys: &mut [u8]) -> Option<()> {
+    if keys.is_empty() || wrapped.len() != keys.len() + WRAP_OVERHEAD {
         return None;
     }
-    Secret::fill_with(|key| {
-        KwAes256::new(by.as_bytes().into()).unwrap_key(wrapped, key).map(|_| ()).ok()
-    })
+    KwAes256::new(by.as_bytes().into()).unwrap_key(wrapped, keys).map(|_| ()).ok()
 }
 
 fn derive(key: &Secret, label: &str) -> Secret {
@@ -624,7 +700,7 @@ mod tests {
         let keys = ChunkKey(key.clone()).frame_keys("chunk");
         assert_eq!(keys.encryption(), derive(&key, "pyramid chunk enc v1").as_bytes());
         assert_eq!(keys.mac(), derive(&key, "pyramid chunk mac v1").as_bytes());
-        let digest = StreamKey(key.clone()).digest_key();
+        let digest = StreamKey(vec![key.clone()]).digest_key();
         assert_eq!(digest.as_bytes(), derive(&key, "pyramid digest v1").as_bytes());
     }
 
@@ -639,10 +715,10 @@ mod tests {
 
         let by_old = old.wrap(&key);
         assert_eq!(by_old.kek_id, "b");
-        assert_eq!(new.unwrap(&by_old).unwrap().as_bytes(), key.as_bytes());
+        assert_eq!(new.unwrap(&by_old).unwrap(), key);
         let by_new = new.wrap(&key);
         assert_eq!(by_new.kek_id, "c");
-        assert_eq!(new.unwrap(&by_new).unwrap().as_bytes(), key.as_bytes());
+        assert_eq!(new.unwrap(&by_new).unwrap(), key);
         let unknown = old.unwrap(&by_new).unwrap_err();
         assert_eq!(unknown, UnwrapError::UnknownKek { kek_id: "c".to_owned() });
 
@@ -720,8 +796,20 @@ mod tests {
         let shown = format!("{key:?} {chunk_key:?} {frame_keys:?} {keks:?} {:?}", key.digest_key());
         assert_eq!(
             shown,
-            "StreamKey([hidden]) ChunkKey([hidden]) FrameKeys { encryption: [hidden], mac: [hidden] } \
-             [\"k\"] [hidden]"
+            "StreamKey([[hidden]]) ChunkKey([hidden]) FrameKeys { encryption: [hidden], mac: [hidden] \
+             } [\"k\"] [hidden]"
         );
+    }
+
+    #[test]
+    fn stream_key_has_at_most_1024_generations() {
+        let (entropy, keks) = (SeededEntropy::new(1), Keks::parse(&kek_file(&["a"])).unwrap());
+        let first = StreamKey::random(&entropy);
+        let key = (1..1_024).try_fold(first.clone(), |key, _| key.rotate(&entropy)).unwrap();
+        assert_eq!(key.generation(), 1_024);
+        assert!(key.extends(&first) && !first.extends(&key));
+        assert_eq!(keks.unwrap(&keks.wrap(&key)).as_ref(), Ok(&key));
+        assert_eq!(StreamKey::from_slice(&[&key.to_bytes()[..], &[0; 32]].concat()), None);
+        assert_eq!(key.rotate(&entropy), None);
     }
 }

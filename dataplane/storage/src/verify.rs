@@ -128,10 +128,9 @@ pub async fn verify(
             recorder.add_key_objects(&keys.label(stream_id), stream);
         }
     }
-    let context = Arc::new(VerifyContext { store, names: names.clone(), keys });
+    let context = Arc::new(VerifyContext { store, names: names.clone(), keks: keks.clone(), keys });
     let mut run = Verifier {
         context,
-        keks: keks.clone(),
         options,
         recorder,
         tasks: JoinSet::new(),
@@ -293,7 +292,6 @@ struct PendingStream {
 
 struct Verifier<'a, 'p> {
     context: Arc<VerifyContext>,
-    keks: Keks,
     options: &'a Options,
     recorder: ReportBuilder<'p>,
     tasks: JoinSet<(TaskResult, u64)>,
@@ -354,10 +352,10 @@ impl Verifier<'_, '_> {
     async fn snapshot(&mut self, listed: ListedObject, id: (u64, u64)) -> Result<(), Error> {
         let ListedObject { key, len } = listed;
         self.wait_for_slot().await?;
-        let (context, keks) = (Arc::clone(&self.context), self.keks.clone());
+        let context = Arc::clone(&self.context);
         self.tasks.spawn(async move {
-            let VerifyContext { store, names, .. } = &*context;
-            let problem = check_snapshot(store, names, &keks, &key, id).await;
+            let VerifyContext { store, names, keks, .. } = &*context;
+            let problem = check_snapshot(store, names, keks, &key, id).await;
             (TaskResult::Snapshot(key, problem), len)
         });
         Ok(())

@@ -351,7 +351,7 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
         ..stored::CreateStream::default()
     };
     command(&mut state, Command::CreateStream(create));
-    let stored = stored::StreamKeyStored { stream_id: ORDERS, r: 1, ..Default::default() };
+    let stored = stored::StreamKeyStored { stream_id: ORDERS, r: 1, key_generation: 1 };
     command(&mut state, Command::StreamKeyStored(stored));
     let init = stored::InitProducer {
         stream_id: ORDERS,
@@ -375,6 +375,7 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
         intent,
         head_sha256: vec![1; 32].into(),
         wrapped_key: vec![2; 40].into(),
+        key_generation: 1,
         ..stored::ChunkRef::default()
     };
     let committed = stored::ChunkCommitted {

@@ -20,12 +20,12 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 # All integers are little endian.
-CHUNK_HEADER = struct.Struct("<8sHHI 16sII QQQ II QI BBH QQQQ 40s 32s32s")
+CHUNK_HEADER = struct.Struct("<8sHHI 16sII QQQ II QI BBH QQQQ 40s 32s32s 32s")
 ChunkHeader = namedtuple(
     "ChunkHeader",
-    "magic version header_len flags cluster_id epoch stream_key_id stream_id base_offset"
+    "magic version header_len flags cluster_id epoch key_generation stream_id base_offset"
     " next_offset batch_count frame_count intent generation codec cipher zero first_time_ms"
-    " last_time_ms plain_bytes total_len wrapped_key digest_before digest_after",
+    " last_time_ms plain_bytes total_len wrapped_key digest_before digest_after writer_mac",
 )
 SEALED_HEADER = struct.Struct("<8sHHI 16s 16s II QQ 32s 40s")
 SealedHeader = namedtuple(
@@ -38,6 +38,7 @@ FrameRow = namedtuple(
     "FrameRow", "first_offset first_time_ms batch_count plain_len packed_len flags iv tag"
 )
 BATCH_START = struct.Struct("<BQ BQ BI BI")
+KEY_LEN = 32
 TAG_LEN = 32
 CIPHER_BLOCK_LEN = 16
 NOT_COMPRESSED = 1
@@ -65,6 +66,11 @@ def unwrap(wrapping_key, wrapped_key):
         return keywrap.aes_key_unwrap(wrapping_key, wrapped_key)
     except keywrap.InvalidUnwrap as error:
         raise Unreadable("the object's key is wrapped with a different key") from error
+
+
+def unmask(chunk_key, position, digest):
+    pad = derive(chunk_key, f"pyramid chunk digest {position} v1")
+    return bytes(a ^ b for a, b in zip(digest, pad))
 
 
 def decrypt(key, iv, ciphertext):
@@ -113,7 +119,7 @@ def read_keks(path):
 
 
 def open_key_object(data, keks, cluster_id, stream_id):
-    """Returns the key of a stream."""
+    """Returns the generations of a stream's key, oldest first."""
     check(len(data) >= SEALED_HEADER.size, "the file is truncated")
     header = SealedHeader._make(SEALED_HEADER.unpack_from(data))
     known = (header.magic, header.version, header.header_len, header.kind)
@@ -127,15 +133,20 @@ def open_key_object(data, keks, cluster_id, stream_id):
     content = open_frames(
         data, header.header_len, header.frame_count, object_key, "stream-key", context
     )
-    return dict(fields(content))[3]
+    keys = dict(fields(content))[3]
+    return [keys[start : start + KEY_LEN] for start in range(0, len(keys), KEY_LEN)]
 
 
-def find_stream_key(key_objects, keks, cluster_id, stream_id):
-    """Returns the key from the first readable key object. They all hold the same stream key."""
+def find_stream_key(key_objects, keks, header):
+    """Returns the generations from the first readable key object that has the chunk's."""
     problem = "no key object found for the stream; pass one with --key-object"
     for path in key_objects:
         try:
-            return open_key_object(path.read_bytes(), keks, cluster_id, stream_id)
+            keys = open_key_object(path.read_bytes(), keks, header.cluster_id, header.stream_id)
+            missing = f"it lacks generation {header.key_generation} of the stream key"
+            check(1 <= header.key_generation <= len(keys), missing)
+            unwrap(keys[header.key_generation - 1], header.wrapped_key)
+            return keys
         except Unreadable as error:
             problem = f"{path}: {error}"
     raise Unreadable(problem)
@@ -152,13 +163,19 @@ def read_chunk(path, keks, key_objects):
         # <cluster id>/c/<hh>/<stream id>/<chunk>.pyc and <cluster id>/k/<stream id>-<r>.pyk
         directory = (path.resolve().parent / "../../../k").resolve()
         key_objects = sorted(directory.glob(f"{header.stream_id:016}-*.pyk"))
-    stream_key = find_stream_key(key_objects, keks, header.cluster_id, header.stream_id)
+    generations = find_stream_key(key_objects, keks, header)
+    stream_key = generations[header.key_generation - 1]
+    table = data[CHUNK_HEADER.size :][: header.frame_count * FRAME_ROW.size]
+    writer_key = derive(stream_key, "pyramid chunk writer v1")
+    mac = keyed_hash(writer_key, data[: CHUNK_HEADER.size - TAG_LEN], table)
+    check(hmac.compare_digest(mac, header.writer_mac), "the head is damaged or forged")
     chunk_key = unwrap(stream_key, header.wrapped_key)
     place = struct.pack("<QQI", header.stream_id, header.base_offset, header.generation)
     context = header.cluster_id + place
     content = open_frames(data, header.header_len, header.frame_count, chunk_key, "chunk", context)
 
-    digest_key, digest = derive(stream_key, "pyramid digest v1"), header.digest_before
+    digest_key = derive(generations[0], "pyramid digest v1")
+    digest = unmask(chunk_key, "before", header.digest_before)
     records = []
     for _, batch in fields(content):
         _, offset, _, time_ms, _, record_count, _, _ = BATCH_START.unpack_from(batch)
@@ -168,7 +185,8 @@ def read_chunk(path, keks, key_objects):
         for _, record in fields(encoded):
             records.append((offset, time_ms, record))
             offset += 1
-    check(digest == header.digest_after, "the records do not match the digest")
+    expected = unmask(chunk_key, "after", header.digest_after)
+    check(digest == expected, "the records do not match the digest")
     return records
 
 

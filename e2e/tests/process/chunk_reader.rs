@@ -14,6 +14,9 @@ use crate::test_env::{TestEnv, TestEnvOptions};
 
 const STREAM: &str = "orders";
 
+const READER: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/chunk-reader/read_chunk.py");
+
 /// A chunk size that holds all records of one [`append`], so that a chunk has several frames.
 const CHUNK_BYTES: u64 = 4 << 20;
 
@@ -31,15 +34,13 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
     env.running.writer.take().unwrap().kill().await.unwrap();
 
     let (python, pyramid) = (example("python/bin/python").unwrap(), program("pyramid").unwrap());
-    let reader =
-        concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/chunk-reader/read_chunk.py");
     let kek_file = env.dir.join("kek").display().to_string();
     let stored = read_files_recursively(&env.dir.join("objects"));
     let mut record_count = 0;
     for path in stored.keys().filter(|path| path.ends_with(".pyc")) {
         let arguments = [path.as_str(), "--kek-file", kek_file.as_str()];
         let mut of_reader = Command::new(&python);
-        of_reader.arg(reader).args(arguments);
+        of_reader.arg(READER).args(arguments);
         let mut of_command = Command::new(&pyramid);
         of_command.args(["chunk", "inspect", "--records", "--output", "json"]).args(arguments);
         let found = run_for_json(&mut of_reader).await.unwrap();
@@ -48,6 +49,18 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
         record_count += found.len() as u64;
     }
     assert_eq!(record_count, next_offset);
+}
+
+/// The golden chunk uses the second generation of its stream key.
+#[tokio::test]
+async fn python_reader_opens_the_golden_chunk() {
+    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/../dataplane/storage/tests/golden");
+    let kek_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&kek_file, format!("golden-1 = {}", "5a".repeat(32))).unwrap();
+    let mut reader = Command::new(example("python/bin/python").unwrap());
+    reader.current_dir(golden).args([READER, "chunk_v1.pyc", "--key-object", "key_object_v1.pyk"]);
+    let records = run_for_json(reader.arg("--kek-file").arg(kek_file.path())).await.unwrap();
+    assert!(records.iter().map(|record| record["offset"].as_u64().unwrap()).eq(1_000..1_042));
 }
 
 /// Appends records that cover every case that a reader must handle.

@@ -56,6 +56,7 @@ struct RunTotals {
     installs: usize,
     takeovers: u64,
     leader_changes: usize,
+    protected_chunks: usize,
     simulated: Duration,
     faults: BTreeMap<Fault, u64>,
     scenarios: BTreeMap<Scenario, u64>,
@@ -74,6 +75,7 @@ impl RunTotals {
         self.installs += run.trace.installs();
         self.takeovers += run.takeovers;
         self.leader_changes += run.leader_changes;
+        self.protected_chunks += run.protected_chunks;
         self.simulated += run.trace.time();
         for (fault, count) in &run.faults {
             *self.faults.entry(*fault).or_default() += count;
@@ -140,6 +142,7 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
     assert!(total.chunks >= seeds, "too quiet: {total:?}");
     let minimum = usize::try_from(seeds / 2).unwrap();
     assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
+    assert!(total.protected_chunks > 0, "too quiet: {total:?}");
     assert!(total.freed_files > 0, "too quiet: {total:?}");
     assert!(total.snapshots >= minimum, "too quiet: {total:?}");
 }

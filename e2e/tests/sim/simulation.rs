@@ -18,6 +18,7 @@ mod admin;
 mod application;
 mod churn;
 mod idle;
+mod leaks;
 mod machine;
 mod network;
 mod objects;
@@ -112,6 +113,8 @@ pub(crate) struct RunReport {
     pub(crate) takeovers: u64,
     /// How often another replica became the leader.
     pub(crate) leader_changes: usize,
+    /// How often a leaked key was tried on a chunk from after its rotation.
+    pub(crate) protected_chunks: usize,
     pub(crate) trace: RunTrace,
 }
 
@@ -138,6 +141,7 @@ pub(crate) fn simulate_with(
             scenario: env.scenario(),
             takeovers,
             leader_changes: env.leader_changes(),
+            protected_chunks: env.leaked.protected_chunks,
             trace: env.trace(),
         })
     })

@@ -74,7 +74,7 @@ fn commands_continue_after_the_leader_is_killed() {
 }
 
 #[test]
-fn rotation_completes_only_after_the_rewrap() {
+fn rotation_completes_only_after_all_streams() {
     let dev = start().with_orders(&["tea"]);
     wait_until_caught_up(&dev, 3);
     let errors = dev.startup_info["replicas"].as_array().unwrap().iter().map(|replica| {

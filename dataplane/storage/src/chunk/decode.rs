@@ -8,9 +8,7 @@ use pyramid_protocol::{
 };
 use sha2::{Digest, Sha256};
 
-use super::format::{
-    ChunkHeader, DamagedError, Frame, HEADER_LEN, KIND, decode_batches, table_frames,
-};
+use super::format::{ChunkHeader, DamagedError, Frame, HEADER_LEN, decode_batches, table_frames};
 use crate::{
     cluster_id::ClusterId,
     frame::{self, CorruptError, Decompressor, FrameBinding, FrameRow, FrameTable},
@@ -102,6 +100,7 @@ impl Chunk {
             let head = expected.check_hash(head)?;
             let header = expected.check_header(ChunkHeader::decode(head)?)?;
             let matches_name = header.epoch == chunk.epoch
+                && header.key_generation == chunk.key_generation
                 && header.intent == chunk.intent
                 && header.first_time_ms == chunk.first_time_ms
                 && header.last_time_ms == chunk.last_time_ms
@@ -110,7 +109,7 @@ impl Chunk {
             if !matches_name {
                 return Err(CorruptError);
             }
-            let keys = stream_key.unwrap(&chunk.wrapped_key).ok_or(CorruptError)?.frame_keys(KIND);
+            let keys = header.unlock(head, stream_key)?;
             Self::authenticate(object.as_str(), header, head, keys)
         };
         open().map_err(DamagedError::for_object(object.as_str()))
@@ -121,13 +120,13 @@ impl Chunk {
     ///
     /// # Errors
     ///
-    /// Fails if the bytes are not a chunk, or if it was sealed under another stream key.
+    /// Fails if the bytes are not a chunk, or if no holder of this stream key has sealed it.
     pub fn open(object: &str, stream_key: &StreamKey, bytes: &[u8]) -> Result<Self, DamagedError> {
         let open = || {
             let header = ChunkHeader::decode(bytes)?;
             let head_len = frame::head_len(HEADER_LEN, header.frame_count).ok_or(CorruptError)?;
             let head = bytes.get(..head_len).ok_or(CorruptError)?;
-            let keys = stream_key.unwrap(&header.wrapped_key).ok_or(CorruptError)?.frame_keys(KIND);
+            let keys = header.unlock(head, stream_key)?;
             Self::authenticate(object, header, head, keys)
         };
         open().map_err(DamagedError::for_object(object))

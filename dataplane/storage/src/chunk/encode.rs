@@ -9,12 +9,12 @@ use sha2::{Digest, Sha256};
 use super::{
     decode::Chunk,
     format::{
-        BATCH_LEN_MAX, ChunkHeader, DIGEST_LEN, DamagedError, DigestChain, FRAMES_MAX, HEADER_LEN,
-        KIND, PLAIN_BYTES_MAX, encode_batch, field_len,
+        BATCH_LEN_MAX, ChunkHeader, DIGEST_LEN, DamagedError, DigestChain, Digests, FRAMES_MAX,
+        HEADER_LEN, KIND, PLAIN_BYTES_MAX, encode_batch, field_len,
     },
 };
 use crate::{
-    frame::{self, FrameBinding, FrameSealer},
+    frame::{self, FrameBinding, FrameSealer, TAG_LEN},
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
     object_names::ObjectNames,
     object_store::ObjectKey,
@@ -33,7 +33,7 @@ pub struct ChunkIdentity<'a> {
     /// The generation of the chunk, which is always 0. Higher generations are reserved for merged
     /// chunks.
     pub generation: u32,
-    /// The stream key, which wraps the chunk key. The digest key is also derived from it.
+    /// The stream key, whose newest generation protects the chunk.
     pub stream_key: &'a StreamKey,
     /// The stream's latest digest, or [`super::DIGEST_START`] for its first chunk.
     pub digest_before: [u8; DIGEST_LEN],
@@ -76,8 +76,7 @@ pub struct SealedChunk {
     bytes: Bytes,
     key: ObjectKey,
     chunk_ref: stored::ChunkRef,
-    digest_before: [u8; DIGEST_LEN],
-    digest_after: [u8; DIGEST_LEN],
+    digests: Digests,
 }
 
 /// Seals consecutive batches under a new random key and assigns a unique object key. This takes
@@ -126,22 +125,22 @@ pub fn seal_with_digest(
     }
     let (rows, mut object) = sealer.finish();
 
+    let digests = Digests { before: identity.digest_before, after: digest_after };
     let header = ChunkHeader {
         frame_count,
         total_len: u64::try_from(object.len()).map_err(|_| SealError::TooLarge)?,
         wrapped_key: identity.stream_key.wrap(&chunk_key),
-        digest_after,
+        masked_digests: digests.mask(&chunk_key),
         ..header
     };
-    let head = frame::seal_head(&header.encode(), &rows, &keys);
+    let head = header.seal_head(&rows, identity.stream_key, &keys);
     frame::put_head(&head, &mut object);
     let chunk_ref = chunk_ref(&header, &head, entropy.u64())?;
     Ok(SealedChunk {
         bytes: object.into(),
         key: identity.names.chunk_of(header.stream_id, &chunk_ref),
         chunk_ref,
-        digest_before: header.digest_before,
-        digest_after,
+        digests,
     })
 }
 
@@ -175,6 +174,7 @@ fn partial_header(
     Ok(ChunkHeader {
         cluster_id: identity.names.cluster_id(),
         epoch: identity.epoch,
+        key_generation: identity.stream_key.generation(),
         stream_id: identity.stream_id,
         base_offset: first.base_offset,
         next_offset,
@@ -187,8 +187,8 @@ fn partial_header(
         plain_bytes,
         total_len: 0,
         wrapped_key: [0; WRAPPED_KEY_LEN],
-        digest_before: identity.digest_before,
-        digest_after: [0; DIGEST_LEN],
+        masked_digests: Digests::default(),
+        writer_mac: [0; TAG_LEN],
     })
 }
 
@@ -246,6 +246,7 @@ pub(super) fn chunk_ref(
         generation: header.generation,
         plain_bytes: header.plain_bytes,
         epoch: header.epoch,
+        key_generation: header.key_generation,
         sealed_running_ms: 0,
     })
 }
@@ -272,13 +273,13 @@ impl SealedChunk {
     /// Returns the stream's digest before this chunk.
     #[must_use]
     pub fn digest_before(&self) -> [u8; DIGEST_LEN] {
-        self.digest_before
+        self.digests.before
     }
 
     /// Returns the stream's digest after this chunk.
     #[must_use]
     pub fn digest_after(&self) -> [u8; DIGEST_LEN] {
-        self.digest_after
+        self.digests.after
     }
 
     /// Returns the length in bytes of the head (header, table and MAC), which is read back after
@@ -299,14 +300,12 @@ impl SealedChunk {
     pub fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
         let ChunkIdentity { names, stream_id, stream_key, .. } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
-        let mut digest = DigestChain::new(stream_key, self.digest_before);
+        let mut digest = DigestChain::new(stream_key, self.digests.before);
         for batches in chunk.open_frames(&self.bytes)? {
             batches?.iter().for_each(|batch| digest.push(batch));
         }
-        let header = chunk.header();
-        let is_whole = digest.digest() == self.digest_after
-            && header.digest_after == self.digest_after
-            && header.digest_before == self.digest_before;
+        let is_whole = digest.digest() == self.digests.after
+            && chunk.header().digests(stream_key) == Some(self.digests);
         if is_whole { Ok(()) } else { Err(DamagedError::new(self.key.as_str())) }
     }
 
@@ -359,6 +358,7 @@ pub fn lost(
         generation: 0,
         plain_bytes: 0,
         epoch,
+        key_generation: stream_key.generation(),
         sealed_running_ms: 0,
     }
 }
@@ -435,7 +435,7 @@ mod tests {
         let stream = TestStream::new(1);
         let range = Offset::new(3)..Offset::new(9);
         let lost = lost(&range, 2, 1_000, &stream.key, &stream.entropy);
-        assert!(stream.key.unwrap(&lost.wrapped_key).is_some());
+        assert!(stream.key.unwrap(lost.key_generation, &lost.wrapped_key).is_some());
         assert_eq!((lost.base_offset, lost.next_offset, lost.epoch), (3, 9, 2));
     }
 
@@ -457,8 +457,7 @@ mod tests {
         assert_eq!((header.first_time_ms, header.last_time_ms), (1_000, 1_490));
         assert_eq!(header.batch_count, 50);
         assert_eq!(header.total_len, u64::try_from(sealed.bytes().len()).unwrap());
-        assert_eq!(header.digest_before, sealed.digest_before());
-        assert_eq!(header.digest_after, sealed.digest_after());
+        assert_eq!(header.digests(&stream.key), Some(sealed.digests));
 
         assert_eq!((chunk_ref.base_offset, chunk_ref.next_offset), (100, 200));
         assert_eq!((chunk_ref.epoch, chunk_ref.intent, chunk_ref.generation), (3, 5, 0));
@@ -652,7 +651,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_are_rejected(bytes: Vec<u8>, header in any::<bool>()) {
             let stream = TestStream::new(1);
-            let bytes = if header { [b"PYRCHNK1\x01\0\xe0\0\0\0\0\0".to_vec(), bytes].concat() } else { bytes };
+            let bytes = if header { [b"PYRCHNK1\x01\0\0\x01\0\0\0\0".to_vec(), bytes].concat() } else { bytes };
             prop_assert!(Chunk::open("chunk", &stream.key, &bytes).is_err());
             prop_assert!(outline("chunk", &bytes).is_err());
         }

@@ -7,8 +7,8 @@ use pyramid_protocol::{Batch, Offset, StreamId, batch::FIXED_LEN, limits::APPEND
 
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, CorruptError, FrameTable, Mac, TableBounds},
-    keys::{StreamKey, WRAPPED_KEY_LEN},
+    frame::{self, CorruptError, FrameRow, FrameTable, Mac, TAG_LEN, TableBounds},
+    keys::{ChunkKey, FrameKeys, StreamKey, WRAPPED_KEY_LEN},
 };
 
 /// The maximum plaintext size of a chunk in bytes. The default chunk size is 8 MiB.
@@ -22,11 +22,10 @@ pub const FRAMES_MAX: u32 = 4096;
 pub(super) const KIND: &str = "chunk";
 
 /// The length of a chunk header in bytes.
-pub const HEADER_LEN: usize = 224;
+pub const HEADER_LEN: usize = 256;
 
 const MAGIC: &[u8; 8] = b"PYRCHNK1";
 const VERSION: u16 = 1;
-const STREAM_KEY_ID: u32 = 1;
 const CODEC_ZSTD: u8 = 1;
 const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 
@@ -34,19 +33,22 @@ const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 ///
 /// ```text
 ///   0  8 "PYRCHNK1"    8  2 version     10 2 header_len   12 4 flags (0)
-///  16 16 cluster id   32  4 epoch       36 4 stream key id (1)
+///  16 16 cluster id   32  4 epoch       36 4 key generation
 ///  40  8 stream id    48  8 base_offset 56 8 next_offset
 ///  64  4 batch_count  68  4 frame_count 72 8 intent
 ///  80  4 generation   84  1 codec (1 zstd)   85 1 cipher (1 AES-256-CBC + BLAKE3)   86 2 zero
 ///  88  8 first_time_ms   96 8 last_time_ms   104 8 plain_bytes   112 8 total_len
 /// 120 40 wrapped chunk key
-/// 160 32 digest before  192 32 digest after
+/// 160 32 digest before  192 32 digest after, both encrypted
+/// 224 32 writer MAC = BLAKE3(writer key, the 224 bytes before it ‖ table)
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkHeader {
     pub cluster_id: ClusterId,
     /// The epoch in which the chunk is sealed.
     pub epoch: u32,
+    /// The generation of the stream key that protects the chunk, from 1.
+    pub key_generation: u32,
     pub stream_id: StreamId,
     /// The offset of the first record.
     pub base_offset: Offset,
@@ -70,10 +72,30 @@ pub struct ChunkHeader {
     pub total_len: u64,
     /// The chunk key, wrapped by the stream key.
     pub wrapped_key: [u8; WRAPPED_KEY_LEN],
-    /// The stream's keyed digest before the first batch.
-    pub digest_before: [u8; DIGEST_LEN],
-    /// The stream's keyed digest after the last batch.
-    pub digest_after: [u8; DIGEST_LEN],
+    /// The digests, encrypted with the chunk key. A leaked generation of the stream key includes
+    /// the digest key, and could otherwise confirm a guess of a later record.
+    pub(crate) masked_digests: Digests,
+    /// The proof that a Writer has built the chunk. [`Self::seal_head`] computes it.
+    pub(crate) writer_mac: [u8; TAG_LEN],
+}
+
+/// The stream's digests at both ends of a chunk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Digests {
+    /// The digest before the first batch.
+    pub before: [u8; DIGEST_LEN],
+    /// The digest after the last batch.
+    pub after: [u8; DIGEST_LEN],
+}
+
+impl Digests {
+    /// Encrypts or decrypts both digests.
+    pub(crate) fn mask(self, key: &ChunkKey) -> Self {
+        Self {
+            before: key.mask_digest("before", self.before),
+            after: key.mask_digest("after", self.after),
+        }
+    }
 }
 
 impl ChunkHeader {
@@ -81,11 +103,11 @@ impl ChunkHeader {
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);
         bytes.put_u16_le(VERSION);
-        bytes.put_u16_le(u16::try_from(HEADER_LEN).expect("224 fits 16 bits"));
+        bytes.put_u16_le(u16::try_from(HEADER_LEN).expect("256 fits 16 bits"));
         bytes.put_u32_le(0);
         bytes.put_slice(self.cluster_id.as_bytes());
         bytes.put_u32_le(self.epoch);
-        bytes.put_u32_le(STREAM_KEY_ID);
+        bytes.put_u32_le(self.key_generation);
         bytes.put_u64_le(self.stream_id.get());
         bytes.put_u64_le(self.base_offset.get());
         bytes.put_u64_le(self.next_offset.get());
@@ -101,12 +123,13 @@ impl ChunkHeader {
         bytes.put_u64_le(self.plain_bytes);
         bytes.put_u64_le(self.total_len);
         bytes.put_slice(&self.wrapped_key);
-        bytes.put_slice(&self.digest_before);
-        bytes.put_slice(&self.digest_after);
+        bytes.put_slice(&self.masked_digests.before);
+        bytes.put_slice(&self.masked_digests.after);
+        bytes.put_slice(&self.writer_mac);
         bytes
     }
 
-    /// Decodes the first 224 bytes. The result is range-checked, but not yet authenticated.
+    /// Decodes the first 256 bytes. The result is range-checked, but not yet authenticated.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
         let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
         let known = take::<8>(&mut rest)? == *MAGIC
@@ -118,7 +141,7 @@ impl ChunkHeader {
         }
         let cluster_id = ClusterId::new(take(&mut rest)?);
         let epoch = rest.get_u32_le();
-        let stream_key_id = rest.get_u32_le();
+        let key_generation = rest.get_u32_le();
         let stream_id = StreamId::new(rest.get_u64_le()).ok_or(CorruptError)?;
         let base_offset = Offset::new(rest.get_u64_le());
         let next_offset = Offset::new(rest.get_u64_le());
@@ -132,6 +155,7 @@ impl ChunkHeader {
         let header = Self {
             cluster_id,
             epoch,
+            key_generation,
             stream_id,
             base_offset,
             next_offset,
@@ -144,13 +168,10 @@ impl ChunkHeader {
             plain_bytes: rest.get_u64_le(),
             total_len: rest.get_u64_le(),
             wrapped_key: take(&mut rest)?,
-            digest_before: take(&mut rest)?,
-            digest_after: take(&mut rest)?,
+            masked_digests: Digests { before: take(&mut rest)?, after: take(&mut rest)? },
+            writer_mac: take(&mut rest)?,
         };
-        let known = stream_key_id == STREAM_KEY_ID
-            && codec == CODEC_ZSTD
-            && cipher == CIPHER_AES_256_CBC_BLAKE3
-            && zero == 0;
+        let known = codec == CODEC_ZSTD && cipher == CIPHER_AES_256_CBC_BLAKE3 && zero == 0;
         if known && header.is_valid() { Ok(header) } else { Err(CorruptError) }
     }
 
@@ -169,12 +190,61 @@ impl ChunkHeader {
     }
 
     fn is_valid(&self) -> bool {
-        self.base_offset < self.next_offset
+        self.key_generation > 0
+            && self.base_offset < self.next_offset
             && (1..=FRAMES_MAX).contains(&self.frame_count)
             && self.frame_count <= self.batch_count
             && u64::from(self.batch_count) <= self.next_offset.get() - self.base_offset.get()
             && self.first_time_ms <= self.last_time_ms
             && self.plain_bytes <= PLAIN_BYTES_MAX
+    }
+
+    /// Decrypts the digests. Returns `None` if `stream_key` does not open the chunk.
+    #[must_use]
+    pub fn digests(&self, stream_key: &StreamKey) -> Option<Digests> {
+        Some(self.masked_digests.mask(&stream_key.unwrap(self.key_generation, &self.wrapped_key)?))
+    }
+
+    /// Returns whether the chunk appears to need a generation that `stream_key` lacks. The result is
+    /// unauthenticated.
+    #[must_use]
+    pub fn needs_newer_key(&self, stream_key: &StreamKey) -> bool {
+        self.key_generation > stream_key.generation() && !stream_key.has_wrapped(&self.wrapped_key)
+    }
+
+    /// Encodes the head: this header, the table, and both MACs.
+    pub(crate) fn seal_head(
+        &self,
+        rows: &[FrameRow],
+        stream_key: &StreamKey,
+        keys: &FrameKeys,
+    ) -> Vec<u8> {
+        let mut table = Vec::new();
+        rows.iter().for_each(|row| row.encode_to(&mut table));
+        let mac = self.writer_mac(&table, stream_key);
+        let writer_mac = mac.expect("the header names a generation of this key").finish();
+        frame::seal_head(&Self { writer_mac, ..self.clone() }.encode(), rows, keys)
+    }
+
+    /// Verifies the writer MAC of `head`, which starts with this header, and returns the keys of
+    /// the frames.
+    pub(super) fn unlock(
+        &self,
+        head: &[u8],
+        stream_key: &StreamKey,
+    ) -> Result<FrameKeys, CorruptError> {
+        let table = head.get(HEADER_LEN..head.len().saturating_sub(TAG_LEN)).ok_or(CorruptError)?;
+        self.writer_mac(table, stream_key).ok_or(CorruptError)?.verify(&self.writer_mac)?;
+        let chunk_key = stream_key.unwrap(self.key_generation, &self.wrapped_key);
+        Ok(chunk_key.ok_or(CorruptError)?.frame_keys(KIND))
+    }
+
+    /// The table holds the tag of each frame, so the MAC covers the records too.
+    fn writer_mac(&self, table: &[u8], stream_key: &StreamKey) -> Option<Mac> {
+        let mut mac = Mac::new(stream_key.writer_key(self.key_generation)?.as_bytes());
+        mac.update(self.encode().get(..HEADER_LEN - TAG_LEN)?);
+        mac.update(table);
+        Some(mac)
     }
 
     /// Decodes the frame table that follows this header in `head`.
@@ -287,8 +357,8 @@ pub const DIGEST_START: [u8; DIGEST_LEN] = [0; DIGEST_LEN];
 /// `digest' = BLAKE3(digest key, records ‖ base_offset ‖ append_time_ms ‖ record_count ‖ digest)`
 ///
 /// BLAKE3 runs in keyed mode, and integers are little endian. Each chunk stores the digest before
-/// and after its batches, so only chunks of the same history link up. Without the stream key, the
-/// digest cannot be used to confirm a guessed record.
+/// and after its batches, so only chunks of the same history link up. The digest depends neither on
+/// the boundaries of chunks nor on their key generations.
 #[derive(Clone, Debug)]
 pub struct DigestChain {
     mac: Mac,

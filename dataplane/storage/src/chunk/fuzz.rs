@@ -7,11 +7,11 @@ use sha2::{Digest, Sha256};
 
 use super::{
     decode::Chunk,
-    format::{ChunkHeader, DIGEST_START, HEADER_LEN, KIND, outline},
+    format::{ChunkHeader, Digests, HEADER_LEN, KIND, outline},
 };
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, Compressor, ForgedFrame, FrameBinding},
+    frame::{self, Compressor, ForgedFrame, FrameBinding, TAG_LEN},
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
 };
 
@@ -74,6 +74,7 @@ fn read(mut rest: &[u8]) -> Option<(ChunkHeader, Vec<ForgedFrame>)> {
     let header = ChunkHeader {
         cluster_id: ClusterId::new([0xc1; 16]),
         epoch: 3,
+        key_generation: 1,
         stream_id: StreamId::new(77)?,
         base_offset: Offset::new(rest.try_get_u64_le().ok()?),
         next_offset: Offset::new(rest.try_get_u64_le().ok()?),
@@ -86,8 +87,8 @@ fn read(mut rest: &[u8]) -> Option<(ChunkHeader, Vec<ForgedFrame>)> {
         plain_bytes: 0,
         total_len: 0,
         wrapped_key: [0; WRAPPED_KEY_LEN],
-        digest_before: DIGEST_START,
-        digest_after: DIGEST_START,
+        masked_digests: Digests::default(),
+        writer_mac: [0; TAG_LEN],
     };
     let mut frames = Vec::new();
     while rest.has_remaining() && frames.len() < FRAMES_MAX {
@@ -152,7 +153,7 @@ pub(super) fn forge_chunk(
         frame::head_len(HEADER_LEN, header.frame_count).expect("the frame count is small");
     header.total_len = u64::try_from(head_len + ciphertext.len()).expect("the frames are small");
     change(&mut header);
-    let mut bytes = frame::seal_head(&header.encode(), &rows, &keys);
+    let mut bytes = header.seal_head(&rows, stream_key, &keys);
     bytes.extend_from_slice(&ciphertext);
     bytes
 }

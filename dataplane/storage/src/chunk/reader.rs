@@ -329,7 +329,7 @@ pub async fn location(
 ) -> Result<pb::ChunkLocation, LocateError> {
     let key = names.chunk_of(stream_id, chunk);
     let chunk_key = stream_key
-        .unwrap(&chunk.wrapped_key)
+        .unwrap(chunk.key_generation, &chunk.wrapped_key)
         .ok_or_else(|| LocateError::WrongStreamKey(DamagedError::new(key.as_str())))?;
     let keys = chunk_key.frame_keys(KIND);
     let url = store.locate(&key, 0..chunk.total_len, lifetime).await.map_err(LocateError::Store)?;

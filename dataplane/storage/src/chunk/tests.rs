@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     cluster_id::ClusterId,
-    frame::{self, ForgedFrame},
-    keys::StreamKey,
+    frame::{self, ForgedFrame, FrameBinding},
+    keys::{FrameKeys, StreamKey},
     object_names::ObjectNames,
     object_store::MemoryStore,
 };
@@ -279,22 +279,67 @@ async fn swapped_or_unrelated_keys_are_rejected() {
     assert!(opened.is_err(), "cipher key");
 }
 
+/// This test covers invariant I10 of `docs/security.md`.
 #[tokio::test]
-async fn chunk_keys_cannot_forge_a_referenced_head() {
+async fn reader_cannot_forge_a_chunk() {
     let (readers, bytes) = small_chunk().await;
-    // The keys in a location can produce a head with a valid MAC, but not one with the hash that
-    // the log records.
-    let keys = &readers.location;
-    let keys = crate::keys::FrameKeys::from_slices(&keys.encryption_key, &keys.mac_key).unwrap();
-    let head_len = usize::try_from(readers.chunk_ref.head_len).unwrap();
-    let mut header = bytes[..HEADER_LEN].to_vec();
-    header[160] ^= 1;
-    let row = frame::FrameRow::decode(&bytes[HEADER_LEN..HEADER_LEN + 80], 1 << 20).unwrap();
-    let mut forged = frame::seal_head(&header, &[row], &keys);
-    forged.extend_from_slice(&bytes[head_len..]);
-    let [by_itself, by_ref, by_location] = readers.open(&forged);
-    assert!(by_itself.is_ok(), "the MAC is valid");
-    assert!(by_ref.is_err() && by_location.is_err());
+    let genuine = ChunkHeader::decode(&bytes).unwrap();
+    let location = &readers.location;
+    let keys = FrameKeys::from_slices(&location.encryption_key, &location.mac_key).unwrap();
+    // A reader replaces the records of its chunk, or writes the next chunk.
+    for base in [7, 10] {
+        let plain = encode_plaintext(&[batch(base, 1_001, &["pay", "9000", "to mallory"])]);
+        let (base_offset, next_offset) = (Offset::new(base), Offset::new(base + 3));
+        let mut header = ChunkHeader { base_offset, next_offset, ..genuine.clone() };
+        (header.batch_count, header.first_time_ms) = (1, 1_001);
+        let forged = ForgedFrame {
+            first_offset: base,
+            first_time_ms: 1_001,
+            batch_count: 1,
+            ..uncompressed_frame(&plain)
+        };
+        let (context, mut ciphertext) = (header.frame_context(), Vec::new());
+        let binding = FrameBinding { number: 0, context: &context, keys: &keys };
+        let rows = [frame::seal_forged(&forged, &binding, &mut ciphertext)];
+        header.plain_bytes = len(&plain).into();
+        header.total_len = (location.head_len + len(&ciphertext)).into();
+
+        let by_reader = frame::seal_head(&header.encode(), &rows, &keys);
+        readers.assert_rejected(&[by_reader, ciphertext.clone()].concat(), "a reader's MAC");
+        let by_writer = header.seal_head(&rows, &readers.stream.key, &keys);
+        let [by_itself, ..] = readers.open(&[by_writer, ciphertext].concat());
+        assert!(by_itself.is_ok(), "only the writer MAC is wrong");
+    }
+}
+
+/// This test covers invariant I11 of `docs/security.md`.
+#[test]
+fn leaked_generation_reveals_nothing_about_later_chunks() {
+    let stream = TestStream::new(1);
+    let (leaked, records) = (&stream.key, [batch(7, 1_000, &["yes"])]);
+    let rotated = leaked.clone().rotate(&stream.entropy).unwrap();
+    let identity = ChunkIdentity { stream_key: &rotated, ..stream.identity() };
+    let (old, new) = (stream.seal(&records), seal(&identity, &records, &stream.entropy).unwrap());
+    let opens = |key, chunk: &SealedChunk| Chunk::open("chunk", key, chunk.bytes()).is_ok();
+    assert_eq!([opens(leaked, &old), opens(&rotated, &old), opens(&rotated, &new)], [true; 3]);
+    assert!(!opens(leaked, &new) && !leaked.has_wrapped(&new.chunk_ref().wrapped_key));
+
+    // The leaked key computes the digest of a guess, so the chunk must not show that digest.
+    let guess = stream.identity().digest_after(&records);
+    assert_eq!((old.digest_after(), new.digest_after()), (guess, guess));
+    assert!(!new.bytes().windows(guess.len()).any(|window| window == guess));
+}
+
+/// This test covers invariant I12 of `docs/security.md`, which documents a limitation.
+#[test]
+fn compressed_size_confirms_a_guess() {
+    let stream = TestStream::new(1);
+    let secret = "token=d41c07be93a85f12e6b04c7a19f3d852";
+    let size = |guess: &str| {
+        let records = [".".repeat(500) + secret, guess.to_owned()];
+        stream.seal(&[batch(0, 1_000, &records)]).bytes().len()
+    };
+    assert!(size(secret) < size("token=5f2b9c1e77a04d63a07e61d9c3b2485f"));
 }
 
 #[test]

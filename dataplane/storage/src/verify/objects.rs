@@ -8,9 +8,9 @@ use sha2::{Digest, Sha256};
 
 use super::report::{FindingKind, StreamLabel};
 use crate::{
-    chunk::{Chunk, ChunkHeader, DIGEST_LEN, DigestChain},
+    chunk::{Chunk, ChunkHeader, DIGEST_LEN, DigestChain, Digests},
     frame::{CorruptError, FrameTable},
-    key_object::{KeyObject, OpenError},
+    key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, OpenError},
     keys::{Keks, StreamKey},
     object_names::{ChunkName, ObjectNames},
     object_store::{Error, Listing, ObjectKey, ObjectStore, RetryingStore},
@@ -167,7 +167,8 @@ pub(super) struct KeyTable {
 #[derive(Debug, Default)]
 pub(super) struct StreamKeys {
     pub(super) name: Option<String>,
-    /// The distinct stream keys. There is more than one only if a wrong key object was added.
+    /// The stream keys that no other extends. There is more than one only if a wrong key object was
+    /// added, or a fenced Writer has rotated the key.
     keys: Vec<StreamKey>,
     /// Valid key objects that duplicate an earlier key.
     pub(super) extra: Vec<ObjectKey>,
@@ -237,9 +238,10 @@ impl StreamKeys {
 
     fn add(&mut self, key: ObjectKey, opened: KeyObject) {
         self.name.get_or_insert(opened.name);
-        if self.keys.iter().any(|known| known.as_bytes() == opened.key.as_bytes()) {
+        if self.keys.iter().any(|known| known.extends(&opened.key)) {
             self.extra.push(key);
         } else {
+            self.keys.retain(|known| !opened.key.extends(known));
             self.keys.push(opened.key);
         }
     }
@@ -313,7 +315,24 @@ pub(super) struct CandidateChunk {
 pub(super) struct VerifyContext {
     pub(super) store: StoreReader,
     pub(super) names: ObjectNames,
+    pub(super) keks: Keks,
     pub(super) keys: KeyTable,
+}
+
+impl VerifyContext {
+    /// Reads the keys of a stream again, because a rotation may have added a generation.
+    async fn current_keys(&self, stream_id: StreamId) -> Result<Vec<StreamKey>, Error> {
+        let Self { store, names, keks, .. } = self;
+        let mut keys = Vec::new();
+        for listed in store.list(&names.key_objects_prefix(stream_id), None).await?.objects {
+            if let Some((bytes, _)) = store.get(&listed.key, 0..KEY_OBJECT_BYTES_MAX + 1).await?
+                && let Ok(opened) = open_key_object(&listed.key, &bytes, stream_id, names, keks)
+            {
+                keys.push(opened.key);
+            }
+        }
+        Ok(keys)
+    }
 }
 
 /// Verifies every byte of the chunk at `key`. Returns `None` if it was deleted after the listing.
@@ -346,20 +365,25 @@ async fn read_chunk(
         Ok(read) => read?,
         Err(error) => return candidate(None, Some(unreadable_finding(&error)), None),
     };
-    let (chunk, stream_key) = match open_head(context, name, &front) {
+    let mut opened = open_head(context, context.keys.of(name.stream_id), name, &front);
+    if matches!(opened, Err(FindingKind::MissingKey)) {
+        let keys = context.current_keys(name.stream_id).await;
+        let keys = keys.map_err(|error| unreadable_finding(&error));
+        opened = keys.and_then(|keys| open_head(context, &keys, name, &front));
+    }
+    let (chunk, stream_key, digests) = match opened {
         Ok(opened) => opened,
         Err(problem) => return candidate(None, Some(problem), claimed_next(name, &front)),
     };
-    let info = info(&chunk, &front);
+    let info = info(&chunk, digests, &front);
 
-    let header = chunk.header().clone();
-    if header.total_len != total_len {
+    if chunk.header().total_len != total_len {
         return candidate(info, Some(FindingKind::Damaged), None);
     }
-    let digest = DigestChain::new(&stream_key, header.digest_before);
+    let digest = DigestChain::new(&stream_key, digests.before);
     let opened = open_frames(&context.store, key, &Arc::new(chunk), &front, digest).await;
     let problem = match opened {
-        Ok(digest) if digest.digest() == header.digest_after => None,
+        Ok(digest) if digest.digest() == digests.after => None,
         Ok(_) | Err(FrameError::Corrupt) => Some(FindingKind::Damaged),
         Err(FrameError::Store(error)) => Some(unreadable_finding(&error)),
         Err(FrameError::Deleted) => return None,
@@ -392,23 +416,24 @@ pub(super) fn unreadable_finding(error: &Error) -> FindingKind {
     FindingKind::Unreadable { reason: error.to_string() }
 }
 
-/// Opens the head with a key of the stream in the object's name, or diagnoses why that fails.
+/// Opens the head with one of the keys of the stream in the object's name, or diagnoses why that fails.
 fn open_head(
     context: &VerifyContext,
+    own_keys: &[StreamKey],
     name: &ChunkName,
     front: &[u8],
-) -> Result<(Chunk, StreamKey), FindingKind> {
+) -> Result<(Chunk, StreamKey, Digests), FindingKind> {
     let VerifyContext { names, keys, .. } = context;
     let Ok(header) = ChunkHeader::decode(front) else {
         let is_newer = ChunkHeader::has_unknown_version(front);
         return Err(if is_newer { FindingKind::UnknownVersion } else { FindingKind::Damaged });
     };
-    let open = |stream_id: StreamId| {
-        keys.of(stream_id)
-            .iter()
-            .find_map(|key| Chunk::open("", key, front).ok().map(|chunk| (chunk, key.clone())))
+    let open = |keys: &[StreamKey]| {
+        keys.iter().find_map(|key| {
+            Some((Chunk::open("", key, front).ok()?, key.clone(), header.digests(key)?))
+        })
     };
-    if let Some(opened) = open(name.stream_id) {
+    if let Some(opened) = open(own_keys) {
         let matches_name = header.cluster_id == names.cluster_id()
             && header.stream_id == name.stream_id
             && header.base_offset == name.base_offset
@@ -417,19 +442,20 @@ fn open_head(
     }
     // A successful unwrap proves which stream the chunk was sealed for. The rest of the header is
     // unauthenticated.
-    let own = keys.of(name.stream_id).iter().any(|key| key.unwrap(&header.wrapped_key).is_some());
-    if own {
+    if own_keys.iter().any(|key| key.has_wrapped(&header.wrapped_key)) {
         Err(FindingKind::Damaged)
-    } else if header.stream_id != name.stream_id && open(header.stream_id).is_some() {
+    } else if header.stream_id != name.stream_id && open(keys.of(header.stream_id)).is_some() {
         Err(FindingKind::Misplaced)
     } else if header.cluster_id != names.cluster_id() {
         Err(FindingKind::Foreign)
+    } else if own_keys.iter().all(|key| header.needs_newer_key(key)) {
+        Err(FindingKind::MissingKey)
     } else {
         Err(FindingKind::Damaged)
     }
 }
 
-fn info(chunk: &Chunk, front: &Bytes) -> Option<ChunkInfo> {
+fn info(chunk: &Chunk, digests: Digests, front: &Bytes) -> Option<ChunkInfo> {
     let header = chunk.header();
     let head_len = usize::try_from(chunk.frame_range(0)?.start).ok()?;
     Some(ChunkInfo {
@@ -440,8 +466,8 @@ fn info(chunk: &Chunk, front: &Bytes) -> Option<ChunkInfo> {
         last_time_ms: header.last_time_ms,
         plain_bytes: header.plain_bytes,
         total_len: header.total_len,
-        digest_before: header.digest_before,
-        digest_after: header.digest_after,
+        digest_before: digests.before,
+        digest_after: digests.after,
         head_sha256: Sha256::digest(front.get(..head_len)?).into(),
     })
 }

@@ -88,7 +88,7 @@ pub struct OffsetSpan {
 /// The type of a finding. Each type has a different remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FindingKind {
-    /// The object was modified, truncated or sealed under other keys.
+    /// The object was modified, truncated, forged or sealed under other keys.
     Damaged,
     /// The object is authentic, but is stored under another object's key.
     Misplaced,
@@ -98,7 +98,7 @@ pub enum FindingKind {
     /// The chunk is authentic but does not continue the previous chunk, so it belongs to another
     /// history.
     BrokenChain,
-    /// The stream has chunks but no key object, so the chunks cannot be opened.
+    /// The stream has no key object, or none with the key generation of this chunk.
     MissingKey,
     /// The KEK that sealed the object is missing from the key file, or a different key has its id.
     WrongKek {

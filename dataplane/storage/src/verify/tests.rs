@@ -19,7 +19,7 @@ use crate::{
     chunk::{ChunkIdentity, DIGEST_START, SealedChunk, fixture::batch, seal},
     cluster_file::{self, ClusterFile, ClusterHolder},
     cluster_id::ClusterId,
-    key_object::KeyObject,
+    key_object::{KeyObject, Origin},
     keys::{Keks, StreamKey},
     object_names::ObjectNames,
     object_store::{MemoryStore, ObjectKey, ObjectStore},
@@ -126,8 +126,13 @@ impl TestBucket {
     }
 
     fn put_key_object(&self, id: StreamId, name: &str, key: &StreamKey) -> ObjectKey {
-        let object =
-            KeyObject { stream_id: id, name: name.to_owned(), key: key.clone(), settings: None };
+        let object = KeyObject {
+            stream_id: id,
+            name: name.to_owned(),
+            key: key.clone(),
+            settings: None,
+            origin: Origin::default(),
+        };
         let bytes = object.seal(CLUSTER, &self.keks, &self.entropy);
         let object_key = self.names.key_object(id, self.entropy.u64());
         self.store.tamper(&object_key, bytes);

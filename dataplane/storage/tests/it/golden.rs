@@ -15,7 +15,7 @@ use pyramid_protocol::{
 use pyramid_storage::{
     Chunk, ClusterId, Keks, ObjectNames, StreamKey,
     chunk::{ChunkIdentity, DIGEST_START, DigestChain, seal},
-    key_object::KeyObject,
+    key_object::{KeyObject, Origin},
     snapshot_object::{self, SnapshotId},
 };
 
@@ -35,8 +35,10 @@ fn stream_id() -> StreamId {
     StreamId::new(STREAM_ID).unwrap()
 }
 
+/// Returns a key with two generations.
 fn stream_key() -> StreamKey {
-    StreamKey::random(&SeededEntropy::new(1))
+    let entropy = SeededEntropy::new(1);
+    StreamKey::random(&entropy).rotate(&entropy).unwrap()
 }
 
 fn record(value: Vec<u8>, header: &str) -> pb::Record {
@@ -104,7 +106,7 @@ fn golden_chunk_round_trips() {
     assert_eq!(chunk.open_all(&golden).unwrap(), batches());
     let mut digest = DigestChain::new(&stream_key, DIGEST_START);
     batches().iter().for_each(|batch| digest.push(batch));
-    assert_eq!(chunk.header().digest_after, digest.digest());
+    assert_eq!(chunk.header().digests(&stream_key).unwrap().after, digest.digest());
 }
 
 #[test]
@@ -118,6 +120,7 @@ fn golden_key_object_round_trips() {
             chunk_age_ms: 600_000,
             ..Default::default()
         }),
+        origin: Origin { created_epoch: 1, created_index: 42, stored_epoch: 2 },
     };
     let cluster_id = names().cluster_id();
     let bytes = key_object.seal(cluster_id, &keks(), &SeededEntropy::new(4));
@@ -125,6 +128,7 @@ fn golden_key_object_round_trips() {
 
     let opened = KeyObject::open("golden", &golden, cluster_id, stream_id(), &keks()).unwrap();
     assert_eq!((&opened.name, opened.settings), (&key_object.name, key_object.settings));
+    assert_eq!(opened.origin, key_object.origin);
     // The recovered key opens the chunk that was sealed under the original.
     let chunk = chunk();
     let opened = Chunk::open("golden", &opened.key, &chunk).unwrap().open_all(&chunk).unwrap();

@@ -6,7 +6,7 @@ use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, pb::v1 a
 use pyramid_storage::{
     ClusterId, Keks, ObjectNames, StreamKey,
     chunk::{ChunkIdentity, DIGEST_START, location, seal},
-    key_object::KeyObject,
+    key_object::{KeyObject, Origin},
     object_store::{Condition, MemoryStore, ObjectStore},
 };
 use sha2::{Digest, Sha256};
@@ -39,8 +39,8 @@ async fn stored_objects_leak_no_plaintext_key_or_digest() {
     let batches = std::slice::from_ref(&batch);
     let sealed = seal(&identity, batches, &entropy).unwrap();
     let name = "a stream's name";
-    let key_object =
-        KeyObject { stream_id, name: name.to_owned(), key: stream_key.clone(), settings: None };
+    let (key, origin) = (stream_key.clone(), Origin::default());
+    let key_object = KeyObject { stream_id, name: name.to_owned(), key, settings: None, origin };
 
     let store = MemoryStore::new();
     store.put(sealed.key(), sealed.bytes().clone(), Condition::Absent).await.unwrap();

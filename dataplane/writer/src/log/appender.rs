@@ -670,7 +670,7 @@ impl EntryClass {
             | Command::StreamObjectsDeleted(_)
             | Command::ChunksDeleted(_)
             | Command::UseKek(_)
-            | Command::RewrapStreamKey(_)
+            | Command::RotateStreamKey(_)
             | Command::KeyObjectDeleted(_)
             | Command::SnapshotPublished(_)
             | Command::DeleteSubscription(_)

@@ -404,6 +404,7 @@ impl Consensus {
     }
 
     /// Stops Raft and waits for its tasks.
+    #[expect(clippy::disallowed_methods, reason = "the task ends with the Raft thread")]
     pub async fn shutdown(&self) {
         // If this future of openraft is dropped, every later call panics, so it gets its own task.
         let raft = self.raft.clone();

@@ -309,7 +309,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         // Only the shipper's commands can get these refusals, and it handles them itself.
         ControlRefusal::NotContiguous { .. }
         | ControlRefusal::KeyNotStored
-        | ControlRefusal::KeyObjectMismatch
+        | ControlRefusal::KeyGenerationMismatch
         | ControlRefusal::IntentClosed
         | ControlRefusal::RangeMismatch
         | ControlRefusal::PreviousChunkMissing { .. }

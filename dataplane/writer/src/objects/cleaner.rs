@@ -1,6 +1,6 @@
 //! The cleaner maintains the objects of existing streams.
 //!
-//! Each round applies retention, rewraps keys, and deletes the chunks that were marked long enough
+//! Each round rotates keys, applies retention, and deletes the chunks that were marked long enough
 //! ago. Periodically a round also sweeps the store for orphans: objects from failed uploads that no
 //! log entry refers to. An object is deleted only after it has been unreferenced for the whole
 //! orphan age, as observed by one continuously running leader. The sweep also finds objects that
@@ -10,6 +10,7 @@
 //! next round or sweep.
 
 mod delete;
+mod rotate;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -27,7 +28,6 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::delete::ObjectDeleter;
 use crate::log::appender::AppenderFailure;
 use crate::objects::error::Error;
-use crate::objects::ownership::BucketParts;
 use crate::objects::retry::{ListPaginator, LogLimiter};
 use crate::objects::shipper::handle::{ShipperHandle, has_elapsed};
 use crate::state::{ControlRefusal, State, Stream};
@@ -51,10 +51,7 @@ const DELETES_PER_ROUND_MAX: usize = 100;
 /// The maximum number of suspected orphans tracked. Others are found once these are deleted.
 const ORPHAN_CANDIDATES_MAX: usize = 100_000;
 
-/// The maximum number of streams rewrapped in one round.
-const REWRAPS_PER_ROUND_MAX: usize = 1_000;
-
-/// The background task that applies retention, rewraps keys and sweeps the object store.
+/// The background task that rotates keys, applies retention and sweeps the object store.
 pub(super) struct ObjectCleaner {
     handle: ShipperHandle,
     deleter: Arc<ObjectDeleter>,
@@ -134,11 +131,15 @@ impl ObjectCleaner {
     }
 
     async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
+        // A rotation uses log space and frees none. It starts even without the object store.
+        let has_space = !self.handle.usage(&self.handle.parts.wal).refuses_appends();
+        if has_space {
+            self.rotate_keys().await?;
+        }
         self.trim(running_ms).await?;
         self.delete_marked(running_ms).await?;
-        // Rewrapping uses log space and frees none.
-        if !self.handle.usage(&self.handle.parts.wal).refuses_appends() {
-            self.rewrap_keys().await?;
+        if has_space {
+            self.replace_key_objects().await?;
         }
         let now = Instant::now();
         if now >= self.next_sweep {
@@ -318,75 +319,9 @@ fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
     let Some(stream_id) = names.parse_key_object(key) else { return false };
     state.stream(stream_id).map_or_else(
         || is_gone(stream_id),
-        // The first key object that was committed is final.
+        // The first key object that was committed for a generation is final.
         |stream| stream.key_object_r.is_some_and(|r| names.key_object(stream_id, r) != *key),
     )
-}
-
-impl ObjectCleaner {
-    /// Activates the newest KEK once the replicas share it, and moves all stream keys to it.
-    ///
-    /// The log first records the new active KEK. Then, for each stream, a key object is stored under
-    /// that KEK and committed together with the rewrapped key. A later round deletes the old key
-    /// object and the leftovers of failed attempts. The checkpointer replaces the older snapshots.
-    async fn rewrap_keys(&mut self) -> Result<(), Error> {
-        let BucketParts { chunks, view, consensus, .. } = &*self.handle.parts;
-        // A new single replica with one KEK has nothing to record before its first stream.
-        let is_new = view.read(|state, _| state.kek_id().is_empty() && state.stream_count() == 0)
-            && chunks.keks.loaded().ids().count() == 1
-            && !consensus.is_replicated();
-        if !is_new && let Ok(Some(activation)) = chunks.keks.activation(view, consensus) {
-            self.commit(Command::UseKek(activation)).await?;
-        }
-        let due: Vec<StreamId> = view.read(|state, _| {
-            let due = state.streams().filter(|stream| !stream.uses_only_kek(state.kek_id()));
-            due.map(|stream| stream.id).take(REWRAPS_PER_ROUND_MAX).collect()
-        });
-        for stream_id in due {
-            let rewrapped = self.rewrap(stream_id).await;
-            self.continue_after(Some(stream_id), rewrapped)?;
-        }
-        Ok(())
-    }
-
-    async fn rewrap(&self, stream_id: StreamId) -> Result<(), Error> {
-        let found = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
-        let Some(stream) = found else { return Ok(()) };
-        let chunks = &self.deleter.chunks;
-        if stream.replaced_key_r.is_some() {
-            // On this leader, only this task stores key objects for the stream now, so all other
-            // key objects are stale. The deleter ensures that the listing contains none from a
-            // later leader.
-            let newest = stream.key_object_r.map(|r| chunks.names.key_object(stream_id, r));
-            let mut older =
-                self.deleter.list_all(&chunks.names.key_objects_prefix(stream_id)).await?;
-            older.retain(|key| Some(key) != newest.as_ref());
-            // An older key object may be the last readable one. If the newest had to be restored,
-            // the store may lose it again, so keep the older ones until a later round.
-            if self.deleter.ensure_key_object(&stream).await? {
-                return Ok(());
-            }
-            self.deleter.delete_objects(older).await?;
-            let stream_id = stream_id.get();
-            return self
-                .commit(Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id }))
-                .await;
-        }
-        let keks = self.handle.active_keks().map_err(Error::Key)?;
-        let key = keks.unwrap(&stream.wrapped_key).map_err(Error::Key)?;
-        let wrapped_key = Some(keks.wrap(&key));
-        let mut key_object_r = None;
-        if stream.key_object_r.is_some() {
-            key_object_r = Some(self.deleter.put_key_object(&stream, key, &keks).await?);
-        }
-        let stream_id = stream_id.get();
-        let rewrap = stored::RewrapStreamKey { stream_id, wrapped_key, key_object_r };
-        match self.commit(Command::RewrapStreamKey(rewrap)).await {
-            // The first key object was stored concurrently. The next round retries.
-            Err(Error::Refused(ControlRefusal::KeyObjectMismatch)) => Ok(()),
-            result => result,
-        }
-    }
 }
 
 /// Counts, per stream, the committed chunks that a sweep has not listed yet.

@@ -1,7 +1,7 @@
 //! [`SharedKeks`] holds the key-encryption keys (KEKs) in use.
 //!
 //! The key file is reloaded periodically. The log names the active KEK, which wraps new stream keys,
-//! and records its fingerprint. The cleaner rewraps the keys that older KEKs have wrapped.
+//! and records its fingerprint. The cleaner rotates the keys that older KEKs have wrapped.
 //!
 //! Each replica has its own key file. The leader activates the last key of its file only once a
 //! majority has the same key material, so that the loss of one machine cannot make chunks

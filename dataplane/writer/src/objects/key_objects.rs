@@ -6,31 +6,28 @@
 //! current one intact.
 
 use bytes::Bytes;
-use pyramid_protocol::{Entropy, StreamId};
-use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject};
+use pyramid_protocol::StreamId;
+use pyramid_protocol::pb::stored::v1::StreamKeyStored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, Origin};
 use pyramid_storage::object_store::{self, Condition, Object};
-use pyramid_storage::{DamagedError, Keks, ObjectKey, StreamKey};
+use pyramid_storage::{DamagedError, ObjectKey};
 
 use crate::objects::chunks::ChunkStore;
-use crate::objects::error::Error;
+use crate::objects::error::{Error, within_timeout};
+use crate::objects::ownership::BucketParts;
 use crate::state::Stream;
 
-/// Stores a stream key in a new key object. Returns the random part `r` of its name.
-pub(super) async fn store(
-    chunks: &ChunkStore,
-    entropy: &dyn Entropy,
-    stream: &Stream,
-    key: StreamKey,
-    keks: &Keks,
-) -> Result<u64, Error> {
-    let r = entropy.u64();
-    let name = chunks.names.key_object(stream.id, r);
-    put(chunks, &name, seal(chunks, entropy, stream, key, keks), Condition::Absent).await?;
-    Ok(r)
+/// Stores a new key object. Returns the command that records it.
+pub(super) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Command, Error> {
+    let r = parts.entropy.u64();
+    put(parts, stream, r, Condition::Absent).await?;
+    let (stream_id, key_generation) = (stream.id.get(), stream.key_generation());
+    Ok(Command::StreamKeyStored(StreamKeyStored { stream_id, r, key_generation }))
 }
 
 /// Checks that the key object `r` of a stream exists and is readable. If not, returns the condition
-/// under which to [`restore`] it.
+/// under which to [`put`] it again.
 pub(super) async fn verify(
     chunks: &ChunkStore,
     stream_id: StreamId,
@@ -55,41 +52,37 @@ pub(super) async fn verify(
     }
 }
 
-/// Stores the key object `r` of a stream again.
-pub(super) async fn restore(
-    chunks: &ChunkStore,
-    entropy: &dyn Entropy,
+/// Stores the key object `r` of a stream, and reads it back.
+pub(super) async fn put(
+    parts: &BucketParts,
     stream: &Stream,
     r: u64,
-    keks: &Keks,
     condition: Condition,
 ) -> Result<(), Error> {
+    let (chunks, bytes) = (&parts.chunks, seal(parts, stream)?);
     let name = chunks.names.key_object(stream.id, r);
-    let key = keks.unwrap(&stream.wrapped_key).map_err(Error::Key)?;
-    put(chunks, &name, seal(chunks, entropy, stream, key, keks), condition).await
+    let stored = async {
+        chunks.store.put(&name, bytes.clone(), condition).await?;
+        read(chunks, &name).await
+    };
+    let stored = within_timeout(0, stored).await?.map_err(Error::Store)?;
+    if stored.bytes == bytes { Ok(()) } else { Err(damaged_error(&name)) }
 }
 
-fn seal(
-    chunks: &ChunkStore,
-    entropy: &dyn Entropy,
-    stream: &Stream,
-    key: StreamKey,
-    keks: &Keks,
-) -> Bytes {
-    let name = stream.name.to_string();
-    let object = KeyObject { stream_id: stream.id, name, key, settings: Some(stream.settings) };
-    object.seal(chunks.names.cluster_id(), keks, entropy)
-}
-
-async fn put(
-    chunks: &ChunkStore,
-    name: &ObjectKey,
-    bytes: Bytes,
-    condition: Condition,
-) -> Result<(), Error> {
-    chunks.store.put(name, bytes.clone(), condition).await.map_err(Error::Store)?;
-    let stored = read(chunks, name).await.map_err(Error::Store)?;
-    if stored.bytes == bytes { Ok(()) } else { Err(damaged_error(name)) }
+/// Uses the KEK that wraps the stream key, even if a newer one is active. A recovery then knows that
+/// the key still needs its rotation.
+fn seal(parts: &BucketParts, stream: &Stream) -> Result<Bytes, Error> {
+    let Stream { id, created_epoch, created_index, .. } = *stream;
+    let keks = parts.chunks.keks.loaded().with_newest(&stream.wrapped_key.kek_id);
+    let stored_epoch = parts.view.read(|state, _| state.epoch());
+    let object = KeyObject {
+        stream_id: id,
+        name: stream.name.to_string(),
+        key: keks.unwrap(&stream.wrapped_key).map_err(Error::Key)?,
+        settings: Some(stream.settings),
+        origin: Origin { created_epoch, created_index, stored_epoch },
+    };
+    Ok(object.seal(parts.chunks.names.cluster_id(), &keks, &*parts.entropy))
 }
 
 async fn read(chunks: &ChunkStore, name: &ObjectKey) -> Result<Object, object_store::Error> {

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
-use pyramid_protocol::{Entropy, Priority};
+use pyramid_protocol::{Entropy, Priority, StreamId};
 use pyramid_storage::object_store::RetryingStore;
 use pyramid_storage::verify::WriterView;
 use tokio::sync::watch;
@@ -37,7 +37,7 @@ use tokio::time::sleep;
 use self::fence::{Fencer, RecoveryFence};
 pub use self::plan::{LostStream, RecoveredStream, RecoveryReport};
 use self::plan::{PlanInputs, RecoveryPlan};
-pub use self::scan::UnreadableSnapshot;
+pub use self::scan::SkippedObject;
 use self::scan::{BucketScanner, SnapshotScan, StreamObjects};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
@@ -123,9 +123,8 @@ impl Recovery {
     pub async fn plan(&self) -> Result<(RecoveryReport, WriterView), Error> {
         let file = self.fencer.read_file().await?.map(|(file, _)| file);
         let fence = self.fencer.successor(file.as_ref(), self.epoch_max);
-        let (plan, snapshots) = self.read(&fence).await?;
-        let expected = plan::expected(&plan.state);
-        Ok((to_report(plan, snapshots), expected))
+        let (plan, report) = self.read(&fence).await?;
+        Ok((report, plan::expected(&plan.state)))
     }
 
     /// Fences the previous Writer and initializes the empty `directory` for a new one.
@@ -150,23 +149,23 @@ impl Recovery {
         if matches!(read, Ok(_) | Err(Error::Image(_))) {
             self.fencer.check(&fence).await?;
         }
-        let (plan, snapshots) = read?;
+        let (plan, report) = read?;
         let identity = plan.identity;
         self.set_phase(RecoveryPhase::Writing);
-        let checkpoint = self.store(plan.state.clone()).await?;
+        let checkpoint = self.store(plan.state).await?;
         let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
         directory.restore(&identity, checkpoint.base.covers, wal, write).map_err(Error::DataDir)?;
         // Check as late as possible, so that a recovery that has taken over since then wins.
         self.fencer.check(&fence).await?;
         directory.write_identity(identity).map_err(Error::DataDir)?;
-        Ok(to_report(plan, snapshots))
+        Ok(report)
     }
 
     /// Scans the bucket and plans the new State.
     ///
     /// A stale listing that omits the newest chunk of a stream looks complete, so the bucket is
     /// listed until nothing is missing and a listing adds no object. Each head is read only once.
-    async fn read(&self, fence: &RecoveryFence) -> Result<(RecoveryPlan, SnapshotScan), Error> {
+    async fn read(&self, fence: &RecoveryFence) -> Result<(RecoveryPlan, RecoveryReport), Error> {
         let snapshots = self.scanner.snapshots(Some(&self.verified_kek)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
         let keks = self.chunks.keks.loaded();
@@ -196,7 +195,9 @@ impl Recovery {
             let plan = plan::plan(snapshot, &streams, &inputs).map_err(Error::Image)?;
             listings += 1;
             let count: usize = streams.values().map(StreamObjects::count).sum();
-            let is_final = if plan::is_complete(&plan.streams, &plan.lost_streams) {
+            let is_complete = plan::is_complete(&plan.streams, &plan.lost_streams)
+                && check_generations(&streams).is_ok();
+            let is_final = if is_complete {
                 // During a dry run, a running Writer may add objects to every listing.
                 previous_count == Some(count) || listings >= LISTINGS_MAX
             } else {
@@ -209,7 +210,43 @@ impl Recovery {
             previous_count = Some(count);
             sleep(LIST_RETRY_DELAY).await;
         };
-        Ok((plan, snapshots))
+        if !self.options.allow_lost_keys {
+            check_generations(&streams)?;
+        }
+        let report = self.report(&plan, snapshots, &streams);
+        Ok((plan, report))
+    }
+
+    fn report(
+        &self,
+        plan: &RecoveryPlan,
+        snapshots: SnapshotScan,
+        streams: &BTreeMap<StreamId, StreamObjects>,
+    ) -> RecoveryReport {
+        let chunks = streams.iter().flat_map(|(id, objects)| {
+            objects.rejected().map(|(name, reason)| SkippedObject {
+                key: self.scanner.chunk_key(*id, name),
+                reason: reason.to_string(),
+            })
+        });
+        let leftovers = plan.leftovers.iter().filter_map(|(id, name)| {
+            let r = streams.get(id)?.key.as_ref()?.object.as_ref().map(|object| object.r);
+            let r =
+                r.or(snapshots.newest.as_ref().and_then(|it| it.state.stream(*id)?.key_object_r))?;
+            let reason = format!(
+                "it belongs to another stream {name:?} from an earlier epoch, whose objects are \
+                 left in place"
+            );
+            Some(SkippedObject { key: self.chunks.names.key_object(*id, r), reason })
+        });
+        RecoveryReport {
+            epoch: plan.state.epoch(),
+            ignored_objects: leftovers.chain(chunks).collect(),
+            snapshot: snapshots.newest.map(|newest| newest.key),
+            unreadable_snapshots: snapshots.unreadable,
+            streams: plan.streams.clone(),
+            lost_streams: plan.lost_streams.clone(),
+        }
     }
 
     /// Stores the State as a snapshot, so that the new log needs no earlier entries.
@@ -242,12 +279,11 @@ impl Recovery {
     }
 }
 
-fn to_report(plan: RecoveryPlan, snapshots: SnapshotScan) -> RecoveryReport {
-    RecoveryReport {
-        epoch: plan.state.epoch(),
-        snapshot: snapshots.newest.map(|newest| newest.key),
-        unreadable_snapshots: snapshots.unreadable,
-        streams: plan.streams,
-        lost_streams: plan.lost_streams,
-    }
+/// Checks that the key of every chunk was found. A stream would otherwise just end early.
+fn check_generations(streams: &BTreeMap<StreamId, StreamObjects>) -> Result<(), Error> {
+    let missing =
+        streams.iter().find_map(|(id, objects)| Some((*id, objects.missing_generation()?)));
+    missing.map_or(Ok(()), |(stream_id, generation)| {
+        Err(Error::KeyGeneration { stream_id, generation })
+    })
 }

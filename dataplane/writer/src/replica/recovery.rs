@@ -13,7 +13,7 @@ use crate::log::data_dir::{DataDir, WalIdentity};
 use crate::member::Member;
 use crate::objects::recover::survivor::Survivor;
 use crate::objects::recover::{
-    self, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
+    self, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
 };
 use crate::replica::error::Error;
 use crate::replica::running::{self, MemberParts, RunningMember};
@@ -173,6 +173,11 @@ async fn try_recover(
 }
 
 fn summary(report: &RecoveryReport) -> pb::Recovery {
+    for SkippedObject { key, reason } in
+        report.unreadable_snapshots.iter().chain(&report.ignored_objects)
+    {
+        tracing::warn!(%key, reason, "the recovery ignored an object");
+    }
     let lost = report.lost_streams.iter().map(|lost| pb::RecoveredStream {
         name: lost.name.clone().unwrap_or_else(|| lost.stream_id.to_string()),
         loss: "all records: no key can decrypt the stream, or it was deleted".to_owned(),
@@ -226,6 +231,7 @@ mod tests {
             epoch: 1,
             snapshot: None,
             unreadable_snapshots: Vec::new(),
+            ignored_objects: Vec::new(),
             streams: (1..=200).map(stream).collect(),
             lost_streams: Vec::new(),
         };

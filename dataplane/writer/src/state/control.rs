@@ -16,6 +16,9 @@ use super::producers::InitProducerArgs;
 use super::stream::{Chunks, DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
 use crate::state::entry::LogId;
 
+/// The length of a key in bytes.
+const KEY_LEN: usize = 32;
+
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
 pub const WRAPPED_KEY_LEN: usize = 40;
 
@@ -41,7 +44,7 @@ impl State {
         }
         match command {
             Command::Bootstrap(command) => self.bootstrap(command, change),
-            Command::CreateStream(command) => self.create_stream(command, change),
+            Command::CreateStream(command) => self.create_stream(at, command, change),
             Command::PutStream(command) => self.put_stream(command, change),
             Command::DeleteStream(command) => self.delete_stream(at, command, change),
             Command::SetClosed(command) => self.set_closed(command, change),
@@ -60,7 +63,7 @@ impl State {
             Command::SetFeatureLevel(command) => self.set_feature_level(command, change),
             Command::SetIncarnation(command) => self.set_incarnation(command),
             Command::UseKek(command) => self.use_kek(at, command),
-            Command::RewrapStreamKey(command) => self.rewrap_stream_key(at, command),
+            Command::RotateStreamKey(command) => self.rotate_stream_key(at, command),
             Command::KeyObjectDeleted(command) => self.key_object_deleted(command, change),
             Command::StartEpoch(command) => self.start_epoch(command, change),
             // The clocks were already advanced when the entry was accepted.
@@ -88,6 +91,7 @@ impl State {
 
     fn create_stream(
         &mut self,
+        at: LogId,
         command: &stored::CreateStream,
         change: &mut Option<StateChange>,
     ) -> Result {
@@ -113,14 +117,13 @@ impl State {
         if self.is_id_used(id) {
             return Err(ControlRefusal::IdUsed);
         }
-        // The older KEK may have been removed from the key file since the command was proposed.
-        if !self.kek_id.is_empty() && wrapped_key.kek_id != self.kek_id {
-            return Err(ControlRefusal::KekMismatch);
-        }
+        self.check_kek(&wrapped_key)?;
         self.streams.insert(Stream {
             id,
             name: name.clone(),
             object: object.clone(),
+            created_epoch: self.epoch,
+            created_index: at.index,
             closed: false,
             revision: FIRST_REVISION,
             first: Offset::START,
@@ -131,7 +134,6 @@ impl State {
             permissions: Arc::new(command.permissions.clone().unwrap_or_default()),
             wrapped_key,
             key_object_r: None,
-            key_object_kek_id: String::new(),
             replaced_key_r: None,
             chunks: Chunks::default(),
             marked: Arc::default(),
@@ -194,7 +196,7 @@ impl State {
         let stream =
             self.streams.delete(id, at.index, running_ms).ok_or(ControlRefusal::NotFound)?;
         if !stream.uses_only_kek(&self.kek_id) {
-            // Its remaining objects need an older KEK, and no entry will rewrap its key.
+            // Its remaining objects need an older KEK, and no entry will rotate its key.
             self.keys_changed_index = at.index;
         }
         *change = Some(StateChange::StreamDeleted { stream_id: id, name: stream.name.clone() });
@@ -263,6 +265,7 @@ impl State {
         if chunk.head_sha256.len() != SHA256_LEN || chunk.wrapped_key.len() != WRAPPED_KEY_LEN {
             return Err(invalid("the chunk's hash or wrapped key has an invalid length"));
         }
+        stream.check_key_generation(chunk.key_generation)?;
         if stream.key_object_r.is_none() {
             return Err(ControlRefusal::KeyNotStored);
         }
@@ -319,20 +322,19 @@ impl State {
         if self.streams.is_deleted(id) { Ok(id) } else { Err(ControlRefusal::NotFound) }
     }
 
-    /// The first key object wins. All key objects of a stream hold the same key.
+    /// The first key object of a generation wins. All of them hold the same keys.
     fn stream_key_stored(
         &mut self,
         command: &stored::StreamKeyStored,
         change: &mut Option<StateChange>,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
+        stream.check_key_generation(command.key_generation)?;
         if let Some(r) = stream.key_object_r {
             return Ok(ControlOutcome::KeyStored { r });
         }
         let id = stream.id;
-        let stream = self.existing_stream_mut(id)?;
-        stream.key_object_r = Some(command.r);
-        stream.key_object_kek_id.clone_from(&command.kek_id);
+        self.existing_stream_mut(id)?.key_object_r = Some(command.r);
         *change = Some(StateChange::KeyStored { stream_id: id });
         Ok(ControlOutcome::KeyStored { r: command.r })
     }
@@ -635,7 +637,10 @@ impl Stream {
     }
 }
 
-// This section implements KEK rotation.
+// This section implements key rotation.
+//
+// A new generation is committed before it is stored anywhere else, so all key objects of one log
+// agree on it. From that entry on, no chunk of an older generation is committed.
 
 impl State {
     /// Returns the id of the active KEK, or an empty string if none has been recorded yet.
@@ -666,29 +671,29 @@ impl State {
         Ok(ControlOutcome::KekActivated)
     }
 
-    pub(super) fn rewrap_stream_key(
+    /// An older KEK may have been removed from the key file since the command was proposed.
+    fn check_kek(&self, wrapped_key: &stored::WrappedKey) -> Result<()> {
+        let is_active = self.kek_id.is_empty() || wrapped_key.kek_id == self.kek_id;
+        if is_active { Ok(()) } else { Err(ControlRefusal::KekMismatch) }
+    }
+
+    pub(super) fn rotate_stream_key(
         &mut self,
         at: LogId,
-        command: &stored::RewrapStreamKey,
+        command: &stored::RotateStreamKey,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
         let wrapped_key = command.wrapped_key.clone().ok_or(invalid("no wrapped key"))?;
-        if wrapped_key.wrapped.len() != WRAPPED_KEY_LEN {
-            return Err(invalid("the wrapped key has an invalid length"));
-        }
-        // Refuse if a key object was stored concurrently, or the replaced one still exists.
-        let is_same_kind = stream.key_object_r.is_some() == command.key_object_r.is_some();
-        if !is_same_kind || stream.replaced_key_r.is_some() {
-            return Err(ControlRefusal::KeyObjectMismatch);
-        }
-        let id = stream.id;
-        let stream = self.existing_stream_mut(id)?;
-        stream.replaced_key_r = stream.key_object_r;
-        stream.key_object_r = command.key_object_r;
-        stream.key_object_kek_id.clear();
-        stream.wrapped_key = wrapped_key;
+        let generation =
+            key_generation(&wrapped_key).ok_or(invalid("the wrapped key has an invalid length"))?;
+        stream.check_key_generation(generation - 1)?;
+        self.check_kek(&wrapped_key)?;
+        self.resize(stream.id, |stream| {
+            stream.replaced_key_r = stream.key_object_r.take().or(stream.replaced_key_r);
+            stream.wrapped_key = wrapped_key;
+        })?;
         self.keys_changed_index = at.index;
-        Ok(ControlOutcome::KeyRewrapped)
+        Ok(ControlOutcome::KeyRotated)
     }
 
     pub(super) fn key_object_deleted(
@@ -698,7 +703,7 @@ impl State {
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
         let id = stream.id;
-        if stream.replaced_key_r.is_some() {
+        if stream.replaced_key_r.is_some() && stream.key_object_r.is_some() {
             self.existing_stream_mut(id)?.replaced_key_r = None;
             *change = Some(StateChange::ObjectsDeleted { stream_id: id });
         }
@@ -707,24 +712,46 @@ impl State {
 }
 
 impl Stream {
-    /// Returns whether this KEK is needed for the stream's key or for its key object.
+    /// Returns the newest generation of the stream key, from 1.
     #[must_use]
-    pub fn needs_kek(&self, kek_id: &str) -> bool {
-        let sealing = match self.key_object_kek_id.as_str() {
-            "" => &self.wrapped_key.kek_id,
-            sealing => sealing,
-        };
-        self.wrapped_key.kek_id == kek_id || (self.key_object_r.is_some() && sealing == kek_id)
+    pub fn key_generation(&self) -> u32 {
+        key_generation(&self.wrapped_key).unwrap_or(1)
     }
 
-    /// Returns whether the stream's key and key object use this KEK and no other.
+    /// Checks that a command was built with the newest generation.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ControlRefusal::KeyGenerationMismatch`].
+    pub fn check_key_generation(&self, generation: u32) -> Result<()> {
+        let is_newest = generation == self.key_generation();
+        if is_newest { Ok(()) } else { Err(ControlRefusal::KeyGenerationMismatch) }
+    }
+
+    /// Returns whether the stream has a key object of any generation.
+    #[must_use]
+    pub fn has_key_object(&self) -> bool {
+        self.key_object_r.is_some() || self.replaced_key_r.is_some()
+    }
+
+    /// Returns whether a key object must be stored or deleted to complete a rotation.
+    #[must_use]
+    pub fn has_outdated_key_object(&self) -> bool {
+        // A recovery may find chunks without a key object.
+        self.replaced_key_r.is_some() || (self.key_object_r.is_none() && !self.chunks.is_empty())
+    }
+
+    /// Returns whether the stream's key and key objects use this KEK and no other.
     #[must_use]
     pub fn uses_only_kek(&self, kek_id: &str) -> bool {
-        let sealing = &self.key_object_kek_id;
-        self.wrapped_key.kek_id == kek_id
-            && self.replaced_key_r.is_none()
-            && (sealing.is_empty() || sealing == kek_id)
+        self.wrapped_key.kek_id == kek_id && !self.has_outdated_key_object()
     }
+}
+
+/// Returns the number of generations in a wrapped stream key, or `None` if its length is invalid.
+pub(super) fn key_generation(key: &stored::WrappedKey) -> Option<u32> {
+    let later = key.wrapped.len().checked_sub(WRAPPED_KEY_LEN).filter(|len| len % KEY_LEN == 0)?;
+    u32::try_from(1 + later / KEY_LEN).ok()
 }
 
 // This section tracks the ownership of `cluster.json`.
@@ -762,7 +789,7 @@ impl State {
     pub fn has_objects(&self) -> bool {
         // A key object is stored before any chunk.
         self.snapshot.is_some()
-            || self.streams.iter().any(|stream| stream.key_object_r.is_some())
+            || self.streams.iter().any(|stream| stream.has_key_object())
             || self.streams.all_deleting().any(|(_, deleting)| deleting.object_count > 0)
     }
 }

@@ -13,7 +13,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
 
-use super::control::{WRAPPED_KEY_LEN, check_snapshot, check_subscription, object};
+use super::control::{check_snapshot, check_subscription, key_generation, object};
 use super::data::{Incarnation, State};
 use super::producers::{Producer, Producers};
 use super::stream::{Chunks, DIGEST_LEN, DeletingStream, Stream, StreamShards};
@@ -253,7 +253,8 @@ impl Stream {
             last_digest: Bytes::copy_from_slice(&self.last_digest),
             safe_offsets: self.safe_offsets.clone(),
             marked_chunks: self.marked.to_vec(),
-            key_object_kek_id: self.key_object_kek_id.clone(),
+            created_epoch: self.created_epoch,
+            created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
         }
     }
@@ -263,7 +264,7 @@ impl Stream {
             .map_err(|refused| invalid(format!("{refused:?}")))?
             .clone();
         let wrapped_key = image.wrapped_key.ok_or(invalid("no wrapped key"))?;
-        check(wrapped_key.wrapped.len() == WRAPPED_KEY_LEN, || {
+        check(key_generation(&wrapped_key).is_some(), || {
             "the wrapped key has an invalid length".into()
         })?;
         let last_digest = <[u8; DIGEST_LEN]>::try_from(image.last_digest.as_ref())
@@ -285,6 +286,8 @@ impl Stream {
             id: StreamId::new(image.id).ok_or(invalid("the stream id is out of range"))?,
             name: image.name.parse::<StreamName>().map_err(|error| invalid(error.to_string()))?,
             object,
+            created_epoch: image.created_epoch,
+            created_index: image.created_index,
             closed: image.closed,
             revision: image.revision,
             first: Offset::new(image.first_offset),
@@ -295,7 +298,6 @@ impl Stream {
             permissions: Arc::new(image.permissions.unwrap_or_default()),
             wrapped_key,
             key_object_r: image.key_object_r,
-            key_object_kek_id: image.key_object_kek_id,
             replaced_key_r: image.replaced_key_r,
             chunks: Chunks::default(),
             marked: Arc::new(image.marked_chunks),

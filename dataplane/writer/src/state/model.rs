@@ -45,11 +45,11 @@ pub(super) struct ModelStream {
     pub(super) first: u64,
     pub(super) batches: Vec<ModelBatch>,
     pub(super) seals: Vec<ModelSeal>,
-    /// The random name suffix (`r`) of each key object, newest last, and whether the object was
-    /// deleted.
-    pub(super) key_objects: Vec<(u64, bool)>,
-    /// The KEKs of the stream key and of the key object.
-    pub(super) keks: (String, String),
+    /// Each generation of the stream key, oldest first, with its KEK and the random name suffix
+    /// (`r`) of its key object.
+    pub(super) keys: Vec<(String, Option<u64>)>,
+    /// The number of generations whose key objects are deleted.
+    pub(super) deleted_keys: usize,
     pub(super) producers: Vec<ModelProducer>,
     /// The number of producers ever created. It identifies a batch's producer even if ids are
     /// reused.
@@ -231,19 +231,27 @@ impl ModelStream {
         let (index, deleted_ms) = self.deleting?;
         let committed =
             self.seals.iter().filter(|seal| seal.committed.is_some() && !seal.is_deleted);
-        let object_count = (committed.count() + self.key_r().iter().count()) as u64;
-        let had_uploads = !self.seals.is_empty() || self.key_r().is_some();
+        let has_key = self.keys.iter().any(|(_, r)| r.is_some());
+        let object_count = (committed.count() + usize::from(has_key)) as u64;
+        let had_uploads = !self.seals.is_empty() || has_key;
         Some((self.id, DeletingStream { index, deleted_ms, object_count, had_uploads }))
     }
 
     pub(super) fn key_r(&self) -> Option<u64> {
-        self.key_objects.last().map(|(r, _)| *r)
+        self.keys.last().unwrap().1
+    }
+
+    pub(super) fn kek_id(&self) -> &str {
+        &self.keys.last().unwrap().0
+    }
+
+    pub(super) fn key_generation(&self) -> u32 {
+        self.keys.len().try_into().unwrap()
     }
 
     /// Returns the previous key object, unless it is deleted.
     pub(super) fn replaced_key_r(&self) -> Option<u64> {
-        let before = self.key_objects.iter().rev().nth(1);
-        before.filter(|(_, is_deleted)| !is_deleted).map(|(r, _)| *r)
+        self.keys[self.deleted_keys..].iter().rev().skip(1).find_map(|(_, r)| *r)
     }
 
     /// Advances the first offset, and marks the chunks that are entirely below it.
@@ -414,9 +422,7 @@ impl StateModel {
                 let stream = self.existing_stream(delete.stream_id)?;
                 stream.is_alive = false;
                 stream.deleting = Some((index, running_ms));
-                let (wrapping, sealing) = &stream.keks;
-                let is_older = *wrapping != kek_id || (!sealing.is_empty() && *sealing != kek_id);
-                if is_older || stream.replaced_key_r().is_some() {
+                if stream.kek_id() != kek_id || stream.replaced_key_r().is_some() {
                     self.keys_changed_index = index;
                 }
                 Ok(ControlOutcome::Deleted)
@@ -483,11 +489,13 @@ impl StateModel {
             }
             Command::StreamKeyStored(stored) => {
                 let stream = self.existing_stream(stored.stream_id)?;
+                if stored.key_generation != stream.key_generation() {
+                    return Err(ControlRefusal::KeyGenerationMismatch);
+                }
                 if let Some(r) = stream.key_r() {
                     return Ok(ControlOutcome::KeyStored { r });
                 }
-                stream.key_objects.push((stored.r, false));
-                stream.keks.1 = stored.kek_id.clone();
+                stream.keys.last_mut().unwrap().1 = Some(stored.r);
                 Ok(ControlOutcome::KeyStored { r: stored.r })
             }
             Command::UseKek(kek) => {
@@ -496,21 +504,23 @@ impl StateModel {
                 }
                 Ok(ControlOutcome::KekActivated)
             }
-            Command::RewrapStreamKey(rewrap) => {
-                let stream = self.existing_stream(rewrap.stream_id)?;
-                let is_replaced = stream.replaced_key_r().is_some();
-                if is_replaced || stream.key_r().is_some() != rewrap.key_object_r.is_some() {
-                    return Err(ControlRefusal::KeyObjectMismatch);
+            Command::RotateStreamKey(rotate) => {
+                let (key, active) = (rotate.wrapped_key.clone().unwrap(), self.kek_id.clone());
+                let stream = self.existing_stream(rotate.stream_id)?;
+                if key.wrapped.len() != 40 + 32 * stream.keys.len() {
+                    return Err(ControlRefusal::KeyGenerationMismatch);
                 }
-                stream.key_objects.extend(rewrap.key_object_r.map(|r| (r, false)));
-                stream.keks = (rewrap.wrapped_key.clone().unwrap().kek_id, String::new());
+                if !active.is_empty() && key.kek_id != active {
+                    return Err(ControlRefusal::KekMismatch);
+                }
+                stream.keys.push((key.kek_id, None));
                 self.keys_changed_index = index;
-                Ok(ControlOutcome::KeyRewrapped)
+                Ok(ControlOutcome::KeyRotated)
             }
             Command::KeyObjectDeleted(deleted) => {
-                let objects = &mut self.existing_stream(deleted.stream_id)?.key_objects;
-                if let Some(before) = objects.iter_mut().rev().nth(1) {
-                    before.1 = true;
+                let stream = self.existing_stream(deleted.stream_id)?;
+                if stream.key_r().is_some() {
+                    stream.deleted_keys = stream.keys.len() - 1;
                 }
                 Ok(ControlOutcome::ObjectsDeleted)
             }
@@ -572,8 +582,8 @@ impl StateModel {
             first: 0,
             batches: vec![],
             seals: vec![],
-            key_objects: vec![],
-            keks: (key.kek_id.clone(), String::new()),
+            keys: vec![(key.kek_id.clone(), None)],
+            deleted_keys: 0,
             producers: vec![],
             producers_created: 0,
             safe: vec![],
@@ -614,11 +624,14 @@ impl StateModel {
     fn commit(&mut self, index: u64, commit: &stored::ChunkCommitted) -> Result {
         let running_ms = self.running_ms();
         let stream = self.existing_stream(commit.stream_id)?;
+        let chunk = commit.chunk.as_ref().unwrap();
+        if chunk.key_generation != stream.key_generation() {
+            return Err(ControlRefusal::KeyGenerationMismatch);
+        }
         if stream.key_r().is_none() {
             return Err(ControlRefusal::KeyNotStored);
         }
         let (shipped, digest) = (stream.shipped(), stream.digest());
-        let chunk = commit.chunk.as_ref().unwrap();
         let Some(seal) = stream.seals.iter_mut().find(|seal| seal.intent == commit.intent) else {
             return Err(ControlRefusal::IntentClosed);
         };

@@ -247,8 +247,8 @@ pub enum ControlOutcome {
     },
     /// The given KEK is the active one.
     KekActivated,
-    /// The stream key was rewrapped.
-    KeyRewrapped,
+    /// The stream key has a new generation.
+    KeyRotated,
     /// The deletion of chunks, a key object, or all objects of a stream was recorded.
     ObjectsDeleted,
     /// The snapshot was recorded as the newest one.
@@ -333,9 +333,9 @@ pub enum ControlRefusal {
     },
     /// `ChunkCommitted`: the stream's key object is not stored yet. Store it first.
     KeyNotStored,
-    /// `RewrapStreamKey`: a key object was stored concurrently, or the previously replaced one has
-    /// not been deleted. Retry with the current state.
-    KeyObjectMismatch,
+    /// `ChunkCommitted`, `StreamKeyStored` and `RotateStreamKey`: the stream key was rotated
+    /// concurrently. Start again with the current key.
+    KeyGenerationMismatch,
     /// `ChunkCommitted`: the intent is unknown or already committed. Discard the chunk.
     IntentClosed,
     /// `ChunkCommitted`: the chunk does not match the range of its seal. Rebuild it.

@@ -12,6 +12,7 @@ use pyramid_protocol::pb::stored::v1::{
 use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
+use super::control::WRAPPED_KEY_LEN;
 use super::producers::Producers;
 use super::size::{
     CHUNK_BYTES, DELETED_STREAM_BYTES, MARKED_CHUNK_BYTES, PRODUCER_BYTES, STREAM_BYTES,
@@ -41,6 +42,10 @@ pub struct Stream {
     pub name: StreamName,
     /// The Kubernetes object that last declared the stream.
     pub object: ObjectRef,
+    /// The epoch in which the stream was created.
+    pub created_epoch: u32,
+    /// The log index of the entry that created the stream.
+    pub created_index: u64,
     /// Whether appends are refused.
     pub closed: bool,
     /// A counter that is incremented whenever the stream is closed or reopened.
@@ -57,13 +62,11 @@ pub struct Stream {
     pub settings: StreamSettings,
     /// The access control lists.
     pub permissions: Arc<StreamPermissions>,
-    /// The stream key, wrapped by a KEK.
+    /// All generations of the stream key, wrapped by the KEK that also encrypts the key object.
     pub wrapped_key: WrappedKey,
     /// The random name suffix (`r`) of the key object. If it is `None`, the key object must be
-    /// stored before the first chunk.
+    /// stored before the next chunk.
     pub key_object_r: Option<u64>,
-    /// The KEK that encrypts the key object. If empty, it is the KEK of `wrapped_key`.
-    pub key_object_kek_id: String,
     /// The random name suffix (`r`) of the previous key object, until that object is deleted.
     pub replaced_key_r: Option<u64>,
     /// The committed chunks.
@@ -85,6 +88,7 @@ impl Stream {
     /// Returns the estimated memory of this stream in bytes.
     fn memory_bytes(&self) -> usize {
         STREAM_BYTES
+            + self.wrapped_key.wrapped.len().saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
             + self.chunks.len() * CHUNK_BYTES
             + self.marked.len() * MARKED_CHUNK_BYTES
@@ -278,7 +282,7 @@ impl StreamShards {
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
-    /// Changes to its permissions, seals, chunks or number of producers must use
+    /// Changes to its key, permissions, seals, chunks or number of producers must use
     /// [`StreamShards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
@@ -344,7 +348,7 @@ impl StreamShards {
         self.set_pending(id, false);
         self.insert_deleted(id);
         let chunks = stream.chunks.len() + stream.marked.len();
-        let objects = chunks + usize::from(stream.key_object_r.is_some());
+        let objects = chunks + usize::from(stream.has_key_object());
         let deleting = DeletingStream {
             index,
             deleted_ms,

@@ -217,7 +217,7 @@ async fn uploads_and_their_failures_are_counted() {
     let batch = encoded_len(&["one", "two"]) + FIXED_LEN as f64;
     // The 2 extra bytes are the protobuf tag and length.
     assert_eq!(shipped["chunks_shipped_plain_bytes_total"], batch + 2.0);
-    assert!(shipped["chunks_shipped_stored_bytes_total"] > 224.0);
+    assert!(shipped["chunks_shipped_stored_bytes_total"] > 256.0);
     // The three puts are cluster.json, the key object and the chunk.
     assert_eq!(shipped["store_calls_total{call=\"put\",result=\"ok\"}"], 3.0);
     assert!(shipped["store_sent_bytes_total"] > shipped["chunks_shipped_stored_bytes_total"]);

@@ -1,5 +1,7 @@
 //! Tests of recovering a Writer from its bucket.
 
+mod keys;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +15,7 @@ use pyramid_protocol::pb::{RECOVERED_UID, v1 as pb};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Offset, Records, SeededEntropy, StreamId, SystemEntropy, Threads};
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_START};
-use pyramid_storage::key_object::KeyObject;
+use pyramid_storage::key_object::{KeyObject, Origin};
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{
     Error as StoreError, FaultRates, Listing, StoreLayer, StoreRequest,
@@ -571,7 +573,7 @@ async fn streams_revert_to_snapshot_unless_name_was_reused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn newest_kek_suffices_after_rewrapping() {
+async fn newest_kek_suffices_after_a_rotation() {
     let mut machine = Machine::new();
     let mut writer = ship_past_snapshot(&machine).await;
     let path = machine.dir.path().join("kek");
@@ -579,7 +581,7 @@ async fn newest_kek_suffices_after_rewrapping() {
     let new = Keks::generate("kek-2", &SystemEntropy);
     std::fs::write(&path, format!("{old}\n{}\n", new.lines().last().unwrap())).unwrap();
     let first = snapshots(&machine.store).remove(0).0;
-    wait_until("rewrapping", async || writer.streams_per_kek().await == [0, 1]).await;
+    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
     writer.append("a", &["4"]).await;
     snapshot(&writer, &machine.store).await;
     writer.ship("a", "5").await;
@@ -751,7 +753,8 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
     let stream_id = StreamId::new(number).unwrap();
     let key = StreamKey::random(&entropy);
     let name = format!("stream-{number:04}");
-    let object = KeyObject { stream_id, name, key: key.clone(), settings: None };
+    let object =
+        KeyObject { stream_id, name, key: key.clone(), settings: None, origin: Origin::default() };
     store.tamper(&names.key_object(stream_id, 1), object.seal(names.cluster_id(), keks, &entropy));
     let mut digest_before = DIGEST_START;
     for intent in 0..CHUNKS {

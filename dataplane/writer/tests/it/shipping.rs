@@ -350,7 +350,7 @@ async fn retired_kek_stays_retired_when_the_file_is_reordered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn added_kek_rewraps_all_streams() {
+async fn added_kek_rotates_all_streams() {
     let machine = Machine::new();
     let directory = machine.dir.path().join("kek");
     fs::remove_file(&directory).unwrap();
@@ -362,8 +362,7 @@ async fn added_kek_rewraps_all_streams() {
 
     fs::write(directory.join("2"), [2; 32]).unwrap();
     sleep(KEY_RELOAD_INTERVAL).await;
-    wait_until("rewrapping with the new KEK", async || writer.streams_per_kek().await == [0, 1])
-        .await;
+    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
     writer.stop().await;
 }
 

@@ -2,6 +2,7 @@
 //! faults, and checks safety and liveness.
 
 mod defects;
+mod keys;
 mod members;
 mod replication;
 
@@ -32,6 +33,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::admin::{self, LEDGER, ORDERS, STREAMS};
 use super::application::{ApplicationDefect, SimApplication};
+use super::leaks::LeakedKeys;
 use super::machine::{CrashKind, SimMachine};
 use super::network::{Host, SimNetwork};
 use super::plan::{Fault, Scenario, SimPlan};
@@ -123,6 +125,7 @@ pub(super) struct SimEnv {
     application: SimApplication,
     /// The records of [`Scenario::MaxAge`].
     retention: RetentionTracker,
+    pub(super) leaked: LeakedKeys,
     recorder: Arc<HistoryRecorder>,
     load: Arc<LoadGenerator>,
     /// The appenders, which exit when the load is stopped.
@@ -184,6 +187,7 @@ impl SimEnv {
             pushers,
             application,
             retention: RetentionTracker::default(),
+            leaked: LeakedKeys::default(),
             recorder,
             load,
             appenders: JoinSet::new(),
@@ -424,6 +428,7 @@ impl SimEnv {
         }
         let Some(state) = self.writer.committed_state()? else { return Ok(()) };
         self.retention.check_age(&state, &self.writer)?;
+        self.leaked.check(&state, &self.chunks)?;
         let mut missing = objects::missing_objects(&state, &self.writer.store)?;
         if self.plan.scenario == Scenario::LostKeyObjects {
             missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT_SUFFIX));
@@ -559,10 +564,7 @@ impl SimEnv {
                 self.kill_application()?;
                 self.application.lose_database();
             }
-            Fault::KekRotation => {
-                let seed = self.rng.random();
-                self.writer.iter_mut().try_for_each(|machine| machine.key_file.rotate(seed))?;
-            }
+            Fault::KekRotation => self.rotate_keks()?,
             Fault::Resize => return self.resize(),
             Fault::LostDisk => return self.lose_disk(index),
             Fault::LargePacketLoss
@@ -935,21 +937,6 @@ impl SimEnv {
         self.run_until(HEALED_REQUEST_TIMEOUT, "another pod takes over", taking_over).await?;
         self.check_leases()?;
         self.pushers.get_mut(gone).map_or(Ok(()), SimPusher::start)
-    }
-
-    /// Removes the older KEKs once the Writer reports them as unused, and restarts it without them.
-    async fn remove_old_keks(&mut self) -> anyhow::Result<()> {
-        let keks = self.writer[0].key_file.keks()?;
-        if keks.ids().count() == 1 {
-            return Ok(());
-        }
-        let network = self.network.clone();
-        let rotated = admin::wait_rotated(&network, keks.newest_id());
-        self.run_until(SHIPPING_TIMEOUT, "the older keys are unused", rotated).await?;
-        self.writer.iter_mut().try_for_each(|machine| machine.key_file.remove_old_keys())?;
-        self.writer[0].crash(CrashKind::Kill);
-        self.writer[0].start();
-        Ok(())
     }
 
     async fn stop_load(&mut self) -> anyhow::Result<()> {

@@ -30,7 +30,7 @@ async fn truncated_duplicate_is_only_a_note() {
     let bucket = TestBucket::with_two_streams().await;
     let again = bucket.reseal(1);
     let bytes = again.bytes();
-    for (len, offsets) in [(bytes.len() - 1, span(10, 20)), (224, span(10, 20))] {
+    for (len, offsets) in [(bytes.len() - 1, span(10, 20)), (256, span(10, 20))] {
         bucket.store.tamper(again.key(), bytes.slice(..len));
         let report = bucket.verify().await;
         let kind = NoteKind::BadExtra { problem: FindingKind::Damaged };

@@ -47,9 +47,9 @@ async fn clean_bucket_reports_only_totals() {
 
 /// The start positions of all fields in a one-frame chunk: the header (with both version bytes),
 /// the table row, the MAC and the ciphertext.
-const FIELDS: [usize; 35] = [
+const FIELDS: [usize; 36] = [
     0, 8, 9, 10, 12, 16, 32, 36, 40, 48, 56, 64, 68, 72, 80, 84, 85, 86, 88, 96, 104, 112, 120,
-    160, 192, 224, 232, 240, 244, 248, 252, 256, 272, 304, 336,
+    160, 192, 224, 256, 264, 272, 276, 280, 284, 288, 304, 336, 368,
 ];
 
 /// The chunk tests cover every individual bit.
@@ -274,9 +274,9 @@ async fn wrong_digest_under_a_valid_mac_is_damage() {
         let chunk = Chunk::open("chunk", &stream.key, &good).unwrap();
         let mut header = chunk.header().clone();
         change(&mut header);
-        let keys = stream.key.unwrap(&header.wrapped_key).unwrap().frame_keys("chunk");
+        let keys = stream.key.unwrap(1, &header.wrapped_key).unwrap().frame_keys("chunk");
         let row = frame::FrameRow::decode(&good[HEADER_LEN..HEADER_LEN + 80], 1 << 20).unwrap();
-        let mut bytes = frame::seal_head(&header.encode(), &[row], &keys);
+        let mut bytes = header.seal_head(&[row], &stream.key, &keys);
         bytes.extend_from_slice(&good[HEADER_LEN + 80 + 32..]);
         Bytes::from(bytes)
     };
@@ -285,7 +285,7 @@ async fn wrong_digest_under_a_valid_mac_is_damage() {
         Sha256::digest(&good),
         "the unmodified input must be accepted"
     );
-    bucket.store.tamper(&key, reseal(|header| header.digest_after = [9; 32]));
+    bucket.store.tamper(&key, reseal(|header| header.masked_digests.after = [9; 32]));
     let found = bucket.verify().await.findings;
     assert_eq!(found, [bucket.finding(FindingKind::Damaged, Some(&key), "orders", span(30, 40))]);
 }
@@ -437,6 +437,23 @@ async fn missing_key_object_is_reported_once() {
     let unknown = Options { streams: vec!["orders".to_owned()], ..Options::default() };
     let error = bucket.verify_with(&unknown).await.unwrap_err();
     assert!(error.to_string().ends_with("belongs to stream \"orders\""), "{error}");
+}
+
+#[tokio::test]
+async fn chunk_needs_a_key_object_with_its_generation() {
+    let mut bucket = TestBucket::with_two_streams().await;
+    let orders = bucket.streams.get_mut("orders").unwrap();
+    orders.key = orders.key.clone().rotate(&bucket.entropy).unwrap();
+    bucket.ship("orders");
+    let orders = &bucket.streams["orders"];
+    let missing =
+        bucket.finding(FindingKind::MissingKey, Some(orders.key(4)), "orders", span(40, 50));
+    assert_eq!(bucket.verify().await.findings, [missing]);
+
+    bucket.put_key_object(orders.id, "orders", &orders.key);
+    bucket.delete(&orders.key_object).await;
+    let report = bucket.verify().await;
+    assert_eq!((counts(&report)["orders"], report.is_clean()), ((5, 50, 0, 50), true));
 }
 
 #[tokio::test]

@@ -119,7 +119,8 @@ fn kek_infos(member: &Member, state: &State) -> Vec<pb::KekInfo> {
     };
     let info = |id: &str| pb::KekInfo {
         id: id.to_owned(),
-        stream_count: state.streams().filter(|stream| stream.needs_kek(id)).count() as u64,
+        stream_count: state.streams().filter(|stream| stream.wrapped_key.kek_id == id).count()
+            as u64,
         unused: member.shipper.is_unused(id),
         active: has_active && id == state.kek_id(),
         waiting: if id == keks.newest_id() { waiting.clone() } else { String::new() },

@@ -25,7 +25,7 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Backoff, Entropy, StreamId};
 use pyramid_storage::object_names::ChunkName;
-use pyramid_storage::{Keks, ObjectKey, ObjectNames, StreamKey, object_store};
+use pyramid_storage::{ObjectKey, ObjectNames, object_store};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -132,18 +132,6 @@ impl ObjectDeleter {
         Ok(())
     }
 
-    /// Stores a stream key in a new key object. Returns the random part `r` of its name.
-    pub(super) async fn put_key_object(
-        &self,
-        stream: &Stream,
-        key: StreamKey,
-        keks: &Keks,
-    ) -> Result<u64, Error> {
-        self.check_bucket().await?;
-        let stored = key_objects::store(&self.chunks, &*self.entropy, stream, key, keks);
-        within_timeout(0, stored).await?
-    }
-
     /// Ensures that the stream's current key object exists and is readable. Returns whether it had
     /// to be restored. In that case the stream's other key objects must be kept, because whatever
     /// deleted this one may do so again.
@@ -156,10 +144,7 @@ impl ObjectDeleter {
         self.period.bucket.read_barrier().await.map_err(Error::Bucket)?;
         let current = self.handle.view.read(|state, _| state.stream(stream.id)?.key_object_r);
         if current == Some(r) {
-            let keks = self.handle.active_keks().map_err(Error::Key)?;
-            let restored =
-                key_objects::restore(&self.chunks, &*self.entropy, stream, r, &keks, condition);
-            within_timeout(0, restored).await??;
+            key_objects::put(&self.handle.parts, stream, r, condition).await?;
             self.metrics.key_objects_restored.inc();
             tracing::warn!(
                 stream = %stream.id,

@@ -28,12 +28,13 @@ pub(super) struct ChainEnd {
     pub(super) digest: Digest,
     pub(super) time_ms: u64,
     pub(super) epoch: u32,
+    pub(super) key_generation: u32,
 }
 
 impl ChainEnd {
-    fn of(link: &ChainLink) -> Self {
-        let ChunkRef { next_offset, last_time_ms, epoch, .. } = link.chunk;
-        Self { next: next_offset, digest: link.after, time_ms: last_time_ms, epoch }
+    pub(super) fn of(link: &ChainLink) -> Self {
+        let ChunkRef { next_offset, last_time_ms, epoch, key_generation, .. } = link.chunk;
+        Self { next: next_offset, digest: link.after, time_ms: last_time_ms, epoch, key_generation }
     }
 }
 
@@ -81,14 +82,17 @@ impl ChainPaths {
     }
 
     fn may_follow(&self, end: &ChainEnd, link: &ChainLink) -> bool {
-        let ChunkRef { base_offset, first_time_ms, epoch, .. } = link.chunk;
+        let ChunkRef { base_offset, first_time_ms, epoch, key_generation, .. } = link.chunk;
         let follows = if base_offset == end.next {
             link.before == end.digest
         } else {
             // The predecessor must be lost. If it exists, both chunks belong to another history.
             !self.ends.contains(&(base_offset, link.before))
         };
-        follows && end.time_ms <= first_time_ms && end.epoch <= epoch
+        follows
+            && end.time_ms <= first_time_ms
+            && end.epoch <= epoch
+            && end.key_generation <= key_generation
     }
 }
 
@@ -96,7 +100,8 @@ impl ChainPaths {
 mod tests {
     use super::*;
 
-    const START: ChainEnd = ChainEnd { next: 0, digest: [0; DIGEST_LEN], time_ms: 0, epoch: 0 };
+    const START: ChainEnd =
+        ChainEnd { next: 0, digest: [0; DIGEST_LEN], time_ms: 0, epoch: 0, key_generation: 0 };
 
     /// Returns a chunk of ten records. Each digest is one repeated byte that identifies a history.
     fn link(base: u64, before: u8, after: u8) -> ChainLink {
@@ -128,7 +133,8 @@ mod tests {
     fn chunks_follow_by_offset_and_digest() {
         let chain = [link(0, 0, 1), link(10, 1, 2), link(20, 2, 3)];
         assert_chosen(&chain, &chain);
-        let later = ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 0 };
+        let later =
+            ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 0, key_generation: 0 };
         assert_eq!(follow(later, chain.to_vec()), chain[1..]);
     }
 
@@ -161,9 +167,11 @@ mod tests {
         let found = [&first[..], &late, &new].concat();
         assert_chosen(&found, &[&first[..], &new].concat());
         // No chunk of the other history is chosen, not even after the end of this one.
-        let later = ChainEnd { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0 };
+        let later =
+            ChainEnd { next: 10, digest: [5; DIGEST_LEN], time_ms: 9, epoch: 0, key_generation: 0 };
         assert_eq!(follow(later, late.to_vec()), []);
-        let later = ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1 };
+        let later =
+            ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1, key_generation: 0 };
         assert_eq!(follow(later, late.to_vec()), []);
     }
 }

@@ -16,8 +16,8 @@ use pyramid_storage::verify::{ExpectedStream, ReferencedChunk, WriterView};
 use pyramid_storage::{Keks, ObjectKey, chunk};
 use stored::{ChunkRef, MarkedChunk, SafeOffset};
 
-use super::chain::{self, ChainEnd, ChainLink};
-use super::scan::{ScannedStreamKey, StreamObjects, UnreadableSnapshot};
+use super::chain::{self, ChainEnd};
+use super::scan::{ScannedStreamKey, SkippedObject, StreamObjects};
 use crate::log::data_dir::WalIdentity;
 use crate::objects::keks;
 use crate::state::entry::LogId;
@@ -48,6 +48,8 @@ pub(super) struct RecoveryPlan {
     pub(super) streams: Vec<RecoveredStream>,
     /// The unrecoverable streams, sorted by id.
     pub(super) lost_streams: Vec<LostStream>,
+    /// The id and name of each stream that lost its name to one of a later epoch.
+    pub(super) leftovers: Vec<(StreamId, String)>,
 }
 
 /// The context that is shared by all streams.
@@ -67,9 +69,8 @@ struct ExtendedStream {
     stream: stored::Stream,
     missing: Vec<Range<Offset>>,
     known_offset: u64,
-    /// Whether the stream is missing from the snapshot, which means that it is newer than all
-    /// streams in it.
-    is_new: bool,
+    /// The latest epoch in which the stream is known to have existed.
+    last_epoch: u32,
 }
 
 /// Builds the recovered State.
@@ -89,6 +90,7 @@ pub(super) fn plan(
     let mut known: BTreeMap<u64, stored::Stream> =
         known.map(|stream| (stream.id, stream)).collect();
     let (mut by_name, mut lost_streams) = (BTreeMap::<String, ExtendedStream>::new(), Vec::new());
+    let mut leftovers = Vec::new();
     for (id, objects) in streams {
         let known = known.remove(&id.get());
         let Some(key) = &objects.key else {
@@ -101,13 +103,18 @@ pub(super) fn plan(
                 free.insert(extended);
             }
             Entry::Occupied(mut taken) => {
-                // A name is reused only after a deletion, so only the newest stream still exists.
                 let is_newest = extended.rank() > taken.get().rank();
-                let deleted = if is_newest { taken.insert(extended) } else { extended };
-                delete(&mut image, &deleted.stream, planner.at.index);
+                let older = if is_newest { taken.insert(extended) } else { extended };
+                if older.last_epoch == taken.get().last_epoch {
+                    // Within one log, a name is reused only after a deletion.
+                    delete(&mut image, &older.stream, planner.at.index);
+                } else {
+                    leftovers.push((older.id, older.stream.name));
+                }
             }
         }
     }
+    leftovers.sort_unstable();
     let recovered = by_name.values().map(ExtendedStream::report).collect();
     image.streams = by_name.into_values().map(|extended| extended.stream).collect();
     planner.finish(&mut image);
@@ -116,6 +123,7 @@ pub(super) fn plan(
         identity: inputs.identity,
         streams: recovered,
         lost_streams,
+        leftovers,
     })
 }
 
@@ -163,15 +171,22 @@ impl<'a> RecoveryPlanner<'a> {
         let is_new = known.is_none();
         let mut stream = known.unwrap_or_else(|| undeclared_stream(id));
         if let Some(object) = &key.object {
-            // The stream is new, or its key in the snapshot needs a KEK that is gone.
-            stream.wrapped_key = Some(self.inputs.keks.wrap(&key.key));
-            (stream.key_object_r, stream.replaced_key_r) = (Some(object.r), None);
-            stream.key_object_kek_id.clone_from(&object.kek_id);
+            // The key stays under the KEK of its object, so that the Writer rotates it if that is old.
+            stream.wrapped_key = Some(self.inputs.keks.with_newest(&object.kek_id).wrap(&key.key));
+            let replaced = stream.key_object_r.replace(object.r).or(stream.replaced_key_r);
+            stream.replaced_key_r = replaced.filter(|r| *r != object.r);
             if is_new {
                 stream.name.clone_from(&object.name);
                 stream.settings = object.settings;
+                stream.created_epoch = object.origin.created_epoch;
+                stream.created_index = object.origin.created_index;
             }
         }
+        let epochs = [
+            Some(self.epoch_before).filter(|_| !is_new),
+            key.object.as_ref().map(|object| object.origin.stored_epoch),
+            objects.newest_epoch(),
+        ];
         let known_offset = stream.next_offset;
         let mut missing = Vec::new();
         for chunk in &stream.chunks {
@@ -184,8 +199,10 @@ impl<'a> RecoveryPlanner<'a> {
             digest: digest(&stream.last_digest),
             time_ms: stream.chunks.last().map_or(0, |chunk| chunk.last_time_ms),
             epoch: self.epoch_before,
+            key_generation: 0,
         };
-        for ChainLink { chunk, after, .. } in chain::follow(end, objects.links()) {
+        for link in chain::follow(end, objects.links()) {
+            let (next_end, chunk) = (ChainEnd::of(&link), link.chunk);
             if is_new && stream.chunks.is_empty() {
                 // Earlier records may have been trimmed, but the bucket does not record that.
                 (stream.first_offset, end.next) = (chunk.base_offset, chunk.base_offset);
@@ -200,15 +217,15 @@ impl<'a> RecoveryPlanner<'a> {
                 let (epoch, offset) = (chunk.epoch, end.next);
                 stream.safe_offsets.push(SafeOffset { epoch, offset });
             }
-            let ChunkRef { next_offset: next, last_time_ms: time_ms, epoch, .. } = chunk;
-            end = ChainEnd { next, digest: after, time_ms, epoch };
+            end = next_end;
             stream.chunks.push(ChunkRef { sealed_running_ms: self.running_ms, ..chunk });
         }
         self.cut(&mut stream, &end);
         if self.inputs.release_streams {
             stream.object = Some(placeholder_object());
         }
-        ExtendedStream { id, stream, missing, known_offset, is_new }
+        let last_epoch = epochs.into_iter().flatten().max().unwrap_or(0);
+        ExtendedStream { id, stream, missing, known_offset, last_epoch }
     }
 
     fn lost_chunk(&self, lost: &Range<u64>, end: &ChainEnd, key: &ScannedStreamKey) -> ChunkRef {
@@ -276,9 +293,10 @@ impl<'a> RecoveryPlanner<'a> {
 }
 
 impl ExtendedStream {
-    /// Orders streams with the same name: the one that was created later ranks higher.
-    fn rank(&self) -> (bool, u64) {
-        (self.is_new, self.stream.last_time_ms)
+    /// Orders streams with the same name. A fenced Writer may have created one late, so the latest
+    /// epoch counts first, and then the order of creation.
+    fn rank(&self) -> (u32, u32, u64) {
+        (self.last_epoch, self.stream.created_epoch, self.stream.created_index)
     }
 
     fn report(&self) -> RecoveredStream {
@@ -334,7 +352,9 @@ pub struct RecoveryReport {
     /// The snapshot that the recovery started from, or `None` if no snapshot is readable.
     pub snapshot: Option<ObjectKey>,
     /// Newer snapshots that could not be read.
-    pub unreadable_snapshots: Vec<UnreadableSnapshot>,
+    pub unreadable_snapshots: Vec<SkippedObject>,
+    /// Chunks that failed a check, and the key objects of streams that a fenced Writer left behind.
+    pub ignored_objects: Vec<SkippedObject>,
     /// The recovered streams, sorted by name.
     pub streams: Vec<RecoveredStream>,
     /// The streams that are entirely unreadable, sorted by id.

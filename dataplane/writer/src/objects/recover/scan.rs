@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, StreamId};
-use pyramid_storage::chunk::{self, Chunk};
-use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
+use pyramid_storage::chunk::{self, Chunk, Digests};
+use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError, Origin};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{self, ListedObject, Object};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
@@ -43,7 +43,7 @@ pub(super) struct SnapshotScan {
     /// The names of all snapshots, oldest first.
     pub(super) names: Vec<SnapshotName>,
     /// The unreadable snapshots that are newer than `newest`.
-    pub(super) unreadable: Vec<UnreadableSnapshot>,
+    pub(super) unreadable: Vec<SkippedObject>,
 }
 
 pub(super) struct Snapshot {
@@ -52,12 +52,12 @@ pub(super) struct Snapshot {
     pub(super) kek_id: String,
 }
 
-/// A snapshot that could not be read.
+/// An object that a recovery does not use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnreadableSnapshot {
+pub struct SkippedObject {
     /// The key of the object.
     pub key: ObjectKey,
-    /// The error message.
+    /// Why the object is not used.
     pub reason: String,
 }
 
@@ -74,6 +74,27 @@ pub(super) struct ScannedKeyObject {
     pub(super) settings: Option<StreamSettings>,
     pub(super) r: u64,
     pub(super) kek_id: String,
+    pub(super) origin: Origin,
+}
+
+impl ScannedStreamKey {
+    /// Orders the keys of one stream. A fenced Writer may have added other generations, so the epoch
+    /// counts first. `snapshot_epoch` stands for the key in the snapshot.
+    fn rank(&self, snapshot_epoch: u32) -> (u32, u32, bool) {
+        let epoch = self.object.as_ref().map_or(snapshot_epoch, |it| it.origin.stored_epoch);
+        (epoch, self.key.generation(), self.object.is_some())
+    }
+}
+
+/// Why a recovery does not use a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RejectedChunk {
+    #[error("it failed authentication, so it is damaged or was not written by a Writer")]
+    Unauthentic,
+    #[error("it uses a generation of the stream key that a rotation had already replaced")]
+    OldKey,
+    #[error("no readable key object has generation {0} of the stream key")]
+    MissingKey(u32),
 }
 
 /// The objects of one stream that have been found so far.
@@ -81,12 +102,14 @@ pub(super) struct ScannedKeyObject {
 pub(super) struct StreamObjects {
     /// The random suffix (`r`) in the name of each key object.
     key_objects: BTreeSet<u64>,
+    /// The subset of `key_objects` that has been opened.
+    opened_key_objects: BTreeSet<u64>,
     /// Chunks that are in the object store.
     pub(super) chunks: BTreeSet<ChunkNameParts>,
     /// The stream key, or `None` if no copy of it can be decrypted.
     pub(super) key: Option<ScannedStreamKey>,
-    /// The chunks that no snapshot refers to. The value is `None` if the head is unreadable.
-    heads: BTreeMap<ChunkNameParts, Option<ChainLink>>,
+    /// The chunks that no snapshot refers to.
+    heads: BTreeMap<ChunkNameParts, Result<ChainLink, RejectedChunk>>,
 }
 
 impl StreamObjects {
@@ -97,6 +120,19 @@ impl StreamObjects {
 
     pub(super) fn links(&self) -> Vec<ChainLink> {
         self.heads.values().flatten().cloned().collect()
+    }
+
+    /// Returns the chunks whose heads were read and rejected.
+    pub(super) fn rejected(&self) -> impl Iterator<Item = (ChunkNameParts, RejectedChunk)> {
+        self.heads.iter().filter_map(|(name, head)| Some((*name, *head.as_ref().err()?)))
+    }
+
+    /// Returns a generation of the stream key that a chunk needs and that was not found.
+    pub(super) fn missing_generation(&self) -> Option<u32> {
+        self.rejected().find_map(|(_, rejected)| match rejected {
+            RejectedChunk::MissingKey(generation) => Some(generation),
+            RejectedChunk::Unauthentic | RejectedChunk::OldKey => None,
+        })
     }
 
     /// Returns the newest epoch among the chunks that no snapshot refers to.
@@ -127,6 +163,19 @@ fn lacks_key(error: &OpenError, verified_kek: Option<&str>) -> bool {
         OpenError::WrongKek { kek_id, .. } => verified_kek != Some(kek_id.as_str()),
         OpenError::Damaged(_) => false,
     }
+}
+
+/// Returns why a head cannot be opened. A late chunk of an earlier epoch is never needed, so it does
+/// not matter if its key is missing.
+fn diagnose(head: &[u8], snapshot: Option<&State>, key: &StreamKey) -> RejectedChunk {
+    let header = chunk::outline("", head).ok().map(|outline| outline.header);
+    header
+        .filter(|header| {
+            header.needs_newer_key(key) && header.epoch >= snapshot.map_or(0, State::epoch)
+        })
+        .map_or(RejectedChunk::Unauthentic, |header| {
+            RejectedChunk::MissingKey(header.key_generation)
+        })
 }
 
 /// Reads the objects that a recovery needs. It never writes to the bucket.
@@ -198,7 +247,7 @@ impl BucketScanner {
         }
         let unreadable = unreadable_keys
             .into_iter()
-            .map(|(key, error)| UnreadableSnapshot { key, reason: error.to_string() })
+            .map(|(key, error)| SkippedObject { key, reason: error.to_string() })
             .collect();
         let names = listed.into_iter().map(|(name, _)| name).collect();
         Ok(SnapshotScan { newest, names, unreadable })
@@ -288,7 +337,7 @@ impl BucketScanner {
         });
         let reads = std::mem::take(streams).into_iter();
         let reads =
-            reads.map(|(id, objects)| self.read_stream(id, known(id), verified_kek, objects));
+            reads.map(|(id, objects)| self.read_stream(id, snapshot, verified_kek, objects));
         let read = stream::iter(reads).buffer_unordered(GETS_MAX);
         *streams = read.try_collect::<BTreeMap<_, _>>().await?;
         Ok(())
@@ -297,18 +346,17 @@ impl BucketScanner {
     async fn read_stream(
         &self,
         id: StreamId,
-        known: Option<&Stream>,
+        snapshot: Option<&State>,
         verified_kek: &str,
         mut objects: StreamObjects,
     ) -> Result<(StreamId, StreamObjects), Error> {
-        if objects.key.is_none() {
-            objects.key = self.stream_key(id, known, verified_kek, &objects.key_objects).await?;
-        }
+        self.read_key(id, snapshot, verified_kek, &mut objects).await?;
+        let known = snapshot.and_then(|state| state.stream(id)).map(|stream| &**stream);
         let unread = objects.unread_chunks(known);
         if let Some(ScannedStreamKey { key, .. }) = &objects.key {
-            let heads = unread.into_iter().map(|name| self.head(id, name, key));
+            let heads = unread.into_iter().map(|name| self.head(id, name, snapshot, key));
             let heads = stream::iter(heads).buffer_unordered(GETS_MAX);
-            let heads: Vec<(ChunkNameParts, Option<ChainLink>)> = heads.try_collect().await?;
+            let heads: Vec<_> = heads.try_collect().await?;
             objects.heads.extend(heads);
         }
         let unlisted = objects.unlisted_chunks(known).into_iter().map(|name| self.exists(id, name));
@@ -318,31 +366,45 @@ impl BucketScanner {
         Ok((id, objects))
     }
 
-    async fn stream_key(
+    /// Finds the newest key of a stream. Generations that were added after the snapshot exist only in
+    /// key objects.
+    async fn read_key(
         &self,
         id: StreamId,
-        known: Option<&Stream>,
+        snapshot: Option<&State>,
         verified_kek: &str,
-        key_objects: &BTreeSet<u64>,
-    ) -> Result<Option<ScannedStreamKey>, Error> {
-        let mut key_error = match known.map(|stream| self.chunks.stream_key(stream)) {
-            Some(Ok(key)) => return Ok(Some(ScannedStreamKey { key, object: None })),
-            Some(Err(source)) => Some(Error::StreamKey { stream_id: id, source }),
-            None => None,
+        objects: &mut StreamObjects,
+    ) -> Result<(), Error> {
+        let known = snapshot.and_then(|state| state.stream(id));
+        let (base, mut key_error) = match known.map(|stream| self.chunks.stream_key(stream)) {
+            Some(Err(source)) => (None, Some(Error::StreamKey { stream_id: id, source })),
+            found => (found.and_then(Result::ok), None),
         };
-        for r in key_objects {
-            match self.key_object(id, *r).await? {
-                Ok(found) => return Ok(Some(found)),
+        if let Some(key) = base.clone().filter(|_| objects.key.is_none()) {
+            objects.key = Some(ScannedStreamKey { key, object: None });
+            // This key object holds the same key.
+            objects.opened_key_objects.extend(known.and_then(|stream| stream.key_object_r));
+        }
+        let epoch = snapshot.map_or(0, State::epoch);
+        for r in &objects.key_objects - &objects.opened_key_objects {
+            match self.key_object(id, r).await? {
+                Ok(found) => {
+                    objects.opened_key_objects.insert(r);
+                    if base.as_ref().is_none_or(|base| found.key.extends(base))
+                        && objects.key.as_ref().is_none_or(|it| found.rank(epoch) > it.rank(epoch))
+                    {
+                        (objects.key, objects.heads) = (Some(found), BTreeMap::new());
+                    }
+                }
                 Err(error) if lacks_key(&error, Some(verified_kek)) => {
                     key_error.get_or_insert(Error::Key(error));
                 }
                 Err(_) => {}
             }
         }
-        match key_error.filter(|_| !self.options.allow_lost_keys) {
-            Some(error) => Err(error),
-            None => Ok(None),
-        }
+        key_error
+            .filter(|_| objects.key.is_none() && !self.options.allow_lost_keys)
+            .map_or(Ok(()), Err)
     }
 
     async fn key_object(
@@ -358,9 +420,9 @@ impl BucketScanner {
             let found = self.get(&key, KEY_OBJECT_BYTES_MAX + 1).await?;
             let bytes = found.map(|object| object.bytes).unwrap_or_default();
             match KeyObject::open(key.as_str(), &bytes, names.cluster_id(), id, &keks) {
-                Ok(KeyObject { name, key, settings, .. }) => {
+                Ok(KeyObject { name, key, settings, origin, .. }) => {
                     let kek_id = key_object::sealing_kek_id(&bytes).unwrap_or_default();
-                    let object = Some(ScannedKeyObject { name, settings, r, kek_id });
+                    let object = Some(ScannedKeyObject { name, settings, r, kek_id, origin });
                     return Ok(Ok(ScannedStreamKey { key, object }));
                 }
                 Err(error) if reads == READS_MAX => return Ok(Err(error)),
@@ -373,20 +435,29 @@ impl BucketScanner {
         &self,
         id: StreamId,
         name: ChunkNameParts,
+        snapshot: Option<&State>,
         key: &StreamKey,
-    ) -> Result<(ChunkNameParts, Option<ChainLink>), Error> {
+    ) -> Result<(ChunkNameParts, Result<ChainLink, RejectedChunk>), Error> {
         let object = self.chunk_key(id, name);
-        let (mut len, mut link) = (HEAD_BYTES, None);
+        let (mut len, mut link) = (HEAD_BYTES, Err(RejectedChunk::Unauthentic));
         for _ in 0..READS_MAX {
             let Some(found) = self.get(&object, len).await? else { continue };
-            link = self.open_head(id, name, key, &found);
-            if link.is_some() {
+            link = self
+                .open_head(id, name, key, &found)
+                .ok_or_else(|| diagnose(&found.bytes, snapshot, key));
+            if link.is_ok() {
                 break;
             }
             // A large chunk has a longer block table.
             len = len.max(chunk::head_len(&found.bytes).unwrap_or_default());
         }
         self.progress.send_modify(|progress| progress.done += 1);
+        // The log accepts no older generation after a rotation, but a leaked one can forge a chunk.
+        let generation_min =
+            snapshot.and_then(|state| state.stream(id)).map_or(0, |it| it.key_generation());
+        if link.as_ref().is_ok_and(|link| link.chunk.key_generation < generation_min) {
+            link = Err(RejectedChunk::OldKey);
+        }
         Ok((name, link))
     }
 
@@ -405,9 +476,8 @@ impl BucketScanner {
             && header.base_offset.get() == base_offset
             && header.intent == intent
             && header.total_len == found.total_len;
-        let link =
-            |chunk| ChainLink { chunk, before: header.digest_before, after: header.digest_after };
-        chunk.to_ref(&found.bytes, r).filter(|_| is_named).map(link)
+        let Digests { before, after } = header.digests(key).filter(|_| is_named)?;
+        Some(ChainLink { chunk: chunk.to_ref(&found.bytes, r)?, before, after })
     }
 
     /// Checks directly whether a chunk exists, because a listing may be stale.
@@ -420,7 +490,11 @@ impl BucketScanner {
         Ok(found.map(|_| name))
     }
 
-    fn chunk_key(&self, stream_id: StreamId, (base, intent, r): ChunkNameParts) -> ObjectKey {
+    pub(super) fn chunk_key(
+        &self,
+        stream_id: StreamId,
+        (base, intent, r): ChunkNameParts,
+    ) -> ObjectKey {
         let base_offset = Offset::new(base);
         self.chunks.names.chunk(&ChunkName { stream_id, base_offset, intent, r })
     }

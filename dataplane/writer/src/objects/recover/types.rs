@@ -121,6 +121,18 @@ pub enum Error {
         /// The error, which names the missing KEK.
         source: UnwrapError,
     },
+    /// The newest key object of a stream is lost, or the key file lacks its KEK.
+    #[error(
+        "chunks of stream {stream_id} need generation {generation} of its key, which no readable \
+         key object has; use the key file from after the last rotation, restore the stream's \
+         newest key object, or give up these chunks with --allow-lost-keys"
+    )]
+    KeyGeneration {
+        /// The id of the stream.
+        stream_id: StreamId,
+        /// The generation that is missing.
+        generation: u32,
+    },
     /// A newer version of the Writer wrote the snapshot.
     #[error("{key} contains data that this version does not support; recover with a newer version")]
     UnsupportedVersion {
@@ -174,6 +186,7 @@ impl Error {
             | Self::Empty { .. }
             | Self::Key(_)
             | Self::StreamKey { .. }
+            | Self::KeyGeneration { .. }
             | Self::UnsupportedVersion { .. }
             | Self::Image(_)
             | Self::InUse { .. }

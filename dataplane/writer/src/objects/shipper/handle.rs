@@ -141,7 +141,7 @@ impl ShipperHandle {
             }) || marked.any(|item| {
                 has_elapsed(item.marked_ms, running_ms, wait)
                     && !snapshots.all_at_or_after(item.index)
-            }) || (!snapshots_use_active_kek(state, snapshots) && is_rewrapped(state))
+            }) || (!snapshots_use_active_kek(state, snapshots) && is_rotated(state))
         })
     }
 
@@ -169,7 +169,7 @@ impl ShipperHandle {
             let changed = state.keys_changed_index();
             let mut deleting = state.all_deleting();
             let opens_deleted = deleting.any(|(_, item)| item.had_uploads && item.index <= changed);
-            let is_done = is_rewrapped(state) && snapshots_use_active_kek(state, &period.snapshots);
+            let is_done = is_rotated(state) && snapshots_use_active_kek(state, &period.snapshots);
             is_other && is_done && !opens_deleted
         })
     }
@@ -310,13 +310,17 @@ pub(in crate::objects) fn has_elapsed(started_ms: u64, running_ms: u64, wait: Du
     running_ms.saturating_sub(started_ms) >= millis(wait)
 }
 
-/// Returns whether all snapshots, and the keys in them, are encrypted with the active KEK.
+/// Returns whether all snapshots, and the keys in them, are encrypted with the active KEK. After a
+/// rotation there must be one, because it tells a recovery which generations are obsolete.
 fn snapshots_use_active_kek(state: &State, snapshots: &SnapshotRetention) -> bool {
-    state.snapshot().is_none() || snapshots.all_at_or_after(state.keys_changed_index())
+    if state.snapshot().is_none() {
+        return state.streams().all(|stream| stream.key_generation() == 1);
+    }
+    snapshots.all_at_or_after(state.keys_changed_index())
 }
 
 /// Returns whether all stream keys and key objects use the active KEK. This visits every stream.
-fn is_rewrapped(state: &State) -> bool {
+fn is_rotated(state: &State) -> bool {
     state.streams().all(|stream| stream.uses_only_kek(state.kek_id()))
 }
 

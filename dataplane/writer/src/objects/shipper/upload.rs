@@ -22,7 +22,6 @@ use pyramid_protocol::pb::v1::FaultKind;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::threads::Priority;
 use pyramid_protocol::{Backoff, Batch, Entropy, Offset, StreamId, millis};
-use pyramid_storage::StreamKey;
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, SealedChunk};
 use pyramid_storage::object_store::Condition;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -164,7 +163,11 @@ impl ChunkUploader {
     pub(super) async fn ship(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF;
         while self.has_open_seals(stream_id) {
-            let Err(error) = self.ship_open(stream_id, &mut backoff).await else { continue };
+            let error = match self.ship_open(stream_id, &mut backoff).await {
+                // After a rotation, the chunks are built again with the new key generation.
+                Ok(()) | Err(Error::Refused(ControlRefusal::KeyGenerationMismatch)) => continue,
+                Err(error) => error,
+            };
             if !matches!(error, Error::Log(AppenderFailure::NotLeader | AppenderFailure::Unknown)) {
                 // `watch_store` judges the claim, which may only be waiting for a challenge.
                 let is_fault = !matches!(error, Error::Bucket(_));
@@ -324,6 +327,7 @@ impl ChunkUploader {
         let Some(stream) = self.open_stream(stream_id, seal) else {
             return Ok(UploadResult::Other);
         };
+        stream.check_key_generation(sealed.chunk_ref().key_generation).map_err(Error::Refused)?;
         let started = Instant::now();
         self.prepare(&stream).await?;
         within_timeout(sealed.chunk_ref().total_len, self.put(sealed)).await??;
@@ -337,20 +341,10 @@ impl ChunkUploader {
     /// Ensures that this Writer owns the bucket and that the stream's key object is stored.
     async fn prepare(&self, stream: &Stream) -> Result<(), Error> {
         self.period.bucket.claim().await.map_err(Error::Bucket)?;
-        if stream.key_object_r.is_none() {
-            let key = self.chunks.stream_key(stream).map_err(Error::Key)?;
-            self.store_key(stream, &key).await?;
+        if stream.key_object_r.is_some() {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    async fn store_key(&self, stream: &Stream, key: &StreamKey) -> Result<(), Error> {
-        let keks = self.handle.active_keks().map_err(Error::Key)?;
-        let stored = key_objects::store(&self.chunks, &*self.entropy, stream, key.clone(), &keks);
-        let r = within_timeout(0, stored).await??;
-        let (stream_id, kek_id) = (stream.id.get(), keks.newest_id().to_owned());
-        let command = Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id });
-        match self.command(command).await {
+        match self.command(key_objects::store(&self.handle.parts, stream).await?).await {
             // The stream was deleted concurrently, which the next lookup notices.
             Ok(()) | Err(Error::Refused(ControlRefusal::NotFound)) => Ok(()),
             Err(error) => Err(error),
@@ -461,7 +455,7 @@ impl ChunkUploader {
 mod tests {
     use pyramid_protocol::pb::v1::Record;
     use pyramid_protocol::{Records, SeededEntropy};
-    use pyramid_storage::{ClusterId, ObjectNames};
+    use pyramid_storage::{ClusterId, ObjectNames, StreamKey};
 
     use super::*;
 

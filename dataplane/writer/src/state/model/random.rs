@@ -49,7 +49,7 @@ const OUTCOME_KINDS: [&str; 63] = [
     "control KeyStored",
     "control ObjectsDeleted",
     "control KekActivated",
-    "control KeyRewrapped",
+    "control KeyRotated",
     "control SnapshotPublished",
     "control ProducerReady",
     "control SubscriptionPut",
@@ -71,7 +71,7 @@ const OUTCOME_KINDS: [&str; 63] = [
     "control Refused(BeyondNext",
     "control Refused(NotContiguous",
     "control Refused(KeyNotStored",
-    "control Refused(KeyObjectMismatch",
+    "control Refused(KeyGenerationMismatch",
     "control Refused(IntentClosed",
     "control Refused(RangeMismatch",
     "control Refused(PreviousChunkMissing",
@@ -323,8 +323,8 @@ impl TestCase {
             (model.key_r(), model.digest())
         );
         assert_eq!(stream.replaced_key_r, model.replaced_key_r());
-        let keks = (stream.wrapped_key.kek_id.clone(), stream.key_object_kek_id.clone());
-        assert_eq!(keks, model.keks);
+        assert_eq!(stream.wrapped_key.kek_id, model.kek_id());
+        assert_eq!(stream.key_generation(), model.key_generation());
         let left = model.seals.iter().filter(|seal| !seal.is_deleted);
         let (marked, left): (Vec<_>, Vec<_>) = left.partition(|seal| seal.marked.is_some());
         let actual = stream.marked.iter();
@@ -412,7 +412,7 @@ impl EntryGenerator {
         let key = Command::StreamKeyStored(stored::StreamKeyStored {
             stream_id: 1,
             r: 1,
-            kek_id: String::new(),
+            key_generation: 1,
         });
         [found, create("a", 1, 1), key, init(1, "p0".into(), 1, None)].into_iter()
     }
@@ -636,8 +636,8 @@ impl EntryGenerator {
             81..=83 => self.key_command(stream, stream_id),
             84..=86 => {
                 let r = self.random_below(100);
-                let kek_id = if self.one_in(2) { self.kek() } else { String::new() };
-                Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id })
+                let key_generation = self.key_generation(stream);
+                Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, key_generation })
             }
             _ => {
                 let resume = self.one_in(4).then(|| self.random_below(3));
@@ -652,18 +652,21 @@ impl EntryGenerator {
         format!("k{}", self.random_below(3))
     }
 
+    /// Returns the newest generation of a stream's key, or sometimes the one before.
+    fn key_generation(&self, stream: &ModelStream) -> u32 {
+        stream.key_generation() - u32::from(self.one_in(10))
+    }
+
     /// Returns a KEK rotation command for one stream or for the cluster.
     fn key_command(&self, stream: &ModelStream, stream_id: u64) -> Command {
         match self.random_below(4) {
             0 => Command::UseKek(stored::UseKek { kek_id: self.kek(), ..Default::default() }),
             1 => Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id }),
             _ => {
-                let has_object = stream.key_r().is_some() != self.one_in(10);
-                let wrapped = vec![4; 40].into();
-                Command::RewrapStreamKey(stored::RewrapStreamKey {
+                let wrapped = vec![4; 40 + 32 * self.key_generation(stream) as usize].into();
+                Command::RotateStreamKey(stored::RotateStreamKey {
                     stream_id,
                     wrapped_key: Some(stored::WrappedKey { kek_id: self.kek(), wrapped }),
-                    key_object_r: has_object.then(|| self.random_below(100)),
                 })
             }
         }
@@ -783,6 +786,7 @@ impl EntryGenerator {
                 last_time_ms: stream.last_time_ms,
                 head_sha256: vec![1; 32].into(),
                 wrapped_key: vec![2; 40].into(),
+                key_generation: self.key_generation(stream),
                 ..stored::ChunkRef::default()
             }),
             digest_before: digest_before.into(),

@@ -444,14 +444,10 @@ fn use_kek(kek_id: &str) -> Command {
     Command::UseKek(stored::UseKek { kek_id: kek_id.into(), ..Default::default() })
 }
 
-fn rewrap(kek_id: &str, key_object_r: Option<u64>) -> Command {
-    let wrapped_key =
-        Some(stored::WrappedKey { kek_id: kek_id.into(), wrapped: vec![8; 40].into() });
-    Command::RewrapStreamKey(stored::RewrapStreamKey {
-        stream_id: ORDERS,
-        wrapped_key,
-        key_object_r,
-    })
+fn rotate(kek_id: &str, generation: usize) -> Command {
+    let wrapped = vec![8; 8 + 32 * generation].into();
+    let wrapped_key = Some(stored::WrappedKey { kek_id: kek_id.into(), wrapped });
+    Command::RotateStreamKey(stored::RotateStreamKey { stream_id: ORDERS, wrapped_key })
 }
 
 fn key_object_deleted() -> Command {
@@ -479,28 +475,33 @@ fn stream_is_created_only_with_the_active_kek() {
 }
 
 #[test]
-fn rewrap_completes_when_old_key_object_is_deleted() {
+fn rotation_completes_when_old_key_object_is_deleted() {
     let mut log = TestLog::with_orders(1);
     let uses_only_kek = |log: &TestLog, kek: &str| log.orders().uses_only_kek(kek);
-    let needs = |log: &TestLog, kek: &str| log.orders().needs_kek(kek);
-    assert!(uses_only_kek(&log, "kek") && needs(&log, "kek") && !needs(&log, "new"));
-    assert_eq!(log.apply_refused(rewrap("new", Some(7))), ControlRefusal::KeyObjectMismatch);
-    assert_eq!(log.command(rewrap("new", None)), ControlOutcome::KeyRewrapped);
-    assert!(uses_only_kek(&log, "new") && !needs(&log, "kek"));
+    let stored = |r, key_generation| {
+        Command::StreamKeyStored(stored::StreamKeyStored { stream_id: ORDERS, r, key_generation })
+    };
+    log.command(stored(3, 1));
+    log.command(use_kek("new"));
+    assert_eq!(log.apply_refused(rotate("kek", 2)), ControlRefusal::KekMismatch);
+    for generation in [1, 3] {
+        assert_eq!(
+            log.apply_refused(rotate("new", generation)),
+            ControlRefusal::KeyGenerationMismatch
+        );
+    }
+    let (at, memory_bytes) = (log.next_id().index, log.state.memory_bytes());
+    assert_eq!(log.command(rotate("new", 2)), ControlOutcome::KeyRotated);
+    assert_eq!((log.state.keys_changed_index(), log.state.memory_bytes()), (at, memory_bytes + 32));
+    assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
 
-    // The key object was encrypted before the new KEK became active.
-    let (stream_id, r, kek_id) = (ORDERS, 3, "kek".to_owned());
-    log.command(Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id }));
-    assert!(!uses_only_kek(&log, "new") && needs(&log, "kek") && needs(&log, "new"));
-    assert_eq!(log.apply_refused(rewrap("new", None)), ControlRefusal::KeyObjectMismatch);
-    let at = log.next_id().index;
-    log.command(rewrap("new", Some(4)));
+    // The old key object stays until there is one with the new generation.
+    assert_eq!(log.control(key_object_deleted()).change, None);
+    assert_eq!(log.apply_refused(stored(4, 1)), ControlRefusal::KeyGenerationMismatch);
+    log.command(stored(4, 2));
     let stream = log.orders();
     assert_eq!((stream.key_object_r, stream.replaced_key_r), (Some(4), Some(3)));
-    assert_eq!(log.state.keys_changed_index(), at);
-    assert!(!uses_only_kek(&log, "new") && !needs(&log, "kek"));
-    assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
-    assert_eq!(log.apply_refused(rewrap("newer", Some(5))), ControlRefusal::KeyObjectMismatch);
+    assert!(!uses_only_kek(&log, "new"));
     let applied = log.control(key_object_deleted());
     assert_eq!(applied.change, Some(StateChange::ObjectsDeleted { stream_id: id(ORDERS) }));
     assert_eq!(log.control(key_object_deleted()).change, None);

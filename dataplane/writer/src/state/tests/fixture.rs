@@ -227,7 +227,7 @@ pub(crate) fn seal(stream_id: u64, base_offset: u64, next_offset: u64) -> Comman
 }
 
 pub(crate) fn key_stored(stream_id: u64, r: u64) -> Command {
-    Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, kek_id: String::new() })
+    Command::StreamKeyStored(stored::StreamKeyStored { stream_id, r, key_generation: 1 })
 }
 
 pub(crate) fn init_producer(
@@ -271,6 +271,7 @@ pub(crate) fn commit(
             total_len: 100,
             head_sha256: vec![1; 32].into(),
             wrapped_key: vec![2; 40].into(),
+            key_generation: 1,
             ..stored::ChunkRef::default()
         }),
         digest_before: vec![digests.0; 32].into(),

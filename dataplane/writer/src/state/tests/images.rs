@@ -82,8 +82,14 @@ fn encoding_is_independent_of_insertion_order() {
         ascending.command(create(&format!("s{number}"), number));
         descending.command(create(&format!("s{}", 301 - number), 301 - number));
     }
-    assert_eq!(ascending.state, descending.state);
-    assert_eq!(ascending.state.encode(), descending.state.encode());
+    let [ascending, descending] = [ascending, descending].map(|log| {
+        let mut image = log.state.to_image();
+        for stream in &mut image.streams {
+            stream.created_index = 0;
+        }
+        image
+    });
+    assert_eq!(ascending, descending);
 }
 
 #[test]

@@ -1,0 +1,186 @@
+//! Tests of what leaked keys, forged chunks and leftover key objects can and cannot do.
+
+use std::fs;
+
+use pyramid_protocol::{Batch, Offset, StreamId, SystemEntropy};
+use pyramid_storage::chunk::{self, ChunkIdentity, outline};
+use pyramid_storage::key_object::{KeyObject, Origin};
+use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
+use pyramid_writer::objects::recover::{Error, Options, RecoveryReport};
+
+use super::{
+    FLAGS, TAKE_OVER, assert_serves, lose_snapshots_if, recover, replacement_machine,
+    ship_past_snapshot, snapshot, stream_summaries, values,
+};
+use crate::harness::{Writer, records, wait_until};
+use crate::machine::Machine;
+use crate::store::{STORE_DOWN, names};
+
+/// Returns the key objects that the machine's key file opens.
+fn key_objects(machine: &Machine) -> Vec<(ObjectKey, KeyObject)> {
+    let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
+    let opened = machine.store.objects().into_iter().filter_map(|(key, bytes)| {
+        let stream_id = names().parse_key_object(&key)?;
+        Some((key, KeyObject::open("", &bytes, names().cluster_id(), stream_id, &keks).ok()?))
+    });
+    opened.collect()
+}
+
+/// Returns the chunks in offset order.
+fn chunks(machine: &Machine) -> Vec<bytes::Bytes> {
+    let objects = machine.store.objects().into_iter();
+    objects.filter(|(key, _)| names().parse_chunk(key).is_some()).map(|(_, bytes)| bytes).collect()
+}
+
+/// Adds a KEK, and waits until the only stream has a new key generation.
+async fn rotate(machine: &Machine, writer: &Writer) {
+    let path = machine.dir.path().join("kek");
+    let new = Keks::generate("kek-2", &SystemEntropy);
+    fs::write(&path, format!("{}\n{}", fs::read_to_string(&path).unwrap(), *new)).unwrap();
+    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
+}
+
+/// Stores a chunk with one record at `offset`, and returns its key.
+fn plant_chunk(
+    machine: &Machine,
+    object: &KeyObject,
+    offset: u64,
+    digest_before: [u8; 32],
+) -> ObjectKey {
+    let identity = ChunkIdentity {
+        names: &names(),
+        epoch: 0,
+        stream_id: object.stream_id,
+        intent: 1_000,
+        generation: 0,
+        stream_key: &object.key,
+        digest_before,
+    };
+    let batch = Batch::new(Offset::new(offset), 1 << 42, &records(&["forged"]));
+    let sealed = chunk::seal(&identity, &[batch], &SystemEntropy).unwrap();
+    machine.store.tamper(sealed.key(), sealed.bytes().clone());
+    sealed.key().clone()
+}
+
+fn ignored(report: &RecoveryReport) -> Vec<&ObjectKey> {
+    report.ignored_objects.iter().map(|object| &object.key).collect()
+}
+
+/// This test covers invariant I11 of `docs/security.md`.
+#[tokio::test(start_paused = true)]
+async fn leaked_keys_open_no_chunk_after_a_rotation() {
+    let flags = ["--url-lifetime-seconds", "1", "--delete-wait-seconds", "2"];
+    let (machine, mut writer) = Machine::with_stream_a(&flags).await;
+    writer.ship("a", "0").await;
+    let (_, leaked) = key_objects(&machine).remove(0);
+
+    // This chunk is built with the old generation, but cannot be uploaded before the rotation.
+    machine.store.fail_at_random(STORE_DOWN, 1);
+    writer.append("a", &["1"]).await;
+    writer.seal_only("a").await;
+    rotate(&machine, &writer).await;
+    machine.store.clear_faults();
+    writer.wait_until_shipped("a").await;
+    writer.ship("a", "2").await;
+    let opens = |bytes: &bytes::Bytes| Chunk::open("", &leaked.key, bytes).is_ok();
+    assert_eq!(chunks(&machine).iter().map(opens).collect::<Vec<_>>(), [true, false, false]);
+    assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2"]));
+
+    wait_until("the old KEK is unused", async || writer.get_info().await.keks[0].unused).await;
+    let generations = key_objects(&machine).into_iter().map(|(_, it)| it.key.generation());
+    assert_eq!(generations.collect::<Vec<_>>(), [2]);
+    writer.delete_stream("a").await;
+    wait_until("all generations are erased", async || key_objects(&machine).is_empty()).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn generation_after_the_snapshot_comes_from_its_key_object() {
+    let mut machine = Machine::new();
+    let mut writer = ship_past_snapshot(&machine).await;
+    let (old_file, mut before) =
+        (fs::read(machine.dir.path().join("kek")).unwrap(), machine.store.objects());
+    rotate(&machine, &writer).await;
+    writer.ship("a", "4").await;
+    machine.kill(writer).await;
+    before.retain(|(key, _)| names().parse_snapshot(key).is_some());
+    let restore_snapshots = || {
+        lose_snapshots_if(&machine.store, |_, _| true);
+        before.iter().for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
+    };
+
+    restore_snapshots();
+    let outdated = replacement_machine(&machine);
+    fs::write(outdated.dir.path().join("kek"), old_file).unwrap();
+    let refused = recover(&outdated, TAKE_OVER).await;
+    assert!(matches!(refused, Err(Error::KeyGeneration { generation: 2, .. })), "{refused:?}");
+    let report = recover(&outdated, Options { allow_lost_keys: true, ..TAKE_OVER }).await.unwrap();
+    assert!(report.ignored_objects.last().unwrap().reason.contains("generation 2"), "{report:?}");
+
+    restore_snapshots();
+    let next = replacement_machine(&machine);
+    assert_eq!(stream_summaries(&recover(&next, TAKE_OVER).await.unwrap()), [("a", 0, 5, vec![])]);
+    assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
+}
+
+/// This test covers invariants I10 and I11 of `docs/security.md`.
+#[tokio::test(start_paused = true)]
+async fn recovery_ignores_forged_chunks() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    writer.ship("a", "0").await;
+    let (_, leaked) = key_objects(&machine).remove(0);
+    rotate(&machine, &writer).await;
+    wait_until("the old KEK is unused", async || writer.get_info().await.keks[0].unused).await;
+    machine.kill(writer).await;
+
+    let header = outline("", &chunks(&machine)[0]).unwrap().header;
+    let digest = header.digests(&leaked.key).unwrap().after;
+    let stranger = KeyObject { key: StreamKey::random(&SystemEntropy), ..leaked.clone() };
+    let mut forged = [&leaked, &stranger].map(|object| plant_chunk(&machine, object, 1, digest));
+    forged.sort();
+    let next = replacement_machine(&machine);
+    assert_eq!(ignored(&recover(&next, TAKE_OVER).await.unwrap()), forged.each_ref());
+    assert_serves(&next, &["0"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
+    let mut machine = Machine::new();
+    let writer = ship_past_snapshot(&machine).await;
+    machine.kill(writer).await;
+    let mut second = replacement_machine(&machine);
+    recover(&second, TAKE_OVER).await.unwrap();
+    let mut writer = second.start(&FLAGS).await;
+    writer.put_stream("b").await;
+    writer.ship("b", "0").await;
+    snapshot(&writer, &second.store).await;
+    second.kill(writer).await;
+    let mut origins: Vec<_> =
+        key_objects(&second).into_iter().map(|(_, it)| (it.name, it.origin)).collect();
+    origins.sort_by(|a, b| a.0.cmp(&b.0));
+    assert_eq!([origins[0].1.created_epoch, origins[1].1.created_epoch], [0, 1]);
+    assert!(
+        0 < origins[0].1.created_index && origins[0].1.created_index < origins[1].1.created_index
+    );
+
+    // The first Writer had created both names again, and its uploads arrive now.
+    let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
+    let leftovers = [(1, "a"), (2, "b")].map(|(id, name)| {
+        let object = KeyObject {
+            stream_id: StreamId::new(id).unwrap(),
+            name: name.to_owned(),
+            key: StreamKey::random(&SystemEntropy),
+            settings: None,
+            origin: Origin { created_index: 900 + id, ..Origin::default() },
+        };
+        let key = names().key_object(object.stream_id, 1);
+        machine.store.tamper(&key, object.seal(names().cluster_id(), &keks, &SystemEntropy));
+        plant_chunk(&machine, &object, 0, chunk::DIGEST_START);
+        key
+    });
+    let third = replacement_machine(&second);
+    let report = recover(&third, TAKE_OVER).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![]), ("b", 0, 1, vec![])]);
+    assert_eq!(ignored(&report), leftovers.each_ref());
+    assert_eq!(super::state(&third).all_deleting().count(), 0);
+}
