@@ -180,10 +180,7 @@ fn open_key(
         return Ok(object);
     }
     match last_error {
-        Some(error) => Err(error).context(
-            "cannot decrypt the stream key with the key file; the key object is damaged or \
-             belongs to another stream, or the key file belongs to another Writer",
-        ),
+        Some(error) => Err(error).context("cannot decrypt the stream key with the key file"),
         None => bail!("no key object found for the chunk's stream"),
     }
 }
@@ -197,7 +194,7 @@ fn to_text(outline: &ChunkOutline) -> String {
         ("offsets", format!("{} to {} (exclusive)", header.base_offset, header.next_offset)),
         ("appended", format_time_range(header.first_time_ms, header.last_time_ms)),
         ("batches", header.batch_count.to_string()),
-        ("intent", format!("{}, generation {}", header.intent, header.generation)),
+        ("intent", header.intent.to_string()),
         ("content", format!("zstd, {} uncompressed", format_bytes(header.plain_bytes))),
         (
             "cipher",

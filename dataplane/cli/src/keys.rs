@@ -51,7 +51,8 @@ STREAMS counts the streams whose key is wrapped with that key. Once a retiring k
 cannot decrypt any record that is appended from then on.
 
 A key is unused when nothing in the object store is encrypted with it. Remove it from the key
-file once no backup depends on it.")]
+file once no backup depends on it, or at once if it has leaked. During a rotation, all older keys
+are retiring.")]
 struct StatusArgs {}
 
 #[derive(Debug, clap::Args)]
@@ -152,7 +153,7 @@ async fn rotate(
     output.print(
         &format!(
             "added key {id} to {path}; rotation is complete, and the older keys are no longer in \
-             use"
+             use; back up the key file"
         ),
         &json,
     )
@@ -201,7 +202,7 @@ fn pending_step(id: &str, keys: &[pb::KekInfo]) -> Option<String> {
     let count = |keys: &[pb::KekInfo]| keys.iter().map(|key| key.stream_count).sum::<u64>();
     Some(match count(older) {
         0 => "all streams have a new key generation; waiting for old key objects, old snapshots \
-              and the objects of deleted streams to be removed, which takes a few minutes"
+              and the objects of deleted streams to be removed, which can take 10 minutes"
             .to_owned(),
         left => format!(
             "waiting for {left} of {} to get a new key generation",

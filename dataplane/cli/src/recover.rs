@@ -335,10 +335,16 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         lines.extend(stream.losses().iter().map(|loss| format!("{}: {loss}", stream.name)));
     }
     lines.extend(report.lost_streams.iter().map(describe_loss));
+    if report.snapshot.is_none() {
+        lines.push(
+            "found no snapshot, so only streams with chunks are recovered, without permissions"
+                .to_owned(),
+        );
+    }
     for snapshot in &report.unreadable_snapshots {
         lines.push(format!("fell back to an older snapshot: {}", snapshot.reason));
     }
-    for SkippedObject { key, reason } in &report.ignored_objects {
+    for SkippedObject { key, reason, .. } in &report.ignored_objects {
         lines.push(format!("ignored {key}: {reason}"));
     }
     let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
@@ -379,6 +385,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
             missing.map(|range| json!({"from": range.start.get(), "to": range.end.get()}));
         json!({
             "name": stream.name,
+            "former_name": stream.former_name,
             "stream_id": stream.stream_id.get(),
             "first_offset": stream.first_offset.get(),
             "next_offset": stream.next_offset.get(),

@@ -692,8 +692,8 @@ fn note_text(note: &Note) -> String {
         ),
         NoteKind::BadExtra { problem } => {
             format!(
-                "{location}: {}, but another object replaces it; this is harmless unless verify \
-                 reports a finding while the Writer runs",
+                "{location}: {}, but not referenced; this is harmless if another object has its \
+                 content, or if verify reports no finding while the Writer runs",
                 problem.as_str()
             )
         }

@@ -11,6 +11,7 @@ mod key_objects;
 pub mod ownership;
 pub mod recover;
 pub(crate) mod retry;
+mod rotation;
 pub(crate) mod shared_volume;
 pub mod shipper;
 pub mod snapshot;

@@ -83,21 +83,23 @@ struct ChainTip {
     digest: Option<[u8; DIGEST_LEN]>,
     time_ms: u64,
     epoch: u32,
+    key_generation: u32,
 }
 
 impl ChainTip {
-    const START: Self = Self { digest: Some(DIGEST_START), time_ms: 0, epoch: 0 };
-    const UNKNOWN: Self = Self { digest: None, time_ms: 0, epoch: 0 };
+    const START: Self = Self { digest: Some(DIGEST_START), ..Self::UNKNOWN };
+    const UNKNOWN: Self = Self { digest: None, time_ms: 0, epoch: 0, key_generation: 0 };
 
     fn of(info: &ChunkInfo) -> Self {
-        let ChunkInfo { digest_after, last_time_ms, epoch, .. } = info;
-        Self { digest: Some(*digest_after), time_ms: *last_time_ms, epoch: *epoch }
+        let ChunkInfo { digest_after, last_time_ms, epoch, key_generation, .. } = *info;
+        Self { digest: Some(digest_after), time_ms: last_time_ms, epoch, key_generation }
     }
 
     fn is_followed_by(&self, info: &ChunkInfo) -> bool {
         self.digest.is_none_or(|digest| digest == info.digest_before)
             && self.time_ms <= info.first_time_ms
             && self.epoch <= info.epoch
+            && self.key_generation <= info.key_generation
     }
 }
 

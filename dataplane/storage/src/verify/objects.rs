@@ -287,6 +287,7 @@ const READS_MAX: u32 = 2;
 pub(super) struct ChunkInfo {
     pub(super) next_offset: Offset,
     pub(super) epoch: u32,
+    pub(super) key_generation: u32,
     pub(super) generation: u32,
     pub(super) first_time_ms: u64,
     pub(super) last_time_ms: u64,
@@ -461,6 +462,7 @@ fn info(chunk: &Chunk, digests: Digests, front: &Bytes) -> Option<ChunkInfo> {
     Some(ChunkInfo {
         next_offset: header.next_offset,
         epoch: header.epoch,
+        key_generation: header.key_generation,
         generation: header.generation,
         first_time_ms: header.first_time_ms,
         last_time_ms: header.last_time_ms,

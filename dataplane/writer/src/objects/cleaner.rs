@@ -1,6 +1,6 @@
 //! The cleaner maintains the objects of existing streams.
 //!
-//! Each round rotates keys, applies retention, and deletes the chunks that were marked long enough
+//! Each round applies retention, replaces key objects, and deletes the chunks that were marked long enough
 //! ago. Periodically a round also sweeps the store for orphans: objects from failed uploads that no
 //! log entry refers to. An object is deleted only after it has been unreferenced for the whole
 //! orphan age, as observed by one continuously running leader. The sweep also finds objects that
@@ -10,7 +10,6 @@
 //! next round or sweep.
 
 mod delete;
-mod rotate;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -28,6 +27,7 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::delete::ObjectDeleter;
 use crate::log::appender::AppenderFailure;
 use crate::objects::error::Error;
+use crate::objects::key_objects;
 use crate::objects::retry::{ListPaginator, LogLimiter};
 use crate::objects::shipper::handle::{ShipperHandle, has_elapsed};
 use crate::state::{ControlRefusal, State, Stream};
@@ -51,7 +51,10 @@ const DELETES_PER_ROUND_MAX: usize = 100;
 /// The maximum number of suspected orphans tracked. Others are found once these are deleted.
 const ORPHAN_CANDIDATES_MAX: usize = 100_000;
 
-/// The background task that rotates keys, applies retention and sweeps the object store.
+/// The maximum number of streams whose key object one round stores or deletes.
+const KEY_OBJECTS_PER_ROUND_MAX: usize = 1_000;
+
+/// The background task that applies retention, replaces key objects and sweeps the object store.
 pub(super) struct ObjectCleaner {
     handle: ShipperHandle,
     deleter: Arc<ObjectDeleter>,
@@ -131,14 +134,10 @@ impl ObjectCleaner {
     }
 
     async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
-        // A rotation uses log space and frees none. It starts even without the object store.
-        let has_space = !self.handle.usage(&self.handle.parts.wal).refuses_appends();
-        if has_space {
-            self.rotate_keys().await?;
-        }
         self.trim(running_ms).await?;
         self.delete_marked(running_ms).await?;
-        if has_space {
+        // Replacing key objects uses log space and frees none.
+        if !self.handle.usage(&self.handle.parts.wal).refuses_appends() {
             self.replace_key_objects().await?;
         }
         let now = Instant::now();
@@ -214,10 +213,13 @@ impl ObjectCleaner {
         due.last().map(|item| item.base_offset)
     }
 
-    /// Commits a command for a stream that may have been deleted concurrently.
+    /// Commits a command for a stream that may have been deleted or rotated concurrently.
     async fn commit(&self, command: Command) -> Result<(), Error> {
         match self.deleter.commit(command).await {
-            Ok(()) | Err(Error::Refused(ControlRefusal::NotFound)) => Ok(()),
+            Ok(())
+            | Err(Error::Refused(
+                ControlRefusal::NotFound | ControlRefusal::KeyGenerationMismatch,
+            )) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -322,6 +324,47 @@ fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
         // The first key object that was committed for a generation is final.
         |stream| stream.key_object_r.is_some_and(|r| names.key_object(stream_id, r) != *key),
     )
+}
+
+impl ObjectCleaner {
+    /// Takes the next step for each stream whose key was rotated: stores a key object with all
+    /// generations, or deletes the older ones.
+    async fn replace_key_objects(&mut self) -> Result<(), Error> {
+        let due: Vec<StreamId> = self.handle.view.read(|state, _| {
+            let due = state.streams().filter(|stream| stream.has_outdated_key_object());
+            due.map(|stream| stream.id).take(KEY_OBJECTS_PER_ROUND_MAX).collect()
+        });
+        for stream_id in due {
+            let replaced = self.replace_key_object(stream_id).await;
+            self.continue_after(Some(stream_id), replaced)?;
+        }
+        Ok(())
+    }
+
+    async fn replace_key_object(&self, stream_id: StreamId) -> Result<(), Error> {
+        let found = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
+        let Some(stream) = found else { return Ok(()) };
+        let Some(r) = stream.key_object_r else {
+            self.deleter.check_bucket().await?;
+            return self.commit(key_objects::store(&self.handle.parts, &stream).await?).await;
+        };
+        // The deleter spares a listed key object that a later rotation or leader has stored.
+        let names = &self.deleter.chunks.names;
+        let mut older = self.deleter.list_all(&names.key_objects_prefix(stream_id)).await?;
+        older.retain(|key| *key != names.key_object(stream_id, r));
+        // An older key object may be the last readable one. If the newest had to be restored, the
+        // store may lose it again, so keep the older ones until a later round.
+        if self.deleter.ensure_key_object(&stream).await? {
+            return Ok(());
+        }
+        self.deleter.delete_objects(older).await?;
+        let (stream_id, key_generation) = (stream_id.get(), stream.key_generation());
+        self.commit(Command::KeyObjectDeleted(stored::KeyObjectDeleted {
+            stream_id,
+            key_generation,
+        }))
+        .await
+    }
 }
 
 /// Counts, per stream, the committed chunks that a sweep has not listed yet.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pyramid_storage::keys::{KEY_GENERATIONS_MAX, UnwrapError};
+use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{DamagedError, chunk, object_store};
 use tokio::time::timeout;
 
@@ -22,11 +22,6 @@ pub(super) enum Error {
     RecordsMissing,
     #[error("unwrap the stream key; is this the KEK file of this cluster?")]
     Key(#[source] UnwrapError),
-    #[error(
-        "the stream's key has reached its limit of {KEY_GENERATIONS_MAX} generations, so the older \
-         KEK stays in use; copy the records to a new stream, and delete this one"
-    )]
-    KeyGenerationsExhausted,
     #[error("seal a chunk")]
     Seal(#[source] chunk::SealError),
     #[error("verify a stored object")]
@@ -50,7 +45,7 @@ impl Error {
     pub(super) fn label(&self) -> UploadFailure {
         match self {
             Self::Read(_) | Self::RecordsMissing => UploadFailure::Read,
-            Self::Key(_) | Self::KeyGenerationsExhausted => UploadFailure::Key,
+            Self::Key(_) => UploadFailure::Key,
             Self::Seal(_) | Self::Damaged(_) => UploadFailure::Chunk,
             Self::Bucket(ownership::Error::OtherStore) => UploadFailure::OtherStore,
             Self::Store(_) | Self::Bucket(_) | Self::Reappeared(_) => UploadFailure::Store,
@@ -86,7 +81,6 @@ impl Error {
             Self::Read(_)
             | Self::RecordsMissing
             | Self::Key(_)
-            | Self::KeyGenerationsExhausted
             | Self::Seal(_)
             | Self::Damaged(_)
             | Self::Timeout

@@ -1,7 +1,7 @@
 //! [`SharedKeks`] holds the key-encryption keys (KEKs) in use.
 //!
 //! The key file is reloaded periodically. The log names the active KEK, which wraps new stream keys,
-//! and records its fingerprint. The cleaner rotates the keys that older KEKs have wrapped.
+//! and records its fingerprint. The leader rotates the keys that older KEKs have wrapped.
 //!
 //! Each replica has its own key file. The leader activates the last key of its file only once a
 //! majority has the same key material, so that the loss of one machine cannot make chunks
@@ -97,7 +97,7 @@ impl SharedKeks {
     }
 
     /// Reloads the key file periodically until `shutdown`. A file is ignored if it cannot be read,
-    /// or if it lacks the active KEK or a KEK that a stream still needs.
+    /// or if it lacks the active KEK or a KEK that a stream or its objects still need.
     pub(crate) async fn reload_periodically(
         self,
         view: Arc<View>,
@@ -146,6 +146,13 @@ impl SharedKeks {
         let opened = state.streams().try_for_each(|item| keks.unwrap(&item.wrapped_key).map(drop));
         if let Err(error) = opened {
             return Some(error_chain(&error));
+        }
+        let loaded = self.loaded();
+        let mut removed = loaded.ids().filter(|id| keks.ids().all(|kept| kept != *id));
+        if let Some(id) =
+            removed.find(|id| state.is_kek_retired(id)).filter(|_| state.needs_older_kek())
+        {
+            return Some(format!("key {id:?} was removed before the rotation is complete"));
         }
         tracing::info!(?keks, "reloaded the key file");
         *self.keks.write() = Arc::new(keks);
@@ -210,6 +217,11 @@ fn activation(
     // Otherwise, a key file in another order would bring back a key that has leaked.
     if state.is_kek_retired(id) {
         return Err("a retired key is not used again; add a new one".to_owned());
+    }
+    if state.kek_fingerprint() == command.fingerprint
+        || keks.ids().any(|other| other != id && fingerprint(keks, other) == command.fingerprint)
+    {
+        return Err("it is an older key under a new id; replace it with a random one".to_owned());
     }
     if members.is_quorum(|voter| voter == own_id) {
         return check_stream_keys(keks, state).map(|()| Some(command)).map_err(|it| it.to_string());

@@ -7,7 +7,8 @@
 //! [`Recovery::open`] verifies that the key file decrypts the objects, and [`Recovery::plan`]
 //! reports what would be restored. Neither changes anything.
 //!
-//! [`Recovery::run`] first fences the previous Writer and then scans the bucket. It reads the
+//! [`Recovery::run`] checks the keys of all streams, fences the previous Writer, and scans the
+//! bucket again. It reads the
 //! newest readable snapshot and the heads of all newer chunks, or, without a snapshot, all key
 //! objects and all chunk heads. From these it builds the new State (`chain`, `plan`). The State is
 //! stored as a snapshot, then as the checkpoint of an empty log, and the identity file of the
@@ -29,6 +30,7 @@ use std::time::Duration;
 
 use pyramid_protocol::pb::stored::v1::SnapshotDescriptor;
 use pyramid_protocol::{Entropy, Priority, StreamId};
+use pyramid_storage::ObjectKey;
 use pyramid_storage::object_store::RetryingStore;
 use pyramid_storage::verify::WriterView;
 use tokio::sync::watch;
@@ -38,7 +40,7 @@ use self::fence::{Fencer, RecoveryFence};
 pub use self::plan::{LostStream, RecoveredStream, RecoveryReport};
 use self::plan::{PlanInputs, RecoveryPlan};
 pub use self::scan::SkippedObject;
-use self::scan::{BucketScanner, SnapshotScan, StreamObjects};
+use self::scan::{BucketScanner, RejectedChunk, SnapshotScan, StreamObjects};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use crate::log::disk::Disk;
@@ -74,6 +76,13 @@ pub struct Recovery {
     verified_kek: String,
     /// The epoch of the newest snapshot, even if that snapshot is unreadable.
     epoch_max: u32,
+}
+
+/// The keys and chunk heads that were read before the fence, and the snapshot that they extend.
+#[derive(Default)]
+struct EarlierScan {
+    snapshot: Option<ObjectKey>,
+    streams: BTreeMap<StreamId, StreamObjects>,
 }
 
 impl Recovery {
@@ -123,7 +132,7 @@ impl Recovery {
     pub async fn plan(&self) -> Result<(RecoveryReport, WriterView), Error> {
         let file = self.fencer.read_file().await?.map(|(file, _)| file);
         let fence = self.fencer.successor(file.as_ref(), self.epoch_max);
-        let (plan, report) = self.read(&fence).await?;
+        let (plan, report) = self.read(&fence, EarlierScan::default()).await?;
         Ok((report, plan::expected(&plan.state)))
     }
 
@@ -141,10 +150,11 @@ impl Recovery {
             return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }));
         }
         data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
+        let earlier = self.check_keys().await?;
         self.set_phase(RecoveryPhase::Claiming);
         let place = self.fencer.generate();
         let fence = self.fencer.fence(place, self.epoch_max, self.options.take_over).await?;
-        let read = self.read(&fence).await;
+        let read = self.read(&fence, earlier).await;
         // The snapshot of a later recovery may contradict this epoch, so report the takeover first.
         if matches!(read, Ok(_) | Err(Error::Image(_))) {
             self.fencer.check(&fence).await?;
@@ -161,11 +171,33 @@ impl Recovery {
         Ok(report)
     }
 
+    /// Checks that all keys can be found, before the fence. The previous Writer's volume may have the
+    /// only copy of one.
+    async fn check_keys(&self) -> Result<EarlierScan, Error> {
+        let newest = self.scanner.snapshots(Some(&self.verified_kek)).await?.newest;
+        let (snapshot, mut streams) = (newest.as_ref().map(|it| &it.state), BTreeMap::new());
+        for listings in 1..=LISTINGS_MAX {
+            self.set_phase(RecoveryPhase::Listing);
+            self.scanner.list_streams(snapshot, &mut streams).await?;
+            self.scanner.read_streams(snapshot, &self.verified_kek, &mut streams).await?;
+            match self.check_generations(&streams) {
+                Ok(()) => break,
+                Err(error) if listings == LISTINGS_MAX => return Err(error),
+                Err(_) => sleep(LIST_RETRY_DELAY).await,
+            }
+        }
+        Ok(EarlierScan { snapshot: newest.map(|it| it.key), streams })
+    }
+
     /// Scans the bucket and plans the new State.
     ///
     /// A stale listing that omits the newest chunk of a stream looks complete, so the bucket is
     /// listed until nothing is missing and a listing adds no object. Each head is read only once.
-    async fn read(&self, fence: &RecoveryFence) -> Result<(RecoveryPlan, RecoveryReport), Error> {
+    async fn read(
+        &self,
+        fence: &RecoveryFence,
+        earlier: EarlierScan,
+    ) -> Result<(RecoveryPlan, RecoveryReport), Error> {
         let snapshots = self.scanner.snapshots(Some(&self.verified_kek)).await?;
         let snapshot = snapshots.newest.as_ref().map(|newest| &newest.state);
         let keks = self.chunks.keks.loaded();
@@ -186,7 +218,9 @@ impl Recovery {
             entropy: &*self.entropy,
             release_streams: self.options.release_streams,
         };
-        let mut streams = BTreeMap::new();
+        let is_current = earlier.snapshot.as_ref() == snapshots.newest.as_ref().map(|it| &it.key);
+        let mut streams = if is_current { earlier.streams } else { BTreeMap::new() };
+        streams.values_mut().for_each(StreamObjects::forget_listings);
         let (mut listings, mut incomplete_listings, mut previous_count) = (0, 0, None);
         let plan = loop {
             self.set_phase(RecoveryPhase::Listing);
@@ -196,7 +230,7 @@ impl Recovery {
             listings += 1;
             let count: usize = streams.values().map(StreamObjects::count).sum();
             let is_complete = plan::is_complete(&plan.streams, &plan.lost_streams)
-                && check_generations(&streams).is_ok();
+                && self.check_generations(&streams).is_ok();
             let is_final = if is_complete {
                 // During a dry run, a running Writer may add objects to every listing.
                 previous_count == Some(count) || listings >= LISTINGS_MAX
@@ -210,11 +244,24 @@ impl Recovery {
             previous_count = Some(count);
             sleep(LIST_RETRY_DELAY).await;
         };
-        if !self.options.allow_lost_keys {
-            check_generations(&streams)?;
-        }
+        self.check_generations(&streams)?;
         let report = self.report(&plan, snapshots, &streams);
         Ok((plan, report))
+    }
+
+    /// Checks that the key of every chunk was found. A stream would otherwise just end early.
+    fn check_generations(&self, streams: &BTreeMap<StreamId, StreamObjects>) -> Result<(), Error> {
+        for (id, objects) in streams.iter().filter(|_| !self.options.allow_lost_keys) {
+            for (name, rejected) in objects.rejected() {
+                if let RejectedChunk::MissingKey(generation) = rejected {
+                    return Err(Error::KeyGeneration {
+                        chunk: self.scanner.chunk_key(*id, name),
+                        generation,
+                    });
+                }
+            }
+        }
+        Ok(())
     }
 
     fn report(
@@ -223,25 +270,25 @@ impl Recovery {
         snapshots: SnapshotScan,
         streams: &BTreeMap<StreamId, StreamObjects>,
     ) -> RecoveryReport {
-        let chunks = streams.iter().flat_map(|(id, objects)| {
-            objects.rejected().map(|(name, reason)| SkippedObject {
+        let mut ignored_objects = Vec::new();
+        for (id, objects) in streams {
+            ignored_objects.extend(objects.rejected_key_objects.iter().map(|(r, rejected)| {
+                SkippedObject {
+                    key: self.chunks.names.key_object(*id, *r),
+                    reason: rejected.to_string(),
+                    is_loss: false,
+                }
+            }));
+            let end = plan.state.stream(*id).map_or(0, |stream| stream.next.get());
+            ignored_objects.extend(objects.rejected().map(|(name, rejected)| SkippedObject {
                 key: self.scanner.chunk_key(*id, name),
-                reason: reason.to_string(),
-            })
-        });
-        let leftovers = plan.leftovers.iter().filter_map(|(id, name)| {
-            let r = streams.get(id)?.key.as_ref()?.object.as_ref().map(|object| object.r);
-            let r =
-                r.or(snapshots.newest.as_ref().and_then(|it| it.state.stream(*id)?.key_object_r))?;
-            let reason = format!(
-                "it belongs to another stream {name:?} from an earlier epoch, whose objects are \
-                 left in place"
-            );
-            Some(SkippedObject { key: self.chunks.names.key_object(*id, r), reason })
-        });
+                reason: rejected.to_string(),
+                is_loss: name.0 >= end && rejected != RejectedChunk::OldKey,
+            }));
+        }
         RecoveryReport {
             epoch: plan.state.epoch(),
-            ignored_objects: leftovers.chain(chunks).collect(),
+            ignored_objects,
             snapshot: snapshots.newest.map(|newest| newest.key),
             unreadable_snapshots: snapshots.unreadable,
             streams: plan.streams.clone(),
@@ -277,13 +324,4 @@ impl Recovery {
     fn set_phase(&self, phase: RecoveryPhase) {
         self.progress.send_replace(RecoveryProgress { phase, done: 0, total: 0 });
     }
-}
-
-/// Checks that the key of every chunk was found. A stream would otherwise just end early.
-fn check_generations(streams: &BTreeMap<StreamId, StreamObjects>) -> Result<(), Error> {
-    let missing =
-        streams.iter().find_map(|(id, objects)| Some((*id, objects.missing_generation()?)));
-    missing.map_or(Ok(()), |(stream_id, generation)| {
-        Err(Error::KeyGeneration { stream_id, generation })
-    })
 }

@@ -1,7 +1,7 @@
 //! The shipper seals streams into chunks and uploads them to the object store.
 //!
-//! It also runs the tasks that delete the objects of deleted streams, trimmed chunks, and orphaned
-//! objects.
+//! It also runs the tasks that rotate keys, and that delete the objects of deleted streams, trimmed
+//! chunks, and orphaned objects.
 //!
 //! The shipper is active only on the leader. A seal is a replicated command. Its log index, called
 //! the intent, permanently identifies the range. Open seals are uploaded in offset order per
@@ -31,6 +31,7 @@ use crate::log::wal;
 use crate::metrics::Metrics;
 use crate::objects::cleaner::{ObjectCleaner, ObjectDeleter};
 use crate::objects::retry::LogLimiter;
+use crate::objects::rotation;
 pub use crate::objects::shipper::handle::ShipperHandle;
 use crate::objects::shipper::handle::{LeaderPeriod, is_due, is_unreferenced};
 pub(crate) use crate::objects::shipper::plan::CHUNK_BYTES_MAX;
@@ -148,6 +149,7 @@ impl Shipper {
         // Dropping the set aborts these tasks.
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&self.uploader).watch_store());
+        background.spawn(rotation::run(self.handle.clone()));
         background.spawn(ObjectCleaner::new(self.handle.clone(), Arc::clone(&self.deleter)).run());
         let mut tick = interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -173,7 +173,7 @@ async fn try_recover(
 }
 
 fn summary(report: &RecoveryReport) -> pb::Recovery {
-    for SkippedObject { key, reason } in
+    for SkippedObject { key, reason, .. } in
         report.unreadable_snapshots.iter().chain(&report.ignored_objects)
     {
         tracing::warn!(%key, reason, "the recovery ignored an object");
@@ -221,6 +221,7 @@ mod tests {
         let stream = |number| RecoveredStream {
             stream_id: StreamId::new(number).unwrap(),
             name: format!("{}/{}", "n".repeat(63), "s".repeat(63)),
+            former_name: None,
             first_offset: Offset::START,
             next_offset: Offset::new(200),
             newest_ms: Some(u64::MAX),

@@ -671,6 +671,21 @@ impl State {
         Ok(ControlOutcome::KekActivated)
     }
 
+    /// Returns whether all stream keys and key objects use the active KEK. This visits every stream.
+    #[must_use]
+    pub fn is_rotated(&self) -> bool {
+        self.streams.iter().all(|stream| stream.uses_only_kek(&self.kek_id))
+    }
+
+    /// Returns whether a stream or the objects of a deleted one may need an older KEK. Snapshots do
+    /// not count. This visits every stream.
+    #[must_use]
+    pub fn needs_older_kek(&self) -> bool {
+        let mut deleting = self.streams.all_deleting();
+        deleting.any(|(_, it)| it.had_uploads && it.index <= self.keys_changed_index)
+            || !self.is_rotated()
+    }
+
     /// An older KEK may have been removed from the key file since the command was proposed.
     fn check_kek(&self, wrapped_key: &stored::WrappedKey) -> Result<()> {
         let is_active = self.kek_id.is_empty() || wrapped_key.kek_id == self.kek_id;
@@ -703,6 +718,7 @@ impl State {
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
         let id = stream.id;
+        stream.check_key_generation(command.key_generation)?;
         if stream.replaced_key_r.is_some() && stream.key_object_r.is_some() {
             self.existing_stream_mut(id)?.replaced_key_r = None;
             *change = Some(StateChange::ObjectsDeleted { stream_id: id });

@@ -519,6 +519,9 @@ impl StateModel {
             }
             Command::KeyObjectDeleted(deleted) => {
                 let stream = self.existing_stream(deleted.stream_id)?;
+                if deleted.key_generation != stream.key_generation() {
+                    return Err(ControlRefusal::KeyGenerationMismatch);
+                }
                 if stream.key_r().is_some() {
                     stream.deleted_keys = stream.keys.len() - 1;
                 }

@@ -333,8 +333,7 @@ pub enum ControlRefusal {
     },
     /// `ChunkCommitted`: the stream's key object is not stored yet. Store it first.
     KeyNotStored,
-    /// `ChunkCommitted`, `StreamKeyStored` and `RotateStreamKey`: the stream key was rotated
-    /// concurrently. Start again with the current key.
+    /// The stream key was rotated since the command was built. Start again with the current key.
     KeyGenerationMismatch,
     /// `ChunkCommitted`: the intent is unknown or already committed. Discard the chunk.
     IntentClosed,

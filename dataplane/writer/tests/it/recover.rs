@@ -2,7 +2,6 @@
 
 mod keys;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -550,25 +549,23 @@ async fn streams_revert_to_snapshot_unless_name_was_reused() {
     snapshot(&writer, &machine.store).await;
     writer.trim("trimmed", 2).await.unwrap();
     writer.delete_stream("deleted").await;
+    let renamed = format!("again~{}", id(&mut writer, "again").await);
     writer.delete_stream("again").await;
     writer.put_stream("again").await;
     writer.ship("again", "new").await;
-    let id = id(&mut writer, "again").await;
     machine.kill(writer).await;
     let machine = replacement_machine(&machine);
     let report = recover(&machine, Options::default()).await.unwrap();
-    let expected = [("again", 0, 1, vec![]), ("deleted", 0, 2, vec![]), ("trimmed", 0, 2, vec![])];
+    let expected = [
+        ("again", 0, 1, vec![]),
+        (&renamed, 0, 2, vec![]),
+        ("deleted", 0, 2, vec![]),
+        ("trimmed", 0, 2, vec![]),
+    ];
     assert_eq!(stream_summaries(&report), expected);
-    let mut writer = machine.start(&["--url-lifetime-seconds", "1"]).await;
+    let mut writer = machine.start(&[]).await;
     assert_eq!(writer.values("again", 0).await, values(&["new"]));
-    // The first stream with that name is deleted permanently.
-    wait_until("its objects are deleted", async || {
-        let keys = machine.store.objects().into_iter().map(|(key, _)| key);
-        let streams: BTreeSet<StreamId> =
-            keys.filter_map(|key| names().parse_key_object(&key)).collect();
-        streams.len() == 3 && streams.contains(&id)
-    })
-    .await;
+    assert!(writer.info(&renamed).await.closed);
     writer.stop().await;
 }
 

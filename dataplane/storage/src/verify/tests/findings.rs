@@ -443,6 +443,7 @@ async fn missing_key_object_is_reported_once() {
 async fn chunk_needs_a_key_object_with_its_generation() {
     let mut bucket = TestBucket::with_two_streams().await;
     let orders = bucket.streams.get_mut("orders").unwrap();
+    let leaked = orders.key.clone();
     orders.key = orders.key.clone().rotate(&bucket.entropy).unwrap();
     bucket.ship("orders");
     let orders = &bucket.streams["orders"];
@@ -454,6 +455,12 @@ async fn chunk_needs_a_key_object_with_its_generation() {
     bucket.delete(&orders.key_object).await;
     let report = bucket.verify().await;
     assert_eq!((counts(&report)["orders"], report.is_clean()), ((5, 50, 0, 50), true));
+
+    let forged = bucket.seal("orders", &batches(50, 10), |it| it.stream_key = &leaked);
+    bucket.put(&forged);
+    let broken =
+        bucket.finding(FindingKind::BrokenChain, Some(forged.key()), "orders", span(50, 60));
+    assert_eq!(bucket.verify().await.findings, [broken]);
 }
 
 #[tokio::test]

@@ -38,8 +38,9 @@ impl ChainEnd {
     }
 }
 
-/// The epoch, log time and offset at which a path ends. The highest score wins.
-type PathScore = (u32, u64, u64);
+/// The key generation, epoch, log time and offset at which a path ends. The highest score wins. The
+/// generation counts first, because a leaked one can forge all other values.
+type PathScore = (u32, u32, u64, u64);
 
 struct ChainPaths {
     /// The chunks by base offset, each with the score of the path that starts with it.
@@ -66,9 +67,10 @@ impl ChainPaths {
         found.sort_by_key(|ChainLink { chunk, .. }| (chunk.base_offset, chunk.intent, chunk.r));
         // Work backwards, because the score of a chunk depends on its successors.
         while let Some(link) = found.pop() {
-            let ChunkRef { base_offset, next_offset, last_time_ms, epoch, .. } = link.chunk;
+            let ChunkRef { base_offset, next_offset, last_time_ms, epoch, key_generation, .. } =
+                link.chunk;
             let later = paths.next(&ChainEnd::of(&link)).map(|(score, _)| *score);
-            let score = later.unwrap_or((epoch, last_time_ms, next_offset));
+            let score = later.unwrap_or((key_generation, epoch, last_time_ms, next_offset));
             paths.links.entry(base_offset).or_default().push((score, link));
         }
         paths
@@ -173,5 +175,16 @@ mod tests {
         let later =
             ChainEnd { next: 10, digest: [1; DIGEST_LEN], time_ms: 9, epoch: 1, key_generation: 0 };
         assert_eq!(follow(later, late.to_vec()), []);
+    }
+
+    #[test]
+    fn older_key_generation_displaces_no_newer_one() {
+        let rotated = |link: ChainLink| ChainLink {
+            chunk: ChunkRef { key_generation: 2, ..link.chunk },
+            ..link
+        };
+        let real = [link(0, 0, 1), rotated(link(10, 1, 2))];
+        let forged = [link(0, 0, 7), link(10, 1, 8), link(20, 2, 9)].map(|link| in_epoch(9, link));
+        assert_chosen(&[&real[..], &forged].concat(), &real);
     }
 }

@@ -5,10 +5,11 @@
 //! producers. The epoch rises, and each stream records where it was cut, so that a reader that is
 //! ahead can detect the loss.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use pyramid_protocol::limits::STREAM_NAME_BYTES_MAX;
 use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Entropy, Offset, StreamId};
@@ -48,8 +49,6 @@ pub(super) struct RecoveryPlan {
     pub(super) streams: Vec<RecoveredStream>,
     /// The unrecoverable streams, sorted by id.
     pub(super) lost_streams: Vec<LostStream>,
-    /// The id and name of each stream that lost its name to one of a later epoch.
-    pub(super) leftovers: Vec<(StreamId, String)>,
 }
 
 /// The context that is shared by all streams.
@@ -58,8 +57,9 @@ struct RecoveryPlanner<'a> {
     /// The entry after which the new log starts.
     at: LogId,
     epoch: u32,
-    /// The epoch of the snapshot.
+    /// The epoch and the index of the snapshot.
     epoch_before: u32,
+    index_before: Option<u64>,
     running_ms: u64,
 }
 
@@ -69,8 +69,13 @@ struct ExtendedStream {
     stream: stored::Stream,
     missing: Vec<Range<Offset>>,
     known_offset: u64,
+    /// Whether the snapshot lacks the stream although it is from after the stream's creation. The
+    /// stream then belongs to a log that was abandoned.
+    is_leftover: bool,
     /// The latest epoch in which the stream is known to have existed.
     last_epoch: u32,
+    /// The name of a stream that was set aside.
+    former_name: Option<String>,
 }
 
 /// Builds the recovered State.
@@ -90,8 +95,8 @@ pub(super) fn plan(
     let mut known: BTreeMap<u64, stored::Stream> =
         known.map(|stream| (stream.id, stream)).collect();
     let (mut by_name, mut lost_streams) = (BTreeMap::<String, ExtendedStream>::new(), Vec::new());
-    let mut leftovers = Vec::new();
-    for (id, objects) in streams {
+    let mut displaced = Vec::new();
+    for (id, objects) in streams.iter().filter(|(_, objects)| !objects.is_retired()) {
         let known = known.remove(&id.get());
         let Some(key) = &objects.key else {
             lost_streams.push(LostStream { stream_id: *id, name: known.map(|stream| stream.name) });
@@ -99,44 +104,28 @@ pub(super) fn plan(
         };
         let extended = planner.extend_stream(*id, known, key, objects);
         match by_name.entry(extended.stream.name.clone()) {
+            _ if extended.is_leftover => displaced.push(extended.set_aside()),
             Entry::Vacant(free) => {
                 free.insert(extended);
             }
             Entry::Occupied(mut taken) => {
                 let is_newest = extended.rank() > taken.get().rank();
                 let older = if is_newest { taken.insert(extended) } else { extended };
-                if older.last_epoch == taken.get().last_epoch {
-                    // Within one log, a name is reused only after a deletion.
-                    delete(&mut image, &older.stream, planner.at.index);
-                } else {
-                    leftovers.push((older.id, older.stream.name));
-                }
+                displaced.push(older.set_aside());
             }
         }
     }
-    leftovers.sort_unstable();
+    by_name.extend(displaced.into_iter().map(|it| (it.stream.name.clone(), it)));
     let recovered = by_name.values().map(ExtendedStream::report).collect();
     image.streams = by_name.into_values().map(|extended| extended.stream).collect();
+    planner.activate_kek(&mut image, snapshot);
     planner.finish(&mut image);
     Ok(RecoveryPlan {
         state: State::from_image(image)?,
         identity: inputs.identity,
         streams: recovered,
         lost_streams,
-        leftovers,
     })
-}
-
-/// Marks a stream as deleted, so that its objects are removed as usual.
-fn delete(image: &mut stored::State, stream: &stored::Stream, index: u64) {
-    image.used_stream_ids.push(stream.id);
-    image.deleting_streams.push(stored::DeletingStream {
-        stream_id: stream.id,
-        index,
-        deleted_ms: image.running_ms,
-        object_count: u64::try_from(stream.chunks.len()).unwrap_or(u64::MAX).saturating_add(1),
-        had_uploads: true,
-    });
 }
 
 impl<'a> RecoveryPlanner<'a> {
@@ -157,6 +146,7 @@ impl<'a> RecoveryPlanner<'a> {
             },
             epoch: epoch.saturating_add(1).max(inputs.epoch),
             epoch_before: image.epoch,
+            index_before: Some(image.applied_index).filter(|index| *index != u64::MAX),
             running_ms: image.running_ms,
         }
     }
@@ -173,8 +163,10 @@ impl<'a> RecoveryPlanner<'a> {
         if let Some(object) = &key.object {
             // The key stays under the KEK of its object, so that the Writer rotates it if that is old.
             stream.wrapped_key = Some(self.inputs.keks.with_newest(&object.kek_id).wrap(&key.key));
-            let replaced = stream.key_object_r.replace(object.r).or(stream.replaced_key_r);
-            stream.replaced_key_r = replaced.filter(|r| *r != object.r);
+            let others = stream.replaced_key_r.iter().chain(&objects.opened_key_objects);
+            stream.replaced_key_r =
+                others.chain(&stream.key_object_r).copied().find(|r| *r != object.r);
+            stream.key_object_r = Some(object.r);
             if is_new {
                 stream.name.clone_from(&object.name);
                 stream.settings = object.settings;
@@ -198,7 +190,7 @@ impl<'a> RecoveryPlanner<'a> {
             next: stream.shipped_offset,
             digest: digest(&stream.last_digest),
             time_ms: stream.chunks.last().map_or(0, |chunk| chunk.last_time_ms),
-            epoch: self.epoch_before,
+            epoch: if is_new { stream.created_epoch } else { self.epoch_before },
             key_generation: 0,
         };
         for link in chain::follow(end, objects.links()) {
@@ -225,7 +217,17 @@ impl<'a> RecoveryPlanner<'a> {
             stream.object = Some(placeholder_object());
         }
         let last_epoch = epochs.into_iter().flatten().max().unwrap_or(0);
-        ExtendedStream { id, stream, missing, known_offset, last_epoch }
+        let created = (stream.created_epoch, Some(stream.created_index));
+        let is_leftover = is_new && created <= (self.epoch_before, self.index_before);
+        ExtendedStream {
+            id,
+            stream,
+            missing,
+            known_offset,
+            is_leftover,
+            last_epoch,
+            former_name: None,
+        }
     }
 
     fn lost_chunk(&self, lost: &Range<u64>, end: &ChainEnd, key: &ScannedStreamKey) -> ChunkRef {
@@ -259,6 +261,24 @@ impl<'a> RecoveryPlanner<'a> {
         stream.marked_chunks.extend(trimmed);
     }
 
+    /// Activates the last key of the key file that no rotation has replaced, because a replaced one
+    /// may have leaked. A rotation after the snapshot shows in the keys of the streams.
+    fn activate_kek(&self, image: &mut stored::State, snapshot: Option<&State>) {
+        let replaced = image.streams.iter().filter_map(|stream| {
+            let before = &snapshot?.stream(StreamId::new(stream.id)?)?.wrapped_key;
+            (stream.wrapped_key.as_ref()?.wrapped.len() > before.wrapped.len())
+                .then(|| before.kek_id.clone())
+        });
+        let mut retired: BTreeSet<String> = replaced.chain(image.retired_kek_ids.clone()).collect();
+        let keks = self.inputs.keks;
+        let active =
+            keks.ids().filter(|id| !retired.contains(*id)).last().unwrap_or(keks.newest_id());
+        retired.remove(active);
+        (image.kek_id, image.kek_fingerprint) =
+            (active.to_owned(), keks::fingerprint(keks, active));
+        image.retired_kek_ids = retired.into_iter().collect();
+    }
+
     /// Fills in the cluster-wide fields.
     fn finish(&self, image: &mut stored::State) {
         let (LogId { term, index }, WalIdentity { cluster_id, node_id, disk_id, .. }) =
@@ -285,18 +305,26 @@ impl<'a> RecoveryPlanner<'a> {
         image.snapshot = None;
         image.incarnation = self.inputs.incarnation.to_vec().into();
         image.incarnation_before.clear();
-        self.inputs.keks.newest_id().clone_into(&mut image.kek_id);
-        image.kek_fingerprint = keks::fingerprint(self.inputs.keks, &image.kek_id);
-        image.retired_kek_ids.retain(|id| *id != image.kek_id);
         image.keys_changed_index = index;
     }
 }
 
 impl ExtendedStream {
-    /// Orders streams with the same name. A fenced Writer may have created one late, so the latest
-    /// epoch counts first, and then the order of creation.
+    /// Orders streams with the same name. A fenced Writer may have created one late, so the order of
+    /// creation counts last.
     fn rank(&self) -> (u32, u32, u64) {
         (self.last_epoch, self.stream.created_epoch, self.stream.created_index)
+    }
+
+    /// Closes the stream under a name that no Kubernetes object can have. It was deleted or abandoned,
+    /// but its records may be the only copy.
+    fn set_aside(mut self) -> Self {
+        let (name, suffix) = (std::mem::take(&mut self.stream.name), format!("~{}", self.id));
+        let (kept, _) =
+            name.split_at(name.floor_char_boundary(STREAM_NAME_BYTES_MAX - suffix.len()));
+        self.stream.name = format!("{kept}{suffix}");
+        (self.stream.closed, self.stream.permissions) = (true, None);
+        Self { former_name: Some(name), ..self }
     }
 
     fn report(&self) -> RecoveredStream {
@@ -304,6 +332,7 @@ impl ExtendedStream {
         RecoveredStream {
             stream_id: *id,
             name: stream.name.clone(),
+            former_name: self.former_name.clone(),
             first_offset: Offset::new(stream.first_offset),
             next_offset: Offset::new(stream.next_offset),
             newest_ms: Some(stream.last_time_ms).filter(|ms| *ms > 0),
@@ -353,7 +382,7 @@ pub struct RecoveryReport {
     pub snapshot: Option<ObjectKey>,
     /// Newer snapshots that could not be read.
     pub unreadable_snapshots: Vec<SkippedObject>,
-    /// Chunks that failed a check, and the key objects of streams that a fenced Writer left behind.
+    /// Chunks that failed a check, and key objects that the key file cannot open.
     pub ignored_objects: Vec<SkippedObject>,
     /// The recovered streams, sorted by name.
     pub streams: Vec<RecoveredStream>,
@@ -366,6 +395,7 @@ impl RecoveryReport {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         is_complete(&self.streams, &self.lost_streams)
+            && !self.ignored_objects.iter().any(|it| it.is_loss)
     }
 }
 
@@ -380,6 +410,9 @@ pub struct RecoveredStream {
     pub stream_id: StreamId,
     /// The name of the stream.
     pub name: String,
+    /// The original name, if a newer stream has it or a fenced Writer had created this one. Such a
+    /// stream is closed.
+    pub former_name: Option<String>,
     /// The offset of the oldest record.
     pub first_offset: Offset,
     /// The offset that the next record will get.
@@ -394,7 +427,7 @@ pub struct RecoveredStream {
 }
 
 impl RecoveredStream {
-    /// Describes the known losses, with one message per offset range.
+    /// Describes the known losses, with one message per offset range, and one for a lost name.
     #[must_use]
     pub fn losses(&self) -> Vec<String> {
         let Self { next_offset, known_offset, missing, .. } = self;
@@ -409,7 +442,13 @@ impl RecoveredStream {
                 "at least offsets {next_offset} to {known_offset} (exclusive) had not been shipped"
             )
         });
-        missing.chain(unshipped).collect()
+        let renamed = self.former_name.iter().map(|name| {
+            format!(
+                "it was renamed from {name:?} and closed, because it had been deleted or belongs to \
+                 a fenced Writer: delete it unless you need its records"
+            )
+        });
+        renamed.chain(missing).chain(unshipped).collect()
     }
 }
 

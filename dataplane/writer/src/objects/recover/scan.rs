@@ -59,6 +59,8 @@ pub struct SkippedObject {
     pub key: ObjectKey,
     /// Why the object is not used.
     pub reason: String,
+    /// Whether the object may hold records that the recovery gives up.
+    pub is_loss: bool,
 }
 
 /// The key of a stream.
@@ -97,13 +99,24 @@ pub(super) enum RejectedChunk {
     MissingKey(u32),
 }
 
+/// Why a recovery does not use a key object.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RejectedKeyObject {
+    #[error("{0}, or rotate again if that key had replaced a leaked one")]
+    MissingKek(OpenError),
+    #[error("the snapshot lacks its stream and has retired its key, so it is a leftover or forged")]
+    RetiredKek,
+}
+
 /// The objects of one stream that have been found so far.
 #[derive(Default)]
 pub(super) struct StreamObjects {
     /// The random suffix (`r`) in the name of each key object.
     key_objects: BTreeSet<u64>,
     /// The subset of `key_objects` that has been opened.
-    opened_key_objects: BTreeSet<u64>,
+    pub(super) opened_key_objects: BTreeSet<u64>,
+    /// The key objects that are not used, although they may be intact.
+    pub(super) rejected_key_objects: BTreeMap<u64, RejectedKeyObject>,
     /// Chunks that are in the object store.
     pub(super) chunks: BTreeSet<ChunkNameParts>,
     /// The stream key, or `None` if no copy of it can be decrypted.
@@ -118,6 +131,19 @@ impl StreamObjects {
         self.key_objects.len() + self.chunks.len()
     }
 
+    /// Returns whether the stream is known only from key objects that no longer count.
+    pub(super) fn is_retired(&self) -> bool {
+        let is_retired =
+            |r| self.rejected_key_objects.get(r) == Some(&RejectedKeyObject::RetiredKek);
+        !self.key_objects.is_empty() && self.key_objects.iter().all(is_retired)
+    }
+
+    /// Keeps only what was read from authentic objects, which never change.
+    pub(super) fn forget_listings(&mut self) {
+        (self.key_objects, self.chunks) = (BTreeSet::new(), BTreeSet::new());
+        self.heads.retain(|_, head| head.is_ok());
+    }
+
     pub(super) fn links(&self) -> Vec<ChainLink> {
         self.heads.values().flatten().cloned().collect()
     }
@@ -125,14 +151,6 @@ impl StreamObjects {
     /// Returns the chunks whose heads were read and rejected.
     pub(super) fn rejected(&self) -> impl Iterator<Item = (ChunkNameParts, RejectedChunk)> {
         self.heads.iter().filter_map(|(name, head)| Some((*name, *head.as_ref().err()?)))
-    }
-
-    /// Returns a generation of the stream key that a chunk needs and that was not found.
-    pub(super) fn missing_generation(&self) -> Option<u32> {
-        self.rejected().find_map(|(_, rejected)| match rejected {
-            RejectedChunk::MissingKey(generation) => Some(generation),
-            RejectedChunk::Unauthentic | RejectedChunk::OldKey => None,
-        })
     }
 
     /// Returns the newest epoch among the chunks that no snapshot refers to.
@@ -162,6 +180,17 @@ fn lacks_key(error: &OpenError, verified_kek: Option<&str>) -> bool {
         OpenError::UnknownKek { .. } => true,
         OpenError::WrongKek { kek_id, .. } => verified_kek != Some(kek_id.as_str()),
         OpenError::Damaged(_) => false,
+    }
+}
+
+/// Returns the KEK that a key object names.
+fn kek_id(opened: &Result<ScannedStreamKey, OpenError>) -> Option<&str> {
+    match opened {
+        Ok(found) => found.object.as_ref().map(|object| object.kek_id.as_str()),
+        Err(OpenError::UnknownKek { kek_id, .. } | OpenError::WrongKek { kek_id, .. }) => {
+            Some(kek_id)
+        }
+        Err(OpenError::Damaged(_)) => None,
     }
 }
 
@@ -247,7 +276,7 @@ impl BucketScanner {
         }
         let unreadable = unreadable_keys
             .into_iter()
-            .map(|(key, error)| SkippedObject { key, reason: error.to_string() })
+            .map(|(key, error)| SkippedObject { key, reason: error.to_string(), is_loss: false })
             .collect();
         let names = listed.into_iter().map(|(name, _)| name).collect();
         Ok(SnapshotScan { newest, names, unreadable })
@@ -352,6 +381,7 @@ impl BucketScanner {
     ) -> Result<(StreamId, StreamObjects), Error> {
         self.read_key(id, snapshot, verified_kek, &mut objects).await?;
         let known = snapshot.and_then(|state| state.stream(id)).map(|stream| &**stream);
+        objects.heads.retain(|name, _| objects.chunks.contains(name));
         let unread = objects.unread_chunks(known);
         if let Some(ScannedStreamKey { key, .. }) = &objects.key {
             let heads = unread.into_iter().map(|name| self.head(id, name, snapshot, key));
@@ -387,16 +417,31 @@ impl BucketScanner {
         }
         let epoch = snapshot.map_or(0, State::epoch);
         for r in &objects.key_objects - &objects.opened_key_objects {
-            match self.key_object(id, r).await? {
+            let opened = self.key_object(id, r).await?;
+            // After the snapshot, the Writer added no stream or generation under a retired KEK.
+            if snapshot
+                .zip(kek_id(&opened))
+                .is_some_and(|(state, kek_id)| state.is_kek_retired(kek_id))
+            {
+                objects
+                    .rejected_key_objects
+                    .extend(known.is_none().then_some((r, RejectedKeyObject::RetiredKek)));
+                continue;
+            }
+            match opened {
                 Ok(found) => {
                     objects.opened_key_objects.insert(r);
                     if base.as_ref().is_none_or(|base| found.key.extends(base))
+                        && known.is_none_or(|it| found.key.generation() >= it.key_generation())
                         && objects.key.as_ref().is_none_or(|it| found.rank(epoch) > it.rank(epoch))
                     {
                         (objects.key, objects.heads) = (Some(found), BTreeMap::new());
                     }
                 }
                 Err(error) if lacks_key(&error, Some(verified_kek)) => {
+                    objects
+                        .rejected_key_objects
+                        .insert(r, RejectedKeyObject::MissingKek(error.clone()));
                     key_error.get_or_insert(Error::Key(error));
                 }
                 Err(_) => {}

@@ -121,16 +121,16 @@ pub enum Error {
         /// The error, which names the missing KEK.
         source: UnwrapError,
     },
-    /// The newest key object of a stream is lost, or the key file lacks its KEK.
+    /// The newest key object of a stream is lost, the key file lacks its KEK, or a chunk is forged.
     #[error(
-        "chunks of stream {stream_id} need generation {generation} of its key, which no readable \
-         key object has; use the key file from after the last rotation, restore the stream's \
-         newest key object, or give up these chunks with --allow-lost-keys"
+        "{chunk} needs generation {generation} of its stream's key, which no readable key object \
+         has; use the key file from after the last rotation, restore the stream's newest key \
+         object, or move the chunk away if no such rotation has happened"
     )]
     KeyGeneration {
-        /// The id of the stream.
-        stream_id: StreamId,
-        /// The generation that is missing.
+        /// The first chunk that needs a missing generation.
+        chunk: ObjectKey,
+        /// The generation that its unauthenticated header names.
         generation: u32,
     },
     /// A newer version of the Writer wrote the snapshot.

@@ -141,7 +141,7 @@ impl ShipperHandle {
             }) || marked.any(|item| {
                 has_elapsed(item.marked_ms, running_ms, wait)
                     && !snapshots.all_at_or_after(item.index)
-            }) || (!snapshots_use_active_kek(state, snapshots) && is_rotated(state))
+            }) || (!snapshots_use_active_kek(state, snapshots) && state.is_rotated())
         })
     }
 
@@ -166,11 +166,9 @@ impl ShipperHandle {
         }
         self.view.read(|state, _| {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
-            let changed = state.keys_changed_index();
-            let mut deleting = state.all_deleting();
-            let opens_deleted = deleting.any(|(_, item)| item.had_uploads && item.index <= changed);
-            let is_done = is_rotated(state) && snapshots_use_active_kek(state, &period.snapshots);
-            is_other && is_done && !opens_deleted
+            is_other
+                && !state.needs_older_kek()
+                && snapshots_use_active_kek(state, &period.snapshots)
         })
     }
 
@@ -317,11 +315,6 @@ fn snapshots_use_active_kek(state: &State, snapshots: &SnapshotRetention) -> boo
         return state.streams().all(|stream| stream.key_generation() == 1);
     }
     snapshots.all_at_or_after(state.keys_changed_index())
-}
-
-/// Returns whether all stream keys and key objects use the active KEK. This visits every stream.
-fn is_rotated(state: &State) -> bool {
-    state.streams().all(|stream| stream.uses_only_kek(state.kek_id()))
 }
 
 /// The number of objects that may remain for each deleted stream, as reported to the operator.

@@ -115,7 +115,7 @@ pub(super) enum NextBuild {
     First(OpenSeal),
     /// Build this chunk while earlier ones are uploaded, if memory allows.
     Ahead(OpenSeal),
-    /// Wait. All seals are built, but more may arrive before the chunks are committed.
+    /// Wait for a new key generation, or for more seals before the built chunks are committed.
     Wait,
     /// Stop. All built chunks are committed, by this uploader or another.
     Done,

@@ -40,6 +40,7 @@ use crate::objects::error::{Error, within_timeout};
 use crate::objects::key_objects;
 use crate::objects::ownership::{self, CHECK_INTERVAL};
 use crate::objects::retry::{LogLimiter, retry_delay};
+use crate::objects::rotation;
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::shipper::plan::{self, NextBuild, TICK_INTERVAL};
 use crate::state::{ControlRefusal, Stream};
@@ -215,9 +216,15 @@ impl ChunkUploader {
         // This holds the end offset and digest of the newest chunk.
         let mut newest: Option<(Offset, [u8; DIGEST_LEN])> = None;
         loop {
+            // Only shipping frees a full log, so it must not wait for a rotation then.
+            let may_wait = !self.handle.usage(&self.wal).refuses_appends();
             let found = self.handle.view.read(|state, _| {
                 let stream = state.stream(stream_id)?;
-                let next = plan::next_build(stream, newest.map(|(end, _)| end));
+                let next = if may_wait && rotation::is_pending(state, stream) {
+                    NextBuild::Wait
+                } else {
+                    plan::next_build(stream, newest.map(|(end, _)| end))
+                };
                 Some((Arc::clone(stream), next, state.epoch()))
             });
             let Some((stream, next, epoch)) = found else { return Ok(()) };

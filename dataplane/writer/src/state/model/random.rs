@@ -661,7 +661,10 @@ impl EntryGenerator {
     fn key_command(&self, stream: &ModelStream, stream_id: u64) -> Command {
         match self.random_below(4) {
             0 => Command::UseKek(stored::UseKek { kek_id: self.kek(), ..Default::default() }),
-            1 => Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id }),
+            1 => Command::KeyObjectDeleted(stored::KeyObjectDeleted {
+                stream_id,
+                key_generation: self.key_generation(stream),
+            }),
             _ => {
                 let wrapped = vec![4; 40 + 32 * self.key_generation(stream) as usize].into();
                 Command::RotateStreamKey(stored::RotateStreamKey {

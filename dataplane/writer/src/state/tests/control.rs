@@ -451,7 +451,7 @@ fn rotate(kek_id: &str, generation: usize) -> Command {
 }
 
 fn key_object_deleted() -> Command {
-    Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id: ORDERS })
+    Command::KeyObjectDeleted(stored::KeyObjectDeleted { stream_id: ORDERS, key_generation: 2 })
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests of what leaked keys, forged chunks and leftover key objects can and cannot do.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use pyramid_protocol::{Batch, Offset, StreamId, SystemEntropy};
@@ -62,7 +63,7 @@ fn plant_chunk(
     sealed.key().clone()
 }
 
-fn ignored(report: &RecoveryReport) -> Vec<&ObjectKey> {
+fn ignored(report: &RecoveryReport) -> BTreeSet<&ObjectKey> {
     report.ignored_objects.iter().map(|object| &object.key).collect()
 }
 
@@ -112,18 +113,27 @@ async fn generation_after_the_snapshot_comes_from_its_key_object() {
     restore_snapshots();
     let outdated = replacement_machine(&machine);
     fs::write(outdated.dir.path().join("kek"), old_file).unwrap();
+    let changes = machine.store.changes();
     let refused = recover(&outdated, TAKE_OVER).await;
+    assert_eq!(machine.store.changes(), changes, "a refused recovery must not fence the Writer");
     assert!(matches!(refused, Err(Error::KeyGeneration { generation: 2, .. })), "{refused:?}");
     let report = recover(&outdated, Options { allow_lost_keys: true, ..TAKE_OVER }).await.unwrap();
+    assert!(!report.is_complete());
     assert!(report.ignored_objects.last().unwrap().reason.contains("generation 2"), "{report:?}");
 
     restore_snapshots();
+    // The replaced key is not used again, even if it comes last.
     let next = replacement_machine(&machine);
+    let path = next.dir.path().join("kek");
+    let reversed: Vec<_> =
+        fs::read_to_string(&path).unwrap().lines().rev().map(str::to_owned).collect();
+    fs::write(path, reversed.join("\n")).unwrap();
     assert_eq!(stream_summaries(&recover(&next, TAKE_OVER).await.unwrap()), [("a", 0, 5, vec![])]);
+    assert_eq!(super::state(&next).kek_id(), "kek-2");
     assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
 }
 
-/// This test covers invariants I10 and I11 of `docs/security.md`.
+/// This test covers invariant I11 of `docs/security.md`.
 #[tokio::test(start_paused = true)]
 async fn recovery_ignores_forged_chunks() {
     let (mut machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
@@ -136,10 +146,20 @@ async fn recovery_ignores_forged_chunks() {
     let header = outline("", &chunks(&machine)[0]).unwrap().header;
     let digest = header.digests(&leaked.key).unwrap().after;
     let stranger = KeyObject { key: StreamKey::random(&SystemEntropy), ..leaked.clone() };
-    let mut forged = [&leaked, &stranger].map(|object| plant_chunk(&machine, object, 1, digest));
-    forged.sort();
+    let [first, second] =
+        [&leaked, &stranger].map(|object| plant_chunk(&machine, object, 1, digest));
+    // The leaked KEK is still in the key file, and seals a newer stream with the same name.
+    let origin = Origin { created_index: 9_000, ..Origin::default() };
+    let twin = KeyObject { stream_id: StreamId::new(1).unwrap(), origin, ..stranger };
+    let keks = Keks::load(&machine.dir.path().join("kek")).unwrap().with_newest("kek-1");
+    let third = names().key_object(twin.stream_id, 1);
+    machine.store.tamper(&third, twin.seal(names().cluster_id(), &keks, &SystemEntropy));
+    plant_chunk(&machine, &twin, 0, chunk::DIGEST_START);
+
     let next = replacement_machine(&machine);
-    assert_eq!(ignored(&recover(&next, TAKE_OVER).await.unwrap()), forged.each_ref());
+    let report = recover(&next, TAKE_OVER).await.unwrap();
+    assert_eq!(ignored(&report), BTreeSet::from([&first, &second, &third]));
+    assert!(!report.is_complete(), "the last chunk may be a damaged one");
     assert_serves(&next, &["0"]).await;
 }
 
@@ -165,7 +185,7 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
 
     // The first Writer had created both names again, and its uploads arrive now.
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
-    let leftovers = [(1, "a"), (2, "b")].map(|(id, name)| {
+    for (id, name) in [(1, "a"), (2, "b")] {
         let object = KeyObject {
             stream_id: StreamId::new(id).unwrap(),
             name: name.to_owned(),
@@ -176,11 +196,46 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
         let key = names().key_object(object.stream_id, 1);
         machine.store.tamper(&key, object.seal(names().cluster_id(), &keks, &SystemEntropy));
         plant_chunk(&machine, &object, 0, chunk::DIGEST_START);
-        key
-    });
+    }
     let third = replacement_machine(&second);
     let report = recover(&third, TAKE_OVER).await.unwrap();
-    assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![]), ("b", 0, 1, vec![])]);
-    assert_eq!(ignored(&report), leftovers.each_ref());
+    let expected = [("a", 3), ("a~1", 1), ("b", 1), ("b~2", 1)];
+    assert_eq!(stream_summaries(&report), expected.map(|(name, next)| (name, 0, next, vec![])));
     assert_eq!(super::state(&third).all_deleting().count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_streams_are_rotated_while_the_store_is_down() {
+    let machine = Machine::new();
+    let mut writer = machine.bootstrap(&FLAGS).await;
+    writer.put_streams(&(0..300).map(|number| format!("s{number}")).collect::<Vec<_>>()).await;
+    writer.ship("s0", "0").await;
+    machine.store.fail_at_random(STORE_DOWN, 1);
+    let path = machine.dir.path().join("kek");
+    let new = Keks::generate("kek-2", &SystemEntropy);
+    fs::write(&path, format!("{}\n{}", fs::read_to_string(&path).unwrap(), *new)).unwrap();
+    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 300]).await;
+
+    // The key object still needs the old key, so the Writer keeps it loaded.
+    fs::write(&path, new.as_bytes()).unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(11)).await;
+    assert_eq!(writer.streams_per_kek().await, [0, 300]);
+    machine.store.clear_faults();
+    wait_until("the old key is dropped", async || writer.streams_per_kek().await == [300]).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn same_key_under_a_new_id_is_not_activated() {
+    let (machine, writer) = Machine::with_stream_a(&[]).await;
+    let path = machine.dir.path().join("kek");
+    let old = fs::read_to_string(&path).unwrap();
+    fs::write(&path, format!("{old}\n{}", old.replace("kek-1", "again"))).unwrap();
+    wait_until("the refusal", async || {
+        let keks = writer.get_info().await.keks;
+        keks.get(1).is_some_and(|kek| kek.waiting.contains("an older key under a new id"))
+    })
+    .await;
+    assert_eq!(writer.streams_per_kek().await, [1, 0]);
+    writer.stop().await;
 }
