@@ -27,7 +27,7 @@ tests_for() {
         StaleLeaderDeletes) echo replicas::objects:: ;;
         VotesBeforeFlush) echo scripted::vote_that_is_not_durable ;;
         TrustsLeaderClock) echo scripted::fast_clock ;;
-        InstallsBeforeTruncation) echo install::installation_survives_a_crash ;;
+        InstallsBeforeTruncation) echo install::staged_snapshot_never ;;
         InstallKeepsOldCheckpoints) echo install::replica_too_far_behind_heals ;;
         InstallWakesNoWatcher) echo view::tests::installed_snapshot ;;
         RefusesUnknownLeader) echo members::replica_follows_a_leader_that_joined ;;

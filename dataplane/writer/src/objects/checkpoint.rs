@@ -40,7 +40,7 @@ const MAGIC: &[u8; 8] = b"PYRCKPT1";
 const VERSION: u32 = 1;
 
 /// The file of a snapshot that is being installed.
-pub(super) const STAGED_PATH: &str = "checkpoint/snapshot.tmp";
+pub const STAGED_PATH: &str = "checkpoint/snapshot.tmp";
 const HEADER_LEN: usize = 72;
 const HASH_LEN: usize = 32;
 

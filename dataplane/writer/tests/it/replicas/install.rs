@@ -7,6 +7,7 @@ use pyramid_protocol::SystemEntropy;
 use pyramid_protocol::pb::v1::CheckLeaderRequest;
 use pyramid_storage::Keks;
 use pyramid_writer::log::disk::Disk;
+use pyramid_writer::objects::checkpoint::STAGED_PATH;
 use tokio::time::sleep;
 
 use super::Cluster;
@@ -77,6 +78,22 @@ async fn installation_survives_a_crash_at_any_point() {
             return;
         }
     }
+}
+
+/// The test above repeats with one leader, which truncates the log by probing it from the second
+/// time on.
+#[tokio::test(start_paused = true)]
+async fn staged_snapshot_never_contradicts_the_log_after_a_crash() {
+    let mut cluster = with_replica_behind().await;
+    cluster.network.isolate(2);
+    cluster.start(2).await;
+    let disk = cluster.machines[2].disk.clone();
+    disk.set_stalled(true);
+    cluster.network.heal();
+    wait_until("the staged snapshot", async || disk.contents(STAGED_PATH).is_ok()).await;
+    cluster.power_off(2).await;
+    cluster.start(2).await;
+    cluster.wait_until_caught_up(2).await;
 }
 
 #[tokio::test(start_paused = true)]
