@@ -331,7 +331,7 @@ fn inspect_prints_nothing_from_a_damaged_chunk() {
     let kek = dev.data_dir().join("kek");
     let inspect = ["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&kek), "--records"];
     let good = fs::read(&chunk).unwrap();
-    for index in [0, 60, 230, good.len() - 1] {
+    for index in [0, 60, 230, 262, good.len() - 1] {
         let mut bad = good.clone();
         bad[index] ^= 1;
         fs::write(&chunk, bad).unwrap();
@@ -360,7 +360,7 @@ fn inspect_reports_missing_keys() {
         .run(["chunk", "inspect", path_str(&chunk), "--kek-file", path_str(&other)])
         .expect_failure(1);
     assert!(error.contains("cannot decrypt the stream key"), "{error}");
-    assert!(error.contains("the key file belongs to another Writer"), "{error}");
+    assert!(error.contains("restore the original key file"), "{error}");
 
     let copy = dev.dir.path().join("chunk.pyc");
     fs::copy(&chunk, &copy).unwrap();
@@ -386,7 +386,7 @@ fn old_key_decrypts_nothing_after_a_rotation() {
     assert_eq!(rotated.code, Some(0), "{rotated:?}");
     assert!(rotated.stderr.lines().all(|line| line.starts_with("added key ")), "{rotated:?}");
     let output = rotated.stdout;
-    assert!(output.ends_with("and the older keys are no longer in use\n"), "{output}");
+    assert!(output.ends_with("are no longer in use; back up the key file\n"), "{output}");
     let status = dev.run(["keys", "status", "--output", "json"]).json();
     assert_eq!(status.len(), 2);
     assert_eq!((&status[0]["state"], &status[0]["stream_count"]), (&"unused".into(), &0.into()));
