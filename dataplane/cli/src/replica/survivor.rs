@@ -6,15 +6,18 @@ use anyhow::{Context, bail, ensure};
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-use crate::admin::replicas::fetch_status;
+use crate::admin::replicas::{ReplicaClients, fetch_status};
 use crate::admin::status_error;
 use crate::connection::WriterTarget;
 use crate::output::{Output, format_table, format_time, print_notice};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the survivors may take to notice that they have no leader. It is 1 s by default.
+const LEADER_EXPIRY_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -46,11 +49,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (clients, _) = target.replica_clients().await?;
-    let statuses = clients.addresses().zip(clients.fetch_statuses().await);
-    let survivors: Vec<_> = statuses
-        .filter_map(|(address, info)| Some((address, info.ok()?)))
-        .filter(|(_, info)| info.data_state() == DataState::Member)
-        .collect();
+    let survivors = fetch_survivors(&clients).await;
     let best = survivors.iter().map(|(_, info)| info).max_by_key(|info| advancement(info));
     let best =
         best.context("no replica with data responds; if all are lost, run `pyramid recover`")?;
@@ -79,6 +78,26 @@ pub(super) async fn run(
     }
     let info = wait(&rpc).await.with_context(|| format!("continue from replica {id}"))?;
     print_result(&info, output)
+}
+
+/// Returns the address and the status of each replica with data. If they are a minority, they get
+/// time to notice that their leader has lost its majority or is gone.
+async fn fetch_survivors(clients: &ReplicaClients) -> Vec<(&str, pb::GetInfoResponse)> {
+    let deadline = Instant::now() + LEADER_EXPIRY_MAX;
+    loop {
+        let statuses = clients.addresses().zip(clients.fetch_statuses().await);
+        let survivors: Vec<_> = statuses
+            .filter_map(|(address, info)| Some((address, info.ok()?)))
+            .filter(|(_, info)| info.data_state() == DataState::Member)
+            .collect();
+        let is_stale = |info: &pb::GetInfoResponse| {
+            info.leader_id != 0 && 2 * survivors.len() <= info.peers.len() + 1
+        };
+        if !survivors.iter().any(|(_, info)| is_stale(info)) || Instant::now() >= deadline {
+            return survivors;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Prints the steps, and returns the status of the survivor once it leads.
