@@ -142,7 +142,6 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
     assert!(total.chunks >= seeds, "too quiet: {total:?}");
     let minimum = usize::try_from(seeds / 2).unwrap();
     assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
-    assert!(total.protected_chunks > 0, "too quiet: {total:?}");
     assert!(total.freed_files > 0, "too quiet: {total:?}");
     assert!(total.snapshots >= minimum, "too quiet: {total:?}");
 }
@@ -194,6 +193,18 @@ fn lost_volume_loses_only_unshipped_records() {
     }
     log_line(&format!("lost volumes: {gone} records were lost, {total:#?}"));
     assert!(gone > 0, "too quiet: everything was shipped");
+}
+
+/// `ROTATIONS` sets the number of seeds. Odd ones have three replicas.
+#[test]
+fn leaked_keys_open_nothing_after_rotations_under_load() {
+    let (from, mut total) = (env_number("FROM").unwrap_or(1), RunTotals::default());
+    for seed in from..from + env_number("ROTATIONS").unwrap_or(2) {
+        let replicas = if seed.is_multiple_of(2) { 1 } else { 3 };
+        total.add(&simulate_with(seed, replicas, Some(Scenario::Rotations)).unwrap());
+    }
+    log_line(&format!("rotations: {total:?}"));
+    assert!(total.protected_chunks as u64 >= 10 * total.runs, "too quiet: {total:?}");
 }
 
 /// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.

@@ -155,6 +155,9 @@ pub(crate) enum Scenario {
     /// The Writer's volume is lost and recovered from the object store. Seeds never draw this
     /// scenario, which has its own test.
     LostVolume,
+    /// Keys are rotated again and again under load, between kills and changes of leader. A rotation
+    /// takes longer than the faults of an ordinary run, so this scenario has its own test.
+    Rotations,
     /// A minority of the replicas, with the leader, gets a lasting defect. The others must continue.
     DefectiveMinority,
     /// A recovery fences the replicas, which then restart without the object store.
@@ -229,6 +232,7 @@ impl SimPlan {
             Scenario::SlowApplication
             | Scenario::PoisonRecord
             | Scenario::LostVolume
+            | Scenario::Rotations
             | Scenario::DefectiveMinority
             | Scenario::Fenced => Scenario::DefectiveMinority,
         };
@@ -249,6 +253,18 @@ impl SimPlan {
             sizes: WriterSizes { wal_bytes: 256 * single.sizes.segment_bytes, ..single.sizes },
             scenario,
             ..single
+        }
+    }
+
+    /// Replaces the scenario that the seed has drawn.
+    pub(super) fn set_scenario(&mut self, scenario: Scenario) {
+        self.scenario = scenario;
+        if scenario == Scenario::Rotations {
+            (self.steps, self.pause_max) = (40, Duration::from_millis(1_500));
+            self.records_per_step /= 3;
+            self.faults =
+                vec![Fault::KekRotation, Fault::KillWriter, Fault::PowerCut, Fault::StoreFailure];
+            self.faults.extend((self.replicas > 1).then_some(Fault::Transfer));
         }
     }
 

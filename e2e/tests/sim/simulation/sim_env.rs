@@ -159,7 +159,7 @@ impl SimEnv {
     ) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = SimPlan::random_with_replicas(replicas, &mut rng);
-        plan.scenario = scenario.unwrap_or(plan.scenario);
+        plan.set_scenario(scenario.unwrap_or(plan.scenario));
         tracing::info!(?plan, "run starts");
         let network = SimNetwork::new(rng.random(), plan.latency_max);
         let recorder = Arc::new(HistoryRecorder::start());
@@ -675,6 +675,7 @@ impl SimEnv {
             }
             Scenario::CopiedVolume
             | Scenario::LostVolume
+            | Scenario::Rotations
             | Scenario::DefectiveMinority
             | Scenario::Fenced => {}
         }
@@ -697,6 +698,7 @@ impl SimEnv {
             | Scenario::SlowApplication
             | Scenario::PoisonRecord
             | Scenario::LostVolume
+            | Scenario::Rotations
             | Scenario::DefectiveMinority
             | Scenario::Fenced => {}
         }
@@ -712,7 +714,7 @@ impl SimEnv {
             }
             Scenario::DefectiveMinority => self.outlast_defect().await,
             // This one ends the Writer, so it follows the final checks.
-            Scenario::Fenced => Ok(()),
+            Scenario::Fenced | Scenario::Rotations => Ok(()),
             Scenario::CopiedVolume => self.copy_volume().await,
             Scenario::LostVolume => self.lose_volume().await,
             Scenario::LostKeyObjects => self.restore_key_objects().await,
