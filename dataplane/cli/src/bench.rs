@@ -109,6 +109,7 @@ Examples:
   pyramid bench append --records 1 --in-flight 1 --appends 500
                                                # Latency of sequential appends
   pyramid bench append --producers 16 --in-flight 64 --seconds 2 --output json
+  pyramid bench append --seconds 2 --streams 10 --rate 100
   pyramid bench append --seconds 2 --shipped   # Throughput that the object store sustains
 
 Latency is the time from sending an append to its acknowledgement, including the sync to disk. A
@@ -119,6 +120,15 @@ struct AppendArgs {
     #[arg(long, default_value_t = 1, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=1024))]
     producers: u32,
+
+    /// Number of streams. Each producer appends to all of them in turn.
+    #[arg(long, default_value_t = 1, value_name = "N", conflicts_with = "idempotent",
+        value_parser = clap::value_parser!(u16).range(1..))]
+    streams: u16,
+
+    /// Appends per second across all producers. Default: as many as the Writer accepts.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
 
     /// Number of records per append.
     #[arg(long, default_value_t = 100, value_name = "N",
@@ -160,9 +170,10 @@ const REPORTED_PAUSE_MIN: Duration = Duration::from_millis(100);
 async fn run_append(
     args: AppendArgs,
     target: &WriterTarget,
-    temp: &TempStream,
+    temp: &mut TempStream,
 ) -> anyhow::Result<BenchResult> {
     let AppendArgs { producers, records, record_bytes, in_flight, seconds, appends, .. } = args;
+    let streams = temp.multiply(args.streams.into()).await?;
     let (end, progress) = match appends {
         Some(appends) => (
             StopCondition::Appends(appends),
@@ -179,14 +190,20 @@ async fn run_append(
         record_bytes: usize::try_from(record_bytes)?,
         in_flight: in_flight.into(),
         is_idempotent: args.idempotent,
+        rate: args.rate,
         end,
     };
     let client = target.client().await?;
     let start = Instant::now();
-    let mut appended = load.run(&client, &temp.stream, &progress).await?;
+    let mut appended = load.run(&client, &streams, &progress).await?;
     drop(progress);
     if args.shipped {
-        seal_stream(&client, &temp.stream, target.access(), true).await?;
+        // All streams are sealed before the first wait, so that their uploads overlap.
+        for wait in [false, true] {
+            for stream in &streams {
+                seal_stream(&client, stream, target.access(), wait).await?;
+            }
+        }
         appended.elapsed = start.elapsed();
     }
 
@@ -283,11 +300,14 @@ async fn run_read(
         record_bytes: usize::try_from(record_bytes)?,
         in_flight: 16,
         is_idempotent: false,
+        rate: None,
         end: StopCondition::Appends(appends),
     };
     let client = target.client().await?;
     let (stream, fetcher) = (&temp.stream, target.fetcher(chunks)?);
-    let appended = load.run(&client, stream, &ProgressIndicator::records(records)).await?;
+    let appended = load
+        .run(&client, std::slice::from_ref(stream), &ProgressIndicator::records(records))
+        .await?;
     ensure!(appended.refusals.is_empty(), "appends were refused: {:?}", appended.refusals);
 
     let rate = |(count, elapsed)| Throughput::new(count, load.record_bytes, elapsed);

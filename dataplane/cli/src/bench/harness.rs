@@ -15,7 +15,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Entropy, Records, StreamName, SystemEntropy};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::admin::{
     AdminConnection, CallerIdentity, PutOutcome, create_request, grant_to_creator,
@@ -36,6 +36,8 @@ pub(super) struct Workload {
     pub(super) in_flight: usize,
     /// Whether the appends have producer ids, so that they are retried after a failover.
     pub(super) is_idempotent: bool,
+    /// The number of appends per second across all producers, if it is limited.
+    pub(super) rate: Option<u32>,
     pub(super) end: StopCondition,
 }
 
@@ -62,13 +64,16 @@ pub(super) struct AppendStats {
 }
 
 impl Workload {
-    /// Runs the producers. Fails if the append size is invalid or if every append was refused.
+    /// Runs the producers, which append to `streams` in turn; an idempotent one keeps to the first.
+    /// Fails if the append size is invalid or if every append was refused.
     pub(super) async fn run(
         &self,
         client: &Client,
-        stream: &StreamName,
+        streams: &[StreamName],
         progress: &ProgressIndicator,
     ) -> anyhow::Result<AppendStats> {
+        let streams: Arc<[StreamName]> = streams.into();
+        let period = self.rate.map(|rate| Duration::from_secs(self.producers.into()) / rate);
         let appends: Arc<[Records]> = self.generate_appends()?.into();
         let mut producers = JoinSet::new();
         let start = Instant::now();
@@ -77,7 +82,8 @@ impl Workload {
                 client: client.clone(),
                 name: self.is_idempotent.then(|| format!("bench-{number}")),
                 options: Options { in_flight_max: self.in_flight, ..Options::default() },
-                stream: stream.clone(),
+                streams: Arc::clone(&streams),
+                period,
                 appends: Arc::clone(&appends),
                 progress: progress.clone(),
             };
@@ -175,7 +181,9 @@ struct BenchProducer {
     /// The producer name, if appends are idempotent.
     name: Option<String>,
     options: Options,
-    stream: StreamName,
+    streams: Arc<[StreamName]>,
+    /// The time between two appends, if the rate is limited.
+    period: Option<Duration>,
     appends: Arc<[Records]>,
     progress: ProgressIndicator,
 }
@@ -186,7 +194,8 @@ impl BenchProducer {
         let mut is_broken = false;
         let mut appended = AppendStats::default();
         let mut pending = FuturesUnordered::new();
-        let mut appends = self.appends.iter().cycle();
+        let mut appends = self.appends.iter().cycle().zip(self.streams.iter().cycle());
+        let mut due = self.period.map(|_| Instant::now());
         let mut next = appends.next();
         let mut remaining = count;
         loop {
@@ -201,7 +210,7 @@ impl BenchProducer {
                     session = self.open().await?;
                 }
             }
-            let Some(records) = next else { return Ok(appended) };
+            let Some((records, stream)) = next else { return Ok(appended) };
             tokio::select! {
                 biased;
                 Some((response, elapsed, count)) = pending.next(), if !pending.is_empty() => {
@@ -211,7 +220,8 @@ impl BenchProducer {
                         is_broken = true;
                     }
                 }
-                append = self.append(&mut session, records), if !is_done && !is_broken => {
+                append = session.append(due, stream, records), if !is_done && !is_broken => {
+                    due = due.zip(self.period).map(|(due, period)| due + period);
                     let start = Instant::now();
                     let count = u64::from(records.count());
                     pending.push(async move { (append.await, start.elapsed(), count) });
@@ -223,8 +233,8 @@ impl BenchProducer {
     }
 
     async fn open(&self) -> anyhow::Result<BenchSession> {
-        let Self { client, name, options, stream, .. } = self;
-        let (stream, options) = (stream.clone(), options.clone());
+        let Self { client, name, options, streams, .. } = self;
+        let (stream, options) = (streams.first().context("no stream")?.clone(), options.clone());
         let Some(name) = name else {
             return Ok(BenchSession::Plain(AppendSession::new(client.clone(), options)));
         };
@@ -232,14 +242,24 @@ impl BenchProducer {
             pyramid_client::Producer::open(client, stream, name, ResumeState::New, options);
         Ok(BenchSession::Idempotent(opened.await.context("open a producer")?))
     }
+}
 
-    async fn append(&self, session: &mut BenchSession, records: &Records) -> PendingAppend {
-        let session = match session {
-            BenchSession::Idempotent(producer) => return producer.append(records).await,
-            BenchSession::Plain(session) => session,
+impl BenchSession {
+    async fn append(
+        &mut self,
+        due: Option<Instant>,
+        stream: &StreamName,
+        records: &Records,
+    ) -> PendingAppend {
+        if let Some(due) = due {
+            sleep_until(due).await;
+        }
+        let session = match self {
+            Self::Idempotent(producer) => return producer.append(records).await,
+            Self::Plain(session) => session,
         };
         let request = pb::AppendRequest {
-            stream: self.stream.to_string(),
+            stream: stream.to_string(),
             records: records.bytes().clone(),
             records_crc32c: Some(records.crc32c()),
             ..pb::AppendRequest::default()
@@ -251,7 +271,8 @@ impl BenchProducer {
 /// A temporary stream named `bench-…`, and optionally a subscription with the same name.
 pub(super) struct TempStream {
     pub(super) stream: StreamName,
-    stream_id: u64,
+    /// The names and ids of this stream and of those from [`Self::multiply`].
+    created: Vec<(StreamName, u64)>,
     admin: AdminConnection,
     subscription: Option<pb::ObjectRef>,
 }
@@ -261,9 +282,6 @@ impl TempStream {
     /// seal creates a chunk. Otherwise it uses the Writer's defaults.
     pub(super) async fn create(target: &WriterTarget, seal_manually: bool) -> anyhow::Result<Self> {
         let mut admin = target.admin().await?;
-        let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
-        let mut permissions = pb::StreamPermissions::default();
-        grant_to_creator(&mut permissions, admin.caller())?;
         let settings = if seal_manually {
             pb::StreamSettings {
                 chunk_bytes: 64 << 20,
@@ -273,15 +291,17 @@ impl TempStream {
         } else {
             pb::StreamSettings::default()
         };
-        match admin
-            .put_stream(create_request(stream.to_string(), &stream, settings, permissions))
-            .await?
-        {
-            PutOutcome::Applied { info, created: _ } => {
-                Ok(Self { stream, stream_id: info.stream_id, admin, subscription: None })
-            }
-            PutOutcome::Refused(refusal) => bail!("create stream {stream}: {}", refusal.message),
+        let (stream, id) = create_stream(&mut admin, settings).await?;
+        Ok(Self { created: vec![(stream.clone(), id)], stream, admin, subscription: None })
+    }
+
+    /// Creates streams with the Writer's defaults until there are `count`, and returns all names.
+    pub(super) async fn multiply(&mut self, count: usize) -> anyhow::Result<Vec<StreamName>> {
+        while self.created.len() < count {
+            let created = create_stream(&mut self.admin, pb::StreamSettings::default()).await?;
+            self.created.push(created);
         }
+        Ok(self.created.iter().map(|(name, _)| name.clone()).collect())
     }
 
     /// Creates a subscription to the stream that a pusher with the caller's identity can attach to.
@@ -300,13 +320,30 @@ impl TempStream {
         }
     }
 
-    /// Deletes the subscription and the stream. An error names the one that is left over.
+    /// Deletes the subscription and the streams. An error names the one that is left over.
     pub(super) async fn remove(mut self) -> anyhow::Result<()> {
         if let Some(object) = self.subscription {
             self.admin.delete_subscription(self.stream.as_str(), object).await?;
         }
-        self.admin.delete_stream(&self.stream, self.stream_id).await?;
+        for (stream, id) in &self.created {
+            self.admin.delete_stream(stream, *id).await?;
+        }
         Ok(())
+    }
+}
+
+/// Creates a stream with a random name, and returns the name and the id.
+async fn create_stream(
+    admin: &mut AdminConnection,
+    settings: pb::StreamSettings,
+) -> anyhow::Result<(StreamName, u64)> {
+    let stream: StreamName = format!("bench-{:016x}", SystemEntropy.u64()).parse()?;
+    let mut permissions = pb::StreamPermissions::default();
+    grant_to_creator(&mut permissions, admin.caller())?;
+    let request = create_request(stream.to_string(), &stream, settings, permissions);
+    match admin.put_stream(request).await? {
+        PutOutcome::Applied { info, created: _ } => Ok((stream, info.stream_id)),
+        PutOutcome::Refused(refusal) => bail!("create stream {stream}: {}", refusal.message),
     }
 }
 

@@ -22,7 +22,8 @@ fn assert_positive(value: &Value) {
 fn each_benchmark_uses_a_temporary_stream() {
     let dev = DevProcess::start();
     let append = ["append", "--producers", "2", "--appends", "21", "--records", "10"];
-    let appended = run_bench(&dev, &append);
+    let appended = run_bench(&dev, &[&append[..], &["--streams", "3", "--rate", "100"]].concat());
+    assert!(appended["seconds"].as_f64().unwrap() >= 0.2, "the rate is limited: {appended}");
     assert_eq!((&appended["appends"], &appended["refusals"]), (&json!(21), &json!({})));
     assert_positive(&appended["rate"]["records_per_second"]);
     assert_positive(&appended["latency_ms"]["p50"]);
