@@ -131,7 +131,7 @@ test: build examples generate api-tools ## run every suite that needs no cluster
 sim: ## simulate the whole system with SEEDS seeds, starting at FROM; optionally only with REPLICAS
 	SEEDS=$(or $(SEEDS),1000) FROM=$(or $(FROM),1) HOURS=$(or $(HOURS),3) \
 		$(CARGO) test --workspace --locked --test sim \
-		$(if $(filter 1,$(SEEDS))$(REPLICAS),every_seed) -- --nocapture
+		$(if $(LOSSES),lost_volumes,$(if $(filter 1,$(SEEDS))$(REPLICAS),every_seed)) -- --nocapture
 
 torture: build examples ## run the crash tests with their full numbers, such as 100 kills and 50 power cuts
 	PYRAMID_WORKLOADS=500 PYRAMID_HISTORIES=2000 PYRAMID_KILL_ROUNDS=20 PYRAMID_KILLS=100 PYRAMID_POWER_CUTS=50 \
@@ -189,7 +189,7 @@ bench-failover: programs ## measure the pause after 50 kills of the leader, lead
 bench-members: programs ## measure adding, replacing and removing replicas with 10 GB of history
 	e2e/bench/members.py --programs $(DIST)
 
-bench-recovery: programs tools ## measure the recovery of 10,000 chunks and of 10 GB from S3
+bench-recovery: programs tools ## measure what a disaster costs, and the duration of a recovery from S3
 	e2e/bench/recovery.py $(DIST) $(WEED)
 
 # The Go settings let the API server trade memory for CPU time, of which it needs the most.

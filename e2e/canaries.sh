@@ -40,6 +40,7 @@ tests_for() {
         ForgetsFence) echo defects::fence_outlasts_restarts ;;
         ComparesKeysByName) echo defects::key_with_the_same_id ;;
         AppliesRuleBelowLevel) echo control::new_rule_applies ;;
+        PurgesBeforeArchive) echo archive::snapshot_waits ;;
         *)
             echo "no test is listed for the bug $1" >&2
             return 1

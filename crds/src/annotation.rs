@@ -31,9 +31,16 @@ pub const APPROVED_NAMESPACES: &str = "pyramid.dev/approved-namespaces";
 /// Writer annotation that lists stream ids, separated by commas or spaces. Their records are purged
 /// if the Streams that declared them no longer exist.
 pub const PURGE_STREAMS: &str = "pyramid.dev/purge-streams";
-/// Writer annotation that approves a recovery from the bucket after the quorum was lost, which
-/// abandons unshipped records. The value is `status.outage.token`, so it works once.
+/// Writer annotation that approves a recovery from the bucket, which abandons the volumes and what is
+/// not archived. The value is `status.outage.token`, so it works once. [`ALLOW_LOSS`] and
+/// [`FROM_CHUNKS`] may follow it, each after a comma.
 pub const RECOVER: &str = "pyramid.dev/recover";
+/// The option of [`RECOVER`] that accepts missing objects and records that are left out.
+pub const ALLOW_LOSS: &str = "allow-loss";
+/// The option of [`RECOVER`] that rebuilds the streams from their chunks alone.
+pub const FROM_CHUNKS: &str = "from-chunks";
+/// Writer annotation that stops all appends while its value is [`TRUE`], for a planned move.
+pub const DRAIN: &str = "pyramid.dev/drain";
 /// Writer annotation that approves continuing from one surviving replica after the quorum was lost.
 /// The value is `POD@TOKEN`, with the token of [`RECOVER`].
 pub const CONTINUE_FROM: &str = "pyramid.dev/continue-from";

@@ -12,10 +12,13 @@ pub mod types {
     pub const READY: &str = "Ready";
     /// The object cannot progress without user action. The condition is absent otherwise.
     pub const STALLED: &str = "Stalled";
-    /// Fewer replicas of the Writer are healthy than its spec requests.
+    /// Fewer replicas of the Writer are healthy than its spec requests, or `recoverFrom` is ignored.
     pub const DEGRADED: &str = "Degraded";
     /// No node runs a majority of the Writer's replicas. The condition is absent with one replica.
     pub const REPLICAS_SPREAD: &str = "ReplicasSpread";
+    /// The Writer refuses appends, and all acknowledged ones are archived. The condition is absent
+    /// unless the Writer is asked to drain.
+    pub const DRAINED: &str = "Drained";
     /// The Writer is converging to its spec.
     pub const PROGRESSING: &str = "Progressing";
     /// Every replica of the Writer has a usable volume.
@@ -61,6 +64,12 @@ pub mod reasons {
     pub const RECOVERING: &str = "Recovering";
     /// `Ready`: the Writer's recovery failed and needs user action.
     pub const RECOVERY_FAILED: &str = "RecoveryFailed";
+    /// `Degraded`: `recoverFrom` names another cluster than the one that the Writer already has.
+    pub const RECOVER_FROM_IGNORED: &str = "RecoverFromIgnored";
+    /// `Drained`: appends are being stopped, or the last ones are being archived.
+    pub const DRAINING: &str = "Draining";
+    /// `Drained`: all acknowledged appends are archived.
+    pub const ARCHIVED: &str = "Archived";
     /// `Ready`: the Writer is adopting the volumes of a previous Writer with the same name.
     pub const ADOPTING_VOLUMES: &str = "AdoptingVolumes";
     /// `Ready`, `Stalled`: a majority of the Writer's replicas is lost or has been down for long.

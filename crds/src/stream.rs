@@ -69,7 +69,7 @@ pub const ANY_ACCOUNT: &str = "*";
         name = "RecoveryPoint",
         type_ = "date",
         json_path = ".status.recoveryPoint",
-        description = "The age of the oldest record that is not in the bucket yet",
+        description = "The age of the oldest record that is not archived in the bucket yet",
         priority = 1
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -212,7 +212,7 @@ pub struct StreamStatus {
     /// The total size of the retained records in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<i64>,
-    /// All records appended before this time are stored in the bucket. Unset if all records are.
+    /// All records appended before this time are archived in the bucket. Unset if all records are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<Time>,
     /// The current conditions of the Stream. Known types are Ready, Accepted, Programmed, Deleting

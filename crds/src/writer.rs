@@ -153,7 +153,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
         name = "RecoveryPoint",
         type_ = "date",
         json_path = ".status.recoveryPoint",
-        description = "The age of the oldest record that is not in the bucket yet",
+        description = "The age of the oldest record that is not archived in the bucket yet",
         priority = 1
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -192,7 +192,8 @@ pub struct WriterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// Recovers the data of a lost Writer from the bucket, using the objectStorage and encryption
-    /// settings of this Writer. Ignored once this Writer has been bootstrapped.
+    /// settings of this Writer. It allows one attempt; another one needs the annotation
+    /// pyramid.dev/recover. Ignored once this Writer has been bootstrapped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recover_from: Option<RecoverFrom>,
     /// Controls which Streams may bind to this Writer.
@@ -290,6 +291,11 @@ pub struct ObjectStorage {
         regex(pattern = "^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*/?$")
     )]
     pub prefix: Option<String>,
+    /// How often new log entries are uploaded to the bucket, in seconds. A loss of all volumes costs
+    /// about this much. A longer interval saves requests and uploaded bytes. Defaults to 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 600))]
+    pub archive_interval_seconds: Option<i32>,
     /// The region of the bucket, such as "eu-north-1". Defaults to the region configured in the
     /// environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -347,6 +353,12 @@ pub struct RecoverFrom {
     #[serde(rename = "clusterID")]
     #[schemars(length(max = 32), regex(pattern = "^[0-9a-f]{32}$"))]
     pub cluster_id: String,
+    /// The "status.epoch" of the lost Writer. The recovery is refused if the bucket has another one,
+    /// so that this request cannot take over a Writer that was recovered since. Defaults to 0, the
+    /// epoch of a Writer that was never recovered.
+    #[serde(default)]
+    #[schemars(range(min = 0))]
+    pub epoch: i32,
 }
 
 /// Restricts the Streams that may bind to a Writer.
@@ -473,15 +485,15 @@ pub struct WriterStatus {
     /// A hash of the chart values with which all replicas were last healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings_hash: Option<String>,
-    /// All records appended before this time are stored in the bucket. Later records would be lost
-    /// with the volumes. Unset if all records are in the bucket.
+    /// All records appended before this time are archived in the bucket. Later records would be lost
+    /// with the volumes. Unset if all records are archived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<Time>,
     /// The result of the most recent recovery, from the bucket or from a surviving replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoverySummary>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
-    /// StorageReady, ObjectStorageReady, ReplicasSpread, Deleting and Stalled.
+    /// StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),
@@ -507,13 +519,13 @@ pub struct RecoverySummary {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct RecoveredStream {
-    /// The name of the stream, as "NAMESPACE/NAME".
+    /// The name of the stream, as "NAMESPACE/NAME", or "*" for a loss that concerns all streams.
     pub name: String,
     /// The offset of the oldest recovered record.
     pub first_offset: i64,
     /// The offset after the newest recovered record.
     pub next_offset: i64,
-    /// The time of the newest recovered record. Later records had not been shipped and are lost.
+    /// The time of the newest recovered record. Later records were not archived and are lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_time: Option<Time>,
     /// A description of the known data loss. Unset if there is none.
@@ -564,10 +576,14 @@ pub enum Role {
 
 /// A period in which a Writer has no leader.
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
 pub struct Outage {
     /// When the operator first found no leader.
     pub since: Time,
     /// The value that approves a recovery in the annotations pyramid.dev/recover and
     /// pyramid.dev/continue-from. It changes after each use.
     pub token: String,
+    /// Why the last recovery from the bucket failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_error: Option<String>,
 }

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Measures the time and memory that `pyramid recover` needs for many chunks and for many bytes.
+"""Measures what a disaster costs, what the archive costs, and how long `pyramid recover` takes.
 
-Each case fills a bucket through a real Writer, kills it, and recovers twice: from whatever snapshot the
-Writer has published, and from key objects and chunk headers alone. The 10 GB case needs 8 GB of disk.
+Each case fills a bucket through a real Writer, and kills it. `load` does that under half the sustained
+rate. `size` recovers many chunks and many bytes twice: with the archive, and from the chunks alone. Its
+10 GB case needs 12 GB of disk.
 """
 
 import argparse
@@ -19,11 +20,27 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from measure import Tools, print_line
-from systems import PyramidOnS3
+from systems import PyramidOnS3, free_port
 
 STREAMS, CHUNKS_PER_STREAM = 1_000, 10
 # The large case appends a file of 100 MB this many times.
 FILE_RECORDS, FILE_COPIES = 100_000, 100
+# The size of an append of `pyramid bench append`, in bytes.
+APPEND_BYTES = 100 * 1024
+
+
+class WatchedWriter(PyramidOnS3):
+    """A Writer with a chosen archive interval, whose metrics can be read."""
+
+    def __init__(self, tools, interval_seconds):
+        super().__init__(tools)
+        self.ops = f"127.0.0.1:{free_port()}"
+        self.options = ["--archive-interval-ms", interval_seconds * 1000, "--ops-listen", self.ops]
+
+    def metric(self, name):
+        with urllib.request.urlopen(f"http://{self.ops}/metrics") as response:
+            found = re.search(rf"(?m)^pyramid_writer_{name} (\S+)", response.read().decode())
+        return float(found[1])
 
 
 def many_chunks(writer):
@@ -52,58 +69,96 @@ def many_bytes(writer):
     return FILE_RECORDS * FILE_COPIES
 
 
-def object_keys(bucket_url):
-    after = ""
-    while True:
-        with urllib.request.urlopen(f"{bucket_url}?list-type=2&start-after={after}") as response:
-            page = response.read().decode()
-        for after in re.findall("<Key>(.*?)</Key>", page):
-            yield after
-        if "<IsTruncated>true" not in page:
-            return
-
-
-def recover(writer, data_dir, records):
-    """Recovers into a new directory, checks the result, and returns the table cells."""
-    command = [writer.tools.pyramid, "recover", *writer.options, "--kek-file", ".pyramid/kek",
-               "--data-dir", data_dir, "--take-over", "--output", "json"]
+def recover(writer, data_dir, *flags):
+    """Recovers into a new directory, and returns the report and the cells for time and memory."""
+    command = [writer.tools.pyramid, "recover", *writer.store_options, "--kek-file", ".pyramid/kek",
+               "--data-dir", data_dir, "--take-over", "--output", "json", *flags]
     start = time.monotonic()
     with subprocess.Popen(command, cwd=writer.directory, stdout=subprocess.PIPE) as process:
         output = process.stdout.read()
         _, status, usage = os.wait4(process.pid, 0)
     seconds = time.monotonic() - start
     if status != 0:
-        sys.exit(f"pyramid recover failed with exit code {os.waitstatus_to_exitcode(status)}")
-    report = json.loads(output)
-    recovered = sum(stream["next_offset"] - stream["first_offset"] for stream in report["streams"])
-    if recovered != records or not report["complete"]:
-        sys.exit(f"recovered {recovered} of {records} records; complete: {report['complete']}")
-    return ["yes" if report["snapshot"] else "no", f"{seconds:.1f} s", f"{usage.ru_maxrss / 1024:.0f} MiB"]
+        sys.exit(f"pyramid recover failed with exit code {os.waitstatus_to_exitcode(status)}:\n{output[:2000]}")
+    return json.loads(output), [f"{seconds:.1f} s", f"{usage.ru_maxrss / 1024:.0f} MiB"]
+
+
+def overload(writer, streams, seconds):
+    """Returns the sustained rate in bytes/s, the uploaded bytes per byte, and the worst recovery point."""
+    worst = 0
+    with ThreadPoolExecutor(1) as pool:
+        load = pool.submit(writer.append, "--shipped", streams=streams, seconds=seconds)
+        while not load.done():
+            worst = max(worst, writer.metric("recovery_point_age_seconds"))
+            time.sleep(0.2)
+    report = load.result()
+    appended = report["appends"] * APPEND_BYTES
+    uploaded = sum(writer.metric(f"{part}_stored_bytes_total") for part in ("archive", "chunks_shipped"))
+    return appended / report["seconds"], uploaded / appended, worst
+
+
+def disaster(writer, streams, rate, seconds):
+    """Kills the Writer under a steady load, recovers it, and returns the cells."""
+    command = [*writer.client(), "append", "--streams", streams, "--seconds", 3600,
+               "--rate", round(rate / APPEND_BYTES)]
+    with subprocess.Popen(list(map(str, command)), cwd=writer.directory, stderr=subprocess.DEVNULL) as load:
+        time.sleep(seconds)
+        killed = time.time()
+        writer.server.stop(signal.SIGKILL)
+        load.kill()
+    report, cells = recover(writer, "recovered")
+    newest = max((stream["newest_time_ms"] or 0 for stream in report["streams"]), default=0)
+    return [f"{min(killed - newest / 1000, seconds):.1f} s", *cells]
+
+
+def measure_load(tools, arguments):
+    print_line(["streams", "interval", "sustained rate", "uploaded per byte", "recovery point under overload",
+                "lost at half the rate", "recovery", "peak memory"])
+    print_line(["---"] * 8)
+    for interval in arguments.intervals:
+        for streams in (4, STREAMS):
+            with WatchedWriter(tools, interval) as writer:
+                rate, uploaded, worst = overload(writer, streams, arguments.seconds)
+            with WatchedWriter(tools, interval) as writer:
+                cells = disaster(writer, streams, rate / 2, arguments.seconds)
+            print_line([f"{streams:,}", f"{interval} s", f"{rate / 1e6:.0f} MB/s", f"{uploaded:.2f}",
+                        f"{worst:.1f} s", *cells])
+
+
+def measure_size(tools, _):
+    print_line(["data", "from", "time", "peak memory"])
+    print_line(["---"] * 4)
+    for title, fill in ((f"{STREAMS * CHUNKS_PER_STREAM:,} chunks", many_chunks), ("10 GB", many_bytes)):
+        with PyramidOnS3(tools) as writer:
+            records = fill(writer)
+            subprocess.run([tools.pyramid, "drain"], cwd=writer.directory, capture_output=True, check=True)
+            writer.server.stop(signal.SIGKILL)
+            for source, flags in (("archive", []), ("chunks", ["--from-chunks"])):
+                report, cells = recover(writer, source, *flags)
+                recovered = sum(it["next_offset"] - it["first_offset"] for it in report["streams"])
+                if recovered != records:
+                    sys.exit(f"recovered {recovered} of {records} records")
+                print_line([title, source, *cells])
 
 
 def main():
+    tables = {"load": measure_load, "size": measure_size}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", type=Path, help="the directory with `pyramid`")
     parser.add_argument("weed", type=Path, help="the program `weed` of SeaweedFS")
+    parser.add_argument("--only", choices=tables, help="print only this table")
+    parser.add_argument("--seconds", type=int, default=90, help="the duration of each load")
+    parser.add_argument("--intervals", type=int, nargs="+", default=[2, 60], metavar="SECONDS",
+                        help="the archive intervals")
     arguments = parser.parse_args()
-    print_line(["data", "chunks", "from a snapshot", "time", "peak memory"])
-    print_line(["---"] * 5)
     with tempfile.TemporaryDirectory() as scratch:
         tools = Tools(arguments.programs.resolve(), arguments.weed.resolve(), scratch)
         store = tools.store()
         try:
-            for title, fill in ((f"{STREAMS:,} streams", many_chunks), ("10 GB", many_bytes)):
-                with PyramidOnS3(tools) as writer:
-                    records = fill(writer)
-                    writer.server.stop(signal.SIGKILL)
-                    bucket_url = f"{store.url}/{writer.bucket}"
-                    start = [title, f"{sum(key.endswith('.pyc') for key in object_keys(bucket_url)):,}"]
-                    print_line(start + recover(writer, "first", records))
-                    for key in [key for key in object_keys(bucket_url) if key.endswith(".pys")]:
-                        request = urllib.request.Request(f"{bucket_url}/{key}", method="DELETE")
-                        urllib.request.urlopen(request).close()
-                    print_line(start + recover(writer, "second", records))
+            for name in [arguments.only] if arguments.only else tables:
+                tables[name](tools, arguments)
+                print()
         finally:
             store.stop(signal.SIGKILL)
 

@@ -148,11 +148,13 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
-      - {series: 'pyramid_writer_unshipped_age_max_seconds{namespace="a",pod="good"}', values: 3600x20}
-      - {series: 'pyramid_writer_unshipped_age_max_seconds{namespace="a",pod="bad"}', values: 3601x20}
-      - {series: 'pyramid_writer_unshipped_age_max_seconds{namespace="a",pod="follower"}', values: 3601x20}
-      - {series: 'pyramid_writer_role{namespace="a",pod="bad",role="follower"}', values: 0x20}
-      - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
+      - {series: 'pyramid_writer_recovery_point_age_seconds{namespace="a",pod="good"}', values: 62x20}
+      - {series: 'pyramid_writer_archive_interval_seconds{namespace="a",pod="good"}', values: 2x20}
+      - {series: 'pyramid_writer_recovery_point_age_seconds{namespace="a",pod="bad"}', values: 63x20}
+      - {series: 'pyramid_writer_archive_interval_seconds{namespace="a",pod="bad"}', values: 2x20}
+      - {series: 'pyramid_writer_recovery_point_age_seconds{namespace="a",pod="long-interval"}', values: 660x20}
+      - {series: 'pyramid_writer_archive_interval_seconds{namespace="a",pod="long-interval"}', values: 600x20}
+      - {series: 'pyramid_writer_archive_interval_seconds{namespace="a",pod="follower"}', values: 2x20}
     alert_rule_test:
       - {alertname: PyramidRecoveryPointOld, eval_time: 4m}
       - alertname: PyramidRecoveryPointOld

@@ -90,6 +90,7 @@ label_enum! {
         GetInfo => "GetInfo",
         Bootstrap => "Bootstrap",
         Recover => "Recover",
+        SetDrained => "SetDrained",
         PutStreams => "PutStreams",
         DeleteStream => "DeleteStream",
         SetClosed => "SetClosed",

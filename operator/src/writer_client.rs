@@ -275,6 +275,16 @@ impl ReplicaClient {
         self.call(call, Box::pin(async { response.await.map(Response::new) })).await
     }
 
+    /// Stops or resumes all appends. The call is idempotent.
+    pub(crate) async fn set_drained(
+        &self,
+        cluster_id: [u8; 16],
+        drained: bool,
+    ) -> Result<(), AdminError> {
+        let request = pb::SetDrainedRequest { cluster_id: cluster_id.to_vec().into(), drained };
+        self.call(AdminCall::SetDrained, self.rpc().set_drained(request)).await.map(drop)
+    }
+
     /// Raises the feature level. The call is idempotent.
     pub(crate) async fn set_feature_level(
         &self,
@@ -307,15 +317,8 @@ impl ReplicaClient {
     }
 
     /// Starts recovering a cluster from the object store onto an empty replica. [`Self::get_info`]
-    /// reports the progress. Set `release_streams` if the Kubernetes objects that declared the
-    /// streams no longer exist. The call is idempotent.
-    pub(crate) async fn recover(
-        &self,
-        cluster_id: [u8; 16],
-        release_streams: bool,
-    ) -> Result<(), AdminError> {
-        let cluster_id = cluster_id.to_vec().into();
-        let request = pb::RecoverRequest { cluster_id, release_streams };
+    /// reports the progress. The call is idempotent.
+    pub(crate) async fn recover(&self, request: pb::RecoverRequest) -> Result<(), AdminError> {
         let pb::RecoverResponse {} =
             self.call(AdminCall::Recover, self.rpc().recover(request)).await?;
         Ok(())
@@ -615,6 +618,7 @@ impl AdminError {
             | Reason::WrongOffset
             | Reason::OutOfOrder
             | Reason::UnknownProducer
+            | Reason::Recovered
             | Reason::SessionBroken
             | Reason::Damaged
             | Reason::Internal => Self::Internal { message },

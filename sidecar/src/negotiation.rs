@@ -360,6 +360,7 @@ pub(crate) fn classify_refused_read(stored: Position, refusal: &Refusal) -> Refu
         | Reason::Fenced
         | Reason::OutOfOrder
         | Reason::UnknownProducer
+        | Reason::Recovered
         | Reason::TooManyProducers
         | Reason::SessionBroken
         | Reason::ResourceExhausted

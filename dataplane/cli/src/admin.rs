@@ -138,6 +138,13 @@ impl AdminConnection {
         }
     }
 
+    /// Stops or resumes all appends.
+    pub(crate) async fn set_drained(&mut self, drained: bool) -> anyhow::Result<()> {
+        let request = pb::SetDrainedRequest { cluster_id: self.cluster_id.clone(), drained };
+        let set = self.call(request, |mut rpc, it| async move { rpc.set_drained(it).await });
+        set.await?.map(drop).map_err(status_error)
+    }
+
     /// Returns all configured objects of a kind, sorted by name.
     pub(crate) async fn list_config(
         &mut self,

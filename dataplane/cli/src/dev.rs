@@ -784,6 +784,7 @@ mod tests {
     fn replicas_share_the_memory_and_the_volume() {
         let divided = |memory_mib: u64, wal_bytes_max| {
             let limits = LimitArgs {
+                archive_interval_ms: 2_000,
                 chunk_bytes: 1,
                 chunk_age_ms: 1,
                 wal_bytes_max,

@@ -22,6 +22,7 @@ mod cluster;
 mod connection;
 mod dev;
 mod dev_dir;
+mod drain;
 #[cfg(feature = "kubernetes")]
 mod install_check;
 mod keys;
@@ -101,6 +102,8 @@ enum Command {
     Chunk(chunk::Command),
     /// Verify the integrity of the object store.
     Verify(Box<verify::Args>),
+    /// Stop all appends and wait until they are archived, for a move without loss.
+    Drain(drain::Args),
     /// Recover a Writer from its object store and key file.
     Recover(Box<recover::Args>),
     /// Show and rotate encryption keys.
@@ -128,6 +131,7 @@ fn main() -> ExitCode {
             Command::Dev(args) => Box::pin(dev::run(*args, &mut output)).await,
             Command::Stream(args) => Box::pin(stream::run(*args, &mut output)).await,
             Command::Tail(args) => Box::pin(stream::tail(*args, &mut output)).await,
+            Command::Drain(args) => Box::pin(drain::run(args, &mut output)).await,
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,
             Command::Sub(args) => Box::pin(sub::run(args, &mut output)).await,
             Command::Replica(args) => Box::pin(replica::run(args, &mut output)).await,

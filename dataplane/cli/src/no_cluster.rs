@@ -81,6 +81,10 @@ impl Cluster {
         match *self {}
     }
 
+    pub(crate) async fn set_drained(&self, _: Option<&str>, _drained: bool) -> anyhow::Result<()> {
+        match *self {}
+    }
+
     pub(crate) async fn remove_stream(&self, _: &StreamName, _: &mut Output) -> anyhow::Result<()> {
         match *self {}
     }

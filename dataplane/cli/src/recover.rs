@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use pyramid_protocol::{SystemEntropy, Threads, create_directory};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
@@ -15,8 +15,7 @@ use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use pyramid_writer::log::disk::RealDisk;
 use pyramid_writer::log::wal;
 use pyramid_writer::objects::recover::{
-    Error, LostStream, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
-    SkippedObject,
+    Error, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -28,32 +27,34 @@ use crate::output::{
 use crate::signals::{InterruptedError, ShutdownSignal};
 use crate::verify;
 
-/// The exit code for objects that are missing from the object store.
-const EXIT_INCOMPLETE: u8 = 1;
+/// The memory in which archived records are collected into chunks.
+const BUFFER_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid recover --dry-run                    # Show what is recoverable for ./.pyramid
   pyramid recover --dry-run --verify           # Also read every object, as a restore drill
-  pyramid recover --object-store file:backup/objects --kek-file kek --data-dir recovered --take-over
-                                               # Recover from a backup of a running Writer
   pyramid recover --object-store s3://records --s3-region eu-central-1 --kek-file kek \\
     --data-dir recovered
 
-Recovers every record that was shipped to the object store. Records that were not shipped cannot
-be recovered. If an application has already consumed such records, its stream halts and reports
-the last safe offset. After the recovery, start `pyramid dev` with the same data directory. The
-recovered Writer has one replica, even if the lost Writer had several.
+Restores the Writer as it was at the end of its archive, usually seconds before it was lost, with
+all records, trims, deletions, permissions, subscriptions and producers. If an application has
+already consumed later records, its stream halts and reports the last safe offset. After the
+recovery, start `pyramid dev` with the same data directory. The recovered Writer has one replica,
+even if the lost Writer had several.
 
-Recovery first checks whether the old Writer is still running, which takes up to 20 seconds. It
-is safe to interrupt and rerun at any time.
+A recovery writes to the object store and takes it over. To try a backup, use --dry-run, or recover
+from a copy of it. If objects are missing or intact records would be left out, it changes nothing
+and fails. It waits up to 20 seconds for the old Writer to respond, and is safe to interrupt and
+rerun at any time.
 
 Exit codes:
   0   Success
-  1   Recovery failed, or --dry-run found missing objects
+  1   The recovery failed or would lose data; with --dry-run, it would do so
   2   Invalid usage
-  74  The object store could not be read")]
+  74  The object store could not be read or written")]
+#[expect(clippy::struct_excessive_bools, reason = "each one is a flag")]
 pub(crate) struct Args {
     /// Data directory of the new Writer. Must not contain a log. Created if it does not exist.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
@@ -81,13 +82,20 @@ pub(crate) struct Args {
     segment_bytes: u64,
 
     /// Recover even if the old Writer is still running. The old Writer stops within seconds, and
-    /// its unshipped records are lost.
+    /// the records that it has not archived are lost.
     #[arg(long)]
     take_over: bool,
 
-    /// Skip data whose key is missing from the key file, and recover the rest.
+    /// Continue although objects or keys are missing, or intact records are left out. Nothing is
+    /// deleted. A missing chunk becomes readable when it is restored later.
     #[arg(long)]
-    allow_lost_keys: bool,
+    allow_loss: bool,
+
+    /// Last resort: ignore the snapshots and the archive, and rebuild the streams from their chunks.
+    /// Permissions, subscriptions, producers, retention limits and unshipped records are lost, and
+    /// trimmed or deleted records may return.
+    #[arg(long)]
+    from_chunks: bool,
 
     /// Show what would be recovered without making changes. Safe to use while the Writer is
     /// running.
@@ -115,19 +123,23 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let (store, names) = verify::open(&settings, &prefix, args.cluster).await?;
     let options = Options {
         take_over: args.take_over,
-        allow_lost_keys: args.allow_lost_keys,
+        allow_loss: args.allow_loss,
+        from_chunks: args.from_chunks,
         ..Options::default()
     };
     let job = RecoveryJob { names, keks, options };
     if args.dry_run {
         return job.plan(store, args.verify, output).await;
     }
-    let store = settings
-        .open()
-        .await
-        .map_err(anyhow::Error::from)
-        .context(verify::StoreUnavailableError)?;
-    let report = job.build(store, &args).await?;
+    let store = settings.open().await.context(verify::StoreUnwritableError)?;
+    let report = match job.build(store, &args).await {
+        Ok(report) => report,
+        Err(error) => {
+            let Some(Error::Loss(report)) = error.downcast_ref() else { return Err(error) };
+            ignore_closed(print_report(report, &job.names, None, output))?;
+            return Err(refusal());
+        }
+    };
     ignore_closed(print_report(&report, &job.names, Some(&next_command(&args)), output))?;
     Ok(0)
 }
@@ -151,6 +163,7 @@ impl RecoveryJob {
             keks: self.keks.clone(),
             entropy: Arc::new(SystemEntropy),
             threads: Threads::Dedicated,
+            buffer_bytes: BUFFER_BYTES,
         };
         Recovery::open(source, self.options, progress).await.map_err(explain_error)
     }
@@ -161,22 +174,17 @@ impl RecoveryJob {
         should_verify: bool,
         output: &mut Output,
     ) -> anyhow::Result<u8> {
-        let read_from = Arc::clone(&store);
-        let (recovery, report, expected) = with_progress(|progress| async move {
-            let recovery = self.open(read_from, progress).await?;
-            let (report, expected) = recovery.plan().await.map_err(explain_error)?;
-            Ok((recovery, report, expected))
-        })
-        .await?;
-        ignore_closed(print_report(&report, &self.names, None, output))?;
-        let code = if report.is_complete() { 0 } else { EXIT_INCOMPLETE };
+        let open = || with_progress(|progress| self.open(Arc::clone(&store), progress));
+        let recovery = open().await?;
+        ignore_closed(print_report(recovery.report(), &self.names, None, output))?;
+        recovery.check().map_err(|_| refusal())?;
         if !should_verify {
-            return Ok(code);
+            return Ok(0);
         }
-        let now = async { recovery.plan().await.map(|(_, now)| now).map_err(explain_error) };
-        let verified =
-            verify::verify_recovery(store, &self.names, &self.keks, expected, now, output);
-        Ok(code.max(verified.await?))
+        let (expected, now) =
+            (recovery.expected_chunks(), async { Ok(open().await?.expected_chunks()) });
+        verify::verify_recovery(Arc::clone(&store), &self.names, &self.keks, expected, now, output)
+            .await
     }
 
     async fn build(
@@ -199,13 +207,14 @@ impl RecoveryJob {
         }
         with_progress(|progress| async move {
             let recovery = self.open(store, progress).await?;
-            // Write these files only after the objects were opened, so that a wrong key or store is
+            recovery.check()?;
+            // Write these files only after the objects were checked, so that a wrong key or store is
             // not left in the directory.
             if let Some(kek_file) = &args.kek_file {
                 install_key(kek_file, &path.join("kek"), &self.keks)?;
             }
             store::record(path, args.object_store.as_deref(), &args.objects)?;
-            // Streams that are in no snapshot are recovered without permissions.
+            // The user of a new directory has another identity than the one in the permissions.
             dev_dir::write(&path.join(dev_dir::GRANTS_PENDING_FILE), b"")?;
             let bytes_max = wal::default_bytes_max(directory.disk().volume().ok());
             let wal =
@@ -243,7 +252,18 @@ where
     }
 }
 
+/// Returns the error that follows a report with losses.
+fn refusal() -> anyhow::Error {
+    anyhow!(
+        "a recovery would lose data, as listed above; restore the missing objects or keys, or \
+         accept the loss with --allow-loss"
+    )
+}
+
 fn explain_error(error: Error) -> anyhow::Error {
+    if error.is_write_failure() {
+        return anyhow::Error::from(error).context(verify::StoreUnwritableError);
+    }
     if error.is_store_failure() {
         return anyhow::Error::from(error).context(verify::StoreUnavailableError);
     }
@@ -331,21 +351,20 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         .collect();
     let mut lines = format_table(2, &["STREAM", "NEWEST RECORD", "FIRST", "NEXT"], &rows);
     lines.push(String::new());
+    lines.extend(report.losses.iter().map(ToString::to_string));
     for stream in &report.streams {
-        lines.extend(stream.losses().iter().map(|loss| format!("{}: {loss}", stream.name)));
+        lines.extend(stream.notes().map(|note| format!("{}: {note}", stream.name)));
     }
-    lines.extend(report.lost_streams.iter().map(describe_loss));
-    if report.snapshot.is_none() {
-        lines.push(
-            "found no snapshot, so only streams with chunks are recovered, without permissions"
-                .to_owned(),
-        );
-    }
-    for snapshot in &report.unreadable_snapshots {
-        lines.push(format!("fell back to an older snapshot: {}", snapshot.reason));
-    }
-    for SkippedObject { key, reason, .. } in &report.ignored_objects {
+    for SkippedObject { key, reason } in &report.ignored_objects {
         lines.push(format!("ignored {key}: {reason}"));
+    }
+    let unused = [
+        (report.later_chunks, "chunk", "from after the end of the archive"),
+        (report.late_objects, "object", "from a fenced Writer or an interrupted recovery"),
+    ];
+    for (count, kind, origin) in unused.into_iter().filter(|(count, ..)| *count > 0) {
+        let count = pluralize(count as u64, kind);
+        lines.push(format!("not used, and kept for at least the orphan age: {count} {origin}"));
     }
     let streams = pluralize(u64::try_from(report.streams.len()).unwrap_or(u64::MAX), "stream");
     let cluster_id = names.cluster_id();
@@ -355,12 +374,19 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         }
         None => format!("would recover {streams} of cluster {cluster_id}"),
     });
-    lines.push("Newer records that were never shipped cannot be recovered.".to_owned());
+    lines.push(match report.index {
+        Some(index) => format!(
+            "The archive ends at {}, with log entry {index}. Later changes are not recovered.",
+            format_time(report.time_ms)
+        ),
+        None => "Only chunks were used, so streams have no permissions, producers or retention \
+                 limits, and there are no subscriptions."
+            .to_owned(),
+    });
     lines.push("A recovered Writer has one replica, even if the lost one had several.".to_owned());
     if let Some(next) = next {
         lines.extend([
-            "Permissions and subscriptions are those of the newest snapshot, if there was one. Grant \
-             the others again with `pyramid stream grant` and `pyramid sub create`."
+            "Retention and the deletion of old objects stay off for the orphan age, a day by default."
                 .to_owned(),
             "Start `pyramid-writer` on this data directory, with the same object store and keys."
                 .to_owned(),
@@ -368,14 +394,6 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         ]);
     }
     lines
-}
-
-fn describe_loss(stream: &LostStream) -> String {
-    let name = stream.name.clone().unwrap_or_else(|| format!("stream id {}", stream.stream_id));
-    format!(
-        "{name} is lost: the stream key is missing or the stream was deleted; the stream's objects \
-         are left in place"
-    )
 }
 
 fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> Value {
@@ -394,13 +412,10 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
             "known_offset": stream.known_offset.get(),
         })
     });
-    let lost = report.lost_streams.iter();
-    let lost = lost.map(|lost| json!({"name": lost.name, "stream_id": lost.stream_id.get()}));
-    let skipped = |objects: &[SkippedObject]| -> Vec<Value> {
-        let to_json =
-            |one: &SkippedObject| json!({"object": one.key.to_string(), "reason": one.reason});
-        objects.iter().map(to_json).collect()
-    };
+    let losses = report.losses.iter();
+    let losses = losses.map(|loss| json!({"stream": loss.stream(), "message": loss.to_string()}));
+    let ignored = report.ignored_objects.iter();
+    let ignored = ignored.map(|it| json!({"object": it.key.to_string(), "reason": it.reason}));
     json!({
         "recovered": next.is_some(),
         "complete": report.is_complete(),
@@ -408,10 +423,13 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         "epoch": report.epoch,
         "replicas": 1,
         "snapshot": report.snapshot.as_ref().map(ToString::to_string),
-        "unreadable_snapshots": skipped(&report.unreadable_snapshots),
-        "ignored_objects": skipped(&report.ignored_objects),
+        "log_index": report.index,
+        "log_time_ms": report.time_ms,
+        "losses": losses.collect::<Vec<_>>(),
+        "ignored_objects": ignored.collect::<Vec<_>>(),
+        "later_chunks": report.later_chunks,
+        "late_objects": report.late_objects,
         "streams": streams.collect::<Vec<_>>(),
-        "lost_streams": lost.collect::<Vec<_>>(),
         "next_command": next,
     })
 }

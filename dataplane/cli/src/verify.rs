@@ -88,9 +88,18 @@ pub(crate) struct Args {
 #[error("the object store could not be read, so its contents were not checked")]
 pub(crate) struct StoreUnavailableError;
 
+/// The object store can be read, but refuses a write.
+#[derive(Debug, thiserror::Error)]
+#[error("a recovery must write to the object store; grant that, or recover from a writable copy")]
+pub(crate) struct StoreUnwritableError;
+
 /// Returns the exit code for a failed command.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
-    if error.is::<StoreUnavailableError>() { EXIT_UNREADABLE } else { EXIT_FAILED }
+    if error.is::<StoreUnavailableError>() || error.is::<StoreUnwritableError>() {
+        EXIT_UNREADABLE
+    } else {
+        EXIT_FAILED
+    }
 }
 
 /// The objects to verify and their keys.

@@ -66,6 +66,8 @@ pub enum Canary {
     ComparesKeysByName = 24,
     /// A new rule is applied below its feature level.
     AppliesRuleBelowLevel = 25,
+    /// A snapshot is published before the archive has the entries that committed its chunks.
+    PurgesBeforeArchive = 26,
 }
 
 impl Canary {

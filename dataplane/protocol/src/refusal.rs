@@ -131,6 +131,7 @@ pub fn may_succeed_later(reason: Reason) -> bool {
         | Reason::Fenced
         | Reason::OutOfOrder
         | Reason::UnknownProducer
+        | Reason::Recovered
         | Reason::TooManyProducers
         | Reason::Trimmed
         | Reason::BeyondNext
@@ -156,6 +157,7 @@ fn code(reason: Reason) -> Code {
         | Reason::EpochChanged
         | Reason::StaleRevision
         | Reason::Fenced
+        | Reason::Recovered
         | Reason::OutOfOrder
         | Reason::SessionBroken => Code::Aborted,
         Reason::ResourceExhausted | Reason::WalFull => Code::ResourceExhausted,

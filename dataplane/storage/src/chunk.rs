@@ -32,7 +32,10 @@ mod tests;
 
 pub use self::{
     decode::Chunk,
-    encode::{ChunkIdentity, SealError, SealedChunk, head_len, lost, seal, seal_with_digest},
+    encode::{
+        ChunkIdentity, SealError, SealedChunk, head_len, is_placeholder, lost, seal,
+        seal_with_digest,
+    },
     format::{
         ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, Digests,
         FRAMES_MAX, Frame, HEADER_LEN, PLAIN_BYTES_MAX, outline,

@@ -9,12 +9,14 @@
 //! head and each frame before decrypting, and returns batches.
 //!
 //! [`keys`] defines the key hierarchy, [`key_object`] stores stream keys, [`snapshot_object`]
-//! stores images of the Writer's state, and [`cluster_file`] records which history a bucket holds.
+//! stores images of the Writer's state, [`archive_object`] stores its log, and [`cluster_file`]
+//! records which history a bucket holds.
 //!
 //! This crate deliberately contains no policy, such as what to seal or when to delete. Retries are
 //! left to the caller; jobs that scan a whole bucket can use [`object_store::RetryingStore`].
 //! Everything is stored encrypted except `cluster.json`, which holds no secret.
 
+pub mod archive_object;
 pub mod chunk;
 pub mod cluster_file;
 mod cluster_id;

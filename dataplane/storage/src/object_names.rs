@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! <prefix>/<cluster id>/cluster.json
+//! <prefix>/<cluster id>/a/<epoch>-<first>-<last>-<term>-<r>.pya      archive of the log
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<base>-<intent>-<r>.pyc   chunk
 //! <prefix>/<cluster id>/k/<stream id>-<r>.pyk                        stream key and name
 //! <prefix>/<cluster id>/s/<epoch>-<index>-<term>-<r>.pys             snapshot
@@ -52,6 +53,21 @@ pub struct SnapshotName {
     /// The last log index that the snapshot includes.
     pub index: u64,
     /// The term of the entry at that index.
+    pub term: u64,
+    /// A random number that is unique to the upload attempt.
+    pub r: u64,
+}
+
+/// The fields of an archive object's key, in the order of a listing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ArchiveName {
+    /// The epoch in which the object was uploaded.
+    pub epoch: u32,
+    /// The log index of the first entry.
+    pub first: u64,
+    /// The log index of the last entry, which is at least `first`.
+    pub last: u64,
+    /// The term of the last entry.
     pub term: u64,
     /// A random number that is unique to the upload attempt.
     pub r: u64,
@@ -195,6 +211,34 @@ impl ObjectNames {
         };
         let SnapshotName { epoch, index, term, r } = name;
         (self.snapshot(epoch, index, term, r) == *key).then_some(name)
+    }
+
+    /// Returns the key of an archive object.
+    #[must_use]
+    pub fn archive(&self, name: &ArchiveName) -> ObjectKey {
+        let ArchiveName { epoch, first, last, term, r } = name;
+        self.key(&format!("a/{epoch:010}-{first:020}-{last:020}-{term:020}-{r:016x}.pya"))
+    }
+
+    /// Returns the common prefix of all archive objects.
+    #[must_use]
+    pub fn archive_prefix(&self) -> String {
+        format!("{}/a/", self.root)
+    }
+
+    /// Parses the key of an archive object. Returns `None` for any other key.
+    #[must_use]
+    pub fn parse_archive(&self, key: &ObjectKey) -> Option<ArchiveName> {
+        let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/a/")?;
+        let mut parts = name.strip_suffix(".pya")?.splitn(5, '-');
+        let name = ArchiveName {
+            epoch: parts.next()?.parse().ok()?,
+            first: parts.next()?.parse().ok()?,
+            last: parts.next()?.parse().ok()?,
+            term: parts.next()?.parse().ok()?,
+            r: u64::from_str_radix(parts.next()?, 16).ok()?,
+        };
+        ((name.first..u64::MAX).contains(&name.last) && self.archive(&name) == *key).then_some(name)
     }
 
     /// Returns the common prefix of all objects of the cluster.

@@ -1,11 +1,12 @@
-//! The format of key objects and snapshots, which can be opened with the KEK alone.
+//! The format of key objects, snapshots and archive objects, which can be opened with the KEK alone.
 //!
 //! ```text
 //! header (144) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
 //!
-//!   0  8 "PYRSEAL1"   8 2 version (1)   10 2 header_len (144)   12 4 kind   (1 stream-key, 2 snapshot)
+//!   0  8 "PYRSEAL1"   8 2 version (1)   10 2 header_len (144)   12 4 kind
 //!  16 16 cluster id
-//!  32 16 ident: stream id 8, zero 8 (stream-key); index 8, term 8 (snapshot)
+//!  32 16 ident: stream id 8, zero 8 (1 stream-key); index 8, term 8 (2 snapshot);
+//!               first index 8, last index 8 (3 archive)
 //!  48  4 frame_count   52 4 zero
 //!  56  8 plain_bytes   64 8 total_len
 //!  72 32 KEK id, padded with zeros
@@ -43,6 +44,8 @@ pub(crate) enum ObjectKind {
     StreamKey,
     /// An image of the Writer's whole state: `stored.v1.State`.
     Snapshot,
+    /// A range of log entries, in frames of any length.
+    Archive,
 }
 
 impl ObjectKind {
@@ -50,17 +53,21 @@ impl ObjectKind {
         match self {
             Self::StreamKey => 1,
             Self::Snapshot => 2,
+            Self::Archive => 3,
         }
     }
 
     fn of(number: u32) -> Option<Self> {
-        [Self::StreamKey, Self::Snapshot].into_iter().find(|kind| kind.number() == number)
+        [Self::StreamKey, Self::Snapshot, Self::Archive]
+            .into_iter()
+            .find(|kind| kind.number() == number)
     }
 
     fn name(self) -> &'static str {
         match self {
             Self::StreamKey => "stream-key",
             Self::Snapshot => "snapshot",
+            Self::Archive => "archive",
         }
     }
 
@@ -69,7 +76,16 @@ impl ObjectKind {
         match self {
             Self::StreamKey => 64 << 10,
             Self::Snapshot => 4 << 30,
+            Self::Archive => 128 << 20,
         }
+    }
+
+    /// Returns whether content of this size can have this number of frames.
+    fn allows_frames(self, frame_count: u32, plain_bytes: u64) -> bool {
+        let full = plain_bytes.div_ceil(TARGET_LEN);
+        // A stream's section of an archive object has at least one row of 64 bytes.
+        let most = if self == Self::Archive { full + plain_bytes / 64 } else { full };
+        (full..=most).contains(&frame_count.into())
     }
 }
 
@@ -122,25 +138,36 @@ pub(crate) fn seal(
     keks: &Keks,
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
-    let plain_bytes = u64::try_from(content.len()).ok()?;
-    if plain_bytes == 0 || plain_bytes > name.kind.plain_bytes_max() {
+    seal_frames(name, content.chunks(frame::TARGET_LEN).collect(), keks, entropy)
+}
+
+/// Works like [`seal`] on content that is already divided into frames. Each one is dropped as soon
+/// as it is encrypted.
+pub(crate) fn seal_frames(
+    name: &ObjectIdentity,
+    frames: Vec<impl AsRef<[u8]>>,
+    keks: &Keks,
+    entropy: &dyn Entropy,
+) -> Option<Bytes> {
+    let plain_len: usize = frames.iter().map(|frame| frame.as_ref().len()).sum();
+    let plain_bytes = u64::try_from(plain_len).ok()?;
+    let frame_count = u32::try_from(frames.len()).ok()?;
+    if !(1..=name.kind.plain_bytes_max()).contains(&plain_bytes)
+        || !name.kind.allows_frames(frame_count, plain_bytes)
+    {
         return None;
     }
     let key = ChunkKey::random(entropy);
     let keys = key.frame_keys(name.kind.name());
     let context = name.frame_context();
-    let frames = content.chunks(frame::TARGET_LEN);
-    let frame_count = u32::try_from(frames.len()).ok()?;
     let head_len = frame::head_len(HEADER_LEN, frame_count)?;
-    let object = frame::reserve(head_len, frames.len(), content.len());
+    let object = frame::reserve(head_len, frames.len(), plain_len);
     let binding = FrameBinding { number: 0, context: &context, keys: &keys };
-    let mut sealer = FrameSealer::new(binding, entropy, object);
-    for (number, bytes) in (0..).zip(frames) {
-        sealer.push(&PlainFrame {
-            first_offset: number * TARGET_LEN,
-            bytes,
-            ..PlainFrame::default()
-        });
+    let (mut sealer, mut first_offset) = (FrameSealer::new(binding, entropy, object), 0);
+    for frame in frames {
+        let bytes = frame.as_ref();
+        sealer.push(&PlainFrame { first_offset, bytes, ..PlainFrame::default() });
+        first_offset += bytes.len() as u64;
     }
     let (rows, mut object) = sealer.finish();
     let (kek_id, wrapped_key) = keks.wrap_chunk_key(&key);
@@ -180,6 +207,7 @@ pub(crate) fn open(
 /// larger than memory can still be verified.
 #[derive(Clone, Debug)]
 pub(crate) struct SealedObject {
+    kind: ObjectKind,
     keys: FrameKeys,
     context: Vec<u8>,
     pub(crate) table: FrameTable,
@@ -214,7 +242,8 @@ impl SealedObject {
             total_len: header.total_len,
         };
         let table = FrameTable::decode(head, HEADER_LEN, &bounds)?;
-        Ok(Self { keys, context: name.frame_context(), table, plain_bytes: header.plain_bytes })
+        let (kind, context) = (name.kind, name.frame_context());
+        Ok(Self { kind, keys, context, table, plain_bytes: header.plain_bytes })
     }
 
     /// Returns the head length in bytes of the object that starts with `bytes`, or `None` if the
@@ -231,9 +260,11 @@ impl SealedObject {
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let row = self.table.row(frame).ok_or(CorruptError)?;
         let number = u32::try_from(frame).map_err(|_| CorruptError)?;
-        let is_last = frame.checked_add(1) == Some(self.table.rows().len());
-        let is_next = row.first_offset == u64::from(number) * TARGET_LEN
-            && (is_last || u64::from(row.plain_len) == TARGET_LEN);
+        let before = frame.checked_sub(1).and_then(|before| self.table.row(before));
+        let start = before.map_or(Some(0), |it| it.first_offset.checked_add(it.plain_len.into()));
+        let is_next = start == Some(row.first_offset)
+            && (self.kind == ObjectKind::Archive
+                || row.first_offset == u64::from(number) * TARGET_LEN);
         if !is_next || row.first_time_ms != 0 || row.batch_count != 0 {
             return Err(OpenError::Damaged);
         }
@@ -309,7 +340,7 @@ impl ObjectHeader {
         let (kek_id, wrapped_key) = rest.split_at_checked(KEK_ID_BYTES_MAX).ok_or(CorruptError)?;
         let is_valid = zero == 0
             && (1..=kind.plain_bytes_max()).contains(&plain_bytes)
-            && u64::from(frame_count) == plain_bytes.div_ceil(TARGET_LEN);
+            && kind.allows_frames(frame_count, plain_bytes);
         if !is_valid {
             return Err(CorruptError);
         }

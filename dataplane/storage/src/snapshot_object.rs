@@ -1,7 +1,7 @@
 //! A snapshot object stores an image of the Writer's whole state, sealed under a KEK.
 //!
-//! The newest snapshot, the key objects and the key file are enough to restore all shipped records
-//! and all declared configuration from the bucket. The Writer defines the content of the image.
+//! A recovery starts from the newest one and applies the archive. The Writer defines the content of
+//! the image.
 
 use bytes::Bytes;
 use pyramid_protocol::Entropy;
@@ -30,7 +30,7 @@ pub fn seal(
     keks: &Keks,
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
-    sealed_object::seal(&name(cluster_id, id), image, keks, entropy)
+    sealed_object::seal(&identity(cluster_id, id), image, keks, entropy)
 }
 
 /// Opens the snapshot `id`. `object` is its object key, for error messages.
@@ -46,11 +46,11 @@ pub fn open(
     id: SnapshotId,
     keks: &Keks,
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-    sealed_object::open(&name(cluster_id, id), bytes, keks)
+    sealed_object::open(&identity(cluster_id, id), bytes, keks)
         .map_err(|error| OpenError::of(object, error))
 }
 
-fn name(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity {
+pub(crate) fn identity(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity {
     ObjectIdentity { kind: ObjectKind::Snapshot, cluster_id, ident: [id.index, id.term] }
 }
 

@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 
 use self::objects::{
     CandidateChunk, FetchedKeyObject, KeyTable, StoreReader, StreamKeys, VerifyContext,
-    check_chunk, check_snapshot, unreadable_finding,
+    check_chunk, check_sealed, unreadable_finding,
 };
 pub use self::{
     chain::{ExpectedStream, ReferencedChunk, WriterView},
@@ -43,12 +43,15 @@ pub use self::{
     },
 };
 use crate::{
+    archive_object,
     cluster_file::{self, ClusterFile},
     cluster_id::ClusterId,
     key_object::KEY_OBJECT_BYTES_MAX,
     keys::Keks,
     object_names::{ChunkName, ObjectNames},
     object_store::{self, ListedObject, ObjectKey, ObjectStore},
+    sealed_object::ObjectIdentity,
+    snapshot_object::{self, SnapshotId},
 };
 
 /// The default number of objects that are read concurrently.
@@ -278,7 +281,7 @@ impl ListPaginator {
 /// The result of one verification task.
 enum TaskResult {
     Chunk(StreamId, Option<Box<CandidateChunk>>),
-    Snapshot(ObjectKey, Option<FindingKind>),
+    Sealed(ObjectKey, Option<FindingKind>),
 }
 
 /// A stream whose chunks are being read.
@@ -313,7 +316,10 @@ impl Verifier<'_, '_> {
                 }
                 self.chunk(listed, name).await?;
             } else if let Some(name) = names.parse_snapshot(&listed.key) {
-                self.snapshot(listed, (name.index, name.term)).await?;
+                let id = SnapshotId { index: name.index, term: name.term };
+                self.sealed(listed, snapshot_object::identity(names.cluster_id(), id)).await?;
+            } else if let Some(name) = names.parse_archive(&listed.key) {
+                self.sealed(listed, archive_object::identity(names.cluster_id(), &name)).await?;
             } else if names.parse_key_object(&listed.key).is_none()
                 && listed.key != names.cluster_file()
             {
@@ -349,14 +355,13 @@ impl Verifier<'_, '_> {
         Ok(())
     }
 
-    async fn snapshot(&mut self, listed: ListedObject, id: (u64, u64)) -> Result<(), Error> {
+    async fn sealed(&mut self, listed: ListedObject, name: ObjectIdentity) -> Result<(), Error> {
         let ListedObject { key, len } = listed;
         self.wait_for_slot().await?;
         let context = Arc::clone(&self.context);
         self.tasks.spawn(async move {
-            let VerifyContext { store, names, keks, .. } = &*context;
-            let problem = check_snapshot(store, names, keks, &key, id).await;
-            (TaskResult::Snapshot(key, problem), len)
+            let problem = check_sealed(&context.store, &context.keks, &key, name).await;
+            (TaskResult::Sealed(key, problem), len)
         });
         Ok(())
     }
@@ -375,7 +380,7 @@ impl Verifier<'_, '_> {
         let (checked, len) = checked.map_err(|lost| Error::Aborted { reason: lost.to_string() })?;
         self.recorder.count_object(len);
         match checked {
-            TaskResult::Snapshot(key, problem) => {
+            TaskResult::Sealed(key, problem) => {
                 self.recorder.count_unreadable(problem.as_ref())?;
                 if let Some(problem) = problem {
                     self.recorder.add_object_finding(&key, problem);

@@ -14,6 +14,7 @@ use pyramid_telemetry::logs;
 use crate::log::admission;
 use crate::log::raft::RaftTiming;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
+use crate::objects::archive;
 use crate::objects::checkpointer::CHECKPOINT_BYTES;
 use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, ShipperSettings};
 use crate::state::entry;
@@ -236,6 +237,13 @@ pub struct LimitArgs {
         value_parser = clap::value_parser!(u64).range(1..))]
     pub chunk_age_ms: u64,
 
+    /// Upload new log entries to the archive this often, in milliseconds (100 to 600000). A loss of
+    /// all volumes costs about this much. A longer interval saves requests, and fewer records are
+    /// uploaded twice.
+    #[arg(long, env = "PYRAMID_ARCHIVE_INTERVAL_MS", default_value_t = 2_000, value_name = "MS",
+        value_parser = clap::value_parser!(u64).range(100..=600_000))]
+    pub archive_interval_ms: u64,
+
     /// Maximum disk space for the write-ahead log (at least 1 MiB). One segment is reserved as a
     /// spare. Appends are throttled when the rest is 70% full, and refused when it is 90% full.
     /// Default: 60% of the volume, at most 32 GiB.
@@ -273,7 +281,8 @@ pub struct DeletionArgs {
     #[arg(long, env = "PYRAMID_DELETE_WAIT_SECONDS", value_name = "SECONDS")]
     pub delete_wait_seconds: Option<u64>,
 
-    /// Minimum age at which orphaned objects, left over from failed uploads, are deleted.
+    /// Minimum age at which orphaned objects, left over from failed uploads, are deleted. For the
+    /// same time after a recovery, retention is off and no chunk is deleted.
     #[arg(
         long,
         env = "PYRAMID_ORPHAN_AGE_SECONDS",
@@ -410,6 +419,8 @@ impl ReplicaArgs {
                 chunk_memory_bytes_max: memory.uploads,
                 delete_wait: Duration::from_secs(wait_seconds),
                 orphan_age: Duration::from_secs(orphan_age_seconds),
+                archive_interval: Duration::from_millis(limits.archive_interval_ms),
+                archive_bytes_max: memory.archive.min(archive::OBJECT_BYTES_MAX),
                 live_index_bytes_max: memory.live_index,
             },
             url_lifetime: Duration::from_secs(url_lifetime_seconds),
@@ -436,6 +447,7 @@ impl Config {
         vec![
             format!("--chunk-bytes={chunk_bytes}"),
             format!("--chunk-age-ms={}", chunk_age.as_millis()),
+            format!("--archive-interval-ms={}", self.chunks.archive_interval.as_millis()),
             format!("--url-lifetime-seconds={}", self.url_lifetime.as_secs()),
             format!("--delete-wait-seconds={}", delete_wait.as_secs()),
             format!("--orphan-age-seconds={}", orphan_age.as_secs()),

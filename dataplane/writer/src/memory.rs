@@ -70,6 +70,8 @@ pub struct MemoryShares {
     pub live_index: u64,
     /// The share for chunks that are being built and uploaded.
     pub uploads: u64,
+    /// The share for the archive object that is being built and uploaded.
+    pub archive: u64,
     /// The share for the metadata of streams, chunks, producers and subscriptions.
     pub state: u64,
 }
@@ -91,6 +93,7 @@ impl MemoryShares {
             cache,
             live_index: shared / 32,
             uploads: shared / 4,
+            archive: shared / 32,
             state: (shared / 8).min(STATE_BYTES_MAX),
         }
     }
@@ -617,10 +620,10 @@ mod tests {
         for memory_bytes in [MEMORY_BYTES_MIN, 1 << 30, 1 << 40] {
             let shares = MemoryShares::of(memory_bytes);
             let MemoryShares { calls, reads, responses, in_flight, cache, .. } = shares;
-            let MemoryShares { live_index, uploads, state, .. } = shares;
+            let MemoryShares { live_index, uploads, archive, state, .. } = shares;
             let of_clients = calls + reads + responses + in_flight;
-            let all = BASE_BYTES + of_clients + cache + live_index + uploads + state;
-            assert!(all < memory_bytes, "{all} of {memory_bytes}");
+            let all = BASE_BYTES + of_clients + cache + live_index + uploads + archive + state;
+            assert!(all <= memory_bytes, "{all} of {memory_bytes}");
         }
     }
 

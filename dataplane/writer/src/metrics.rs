@@ -154,6 +154,10 @@ metrics! {
     upload_failures: Counters<UploadFailure> = "upload_failures",
         "Number of chunk upload attempts that failed and will be retried, by reason";
     upload_latency: Histogram = "upload_latency" in Seconds, "Time to upload and commit a chunk";
+    archive_objects: Counter = "archive_objects", "Number of archive objects uploaded";
+    archive_bytes: Counter = "archive_stored" in Bytes, "Size of the archive objects as stored";
+    archive_failures: Counter = "archive_failures",
+        "Number of attempts to archive the log that failed and will be retried";
     key_objects_restored: Counter = "key_objects_restored",
         "Number of key objects uploaded again because they were missing or damaged";
     chunks_lost: Gauge = "chunks_lost",

@@ -1,11 +1,14 @@
-//! Manages everything that is stored outside the log (chunks, keys, checkpoints and snapshots), and
-//! recovers a Writer from it.
+//! Manages everything that is stored outside the log (chunks, keys, checkpoints, snapshots and
+//! the archive), and recovers a Writer from it.
 
+pub mod archive;
+pub(crate) mod archiver;
 pub mod checkpoint;
 pub mod checkpointer;
 pub mod chunks;
 mod cleaner;
-mod error;
+pub mod error;
+mod gaps;
 pub mod keks;
 mod key_objects;
 pub mod ownership;

@@ -11,8 +11,9 @@
 //!
 //! At shutdown, a leader first transfers its leadership. Then streaming calls are closed, the
 //! appender completes in-flight work and refuses the rest, and the shipper abandons its uploads,
-//! whose intents stay open. Then Raft stops, a final checkpoint is written, and the log writes its
-//! last block. A log that cannot write because its volume is full delays shutdown by a few seconds
+//! whose intents stay open. Then the last entries are archived, Raft stops, a final checkpoint is
+//! written, and the log writes its last block.
+//! A log that cannot write because its volume is full delays shutdown by a few seconds
 //! at most.
 //!
 //! Everything that differs between production and simulation is passed in as an [`Environment`].

@@ -3,8 +3,8 @@
 //! [`State::apply`] makes every decision. It uses no clock, randomness or I/O, so replicas that
 //! apply the same entries are equal. A refusal is an [`AppendOutcome`] and changes nothing.
 //!
-//! An append is checked in this order: stream id, duplicate, revision and closed flag, producer,
-//! expectation. If all checks pass, it is written.
+//! An append is checked in this order: stream id, duplicate, drained flag, revision and closed flag,
+//! producer, expectation. If all checks pass, it is written.
 //!
 //! State knows a stream's offsets, but only the live index knows the batch boundaries. So apply
 //! does **not** check that a `Seal` covers whole batches; the proposer takes the range from
@@ -42,7 +42,7 @@ use pyramid_protocol::{Offset, StreamId};
 
 pub use self::control::{IDENTITY_BYTES_MAX, WRAPPED_KEY_LEN};
 pub use self::data::{
-    CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, NODE_IDS_PER_EPOCH, State, generation,
+    CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, NODE_IDS_PER_EPOCH, State, generation, history_id,
 };
 use self::entry::{Entry, LogId, Op, Stamp};
 pub use self::image::ImageError;
@@ -51,7 +51,7 @@ pub use self::outcome::{
     ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,
 };
 use self::producers::DuplicateCheck;
-pub use self::producers::{Producer, Producers};
+pub use self::producers::{Producer, Producers, is_ended, producer_id};
 pub use self::stream::{Chunks, DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream};
 
 impl State {
@@ -162,13 +162,16 @@ impl State {
                 return AppendOutcome::Duplicate(Some(AppendPosition {
                     first: Offset::new(batch.first_offset),
                     next: Offset::new(batch.first_offset.saturating_add(batch.record_count.into())),
-                    // A recovery drops all producers, so the batch is from the current epoch.
+                    // The batch has survived every recovery, so its position is valid now.
                     epoch,
                     time_ms: batch.append_time_ms,
                 }));
             }
             Some(DuplicateCheck::Expired) => return AppendOutcome::Duplicate(None),
             Some(DuplicateCheck::New) | None => {}
+        }
+        if self.drained_index.is_some() {
+            return AppendOutcome::Refused(AppendRefusal::Drained);
         }
         let next = match check_append(stream, op, epoch) {
             Ok(next) => next,
@@ -205,6 +208,9 @@ fn check_append(stream: &Stream, op: &Op, epoch: u32) -> Result<Offset, AppendRe
         return Err(AppendRefusal::Closed);
     }
     if let Some(producer) = op.producer {
+        if is_ended(producer.id(), epoch) {
+            return Err(AppendRefusal::Recovered);
+        }
         stream.producers.check(producer, op)?;
         producer
             .first_sequence()

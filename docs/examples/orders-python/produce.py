@@ -40,6 +40,8 @@ class Producer:
                 break
             except grpc.RpcError as error:
                 wait_or_exit(refusal_of(error))
+        if reply.next_sequence < (self.written or 0):
+            sys.exit("a recovery of the Writer has lost the last lines; rerun this program")
         self.id, self.epoch, self.written = reply.id, reply.epoch, reply.next_sequence
 
     def append(self, values):

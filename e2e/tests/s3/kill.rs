@@ -89,7 +89,9 @@ async fn kill_at_every_call(side: HoldPoint) {
             chunks.insert(object.key.to_string());
         } else if names.parse_key_object(&object.key).is_some() {
             keys_stored += 1;
-        } else if names.parse_snapshot(&object.key).is_none() {
+        } else if names.parse_snapshot(&object.key).is_none()
+            && names.parse_archive(&object.key).is_none()
+        {
             assert_eq!(object.key, names.cluster_file());
         }
     }

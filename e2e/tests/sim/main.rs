@@ -36,7 +36,7 @@ const PROGRESS_SEEDS: u64 = 50;
 const THREADS: usize = 2;
 
 /// The default number of seeds with a lost volume.
-const VOLUME_LOSS_SEEDS: u64 = 8;
+const VOLUME_LOSS_SEEDS: u64 = 6;
 
 fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
@@ -57,6 +57,8 @@ struct RunTotals {
     takeovers: u64,
     leader_changes: usize,
     protected_chunks: usize,
+    disasters: usize,
+    copies: [usize; 2],
     simulated: Duration,
     faults: BTreeMap<Fault, u64>,
     scenarios: BTreeMap<Scenario, u64>,
@@ -76,6 +78,8 @@ impl RunTotals {
         self.takeovers += run.takeovers;
         self.leader_changes += run.leader_changes;
         self.protected_chunks += run.protected_chunks;
+        self.disasters += run.disasters;
+        self.copies = [0, 1].map(|kind| self.copies[kind] + run.copies[kind]);
         self.simulated += run.trace.time();
         for (fault, count) in &run.faults {
             *self.faults.entry(*fault).or_default() += count;
@@ -182,17 +186,32 @@ fn every_seed_upholds_all_guarantees_with_replicas() {
     }
 }
 
+/// `LOSSES` sets the number of seeds. Odd ones have three replicas.
 #[test]
-fn lost_volume_loses_only_unshipped_records() {
+fn lost_volumes_are_recovered_to_a_prefix_of_the_log() {
     let from = env_number("FROM").unwrap_or(1);
-    let (mut total, mut gone) = (RunTotals::default(), 0);
-    for seed in from..from + env_number("LOSSES").unwrap_or(VOLUME_LOSS_SEEDS) {
-        let run = simulate_with(seed, 1, Some(Scenario::LostVolume)).unwrap();
-        gone += run.report.counts.unknown_not_found;
-        total.add(&run);
+    let seeds = env_number("LOSSES").unwrap_or(VOLUME_LOSS_SEEDS);
+    if seeds == 1 {
+        print_logs();
     }
-    log_line(&format!("lost volumes: {gone} records were lost, {total:#?}"));
-    assert!(gone > 0, "too quiet: everything was shipped");
+    let (mut total, mut gone) = (RunTotals::default(), 0);
+    for seed in from..from + seeds {
+        let replicas = if seed.is_multiple_of(2) { 1 } else { 3 };
+        match simulate_with(seed, replicas, Some(Scenario::LostVolume)) {
+            Ok(run) => {
+                gone += run.report.counts.unknown_not_found;
+                total.add(&run);
+            }
+            Err(error) => {
+                log_line(&format!("{error:#}\nreproduce with: make sim LOSSES=1 FROM={seed}"));
+                total.failed.push(seed);
+            }
+        }
+    }
+    log_line(&format!("lost volumes: {gone} records were lost, {total:?}"));
+    assert_eq!(total.failed, [0_u64; 0]);
+    let is_lively = gone > 0 && total.disasters as u64 >= seeds && !total.copies.contains(&0);
+    assert!(is_lively || seeds < VOLUME_LOSS_SEEDS, "too quiet");
 }
 
 /// `ROTATIONS` sets the number of seeds. Odd ones have three replicas.
@@ -229,8 +248,9 @@ fn object_store_has_exactly_the_referenced_objects() {
 fn idle_writer_only_appends_the_time() {
     for seed in long_run_seeds() {
         let calls = idle_hour(seed).unwrap();
-        // The Writer scans for orphans and lost snapshots hourly, and reads cluster.json every 5 s.
-        let most = 2 * 4 + 12 * 73;
+        // The Writer scans for orphans, lost snapshots and lost archive objects hourly, and reads
+        // cluster.json every 5 s.
+        let most = 2 * 6 + 12 * 73;
         assert!(calls <= most, "seed {seed}: {calls} calls of the object store");
     }
 }

@@ -115,6 +115,10 @@ pub(crate) struct RunReport {
     pub(crate) leader_changes: usize,
     /// How often a leaked key was tried on a chunk from after its rotation.
     pub(crate) protected_chunks: usize,
+    /// How often all volumes were lost.
+    pub(crate) disasters: usize,
+    /// How many incomplete copies of the bucket were recovered without a loss, and with one.
+    pub(crate) copies: [usize; 2],
     pub(crate) trace: RunTrace,
 }
 
@@ -142,6 +146,8 @@ pub(crate) fn simulate_with(
             takeovers,
             leader_changes: env.leader_changes(),
             protected_chunks: env.leaked.protected_chunks,
+            disasters: env.disasters.count(),
+            copies: env.disasters.copies,
             trace: env.trace(),
         })
     })

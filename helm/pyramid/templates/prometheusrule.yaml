@@ -123,14 +123,14 @@ spec:
             summary: Chunks have been waiting for upload for more than 30 minutes.
             runbook_url: {{ $runbooks }}#pyramidshippingbehind
         - alert: PyramidRecoveryPointOld
+          # Only the leader reports the recovery point.
           expr: >-
-            max by (namespace, pod) (pyramid_writer_unshipped_age_max_seconds) > 3600
-            unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
+            max by (namespace, pod) (pyramid_writer_recovery_point_age_seconds - pyramid_writer_archive_interval_seconds) > 60
           for: 5m
           labels:
             severity: critical
           annotations:
-            summary: Records older than an hour exist only on a Writer's volumes and would be lost with them.
+            summary: A Writer's archive is over a minute late; the newest records would be lost with its volumes.
             runbook_url: {{ $runbooks }}#pyramidrecoverypointold
         - alert: PyramidChunksLost
           expr: max by (namespace, pod) (pyramid_writer_chunks_lost) > 0

@@ -369,7 +369,7 @@ async fn write_writers(cache: &Cache, mut receiver: watch::Receiver<Arc<PusherRe
         for bootstrapped in cache.bootstrapped_writers() {
             let Some(guarded) = cache.writer(&bootstrapped.name) else { continue };
             let Ok(writer) = &guarded.0 else { continue };
-            let Some(since_ms) = cache.declarations.unshipped_since_ms(&bootstrapped) else {
+            let Some(since_ms) = cache.declarations.recovery_point_ms(&bootstrapped) else {
                 continue;
             };
             let status = json!(writer.status);
@@ -444,7 +444,7 @@ fn changed_stats(
         let current = [numbers.first_offset, numbers.next_offset, numbers.size_bytes];
         [status.first_offset, status.next_offset, status.size_bytes]
             == current.map(to_i64).map(Some)
-            && status.recovery_point == log_time(numbers.unshipped_since_ms)
+            && status.recovery_point == log_time(numbers.recovery_point_ms)
     });
     (!is_shown).then_some(numbers)
 }
@@ -475,7 +475,7 @@ fn stream_fields(numbers: StreamStats) -> Vec<(&'static str, Value)> {
         ("firstOffset", json!(to_i64(numbers.first_offset))),
         ("nextOffset", json!(to_i64(numbers.next_offset))),
         ("sizeBytes", json!(to_i64(numbers.size_bytes))),
-        ("recoveryPoint", json!(log_time(numbers.unshipped_since_ms))),
+        ("recoveryPoint", json!(log_time(numbers.recovery_point_ms))),
     ]
 }
 
@@ -862,7 +862,7 @@ mod tests {
             next_offset: 9,
             chunk_bytes: 100,
             live_bytes: 20,
-            unshipped_since_ms: 1_893_456_000_000,
+            recovery_point_ms: 1_893_456_000_000,
             ..pb::StreamInfo::default()
         };
         let expected = vec![

@@ -23,7 +23,7 @@ const WRITERS_MAX: usize = 1_000;
 const STATUSES: [ConditionStatus; 3] =
     [ConditionStatus::True, ConditionStatus::False, ConditionStatus::Unknown];
 /// The conditions that are only present while they are true.
-const ABSENT_IF_FALSE: [&str; 2] = [types::STALLED, types::DELETING];
+const ABSENT_IF_FALSE: [&str; 3] = [types::DRAINED, types::STALLED, types::DELETING];
 
 const WRITER_TYPES: &[&str] = &[
     types::READY,
@@ -32,6 +32,7 @@ const WRITER_TYPES: &[&str] = &[
     types::PROGRESSING,
     types::STORAGE_READY,
     types::OBJECT_STORAGE_READY,
+    types::DRAINED,
     types::STALLED,
     types::DELETING,
 ];
@@ -315,6 +316,7 @@ mod tests {
             // This condition has not been set yet.
             ("ObjectStorageReady", [0, 0, 1]),
             // These conditions are absent while they are false.
+            ("Drained", [0, 1, 0]),
             ("Stalled", [0, 1, 0]),
             ("Deleting", [0, 1, 0]),
         ]
@@ -385,7 +387,7 @@ mod tests {
         let objects = ObjectMetrics::default();
         assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
         objects.set_caches(Some(caches(&[], &[])));
-        assert_eq!(series(&scrape(&objects), "pyramid_objects{").len(), 3 * 18);
+        assert_eq!(series(&scrape(&objects), "pyramid_objects{").len(), 3 * 19);
         objects.set_caches(None);
         assert_eq!(series(&scrape(&objects), "pyramid_objects{"), [""; 0]);
     }

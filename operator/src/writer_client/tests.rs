@@ -75,6 +75,13 @@ impl Admin for FakeAdmin {
         Ok(Response::new(pb::BootstrapResponse { node_id: 1 }))
     }
 
+    async fn set_drained(
+        &self,
+        _request: Request<pb::SetDrainedRequest>,
+    ) -> Result<Response<pb::SetDrainedResponse>, Status> {
+        Ok(Response::new(pb::SetDrainedResponse {}))
+    }
+
     async fn recover(
         &self,
         _: Request<pb::RecoverRequest>,
@@ -447,7 +454,7 @@ fn page_with_longest_names_fits_the_limit() {
         chunk_bytes: u64::MAX,
         live_bytes: u64::MAX,
         settings: None,
-        unshipped_since_ms: u64::MAX,
+        recovery_point_ms: u64::MAX,
     };
     let object = pb::ConfiguredObject {
         kind: "subscription".to_owned(),

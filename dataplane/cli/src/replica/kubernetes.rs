@@ -1,5 +1,5 @@
-//! `pyramid replica` on Kubernetes, where only the operator may call the Admin service. The commands
-//! read the status of the Writer object, and leave requests in its annotations.
+//! `pyramid replica` and `pyramid drain` on Kubernetes, where only the operator may call the Admin
+//! service. The commands read the status of the Writer object, and leave requests in its annotations.
 
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::print_transfer;
 use crate::cluster::streams::format_condition;
 use crate::cluster::{ChartRole, Cluster, SYSTEM_NAMESPACE, explain_api_error};
+use crate::drain::DelayNotices;
 use crate::output::{Output, format_table};
 
 /// How long the operator gets to carry out a transfer.
@@ -80,15 +81,10 @@ impl Cluster {
     ) -> anyhow::Result<()> {
         let writer = self.select_writer(name).await?;
         let (namespace, name) = (writer.namespace().unwrap_or_default(), writer.name_any());
-        let members = writer.status.map(|status| status.members).unwrap_or_default();
+        let members = writer.status.clone().map(|status| status.members).unwrap_or_default();
         let (from, successor) = choose_successor(&members, to)?;
         let start = Instant::now();
-        let patch =
-            json!({"metadata": {"annotations": {annotation::TRANSFER_LEADERSHIP: successor.name}}});
-        let api = Api::<Writer>::namespaced(self.client.clone(), &namespace);
-        if let Err(error) = api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
-            return Err(explain_api_error(self, &error, &ChartRole::ADMIN, &namespace).await);
-        }
+        self.annotate(&writer, annotation::TRANSFER_LEADERSHIP, Some(&successor.name)).await?;
         let mut requested_at = start;
         while start.elapsed() < TRANSFER_TIMEOUT {
             let writer = self.read_writer(&namespace, &name).await?;
@@ -108,6 +104,44 @@ impl Cluster {
             "the operator has not transferred leadership within {} s, and will do so once it can; check it with `pyramid install-check`",
             TRANSFER_TIMEOUT.as_secs()
         )
+    }
+
+    /// Sets or removes the annotation that drains a Writer, and waits for its effect.
+    pub(crate) async fn set_drained(
+        &self,
+        name: Option<&str>,
+        drained: bool,
+    ) -> anyhow::Result<()> {
+        let writer = self.select_writer(name).await?;
+        self.annotate(&writer, annotation::DRAIN, drained.then_some(annotation::TRUE)).await?;
+        let (namespace, mut notices) =
+            (writer.namespace().unwrap_or_default(), DelayNotices::new());
+        loop {
+            let status = self.read_writer(&namespace, &writer.name_any()).await?.status;
+            let conditions = status.map(|status| status.conditions).unwrap_or_default();
+            let found = find(&conditions, types::DRAINED);
+            if found.map(|it| &*it.status) == drained.then_some("True") {
+                return Ok(());
+            }
+            notices.print(found.map_or("the operator has not reacted yet", |it| &it.message));
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Sets an annotation of a Writer, or removes it.
+    async fn annotate(
+        &self,
+        writer: &Writer,
+        key: &str,
+        value: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let namespace = writer.namespace().unwrap_or_default();
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {key: value}}}));
+        let api = Api::<Writer>::namespaced(self.client.clone(), &namespace);
+        match api.patch(&writer.name_any(), &PatchParams::default(), &patch).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(explain_api_error(self, &error, &ChartRole::ADMIN, &namespace).await),
+        }
     }
 
     /// Returns the named Writer, or else the one that the namespace has or uses.

@@ -14,7 +14,8 @@ const CRON_JOB: &str = include_str!("../../../../docs/examples/restore-drill/cro
 
 /// Returns a stopped Writer whose stream has one shipped and one unshipped record.
 fn stopped_dev() -> DevProcess {
-    let mut dev = DevProcess::start().with_orders(&["tea"]);
+    let mut dev = DevProcess::start().with_orders(&[]);
+    dev.run(["stream", "append", "orders", "tea", "--producer", "p"]).ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.run(["stream", "append", "orders", "late"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
@@ -24,9 +25,9 @@ fn stopped_dev() -> DevProcess {
 /// Removes the log, as if its volume had been lost.
 fn delete_log(data_dir: &Path) {
     std::fs::remove_file(data_dir.join("identity")).unwrap();
-    for dir in ["wal", "checkpoint"] {
-        std::fs::remove_dir_all(data_dir.join(dir)).unwrap();
-    }
+    std::fs::remove_dir_all(data_dir.join("wal")).unwrap();
+    // A young Writer that was killed has no checkpoint.
+    drop(std::fs::remove_dir_all(data_dir.join("checkpoint")));
 }
 
 #[test]
@@ -36,10 +37,7 @@ fn lost_log_is_rebuilt_from_the_objects() {
     assert!(error.contains("the data directory already belongs to node 1"), "{error}");
     delete_log(&dev.data_dir());
     let error = run(&mut dev.dev()).expect_failure(1);
-    assert!(
-        error.contains("recover the shipped records with `pyramid recover --data-dir"),
-        "{error}"
-    );
+    assert!(error.contains("`pyramid recover --data-dir"), "{error}");
 
     let planned = dev.run(["recover", "--dry-run", "--output", "json"]).json().remove(0);
     assert_eq!(planned["recovered"], false);
@@ -51,14 +49,14 @@ fn lost_log_is_rebuilt_from_the_objects() {
     assert!(next.as_str().unwrap().starts_with("pyramid dev --data-dir "), "{next}");
     assert_eq!(recovered["streams"], planned["streams"]);
     let stream = &recovered["streams"][0];
-    assert_eq!((&stream["name"], &stream["next_offset"]), (&"orders".into(), &1.into()));
+    assert_eq!((&stream["name"], &stream["next_offset"]), (&"orders".into(), &2.into()));
     let error = dev.run(["recover"]).expect_failure(1);
     assert!(error.contains("the data directory already belongs to node"), "{error}");
 
     dev.restart();
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\nlate\n");
     dev.run(["stream", "append", "orders", "coffee"]).ok();
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ncoffee\n");
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\nlate\ncoffee\n");
 }
 
 #[test]
@@ -72,7 +70,7 @@ fn recovered_log_has_the_requested_segment_size() {
     assert!(error.ends_with("set --segment-bytes back to 16777216\n"), "{error}");
     dev = dev.with_flags(&["--segment-bytes", "16MiB"]);
     dev.restart();
-    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\nlate\n");
 }
 
 #[test]
@@ -101,7 +99,9 @@ fn recovery_into_a_new_directory_copies_the_key() {
     assert!(error.contains("pass --object-store as before"), "{error}");
     let mut other = other.with_flags(&["--object-store", &objects]);
     other.restart();
-    assert_eq!(other.run(["stream", "read", "orders"]).ok(), "tea\n");
+    // The producer is known, although the user has another trust domain now.
+    other.run(["stream", "append", "orders", "tea", "--producer", "p"]).ok();
+    assert_eq!(other.run(["stream", "read", "orders"]).ok(), "tea\nlate\n");
 }
 
 #[test]
@@ -140,17 +140,51 @@ fn run_script(directory: &Path, script: &str) -> CommandOutput {
 
 #[test]
 fn documented_recovery_commands_work() {
-    let mut dev = DevProcess::start();
-    let dir = dev.dir.path().to_owned();
-    std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
     let blocks = shell_blocks("Recover a Writer");
     let [before, recover, after] = &blocks[..] else { panic!("expected three blocks") };
-    run_script(&dir, before).ok();
-    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
-    let output = run_script(&dir, recover).ok();
-    assert!(output.contains("would recover 1 stream of"), "{output}");
-    assert!(output.contains("`pyramid stream grant`") && output.contains("`pyramid-writer`"));
-    assert!(output.ends_with("Or start a local Writer: pyramid dev\n"), "{output}");
+    for replicas in ["1", "3"] {
+        let mut dev = DevProcess::start_with(&["--replicas", replicas]).with_flags(&[]);
+        let dir = dev.dir.path().to_owned();
+        std::os::unix::fs::symlink("data", dir.join(".pyramid")).unwrap();
+        run_script(&dir, before).ok();
+        assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+        let output = run_script(&dir, recover).ok();
+        assert!(output.contains("would recover 1 stream of"), "{output}");
+        assert!(output.ends_with("Or start a local Writer: pyramid dev\n"), "{output}");
+        dev.restart();
+        assert_eq!(run_script(&dir, after).ok(), "tea\ncoffee\nmilk\n", "{replicas} replicas");
+    }
+}
+
+#[test]
+fn drained_writer_is_moved_without_loss() {
+    let flags = ["--archive-interval-ms", "600000"];
+    let mut dev = DevProcess::start_with(&flags).with_orders(&["tea"]);
+    dev.run(["drain"]).ok();
+    dev.run(["drain", "--undo"]).ok();
+    dev.run(["stream", "append", "orders", "coffee"]).ok();
+    dev.run(["drain"]).ok();
+    dev.signal(Signal::SIGKILL);
+    delete_log(&dev.data_dir());
+    dev.run(["recover", "--take-over"]).ok();
     dev.restart();
-    assert_eq!(run_script(&dir, after).ok(), "tea\ncoffee\n");
+    dev.run(["stream", "append", "orders", "milk"]).ok();
+    assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\ncoffee\nmilk\n");
+}
+
+#[test]
+fn missing_chunk_fails_the_drill_and_the_recovery() {
+    let dev = stopped_dev();
+    delete_log(&dev.data_dir());
+    std::fs::remove_file(dev.objects("pyc").remove(0)).unwrap();
+    let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
+    let before = owner();
+    for outcome in [dev.run(["recover", "--dry-run"]), dev.run(["recover"])] {
+        assert_eq!(outcome.code, Some(1), "{outcome:?}");
+        assert!(outcome.stdout.contains("orders: offsets 0 to 1 (exclusive) are missing"));
+        assert!(outcome.stderr.contains("--allow-loss"), "{outcome:?}");
+    }
+    assert_eq!(owner(), before);
+    let report = dev.run(["recover", "--allow-loss", "--output", "json"]).json().remove(0);
+    assert_eq!((&report["recovered"], &report["complete"]), (&true.into(), &false.into()));
 }

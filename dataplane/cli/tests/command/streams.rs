@@ -279,10 +279,12 @@ fn stream_is_trimmed_and_removed() {
 
     dev.run(["stream", "rm", "orders"]).expect_failure(2);
     let removed = dev.run(["stream", "rm", "orders", "--yes"]).ok();
-    assert!(removed.contains("the stream has no objects in the object store"), "{removed}");
+    assert!(removed.contains("will be deleted from the object store"), "{removed}");
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
     dev.run(["stream", "create", "orders"]).ok();
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "");
+    let removed = dev.run(["stream", "rm", "orders", "--yes"]).ok();
+    assert!(removed.contains("the stream has no objects in the object store"), "{removed}");
 }
 
 #[test]

@@ -40,7 +40,8 @@ fn kinds_and_offsets(list: &Value) -> Vec<(Value, Value, Value)> {
 #[test]
 fn intact_store_is_clean_running_or_stopped() {
     let (mut dev, chunks) = dev_with_three_chunks();
-    let found = report(&verify(&dev), 0);
+    dev.run(["drain"]).ok();
+    let (found, objects) = (report(&verify(&dev), 0), 5 + dev.objects("pya").len());
     let stored: u64 = chunks.iter().map(|chunk| fs::metadata(chunk).unwrap().len()).sum();
     let stream = &found["streams"][0];
     let fields = ["name", "first_offset", "next_offset", "chunks", "records", "stored_bytes"];
@@ -50,7 +51,7 @@ fn intact_store_is_clean_running_or_stopped() {
     );
     assert_eq!(
         [&found["clean"], &found["cluster_id"], &found["compared_with_writer"], &found["objects"]],
-        [&json!(true), &dev.startup_info["cluster_id"], &json!(true), &json!(5)]
+        [&json!(true), &dev.startup_info["cluster_id"], &json!(true), &json!(objects)]
     );
     assert_eq!((&found["findings"], &found["notes"]), (&json!([]), &json!([])));
 
@@ -166,9 +167,11 @@ fn wrong_or_missing_key_file_is_reported() {
         fs::write(other, format!("{id} = {key}\n")).unwrap();
         let verify = ["verify", "--kek-file", other, "--output", "json"];
         let found = report(&dev.run(verify), 1);
-        let [finding] = &found["findings"].as_array().unwrap()[..] else { panic!("{found}") };
-        assert_eq!(finding["kind"], json!("wrong_kek"));
-        assert!(finding["advice"].as_str().unwrap().contains(advice), "{finding}");
+        assert_eq!(found["finding_count"], json!(1 + dev.objects("pya").len()));
+        for finding in found["findings"].as_array().unwrap() {
+            assert_eq!(finding["kind"], json!("wrong_kek"));
+            assert!(finding["advice"].as_str().unwrap().contains(advice), "{finding}");
+        }
     }
     let error = dev.run(["verify", "--kek-file", "missing"]).expect_failure(1);
     assert!(error.starts_with("error: read the key file missing"), "{error}");

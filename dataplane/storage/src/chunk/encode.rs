@@ -300,12 +300,7 @@ impl SealedChunk {
     pub fn verify(&self, identity: &ChunkIdentity<'_>) -> Result<(), DamagedError> {
         let ChunkIdentity { names, stream_id, stream_key, .. } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
-        let mut digest = DigestChain::new(stream_key, self.digests.before);
-        for batches in chunk.open_frames(&self.bytes)? {
-            batches?.iter().for_each(|batch| digest.push(batch));
-        }
-        let is_whole = digest.digest() == self.digests.after
-            && chunk.header().digests(stream_key) == Some(self.digests);
+        let is_whole = chunk.verify_content(stream_key, &self.bytes) == Some(self.digests);
         if is_whole { Ok(()) } else { Err(DamagedError::new(self.key.as_str())) }
     }
 
@@ -363,7 +358,25 @@ pub fn lost(
     }
 }
 
+/// Returns whether a reference is a placeholder from [`lost`].
+#[must_use]
+pub fn is_placeholder(chunk: &stored::ChunkRef) -> bool {
+    chunk.plain_bytes == 0
+}
+
 impl Chunk {
+    /// Returns the digests in the header, if the records in the whole `object` lead from the first
+    /// one to the second.
+    #[must_use]
+    pub fn verify_content(&self, stream_key: &StreamKey, object: &Bytes) -> Option<Digests> {
+        let digests = self.header().digests(stream_key)?;
+        let mut digest = DigestChain::new(stream_key, digests.before);
+        for batches in self.open_frames(object).ok()? {
+            batches.ok()?.iter().for_each(|batch| digest.push(batch));
+        }
+        (digest.digest() == digests.after).then_some(digests)
+    }
+
     /// Rebuilds the log's reference to this chunk during recovery. `head` must start with the bytes
     /// that the chunk was opened with, and `r` is the random part of its object key. Returns `None`
     /// if `head` is too short.

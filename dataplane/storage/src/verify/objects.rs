@@ -1,4 +1,4 @@
-//! Verifies individual key objects, chunks and snapshots with bounded memory.
+//! Verifies individual key objects, chunks, snapshots and archive objects with bounded memory.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -14,7 +14,7 @@ use crate::{
     keys::{Keks, StreamKey},
     object_names::{ChunkName, ObjectNames},
     object_store::{Error, Listing, ObjectKey, ObjectStore, RetryingStore},
-    sealed_object::{self, ObjectIdentity, ObjectKind as SealedKind, SealedObject},
+    sealed_object::{self, ObjectIdentity, SealedObject},
 };
 
 /// The maximum number of bytes per read. It exceeds the largest chunk head and the largest frame.
@@ -479,23 +479,17 @@ fn claimed_next(name: &ChunkName, front: &[u8]) -> Option<Offset> {
     (header.base_offset == name.base_offset).then_some(header.next_offset)
 }
 
-/// Authenticates every byte of a snapshot without interpreting the image. Returns `None` if it is
-/// intact or was deleted after the listing.
-pub(super) async fn check_snapshot(
+/// Authenticates every byte of a snapshot or an archive object without interpreting the content.
+/// Returns `None` if it is intact or was deleted after the listing.
+pub(super) async fn check_sealed(
     store: &StoreReader,
-    names: &ObjectNames,
     keks: &Keks,
     key: &ObjectKey,
-    (index, term): (u64, u64),
+    name: ObjectIdentity,
 ) -> Option<FindingKind> {
     let (front, total_len) = match read_prefix(store, key).await {
         Ok(front) => front?,
         Err(problem) => return Some(problem),
-    };
-    let name = ObjectIdentity {
-        kind: SealedKind::Snapshot,
-        cluster_id: names.cluster_id(),
-        ident: [index, term],
     };
     let object = match SealedObject::open(&name, &front, keks) {
         Ok(object) => object,

@@ -14,8 +14,10 @@ use pyramid_protocol::{
 };
 use pyramid_storage::{
     Chunk, ClusterId, Keks, ObjectNames, StreamKey,
+    archive_object::{self, Sections},
     chunk::{ChunkIdentity, DIGEST_START, DigestChain, seal},
     key_object::{KeyObject, Origin},
+    object_names::ArchiveName,
     snapshot_object::{self, SnapshotId},
 };
 
@@ -143,4 +145,19 @@ fn golden_snapshot_round_trips() {
     let golden = compare("snapshot_v1.pys", &sealed.unwrap());
     let opened = snapshot_object::open("golden", &golden, cluster_id, id, &keks()).unwrap();
     assert!(*opened == image);
+}
+
+#[test]
+fn golden_archive_object_round_trips() {
+    let name = ArchiveName { epoch: 2, first: 0x0102, last: 0x0304, term: 7, r: 9 };
+    let parts = ["the index; ".repeat(20), "the records of a stream; ".repeat(20_000)];
+    let (cluster_id, mut sections) = (names().cluster_id(), Sections::default());
+    for part in &parts {
+        sections.write(part.as_bytes());
+        sections.end_section();
+    }
+    let sealed = sections.seal(cluster_id, &name, &keks(), &SeededEntropy::new(6));
+    let golden = compare("archive_v1.pya", &sealed.unwrap());
+    let opened = archive_object::open("golden", &golden, cluster_id, &name, &keks()).unwrap();
+    assert!(opened == parts.concat());
 }

@@ -98,6 +98,7 @@ impl Label for Reason {
         Self::Internal,
         Self::Unimplemented,
         Self::Denied,
+        Self::Recovered,
     ];
 
     fn text(self) -> &'static str {

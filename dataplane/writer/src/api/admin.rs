@@ -156,10 +156,32 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::RecoverRequest>,
     ) -> Result<Response<pb::RecoverResponse>, Status> {
-        let pb::RecoverRequest { cluster_id, release_streams } = request.into_inner();
-        let options = recover::Options { release_streams, ..recover::Options::default() };
+        let pb::RecoverRequest {
+            cluster_id,
+            release_streams,
+            expected_epoch,
+            allow_loss,
+            from_chunks,
+        } = request.into_inner();
+        let options = recover::Options {
+            take_over: false,
+            allow_loss,
+            from_chunks,
+            release_streams,
+            expected_epoch,
+        };
         self.request_bootstrap(&cluster_id, BootstrapKind::Recover(options)).await?;
         Ok(Response::new(pb::RecoverResponse {}))
+    }
+
+    async fn set_drained(
+        &self,
+        request: Request<pb::SetDrainedRequest>,
+    ) -> Result<Response<pb::SetDrainedResponse>, Status> {
+        let pb::SetDrainedRequest { cluster_id, drained } = request.into_inner();
+        let command = Command::SetDrained(stored::SetDrained { drained });
+        self.leader(&cluster_id).await?.command(command).await?;
+        Ok(Response::new(pb::SetDrainedResponse {}))
     }
 
     async fn put_streams(
@@ -188,10 +210,11 @@ impl Admin for AdminService {
         let member = self.member()?;
         let name = parse_name(&name)?;
         member.ensure_leader().await?;
+        let recovery_point_ms = member.shipper.recovery_point_ms();
         let found = member.view.read(|state, live| {
             let stream = state.stream_by_name(&name)?;
             Some(pb::GetStreamConfigResponse {
-                stream: Some(stream_info(state, live, stream)),
+                stream: Some(stream_info(state, live, stream, recovery_point_ms)),
                 object: Some(wire_object(&stream.object)),
                 permissions: Some((*stream.permissions).clone()),
             })
@@ -261,8 +284,10 @@ impl Admin for AdminService {
         let pb::ListConfigRequest { after, limit } = request.into_inner();
         let member = self.member()?;
         member.ensure_leader().await?;
-        let limit = page_len(limit);
-        let list = member.view.read(|state, live| list_page(state, live, &after, limit))?;
+        let (limit, recovery_point_ms) = (page_len(limit), member.shipper.recovery_point_ms());
+        let list = member
+            .view
+            .read(|state, live| list_page(state, live, recovery_point_ms, &after, limit))?;
         Ok(Response::new(list))
     }
 
@@ -463,6 +488,13 @@ fn check_whitespace(name: &str) -> Result<(), Refusal> {
     Err(bad_request(format!("the name {name:?} starts or ends with a space; remove it")))
 }
 
+fn describe_stream(member: &Member, name: &StreamName) -> Option<pb::StreamInfo> {
+    let recovery_point_ms = member.shipper.recovery_point_ms();
+    member.view.read(|state, live| {
+        state.stream_by_name(name).map(|stream| stream_info(state, live, stream, recovery_point_ms))
+    })
+}
+
 async fn put_stream(
     member: &Member,
     put: pb::PutStream,
@@ -512,9 +544,7 @@ async fn put_stream(
         };
         let outcome = outcome?;
         if matches!(outcome, ControlOutcome::Created | ControlOutcome::StreamPut) {
-            let info = member.view.read(|state, live| {
-                state.stream_by_name(&name).map(|stream| stream_info(state, live, stream))
-            });
+            let info = describe_stream(member, &name);
             // A concurrent request may have deleted the stream.
             let info = info.ok_or_else(|| {
                 Refusal::new(Reason::NotFound, "the stream was deleted concurrently")
@@ -634,6 +664,7 @@ fn parse_object(declared: Option<pb::ObjectRef>) -> Result<stored::ObjectRef, Re
 fn list_page(
     state: &State,
     live: &LiveIndex,
+    recovery_point_ms: Option<u64>,
     after: &str,
     limit: usize,
 ) -> Result<pb::ListConfigResponse, Refusal> {
@@ -652,7 +683,7 @@ fn list_page(
     let streams = after_stream.into_iter().flat_map(|after| state.streams_by_name("", after));
     let subscriptions = state.subscriptions(after_subscription);
     let mut objects: Vec<_> = streams
-        .map(|found| configured_stream(state, live, found))
+        .map(|found| configured_stream(stream_info(state, live, found, recovery_point_ms), found))
         .chain(subscriptions.map(|found| configured_subscription(found)))
         .take(limit + 1)
         .collect();
@@ -680,7 +711,7 @@ fn invalid_page_token(after: &str) -> Refusal {
     ))
 }
 
-fn configured_stream(state: &State, live: &LiveIndex, stream: &Stream) -> pb::ConfiguredObject {
+fn configured_stream(info: pb::StreamInfo, stream: &Stream) -> pb::ConfiguredObject {
     let declared = pb::PutStream {
         object: None,
         name: stream.name.to_string(),
@@ -694,7 +725,7 @@ fn configured_stream(state: &State, live: &LiveIndex, stream: &Stream) -> pb::Co
         object: Some(wire_object(&stream.object)),
         content_sha256: sha256(&declared),
         stream_id: stream.id.get(),
-        stream: Some(pb::StreamInfo { settings: None, ..stream_info(state, live, stream) }),
+        stream: Some(pb::StreamInfo { settings: None, ..info }),
     }
 }
 

@@ -27,7 +27,7 @@ use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::Call;
 use crate::state::entry::{Append, Expectation, Producer};
-use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream};
+use crate::state::{AppendOutcome, AppendRefusal, Stream as StoredStream, is_ended};
 
 /// The maximum bytes in flight per session. A single larger append is accepted on its own.
 const SESSION_BYTES_MAX: usize = 16 << 20;
@@ -297,7 +297,15 @@ impl Session {
         let producer = request.producer.map(parse_producer).transpose()?;
         member.view.read(|view, _| {
             let stored = existing_stream(view, caller, stream, stream_id)?;
-            check_open(stored, caller, request.producer.map(|producer| producer.id))
+            if view.drained_index().is_some() {
+                return Err(refusals::refusal(AppendRefusal::Drained));
+            }
+            let producer_id = request.producer.map(|producer| producer.id);
+            // State refuses it as recovered, even if the caller now has another trust domain.
+            if producer_id.is_some_and(|id| is_ended(id, view.epoch())) {
+                return Ok(());
+            }
+            check_open(stored, caller, producer_id)
         })?;
         let (permit, record_count) = (reserve(member, stream_id, bytes)?, records.count());
 

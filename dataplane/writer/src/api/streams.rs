@@ -14,7 +14,7 @@ use crate::log::appender::Leadership;
 use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::state::live_index::LiveIndex;
-use crate::state::{ControlOutcome, State, Stream};
+use crate::state::{ControlOutcome, State, Stream, producer_id};
 
 /// The maximum number of items in one page of `ListStreams` or `ListConfig`.
 const LIST_LEN_MAX: usize = 1_000;
@@ -28,7 +28,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of random ids to try before giving up on the generator.
 pub(super) const ID_ATTEMPTS_MAX: usize = 8;
 
-pub(crate) fn stream_info(state: &State, live: &LiveIndex, stream: &Stream) -> pb::StreamInfo {
+pub(crate) fn stream_info(
+    state: &State,
+    live: &LiveIndex,
+    stream: &Stream,
+    recovery_point_ms: Option<u64>,
+) -> pb::StreamInfo {
     pb::StreamInfo {
         name: stream.name.to_string(),
         stream_id: stream.id.get(),
@@ -42,7 +47,7 @@ pub(crate) fn stream_info(state: &State, live: &LiveIndex, stream: &Stream) -> p
         chunk_bytes: stream.chunks.total_len(),
         live_bytes: live.live_bytes(stream.id),
         settings: Some(stream.settings),
-        unshipped_since_ms: live.live_since_ms(stream.id).unwrap_or(0),
+        recovery_point_ms: recovery_point_ms.filter(|ms| *ms <= stream.last_time_ms).unwrap_or(0),
     }
 }
 
@@ -132,11 +137,12 @@ pub(super) async fn get(
 ) -> Result<pb::StreamInfo, Refusal> {
     let name = parse_name(&request.stream)?;
     let leadership = member.ensure_readable().await?;
+    let recovery_point_ms = member.shipper.recovery_point_ms();
     // Any permission on a stream allows the caller to see its offsets.
     let describe = |state: &State, live: &LiveIndex| {
         let stream = state.stream_by_name(&name).filter(|stream| caller.can_see(stream, state));
         let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
-        Ok::<_, Refusal>((stream.id, stream_info(state, live, stream)))
+        Ok::<_, Refusal>((stream.id, stream_info(state, live, stream, recovery_point_ms)))
     };
     let (id, info) = member.view.read(describe)?;
     if request.min_next_offset.is_none() {
@@ -157,7 +163,7 @@ pub(super) async fn list(
         "" => None,
         name => Some(parse_name(name)?),
     };
-    let mut streams = Vec::new();
+    let (mut streams, recovery_point_ms) = (Vec::new(), member.shipper.recovery_point_ms());
     loop {
         // Scan in slices, because the caller may be allowed to see only a few of many streams.
         let (last, more) = member.view.read(|state, live| {
@@ -168,7 +174,7 @@ pub(super) async fn list(
                     if streams.len() == limit {
                         return (None, true);
                     }
-                    streams.push(stream_info(state, live, stream));
+                    streams.push(stream_info(state, live, stream, recovery_point_ms));
                 }
                 scanned += 1;
                 last = (scanned == SCAN_LEN_MAX).then(|| stream.name.clone());
@@ -202,7 +208,7 @@ pub(super) async fn init_producer(
             identity: caller.identity().to_owned(),
             name: request.name.clone(),
             resume_sequence: request.resume_sequence,
-            new_id: member.entropy.id53(),
+            new_id: producer_id(member.view.read(|state, _| state.epoch()), member.entropy.u64()),
         });
         match member.command(command).await {
             Ok(ControlOutcome::ProducerReady(ready)) => {

@@ -677,8 +677,9 @@ impl EntryClass {
             | Command::SetFeatureLevel(_)
             | Command::SetIncarnation(_)
             | Command::StartEpoch(_)
+            | Command::SetDrained(_)
             | Command::SetTime(_) => Self::FreesSpace,
-            Command::Trim(_) | Command::Retain(_) => Self::Trim,
+            Command::Trim(_) | Command::Retain(_) | Command::ChunkRestored(_) => Self::Trim,
             Command::CreateStream(_)
             | Command::PutStream(_)
             | Command::InitProducer(_)

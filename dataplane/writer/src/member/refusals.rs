@@ -58,6 +58,15 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             "the stream was closed or reopened during this session; start a new session",
         ),
         AppendRefusal::Closed => stream_closed(),
+        AppendRefusal::Recovered => Refusal::new(
+            Reason::Recovered,
+            "the Writer was recovered, which ended this producer's session and may have lost its \
+             last appends; call InitProducer, and continue at the sequence that it returns",
+        ),
+        AppendRefusal::Drained => Refusal::new(
+            Reason::Unavailable,
+            "the Writer is drained for a move; retry at the new Writer, or after `pyramid drain --undo`",
+        ),
         AppendRefusal::UnknownProducer => Refusal::new(
             Reason::UnknownProducer,
             "unknown producer; read the end of the stream, then call InitProducer",

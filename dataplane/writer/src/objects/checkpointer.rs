@@ -1,8 +1,9 @@
 //! The checkpointer writes checkpoints, publishes them as snapshots, and purges the log.
 //!
 //! One task does all three, because each step depends on the previous one. A checkpoint is the
-//! snapshot candidate until all of its records are in committed chunks. The leader then publishes
-//! it. Finally the log is purged up to the snapshot, but never beyond what the older of the two
+//! snapshot candidate until all of its records are in committed chunks, and the entries that
+//! committed them are archived. The leader then publishes it.
+//! Finally the log is purged up to the snapshot, but never beyond what the older of the two
 //! retained checkpoints needs.
 //!
 //! A follower only writes checkpoints and purges, once it has applied the leader's snapshot entry.
@@ -60,6 +61,10 @@ const BUDGET_DIVISOR: u64 = 8;
 /// this.
 const FORCE_SEAL_DIVISOR: u64 = 4;
 
+/// A candidate stops waiting for the archive interval when the log has grown by its budget divided
+/// by this.
+const ARCHIVE_WAIT_DIVISOR: u64 = 16;
+
 /// How long a checkpoint waits for the local log, which may be stalled while others commit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -107,8 +112,10 @@ struct SnapshotPublisher {
     period: Arc<LeaderPeriod>,
     /// The WAL byte position at which the candidate was taken.
     candidate_lsn: u64,
-    /// The running publication. It yields the index of the oldest remaining snapshot, or `None` if
-    /// the period ends first.
+    /// The index at which all records of the candidate were in committed chunks.
+    complete_at: Option<u64>,
+    /// The running publication. It yields the result of [`snapshot::remove_old`], or `None` if the
+    /// period ends first.
     task: JoinSet<Option<Result<u64, Error>>>,
     /// When the snapshots in the object store were last listed.
     listed_at: Instant,
@@ -262,7 +269,7 @@ impl Checkpointer {
         let (info, len_bytes) = written?;
         tracing::debug!(index = info.index, len_bytes, is_candidate, "wrote a checkpoint");
         if let Some(publisher) = self.publisher.as_mut().filter(|_| is_candidate) {
-            publisher.candidate_lsn = info.flushed_lsn;
+            (publisher.candidate_lsn, publisher.complete_at) = (info.flushed_lsn, None);
         }
         self.last = LastCheckpoint { at: Instant::now(), lsn: info.flushed_lsn, len_bytes };
         self.on_disk.push(info);
@@ -357,6 +364,7 @@ impl SnapshotPublisher {
         Self {
             period,
             candidate_lsn: 0,
+            complete_at: None,
             task: JoinSet::new(),
             listed_at: Instant::now(),
             is_newest_lost: false,
@@ -383,17 +391,28 @@ impl SnapshotPublisher {
             let is_due =
                 !snapshots.is_known() || self.listed_at.elapsed() >= shipper.sweep_interval();
             if is_due && view.snapshot().is_some() {
-                let period = Arc::clone(&self.period);
-                self.spawn(async move { snapshot::remove_old(&period.bucket).await });
+                let (period, is_on_hold) = (Arc::clone(&self.period), shipper.is_on_hold());
+                self.spawn(async move { snapshot::remove_old(&period.bucket, is_on_hold).await });
             }
             return;
         };
-        if let Some(complete_at) = view.read(|state, live| complete_at(state, live, candidate)) {
-            self.publish(parts, candidate, complete_at);
-            return;
-        }
-        let is_late = limits.is_late(wal.flushed_lsn().saturating_sub(self.candidate_lsn));
-        if is_late || parts.needs_space() || shipper.waits_for_snapshots(snapshots) {
+        self.complete_at = self
+            .complete_at
+            .or_else(|| view.read(|state, live| complete_at(state, live, candidate)));
+        let held_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
+        let is_urgent = limits.is_late(held_bytes)
+            || parts.needs_space()
+            || shipper.waits_for_snapshots(snapshots);
+        if let Some(complete_at) = self.complete_at {
+            // The canary is a deliberate bug for `make canaries`.
+            if self.period.archive.covers(complete_at) || Canary::PurgesBeforeArchive.is_planted() {
+                self.publish(parts, candidate, complete_at);
+            } else {
+                // Waiting for the archive interval must not cost much of the log.
+                let is_costly = held_bytes >= limits.wal_bytes_max / ARCHIVE_WAIT_DIVISOR;
+                self.period.archive.require(complete_at, is_urgent || is_costly);
+            }
+        } else if is_urgent {
             // Seal the records that keep the candidate from being published.
             let blocking: Vec<(StreamId, Offset)> =
                 view.read(|_, live| live.unsealed_upto(candidate).collect());
@@ -405,14 +424,14 @@ impl SnapshotPublisher {
         let priority = parts.shipper.usage(&parts.wal).background_priority();
         let (disk, cluster_id, threads) =
             (Arc::clone(&parts.disk), parts.cluster_id, parts.threads);
-        let period = Arc::clone(&self.period);
+        let (period, is_on_hold) = (Arc::clone(&self.period), parts.shipper.is_on_hold());
         self.spawn(async move {
             let reading = threads.spawn_blocking(move || open(&*disk, &cluster_id, candidate));
             let read = reading.await.expect("reading a checkpoint does not panic");
             let checkpoint = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
             snapshot::publish(&period.bucket, checkpoint.image.state, complete_at, priority)
                 .await?;
-            snapshot::remove_old(&period.bucket).await
+            snapshot::remove_old(&period.bucket, is_on_hold).await
         });
     }
 

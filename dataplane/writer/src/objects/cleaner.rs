@@ -4,7 +4,9 @@
 //! ago. Periodically a round also sweeps the store for orphans: objects from failed uploads that no
 //! log entry refers to. An object is deleted only after it has been unreferenced for the whole
 //! orphan age, as observed by one continuously running leader. The sweep also finds objects that
-//! the store has lost. It restores key objects and reports chunks.
+//! the store has lost. It restores key objects, and reports chunks or [fills their gaps](gaps).
+//!
+//! For the orphan age after a recovery, nothing is trimmed or deleted.
 //!
 //! A failure of one stream or object does not block the others. It is logged, and retried in the
 //! next round or sweep.
@@ -27,9 +29,9 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::delete::ObjectDeleter;
 use crate::log::appender::AppenderFailure;
 use crate::objects::error::Error;
-use crate::objects::key_objects;
 use crate::objects::retry::{ListPaginator, LogLimiter};
 use crate::objects::shipper::handle::{ShipperHandle, has_elapsed};
+use crate::objects::{gaps, key_objects};
 use crate::state::{ControlRefusal, State, Stream};
 
 /// The pause between two rounds.
@@ -134,8 +136,10 @@ impl ObjectCleaner {
     }
 
     async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
-        self.trim(running_ms).await?;
-        self.delete_marked(running_ms).await?;
+        if !self.handle.is_on_hold() {
+            self.trim(running_ms).await?;
+            self.delete_marked(running_ms).await?;
+        }
         // Replacing key objects uses log space and frees none.
         if !self.handle.usage(&self.handle.parts.wal).refuses_appends() {
             self.replace_key_objects().await?;
@@ -263,7 +267,12 @@ impl ObjectCleaner {
         unverified.extend(old.iter().filter_map(|key| names.parse_key_object(key)));
         let without_key = self.ensure_key_objects(unverified).await?;
         old.retain(|key| names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id)));
-        if !old.is_empty() {
+        // An orphan may have the records of a lost chunk.
+        let with_gaps: HashSet<StreamId> = unlisted.streams().collect();
+        old.retain(|key| {
+            names.parse_chunk(key).is_none_or(|it| !with_gaps.contains(&it.stream_id))
+        });
+        if !old.is_empty() && !self.handle.is_on_hold() {
             let count = old.len();
             let deleted = self.deleter.delete_objects(old).await;
             if deleted.is_ok() {
@@ -330,8 +339,10 @@ impl ObjectCleaner {
     /// Takes the next step for each stream whose key was rotated: stores a key object with all
     /// generations, or deletes the older ones.
     async fn replace_key_objects(&mut self) -> Result<(), Error> {
+        let is_on_hold = self.handle.is_on_hold();
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
             let due = state.streams().filter(|stream| stream.has_outdated_key_object());
+            let due = due.filter(|stream| !is_on_hold || stream.key_object_r.is_none());
             due.map(|stream| stream.id).take(KEY_OBJECTS_PER_ROUND_MAX).collect()
         });
         for stream_id in due {
@@ -417,7 +428,12 @@ impl ObjectCleaner {
         }
         let mut lost = Vec::new();
         for stream_id in streams {
-            let chunks = self.lost_chunks(stream_id).await?;
+            let mut chunks = self.lost_chunks(stream_id).await?;
+            if !chunks.is_empty() {
+                let filled = self.fill_gaps(stream_id, &chunks).await;
+                self.continue_after(Some(stream_id), filled)?;
+                chunks = self.lost_chunks(stream_id).await?;
+            }
             lost.extend(chunks.into_iter().map(|chunk| (stream_id, chunk)));
         }
         self.deleter.metrics.chunks_lost.set(i64::try_from(lost.len()).unwrap_or(i64::MAX));
@@ -434,6 +450,24 @@ impl ObjectCleaner {
                 "the object store has lost a chunk, and its records cannot be read: restore the \
                  object, and check what else deletes objects there"
             );
+        }
+        Ok(())
+    }
+
+    /// Commits the objects that have the records of `lost` chunks.
+    async fn fill_gaps(&self, stream_id: StreamId, lost: &[ChunkRef]) -> Result<(), Error> {
+        let found = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
+        let (Some(stream), chunks) = (found, &self.deleter.chunks) else { return Ok(()) };
+        let listed = self.deleter.list_all(&chunks.names.chunks_prefix(stream_id)).await?;
+        let listed: Vec<_> =
+            listed.iter().filter_map(|key| chunks.names.parse_chunk(key)).collect();
+        for lost in lost {
+            let found = gaps::find_replacements(chunks, &stream, lost, &listed).await;
+            for restored in found.map_err(Error::Store)? {
+                let first_offset = restored.chunk.as_ref().map(|chunk| chunk.base_offset);
+                self.commit(Command::ChunkRestored(restored)).await?;
+                tracing::info!(stream = %stream.name, first_offset, "a restored chunk fills a gap");
+            }
         }
         Ok(())
     }

@@ -7,19 +7,23 @@ use pyramid_storage::{DamagedError, chunk, object_store};
 use tokio::time::timeout;
 
 use crate::log::appender::AppenderFailure;
-use crate::log::live;
+use crate::log::{live, wal};
 use crate::metrics::UploadFailure;
 use crate::objects::ownership;
 use crate::objects::retry::call_timeout;
-use crate::state::ControlRefusal;
+use crate::state::{ControlRefusal, entry};
 
 /// The reason why an attempt failed. Callers retry on every variant, after a delay.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub enum Error {
     #[error("read the records to seal")]
     Read(#[source] live::Error),
     #[error("the records to seal are neither in the write-ahead log nor in a chunk")]
     RecordsMissing,
+    #[error("read the entries to archive")]
+    Entries(#[source] wal::ReadError),
+    #[error("decode an entry to archive")]
+    Entry(#[source] entry::Error),
     #[error("unwrap the stream key; is this the KEK file of this cluster?")]
     Key(#[source] UnwrapError),
     #[error("seal a chunk")]
@@ -44,7 +48,9 @@ impl Error {
     /// Returns the metric label for an upload that failed with this error.
     pub(super) fn label(&self) -> UploadFailure {
         match self {
-            Self::Read(_) | Self::RecordsMissing => UploadFailure::Read,
+            Self::Read(_) | Self::RecordsMissing | Self::Entries(_) | Self::Entry(_) => {
+                UploadFailure::Read
+            }
             Self::Key(_) => UploadFailure::Key,
             Self::Seal(_) | Self::Damaged(_) => UploadFailure::Chunk,
             Self::Bucket(ownership::Error::OtherStore) => UploadFailure::OtherStore,
@@ -80,6 +86,8 @@ impl Error {
             Self::Bucket(error) => error.retry_after().unwrap_or_default(),
             Self::Read(_)
             | Self::RecordsMissing
+            | Self::Entries(_)
+            | Self::Entry(_)
             | Self::Key(_)
             | Self::Seal(_)
             | Self::Damaged(_)

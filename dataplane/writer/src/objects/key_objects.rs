@@ -1,14 +1,14 @@
 //! Stores the key objects of streams, and restores those that the object store has lost.
 //!
-//! The Writer itself needs no key objects, because State holds all stream keys. A recovery from the
-//! bucket does: without a readable key object, the stream's chunks are lost. So each key object is
+//! The Writer itself needs no key objects, because State holds all stream keys. `pyramid verify`
+//! does, and so does a recovery that has lost the snapshots or the archive. So each key object is
 //! read back after it is written, and older ones are deleted only after [`verify`] has found the
 //! current one intact.
 
 use bytes::Bytes;
-use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::StreamKeyStored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::{Entropy, StreamId};
 use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, Origin};
 use pyramid_storage::object_store::{self, Condition, Object};
 use pyramid_storage::{DamagedError, ObjectKey};
@@ -20,8 +20,8 @@ use crate::state::Stream;
 
 /// Stores a new key object. Returns the command that records it.
 pub(super) async fn store(parts: &BucketParts, stream: &Stream) -> Result<Command, Error> {
-    let r = parts.entropy.u64();
-    put(parts, stream, r, Condition::Absent).await?;
+    let (r, epoch) = (parts.entropy.u64(), parts.view.read(|state, _| state.epoch()));
+    put(&parts.chunks, &*parts.entropy, epoch, stream, r, Condition::Absent).await?;
     let (stream_id, key_generation) = (stream.id.get(), stream.key_generation());
     Ok(Command::StreamKeyStored(StreamKeyStored { stream_id, r, key_generation }))
 }
@@ -54,12 +54,14 @@ pub(super) async fn verify(
 
 /// Stores the key object `r` of a stream, and reads it back.
 pub(super) async fn put(
-    parts: &BucketParts,
+    chunks: &ChunkStore,
+    entropy: &dyn Entropy,
+    epoch: u32,
     stream: &Stream,
     r: u64,
     condition: Condition,
 ) -> Result<(), Error> {
-    let (chunks, bytes) = (&parts.chunks, seal(parts, stream)?);
+    let bytes = seal(chunks, entropy, epoch, stream)?;
     let name = chunks.names.key_object(stream.id, r);
     let stored = async {
         chunks.store.put(&name, bytes.clone(), condition).await?;
@@ -69,12 +71,16 @@ pub(super) async fn put(
     if stored.bytes == bytes { Ok(()) } else { Err(damaged_error(&name)) }
 }
 
-/// Uses the KEK that wraps the stream key, even if a newer one is active. A recovery then knows that
-/// the key still needs its rotation.
-fn seal(parts: &BucketParts, stream: &Stream) -> Result<Bytes, Error> {
+/// Uses the KEK that wraps the stream key, even if a newer one is active. A rebuild from chunks then
+/// knows that the key still needs its rotation.
+fn seal(
+    chunks: &ChunkStore,
+    entropy: &dyn Entropy,
+    stored_epoch: u32,
+    stream: &Stream,
+) -> Result<Bytes, Error> {
     let Stream { id, created_epoch, created_index, .. } = *stream;
-    let keks = parts.chunks.keks.loaded().with_newest(&stream.wrapped_key.kek_id);
-    let stored_epoch = parts.view.read(|state, _| state.epoch());
+    let keks = chunks.keks.loaded().with_newest(&stream.wrapped_key.kek_id);
     let object = KeyObject {
         stream_id: id,
         name: stream.name.to_string(),
@@ -82,7 +88,7 @@ fn seal(parts: &BucketParts, stream: &Stream) -> Result<Bytes, Error> {
         settings: Some(stream.settings),
         origin: Origin { created_epoch, created_index, stored_epoch },
     };
-    Ok(object.seal(parts.chunks.names.cluster_id(), &keks, &*parts.entropy))
+    Ok(object.seal(chunks.names.cluster_id(), &keks, entropy))
 }
 
 async fn read(chunks: &ChunkStore, name: &ObjectKey) -> Result<Object, object_store::Error> {

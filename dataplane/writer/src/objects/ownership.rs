@@ -11,8 +11,8 @@
 //! longer matches `cluster.json`, so every later start is refused, even while the other Writer is
 //! stopped. The new Writer takes over only if the challenge gets no response.
 //!
-//! A volume that was rolled back, for example from a backup, is detected by a snapshot that is
-//! newer than the end of its log at startup.
+//! A volume that was rolled back, for example from a backup, is detected by a snapshot or an archive
+//! object that is newer than the end of its log at startup.
 //!
 //! With several replicas, each new leader claims the objects with a new incarnation. It does not
 //! challenge a predecessor that it was in contact with. To a deposed leader, its successor looks
@@ -25,6 +25,7 @@
 
 pub(crate) mod claim;
 mod follower;
+mod volume;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -38,10 +39,9 @@ use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Canary, Entropy};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::cluster_file::{self, ClusterFile, ClusterHolder};
-use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::{self, Version};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{Mutex, oneshot, watch};
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::claim::{
@@ -52,7 +52,6 @@ use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::raft::Consensus;
 use crate::log::wal::Wal;
 use crate::objects::chunks::ChunkStore;
-use crate::objects::retry::{ListPaginator, call_timeout};
 use crate::state::view::View;
 use crate::state::{ControlRefusal, INCARNATION_LEN, Incarnation, generation};
 
@@ -130,6 +129,8 @@ pub struct Bucket {
     pub(super) parts: Arc<BucketParts>,
     pub(super) leadership: Leadership,
     claim: Mutex<ClaimProgress>,
+    /// The incarnation of the last completed claim.
+    claimed: parking_lot::Mutex<Option<RandomId>>,
     /// When the last successful ownership check started.
     last_checked_at: watch::Sender<Option<Instant>>,
 }
@@ -193,12 +194,12 @@ pub enum StopReason {
     /// The volume lacks acknowledged records. The correct volume must be restored.
     #[error(
         "the volume was rolled back: the object store holds {key}, which is newer than the log on \
-         this volume was at startup ({log_end}); restore the newer volume, or copy the objects to \
-         another --object-prefix if this is a copy; starting with --take-over discards the newer \
-         data"
+         this volume was at startup ({log_end}); restore the newer volume, run `pyramid recover` \
+         into a new directory, or copy the objects to another --object-prefix if this is a copy; \
+         starting with --take-over discards the newer data"
     )]
     RolledBack {
-        /// The key of the newest snapshot.
+        /// The key of a snapshot or an archive object.
         key: ObjectKey,
         /// A description of where the log ended.
         log_end: String,
@@ -206,8 +207,8 @@ pub enum StopReason {
     /// The volume is new, and the objects belong to another volume that must be restored.
     #[error(
         "the log on this volume has no record of {key}, which the object store holds for this \
-         cluster: the original volume is missing; restore it, or recover the shipped records from \
-         the object store"
+         cluster: the original volume is missing; restore it, or recover the Writer from the \
+         object store"
     )]
     OtherVolume {
         /// The key of an object that the log does not know.
@@ -406,6 +407,7 @@ impl Bucket {
             parts,
             leadership,
             claim: Mutex::default(),
+            claimed: parking_lot::Mutex::default(),
             last_checked_at: watch::Sender::new(None),
         }
     }
@@ -431,7 +433,11 @@ impl Bucket {
             // A second comparison would take this leader's own snapshots for a rollback.
             *claim = ClaimProgress { is_compared: claim.is_compared, ..ClaimProgress::default() };
         }
-        if claim.is_done { Ok(()) } else { self.advance(&mut claim).await }
+        if !claim.is_done {
+            self.advance(&mut claim).await?;
+            *self.claimed.lock() = self.logged_incarnation();
+        }
+        Ok(())
     }
 
     /// Claims the objects if necessary, verifies that this Writer still owns them, and responds to
@@ -475,6 +481,14 @@ impl Bucket {
             found =
                 self.write(self.cluster_file_as_holder(file.incarnation), Some(version)).await?;
         }
+    }
+
+    /// Checks, without the log, that the objects were claimed in this period, and by nobody since.
+    pub(super) async fn check_after_leadership(&self) -> Result<(), Error> {
+        let ended = || Error::Log(AppenderFailure::NotLeader);
+        let claimed = self.claimed.lock().ok_or_else(ended)?;
+        let (file, _) = self.parts.read_once().await?.ok_or(Error::OtherStore)?;
+        if file.incarnation == claimed { Ok(()) } else { Err(ended()) }
     }
 
     /// Checks that this Writer owns the objects and that this replica still leads it.
@@ -676,7 +690,7 @@ impl Bucket {
                 !matches!(step, ClaimStep::Challenge | ClaimStep::Wait(_))
             };
             if is_ready && !claim.is_compared {
-                self.compare_with_snapshots().await?;
+                self.compare_with_objects().await?;
                 claim.is_compared = true;
             }
             match step {
@@ -813,90 +827,6 @@ impl Bucket {
         self.write(ClusterFile { challenger: Some(id), ..file }, Some(version)).await
     }
 
-    /// Compares the volume with the snapshots. Runs once per claim.
-    async fn compare_with_snapshots(&self) -> Result<(), Error> {
-        let newer = self.newer_snapshots().await?;
-        // The snapshots of a later leader are also newer than this log, without any rollback.
-        self.read_barrier().await?;
-        if let Some(newest) = newer.last().filter(|_| !self.parts.claimant.take_over) {
-            let (key, log_end) = (newest.clone(), self.describe_log_end());
-            return self.stop(StopReason::RolledBack { key, log_end }).await;
-        }
-        // These snapshots would block the next start, and a recovery would use them.
-        for key in &newer {
-            tracing::warn!(
-                %key,
-                "deleting a snapshot that is newer than the log on this volume because of \
-                 --take-over"
-            );
-            let deletion = self.parts.chunks.store.delete(key);
-            with_timeout(call_timeout(0), deletion).await?.map_err(Error::Compare)?;
-        }
-        // After the first upload, snapshots may be newer than the log was at this startup.
-        self.parts.findings.has_moved_on.store(true, Ordering::Relaxed);
-        let (done, flushed) = oneshot::channel();
-        let on_flushed = Box::new(move |result: std::io::Result<()>| {
-            // The caller may have been cancelled.
-            done.send(result.is_ok()).ok();
-        });
-        let stopped = || Error::Log(AppenderFailure::Unknown);
-        self.parts.wal.mark_verified(on_flushed).map_err(|_| stopped())?;
-        if flushed.await.unwrap_or(false) { Ok(()) } else { Err(stopped()) }
-    }
-
-    /// Returns the snapshots that the log on this volume cannot have produced, oldest first.
-    async fn newer_snapshots(&self) -> Result<Vec<ObjectKey>, Error> {
-        let ChunkStore { store, names, .. } = &self.parts.chunks;
-        let log_end = (self.parts.view.read(|state, _| state.epoch()), self.log_end());
-        let is_newer = |key: &ObjectKey| {
-            names.parse_snapshot(key).is_some_and(|name| {
-                (name.epoch, Some(name.index)) > log_end || self.has_diverged_from(&name)
-            })
-        };
-        let (prefix, mut newer) = (names.snapshots_prefix(), Vec::new());
-        let mut pages = ListPaginator::new(&**store, &prefix);
-        while let Some(page) =
-            with_timeout(call_timeout(0), pages.next()).await?.map_err(Error::Compare)?
-        {
-            newer.extend(page.into_iter().map(|object| object.key).filter(is_newer));
-        }
-        Ok(newer)
-    }
-
-    /// Returns the index that no snapshot exceeded when this leader started. A single replica uses
-    /// the end of its log at startup. A former follower cannot, because both its log and the
-    /// snapshots have grown since then.
-    fn log_end(&self) -> Option<u64> {
-        if self.parts.consensus.is_replicated()
-            || self.parts.findings.has_moved_on.load(Ordering::Relaxed)
-        {
-            Some(self.leadership.applied_index)
-        } else {
-            self.parts.claimant.opened_at
-        }
-    }
-
-    /// Returns whether a replicated log has another entry than the last one of a snapshot. Replicas
-    /// that were rolled back may have grown past it under a leader that could not reach the store.
-    fn has_diverged_from(&self, snapshot: &SnapshotName) -> bool {
-        let (BucketParts { wal, consensus, .. }, index) = (&*self.parts, snapshot.index);
-        let is_in_log = wal.log_state().first_index.is_some_and(|first| first <= index);
-        // The log of an earlier epoch may have grown after it was fenced.
-        consensus.is_replicated()
-            && snapshot.epoch == self.parts.view.read(|state, _| state.epoch())
-            && is_in_log
-            && wal.last_of_terms(index..=index).iter().any(|entry| entry.term != snapshot.term)
-    }
-
-    /// Describes where the log on this volume ended at startup.
-    fn describe_log_end(&self) -> String {
-        let epoch = self.parts.view.read(|state, _| state.epoch());
-        self.log_end().map_or_else(
-            || "the log was empty".to_owned(),
-            |index| format!("the log ended at entry {index} of epoch {epoch}"),
-        )
-    }
-
     fn logged_incarnation(&self) -> Option<RandomId> {
         self.parts.view.read(|state, _| state.incarnation()).map(|own| own.current)
     }
@@ -919,25 +849,6 @@ impl Bucket {
                 term: Some(self.leadership.term),
             },
             challenger: None,
-        }
-    }
-
-    /// Prevents a log without objects from taking over the objects of a missing volume.
-    async fn check_volume(&self) -> Result<(), Error> {
-        let ChunkStore { store, names, .. } = &self.parts.chunks;
-        let prefix = names.root_prefix();
-        let listing = store.list(&prefix, None);
-        let page = with_timeout(call_timeout(0), listing).await?.map_err(Error::Compare)?;
-        let is_known = |key: &ObjectKey| {
-            let chunk_stream = names.parse_chunk(key).map(|chunk| chunk.stream_id);
-            // An upload attempt that crashed before its commit leaves such an object.
-            let stream_id = chunk_stream.or_else(|| names.parse_key_object(key));
-            stream_id.is_some_and(|id| self.parts.view.read(|state, _| state.is_id_used(id)))
-        };
-        let mut keys = page.objects.into_iter().map(|object| object.key);
-        match keys.find(|key| *key != names.cluster_file() && !is_known(key)) {
-            Some(key) => self.stop(StopReason::OtherVolume { key }).await,
-            None => Ok(()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The shipper seals streams into chunks and uploads them to the object store.
 //!
-//! It also runs the tasks that rotate keys, and that delete the objects of deleted streams, trimmed
-//! chunks, and orphaned objects.
+//! It also runs the tasks that archive the log, rotate keys, and delete the objects of deleted
+//! streams, trimmed chunks, and orphaned objects.
 //!
 //! The shipper is active only on the leader. A seal is a replicated command. Its log index, called
 //! the intent, permanently identifies the range. Open seals are uploaded in offset order per
@@ -31,13 +31,13 @@ use crate::log::wal;
 use crate::metrics::Metrics;
 use crate::objects::cleaner::{ObjectCleaner, ObjectDeleter};
 use crate::objects::retry::LogLimiter;
-use crate::objects::rotation;
 pub use crate::objects::shipper::handle::ShipperHandle;
 use crate::objects::shipper::handle::{LeaderPeriod, is_due, is_unreferenced};
 pub(crate) use crate::objects::shipper::plan::CHUNK_BYTES_MAX;
 use crate::objects::shipper::plan::TICK_INTERVAL;
 pub use crate::objects::shipper::plan::{CHUNK_MEMORY_FACTOR, ShipperSettings};
 use crate::objects::shipper::upload::{BuildSlots, ChunkMemory, ChunkUploader, UploadSlots};
+use crate::objects::{archiver, rotation};
 
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
@@ -149,6 +149,8 @@ impl Shipper {
         // Dropping the set aborts these tasks.
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&self.uploader).watch_store());
+        let (period, metrics) = (Arc::clone(&self.period), Arc::clone(&self.uploader.metrics));
+        background.spawn(archiver::run(self.handle.clone(), period, metrics));
         background.spawn(rotation::run(self.handle.clone()));
         background.spawn(ObjectCleaner::new(self.handle.clone(), Arc::clone(&self.deleter)).run());
         let mut tick = interval(TICK_INTERVAL);
@@ -229,10 +231,12 @@ impl Shipper {
     }
 
     fn delete_due(&mut self, running_ms: u64) {
-        let wait = self.handle.defaults.delete_wait;
+        let (wait, is_on_hold) = (self.handle.defaults.delete_wait, self.handle.is_on_hold());
         let due: Vec<StreamId> = self.handle.view.read(|state, _| {
             let due = state.all_deleting().filter(|(_, item)| {
-                is_due(item, running_ms, wait) && is_unreferenced(item, &self.period.snapshots)
+                !(is_on_hold && item.had_records)
+                    && is_due(item, running_ms, wait)
+                    && is_unreferenced(item, &self.period.snapshots)
             });
             due.map(|(id, _)| id).collect()
         });

@@ -1,8 +1,8 @@
 //! Snapshots are images of State that are published to the object store.
 //!
-//! A snapshot is published once every record up to its last entry is in a committed chunk. The
-//! bucket then holds everything that the log held up to that entry. The log can be purged, and a
-//! new replica or a recovery can start from the snapshot.
+//! A snapshot is published once every record up to its last entry is in a committed chunk, and the
+//! archive has the entries that committed them. The bucket then holds everything that the log held up
+//! to that entry. The log can be purged, and a new replica or a recovery can start from the snapshot.
 //!
 //! Publishing reads the checkpoint, encrypts its State, decrypts and compares it, puts it under a
 //! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
@@ -24,6 +25,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
 use crate::log::appender::AppenderFailure;
+use crate::objects::archive::{self, ListedArchive};
 use crate::objects::checkpoint;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::ownership::{self, Bucket, BucketParts};
@@ -33,6 +35,9 @@ use crate::state::{ControlRefusal, State};
 
 /// The number of snapshots retained in the object store.
 const RETAINED_SNAPSHOTS: usize = 3;
+
+/// The maximum number of concurrent deletions.
+const DELETES_MAX: usize = 8;
 
 /// An error from publishing a snapshot. The checkpointer retries.
 #[derive(Debug, thiserror::Error)]
@@ -129,8 +134,9 @@ pub(super) async fn publish(
     applied.command_result().map_err(Error::Refused)
 }
 
-/// Deletes all but the newest few snapshots, and the leftovers of abandoned attempts. Returns the
-/// index of the oldest remaining snapshot, or 0 if none is published.
+/// Deletes all but the newest few snapshots, the leftovers of abandoned attempts, and the archive
+/// objects that no remaining snapshot needs. While `is_on_hold`, the objects of earlier epochs stay.
+/// Returns the newest index that no remaining object predates, or 0 if no snapshot is published.
 ///
 /// Also deletes snapshots that are newer than the last applied entry. The previous owner may have
 /// stored such a snapshot late, and it would block the next start because the volume would appear
@@ -139,9 +145,10 @@ pub(super) async fn publish(
 /// # Errors
 ///
 /// Fails if an object store request fails or the newest snapshot is missing. Safe to retry.
-pub(super) async fn remove_old(bucket: &Bucket) -> Result<u64, Error> {
+pub(super) async fn remove_old(bucket: &Bucket, is_on_hold: bool) -> Result<u64, Error> {
     let BucketParts { chunks, view, .. } = &*bucket.parts;
     let names = list(chunks).await?;
+    let archived = within_timeout(0, archive::list(chunks)).await?.map_err(Error::Store)?;
     // Check after listing: a later leader, or a Writer that took over, may have stored snapshots.
     bucket.check_before_deleting().await.map_err(Error::Bucket)?;
     let Some(newest) = view.snapshot() else { return Ok(0) };
@@ -152,12 +159,29 @@ pub(super) async fn remove_old(bucket: &Bucket) -> Result<u64, Error> {
         return Err(Error::Missing { key });
     }
     let oldest = oldest_retained(names.iter().map(|(_, name)| name), &newest);
-    for (key, name) in &names {
-        if is_obsolete(name, &newest, oldest, applied) {
-            within_timeout(0, chunks.store.delete(key)).await?.map_err(Error::Store)?;
+    let is_held = |epoch| is_on_hold && epoch < applied.0;
+    let (mut obsolete, mut barrier) = (Vec::new(), oldest.1);
+    for (key, name) in names {
+        if is_held(name.epoch) {
+            barrier = barrier.min(name.index);
+        } else if is_obsolete(&name, &newest, oldest, applied) {
+            obsolete.push(key);
         }
     }
-    Ok(oldest.1)
+    // The object that reaches the oldest snapshot stays, so that a recovery notices a lost archive.
+    for ListedArchive { name, .. } in archived {
+        if is_held(name.epoch) || (name.epoch, name.last) >= oldest {
+            barrier = barrier.min(name.first.saturating_sub(1));
+        } else {
+            obsolete.push(chunks.names.archive(&name));
+        }
+    }
+    let deletions = obsolete.into_iter().map(async |key| {
+        bucket.check_if_expired().await.map_err(Error::Bucket)?;
+        within_timeout(0, chunks.store.delete(&key)).await?.map_err(Error::Store)
+    });
+    stream::iter(deletions).buffered(DELETES_MAX).try_collect::<()>().await?;
+    Ok(barrier)
 }
 
 /// Stores the image of a State under a new name, and returns its descriptor for the log. Returns
@@ -329,7 +353,8 @@ async fn within_timeout<T>(len: u64, call: impl Future<Output = T>) -> Result<T,
 /// The snapshot indexes that block the deletion of objects, as known to the current leader.
 ///
 /// A snapshot refers to the objects that existed when it was taken. A recovery from it needs them,
-/// so they are kept until every snapshot is newer than their deletion.
+/// so they are kept until every snapshot is newer than their deletion. The archive objects with
+/// older entries must be gone too, because they may hold deleted records or need an older KEK.
 #[derive(Debug, Default)]
 pub struct SnapshotRetention(Mutex<SnapshotIndexes>);
 
@@ -337,7 +362,7 @@ pub struct SnapshotRetention(Mutex<SnapshotIndexes>);
 struct SnapshotIndexes {
     /// The index of the checkpoint that is waiting to be published.
     candidate: Option<u64>,
-    /// The index of the oldest snapshot in the store. `None` if there is none or it is unknown.
+    /// The result of [`remove_old`]. `None` if there is no snapshot or the result is unknown.
     oldest: Option<u64>,
 }
 

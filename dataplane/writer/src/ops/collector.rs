@@ -215,6 +215,9 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
     let snapshot = member.and_then(|member| member.view.snapshot());
     let purged = member.and_then(|member| member.wal.log_state().purged);
     let log_time_ms = member.and_then(|member| member.appender.log_time_ms());
+    let recovery_point_age = member.zip(log_time_ms).map(|(member, now_ms)| {
+        seconds(now_ms.saturating_sub(member.shipper.recovery_point_ms().unwrap_or(now_ms)))
+    });
     gauges! { scrape;
         "wal_used" in Bytes = usage.map(|usage| usage.used_bytes),
             "Size of the write-ahead log, plus its live index and the space needed to ship its \
@@ -223,6 +226,11 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
             "Budget of the write-ahead log, excluding one spare segment";
         "wal_full" = usage.map(|usage| u64::from(usage.refuses_appends())),
             "1 if appends are refused because the write-ahead log or its disk is full";
+        "recovery_point_age" in Seconds = recovery_point_age,
+            "Age of the oldest change that is not archived; 0 if there is none; reported by the \
+             leader only";
+        "archive_interval" in Seconds = member.map(|it| it.shipper.archive_interval().as_secs_f64()),
+            "Configured time between two uploads to the archive";
         "snapshot_index" = snapshot.map(|snapshot| snapshot.index),
             "Highest log index in a published snapshot; absent if there is none";
         "purged_index" = purged.map(|purged| purged.upto.index),

@@ -1,5 +1,6 @@
 //! Runs the recovery that the `Admin` service has requested, and reports on it for `GetInfo`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ const SUMMARY_STREAMS_MAX: usize = 100;
 
 /// The maximum length of a stream's loss description. The operator rejects responses above 64 KiB.
 const LOSS_TEXT_LEN_MAX: usize = 256;
+
+/// The name under which the summary lists the losses that concern no single stream.
+const ALL_STREAMS: &str = "*";
 
 /// The source from which to continue.
 pub(super) enum RecoveryRequest {
@@ -94,6 +98,7 @@ async fn survive(
         view: data.view,
         chunks: running::chunks(parts, identity, &data.log.wal)?,
         entropy: Arc::clone(&parts.entropy),
+        settings: parts.config.chunks,
         feature_level_max: parts.config.feature_level_max,
     };
     let set_step = |step: &str| status.send_modify(|recovery| step.clone_into(&mut recovery.step));
@@ -128,9 +133,15 @@ async fn recover(
             Ok(report) => return summary(&report),
             Err(error) => error,
         };
+        if let recover::Error::Loss(report) = &error {
+            log_findings(report);
+        }
         let causes = error_chain(&error);
         if !error.is_store_failure() {
-            tracing::error!(error = causes, "the recovery failed; fix the cause and restart");
+            tracing::error!(
+                error = causes,
+                "the recovery failed; fix the cause and request it again"
+            );
             return pb::Recovery { error: causes, ..pb::Recovery::default() };
         }
         tracing::warn!(error = causes, "the recovery failed, retrying");
@@ -154,6 +165,7 @@ async fn try_recover(
         keks: (*keks.loaded()).clone(),
         entropy: Arc::clone(entropy),
         threads: *threads,
+        buffer_bytes: config.memory.uploads,
     };
     let options = Options { take_over: config.take_over, ..options };
     let (progress, mut changes) = watch::channel(RecoveryProgress::default());
@@ -172,25 +184,40 @@ async fn try_recover(
     recovered
 }
 
-fn summary(report: &RecoveryReport) -> pb::Recovery {
-    for SkippedObject { key, reason, .. } in
-        report.unreadable_snapshots.iter().chain(&report.ignored_objects)
-    {
+fn log_findings(report: &RecoveryReport) {
+    for loss in &report.losses {
+        tracing::warn!(%loss, "the recovery found a loss");
+    }
+    for SkippedObject { key, reason } in &report.ignored_objects {
         tracing::warn!(%key, reason, "the recovery ignored an object");
     }
-    let lost = report.lost_streams.iter().map(|lost| pb::RecoveredStream {
-        name: lost.name.clone().unwrap_or_else(|| lost.stream_id.to_string()),
-        loss: "all records: no key can decrypt the stream, or it was deleted".to_owned(),
+}
+
+fn summary(report: &RecoveryReport) -> pb::Recovery {
+    log_findings(report);
+    let mut losses = BTreeMap::<&str, Vec<String>>::new();
+    for loss in &report.losses {
+        let (stream, text) = (loss.stream().unwrap_or(ALL_STREAMS), loss.to_string());
+        let text = text.strip_prefix(&format!("{stream}: ")).unwrap_or(&text).to_owned();
+        losses.entry(stream).or_default().push(text);
+    }
+    let mut streams = Vec::new();
+    for stream in &report.streams {
+        let own = losses.remove(&*stream.name).into_iter().flatten().chain(stream.notes());
+        streams.push(pb::RecoveredStream {
+            name: stream.name.clone(),
+            first_offset: stream.first_offset.get(),
+            next_offset: stream.next_offset.get(),
+            newest_ms: stream.newest_ms.unwrap_or(0),
+            loss: own.collect::<Vec<_>>().join("; "),
+        });
+    }
+    let others = losses.into_iter().map(|(name, losses)| pb::RecoveredStream {
+        name: name.to_owned(),
+        loss: losses.join("; "),
         ..pb::RecoveredStream::default()
     });
-    let streams = report.streams.iter().map(|stream| pb::RecoveredStream {
-        name: stream.name.clone(),
-        first_offset: stream.first_offset.get(),
-        next_offset: stream.next_offset.get(),
-        newest_ms: stream.newest_ms.unwrap_or(0),
-        loss: stream.losses().join("; "),
-    });
-    shorten(report.streams.len(), lost.chain(streams).collect())
+    shorten(report.streams.len(), others.chain(streams).collect())
 }
 
 /// Logs every stream and returns a summary, with the streams that lost data first.
@@ -220,7 +247,7 @@ mod tests {
         let missing: Vec<_> = missing.collect();
         let stream = |number| RecoveredStream {
             stream_id: StreamId::new(number).unwrap(),
-            name: format!("{}/{}", "n".repeat(63), "s".repeat(63)),
+            name: format!("{}/{number:063}", "n".repeat(63)),
             former_name: None,
             first_offset: Offset::START,
             next_offset: Offset::new(200),
@@ -228,14 +255,9 @@ mod tests {
             missing: missing.clone(),
             known_offset: Offset::new(200),
         };
-        let report = RecoveryReport {
-            epoch: 1,
-            snapshot: None,
-            unreadable_snapshots: Vec::new(),
-            ignored_objects: Vec::new(),
-            streams: (1..=200).map(stream).collect(),
-            lost_streams: Vec::new(),
-        };
+        let streams: Vec<_> = (1..=200).map(stream).collect();
+        let losses = streams.iter().flat_map(RecoveredStream::losses).collect();
+        let report = RecoveryReport { streams, losses, ..RecoveryReport::default() };
         let summary = summary(&report);
         assert_eq!((summary.stream_count, summary.streams.len()), (200, SUMMARY_STREAMS_MAX));
         assert!(summary.streams[0].loss.starts_with("offsets 0 to 1 (exclusive) are missing"));

@@ -28,6 +28,7 @@ use crate::member::attachments::Attachments;
 use crate::member::{Member, free_bytes};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
+use crate::objects::archiver;
 use crate::objects::checkpoint::{self, CheckpointInfo};
 use crate::objects::checkpointer::{self, Checkpointer};
 use crate::objects::chunks::ChunkStore;
@@ -445,6 +446,7 @@ impl RunningMember {
         while self.tasks.join_next().await.is_some() {}
         self.fence_keeper.shutdown().await;
         let checkpointer = self.checkpointer.join_next().await;
+        archiver::finish(&self.member.shipper, &self.member.metrics).await;
         self.member.shipper.release().await;
         let consensus = self.member.consensus.clone();
         let raft_stops = self.raft_thread.run(async move { consensus.shutdown().await });

@@ -8,6 +8,7 @@ use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX}
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
+use pyramid_storage::chunk::is_placeholder;
 use stored::command::Command;
 
 use super::data::{CLUSTER_ID_LEN, Incarnation, State};
@@ -65,7 +66,12 @@ impl State {
             Command::UseKek(command) => self.use_kek(at, command),
             Command::RotateStreamKey(command) => self.rotate_stream_key(at, command),
             Command::KeyObjectDeleted(command) => self.key_object_deleted(command, change),
-            Command::StartEpoch(command) => self.start_epoch(command, change),
+            Command::StartEpoch(command) => self.start_epoch(at, command, change),
+            Command::SetDrained(command) => {
+                self.drained_index = command.drained.then_some(at.index);
+                Ok(ControlOutcome::DrainedSet)
+            }
+            Command::ChunkRestored(command) => self.chunk_restored(command),
             // The clocks were already advanced when the entry was accepted.
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms }),
         }
@@ -295,6 +301,29 @@ impl State {
         Ok(ControlOutcome::Committed)
     }
 
+    /// The proposer ensures that the new chunk has the records of the lost one.
+    pub(crate) fn chunk_restored(&mut self, command: &stored::ChunkRestored) -> Result {
+        let stream = self.existing_stream(command.stream_id)?;
+        let chunk = command.chunk.clone().ok_or(invalid("no chunk"))?;
+        let lost = stream.chunks.from(Offset::new(chunk.base_offset)).next();
+        let lost = lost.filter(|it| it.r == command.lost_r).ok_or(ControlRefusal::NotFound)?;
+        let is_part = is_placeholder(lost) && lost.base_offset < chunk.base_offset;
+        if chunk.next_offset != lost.next_offset
+            || (chunk.base_offset != lost.base_offset && !is_part)
+        {
+            return Err(ControlRefusal::RangeMismatch);
+        }
+        let rest = stored::ChunkRef { next_offset: chunk.base_offset, ..lost.clone() };
+        let chunk = stored::ChunkRef { sealed_running_ms: lost.sealed_running_ms, ..chunk };
+        let parts: Vec<_> = is_part.then_some(rest).into_iter().chain([chunk]).collect();
+        self.resize(stream.id, |stream| {
+            stream.chunks = stream.chunks.replacing(&parts);
+            // The rest of a gap has no object to delete.
+            stream.chunks.take_below(stream.first);
+        })?;
+        Ok(ControlOutcome::Committed)
+    }
+
     /// Changes nothing, because a deleted stream has no open seals.
     fn seal_abandoned(&self, command: &stored::SealAbandoned) -> Result {
         self.deleted_stream_id(command.stream_id).map(|_| ControlOutcome::Abandoned)
@@ -356,6 +385,7 @@ impl State {
             name: &command.name,
             resumes: command.resume_sequence.is_some(),
             new_id: command.new_id,
+            writer_epoch: self.epoch,
         };
         self.resize(id, |stream| Arc::make_mut(&mut stream.producers).init(&request, running_ms))?
             .map(ControlOutcome::ProducerReady)
@@ -412,6 +442,7 @@ impl State {
 
     fn start_epoch(
         &mut self,
+        at: LogId,
         command: &stored::StartEpoch,
         change: &mut Option<StateChange>,
     ) -> Result {
@@ -422,6 +453,13 @@ impl State {
             return Err(invalid("the epoch does not rise"));
         }
         (self.epoch, self.incarnation) = (*epoch, Some(incarnation));
+        Arc::make_mut(&mut self.epoch_starts).push(stored::EpochStart {
+            epoch: *epoch,
+            previous_index: at.index.saturating_sub(1),
+            index: at.index,
+            running_ms: self.running_ms,
+            history_id: super::history_id(incarnation.current),
+        });
         let ids: Vec<StreamId> = self.streams.iter().map(|stream| stream.id).collect();
         for id in ids {
             let found = uncertain.binary_search_by_key(&id.get(), |it| it.stream_id).ok();
@@ -429,8 +467,6 @@ impl State {
             self.resize(id, |stream| {
                 let offset = known.unwrap_or(u64::MAX).min(stream.next.get());
                 stream.safe_offsets.push(stored::SafeOffset { epoch: *epoch, offset });
-                // A producer may have been acknowledged appends that this log lacks.
-                stream.producers = Arc::default();
             })?;
         }
         *change = Some(StateChange::Cluster);

@@ -42,6 +42,8 @@ pub struct State {
     pub(super) kek_fingerprint: Bytes,
     pub(super) retired_kek_ids: Arc<BTreeSet<String>>,
     pub(super) keys_changed_index: u64,
+    pub(super) epoch_starts: Arc<Vec<stored::EpochStart>>,
+    pub(super) drained_index: Option<u64>,
 }
 
 impl Default for State {
@@ -65,6 +67,8 @@ impl Default for State {
             kek_fingerprint: Bytes::new(),
             retired_kek_ids: Arc::default(),
             keys_changed_index: 0,
+            epoch_starts: Arc::default(),
+            drained_index: None,
         }
     }
 }
@@ -80,6 +84,24 @@ impl State {
     #[must_use]
     pub fn epoch(&self) -> u32 {
         self.epoch
+    }
+
+    /// Returns where each recovery started its epoch, oldest first.
+    #[must_use]
+    pub fn epoch_starts(&self) -> &[stored::EpochStart] {
+        &self.epoch_starts
+    }
+
+    /// Returns the index of the entry that stopped all appends, or `None` if they are accepted.
+    #[must_use]
+    pub fn drained_index(&self) -> Option<u64> {
+        self.drained_index
+    }
+
+    /// Returns the index of the next entry to apply.
+    #[must_use]
+    pub fn next_index(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index + 1)
     }
 
     /// Returns the feature level, which limits the commands that may be proposed.
@@ -151,6 +173,12 @@ impl State {
     #[must_use]
     pub fn is_kek_retired(&self, kek_id: &str) -> bool {
         self.retired_kek_ids.contains(kek_id)
+    }
+
+    /// Returns whether any KEK was active before the current one.
+    #[must_use]
+    pub fn has_retired_keks(&self) -> bool {
+        !self.retired_kek_ids.is_empty()
     }
 
     /// Returns the stream with this id.
@@ -242,6 +270,13 @@ pub struct Incarnation {
     pub current: [u8; INCARNATION_LEN],
     /// The previous value, until `current` has been read back. It always differs from `current`.
     pub before: Option<[u8; INCARNATION_LEN]>,
+}
+
+/// Returns the id of the history that starts with an incarnation.
+#[must_use]
+pub fn history_id(incarnation: [u8; INCARNATION_LEN]) -> u64 {
+    let (halves, _) = incarnation.as_chunks();
+    halves.iter().fold(0, |id, half| id ^ u64::from_le_bytes(*half))
 }
 
 /// Returns the generation of an incarnation. It rises with every new value of `cluster.json`, so a

@@ -63,8 +63,8 @@ pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 pub const OPS_MAX: usize = 4096;
 
 const HEADER_LEN: usize = 8;
-const BATCH_HEADER_LEN: usize = 48;
-const OP_LEN: usize = 64;
+pub(crate) const BATCH_HEADER_LEN: usize = 48;
+pub(crate) const OP_LEN: usize = 64;
 
 const KIND_BATCH: u16 = 1;
 const KIND_CONTROL: u16 = 2;
@@ -262,7 +262,7 @@ impl Op {
         slice(data, self.data_pos, self.data_len)
     }
 
-    fn decode(mut row: &[u8]) -> Result<Self, Error> {
+    pub(crate) fn decode(mut row: &[u8]) -> Result<Self, Error> {
         let row = &mut row;
         let stream_id = StreamId::new(u64_le(row)?).ok_or(malformed("stream id out of range"))?;
         let stream_revision = u32_le(row)?;
@@ -305,7 +305,7 @@ impl Op {
         Ok(op)
     }
 
-    fn encode(&self, bytes: &mut impl BufMut) {
+    pub(crate) fn encode(&self, bytes: &mut impl BufMut) {
         bytes.put_u64_le(self.stream_id.get());
         bytes.put_u32_le(self.stream_revision);
         let Expectation { epoch, offset } =

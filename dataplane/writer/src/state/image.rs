@@ -102,6 +102,8 @@ impl State {
             kek_fingerprint: self.kek_fingerprint.clone(),
             retired_kek_ids: self.retired_kek_ids.iter().cloned().collect(),
             keys_changed_index: self.keys_changed_index,
+            epoch_starts: self.epoch_starts.to_vec(),
+            drained_index: self.drained_index,
         }
     }
 
@@ -171,6 +173,8 @@ impl State {
             kek_fingerprint: Bytes::copy_from_slice(&image.kek_fingerprint),
             retired_kek_ids: Arc::new(image.retired_kek_ids.into_iter().collect()),
             keys_changed_index: image.keys_changed_index,
+            epoch_starts: Arc::new(image.epoch_starts),
+            drained_index: image.drained_index,
         })
     }
 }
@@ -206,25 +210,40 @@ fn restore_deleting_streams(
         "streams that are being deleted are not sorted".into()
     })?;
     for image in images {
-        let stored::DeletingStream { stream_id, index, deleted_ms, object_count, had_uploads } =
-            image;
+        let stored::DeletingStream {
+            stream_id,
+            index,
+            deleted_ms,
+            object_count,
+            had_uploads,
+            had_records,
+        } = image;
         let id = StreamId::new(stream_id).filter(|id| streams.is_deleted(*id));
         let id = id.ok_or_else(|| {
             invalid(format!(
                 "stream {stream_id} is queued for object deletion but is not marked as deleted"
             ))
         })?;
-        streams
-            .insert_deleting(id, DeletingStream { index, deleted_ms, object_count, had_uploads });
+        streams.insert_deleting(
+            id,
+            DeletingStream { index, deleted_ms, object_count, had_uploads, had_records },
+        );
     }
     Ok(())
 }
 
 impl DeletingStream {
     fn to_image(self, id: StreamId) -> stored::DeletingStream {
-        let Self { index, deleted_ms, object_count, had_uploads } = self;
+        let Self { index, deleted_ms, object_count, had_uploads, had_records } = self;
         let stream_id = id.get();
-        stored::DeletingStream { stream_id, index, deleted_ms, object_count, had_uploads }
+        stored::DeletingStream {
+            stream_id,
+            index,
+            deleted_ms,
+            object_count,
+            had_uploads,
+            had_records,
+        }
     }
 }
 

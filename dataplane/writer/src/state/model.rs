@@ -21,6 +21,7 @@ pub(super) struct StateModel {
     pub(super) is_bootstrapped: bool,
     pub(super) epoch: u32,
     pub(super) level: u32,
+    pub(super) is_drained: bool,
     /// The stamps of the accepted entries, each with the resulting log time.
     pub(super) accepted_stamps: Vec<(Stamp, u64)>,
     /// All streams, including deleted ones.
@@ -167,6 +168,9 @@ impl StateModel {
         if let Some(duplicate) = stream.duplicate(op, epoch) {
             return duplicate;
         }
+        if self.is_drained {
+            return AppendOutcome::Refused(AppendRefusal::Drained);
+        }
         if let Some(refused) = stream.refusal(op, epoch) {
             return AppendOutcome::Refused(refused);
         }
@@ -234,7 +238,11 @@ impl ModelStream {
         let has_key = self.keys.iter().any(|(_, r)| r.is_some());
         let object_count = (committed.count() + usize::from(has_key)) as u64;
         let had_uploads = !self.seals.is_empty() || has_key;
-        Some((self.id, DeletingStream { index, deleted_ms, object_count, had_uploads }))
+        let had_records = self.next() > 0;
+        Some((
+            self.id,
+            DeletingStream { index, deleted_ms, object_count, had_uploads, had_records },
+        ))
     }
 
     pub(super) fn key_r(&self) -> Option<u64> {
@@ -327,6 +335,9 @@ impl ModelStream {
             return Some(AppendRefusal::Closed);
         }
         if let Some(by) = op.producer {
+            if epoch > 0 && by.id() >> 41 != u64::from(epoch) {
+                return Some(AppendRefusal::Recovered);
+            }
             let Some(producer) = self.producers.iter().find(|held| held.id == by.id()) else {
                 return Some(AppendRefusal::UnknownProducer);
             };
@@ -540,6 +551,11 @@ impl StateModel {
             Command::SetIncarnation(set) => self.set_incarnation(set),
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms() }),
             Command::StartEpoch(start) => self.start_epoch(start),
+            Command::SetDrained(set) => {
+                self.is_drained = set.drained;
+                Ok(ControlOutcome::DrainedSet)
+            }
+            Command::ChunkRestored(_) => unreachable!("the model loses no chunk"),
         }
     }
 
@@ -554,7 +570,6 @@ impl StateModel {
             let uncertain = start.streams.iter().find(|it| it.stream_id == stream.id);
             let safe = uncertain.map_or(stream.next(), |it| it.safe_offset.min(stream.next()));
             stream.safe.push((start.epoch, safe));
-            stream.producers.clear();
         }
         Ok(ControlOutcome::EpochStarted)
     }
@@ -660,11 +675,18 @@ impl StateModel {
     }
 
     fn init(&mut self, init: &stored::InitProducer) -> Result {
-        let running_ms = self.running_ms();
+        let (running_ms, writer_epoch) = (self.running_ms(), u64::from(self.epoch));
         let stream = self.existing_stream(init.stream_id)?;
         let owner = (init.identity.clone(), init.name.clone());
         for place in 0..stream.producers.len() {
             if stream.producers[place].owner == owner {
+                let old_id = stream.producers[place].id;
+                if writer_epoch > 0 && old_id >> 41 != writer_epoch && old_id != init.new_id {
+                    if stream.producers.iter().any(|producer| producer.id == init.new_id) {
+                        return Err(ControlRefusal::IdUsed);
+                    }
+                    stream.producers[place].id = init.new_id;
+                }
                 let producer = &mut stream.producers[place];
                 producer.epoch += 1;
                 producer.used_ms = running_ms;

@@ -83,6 +83,10 @@ pub enum AppendRefusal {
     },
     /// The stream is closed. Maps to `CLOSED`.
     Closed,
+    /// A recovery has ended the producer's session. Maps to `RECOVERED`.
+    Recovered,
+    /// The Writer is drained for a move. Maps to `UNAVAILABLE`.
+    Drained,
     /// The producer id or its epoch was never issued. Maps to `UNKNOWN_PRODUCER`.
     UnknownProducer,
     /// A newer epoch of the producer has taken over. Maps to `FENCED`.
@@ -263,6 +267,8 @@ pub enum ControlOutcome {
     FeatureLevelSet,
     /// The new epoch has started.
     EpochStarted,
+    /// Appends are stopped or accepted, as requested.
+    DrainedSet,
     /// The incarnation was set.
     IncarnationSet,
     /// The clocks were advanced.

@@ -1,14 +1,34 @@
 //! [`Producers`] tracks the idempotent producers of a stream and their recent appends.
+//!
+//! A producer id contains the Writer's epoch. A recovery therefore ends all sessions, including those
+//! that only the lost part of the log knew.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use pyramid_protocol::checksum;
-use pyramid_protocol::limits::{PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX};
+use pyramid_protocol::limits::{
+    ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX,
+};
 use pyramid_protocol::pb::stored::v1::ProducerBatch;
 
 use super::outcome::{AppendRefusal, ControlRefusal, ProducerSession};
 use crate::state::entry::{self, Op};
+
+/// The number of random bits in a producer id. The 12 bits above them hold the Writer's epoch.
+const RANDOM_ID_BITS: u32 = 41;
+
+/// Returns a producer id for the Writer's `epoch`, with the low bits of `random`.
+#[must_use]
+pub fn producer_id(epoch: u32, random: u64) -> u64 {
+    ((u64::from(epoch) << RANDOM_ID_BITS) & ID_MAX) | (random % (1 << RANDOM_ID_BITS)).max(1)
+}
+
+/// Returns whether a producer id is from before the Writer's `epoch`.
+#[must_use]
+pub fn is_ended(id: u64, epoch: u32) -> bool {
+    epoch > 0 && id != producer_id(epoch, id)
+}
 
 /// The producers of one stream, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -136,7 +156,7 @@ impl Producers {
         producer.batches.push_back(batch);
     }
 
-    /// Takes over the producer with this name, or creates it.
+    /// Takes over the producer with this name, or creates it. After a recovery, it gets a new id.
     pub(super) fn init(
         &mut self,
         request: &InitProducerArgs<'_>,
@@ -145,17 +165,26 @@ impl Producers {
         let named = |producer: &Producer| {
             producer.identity == request.identity && producer.name == request.name
         };
-        if let Some((id, producer)) = self.by_id.iter_mut().find(|(_, producer)| named(producer)) {
-            let producer = Arc::make_mut(producer);
-            producer.epoch = producer.epoch.checked_add(1).ok_or(ControlRefusal::Overflow)?;
-            producer.last_used_ms = running_ms;
-            return Ok(ProducerSession {
-                id: *id,
-                epoch: producer.epoch,
-                next_sequence: producer.next_sequence,
-                known: true,
-                written_crc32c: producer.written_crc32c,
-            });
+        // A Writer that is recovered in another Kubernetes cluster has another trust domain.
+        let has_moved = |id: u64, producer: &Producer| {
+            is_ended(id, request.writer_epoch)
+                && producer.name == request.name
+                && spiffe_path(&producer.identity) == spiffe_path(request.identity)
+        };
+        let found = self.iter().find(|(_, producer)| named(producer));
+        let found = found.or_else(|| self.iter().find(|(id, producer)| has_moved(*id, producer)));
+        if let Some((old_id, producer)) = found {
+            let id = if is_ended(old_id, request.writer_epoch) { request.new_id } else { old_id };
+            if id != old_id && self.by_id.contains_key(&id) {
+                return Err(ControlRefusal::IdUsed);
+            }
+            let epoch = producer.epoch.checked_add(1).ok_or(ControlRefusal::Overflow)?;
+            let (identity, last_used_ms) = (request.identity.into(), running_ms);
+            let producer = Producer { identity, epoch, last_used_ms, ..producer.clone() };
+            let Producer { next_sequence, written_crc32c, .. } = producer;
+            self.by_id.remove(&old_id);
+            self.by_id.insert(id, Arc::new(producer));
+            return Ok(ProducerSession { id, epoch, next_sequence, known: true, written_crc32c });
         }
         if request.resumes {
             return Err(ControlRefusal::UnknownProducer);
@@ -194,6 +223,12 @@ impl Producers {
     }
 }
 
+/// Returns an identity without its trust domain.
+fn spiffe_path(identity: &str) -> &str {
+    let path = identity.strip_prefix("spiffe://").and_then(|rest| rest.get(rest.find('/')?..));
+    path.unwrap_or(identity)
+}
+
 /// Returns whether an append has the same sequence and record count as a batch.
 fn has_position_of(batch: &ProducerBatch, append: entry::Producer, op: &Op) -> bool {
     (batch.first_sequence, batch.record_count) == (append.first_sequence(), op.record_count)
@@ -208,6 +243,27 @@ pub(super) struct InitProducerArgs<'a> {
     pub(super) name: &'a str,
     /// Whether the caller claims to have used the name before.
     pub(super) resumes: bool,
-    /// The id to assign if the name is unknown.
+    /// The id to assign if the name is unknown in `writer_epoch`.
     pub(super) new_id: u64,
+    pub(super) writer_epoch: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_recovery_lets_a_producer_change_its_trust_domain() {
+        let mut producers = Producers::default();
+        let mut init = |identity, writer_epoch, resumes| {
+            let new_id = producer_id(writer_epoch, 7);
+            let request = InitProducerArgs { identity, name: "p", resumes, new_id, writer_epoch };
+            producers.init(&request, 0).is_ok()
+        };
+        assert!(init("spiffe://old/ns/shop/sa/app", 0, false));
+        assert!(!init("spiffe://new/ns/shop/sa/app", 0, true));
+        assert!(!init("spiffe://new/ns/other/sa/app", 1, true));
+        assert!(init("spiffe://new/ns/shop/sa/app", 1, true));
+        assert!(!init("spiffe://old/ns/shop/sa/app", 1, true));
+    }
 }

@@ -205,6 +205,17 @@ impl Chunks {
         }
     }
 
+    /// Returns the list with `parts` in place of the chunk that starts at the same offset.
+    pub(super) fn replacing(&self, parts: &[ChunkRef]) -> Self {
+        let (mut chunks, base) = (Self::default(), parts.first().map(|it| it.base_offset));
+        for chunk in self.iter() {
+            let is_replaced = Some(chunk.base_offset) == base;
+            let parts = if is_replaced { parts } else { std::slice::from_ref(chunk) };
+            parts.iter().for_each(|part| chunks.push(part.clone()));
+        }
+        chunks
+    }
+
     /// Removes and returns the chunks that end at or below `offset`.
     pub(super) fn take_below(&mut self, offset: Offset) -> Vec<ChunkRef> {
         let ends_below = |chunk: &ChunkRef| chunk.next_offset <= offset.get();
@@ -243,6 +254,8 @@ pub struct DeletingStream {
     pub object_count: u64,
     /// Whether an upload may have started. If not, the stream has no objects and no chunk readers.
     pub had_uploads: bool,
+    /// Whether the stream had records, which the archive may hold.
+    pub had_records: bool,
 }
 
 /// All streams by id and by name, and the ids of deleted streams, in copy-on-write shards.
@@ -354,6 +367,7 @@ impl StreamShards {
             deleted_ms,
             object_count: u64::try_from(objects).unwrap_or(u64::MAX),
             had_uploads: objects > 0 || !stream.open_seals.is_empty(),
+            had_records: stream.next > Offset::START,
         };
         self.insert_deleting(id, deleting);
         Some(stream)

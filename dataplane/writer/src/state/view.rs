@@ -5,7 +5,7 @@
 //! Readers have no queue of records, so a slow reader pins no memory and a wakeup cannot be
 //! lost.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
@@ -60,6 +60,25 @@ struct ViewContents {
     /// The snapshot that this replica started from, which State may not refer to yet.
     installed_snapshot: Option<Arc<SnapshotDescriptor>>,
     changed_index: Option<u64>,
+    /// The chunk commits since the newest snapshot and since this process started, by log index.
+    commits: BTreeMap<u64, ChunkCommit>,
+}
+
+/// The appends that are in committed chunks after one entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChunkCommit {
+    /// The stream of the chunk.
+    pub stream_id: StreamId,
+    /// The log index and the position within the entry of the stream's first live append, or `None`
+    /// if it has none.
+    pub live_from: Option<(u64, u32)>,
+}
+
+impl From<StateImage> for ViewContents {
+    fn from(image: StateImage) -> Self {
+        let StateImage { state, live, snapshot: installed_snapshot, changed_index } = image;
+        Self { state, live, installed_snapshot, changed_index, commits: BTreeMap::new() }
+    }
 }
 
 /// A point-in-time copy of the applied state.
@@ -85,10 +104,9 @@ impl View {
     /// Creates a view that starts from `image`.
     #[must_use]
     pub fn new(image: StateImage) -> Self {
-        let StateImage { state, live, snapshot: installed_snapshot, changed_index } = image;
-        let applied = state.applied();
+        let applied = image.state.applied();
         Self {
-            applied: RwLock::new(ViewContents { state, live, installed_snapshot, changed_index }),
+            applied: RwLock::new(image.into()),
             subscribers: Mutex::default(),
             progress: watch::Sender::new(applied),
             configuration: watch::Sender::new(0),
@@ -110,6 +128,12 @@ impl View {
             }
             if matches!(entry, Entry::Control { command: Command::SnapshotPublished(_), .. }) {
                 *self.to_hash.lock() = Some(contents.state.clone());
+                let archived = contents.state.snapshot().map_or(0, |it| it.index);
+                contents.commits = contents.commits.split_off(&archived);
+            }
+            if let Some(StateChange::Shipped { stream_id, next }) = applied.change {
+                let live_from = contents.live.batch_at(stream_id, next).map(|it| (it.index, it.op));
+                contents.commits.insert(at.index, ChunkCommit { stream_id, live_from });
             }
             let change = applied.change.as_ref();
             let configured = change.and_then(|change| config_change(change, &contents.state));
@@ -132,9 +156,8 @@ impl View {
     /// Replaces the state with that of an installed snapshot, and wakes every task that waits for a
     /// change. Only the state machine calls this.
     pub fn replace(&self, image: StateImage) {
-        let StateImage { state, live, snapshot: installed_snapshot, changed_index } = image;
-        let applied = state.applied();
-        *self.applied.write() = ViewContents { state, live, installed_snapshot, changed_index };
+        let applied = image.state.applied();
+        *self.applied.write() = image.into();
         // The canary is a deliberate bug for `make canaries`.
         if Canary::InstallWakesNoWatcher.is_planted() {
             return;
@@ -164,7 +187,7 @@ impl View {
     #[must_use]
     pub fn image(&self) -> StateImage {
         let contents = self.applied.read();
-        let ViewContents { state, live, installed_snapshot, changed_index } = &*contents;
+        let ViewContents { state, live, installed_snapshot, changed_index, .. } = &*contents;
         StateImage {
             state: state.clone(),
             live: live.clone(),
@@ -184,6 +207,12 @@ impl View {
     #[must_use]
     pub fn changed_index(&self) -> Option<u64> {
         self.applied.read().changed_index
+    }
+
+    /// Returns the chunk commit of the entry at `index`. It may have been forgotten.
+    #[must_use]
+    pub fn chunk_commit(&self, index: u64) -> Option<ChunkCommit> {
+        self.applied.read().commits.get(&index).copied()
     }
 
     /// Watches the id of the last applied entry.
@@ -269,7 +298,7 @@ fn newest(
 }
 
 /// Returns whether an entry is more than bookkeeping. An idle Writer writes only bookkeeping.
-fn is_change(entry: &Entry) -> bool {
+pub(crate) fn is_change(entry: &Entry) -> bool {
     match entry {
         Entry::Batch { .. } => true,
         Entry::Control { command, .. } => {

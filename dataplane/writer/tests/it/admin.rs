@@ -8,7 +8,7 @@ use tonic::Request;
 
 use crate::harness::{
     CLUSTER, DEADLINE, POLL_INTERVAL, TestDir, Writer, append, kind_of, new_cluster, object_ref,
-    offsets, refusal, subscription, with_stream_a,
+    offsets, refusal, subscription, wait_until, with_stream_a,
 };
 
 fn put(name: &str, uid: &str, generation: u64) -> pb::PutStream {
@@ -142,7 +142,8 @@ async fn deleted_stream_frees_its_name_but_not_its_id() {
     };
     let unused = (1..).find(|id| ![old, other].contains(id)).unwrap();
     assert_eq!(left(unused).await, Ok(0), "the stream never existed");
-    assert_eq!(left(old).await, Ok(0), "none of its records was shipped");
+    assert_eq!(left(old).await, Ok(1), "the archive may have its records");
+    wait_until("the erasure", async || left(old).await == Ok(0)).await;
     assert_eq!(left(old).await, Ok(0));
     let recreated = writer.put_stream("a").await;
     assert_eq!(left(old).await, Ok(0), "the new stream with this name is unaffected");

@@ -25,7 +25,7 @@ use crate::harness::{
     read, records, subscription, wait_until,
 };
 use crate::machine::Machine;
-use crate::store::STORE_DOWN;
+use crate::store::{STORE_DOWN, without_uploads};
 
 /// Sends a GET request, and returns the status and the body.
 pub(crate) async fn get(port: &OpsPort, path: &str) -> Option<(u16, String)> {
@@ -193,8 +193,7 @@ async fn appends_and_reads_are_counted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_and_their_failures_are_counted() {
     let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = dir.bootstrap_on(&store, &["--chunk-age-ms", "3600000"]).await;
-    writer.put_stream("a").await;
+    let mut writer = without_uploads(&dir, &store).await;
     writer.append("a", &["one", "two"]).await;
     let before = scrape(&writer).await;
     // Only the first put fails.
@@ -218,8 +217,8 @@ async fn uploads_and_their_failures_are_counted() {
     // The 2 extra bytes are the protobuf tag and length.
     assert_eq!(shipped["chunks_shipped_plain_bytes_total"], batch + 2.0);
     assert!(shipped["chunks_shipped_stored_bytes_total"] > 256.0);
-    // The three puts are cluster.json, the key object and the chunk.
-    assert_eq!(shipped["store_calls_total{call=\"put\",result=\"ok\"}"], 3.0);
+    // The puts are cluster.json, the first archive object, the key object and the chunk.
+    assert_eq!(shipped["store_calls_total{call=\"put\",result=\"ok\"}"], 4.0);
     assert!(shipped["store_sent_bytes_total"] > shipped["chunks_shipped_stored_bytes_total"]);
 
     writer.values("a", 0).await;
@@ -233,15 +232,21 @@ async fn uploads_and_their_failures_are_counted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn age_of_unshipped_records_grows() {
     let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = dir.bootstrap_on(&store, &["--chunk-age-ms", "3600000"]).await;
-    writer.put_stream("a").await;
+    let mut writer = without_uploads(&dir, &store).await;
     writer.append("a", &["one"]).await;
     store.fail_next(StoreOperation::Put, Fault::Hang);
     writer.seal_only("a").await;
     wait_for_metric(&writer, "open_seals", 1.0).await;
     wait_until("reporting the ages", async || {
         let all = scrape(&writer).await;
-        let ages = values(&all, ["open_seal_age_max_seconds", "unshipped_age_max_seconds"]);
+        let ages = values(
+            &all,
+            [
+                "open_seal_age_max_seconds",
+                "unshipped_age_max_seconds",
+                "recovery_point_age_seconds",
+            ],
+        );
         ages.iter().all(|age| *age > 0.0)
     })
     .await;

@@ -100,6 +100,8 @@ async fn second_bootstrap_loses_to_the_running_writer() {
     let mut writer = bootstrap_with_record(&first).await;
     let file = cluster_file_of(&store);
     // Bootstrap the same cluster again, while the store holds only cluster.json.
+    let archive = store.objects().into_iter().filter(|(key, _)| *key != names().cluster_file());
+    archive.for_each(|(key, _)| store.lose(&key));
     let mut other = second.start(&[]).await;
     other.bootstrap(CLUSTER).await.unwrap_err();
     assert_eq!(failure(other.wait_for_exit().await), in_use_failure());
@@ -395,8 +397,8 @@ async fn new_volume_does_not_adopt_objects_of_missing_volume() {
     other.bootstrap(CLUSTER).await.unwrap_err();
     let (code, text) = failure(other.wait_for_exit().await);
     let prefix = "use the object store: the log on this volume has no record of ";
-    let end = "the original volume is missing; restore it, or recover the shipped records from the \
-         object store";
+    let end =
+        "the original volume is missing; restore it, or recover the Writer from the object store";
     assert!(code == 77 && text.starts_with(prefix) && text.ends_with(end), "{code}: {text}");
     assert_eq!(failure(try_start(&second).await), (code, text));
 
@@ -435,7 +437,7 @@ async fn newer_snapshot_stops_only_a_rolled_back_volume() {
         "use the object store: the volume was rolled back: the object store holds {key}, which is \
          newer than the log on this volume was at startup (the log ended at entry "
     );
-    let then = " of epoch 0); restore the newer volume, or copy the objects ";
+    let then = " of epoch 0); restore the newer volume, run `pyramid recover` ";
     assert!(code == 77 && text.starts_with(&prefix) && text.contains(then), "{code}: {text}");
     assert_eq!(machine.store.objects(), objects);
 

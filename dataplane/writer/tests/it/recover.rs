@@ -1,6 +1,8 @@
 //! Tests of recovering a Writer from its bucket.
 
+mod archive;
 mod keys;
+mod losses;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,7 +32,7 @@ use pyramid_writer::replica;
 use pyramid_writer::state::State;
 use tokio::sync::{Notify, watch};
 
-use crate::harness::{CLUSTER, Writer, eventually, read, subscription, wait_until};
+use crate::harness::{CLUSTER, Writer, append, eventually, read, subscription, wait_until};
 use crate::machine::Machine;
 use crate::read::expect_refusal;
 use crate::store::names;
@@ -38,8 +40,16 @@ use crate::store::names;
 /// The chunk age also sets how soon a change triggers a snapshot.
 const FLAGS: [&str; 2] = ["--chunk-age-ms", "10000"];
 
-const TAKE_OVER: Options =
-    Options { take_over: true, allow_lost_keys: false, release_streams: false };
+const DEFAULT: Options = Options {
+    take_over: false,
+    allow_loss: false,
+    from_chunks: false,
+    release_streams: false,
+    expected_epoch: None,
+};
+const TAKE_OVER: Options = Options { take_over: true, ..DEFAULT };
+const ALLOW_LOSS: Options = Options { allow_loss: true, ..TAKE_OVER };
+const FROM_CHUNKS: Options = Options { from_chunks: true, ..TAKE_OVER };
 
 /// Returns another machine with the same key and object store, and an empty volume.
 fn replacement_machine(machine: &Machine) -> Machine {
@@ -59,6 +69,7 @@ async fn open(
         keks: Keks::load(&machine.dir.path().join("kek")).unwrap(),
         entropy: Arc::new(SystemEntropy),
         threads: Threads::Inline,
+        buffer_bytes: 64 << 10,
     };
     Recovery::open(source, options, watch::Sender::new(RecoveryProgress::default())).await
 }
@@ -124,26 +135,64 @@ async fn snapshot(writer: &Writer, store: &MemoryStore) {
     .await;
 }
 
-/// Creates a stream with three chunks, two of them newer than the snapshot, and an unshipped
-/// record.
+/// Returns the objects of the archive, oldest first.
+fn archive(store: &MemoryStore) -> Vec<ObjectKey> {
+    let keys = store.objects().into_iter().map(|(key, _)| key);
+    keys.filter(|key| names().parse_archive(key).is_some()).collect()
+}
+
+/// Waits until all changes so far are archived.
+async fn archived(writer: &Writer, store: &MemoryStore) {
+    let info = writer.get_info().await;
+    wait_until("the archive", async || {
+        let archived = archive(store).into_iter().filter_map(|key| names().parse_archive(&key));
+        let snapshots = snapshots(store).into_iter().map(|(_, it)| (it.epoch, it.index + 1));
+        archived.map(|it| (it.epoch, it.last)).chain(snapshots).max()
+            >= Some((info.epoch, info.applied_index))
+    })
+    .await;
+}
+
+/// Returns a machine with an empty volume and a copy of the objects.
+fn with_copy_of_store(machine: &Machine) -> Machine {
+    let mut copy = replacement_machine(machine);
+    copy.store = Arc::default();
+    copy_objects(&machine.store, &copy.store);
+    copy
+}
+
+fn copy_objects(from: &MemoryStore, to: &MemoryStore) {
+    from.objects().into_iter().for_each(|(key, bytes)| to.tamper(&key, bytes));
+}
+
+/// Creates a stream with three chunks, two of them newer than the snapshot, and a record that only
+/// the archive has.
 async fn ship_past_snapshot(machine: &Machine) -> Writer {
     let mut writer = machine.bootstrap(&FLAGS).await;
     writer.put_stream("a").await;
     writer.ship("a", "0").await;
     snapshot(&writer, &machine.store).await;
     writer.ship("a", "1").await;
+    archived(&writer, &machine.store).await;
     writer.ship("a", "2").await;
+    archived(&writer, &machine.store).await;
     writer.append("a", &["3"]).await;
+    archived(&writer, &machine.store).await;
     writer
 }
 
-/// Returns a machine whose Writer was killed in the state of [`ship_past_snapshot`].
+/// Returns a machine whose Writer was killed after [`ship_past_snapshot`] and one more append, which
+/// is lost.
 async fn killed_after_snapshot() -> Machine {
     let mut machine = Machine::new();
-    let writer = ship_past_snapshot(&machine).await;
+    let mut writer = ship_past_snapshot(&machine).await;
+    writer.append("a", &["lost"]).await;
     machine.kill(writer).await;
     machine
 }
+
+/// The records that a recovery finds after [`killed_after_snapshot`].
+const ARCHIVED: [&str; 4] = ["0", "1", "2", "3"];
 
 fn values(values: &[&str]) -> Vec<(u64, String)> {
     (0..).zip(values).map(|(offset, value)| (offset, (*value).to_owned())).collect()
@@ -172,7 +221,7 @@ async fn safe_offset(writer: &mut Writer, epoch: u32, offset: u64) -> Option<u64
 }
 
 #[tokio::test(start_paused = true)]
-async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
+async fn archived_data_is_recovered_and_readers_detect_the_loss() {
     let mut machine = Machine::new();
     let mut writer = machine.bootstrap(&FLAGS).await;
     let permissions = pb::StreamPermissions {
@@ -186,13 +235,14 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
     writer.seal("a").await;
     snapshot(&writer, &machine.store).await;
     writer.ship("a", "2").await;
-    writer.append("a", &["3"]).await;
     writer.append("idle", &["0"]).await;
+    archived(&writer, &machine.store).await;
+    writer.append("a", &["3"]).await;
     machine.kill(writer).await;
 
     let machine = replacement_machine(&machine);
-    let report = recover(&machine, Options::default()).await.unwrap();
-    assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![]), ("idle", 0, 0, vec![])]);
+    let report = recover(&machine, DEFAULT).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![]), ("idle", 0, 1, vec![])]);
     assert_eq!((report.epoch, report.is_complete(), report.snapshot.is_some()), (1, true, true));
     assert_eq!(stream(&report, "a").stream_id.get(), stream_id);
     let state = state(&machine);
@@ -215,25 +265,25 @@ async fn shipped_data_is_recovered_and_readers_detect_the_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn recovered_writer_can_be_recovered_again() {
-    for lose_snapshots in [false, true] {
-        let machine = killed_after_snapshot().await;
-        let mut machine = replacement_machine(&machine);
-        recover(&machine, Options::default()).await.unwrap();
-        let mut writer = machine.start(&FLAGS).await;
-        writer.ship("a", "other").await;
-        writer.ship("a", "others").await;
-        machine.kill(writer).await;
-        if lose_snapshots {
-            lose_snapshots_if(&machine.store, |_, _| true);
-        }
+    let machine = replacement_machine(&killed_after_snapshot().await);
+    recover(&machine, DEFAULT).await.unwrap();
+    // The second disaster comes before the first start, and needs nothing of the old archive.
+    let mut machine = replacement_machine(&machine);
+    archive(&machine.store).iter().for_each(|key| machine.store.lose(key));
+    recover(&machine, DEFAULT).await.unwrap();
+    let mut writer = machine.start(&FLAGS).await;
+    writer.append("a", &["other"]).await;
+    archived(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    for (options, epoch) in [(DEFAULT, 3), (FROM_CHUNKS, 4)] {
         let machine = replacement_machine(&machine);
-        let report = recover(&machine, Options::default()).await.unwrap();
-        assert_eq!((report.epoch, stream_summaries(&report)), (2, vec![("a", 0, 5, vec![])]));
+        let report = recover(&machine, options).await.unwrap();
+        assert_eq!((report.epoch, stream_summaries(&report)), (epoch, vec![("a", 0, 5, vec![])]));
         let mut writer = machine.start(&FLAGS).await;
-        assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "other", "others"]));
-        // The record that was lost with the first volume was at offset 3.
-        assert_eq!(safe_offset(&mut writer, 0, 4).await, Some(3));
-        assert_eq!(safe_offset(&mut writer, 1, 5).await, None);
+        assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2", "3", "other"]));
+        // The record that was lost with the first volume was at offset 4.
+        assert!(safe_offset(&mut writer, 0, 5).await.is_some_and(|safe| safe <= 4));
+        assert_eq!(safe_offset(&mut writer, epoch, 5).await, None);
         writer.stop().await;
     }
 }
@@ -242,7 +292,11 @@ async fn recovered_writer_can_be_recovered_again() {
 async fn failed_recovery_changes_no_object() {
     let (machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
     writer.ship("a", "0").await;
+    archived(&writer, &machine.store).await;
     let refusal = async |machine: &Machine, options: Options| {
+        let (disk, mut machine) = (machine.disk.copy(1), with_copy_of_store(machine));
+        machine.disk = disk;
+        let machine = &machine;
         let objects = machine.store.objects();
         let refusal = recover(machine, options).await.unwrap_err();
         assert_eq!(machine.store.objects(), objects);
@@ -261,13 +315,15 @@ async fn failed_recovery_changes_no_object() {
     }
     let empty = Machine::new();
     let text = refusal(&empty, TAKE_OVER).await;
-    assert!(text.starts_with("nothing was shipped below 0707"), "{text}");
+    assert!(text.starts_with("there is nothing to recover below 0707"), "{text}");
     writer.stop().await;
     let text = refusal(&machine, TAKE_OVER).await;
     assert!(text.contains("the data directory already belongs to node 1"), "{text}");
-    machine.store.lose(&names().cluster_file());
     let next = replacement_machine(&machine);
-    let text = refusal(&next, Options::default()).await;
+    let text = refusal(&next, Options { expected_epoch: Some(1), ..TAKE_OVER }).await;
+    assert!(text.starts_with("the objects are in epoch 0, not in the expected epoch 1"), "{text}");
+    machine.store.lose(&names().cluster_file());
+    let text = refusal(&next, DEFAULT).await;
     assert!(text.contains("cluster.json is missing"), "{text}");
     recover(&next, TAKE_OVER).await.unwrap();
 }
@@ -277,7 +333,7 @@ async fn running_writer_is_fenced_only_with_takeover() {
     let machine = Machine::new();
     let mut writer = ship_past_snapshot(&machine).await;
     let next = replacement_machine(&machine);
-    let refused = recover(&next, Options::default()).await;
+    let refused = recover(&next, DEFAULT).await;
     assert!(matches!(refused, Err(Error::InUse { .. })), "{refused:?}");
     writer.ship("a", "4").await;
 
@@ -320,14 +376,13 @@ async fn fenced_writer_commits_no_more_chunks() {
 async fn only_one_of_two_concurrent_recoveries_wins() {
     let machine = killed_after_snapshot().await;
     let (first, second) = (replacement_machine(&machine), replacement_machine(&machine));
-    let recovered =
-        tokio::join!(recover(&first, Options::default()), recover(&second, Options::default()));
+    let recovered = tokio::join!(recover(&first, DEFAULT), recover(&second, DEFAULT));
     let winner = match recovered {
         (Ok(_), Err(Error::Superseded { .. })) => first,
         (Err(Error::Superseded { .. }), Ok(_)) => second,
         other => panic!("{other:?}"),
     };
-    assert_serves(&winner, &["0", "1", "2"]).await;
+    assert_serves(&winner, &ARCHIVED).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -345,31 +400,18 @@ async fn later_recovery_overtakes_one_that_has_fenced() {
         () = wait_until("the first claim", has_fenced) => {}
         report = &mut suspended => panic!("the first recovery finished early: {report:?}"),
     }
-    assert_eq!(recover(&second, Options::default()).await.unwrap().epoch, 2);
+    assert_eq!(recover(&second, DEFAULT).await.unwrap().epoch, 2);
     let objects = machine.store.objects();
     let overtaken = suspended.await;
     assert!(matches!(overtaken, Err(Error::Superseded { .. })), "{overtaken:?}");
     assert_eq!(machine.store.objects(), objects);
-    assert_serves(&second, &["0", "1", "2"]).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn recovery_point_is_reported_until_records_are_shipped() {
-    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
-    assert_eq!(writer.info("a").await.unshipped_since_ms, 0);
-    writer.append("a", &["0"]).await;
-    let since_ms = writer.info("a").await.unshipped_since_ms;
-    assert!(since_ms > 0);
-    writer.append("a", &["1"]).await;
-    assert_eq!(writer.info("a").await.unshipped_since_ms, since_ms);
-    assert_eq!(writer.seal("a").await.unshipped_since_ms, 0);
-    writer.stop().await;
+    assert_serves(&second, &ARCHIVED).await;
 }
 
 /// Requests a recovery through the Admin API, and waits until it has finished in this data state.
 async fn recover_via_admin(writer: &Writer, cluster_id: [u8; 16], data: DataState) -> pb::Recovery {
     let cluster_id = cluster_id.to_vec().into();
-    let request = pb::RecoverRequest { cluster_id, release_streams: true };
+    let request = pb::RecoverRequest { cluster_id, release_streams: true, ..Default::default() };
     writer.admin.clone().recover(request).await.unwrap();
     eventually("the end of the recovery", async || {
         let info = writer.get_info().await;
@@ -385,21 +427,25 @@ async fn empty_replica_recovers_on_operator_request() {
     let machine = replacement_machine(&machine);
     let mut writer = machine.start(&FLAGS).await;
     let refused = recover_via_admin(&writer, [8; 16], DataState::Empty).await;
-    assert!(refused.error.starts_with("nothing was shipped below 0808"), "{}", refused.error);
+    assert!(
+        refused.error.starts_with("there is nothing to recover below 0808"),
+        "{}",
+        refused.error
+    );
 
     let recovery = recover_via_admin(&writer, CLUSTER, DataState::Member).await;
     let newest_ms = recovery.streams[0].newest_ms;
     assert!(newest_ms > 0);
     let stream = pb::RecoveredStream {
         name: "a".to_owned(),
-        next_offset: 3,
+        next_offset: 4,
         newest_ms,
         ..pb::RecoveredStream::default()
     };
     let expected =
         pb::Recovery { stream_count: 1, streams: vec![stream], ..pb::Recovery::default() };
     assert_eq!(recovery, expected);
-    assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2"]));
+    assert_eq!(writer.values("a", 0).await, values(&ARCHIVED));
     // Any object may declare the stream next.
     let request = pb::GetStreamConfigRequest { name: "a".to_owned() };
     let config = writer.admin.get_stream_config(request).await.unwrap().into_inner();
@@ -412,9 +458,9 @@ async fn empty_replica_recovers_on_operator_request() {
 async fn plan_matches_recovery_and_changes_nothing() {
     let mut machine = Machine::new();
     let writer = ship_past_snapshot(&machine).await;
-    let recovery = open(&machine, Arc::clone(&machine.store) as _, Options::default()).await;
     let changes = machine.store.changes();
-    let (planned, expected) = recovery.unwrap().plan().await.unwrap();
+    let recovery = open(&machine, Arc::clone(&machine.store) as _, DEFAULT).await.unwrap();
+    let (planned, expected) = (recovery.report().clone(), recovery.expected_chunks());
     assert_eq!(machine.store.changes(), changes);
     let heads = &expected.streams[&stream(&planned, "a").stream_id].heads;
     assert_eq!(
@@ -422,189 +468,121 @@ async fn plan_matches_recovery_and_changes_nothing() {
         [1, 2, 3].map(Offset::new)
     );
     machine.kill(writer).await;
-    assert_eq!(recover(&replacement_machine(&machine), Options::default()).await.unwrap(), planned);
+    assert_eq!(recover(&replacement_machine(&machine), DEFAULT).await.unwrap(), planned);
 }
 
-// The following tests recover from buckets with missing objects, and from faulty stores.
-
-/// Returns the chunks of a stream in offset order.
-fn chunks(store: &MemoryStore, stream_id: StreamId) -> Vec<ObjectKey> {
-    let prefix = names().chunks_prefix(stream_id);
+/// Returns the chunks, by stream and then in offset order.
+fn all_chunks(store: &MemoryStore) -> Vec<ObjectKey> {
     let keys = store.objects().into_iter().map(|(key, _)| key);
-    keys.filter(|key| key.as_str().starts_with(&prefix)).collect()
-}
-
-async fn id(writer: &mut Writer, stream: &str) -> StreamId {
-    StreamId::new(writer.info(stream).await.stream_id).unwrap()
+    keys.filter(|key| names().parse_chunk(key).is_some()).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn recovery_works_with_older_or_no_snapshot() {
-    let mut machine = Machine::new();
-    let mut writer = ship_past_snapshot(&machine).await;
-    snapshot(&writer, &machine.store).await;
-    writer.ship("a", "4").await;
-    machine.kill(writer).await;
-    let expected = values(&["0", "1", "2", "3", "4"]);
-    let mut stored = snapshots(&machine.store);
-    let (newest, older) = (stored.pop().unwrap().0, stored.pop().unwrap().0);
-
-    let bytes = machine.store.objects().into_iter().find(|(key, _)| *key == newest).unwrap().1;
-    // Corrupt the header, which looks like a wrong key, and then the last frame.
-    for at in [110, bytes.len() - 1] {
-        let mut damaged = bytes.to_vec();
-        damaged[at] ^= 1;
-        machine.store.tamper(&newest, damaged.into());
-        let machine = replacement_machine(&machine);
-        let report = recover(&machine, TAKE_OVER).await.unwrap();
-        assert_eq!(report.snapshot.as_ref(), Some(&older));
-        assert_eq!(report.unreadable_snapshots.len(), 1);
-        assert_eq!(stream_summaries(&report), [("a", 0, 5, vec![])]);
-        // Remove the snapshot that this recovery stored.
-        lose_snapshots_if(&machine.store, |key, _| ![&older, &newest].contains(&key));
-    }
-    for lost in [&newest, &older] {
-        machine.store.lose(lost);
-        let machine = replacement_machine(&machine);
-        let report = recover(&machine, TAKE_OVER).await.unwrap();
-        assert_eq!(report.snapshot, (lost == &newest).then(|| older.clone()));
-        assert_eq!(stream_summaries(&report), [("a", 0, 5, vec![])]);
-        let mut writer = machine.start(&FLAGS).await;
-        assert_eq!(writer.values("a", 0).await, expected);
-        writer.stop().await;
-        lose_snapshots_if(&machine.store, |key, _| *key != older);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn lost_chunk_loses_only_its_own_range() {
-    // Chunk 0 is in the snapshot, and chunk 1 is newer.
-    for (lost, with_snapshot) in [(0, true), (1, true), (1, false)] {
-        let mut machine = Machine::new();
-        let mut writer = ship_past_snapshot(&machine).await;
-        writer.put_stream("b").await;
-        writer.ship("b", "0").await;
-        let id = id(&mut writer, "a").await;
-        machine.kill(writer).await;
-        machine.store.lose(&chunks(&machine.store, id)[lost]);
-        if !with_snapshot {
-            lose_snapshots_if(&machine.store, |_, _| true);
-        }
-        let machine = replacement_machine(&machine);
-        let report = recover(&machine, Options::default()).await.unwrap();
-        let at = u64::try_from(lost).unwrap();
-        assert_eq!(
-            stream_summaries(&report),
-            [("a", 0, 3, vec![(at, at + 1)]), ("b", 0, 1, vec![])]
-        );
-        let mut writer = machine.start(&FLAGS).await;
-        let items = writer.read(read("a", at)).await;
-        let [.., Item::Refused(refusal)] = &items[..] else { panic!("{items:?}") };
-        assert_eq!(refusal.reason(), Reason::Damaged);
-        assert_eq!(writer.values("a", at + 1).await, values(&["0", "1", "2"])[lost + 1..]);
-        assert_eq!(writer.values("b", 0).await, values(&["0"]));
-        writer.ship("a", "new").await;
-        writer.stop().await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn lost_key_object_matters_only_without_snapshot() {
-    for with_snapshot in [true, false] {
-        let mut machine = Machine::new();
-        let mut writer = ship_past_snapshot(&machine).await;
-        writer.put_stream("b").await;
-        writer.ship("b", "0").await;
-        snapshot(&writer, &machine.store).await;
-        let id = id(&mut writer, "b").await;
-        machine.kill(writer).await;
-        let keys = machine.store.objects().into_iter().map(|(key, _)| key);
-        keys.filter(|key| names().parse_key_object(key) == Some(id))
-            .for_each(|key| machine.store.lose(&key));
-        if !with_snapshot {
-            lose_snapshots_if(&machine.store, |_, _| true);
-        }
-        let machine = replacement_machine(&machine);
-        let report = recover(&machine, Options::default()).await.unwrap();
-        let lost: Vec<StreamId> = report.lost_streams.iter().map(|lost| lost.stream_id).collect();
-        let names: Vec<&str> = report.streams.iter().map(|one| one.name.as_str()).collect();
-        if with_snapshot {
-            assert_eq!((names, lost), (vec!["a", "b"], vec![]));
-        } else {
-            assert_eq!((names, lost), (vec!["a"], vec![id]));
-        }
-        machine.start(&FLAGS).await.stop().await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn streams_revert_to_snapshot_unless_name_was_reused() {
+async fn recovery_repeats_what_the_log_committed_after_the_snapshot() {
     let mut machine = Machine::new();
     let mut writer = machine.bootstrap(&FLAGS).await;
-    for stream in ["again", "deleted", "trimmed"] {
+    for stream in ["again", "closed", "deleted", "trimmed"] {
         writer.put_stream(stream).await;
         writer.ship(stream, "0").await;
         writer.ship(stream, "1").await;
     }
+    writer.put_subscription(subscription("revoked", 1, &["trimmed"])).await.unwrap();
     snapshot(&writer, &machine.store).await;
-    writer.trim("trimmed", 2).await.unwrap();
+    writer.append("trimmed", &["2", "3"]).await;
+    writer.trim("trimmed", 3).await.unwrap();
+    writer.set_closed("closed", true).await;
+    writer.delete_subscription("revoked").await;
     writer.delete_stream("deleted").await;
-    let renamed = format!("again~{}", id(&mut writer, "again").await);
     writer.delete_stream("again").await;
     writer.put_stream("again").await;
-    writer.ship("again", "new").await;
+    writer.append("again", &["new"]).await;
+    archived(&writer, &machine.store).await;
     machine.kill(writer).await;
-    let machine = replacement_machine(&machine);
-    let report = recover(&machine, Options::default()).await.unwrap();
-    let expected = [
-        ("again", 0, 1, vec![]),
-        (&renamed, 0, 2, vec![]),
-        ("deleted", 0, 2, vec![]),
-        ("trimmed", 0, 2, vec![]),
-    ];
+
+    let next = with_copy_of_store(&machine);
+    let report = recover(&next, Options { release_streams: true, ..TAKE_OVER }).await.unwrap();
+    let expected = [("again", 0, 1, vec![]), ("closed", 0, 2, vec![]), ("trimmed", 3, 4, vec![])];
     assert_eq!(stream_summaries(&report), expected);
-    let mut writer = machine.start(&[]).await;
+    let recovered = state(&next);
+    assert!(recovered.subscription("revoked").is_none());
+    // The namespace of a closed stream may have another owner now.
+    let owners: Vec<_> = recovered.streams_by_name("", None).map(|it| &*it.object.uid).collect();
+    assert_eq!(owners, [RECOVERED_UID, "uid of closed", RECOVERED_UID]);
+    let mut writer = next.start(&[]).await;
     assert_eq!(writer.values("again", 0).await, values(&["new"]));
-    assert!(writer.info(&renamed).await.closed);
+    assert_eq!(writer.values("trimmed", 3).await.pop(), Some((3, "3".to_owned())));
+    writer.stop().await;
+
+    // The chunks alone show no deletion and no owner.
+    let next = with_copy_of_store(&machine);
+    recover(&next, Options { release_streams: true, allow_loss: true, ..FROM_CHUNKS })
+        .await
+        .unwrap();
+    let rebuilt = state(&next);
+    assert_eq!(rebuilt.stream_count(), 4);
+    assert!(rebuilt.streams().all(|stream| stream.object.uid == "unknown"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_ends_producer_sessions_and_keeps_their_progress() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&FLAGS).await;
+    let send = async |writer: &mut Writer, session: &pb::InitProducerResponse, sequence, value| {
+        let producer = Some(pb::Producer { id: session.id, epoch: session.epoch, sequence });
+        let request = pb::AppendRequest { producer, ..append("a", &[value]) };
+        writer.session().await.append(request).await.map_err(|refusal| refusal.reason())
+    };
+    let first = writer.init_producer("a", "p", None).await.unwrap();
+    send(&mut writer, &first, 0, "0").await.unwrap();
+    archived(&writer, &machine.store).await;
+    // The archive gets neither these sessions nor their appends.
+    let second = writer.init_producer("a", "p", Some(1)).await.unwrap();
+    send(&mut writer, &second, 1, "lost").await.unwrap();
+    let unknown = writer.init_producer("a", "q", None).await.unwrap();
+    machine.kill(writer).await;
+
+    let machine = replacement_machine(&machine);
+    recover(&machine, DEFAULT).await.unwrap();
+    let mut writer = machine.start(&FLAGS).await;
+    let old = [(first, 1), (second, 1), (second, 2), (unknown, 0)];
+    for is_resumed in [false, true] {
+        if is_resumed {
+            let new = writer.init_producer("a", "p", Some(2)).await.unwrap();
+            assert_eq!((new.next_sequence, new.known, new.epoch), (1, true, second.epoch));
+            send(&mut writer, &new, 1, "1").await.unwrap();
+        }
+        for (session, sequence) in &old {
+            assert_eq!(send(&mut writer, session, *sequence, "x").await, Err(Reason::Recovered));
+        }
+    }
+    assert_eq!(writer.values("a", 0).await, values(&["0", "1"]));
     writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn newest_kek_suffices_after_a_rotation() {
+async fn archived_records_are_shipped_through_a_small_buffer() {
     let mut machine = Machine::new();
-    let mut writer = ship_past_snapshot(&machine).await;
-    let path = machine.dir.path().join("kek");
-    let old = std::fs::read_to_string(&path).unwrap();
-    let new = Keks::generate("kek-2", &SystemEntropy);
-    std::fs::write(&path, format!("{old}\n{}\n", new.lines().last().unwrap())).unwrap();
-    let first = snapshots(&machine.store).remove(0).0;
-    wait_until("the rotation", async || writer.streams_per_kek().await == [0, 1]).await;
-    writer.append("a", &["4"]).await;
-    snapshot(&writer, &machine.store).await;
-    writer.ship("a", "5").await;
+    let mut writer = machine.bootstrap(&[]).await;
+    let streams: Vec<_> = (0..10).map(|number| format!("s{number}")).collect();
+    writer.put_streams(&streams).await;
+    let written: Vec<String> = (0..20).map(|number| format!("{number:2000}")).collect();
+    let written: Vec<&str> = written.iter().map(String::as_str).collect();
+    for value in &written {
+        for stream in &streams {
+            writer.append(stream, &[value]).await;
+        }
+    }
+    archived(&writer, &machine.store).await;
     machine.kill(writer).await;
-
-    let only_new = replacement_machine(&machine);
-    std::fs::write(only_new.dir.path().join("kek"), new.as_bytes()).unwrap();
-    assert_eq!(
-        stream_summaries(&recover(&only_new, TAKE_OVER).await.unwrap()),
-        [("a", 0, 6, vec![])]
-    );
-    let mut writer = only_new.start(&FLAGS).await;
-    assert_eq!(writer.values("a", 0).await.len(), 6);
+    let machine = replacement_machine(&machine);
+    assert_eq!(recover(&machine, DEFAULT).await.unwrap().snapshot, None);
+    let recovered = state(&machine);
+    let lens = recovered.streams().flat_map(|it| it.chunks.iter()).map(|it| it.plain_bytes);
+    assert!(lens.max() < Some(16 << 10), "ten streams share a buffer of 64 KiB");
+    let mut writer = machine.start(&[]).await;
+    for stream in &streams {
+        assert_eq!(writer.values(stream, 0).await, values(&written));
+    }
     writer.stop().await;
-
-    // Without the snapshots under the new key, the recovery needs the missing old key.
-    lose_snapshots_if(&machine.store, |key, _| *key != first);
-    let only_new = replacement_machine(&only_new);
-    let refused = recover(&only_new, Options::default()).await;
-    assert!(matches!(refused, Err(Error::Key(_))), "{refused:?}");
-    let lost_keys = Options { allow_lost_keys: true, ..TAKE_OVER };
-    assert_eq!(
-        stream_summaries(&recover(&only_new, lost_keys).await.unwrap()),
-        [("a", 0, 6, vec![])]
-    );
-    only_new.start(&FLAGS).await.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -613,13 +591,12 @@ async fn recovery_tolerates_a_third_of_requests_failing() {
     let rates =
         FaultRates { fail_before: 150, timeout_after: 150, delay: 100, ..FaultRates::default() };
     for seed in 0..10 {
-        machine.store.fail_at_random(rates, seed);
-        let next = replacement_machine(&machine);
+        let next = with_copy_of_store(&machine);
+        next.store.fail_at_random(rates, seed);
         let report = recover(&next, TAKE_OVER).await.unwrap();
-        assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![])], "seed {seed}");
-        machine.store.clear_faults();
+        assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])], "seed {seed}");
+        assert!(next.store.faults_injected() > 5);
     }
-    assert!(machine.store.faults_injected() > 50);
 }
 
 /// Faults that one recovery encounters: a kill during a request, and stale listings.
@@ -669,7 +646,8 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
     for last_call_applies in [false, true] {
         let mut calls = 0;
         loop {
-            let mut machine = replacement_machine(&machine);
+            let mut machine = with_copy_of_store(&machine);
+            let objects = machine.store.objects();
             let calls_left = AtomicU64::new(calls);
             let store = Arc::clone(&machine.store);
             let store = Arc::new(RecoveryFaults {
@@ -682,17 +660,20 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
                 biased;
                 () = store.killed.notified() => false,
                 report = recover_from(&machine, Arc::clone(&store) as _, TAKE_OVER) => {
-                    assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 3, vec![])], "call {calls}");
+                    assert_eq!(stream_summaries(&report.unwrap()), [("a", 0, 4, vec![])], "call {calls}");
                     true
                 }
             };
             if !is_done {
                 machine.disk = machine.disk.after_kill();
                 let report = recover(&machine, TAKE_OVER).await.unwrap();
-                assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![])], "call {calls}");
+                assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])], "call {calls}");
             }
+            let now = machine.store.objects();
+            let mut changed = objects.iter().filter(|it| !now.contains(it)).map(|(key, _)| key);
+            assert!(changed.all(|key| *key == names().cluster_file()), "call {calls}");
             if is_done || calls % 8 == 0 {
-                assert_serves(&machine, &["0", "1", "2"]).await;
+                assert_serves(&machine, &ARCHIVED).await;
             }
             if is_done {
                 break;
@@ -705,28 +686,22 @@ async fn recovery_killed_at_any_request_can_be_rerun() {
 
 #[tokio::test(start_paused = true)]
 async fn stale_listing_is_repeated() {
-    let mut machine = Machine::new();
-    let mut writer = ship_past_snapshot(&machine).await;
-    let id = id(&mut writer, "a").await;
-    machine.kill(writer).await;
-    let chunks = chunks(&machine.store, id);
-    // A chunk that the snapshot refers to is found by name, however stale the listings are. The
-    // absence of chunk 1 leaves a gap, but a listing without the newest chunk looks complete.
-    for (unlisted, stale_listings) in [(0, u32::MAX), (1, 5), (2, 5)] {
-        let (unlisted, stale_listings) = (vec![chunks[unlisted].clone()], stale_listings.into());
-        let (store, calls_left) = (Arc::clone(&machine.store), u64::MAX.into());
+    let machine = killed_after_snapshot().await;
+    let (archive, chunk) = (archive(&machine.store), all_chunks(&machine.store).remove(1));
+    // A committed chunk is found by name, however stale the listings are. A listing without the
+    // newest archive object looks complete, but the one after the fence has it.
+    let [.., middle, newest] = &archive[..] else { panic!("{archive:?}") };
+    for (unlisted, stale_listings) in [(&chunk, u32::MAX), (middle, 8), (newest, 4)] {
+        let machine = with_copy_of_store(&machine);
         let store = RecoveryFaults {
-            store,
-            calls_left,
-            unlisted,
-            stale_listings,
+            store: Arc::clone(&machine.store),
+            calls_left: u64::MAX.into(),
+            unlisted: vec![unlisted.clone()],
+            stale_listings: stale_listings.into(),
             ..RecoveryFaults::default()
         };
-        let machine = replacement_machine(&machine);
         let report = recover_from(&machine, Arc::new(store), TAKE_OVER).await.unwrap();
-        assert_eq!(stream_summaries(&report), [("a", 0, 3, vec![])]);
-        // Make the next round start from the first snapshot again.
-        lose_snapshots_if(&machine.store, |_, name| name.epoch > 0);
+        assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![])]);
     }
 }
 
@@ -734,12 +709,12 @@ async fn stale_listing_is_repeated() {
 async fn recovered_directory_is_durable() {
     let machine = killed_after_snapshot().await;
     let mut machine = replacement_machine(&machine);
-    recover(&machine, Options::default()).await.unwrap();
+    recover(&machine, DEFAULT).await.unwrap();
     machine.disk = machine.disk.after_power_cut(|_| false);
-    assert_serves(&machine, &["0", "1", "2"]).await;
+    assert_serves(&machine, &ARCHIVED).await;
 }
 
-// The following test uses a bucket with many streams and no snapshot.
+// The following test uses a bucket with many streams and no log.
 
 const STREAMS: u64 = 1_000;
 const CHUNKS: u64 = 10;
@@ -774,18 +749,18 @@ fn store_stream(store: &MemoryStore, keks: &Keks, number: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thousand_streams_are_recovered_without_snapshot() {
+async fn thousand_streams_are_rebuilt_from_their_chunks() {
     let machine = Machine::new();
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap();
     (1..=STREAMS).for_each(|number| store_stream(&machine.store, &keks, number));
     let before = machine.store.calls();
-    let report = recover(&machine, TAKE_OVER).await.unwrap();
+    let report = recover(&machine, FROM_CHUNKS).await.unwrap();
     let calls = machine.store.calls() - before;
     assert_eq!(report.streams.len(), 1_000);
     assert!(report.is_complete());
     assert!(report.streams.iter().all(|stream| stream.next_offset == Offset::new(CHUNKS)));
-    // Expect one request per object, plus a few for listings and the key check.
-    assert!(calls < STREAMS * (CHUNKS + 1) + 200, "{calls} calls");
+    // Expect one request per object before the fence and one after it, plus the listings.
+    assert!(calls < 2 * STREAMS * (CHUNKS + 1) + 200, "{calls} calls");
     let mut writer = machine.start(&[]).await;
     let expected: Vec<String> = (0..CHUNKS).map(|number| number.to_string()).collect();
     let expected: Vec<&str> = expected.iter().map(String::as_str).collect();

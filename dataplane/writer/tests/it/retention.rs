@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::harness::{CLUSTER, DEADLINE, Writer, append, offsets, read, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::store::{chunk_bases, names};
+use crate::store::{STORE_DOWN, chunk_bases, names};
 
 /// Flags for short deletion delays, which the paused clock skips.
 const FLAGS: [&str; 4] = ["--url-lifetime-seconds", "2", "--orphan-age-seconds", "1"];
@@ -268,7 +268,6 @@ async fn unavailable_store_gets_few_delete_requests() {
     let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
     writer.ship("a", "x").await;
-    let objects = store.objects().len();
     for r in 0..ORPHANS {
         store.tamper(&names().key_object(a, r), Bytes::from_static(b"orphan"));
         store.fail_next(StoreOperation::Delete, Fault::FailBefore);
@@ -278,7 +277,8 @@ async fn unavailable_store_gets_few_delete_requests() {
     let calls = store.faults_injected() - met;
     assert!((1..200).contains(&calls), "{calls} calls");
     store.clear_faults();
-    wait_until("deleting all orphans", async || store.objects().len() == objects).await;
+    let is_clean = async || store.objects().iter().all(|(_, bytes)| bytes != "orphan");
+    wait_until("deleting all orphans", is_clean).await;
     writer.stop().await;
 }
 
@@ -417,14 +417,13 @@ async fn deletion_survives_restart_and_store_faults() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_without_objects_is_deleted_immediately() {
+async fn stream_without_records_is_deleted_immediately() {
     let machine = Machine::new();
     let mut writer = machine.bootstrap(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
-    writer.append("a", &["x"]).await;
     assert_eq!(objects_left(&mut writer, "a", a).await, 0);
     // A stream with a pending upload may have an object that the log does not know.
-    machine.store.fail_next(StoreOperation::Put, Fault::Busy(DEADLINE));
+    machine.store.fail_at_random(STORE_DOWN, 1);
     let b = writer.put_stream("b").await.stream_id;
     writer.append("b", &["x"]).await;
     writer.seal_only("b").await;

@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::harness::{CLUSTER, DEADLINE, TestDir, Writer, append, eventually, offsets, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::store::{chunk_bases, names};
+use crate::store::{chunk_bases, names, without_uploads};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_chunk_is_sealed_and_rest_stays_live() {
@@ -104,9 +104,10 @@ async fn cluster_file_then_key_object_then_chunks_are_stored() {
         assert_eq!(writer.seal("a").await.live_bytes, 0);
     }
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER)).unwrap();
-    let puts = store.puts.lock().unwrap().clone();
-    assert_eq!(puts.len(), 5, "{puts:?}");
+    let mut puts = store.puts.lock().unwrap().clone();
     assert_eq!(puts[0], names.cluster_file().to_string());
+    puts.retain(|key| !key.starts_with(&names.archive_prefix()));
+    assert_eq!(puts.len(), 5, "{puts:?}");
     let id = StreamId::new(stream_id).unwrap();
     assert!(puts[1].starts_with(&names.key_objects_prefix(id)), "{puts:?}");
     let chunks: Vec<_> = puts[2..]
@@ -235,8 +236,7 @@ async fn next_chunks_are_built_during_an_upload() {
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_interrupted_by_shutdown_is_resumed() {
     let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = dir.bootstrap_on(&store, &[]).await;
-    writer.put_stream("a").await;
+    let mut writer = without_uploads(&dir, &store).await;
     writer.ship("a", "0").await;
     store.fail_next(StoreOperation::Put, Fault::Hang);
     writer.append("a", &["1", "2"]).await;
@@ -260,8 +260,7 @@ async fn upload_interrupted_by_shutdown_is_resumed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deletion_does_not_wait_for_an_upload() {
     let (dir, store) = (TestDir::new(), Arc::new(MemoryStore::new()));
-    let mut writer = dir.bootstrap_on(&store, &[]).await;
-    writer.put_stream("a").await;
+    let mut writer = without_uploads(&dir, &store).await;
     writer.append("a", &["0"]).await;
     store.fail_next(StoreOperation::Put, Fault::FailBefore);
     writer.seal_only("a").await;

@@ -8,6 +8,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"log"
@@ -50,6 +51,9 @@ func (p *producer) takeOver() error {
 		var trailer metadata.MD
 		response, err := p.writer.client.InitProducer(ctx, request, grpc.Trailer(&trailer))
 		cancel()
+		if err == nil && response.NextSequence < p.written {
+			return errors.New("a recovery of the Writer has lost the last lines; rerun this program")
+		}
 		if err == nil {
 			p.id, p.epoch, p.written = response.Id, response.Epoch, response.NextSequence
 			return nil

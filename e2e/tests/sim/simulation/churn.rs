@@ -216,6 +216,9 @@ impl ChurnSimulation {
         ensure!(state.all_deleting().count() == 0, "a deleted stream still has objects");
         let names = objects::names()?;
         let objects = self.machine.store.objects().into_iter().map(|(key, _)| key);
+        let (archive, objects): (Vec<_>, Vec<_>) =
+            objects.partition(|key| names.parse_archive(key).is_some());
+        let objects = objects.into_iter();
         let (snapshots, others): (BTreeSet<_>, BTreeSet<_>) =
             objects.partition(|key| names.parse_snapshot(key).is_some());
         let expected = referenced_objects(&state, &names);
@@ -226,7 +229,10 @@ impl ChurnSimulation {
         let newest = state.snapshot().context("no snapshot was published")?;
         let newest = names.snapshot(newest.epoch, newest.index, newest.term, newest.r);
         ensure!(snapshots.contains(&newest) && snapshots.len() <= 3, "{newest}, {snapshots:?}");
-        let left = others.len() + snapshots.len();
+        let oldest = snapshots.first().and_then(|key| names.parse_snapshot(key)).map(|it| it.index);
+        let first = archive.first().and_then(|key| names.parse_archive(key));
+        ensure!(first.map(|it| it.last) >= oldest, "{first:?} is older than all snapshots");
+        let left = others.len() + snapshots.len() + archive.len();
         Ok(ChurnStats {
             deleted_objects: self.observed_objects.len().saturating_sub(left),
             remaining_objects: left,

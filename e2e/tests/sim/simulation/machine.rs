@@ -179,6 +179,23 @@ impl SimMachine {
         self.observer = Some(observer.clone());
     }
 
+    /// Reads `store` for a recovery with this machine's key file.
+    pub(super) fn open_recovery(
+        &mut self,
+        store: Arc<MemoryStore>,
+        options: recover::Options,
+    ) -> anyhow::Result<impl Future<Output = Result<Recovery, recover::Error>> + use<>> {
+        let source = recover::RecoverySource {
+            store,
+            names: objects::names()?,
+            keks: self.key_file.keks()?,
+            entropy: Arc::new(SeededEntropy::new(self.rng.random())),
+            threads: Threads::Inline,
+            buffer_bytes: self.rng.random_range(1..20_000),
+        };
+        Ok(Box::pin(Recovery::open(source, options, watch::Sender::default())))
+    }
+
     /// Discards the disk and rebuilds it from the object store and the key file. The Writer must be
     /// down.
     pub(super) fn recover(
@@ -186,18 +203,9 @@ impl SimMachine {
         options: recover::Options,
     ) -> anyhow::Result<impl Future<Output = anyhow::Result<recover::RecoveryReport>> + use<>> {
         self.disk = SimDisk::new();
-        let source = recover::RecoverySource {
-            store: Arc::clone(&self.store) as _,
-            names: objects::names()?,
-            keks: self.key_file.keks()?,
-            entropy: Arc::new(SeededEntropy::new(self.rng.random())),
-            threads: Threads::Inline,
-        };
+        let opening = self.open_recovery(Arc::clone(&self.store), options)?;
         let (disk, wal) = (Arc::new(self.disk.clone()), self.wal);
-        Ok(async move {
-            let recovery = Recovery::open(source, options, watch::Sender::default()).await?;
-            Ok(recovery.run(&mut DataDir::open(disk)?, &wal).await?)
-        })
+        Ok(Box::pin(async move { Ok(opening.await?.run(&mut DataDir::open(disk)?, &wal).await?) }))
     }
 
     /// Makes the Writer scan for orphaned and lost objects every second and delete orphans after

@@ -43,12 +43,14 @@ struct InvariantState {
     /// The index of the leader of each term.
     leaders: BTreeMap<u64, usize>,
     /// The committed entries by log index, each with the state that it must produce.
-    committed: Vec<(LogEntry, State)>,
+    committed: BTreeMap<u64, (LogEntry, State)>,
+    /// The state after the last of them, or after the last recovery.
+    newest: Option<State>,
 }
 
 impl InvariantChecker {
     pub(super) fn new(clocks: Vec<Arc<WallClock>>) -> Self {
-        let (disks, nodes, skew_max_ms, leaders, committed) = Default::default();
+        let (disks, nodes, skew_max_ms, leaders, committed, newest) = Default::default();
         Self(Arc::new(Mutex::new(InvariantState {
             clocks,
             disks,
@@ -56,12 +58,29 @@ impl InvariantChecker {
             skew_max_ms,
             leaders,
             committed,
+            newest,
         })))
     }
 
     /// Returns the state after the last entry that any replica has applied.
     pub(super) fn committed_state(&self) -> Option<State> {
-        self.0.lock().committed.last().map(|(_, state)| state.clone())
+        self.0.lock().newest.clone()
+    }
+
+    /// Returns the state after the entry at this index, in any epoch.
+    pub(super) fn state_at(&self, index: u64) -> Option<State> {
+        self.0.lock().get(index).map(|(_, state)| state.clone())
+    }
+
+    /// Continues with the log that a recovery has started with this state.
+    pub(super) fn continue_from(&self, state: State) {
+        let mut observations = self.0.lock();
+        let id = state.applied().expect("a recovered state has an index");
+        let entry = LogEntry { id, payload: Entry::Blank.encode() };
+        observations.committed.insert(id.index, (entry, state.clone()));
+        observations.newest = Some(state);
+        observations.leaders.clear();
+        observations.nodes.clear();
     }
 
     /// Returns how often another replica has become the leader.
@@ -126,13 +145,12 @@ impl InvariantState {
     }
 
     fn get(&self, log_index: u64) -> Option<&(LogEntry, State)> {
-        self.committed.get(usize::try_from(log_index).unwrap())
+        self.committed.get(&log_index)
     }
 
     /// Checks and records an entry that a replica has applied for the first time.
     fn commit(&mut self, member: &Member, entry: LogEntry) {
-        let (id, mut state) =
-            (entry.id, self.committed.last().map(|it| it.1.clone()).unwrap_or_default());
+        let (id, mut state) = (entry.id, self.newest.clone().unwrap_or_default());
         state.apply(id, &Entry::decode(&entry.payload).unwrap());
         // The leader uses the newest membership in its log, which may follow the entry.
         let newest = member.consensus.members();
@@ -174,7 +192,8 @@ impl InvariantState {
             state.time_ms() <= limit_ms,
             "no majority of clocks has reached the log time of {id:?}"
         );
-        self.committed.push((entry, state));
+        self.newest = Some(state.clone());
+        self.committed.insert(id.index, (entry, state));
     }
 
     /// Returns, by node id, the last entry that would survive a power cut now.

@@ -152,8 +152,8 @@ pub(crate) enum Scenario {
     SlowApplication,
     /// The application fails at one record of each stream, every time.
     PoisonRecord,
-    /// The Writer's volume is lost and recovered from the object store. Seeds never draw this
-    /// scenario, which has its own test.
+    /// All volumes are lost, again and again, and recovered from the object store. Seeds never draw
+    /// this scenario, which has its own test.
     LostVolume,
     /// Keys are rotated again and again under load, between kills and changes of leader. A rotation
     /// takes longer than the faults of an ordinary run, so this scenario has its own test.
@@ -259,7 +259,9 @@ impl SimPlan {
     /// Replaces the scenario that the seed has drawn.
     pub(super) fn set_scenario(&mut self, scenario: Scenario) {
         self.scenario = scenario;
-        if scenario == Scenario::Rotations {
+        if scenario == Scenario::LostVolume {
+            self.steps += 8;
+        } else if scenario == Scenario::Rotations {
             (self.steps, self.pause_max) = (40, Duration::from_millis(1_500));
             self.records_per_step /= 3;
             self.faults =

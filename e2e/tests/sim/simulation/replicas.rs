@@ -25,7 +25,7 @@ pub(super) struct SimReplicaSet {
     machines: Vec<SimMachine>,
     network: SimNetwork,
     /// The checker of the invariants between replicas, or `None` for a single replica.
-    observer: Option<InvariantChecker>,
+    pub(super) observer: Option<InvariantChecker>,
 }
 
 impl Deref for SimReplicaSet {
@@ -53,12 +53,16 @@ impl SimReplicaSet {
         let peers = (1..count).map(|index| first.peer(index));
         let mut machines = peers.collect::<anyhow::Result<Vec<_>>>()?;
         machines.insert(0, first);
-        let clocks = machines.iter().map(|machine| Arc::clone(&machine.clock)).collect();
-        let observer = (count > 1).then(|| InvariantChecker::new(clocks));
-        if let Some(observer) = &observer {
-            machines.iter_mut().for_each(|machine| machine.enable_replication(observer));
-        }
-        Ok(Self { store, machines, network: network.clone(), observer })
+        let set = Self { store, machines, network: network.clone(), observer: None };
+        Ok(if count > 1 { set.observed() } else { set })
+    }
+
+    /// Records the log, and checks the invariants between replicas even if there is only one.
+    pub(super) fn observed(mut self) -> Self {
+        let clocks = self.iter().map(|machine| Arc::clone(&machine.clock)).collect();
+        let observer = InvariantChecker::new(clocks);
+        self.iter_mut().for_each(|machine| machine.enable_replication(&observer));
+        Self { observer: Some(observer), ..self }
     }
 
     /// Bootstraps the cluster and declares its streams and subscription, retrying until all exist.

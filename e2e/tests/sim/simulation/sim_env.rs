@@ -2,6 +2,7 @@
 //! faults, and checks safety and liveness.
 
 mod defects;
+mod disasters;
 mod keys;
 mod members;
 mod replication;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use pyramid_e2e::check::{AllowedLoss, MinActivity, Report, check};
+use pyramid_e2e::check::{MinActivity, Report, check};
 use pyramid_e2e::history::{HistoryRecorder, ReadPath};
 use pyramid_e2e::load::{
     AppendSizes, Appender, AppenderKind, Endpoint, LoadGenerator, TargetService,
@@ -23,7 +24,6 @@ use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_store::{Fault as StoreFault, FaultRates, StoreOperation};
 use pyramid_writer::log::disk::Disk;
-use pyramid_writer::objects::recover;
 use pyramid_writer::replica;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -31,6 +31,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::disasters::Disasters;
 use super::admin::{self, LEDGER, ORDERS, STREAMS};
 use super::application::{ApplicationDefect, SimApplication};
 use super::leaks::LeakedKeys;
@@ -77,15 +78,6 @@ const CLAIM_RESPONSE_TIME: Duration = Duration::from_secs(6);
 
 /// An outage that lasts longer than a Writer waits for that response.
 const OUTAGE_DURATION: Duration = Duration::from_secs(21);
-
-/// The maximum time until the volume is lost.
-const VOLUME_LOSS_DELAY_MAX: Duration = Duration::from_secs(2);
-
-/// How long to watch for pushes that a halted pusher must not send.
-const HALT_OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
-
-/// The time limit for a recovery, which first waits for a response from the lost Writer.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The time limit for any request once all faults are healed.
 const HEALED_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -147,8 +139,7 @@ pub(super) struct SimEnv {
     faults: BTreeMap<Fault, u64>,
     /// The chunks that were in the object store at the last check.
     chunks: BTreeMap<ObjectKey, Bytes>,
-    /// The records that a recovery was allowed to lose.
-    loss: AllowedLoss,
+    pub(super) disasters: Disasters,
 }
 
 impl SimEnv {
@@ -164,14 +155,20 @@ impl SimEnv {
         let network = SimNetwork::new(rng.random(), plan.latency_max);
         let recorder = Arc::new(HistoryRecorder::start());
         let mut machine = SimMachine::new(&plan.sizes, &network, rng.random())?;
-        if matches!(plan.scenario, Scenario::CopiedVolume | Scenario::LostKeyObjects) {
+        if matches!(
+            plan.scenario,
+            Scenario::CopiedVolume | Scenario::LostKeyObjects | Scenario::LostVolume
+        ) {
             machine = machine.with_small_orphan_age();
         }
         if replicas > 1 {
             // Leaders change while objects are being deleted.
             machine = machine.with_short_waits().with_small_orphan_age();
         }
-        let writer = SimReplicaSet::new(machine, replicas, &network)?;
+        let mut writer = SimReplicaSet::new(machine, replicas, &network)?;
+        if plan.scenario == Scenario::LostVolume {
+            writer = writer.observed();
+        }
         let pusher =
             |pod| SimPusher::new(pod, writer.addresses(), &network, &writer.store, rng.random());
         let pushers = (0..plan.pods).map(pusher).collect();
@@ -201,7 +198,7 @@ impl SimEnv {
             crash: CrashKind::Kill,
             faults: BTreeMap::new(),
             chunks: BTreeMap::new(),
-            loss: AllowedLoss::default(),
+            disasters: Disasters::default(),
         })
     }
 
@@ -214,8 +211,12 @@ impl SimEnv {
         self.pushers.iter_mut().try_for_each(SimPusher::start)?;
         self.start_appenders();
         self.start_readers();
-        if self.plan.replicas > 1 {
+        if self.plan.scenario == Scenario::LostVolume {
+            self.wait_for_first_archive().await?;
+        } else if self.plan.replicas > 1 {
             self.start_steady_producer()?;
+        }
+        if self.plan.replicas > 1 {
             self.start_reconciler();
         }
         for _ in 0..self.plan.steps {
@@ -226,6 +227,9 @@ impl SimEnv {
             self.continue_scenario();
             self.check_objects()?;
             self.check_leases()?;
+            if self.plan.scenario == Scenario::LostVolume {
+                Box::pin(self.maybe_lose_volumes()).await?;
+            }
         }
         self.heal().await?;
         self.check_objects()?;
@@ -265,6 +269,8 @@ impl SimEnv {
         ];
         for (name, stream, endpoint, kind) in appenders {
             let (load, seed) = (&self.load, self.rng.random());
+            // The checker takes each producer for one session, which a recovery ends.
+            let name = &format!("{name}{}", "+".repeat(self.disasters.count()));
             let appender = Appender::new(name, stream, endpoint.clone(), kind, load, seed);
             self.appenders.spawn(appender.run());
         }
@@ -714,9 +720,8 @@ impl SimEnv {
             }
             Scenario::DefectiveMinority => self.outlast_defect().await,
             // This one ends the Writer, so it follows the final checks.
-            Scenario::Fenced | Scenario::Rotations => Ok(()),
+            Scenario::Fenced | Scenario::Rotations | Scenario::LostVolume => Ok(()),
             Scenario::CopiedVolume => self.copy_volume().await,
-            Scenario::LostVolume => self.lose_volume().await,
             Scenario::LostKeyObjects => self.restore_key_objects().await,
             Scenario::SlowApplication | Scenario::PoisonRecord => {
                 for stream in STREAMS {
@@ -812,78 +817,6 @@ impl SimEnv {
         self.run_until(PROCESSING_TIMEOUT, what, processed).await
     }
 
-    /// Loses the volume while everything runs, and recovers the Writer.
-    async fn lose_volume(&mut self) -> anyhow::Result<()> {
-        for stream in STREAMS {
-            let (network, recorder) = (self.network.clone(), Arc::clone(&self.recorder));
-            let shipping = admin::ship(&network, stream, &recorder);
-            self.run_until(SHIPPING_TIMEOUT, "a stream is shipped", shipping).await?;
-        }
-        self.load.record_permits.add_permits(self.plan.records_per_step);
-        let time = self.random_duration(VOLUME_LOSS_DELAY_MAX);
-        self.advance(time).await?;
-        let known = self.writer.committed_state()?.context("the Writer has no log")?;
-        self.writer[0].crash(CrashKind::Kill);
-        // The clients have state about records that may be lost, so they are replaced.
-        (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
-        if self.plan.faults.contains(&Fault::StoreFailure) {
-            let rates =
-                FaultRates { fail_before: 150, timeout_after: 150, ..FaultRates::default() };
-            self.writer.store.fail_at_random(rates, self.rng.random());
-        }
-        let recovering = self.writer[0].recover(recover::Options::default())?;
-        let report =
-            self.run_until(RECOVERY_TIMEOUT, "the Writer is recovered", recovering).await?;
-        self.writer.store.clear_faults();
-        ensure!(report.is_complete(), "the object store is incomplete: {report:?}");
-        let mut loss = AllowedLoss::default();
-        for stream in &report.streams {
-            let shipped = known.stream(stream.stream_id).map(|known| known.shipped);
-            ensure!(
-                shipped.is_none_or(|shipped| shipped <= stream.next_offset),
-                "{} was shipped up to {shipped:?}: {stream:?}",
-                stream.name
-            );
-            loss.truncation_offsets.insert(stream.name.clone(), stream.next_offset.get());
-        }
-        self.writer[0].start();
-        // Permissions and subscriptions are only in snapshots, and there may be none yet.
-        self.bootstrap().await?;
-        self.roll_back_application(&loss).await?;
-        loss.lines = self.recorder.lines().len();
-        tracing::info!(?loss, "the Writer is recovered");
-        self.loss = loss;
-        self.start_appenders();
-        self.start_readers();
-        self.load.record_permits.add_permits(self.plan.records_per_step);
-        self.advance(VOLUME_LOSS_DELAY_MAX).await?;
-        self.check_objects()
-    }
-
-    /// Checks that an application with lost records receives no pushes, then rolls it back.
-    async fn roll_back_application(&mut self, loss: &AllowedLoss) -> anyhow::Result<()> {
-        let database = self.application.database();
-        let before = STREAMS.iter().map(|stream| database.position(stream));
-        let before = before.collect::<anyhow::Result<Vec<_>>>()?;
-        self.advance(HALT_OBSERVATION_PERIOD).await?;
-        for (stream, before) in STREAMS.iter().zip(before) {
-            let cut = loss
-                .truncation_offsets
-                .get(*stream)
-                .copied()
-                .context("a stream is not recovered")?;
-            if before > Some(cut) {
-                let now = database.position(stream)?;
-                ensure!(
-                    now == before,
-                    "a halted application moved from {before:?} to {now:?} in {stream}"
-                );
-                database.roll_back(stream, cut);
-            }
-        }
-        Ok(())
-    }
-
     /// Checks liveness, performs the final reads and checks the history.
     async fn verify(&mut self) -> anyhow::Result<Report> {
         self.check_takeover().await?;
@@ -913,7 +846,7 @@ impl SimEnv {
         // The minimum activity is checked across all runs instead.
         let minimum =
             MinActivity { acknowledged_records: 0, sealed_chunks: 0, faults: BTreeMap::new() };
-        Ok(check(&self.loss.remove_lost_records(&self.recorder.lines()), &minimum)?)
+        Ok(check(&self.disasters.remove_lost_records(self.recorder.lines()), &minimum)?)
     }
 
     /// Checks that another pod takes over all Exclusive streams when the active pusher is gone.

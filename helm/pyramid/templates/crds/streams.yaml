@@ -42,7 +42,7 @@ spec:
       name: Reason
       priority: 1
       type: string
-    - description: The age of the oldest record that is not in the bucket yet
+    - description: The age of the oldest record that is not archived in the bucket yet
       jsonPath: .status.recoveryPoint
       name: RecoveryPoint
       priority: 1
@@ -299,7 +299,7 @@ spec:
                 type: integer
               recoveryPoint:
                 description: >-
-                  All records appended before this time are stored in the bucket. Unset if all
+                  All records appended before this time are archived in the bucket. Unset if all
                   records are.
                 format: date-time
                 type: string

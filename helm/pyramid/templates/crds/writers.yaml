@@ -49,7 +49,7 @@ spec:
       name: Reason
       priority: 1
       type: string
-    - description: The age of the oldest record that is not in the bucket yet
+    - description: The age of the oldest record that is not archived in the bucket yet
       jsonPath: .status.recoveryPoint
       name: RecoveryPoint
       priority: 1
@@ -125,6 +125,15 @@ spec:
               objectStorage:
                 description: The bucket to which sealed chunks of the log are shipped.
                 properties:
+                  archiveIntervalSeconds:
+                    description: >-
+                      How often new log entries are uploaded to the bucket, in seconds. A loss of all
+                      volumes costs about this much. A longer interval saves requests and uploaded
+                      bytes. Defaults to 2.
+                    format: int32
+                    maximum: 600
+                    minimum: 1
+                    type: integer
                   bucket:
                     description: The name of an existing bucket. Immutable.
                     maxLength: 63
@@ -221,8 +230,8 @@ spec:
               recoverFrom:
                 description: >-
                   Recovers the data of a lost Writer from the bucket, using the objectStorage and
-                  encryption settings of this Writer. Ignored once this Writer has been
-                  bootstrapped.
+                  encryption settings of this Writer. It allows one attempt; another one needs the
+                  annotation pyramid.dev/recover. Ignored once this Writer has been bootstrapped.
                 properties:
                   clusterID:
                     description: >-
@@ -231,6 +240,15 @@ spec:
                     maxLength: 32
                     pattern: ^[0-9a-f]{32}$
                     type: string
+                  epoch:
+                    default: 0
+                    description: >-
+                      The "status.epoch" of the lost Writer. The recovery is refused if the bucket
+                      has another one, so that this request cannot take over a Writer that was recovered
+                      since. Defaults to 0, the epoch of a Writer that was never recovered.
+                    format: int32
+                    minimum: 0
+                    type: integer
                 required:
                 - clusterID
                 type: object
@@ -417,7 +435,8 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Writer. Known types are Ready, Degraded,
-                  Progressing, StorageReady, ObjectStorageReady, ReplicasSpread, Deleting and Stalled.
+                  Progressing, StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Deleting and
+                  Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -544,6 +563,9 @@ spec:
               outage:
                 description: The current period without a leader.
                 properties:
+                  recoveryError:
+                    description: Why the last recovery from the bucket failed.
+                    type: string
                   since:
                     description: When the operator first found no leader.
                     format: date-time
@@ -583,11 +605,13 @@ spec:
                           description: A description of the known data loss. Unset if there is none.
                           type: string
                         name:
-                          description: The name of the stream, as "NAMESPACE/NAME".
+                          description: >-
+                            The name of the stream, as "NAMESPACE/NAME", or "*" for a loss that concerns
+                            all streams.
                           type: string
                         newestTime:
                           description: >-
-                            The time of the newest recovered record. Later records had not been shipped and
+                            The time of the newest recovered record. Later records were not archived and
                             are lost.
                           format: date-time
                           type: string
@@ -608,8 +632,8 @@ spec:
                 type: object
               recoveryPoint:
                 description: >-
-                  All records appended before this time are stored in the bucket. Later records
-                  would be lost with the volumes. Unset if all records are in the bucket.
+                  All records appended before this time are archived in the bucket. Later records
+                  would be lost with the volumes. Unset if all records are archived.
                 format: date-time
                 type: string
               replicas:

@@ -114,7 +114,7 @@ pub(crate) struct StreamStats {
     /// The total size of the chunks and of the records that have not been shipped yet.
     pub(crate) size_bytes: u64,
     /// The log time of the oldest unshipped record in Unix milliseconds, or 0 if there is none.
-    pub(crate) unshipped_since_ms: u64,
+    pub(crate) recovery_point_ms: u64,
 }
 
 impl From<&pb::StreamInfo> for StreamStats {
@@ -124,7 +124,7 @@ impl From<&pb::StreamInfo> for StreamStats {
             first_offset: info.first_offset,
             next_offset: info.next_offset,
             size_bytes: info.chunk_bytes.saturating_add(info.live_bytes),
-            unshipped_since_ms: info.unshipped_since_ms,
+            recovery_point_ms: info.recovery_point_ms,
         }
     }
 }
@@ -373,14 +373,14 @@ impl DeclarationCache {
         declared.info.filter(|_| declared.object.uid == uid)
     }
 
-    /// Returns the oldest [`StreamStats::unshipped_since_ms`] of the Writer's streams, or `None`
+    /// Returns the oldest [`StreamStats::recovery_point_ms`] of the Writer's streams, or `None`
     /// before its first listing.
-    pub(crate) fn unshipped_since_ms(&self, writer: &WriterTarget) -> Option<u64> {
+    pub(crate) fn recovery_point_ms(&self, writer: &WriterTarget) -> Option<u64> {
         let view = self.writer_state(writer);
         let state = view.state.lock();
         let streams =
             state.entries.values().filter_map(|entry| entry.state.declared.as_ref()?.info);
-        let oldest = streams.map(|info| info.unshipped_since_ms).filter(|ms| *ms > 0).min();
+        let oldest = streams.map(|info| info.recovery_point_ms).filter(|ms| *ms > 0).min();
         state.is_synced.then(|| oldest.unwrap_or(0))
     }
 
@@ -747,25 +747,21 @@ mod tests {
     #[test]
     fn recovery_point_is_the_oldest_unshipped_record() {
         let declarations = DeclarationCache::default();
-        assert_eq!(
-            declarations.unshipped_since_ms(&writer()),
-            None,
-            "no listing has been read yet"
-        );
-        let stream = |name: &str, unshipped_since_ms| {
-            let stream = pb::StreamInfo { unshipped_since_ms, ..pb::StreamInfo::default() };
+        assert_eq!(declarations.recovery_point_ms(&writer()), None, "no listing has been read yet");
+        let stream = |name: &str, recovery_point_ms| {
+            let stream = pb::StreamInfo { recovery_point_ms, ..pb::StreamInfo::default() };
             pb::ConfiguredObject {
                 stream: Some(stream),
                 ..listed_object(name, &declaration(1, false))
             }
         };
         apply_listing(&declarations, vec![stream("shop/a", 0)]);
-        assert_eq!(declarations.unshipped_since_ms(&writer()), Some(0));
+        assert_eq!(declarations.recovery_point_ms(&writer()), Some(0));
         apply_listing(
             &declarations,
             vec![stream("shop/a", 0), stream("shop/b", 3), stream("shop/c", 2)],
         );
-        assert_eq!(declarations.unshipped_since_ms(&writer()), Some(2));
+        assert_eq!(declarations.recovery_point_ms(&writer()), Some(2));
     }
 
     #[test]

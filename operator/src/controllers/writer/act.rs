@@ -15,8 +15,9 @@ use kube::core::PartialObjectMeta;
 use kube::runtime::events::EventType;
 use kube::{Api, Resource, ResourceExt};
 use parking_lot::Mutex;
-use pyramid_crds::writer::{Member, WriterStatus};
+use pyramid_crds::writer::{Member, Outage, WriterStatus};
 use pyramid_crds::{Writer, annotation, finalizer};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::replicas::plan::Step;
 use pyramid_protocol::{Entropy, SystemClock, SystemEntropy};
 use serde::Serialize;
@@ -90,6 +91,10 @@ impl ActionExecutor<'_> {
             WriterAction::ExpandClaim { ordinal } => self.expand_claim(*ordinal).await,
             WriterAction::ChangeMembers(step) => Ok(self.change_members(step.clone()).await?),
             WriterAction::TransferOnRequest { node_id } => self.transfer_on_request(*node_id).await,
+            WriterAction::SetDrained { cluster_id, drained } => {
+                let Some(leader) = self.observed.leader() else { return Ok(()) };
+                Ok(self.replica(leader.slot.ordinal)?.set_drained(cluster_id.0, *drained).await?)
+            }
             WriterAction::SetFeatureLevel { cluster_id, level } => {
                 self.set_feature_level(*cluster_id, *level).await
             }
@@ -180,7 +185,8 @@ impl ActionExecutor<'_> {
         let mut id = [0; 16];
         SystemEntropy.fill(&mut id);
         let cluster_id = Some(recover_from.unwrap_or(ClusterId(id)).to_string());
-        let status = WriterStatus { cluster_id, members: Vec::new(), ..self.status() };
+        let status =
+            WriterStatus { cluster_id, members: Vec::new(), outage: None, ..self.status() };
         write_status(self.context, self.parent, &status).await
     }
 
@@ -290,9 +296,9 @@ impl ActionExecutor<'_> {
     /// that a recovery is never repeated without the user, whatever crashes.
     async fn use_approval(&self) -> Result<(), Error> {
         let mut status = self.status();
-        if let Some(outage) = &mut status.outage {
-            outage.token = self.parent.writer.resource_version().unwrap_or_default();
-        }
+        let since = status.outage.map_or_else(now, |outage| outage.since);
+        let token = self.parent.writer.resource_version().unwrap_or_default();
+        status.outage = Some(Outage { since, token, recovery_error: None });
         write_status(self.context, self.parent, &status).await
     }
 
@@ -302,10 +308,20 @@ impl ActionExecutor<'_> {
         ordinal: usize,
         is_in_place: bool,
     ) -> Result<(), Error> {
-        if is_in_place {
-            self.use_approval().await?;
-        }
-        let started = self.replica(ordinal)?.recover(cluster_id.0, !is_in_place).await;
+        let (writer, replica) = (self.parent.writer, self.replica(ordinal)?);
+        let approval = self.observed.approval.and(writer.annotations().get(annotation::RECOVER));
+        let has_option = |name| approval.is_some_and(|it| it.split(',').any(|it| it == name));
+        // The spec may be of any age, so even an approved attempt checks its epoch.
+        let lost = writer.spec.recover_from.as_ref().filter(|_| !is_in_place);
+        let request = pb::RecoverRequest {
+            cluster_id: cluster_id.0.to_vec().into(),
+            release_streams: !is_in_place,
+            expected_epoch: lost.map(|lost| lost.epoch.cast_unsigned()),
+            allow_loss: has_option(annotation::ALLOW_LOSS),
+            from_chunks: has_option(annotation::FROM_CHUNKS),
+        };
+        self.use_approval().await?;
+        let started = replica.recover(request).await;
         self.report_recovery(started, ordinal, "from the bucket").await
     }
 

@@ -553,6 +553,7 @@ fn probe(path: &str, period_seconds: i32, timeout_seconds: i32, failure_threshol
 /// upgrade.
 fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> Vec<EnvVar> {
     let ObjectStorage {
+        archive_interval_seconds,
         bucket,
         prefix,
         region,
@@ -578,6 +579,7 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("S3_REGION", region.clone()),
         ("S3_CREDENTIALS", credentials_secret_ref.as_ref().map(|_| S3_CREDENTIALS_PATH.to_owned())),
         ("S3_CA", ca_config_map_ref.as_ref().map(|_| format!("{S3_CA_PATH}/{CA_KEY}"))),
+        ("ARCHIVE_INTERVAL_MS", archive_interval_seconds.map(|seconds| format!("{seconds}000"))),
         ("WAL_BYTES_MAX", Some(wal_bytes.to_string())),
         ("URL_LIFETIME_SECONDS", Some(url_lifetime_seconds.to_string())),
         ("LOG_FORMAT", Some("json".to_owned())),

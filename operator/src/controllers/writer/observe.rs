@@ -364,6 +364,8 @@ impl LiveObjects {
             epoch: status.and_then(|status| u32::try_from(status.epoch?).ok()),
             recorded_voters: recorded_voters(writer),
             recover_from: recover_from.map(parse_cluster_id).transpose()?,
+            has_outage: outage.is_some(),
+            wants_drain: annotated(annotation::DRAIN) == Some(annotation::TRUE),
             is_outage_long: outage
                 .is_some_and(|it| elapsed(&it.since, self.read_at) >= QUORUM_LOSS_DELAY),
             approval: outage.and_then(|outage| approval(writer, &outage.token)),
@@ -437,7 +439,10 @@ fn approval(writer: &Writer, token: &str) -> Option<Approval> {
     let survivor = annotated(annotation::CONTINUE_FROM).and_then(|value| value.split_once('@'));
     match survivor.filter(|(_, used)| *used == token) {
         Some((pod, _)) => Some(Approval::ContinueFrom { ordinal: pod_ordinal(pod)? }),
-        None => (annotated(annotation::RECOVER)? == token).then_some(Approval::Recover),
+        None => {
+            let used = annotated(annotation::RECOVER)?.split(',').next();
+            (used == Some(token)).then_some(Approval::Recover)
+        }
     }
 }
 

@@ -50,12 +50,11 @@ pub(crate) enum WriterAction {
     ApplyChildren(Scale),
     /// Bootstrap the Raft cluster on the empty replica with ordinal 0.
     Bootstrap { cluster_id: ClusterId },
-    /// Start recovering the cluster's data from the bucket.
+    /// Use up the approval or `recoverFrom`, and start recovering the cluster's data from the bucket.
     Recover {
         cluster_id: ClusterId,
         ordinal: usize,
-        /// Whether the Kubernetes objects that declared the streams still exist. Such a recovery
-        /// uses up an approval.
+        /// Whether the Kubernetes objects that declared the streams still exist.
         is_in_place: bool,
     },
     /// Use up the approval, and make this replica the only voter of the epoch after `epoch`.
@@ -71,6 +70,8 @@ pub(crate) enum WriterAction {
     /// Remove the annotation that requests a leader, and transfer leadership to this voter, if the
     /// annotation named one.
     TransferOnRequest { node_id: Option<u64> },
+    /// Stop or resume all appends.
+    SetDrained { cluster_id: ClusterId, drained: bool },
     /// Raise the feature level.
     SetFeatureLevel { cluster_id: ClusterId, level: u32 },
     /// Evict a Pod, so that the `StatefulSet` replaces it.
@@ -118,7 +119,7 @@ pub(crate) enum StallReason {
     VolumeDamaged {
         ordinal: usize,
     },
-    /// This replica failed to recover the data from the bucket.
+    /// This replica failed to recover the data from the bucket, or was restarted while it tried.
     RecoveryFailed {
         ordinal: usize,
     },

@@ -34,6 +34,10 @@ pub(crate) struct ObservedState {
     pub(crate) recorded_voters: Vec<usize>,
     /// The lost cluster that the spec names for recovery instead of a bootstrap.
     pub(crate) recover_from: Option<ClusterId>,
+    /// Whether the status records an outage. Before the bootstrap, only a recovery attempt does that.
+    pub(crate) has_outage: bool,
+    /// Whether an annotation asks the Writer to stop all appends.
+    pub(crate) wants_drain: bool,
     /// Whether the Writer has had no leader for longer than a restart takes.
     pub(crate) is_outage_long: bool,
     /// The way out of the current outage that an annotation approves.

@@ -19,7 +19,7 @@ use super::children::{self, ParentWriter, count};
 use super::observe::{InputKind, LiveObjects};
 use super::plan::{WaitReason, WriterAction};
 use super::rollout;
-use super::state::{ObservedState, PodFailure, SizeState, Slot};
+use super::state::{DataStatus, ObservedState, PodFailure, SizeState, Slot};
 use crate::controllers::status::log_time;
 use crate::settings::Settings;
 
@@ -53,10 +53,15 @@ impl StatusInputs<'_> {
             ConditionContext { previous: &previous.conditions, generation, now: now.clone() };
         let leader = self.observed.leader();
         let members = self.members(&previous.members);
-        let outage = (leader.is_none() && self.observed.is_bootstrapped()).then(|| {
+        let is_due = self.observed.is_bootstrapped() || previous.outage.is_some();
+        let outage = (leader.is_none() && is_due).then(|| {
             // A resource version is never repeated.
             let token = writer.resource_version().unwrap_or_default();
-            previous.outage.clone().unwrap_or(Outage { since: now.clone(), token })
+            let new = Outage { since: now.clone(), token, recovery_error: None };
+            Outage {
+                recovery_error: self.recovery_error(),
+                ..previous.outage.clone().unwrap_or(new)
+            }
         });
         let token = outage.as_ref().map_or("", |outage| &outage.token);
         let is_stable =
@@ -83,6 +88,16 @@ impl StatusInputs<'_> {
             recovery_point: previous.recovery_point,
             recovery: self.recovery_result().or(previous.recovery),
         }
+    }
+
+    /// Returns why the last recovery failed. The status keeps it when the replica restarts.
+    fn recovery_error(&self) -> Option<String> {
+        let mut failed =
+            self.observed.slots.iter().filter(|it| it.data() == DataStatus::RecoveryFailed);
+        let reported = failed.find_map(|slot| slot.info.as_ref()?.recovery.as_ref());
+        let recorded =
+            || self.parent.writer.status.as_ref()?.outage.as_ref()?.recovery_error.clone();
+        reported.map(|it| truncate_detail(&it.error).to_string()).or_else(recorded)
     }
 
     fn healthy_count(&self) -> usize {
@@ -148,6 +163,7 @@ impl StatusInputs<'_> {
             (types::STORAGE_READY, Some(self.storage_condition(stall.clone()))),
             (types::OBJECT_STORAGE_READY, Some(self.object_storage_condition())),
             (types::REPLICAS_SPREAD, spread_condition(members)),
+            (types::DRAINED, self.drained_condition()),
             (types::STALLED, stall.map(|(reason, message)| (True, reason, message))),
             (types::DELETING, self.deleting_condition()),
         ];
@@ -226,12 +242,39 @@ impl StatusInputs<'_> {
     fn degraded_condition(&self) -> ConditionValue {
         let (healthy, wanted) = (self.healthy_count(), self.observed.replicas);
         let summary = format!("{healthy} of {wanted} replicas are healthy");
+        let ObservedState { recover_from, cluster_id, .. } = *self.observed;
+        if let Some((lost, own)) = recover_from.zip(cluster_id)
+            && lost != own
+            && self.observed.is_bootstrapped()
+        {
+            let message = format!(
+                "recoverFrom names cluster {lost}, but this Writer was founded as cluster {own} and \
+                 has recovered nothing; delete the Writer and its volumes, and create it with \
+                 recoverFrom, or remove the field"
+            );
+            return (True, reasons::RECOVER_FROM_IGNORED, message);
+        }
         match self.hidden_replica() {
             Some(message) => (Unknown, reasons::ADMIN_UNREACHABLE, message),
             None if healthy >= wanted => (False, reasons::REPLICAS_HEALTHY, summary),
             None => {
                 let message = self.with_problems(&summary) + &self.replacement_advice();
                 (True, reasons::REPLICAS_UNHEALTHY, message)
+            }
+        }
+    }
+
+    fn drained_condition(&self) -> Option<ConditionValue> {
+        let info = self.observed.leader().map(|leader| leader.info);
+        match info.map(pb::GetInfoResponse::drain_state) {
+            Some(pb::DrainState::Drained) => {
+                let message = "Appends are refused, and all acknowledged ones are archived";
+                Some((True, reasons::ARCHIVED, message.to_owned()))
+            }
+            Some(pb::DrainState::Unspecified) | None if !self.observed.wants_drain => None,
+            Some(_) | None => {
+                let error = info.map_or("No replica is the leader", |info| &info.shipping_error);
+                Some((False, reasons::DRAINING, truncate_detail(error).to_string()))
             }
         }
     }
@@ -369,7 +412,7 @@ impl StatusInputs<'_> {
             Some("") => (True, reasons::REACHABLE, String::new()),
             Some(error) => {
                 let error = truncate_detail(error);
-                let message = format!("Chunk uploads are failing and will be retried: {error}");
+                let message = format!("Uploads are failing and will be retried: {error}");
                 (False, reasons::UNREACHABLE, message)
             }
         }

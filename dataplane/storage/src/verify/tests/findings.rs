@@ -536,7 +536,8 @@ async fn snapshots_are_verified_completely() {
         ("truncation", good.slice(..good.len() - 1), FindingKind::Damaged),
         ("nothing", Bytes::new(), FindingKind::Damaged),
         ("another cluster", other_cluster, FindingKind::Foreign),
-        ("another kind", flipped(12), FindingKind::UnknownVersion),
+        ("another kind", flipped(12), FindingKind::Damaged),
+        ("an unknown kind", flipped(13), FindingKind::UnknownVersion),
     ] {
         bucket.store.tamper(&key, bytes);
         let object = Some(key.to_string());

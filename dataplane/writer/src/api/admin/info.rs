@@ -47,6 +47,11 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
     let fence = consensus.fence().unwrap_or_default();
     let data_state = if fence.removed { DataState::Removed } else { DataState::Member };
     let state = member.view.read(|state, _| state.clone());
+    let drain_state = match state.drained_index() {
+        None => pb::DrainState::Unspecified,
+        Some(index) if member.shipper.is_archived(index) => pb::DrainState::Drained,
+        Some(_) => pb::DrainState::Draining,
+    };
     let highest_id = members.nodes.keys().last().copied().unwrap_or(0);
     pb::GetInfoResponse {
         cluster_id: member.cluster_id.to_vec().into(),
@@ -80,6 +85,7 @@ fn member_info(member: &Member) -> pb::GetInfoResponse {
         open_seals: u64::try_from(state.open_seal_count()).unwrap_or(u64::MAX),
         shipping_error: member.shipper.last_error(),
         keks: kek_infos(member, &state),
+        drain_state: drain_state.into(),
         ..Default::default()
     }
 }

@@ -9,7 +9,7 @@
 //! else is stored there.
 //!
 //! Deletion also waits until no snapshot predates it, because a recovery from such a snapshot would
-//! need the objects.
+//! need the objects. By then, the archive objects with its records are gone.
 //!
 //! Every DELETE of a chunk or key object goes through [`ObjectDeleter::deletable`], which keeps a deposed
 //! leader from deleting what its successor has stored.
@@ -144,7 +144,8 @@ impl ObjectDeleter {
         self.period.bucket.read_barrier().await.map_err(Error::Bucket)?;
         let current = self.handle.view.read(|state, _| state.stream(stream.id)?.key_object_r);
         if current == Some(r) {
-            key_objects::put(&self.handle.parts, stream, r, condition).await?;
+            let epoch = self.handle.view.read(|state, _| state.epoch());
+            key_objects::put(&self.chunks, &*self.entropy, epoch, stream, r, condition).await?;
             self.metrics.key_objects_restored.inc();
             tracing::warn!(
                 stream = %stream.id,

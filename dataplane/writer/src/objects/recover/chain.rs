@@ -1,4 +1,4 @@
-//! Selects the chunks that continue a stream. This module does no I/O.
+//! Selects the chunks that form a stream when there is no log. This module does no I/O.
 //!
 //! Several chunks may cover the same range: retries of one upload, and chunks from a Writer that
 //! had already been fenced. Of all paths through the chunks, the one that ends in the newest

@@ -1,5 +1,5 @@
 //! Fences the previous Writer through `cluster.json`. That Writer reads the file every few seconds
-//! and before it commits a chunk, and stops when it finds a later epoch.
+//! and after each upload, and stops when it finds a later epoch.
 
 use std::sync::Arc;
 
@@ -144,7 +144,10 @@ impl Fencer {
     /// Replaces the version that was read. The caller must read the file again, because another
     /// process may have won the race.
     async fn write(&self, file: &ClusterFile, read: Option<&Version>) -> Result<(), Error> {
-        ownership::write_file(&self.chunks, file, read).await.map(drop).map_err(Error::ClusterFile)
+        ownership::write_file(&self.chunks, file, read)
+            .await
+            .map(drop)
+            .map_err(Error::WriteClusterFile)
     }
 
     pub(super) fn generate<const N: usize>(&self) -> [u8; N] {

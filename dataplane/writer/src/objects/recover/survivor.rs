@@ -2,7 +2,9 @@
 //!
 //! The survivor checks that the bucket and its log refer to the same objects, fences the old epoch,
 //! and checks again. It then appends two entries without asking anyone: one starts the new epoch, and
-//! one makes it the only member. It keeps its whole log, because the old leader may have
+//! one makes it the only member. The archive gets them first, so that a later recovery never takes a
+//! late upload of the old leader for a part of this history. The survivor keeps
+//! its whole log, because the old leader may have
 //! acknowledged any entry. Readers learn that only the part which it knows to be committed is
 //! safe. An attempt that is interrupted anywhere can be repeated.
 
@@ -16,19 +18,23 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Entropy, Offset, StreamId};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::keys::UnwrapError;
-use pyramid_storage::object_names::{ChunkName, SnapshotName};
+use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::RetryingStore;
 use tokio::sync::oneshot;
 
 use crate::log::raft::Members;
 use crate::log::wal::{LogEntry, LogId, Vote, Wal, WalIdentity};
+use crate::objects::archive::ArchiveBuilder;
+use crate::objects::archiver::ArchiveUploader;
 use crate::objects::chunks::ChunkStore;
+use crate::objects::error::Error as UploadError;
 use crate::objects::keks::check_keys_in_use;
 use crate::objects::ownership::claim::FileOwner;
 use crate::objects::ownership::survivor_place;
 use crate::objects::recover::fence::{Fencer, RecoveryFence};
 use crate::objects::recover::{self, TRIES_MAX};
 use crate::objects::retry::ListPaginator;
+use crate::objects::shipper::ShipperSettings;
 use crate::state::State;
 use crate::state::entry::{Entry, Stamp};
 use crate::state::view::View;
@@ -90,6 +96,7 @@ pub(crate) struct Survivor {
     pub(crate) view: Arc<View>,
     pub(crate) chunks: ChunkStore,
     pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) settings: ShipperSettings,
     pub(crate) feature_level_max: u32,
 }
 
@@ -133,11 +140,15 @@ impl Survivor {
         set_step("starting the new epoch");
         self.check_objects(&fencer.chunks, &log).await?;
         fencer.check(&fence).await?;
-        self.append_epoch(&log, fence).await?;
+        let entries = self.epoch_entries(&log, fence);
+        self.archive(&fencer.chunks, fence.epoch, &entries)
+            .await
+            .map_err(recover::Error::Upload)?;
+        self.append(entries).await?;
         Ok(log.streams())
     }
 
-    /// Checks that the log can have produced every snapshot and chunk, and that its chunks and its
+    /// Checks that the log can have produced every object, and that its chunks and its
     /// newest snapshot exist. A copy of the store lacks some, and a fence there would stop no replica.
     async fn check_objects(&self, chunks: &ChunkStore, log: &SurvivingLog) -> Result<(), Error> {
         let ChunkStore { store, names, .. } = chunks;
@@ -147,7 +158,11 @@ impl Survivor {
             is_in_log.then(|| self.wal.last_of_terms(index..=index).pop().map(|id| id.term))?
         };
         let is_foreign = |key: &ObjectKey| {
-            names.parse_snapshot(key).is_some_and(|name| !log.has_snapshot(&name, term_at))
+            let snapshot = names.parse_snapshot(key).map(|it| (it.epoch, it.index, it.term));
+            // An archive object of a later epoch is from an earlier attempt of this replica.
+            let archived = names.parse_archive(key).filter(|it| it.epoch <= log.whole.epoch());
+            let last = snapshot.or(archived.map(|it| (it.epoch, it.last, it.term)));
+            last.is_some_and(|last| !log.has_entry(last, term_at))
                 || names.parse_chunk(key).is_some_and(|name| !log.has_chunk(&name))
         };
         let committed = log
@@ -170,8 +185,8 @@ impl Survivor {
         missing.pop_first().map_or(Ok(()), |key| Err(Error::MissingObject { key }))
     }
 
-    /// Appends and commits the entries that start the epoch, in a term of their own.
-    async fn append_epoch(&self, log: &SurvivingLog, fence: RecoveryFence) -> io::Result<()> {
+    /// Returns the entries that start the epoch, in a term of their own.
+    fn epoch_entries(&self, log: &SurvivingLog, fence: RecoveryFence) -> Vec<LogEntry> {
         let (wal, node_id) = (&self.wal, self.identity.node_id);
         let term = wal.log_state().vote.map_or(0, |vote| vote.term).max(log.last.term) + 1;
         let (time_ms, running_ms) = (log.whole.time_ms(), log.whole.running_ms());
@@ -187,11 +202,45 @@ impl Survivor {
             Entry::Membership(Members::single(own).to_stored()),
         ];
         let entries = (log.last.index + 1..).zip(entries);
-        let entries =
-            entries.map(|(index, it)| LogEntry { id: LogId { term, index }, payload: it.encode() });
+        entries
+            .map(|(index, it)| LogEntry { id: LogId { term, index }, payload: it.encode() })
+            .collect()
+    }
+
+    /// Archives the rest of the log, and then the `entries` that follow it.
+    async fn archive(
+        &self,
+        chunks: &ChunkStore,
+        epoch: u32,
+        entries: &[LogEntry],
+    ) -> Result<(), UploadError> {
+        let mut uploader = ArchiveUploader {
+            wal: self.wal.clone(),
+            view: Arc::clone(&self.view),
+            chunks: chunks.clone(),
+            entropy: Arc::clone(&self.entropy),
+            settings: self.settings,
+            timeouts: 0,
+        };
+        let end = self.view.read(|state, _| state.next_index());
+        let mut next = uploader.first_missing(epoch).await?;
+        while next < end {
+            next = uploader.upload(epoch, next..end).await?.0.last + 1;
+        }
+        let mut builder = ArchiveBuilder::default();
+        entries.iter().try_for_each(|entry| builder.push(entry)).map_err(UploadError::Entry)?;
+        uploader.store(epoch, end, builder).await.map(drop)
+    }
+
+    /// Appends and commits the entries that start the epoch.
+    async fn append(&self, entries: Vec<LogEntry>) -> io::Result<()> {
+        let (wal, node_id) = (&self.wal, self.identity.node_id);
+        let Some(last @ LogId { term, .. }) = entries.last().map(|it| it.id) else { return Ok(()) };
+        // The log has been compared with the objects, and the next start finds its own ones there.
+        wal.mark_verified(Box::new(drop))?;
         wal.save_vote(Vote { term, node_id, committed: false }, Box::new(drop))?;
-        wal.append(entries.collect(), Box::new(drop))?;
-        wal.save_committed(LogId { term, index: log.last.index + 2 })?;
+        wal.append(entries, Box::new(drop))?;
+        wal.save_committed(last)?;
         // The commit mark is written with the next request that is flushed.
         let (done, flushed) = oneshot::channel();
         let vote = Vote { term: term + 1, node_id, committed: false };
@@ -240,11 +289,15 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
 }
 
 impl SurvivingLog {
-    fn has_snapshot(&self, name: &SnapshotName, term_at: impl Fn(u64) -> Option<u64>) -> bool {
-        name.epoch < self.whole.epoch()
-            || (name.epoch == self.whole.epoch()
-                && name.index <= self.last.index
-                && term_at(name.index).is_none_or(|term| term == name.term))
+    fn has_entry(
+        &self,
+        (epoch, index, term): (u32, u64, u64),
+        term_at: impl Fn(u64) -> Option<u64>,
+    ) -> bool {
+        epoch < self.whole.epoch()
+            || (epoch == self.whole.epoch()
+                && index <= self.last.index
+                && term_at(index).is_none_or(|own| own == term))
     }
 
     /// Returns whether the log has the seal of a chunk. A seal is committed before its upload.

@@ -3,13 +3,13 @@
 use std::fmt;
 use std::sync::Arc;
 
-use pyramid_protocol::{Entropy, StreamId, Threads};
+use pyramid_protocol::{Entropy, Threads};
 use pyramid_storage::key_object::OpenError;
-use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, object_store};
 
+use super::report::RecoveryReport;
 use crate::log::data_dir;
-use crate::objects::snapshot;
+use crate::objects::{self, snapshot};
 use crate::state::ImageError;
 
 /// The inputs of a recovery.
@@ -24,16 +24,23 @@ pub struct RecoverySource {
     pub entropy: Arc<dyn Entropy>,
     /// The threads for CPU-heavy work.
     pub threads: Threads,
+    /// The memory in which records are collected into chunks, in bytes. Less makes smaller chunks.
+    pub buffer_bytes: u64,
 }
 
 /// The administrator's choices for a recovery.
+#[expect(clippy::struct_excessive_bools, reason = "each one is an independent flag")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// Take over the objects even if their Writer is still running or `cluster.json` is missing.
     pub take_over: bool,
-    /// Give up the data that needs a KEK which the key file lacks.
-    pub allow_lost_keys: bool,
-    /// Detach the streams from the Kubernetes objects that declared them, because that cluster is
+    /// Continue although the report has a [`super::Loss`].
+    pub allow_loss: bool,
+    /// Ignore the snapshots and the archive, and rebuild the streams from their chunks.
+    pub from_chunks: bool,
+    /// Fail unless the objects end in this epoch, so that a forgotten request fences no later Writer.
+    pub expected_epoch: Option<u32>,
+    /// Detach the open streams from the Kubernetes objects that declared them, because that cluster is
     /// gone. Objects in namespaces with other uids may then declare the streams.
     pub release_streams: bool,
 }
@@ -43,24 +50,26 @@ pub struct Options {
 pub struct RecoveryProgress {
     /// The current phase.
     pub phase: RecoveryPhase,
-    /// The number of objects read in this phase.
+    /// The number of steps done in this phase.
     pub done: usize,
-    /// The total number of objects in this phase, or 0 if it is unknown.
+    /// The total number of steps in this phase, or 0 if it is unknown.
     pub total: usize,
 }
 
 /// A phase of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecoveryPhase {
-    /// The recovery is verifying that the key file decrypts the objects.
+    /// The recovery is listing all objects.
     #[default]
-    VerifyingKey,
+    Listing,
+    /// The recovery is applying the archive.
+    Replaying,
+    /// The recovery is checking the chunks of each stream.
+    Checking,
     /// The recovery is claiming the objects, which may include waiting for their Writer to respond.
     Claiming,
-    /// The recovery is listing all objects.
-    Listing,
-    /// The recovery is reading key objects and chunk heads.
-    Reading,
+    /// The recovery is shipping the records that only the archive holds.
+    Shipping,
     /// The recovery is writing the snapshot and the data directory.
     Writing,
 }
@@ -70,12 +79,13 @@ impl RecoveryPhase {
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Self::VerifyingKey => "checking the key",
             Self::Claiming => {
                 "claiming the objects; waiting up to 20 seconds for the previous Writer to respond"
             }
             Self::Listing => "listing the objects",
-            Self::Reading => "reading chunk heads",
+            Self::Replaying => "applying the archive",
+            Self::Checking => "checking the streams",
+            Self::Shipping => "shipping the archived records",
             Self::Writing => "writing the data directory",
         }
     }
@@ -92,9 +102,12 @@ impl fmt::Display for RecoveryProgress {
 /// An error that aborts a recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// `cluster.json` could not be read or written.
-    #[error("read or write cluster.json")]
+    /// `cluster.json` could not be read.
+    #[error("read cluster.json")]
     ClusterFile(#[source] cluster_file::Error),
+    /// `cluster.json` could not be written.
+    #[error("write cluster.json")]
+    WriteClusterFile(#[source] cluster_file::Error),
     /// `cluster.json` was lost, or these objects do not belong to a cluster.
     #[error(
         "{key} is missing: check the prefix and the cluster id; if the file was lost, recover \
@@ -105,7 +118,7 @@ pub enum Error {
         key: ObjectKey,
     },
     /// The bucket has nothing to recover. The prefix or the cluster id may be wrong.
-    #[error("nothing was shipped below {prefix}: there is neither a snapshot nor a key object")]
+    #[error("there is nothing to recover below {prefix}; check the prefix and the cluster id")]
     Empty {
         /// The common prefix of the cluster's objects.
         prefix: String,
@@ -113,33 +126,39 @@ pub enum Error {
     /// The key file is the wrong one, or lacks a key.
     #[error("decrypt the objects with this key file")]
     Key(#[source] OpenError),
-    /// The key file lacks the key of one stream.
-    #[error("unwrap the key of stream {stream_id}")]
-    StreamKey {
-        /// The id of the stream.
-        stream_id: StreamId,
-        /// The error, which names the missing KEK.
-        source: UnwrapError,
-    },
-    /// The newest key object of a stream is lost, the key file lacks its KEK, or a chunk is forged.
+    /// No snapshot and no prefix of the archive leads to a complete state.
     #[error(
-        "{chunk} needs generation {generation} of its stream's key, which no readable key object \
-         has; use the key file from after the last rotation, restore the stream's newest key \
-         object, or move the chunk away if no such rotation has happened"
+        "the log cannot be restored: {reason}; restore the objects below s/ and a/, or as a last \
+         resort, rebuild the streams with --from-chunks"
     )]
-    KeyGeneration {
-        /// The first chunk that needs a missing generation.
-        chunk: ObjectKey,
-        /// The generation that its unauthenticated header names.
-        generation: u32,
+    NoLog {
+        /// What is wrong with the newest object that could not be used.
+        reason: String,
     },
-    /// A newer version of the Writer wrote the snapshot.
-    #[error("{key} contains data that this version does not support; recover with a newer version")]
+    /// The recovery would give something up.
+    #[error("the recovery would lose data: {}. To accept that, use --allow-loss", .0.summary())]
+    Loss(Box<RecoveryReport>),
+    /// The objects have been recovered since the request was written, or it names the wrong epoch.
+    #[error(
+        "the objects are in epoch {found}, not in the expected epoch {expected}, so another Writer \
+         may be using them; if none is, set recoverFrom.epoch to {found}"
+    )]
+    OtherEpoch {
+        /// The epoch in the request.
+        expected: u32,
+        /// The epoch of the objects.
+        found: u32,
+    },
+    /// An archive object that was applied cannot be read a second time.
+    #[error("the archive has changed during the recovery: {0}; run it again")]
+    Changed(String),
+    /// A newer version of the Writer wrote an object.
+    #[error("this version cannot read {key}: {reason}; recover with a newer version")]
     UnsupportedVersion {
-        /// The key of the snapshot.
+        /// The key of the object.
         key: ObjectKey,
         /// The decoding error.
-        source: ImageError,
+        reason: String,
     },
     /// The recovered State violates an invariant.
     #[error("the objects contradict each other; recover with the version that wrote them")]
@@ -147,7 +166,7 @@ pub enum Error {
     /// The previous Writer is still running.
     #[error(
         "the Writer of these objects is still running, according to {key}; stop it first, or use \
-         --take-over, which stops it and discards the records that it has not shipped"
+         --take-over, which stops it and discards the records that it has not archived"
     )]
     InUse {
         /// The key of `cluster.json`.
@@ -168,30 +187,30 @@ pub enum Error {
     /// The object store is unavailable or refused a request.
     #[error("read from the object store")]
     Store(#[source] object_store::Error),
+    /// A chunk, a key object or an archive object could not be stored.
+    #[error("store the recovered records")]
+    Upload(#[source] objects::error::Error),
     /// The snapshot of the recovered State could not be stored.
     #[error("store the recovered state")]
     Snapshot(#[source] snapshot::Error),
 }
 
 impl Error {
-    /// Returns whether the object store failed, so that nothing is known about the objects.
+    /// Returns whether the object store failed, so that the same request may succeed later.
     #[must_use]
     pub fn is_store_failure(&self) -> bool {
-        match self {
-            Self::ClusterFile(cluster_file::Error::Store(_))
-            | Self::Store(_)
-            | Self::Snapshot(_) => true,
-            Self::ClusterFile(cluster_file::Error::InvalidFile { .. })
-            | Self::NoClusterFile { .. }
-            | Self::Empty { .. }
-            | Self::Key(_)
-            | Self::StreamKey { .. }
-            | Self::KeyGeneration { .. }
-            | Self::UnsupportedVersion { .. }
-            | Self::Image(_)
-            | Self::InUse { .. }
-            | Self::Superseded { .. }
-            | Self::DataDir(_) => false,
-        }
+        self.is_write_failure()
+            || matches!(self, Self::ClusterFile(cluster_file::Error::Store(_)) | Self::Store(_))
+    }
+
+    /// Returns whether the objects could be read, but a new one could not be stored.
+    #[must_use]
+    pub fn is_write_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::WriteClusterFile(_)
+                | Self::Upload(objects::error::Error::Store(_) | objects::error::Error::Timeout)
+                | Self::Snapshot(_)
+        )
     }
 }

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::appender::{AppenderFailure, AppenderHandle, Leadership};
 use crate::log::wal::{self, Wal};
+use crate::objects::archiver::ArchiveProgress;
 use crate::objects::ownership::{Bucket, BucketParts};
 use crate::objects::shipper::plan::{self, ShipperSettings};
 use crate::objects::snapshot::SnapshotRetention;
@@ -55,6 +56,7 @@ const UPLOAD_FAULT_TTL: Duration = Duration::from_secs(300);
 pub(crate) struct LeaderPeriod {
     pub(crate) bucket: Bucket,
     pub(in crate::objects) snapshots: SnapshotRetention,
+    pub(in crate::objects) archive: ArchiveProgress,
     pub(in crate::objects) errors: Mutex<ShipErrors>,
     pub(in crate::objects) remaining: RemainingObjects,
 }
@@ -105,6 +107,7 @@ impl ShipperHandle {
         LeaderPeriod {
             bucket: Bucket::new(Arc::clone(&self.parts), leadership),
             snapshots: SnapshotRetention::default(),
+            archive: ArchiveProgress::default(),
             errors: Mutex::default(),
             remaining: RemainingObjects::default(),
         }
@@ -120,19 +123,57 @@ impl ShipperHandle {
         }
     }
 
+    /// Returns the latest period of leadership, which may have ended.
+    pub(in crate::objects) fn latest_period(&self) -> Option<Arc<LeaderPeriod>> {
+        self.latest.lock().clone()
+    }
+
     /// Releases the claim of the latest period. See [`Bucket::release`].
     pub(crate) async fn release(&self) {
-        let latest = self.latest.lock().clone();
-        if let Some(period) = latest {
+        if let Some(period) = self.latest_period() {
             period.bucket.release().await;
         }
+    }
+
+    /// Returns the log time of the oldest change that a loss of all volumes may lose, if there is
+    /// one. Only the leader knows it.
+    #[must_use]
+    pub fn recovery_point_ms(&self) -> Option<u64> {
+        self.period()?.archive.recovery_point_ms(&self.view)
+    }
+
+    /// Returns whether this replica leads, and knows that the entry at `index` is archived.
+    #[must_use]
+    pub fn is_archived(&self, index: u64) -> bool {
+        self.period().is_some_and(|period| period.archive.covers(index))
+    }
+
+    pub(crate) fn archive_interval(&self) -> Duration {
+        self.defaults.archive_interval
+    }
+
+    /// Returns whether the last recovery is younger than the orphan age. Until then, an administrator
+    /// can still find every object that it has left behind, and correct a retention limit.
+    pub(in crate::objects) fn is_on_hold(&self) -> bool {
+        let start = self.view.read(|state, _| state.epoch_starts().last().copied());
+        let running_ms = self.appender.running_ms().unwrap_or(0);
+        start.is_some_and(|it| !has_elapsed(it.running_ms, running_ms, self.defaults.orphan_age))
+    }
+
+    /// Returns whether all snapshots and archive objects, and the keys in them, are encrypted with
+    /// the active KEK.
+    fn snapshots_use_active_kek(&self, state: &State, snapshots: &SnapshotRetention) -> bool {
+        let is_only_kek =
+            !state.has_retired_keks() && self.parts.chunks.keks.loaded().ids().count() == 1;
+        is_only_kek || snapshots.all_at_or_after(state.keys_changed_index())
     }
 
     /// Returns whether the deletion of objects, or the retirement of an older KEK, is waiting only
     /// for newer snapshots.
     #[must_use]
     pub(in crate::objects) fn waits_for_snapshots(&self, snapshots: &SnapshotRetention) -> bool {
-        let Some(running_ms) = self.appender.running_ms() else { return false };
+        let running_ms = self.appender.running_ms().filter(|_| !self.is_on_hold());
+        let Some(running_ms) = running_ms else { return false };
         let wait = self.defaults.delete_wait;
         self.view.read(|state, _| {
             let mut marked = state.streams_with_pending_chunks().filter_map(|it| it.marked.first());
@@ -141,7 +182,7 @@ impl ShipperHandle {
             }) || marked.any(|item| {
                 has_elapsed(item.marked_ms, running_ms, wait)
                     && !snapshots.all_at_or_after(item.index)
-            }) || (!snapshots_use_active_kek(state, snapshots) && state.is_rotated())
+            }) || (!self.snapshots_use_active_kek(state, snapshots) && state.is_rotated())
         })
     }
 
@@ -168,7 +209,7 @@ impl ShipperHandle {
             let is_other = state.kek_id() != kek_id && !state.kek_id().is_empty();
             is_other
                 && !state.needs_older_kek()
-                && snapshots_use_active_kek(state, &period.snapshots)
+                && self.snapshots_use_active_kek(state, &period.snapshots)
         })
     }
 
@@ -284,12 +325,12 @@ impl ShipperHandle {
     }
 }
 
-/// Returns whether no snapshot refers to objects of the stream.
+/// Returns whether no snapshot refers to objects of the stream, and the archive lacks its records.
 pub(in crate::objects) fn is_unreferenced(
     deleting: &DeletingStream,
     snapshots: &SnapshotRetention,
 ) -> bool {
-    !deleting.had_uploads || snapshots.all_at_or_after(deleting.index)
+    !deleting.had_records || snapshots.all_at_or_after(deleting.index)
 }
 
 /// Returns whether all readers that got a chunk location have had time to fetch it.
@@ -308,23 +349,14 @@ pub(in crate::objects) fn has_elapsed(started_ms: u64, running_ms: u64, wait: Du
     running_ms.saturating_sub(started_ms) >= millis(wait)
 }
 
-/// Returns whether all snapshots, and the keys in them, are encrypted with the active KEK. After a
-/// rotation there must be one, because it tells a recovery which generations are obsolete.
-fn snapshots_use_active_kek(state: &State, snapshots: &SnapshotRetention) -> bool {
-    if state.snapshot().is_none() {
-        return state.streams().all(|stream| stream.key_generation() == 1);
-    }
-    snapshots.all_at_or_after(state.keys_changed_index())
-}
-
 /// The number of objects that may remain for each deleted stream, as reported to the operator.
 #[derive(Clone, Default)]
 pub(in crate::objects) struct RemainingObjects(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 
 impl RemainingObjects {
-    /// Returns at least 1 if the stream had uploads: only the log can confirm that all are gone.
+    /// Returns at least 1 if the stream had records: only the log can confirm that all are gone.
     pub(in crate::objects) fn get(&self, stream_id: StreamId, deleting: &DeletingStream) -> u64 {
-        if !deleting.had_uploads {
+        if !deleting.had_records {
             return 0;
         }
         self.0.lock().get(&stream_id).copied().unwrap_or(deleting.object_count).max(1)
@@ -346,6 +378,8 @@ pub(in crate::objects) struct ShipErrors {
     upload: Option<String>,
     /// When the first and the latest upload failed since the last one succeeded.
     failing: Option<(Instant, Instant)>,
+    /// The error of the archiver's last round, and since when its rounds have failed.
+    archive: Option<(String, Instant)>,
     store: Option<String>,
 }
 
@@ -364,8 +398,20 @@ impl ShipErrors {
         self.upload = Some(error);
     }
 
+    /// Records the result of a round of the archiver.
+    pub(in crate::objects) fn record_archive(&mut self, error: Option<String>) {
+        let failing = self.archive.take().filter(|_| self.store.is_none());
+        self.archive = error.map(|error| (error, failing.map_or_else(Instant::now, |it| it.1)));
+    }
+
     /// Returns the upload error if uploads have failed for a while and still do.
     pub(in crate::objects) fn lasting_upload_error(&self) -> Option<String> {
+        if let Some((error, since)) = &self.archive
+            && self.store.is_none()
+            && since.elapsed() >= UPLOAD_FAULT_AFTER
+        {
+            return Some(error.clone());
+        }
         let (first, latest) = self.failing?;
         let is_lasting =
             latest - first >= UPLOAD_FAULT_AFTER && latest.elapsed() < UPLOAD_FAULT_TTL;
@@ -375,12 +421,14 @@ impl ShipErrors {
     /// Records the result of an object store check. Returns whether the availability has changed.
     pub(in crate::objects) fn set_store_error(&mut self, error: Option<String>) -> bool {
         self.failing.take_if(|_| error.is_some());
+        self.archive.take_if(|_| error.is_some());
         std::mem::replace(&mut self.store, error).is_some() != self.store.is_some()
     }
 
     /// Prefers the upload error, which is more specific than a failed check.
     fn message(&self) -> String {
-        self.upload.as_ref().or(self.store.as_ref()).cloned().unwrap_or_default()
+        let archive = self.archive.as_ref().map(|(error, _)| error);
+        self.upload.as_ref().or(self.store.as_ref()).or(archive).cloned().unwrap_or_default()
     }
 }
 
@@ -396,6 +444,7 @@ mod tests {
             deleted_ms: 1_000,
             object_count: 0,
             had_uploads,
+            had_records: had_uploads,
         };
         assert!(!is_due(&deleting(true), 6_999, wait));
         assert!(is_due(&deleting(true), 7_000, wait));
@@ -406,7 +455,13 @@ mod tests {
     fn remaining_count_stays_positive_until_log_confirms() {
         let (remaining, id) = (RemainingObjects::default(), StreamId::new(7).unwrap());
         let (object_count, had_uploads) = (2, true);
-        let deleting = DeletingStream { index: 5, deleted_ms: 1_000, object_count, had_uploads };
+        let deleting = DeletingStream {
+            index: 5,
+            deleted_ms: 1_000,
+            object_count,
+            had_uploads,
+            had_records: true,
+        };
         assert_eq!(remaining.get(id, &deleting), 2);
         remaining.decrement(id, &deleting);
         assert_eq!(remaining.get(id, &deleting), 1);
@@ -416,7 +471,7 @@ mod tests {
         assert_eq!(remaining.get(id, &deleting), 2);
         let deleting = DeletingStream { object_count: 0, ..deleting };
         assert_eq!(remaining.get(id, &deleting), 1, "an abandoned upload may have left an object");
-        assert_eq!(remaining.get(id, &DeletingStream { had_uploads: false, ..deleting }), 0);
+        assert_eq!(remaining.get(id, &DeletingStream { had_records: false, ..deleting }), 0);
     }
 
     #[test]

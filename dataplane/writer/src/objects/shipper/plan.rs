@@ -42,6 +42,10 @@ pub struct ShipperSettings {
     pub delete_wait: Duration,
     /// How long an object must have been unreferenced before it is deleted as an orphan.
     pub orphan_age: Duration,
+    /// The minimum time between two rounds of the archiver.
+    pub archive_interval: Duration,
+    /// The size at which an archive object ends, in bytes.
+    pub archive_bytes_max: u64,
     /// The memory limit for the live index.
     pub live_index_bytes_max: u64,
 }
@@ -140,6 +144,8 @@ mod tests {
     use crate::state::tests::fixture::{ORDERS, TestLog, commit, id, key_stored, op, seal};
 
     const DEFAULTS: ShipperSettings = ShipperSettings {
+        archive_interval: Duration::from_secs(2),
+        archive_bytes_max: 1 << 20,
         live_index_bytes_max: 1 << 20,
         chunk_bytes: 8_000,
         chunk_bytes_max: 1 << 20,

@@ -12,7 +12,7 @@ use stored::command::Command;
 use super::{EntryResult, ModelStream, StateModel};
 use crate::state::entry::{Entry, Expectation, LogId, Op, Producer, Stamp};
 use crate::state::live_index::LiveIndex;
-use crate::state::{ApplyResult, Incarnation, State};
+use crate::state::{ApplyResult, Incarnation, State, producer_id};
 
 /// The default number of histories. `PYRAMID_HISTORIES` overrides it.
 const HISTORIES: u64 = 200;
@@ -22,7 +22,7 @@ const ENTRIES_PER_CASE: u64 = 60;
 const PRODUCER_LIMIT_PERIOD: u64 = 100;
 
 /// The outcomes that a run must cover.
-const OUTCOME_KINDS: [&str; 63] = [
+const OUTCOME_KINDS: [&str; 66] = [
     "Appended",
     "Duplicate(None",
     "Duplicate(Some",
@@ -34,6 +34,8 @@ const OUTCOME_KINDS: [&str; 63] = [
     "Refused(Fenced",
     "Refused(OutOfOrder",
     "Refused(RecordsMismatch",
+    "Refused(Drained",
+    "Refused(Recovered",
     "Refused(EpochAhead",
     "Refused(EpochChanged",
     "Refused(WrongOffset",
@@ -58,6 +60,7 @@ const OUTCOME_KINDS: [&str; 63] = [
     "control EpochStarted",
     "control IncarnationSet",
     "control TimeSet",
+    "control DrainedSet",
     "control Refused(Voided",
     "control Refused(Invalid",
     "control Refused(NotBootstrapped",
@@ -643,7 +646,8 @@ impl EntryGenerator {
                 let resume = self.one_in(4).then(|| self.random_below(3));
                 let names = if self.is_fault_free { 1 } else { 4 };
                 let name = format!("p{}", self.random_below(names));
-                init(stream_id, name, 1 + self.random_below(50), resume)
+                let new_id = producer_id(model.epoch, 1 + self.random_below(50));
+                init(stream_id, name, new_id, resume)
             }
         }
     }
@@ -722,6 +726,9 @@ impl EntryGenerator {
                     incarnation: vec![1; 16].into(),
                     streams: (1..=40).filter(|_| self.one_in(2)).map(uncertain).collect(),
                 })
+            }
+            _ if model.is_drained || self.one_in(60) => {
+                Command::SetDrained(stored::SetDrained { drained: !model.is_drained })
             }
             18 => Command::SetTime(stored::SetTime {}),
             19 => {

@@ -104,7 +104,13 @@ fn deletion_keeps_only_id_and_pending_objects() {
     let (at, deleted_ms) = (log.next_id(), 5_000);
     log.running_ms = deleted_ms;
     log.command(delete(ORDERS));
-    let left = DeletingStream { index: at.index, deleted_ms, object_count: 2, had_uploads: true };
+    let left = DeletingStream {
+        index: at.index,
+        deleted_ms,
+        object_count: 2,
+        had_uploads: true,
+        had_records: true,
+    };
     let image = log.state.to_image();
     assert_eq!((image.streams, image.used_stream_ids), (vec![], vec![ORDERS]));
     assert_eq!(log.state.all_deleting().collect::<Vec<_>>(), [(id(ORDERS), &left)]);

@@ -3,15 +3,21 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use prost::Message as _;
+use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry};
 use pyramid_protocol::{Batch, Offset, StreamId, SystemEntropy};
+use pyramid_storage::archive_object::Sections;
 use pyramid_storage::chunk::{self, ChunkIdentity, outline};
-use pyramid_storage::key_object::{KeyObject, Origin};
+use pyramid_storage::key_object::{KeyObject, Origin, sealing_kek_id};
+use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{Chunk, Keks, ObjectKey, StreamKey};
-use pyramid_writer::objects::recover::{Error, Options, RecoveryReport};
+use pyramid_writer::objects::recover::RecoveryReport;
+use pyramid_writer::state::entry::Entry;
 
+use super::losses::refused;
 use super::{
-    FLAGS, TAKE_OVER, assert_serves, lose_snapshots_if, recover, replacement_machine,
-    ship_past_snapshot, snapshot, stream_summaries, values,
+    FLAGS, FROM_CHUNKS, TAKE_OVER, archived, assert_serves, recover, replacement_machine,
+    ship_past_snapshot, snapshot, stream_summaries, values, with_copy_of_store,
 };
 use crate::harness::{Writer, records, wait_until};
 use crate::machine::Machine;
@@ -88,6 +94,8 @@ async fn leaked_keys_open_no_chunk_after_a_rotation() {
     assert_eq!(writer.values("a", 0).await, values(&["0", "1", "2"]));
 
     wait_until("the old KEK is unused", async || writer.get_info().await.keks[0].unused).await;
+    let sealed = machine.store.objects().into_iter().filter_map(|(_, it)| sealing_kek_id(&it));
+    assert_eq!(sealed.collect::<BTreeSet<_>>(), BTreeSet::from(["kek-2".to_owned()]));
     let generations = key_objects(&machine).into_iter().map(|(_, it)| it.key.generation());
     assert_eq!(generations.collect::<Vec<_>>(), [2]);
     writer.delete_stream("a").await;
@@ -96,41 +104,38 @@ async fn leaked_keys_open_no_chunk_after_a_rotation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn generation_after_the_snapshot_comes_from_its_key_object() {
+async fn recovery_needs_the_keys_of_its_snapshot_and_archive() {
     let mut machine = Machine::new();
     let mut writer = ship_past_snapshot(&machine).await;
-    let (old_file, mut before) =
-        (fs::read(machine.dir.path().join("kek")).unwrap(), machine.store.objects());
+    let path = machine.dir.path().join("kek");
+    let (old_file, before) = (fs::read_to_string(&path).unwrap(), machine.store.objects());
     rotate(&machine, &writer).await;
     writer.ship("a", "4").await;
+    wait_until("the old KEK is unused", async || writer.get_info().await.keks[0].unused).await;
+    archived(&writer, &machine.store).await;
     machine.kill(writer).await;
-    before.retain(|(key, _)| names().parse_snapshot(key).is_some());
-    let restore_snapshots = || {
-        lose_snapshots_if(&machine.store, |_, _| true);
-        before.iter().for_each(|(key, bytes)| machine.store.tamper(key, bytes.clone()));
+    let new_file = fs::read_to_string(&path).unwrap().replace(&old_file, "");
+    let with_keys = |text: &str| {
+        let next = with_copy_of_store(&machine);
+        fs::write(next.dir.path().join("kek"), text).unwrap();
+        next
     };
 
-    restore_snapshots();
-    let outdated = replacement_machine(&machine);
-    fs::write(outdated.dir.path().join("kek"), old_file).unwrap();
-    let changes = machine.store.changes();
-    let refused = recover(&outdated, TAKE_OVER).await;
-    assert_eq!(machine.store.changes(), changes, "a refused recovery must not fence the Writer");
-    assert!(matches!(refused, Err(Error::KeyGeneration { generation: 2, .. })), "{refused:?}");
-    let report = recover(&outdated, Options { allow_lost_keys: true, ..TAKE_OVER }).await.unwrap();
-    assert!(!report.is_complete());
-    assert!(report.ignored_objects.last().unwrap().reason.contains("generation 2"), "{report:?}");
+    // A backup still has the objects that the old key opens.
+    let outdated = with_keys(&old_file);
+    for (key, bytes) in before.into_iter().filter(|(key, _)| *key != names().cluster_file()) {
+        outdated.store.tamper(&key, bytes);
+    }
+    let losses = refused(&outdated, TAKE_OVER).await;
+    assert!(losses[0].to_string().contains("\"kek-2\", which is missing"), "{losses:?}");
 
-    restore_snapshots();
     // The replaced key is not used again, even if it comes last.
-    let next = replacement_machine(&machine);
-    let path = next.dir.path().join("kek");
-    let reversed: Vec<_> =
-        fs::read_to_string(&path).unwrap().lines().rev().map(str::to_owned).collect();
-    fs::write(path, reversed.join("\n")).unwrap();
-    assert_eq!(stream_summaries(&recover(&next, TAKE_OVER).await.unwrap()), [("a", 0, 5, vec![])]);
-    assert_eq!(super::state(&next).kek_id(), "kek-2");
-    assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
+    for text in [new_file.clone(), format!("{new_file}\n{old_file}")] {
+        let next = with_keys(&text);
+        recover(&next, TAKE_OVER).await.unwrap();
+        assert_eq!(super::state(&next).kek_id(), "kek-2");
+        assert_serves(&next, &["0", "1", "2", "3", "4"]).await;
+    }
 }
 
 /// This test covers invariant I11 of `docs/security.md`.
@@ -152,14 +157,26 @@ async fn recovery_ignores_forged_chunks() {
     let origin = Origin { created_index: 9_000, ..Origin::default() };
     let twin = KeyObject { stream_id: StreamId::new(1).unwrap(), origin, ..stranger };
     let keks = Keks::load(&machine.dir.path().join("kek")).unwrap().with_newest("kek-1");
-    let third = names().key_object(twin.stream_id, 1);
-    machine.store.tamper(&third, twin.seal(names().cluster_id(), &keks, &SystemEntropy));
-    plant_chunk(&machine, &twin, 0, chunk::DIGEST_START);
+    let key = names().key_object(twin.stream_id, 1);
+    machine.store.tamper(&key, twin.seal(names().cluster_id(), &keks, &SystemEntropy));
+    let third = plant_chunk(&machine, &twin, 0, chunk::DIGEST_START);
+    // It also seals the next archive object.
+    let newest = names().parse_archive(&super::archive(&machine.store).pop().unwrap()).unwrap();
+    let name = ArchiveName { first: newest.last + 1, last: newest.last + 1, ..newest };
+    let entries =
+        vec![ArchivedEntry { term: name.term, head: Entry::Blank.encode(), stream_ids: vec![] }];
+    let index = ArchiveIndex { entries, ..ArchiveIndex::default() }.encode_to_vec();
+    let mut sections = Sections::default();
+    sections.write(&[&u32::try_from(index.len()).unwrap().to_le_bytes()[..], &index].concat());
+    let fourth = names().archive(&name);
+    machine.store.tamper(
+        &fourth,
+        sections.seal(names().cluster_id(), &name, &keks, &SystemEntropy).unwrap(),
+    );
 
     let next = replacement_machine(&machine);
     let report = recover(&next, TAKE_OVER).await.unwrap();
-    assert_eq!(ignored(&report), BTreeSet::from([&first, &second, &third]));
-    assert!(!report.is_complete(), "the last chunk may be a damaged one");
+    assert_eq!(ignored(&report), BTreeSet::from([&first, &second, &third, &fourth]));
     assert_serves(&next, &["0"]).await;
 }
 
@@ -197,9 +214,13 @@ async fn leftover_of_a_fenced_writer_never_replaces_a_stream() {
         machine.store.tamper(&key, object.seal(names().cluster_id(), &keks, &SystemEntropy));
         plant_chunk(&machine, &object, 0, chunk::DIGEST_START);
     }
-    let third = replacement_machine(&second);
+    let third = with_copy_of_store(&second);
     let report = recover(&third, TAKE_OVER).await.unwrap();
-    let expected = [("a", 3), ("a~1", 1), ("b", 1), ("b~2", 1)];
+    assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![]), ("b", 0, 1, vec![])]);
+    assert_eq!(report.late_objects, 2);
+    let third = with_copy_of_store(&second);
+    let report = recover(&third, FROM_CHUNKS).await.unwrap();
+    let expected = [("a", 4), ("a~1", 1), ("b", 1), ("b~2", 1)];
     assert_eq!(stream_summaries(&report), expected.map(|(name, next)| (name, 0, next, vec![])));
     assert_eq!(super::state(&third).all_deleting().count(), 0);
 }

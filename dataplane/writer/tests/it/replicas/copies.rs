@@ -32,7 +32,7 @@ impl Cluster {
         (machine.disk, machine.store) = (SimDisk::new(), self.copy_store());
         let mut recovered = machine.start(&["--take-over"]).await;
         let request =
-            pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), release_streams: false };
+            pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), ..Default::default() };
         recovered.admin.recover(request).await.unwrap();
         wait_until("the recovery", async || recovered.get_info().await.leader).await;
         recovered.stop().await;

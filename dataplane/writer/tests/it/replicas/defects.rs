@@ -162,8 +162,7 @@ async fn fence_outlasts_restarts_and_only_a_read_only_start_shows_the_records() 
     let mut other = cluster.machines[0].copy();
     other.disk = SimDisk::new();
     let mut recovered = other.start(&["--take-over"]).await;
-    let request =
-        pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), release_streams: false };
+    let request = pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), ..Default::default() };
     recovered.admin.recover(request).await.unwrap();
     for replica in ALL_REPLICAS {
         cluster.wait_for_report(replica, "a recovery has assigned these objects").await;

@@ -251,8 +251,7 @@ async fn recovered_replica_grows() {
     for replica in ALL_REPLICAS {
         cluster.wipe(replica).await;
     }
-    let request =
-        pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), release_streams: false };
+    let request = pb::RecoverRequest { cluster_id: CLUSTER.to_vec().into(), ..Default::default() };
     cluster[0].admin.recover(request).await.unwrap();
     cluster.leader().await;
     assert_eq!(cluster.change(&ALL_REPLICAS, &[]).await.unwrap(), [1_001, 1_002, 1_003]);

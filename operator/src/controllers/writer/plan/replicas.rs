@@ -53,6 +53,9 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
     let Some(leader) = state.confirmed_leader() else {
         return plan_without_quorum(state, cluster_id);
     };
+    if state.wants_drain == (leader.info.drain_state() == pb::DrainState::Unspecified) {
+        return WriterAction::SetDrained { cluster_id, drained: state.wants_drain };
+    }
     // The only replica is never replaced, so its volume has to be replaced before the others leave.
     let is_replacement_due = state.wanted_slots().iter().any(Slot::is_marked_for_replacement);
     if state.replicas == 1 && is_replacement_due && leader.voters().count() > 2 {
@@ -150,19 +153,23 @@ fn plan_without_quorum(state: &ObservedState, cluster_id: ClusterId) -> WriterAc
     if state.recovering_slot().is_some() {
         return WriterAction::Wait(WaitReason::Recovery);
     }
-    let is_fresh = |slot: &&Slot| {
-        slot.data() == DataStatus::Empty && slot.live_pod().is_some() && slot.live_claim().is_some()
-    };
+    let is_fresh =
+        |slot: &&Slot| slot.is_empty() && slot.live_pod().is_some() && slot.live_claim().is_some();
     let failed = state.slots.iter().find(|slot| slot.data() == DataStatus::RecoveryFailed);
     let failed = failed.map(|slot| StallReason::RecoveryFailed { ordinal: slot.ordinal });
     if !state.is_bootstrapped() {
-        return match (failed, state.slots.first().filter(is_fresh)) {
-            (Some(failed), _) => WriterAction::Stall(failed),
-            (None, None) => WriterAction::Wait(WaitReason::Replicas),
-            (None, Some(_)) if state.recover_from.is_some() => {
+        // A replica forgets its failure when it restarts, and the other Writer may be down by then.
+        let may_recover = !state.has_outage || state.approval == Some(Approval::Recover);
+        return match (state.slots.first().filter(is_fresh), state.recover_from, failed) {
+            (Some(_), Some(_), _) if may_recover => {
                 WriterAction::Recover { cluster_id, ordinal: 0, is_in_place: false }
             }
-            (None, Some(_)) => WriterAction::Bootstrap { cluster_id },
+            (_, _, Some(failed)) => WriterAction::Stall(failed),
+            (Some(_), Some(_), None) => {
+                WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 })
+            }
+            (Some(_), None, None) => WriterAction::Bootstrap { cluster_id },
+            (None, _, None) => WriterAction::Wait(WaitReason::Replicas),
         };
     }
     if !state.is_quorum_lost() {

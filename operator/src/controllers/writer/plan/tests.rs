@@ -145,6 +145,24 @@ fn new_writer_adopts_retained_volumes() {
 }
 
 #[test]
+fn recover_from_is_tried_again_only_after_an_approval() {
+    let after_attempt = |approval| {
+        plan_unbootstrapped(|state| {
+            (state.recover_from, state.has_outage) = (Some(CLUSTER_ID), true);
+            state.approval = approval;
+        })
+    };
+    assert_eq!(
+        after_attempt(None),
+        WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 })
+    );
+    assert_eq!(
+        after_attempt(Some(super::super::state::Approval::Recover)),
+        WriterAction::Recover { cluster_id: CLUSTER_ID, ordinal: 0, is_in_place: false }
+    );
+}
+
+#[test]
 fn recover_from_restores_cluster_id_and_data() {
     let new = |change: fn(&mut ObservedState)| {
         plan_unbootstrapped(|state| {
@@ -172,7 +190,10 @@ fn recover_from_restores_cluster_id_and_data() {
         WriterAction::Wait(WaitReason::Recovery)
     );
     assert_eq!(
-        new(|state| set_empty(state, Some(("", "another key")))),
+        new(|state| {
+            set_empty(state, Some(("", "another key")));
+            state.has_outage = true;
+        }),
         WriterAction::Stall(StallReason::RecoveryFailed { ordinal: 0 })
     );
     // Another volume is never adopted in place of the lost one.

@@ -31,8 +31,8 @@ pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<
         let losses = streams.iter().filter(|stream| stream.loss.is_some()).count();
         let type_ = if losses == 0 { EventType::Normal } else { EventType::Warning };
         let note = format!(
-            "Recovered {stream_count} streams, {losses} of them with known data loss; see \
-             status.recovery for their ranges"
+            "Recovered {stream_count} streams, with {losses} known losses; see status.recovery for \
+             their ranges"
         );
         events.push(event(type_, "Recovered", note));
     }

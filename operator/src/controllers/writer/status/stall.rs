@@ -71,8 +71,8 @@ impl StatusInputs<'_> {
                 );
                 (reasons::VOLUME_DAMAGED, message)
             }
-            StallReason::RecoveryFailed { ordinal } => {
-                (reasons::RECOVERY_FAILED, self.recovery_failure(*ordinal, token))
+            StallReason::RecoveryFailed { .. } => {
+                (reasons::RECOVERY_FAILED, self.recovery_failure(token))
             }
             StallReason::ForeignVolume { ordinal, detail } => (
                 reasons::FOREIGN_VOLUME,
@@ -86,17 +86,20 @@ impl StatusInputs<'_> {
         }
     }
 
-    fn recovery_failure(&self, ordinal: usize, token: &str) -> String {
-        let ways = self.observed.is_quorum_lost().then(|| self.describe_lost_quorum(token).1);
-        let ways = ways.map(|ways| format!(". {ways}")).unwrap_or_default();
-        let info = self.observed.slots.get(ordinal).and_then(|slot| slot.info.as_ref());
-        let error = info.and_then(|info| Some(&*info.recovery.as_ref()?.error));
+    fn recovery_failure(&self, token: &str) -> String {
+        let again = if self.observed.is_quorum_lost() {
+            format!(". {}", self.describe_lost_quorum(token).1)
+        } else {
+            format!(": `{}`", self.annotate_command(annotation::RECOVER, token))
+        };
+        let error =
+            self.recovery_error().unwrap_or_else(|| "the attempt was interrupted".to_owned());
         format!(
-            "Failed to recover cluster {} from the bucket: {}; fix the cause, then delete \
-                     the Pod {} to try again, with a new approval if one was needed{ways}",
+            "Failed to recover cluster {} from the bucket: {error}. Fix the cause, or append ,{} or \
+             ,{} to the token for the flag of that name, and approve another attempt{again}",
             self.observed.cluster_id.map(|id| id.to_string()).unwrap_or_default(),
-            truncate_detail(error.unwrap_or_default()),
-            self.parent.names().pod(ordinal)
+            annotation::ALLOW_LOSS,
+            annotation::FROM_CHUNKS,
         )
     }
 
@@ -130,7 +133,7 @@ impl StatusInputs<'_> {
         }
         let command = self.annotate_command(annotation::RECOVER, token);
         ways.push(format!(
-            "recover from the bucket, which abandons all volumes and the unshipped records: `{command}`"
+            "recover from the bucket, which abandons all volumes and what is not archived: `{command}`"
         ));
         let ignored = match observed.approval {
             Some(Approval::ContinueFrom { ordinal }) => {

@@ -1,4 +1,5 @@
 use kube::runtime::events::EventType;
+use pyramid_crds::annotation;
 use pyramid_protocol::pb::v1::FaultKind;
 use serde_json::{Value, json};
 
@@ -261,7 +262,7 @@ fn stall_has_advice_and_leaves_a_serving_writer_ready() {
         (
             StallReason::RecoveryFailed { ordinal: 0 },
             "RecoveryFailed",
-            "delete the Pod billing-writer-0 to try again",
+            "approve another attempt: `kubectl annotate",
         ),
         (
             StallReason::ForeignVolume { ordinal: 2, detail: "odd".to_owned() },
@@ -316,6 +317,28 @@ fn recovery_reports_progress_and_result() {
         "newestTime": "2030-01-01T00:00:00Z", "loss": "offsets 4 to below 5 are missing",
     }]});
     assert_eq!(json!(one.status().recovery), expected);
+}
+
+#[test]
+fn drain_is_reported_until_it_is_undone() {
+    let mut one = Deployment::new(1);
+    assert_eq!(find(&one.status().conditions, "Drained"), None);
+    one.writer.annotations_mut().insert(annotation::DRAIN.to_owned(), "true".to_owned());
+    assert_eq!(state(&one.status(), "Drained"), "False/Draining");
+    one.info(0).set_drain_state(pb::DrainState::Drained);
+    assert_eq!(state(&one.status(), "Drained"), "True/Archived");
+}
+
+#[test]
+fn recover_from_on_a_founded_writer_is_reported() {
+    let mut one = Deployment::new(1);
+    one.reconcile();
+    one.writer.spec.recover_from = Some(from(json!({"clusterID": "f".repeat(32)})));
+    let status = one.status();
+    assert_eq!(
+        [state(&status, "Ready"), state(&status, "Degraded")],
+        ["True/Ready", "True/RecoverFromIgnored"]
+    );
 }
 
 #[test]

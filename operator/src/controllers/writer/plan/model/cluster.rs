@@ -299,6 +299,8 @@ impl ClusterModel {
             epoch: writer.epoch,
             recorded_voters: if writer.voters.is_empty() { vec![0] } else { writer.voters.clone() },
             recover_from: None,
+            has_outage: false,
+            wants_drain: false,
             is_outage_long: writer.has_outage,
             approval: writer.approval,
             requested_leader: None,

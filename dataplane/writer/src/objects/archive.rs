@@ -1,0 +1,330 @@
+//! The archive is a copy of the log in the object store. This module defines the content of its
+//! objects, and which of them count. The [archiver](super::archiver) uploads them.
+//!
+//! ```text
+//! content  = index section │ one section for each stream of the index, in its order
+//! index    = length (4, little endian) │ stored.v1.ArchiveIndex
+//! stream   = for each append, in log order: op (64, as in a BATCH entry) │ records, unless omitted
+//! ```
+//!
+//! An object omits only those records that are in a committed chunk, or deleted, as of its own last
+//! entry. The end of every object is therefore a complete state. Objects may overlap, because each
+//! leader continues where its own listing ends.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use bytes::{Buf as _, Bytes};
+use prost::Message as _;
+use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream};
+use pyramid_protocol::{StreamId, checksum};
+use pyramid_storage::archive_object::Sections;
+use pyramid_storage::object_names::ArchiveName;
+use pyramid_storage::object_store;
+use sha2::{Digest as _, Sha256};
+
+use crate::log::wal::LogEntry;
+use crate::objects::chunks::ChunkStore;
+use crate::objects::retry::ListPaginator;
+use crate::state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, LogId, OP_LEN, Op};
+use crate::state::view::ChunkCommit;
+
+/// The largest size at which an object ends, in bytes of memory before compression.
+pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
+
+/// The memory that an entry or an append takes besides its bytes while an object is built.
+const ITEM_BYTES: usize = 160;
+
+/// Identifies an entry within its history: its stamp has the leader's clocks in milliseconds.
+pub(super) type EntryDigest = [u8; 32];
+
+const MALFORMED: entry::Error = entry::Error::Malformed { what: "the archive object is invalid" };
+
+/// Collects consecutive entries for one object.
+#[derive(Default)]
+pub(super) struct ArchiveBuilder {
+    entries: Vec<ArchivedEntry>,
+    streams: BTreeMap<StreamId, StreamAppends>,
+    last: Option<LogId>,
+    len_bytes: usize,
+}
+
+#[derive(Default)]
+struct StreamAppends {
+    omitted: Vec<Op>,
+    /// The later appends, each with its log index and its position within the entry.
+    kept: VecDeque<((u64, u32), Op, Bytes)>,
+}
+
+impl ArchiveBuilder {
+    /// Adds the next entry, which this replica has applied.
+    pub(super) fn push(&mut self, LogEntry { id, payload }: &LogEntry) -> Result<(), entry::Error> {
+        let head = Bytes::copy_from_slice(head(payload));
+        let mut stream_ids = Vec::new();
+        if let Entry::Batch { ops, data, .. } = Entry::decode_up_to(payload, u32::MAX)? {
+            for (position, op) in (0..).zip(ops) {
+                // A slice would keep the whole entry in memory after its other appends are omitted.
+                let records = Bytes::copy_from_slice(&op.records(&data)?);
+                self.len_bytes += ITEM_BYTES + records.len();
+                let stream = self.streams.entry(op.stream_id).or_default();
+                stream.kept.push_back(((id.index, position), op, records));
+                stream_ids.push(op.stream_id.get());
+            }
+        }
+        self.len_bytes += ITEM_BYTES + head.len();
+        self.entries.push(ArchivedEntry { term: id.term, head, stream_ids });
+        self.last = Some(*id);
+        Ok(())
+    }
+
+    /// Omits the records that an entry of this object has committed.
+    pub(super) fn omit(&mut self, ChunkCommit { stream_id, live_from }: ChunkCommit) {
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        let is_shipped = |position| live_from.is_none_or(|live_from| position < live_from);
+        while let Some((_, op, records)) = stream.kept.pop_front_if(|it| is_shipped(it.0)) {
+            self.len_bytes -= records.len();
+            stream.omitted.push(op);
+        }
+    }
+
+    pub(super) fn stream_ids(&self) -> Vec<StreamId> {
+        self.streams.keys().copied().collect()
+    }
+
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.last
+    }
+
+    /// Returns the memory in use, which exceeds the length of the content.
+    pub(super) fn len_bytes(&self) -> u64 {
+        self.len_bytes as u64
+    }
+
+    /// Encodes the content. `index` provides the fields that do not come from the entries.
+    pub(super) fn finish(self, index: ArchiveIndex) -> Sections {
+        let count = |len: usize| u32::try_from(len).expect("an object is far below 4 GiB");
+        let streams = self.streams.iter().map(|(id, it)| ArchivedStream {
+            stream_id: id.get(),
+            append_count: count(it.omitted.len() + it.kept.len()),
+            omitted_count: count(it.omitted.len()),
+        });
+        let index = ArchiveIndex { entries: self.entries, streams: streams.collect(), ..index };
+        let (mut sections, index) = (Sections::default(), index.encode_to_vec());
+        sections.write(&count(index.len()).to_le_bytes());
+        sections.write(&index);
+        for StreamAppends { omitted, kept } in self.streams.into_values() {
+            sections.end_section();
+            let omitted = omitted.into_iter().map(|op| (op, Bytes::new()));
+            for (op, records) in omitted.chain(kept.into_iter().map(|it| (it.1, it.2))) {
+                let mut row = [0; OP_LEN];
+                op.encode(&mut row.as_mut_slice());
+                sections.write(&row);
+                sections.write(&records);
+            }
+        }
+        sections
+    }
+}
+
+/// Returns the part of a payload that the index holds.
+fn head(payload: &Bytes) -> &[u8] {
+    let is_batch = EntryKind::of(payload) == Ok(EntryKind::Batch);
+    payload.get(..BATCH_HEADER_LEN).filter(|_| is_batch).unwrap_or(payload)
+}
+
+/// Returns the digest of an entry. `payload` may be only its head.
+pub(super) fn digest(term: u64, payload: &Bytes) -> EntryDigest {
+    Sha256::new().chain_update(term.to_le_bytes()).chain_update(head(payload)).finalize().into()
+}
+
+/// The decoded content of an object.
+pub(super) struct Archive {
+    pub(super) entries: Vec<ReplayEntry>,
+    pub(super) previous_digest: Option<EntryDigest>,
+    pub(super) interval_ms: u64,
+}
+
+/// An entry of an object.
+pub(super) struct ReplayEntry {
+    pub(super) id: LogId,
+    pub(super) head: Bytes,
+    /// The entry for `State::apply`. A batch has no data.
+    pub(super) entry: Entry,
+    /// The records of each append in a batch, unless they are omitted.
+    pub(super) records: Vec<Option<Bytes>>,
+}
+
+impl Archive {
+    /// Decodes authenticated content. Returns `None` if it belongs under another name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the content is invalid or from a newer version.
+    pub(super) fn decode(
+        name: &ArchiveName,
+        mut content: Bytes,
+    ) -> Result<Option<Self>, entry::Error> {
+        let len = content.try_get_u32_le().map_err(|_| MALFORMED)?;
+        // Decode from a slice, so that State does not pin the content in memory.
+        let index = ArchiveIndex::decode(&*take(&mut content, len as usize)?);
+        let ArchiveIndex { epoch, previous_digest, entries, streams, interval_ms } =
+            index.map_err(|_| MALFORMED)?;
+        if (epoch, entries.last().map(|it| it.term)) != (name.epoch, Some(name.term)) {
+            return Ok(None);
+        }
+        let mut appends = BTreeMap::<u64, VecDeque<_>>::new();
+        for ArchivedStream { stream_id, append_count, omitted_count } in streams {
+            for number in 0..append_count {
+                let op = Op::decode(&take(&mut content, OP_LEN)?)?;
+                let records =
+                    (number >= omitted_count).then(|| take(&mut content, op.data_len as usize));
+                let records = records.transpose()?;
+                if records.as_ref().is_some_and(|it| checksum::crc32c(it) != op.records_crc32c) {
+                    return Err(MALFORMED);
+                }
+                appends.entry(stream_id).or_default().push_back((op, records));
+            }
+        }
+        if !content.is_empty()
+            || entries.len() as u64 != name.last - name.first + 1
+            || !entries.is_sorted_by_key(|it| it.term)
+        {
+            return Err(MALFORMED);
+        }
+        let entries = (name.first..=name.last).zip(entries).map(|(index, archived)| {
+            let ArchivedEntry { term, head, stream_ids } = archived;
+            let parts = stream_ids.iter().map(|id| appends.get_mut(id)?.pop_front());
+            let (ops, records): (Vec<Op>, _) = parts.collect::<Option<_>>().ok_or(MALFORMED)?;
+            let entry = if EntryKind::of(&head)? == EntryKind::Batch {
+                let stamp = entry::stamp_of(&head).ok_or(MALFORMED)?;
+                Entry::Batch { stamp, ops, data: Bytes::new() }
+            } else {
+                Entry::decode_up_to(&head, u32::MAX)?
+            };
+            Ok(ReplayEntry { id: LogId { term, index }, head, entry, records })
+        });
+        let entries = entries.collect::<Result<_, _>>()?;
+        let previous_digest = previous_digest.as_ref().try_into().ok();
+        Ok(Some(Self { entries, previous_digest, interval_ms }))
+    }
+}
+
+fn take(content: &mut Bytes, len: usize) -> Result<Bytes, entry::Error> {
+    if len <= content.len() { Ok(content.split_to(len)) } else { Err(MALFORMED) }
+}
+
+/// An object in a listing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ListedArchive {
+    pub(super) name: ArchiveName,
+    pub(super) len: u64,
+}
+
+/// Lists all objects, by epoch and then by their first index.
+pub(super) async fn list(chunks: &ChunkStore) -> Result<Vec<ListedArchive>, object_store::Error> {
+    let prefix = chunks.names.archive_prefix();
+    let (mut found, mut pages) = (Vec::new(), ListPaginator::new(&*chunks.store, &prefix));
+    while let Some(page) = pages.next().await? {
+        found.extend(page.into_iter().filter_map(|object| {
+            Some(ListedArchive { name: chunks.names.parse_archive(&object.key)?, len: object.len })
+        }));
+    }
+    Ok(found)
+}
+
+/// Returns the objects of these epochs that have an entry at `next` or later, in the order in which
+/// they are applied. An epoch ends where the first object of a later one starts, which excludes the
+/// late uploads of the replicas that a survivor has fenced.
+pub(super) fn continuing(
+    listed: &[ListedArchive],
+    epochs: Range<u32>,
+    next: u64,
+) -> Vec<ListedArchive> {
+    let listed: Vec<_> = listed.iter().filter(|it| epochs.contains(&it.name.epoch)).collect();
+    let (mut found, mut end) = (Vec::new(), u64::MAX);
+    for epoch in listed.chunk_by(|a, b| a.name.epoch == b.name.epoch).rev() {
+        found.extend(epoch.iter().copied().filter(|it| (next..end).contains(&it.name.last)));
+        end = epoch.iter().map(|it| it.name.first).fold(end, u64::min);
+    }
+    found.sort_by_key(|it: &ListedArchive| (it.name.first, it.name.last));
+    found
+}
+
+/// Returns the first index from `next` on that the objects of these epochs do not have.
+pub(super) fn first_missing(listed: &[ListedArchive], epochs: Range<u32>, next: u64) -> u64 {
+    let names = continuing(listed, epochs, next).into_iter().map(|it| it.name);
+    names.fold(next, |next, it| if it.first <= next { next.max(it.last + 1) } else { next })
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::{Records, SeededEntropy};
+    use pyramid_storage::{ClusterId, Keks, archive_object};
+
+    use super::*;
+    use crate::state::entry::{Append, Stamp};
+
+    fn listed(ranges: &[(u32, u64, u64)]) -> Vec<ListedArchive> {
+        let name = |&(epoch, first, last)| ArchiveName { epoch, first, last, term: 1, r: 0 };
+        ranges.iter().map(|range| ListedArchive { name: name(range), len: 1 }).collect()
+    }
+
+    #[test]
+    fn archive_ends_at_its_first_gap() {
+        let objects = listed(&[(0, 0, 4), (0, 5, 7), (0, 5, 9), (0, 8, 8), (0, 11, 12)]);
+        let missing = [0, 6, 10, 11, 13].map(|next| first_missing(&objects, 0..1, next));
+        assert_eq!(missing, [10, 10, 10, 13, 13]);
+    }
+
+    #[test]
+    fn late_upload_of_an_earlier_epoch_does_not_count() {
+        let objects = listed(&[(0, 0, 4), (0, 5, 20), (1, 5, 9)]);
+        assert_eq!(continuing(&objects, 0..2, 0), listed(&[(0, 0, 4), (1, 5, 9)]));
+        assert_eq!(first_missing(&objects, 0..2, 0), 10);
+    }
+
+    fn batch(index: u64, appends: &[(u64, &str)]) -> LogEntry {
+        let appends = appends.iter().map(|(id, value)| Append {
+            stream_id: StreamId::new(*id).unwrap(),
+            stream_revision: 1,
+            expectation: None,
+            producer: None,
+            records: Records::from_values(&[*value]).unwrap(),
+        });
+        let stamp = Stamp { term: 1, number: index, ..Stamp::default() };
+        let payload = entry::encode_appends(stamp, appends.collect());
+        LogEntry { id: LogId { term: 1, index }, payload }
+    }
+
+    #[test]
+    fn entries_come_back_without_their_shipped_records() {
+        let log = [batch(4, &[(1, "a"), (2, "b")]), batch(5, &[(1, "c"), (1, "d")])];
+        let mut builder = ArchiveBuilder::default();
+        log.iter().for_each(|entry| builder.push(entry).unwrap());
+        builder.omit(ChunkCommit { stream_id: StreamId::new(1).unwrap(), live_from: Some((5, 1)) });
+
+        let (entropy, cluster_id) = (SeededEntropy::new(1), ClusterId::new([7; 16]));
+        let keks = Keks::parse(&Keks::generate("kek", &entropy)).unwrap();
+        let name = ArchiveName { epoch: 0, first: 4, last: 5, term: 1, r: 0 };
+        let sections = builder.finish(ArchiveIndex::default());
+        let sealed = sections.seal(cluster_id, &name, &keks, &entropy).unwrap();
+        let content = archive_object::open("", &sealed, cluster_id, &name, &keks).unwrap();
+        let decode = |name, content| Archive::decode(&name, content);
+
+        let archive = decode(name, content.clone()).unwrap().unwrap();
+        let mut kept = Vec::new();
+        for (found, original) in archive.entries.iter().zip(&log) {
+            let Ok(Entry::Batch { stamp, ops, .. }) = Entry::decode(&original.payload) else {
+                unreachable!()
+            };
+            assert_eq!(found.entry, Entry::Batch { stamp, ops, data: Bytes::new() });
+            assert_eq!(digest(1, &found.head), digest(1, &original.payload));
+            kept.extend(found.records.iter().map(|it| it.as_ref()?.last().copied()));
+        }
+        assert_eq!(kept, [None, Some(b'b'), None, Some(b'd')]);
+        assert!(decode(ArchiveName { epoch: 1, ..name }, content.clone()).unwrap().is_none());
+        for len in 0..content.len() {
+            assert!(decode(name, content.slice(..len)).is_err(), "{len} bytes");
+        }
+    }
+}

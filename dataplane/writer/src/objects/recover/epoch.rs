@@ -1,0 +1,133 @@
+//! Turns the State of the lost Writer into the first State of a new epoch, without I/O.
+//!
+//! Streams, permissions, subscriptions and producers stay as they are. Each stream records where it
+//! ends, so that a reader that is ahead can detect the loss. The recovered replica becomes the only
+//! member.
+
+use std::collections::BTreeMap;
+
+use pyramid_protocol::pb::RECOVERED_UID;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::{Entropy, StreamId};
+use stored::{ChunkRef, MarkedChunk, SafeOffset};
+
+use super::fence::RecoveryFence;
+use super::scan::BucketListing;
+use super::ship::ShippedStream;
+use super::types::Error;
+use crate::log::data_dir::WalIdentity;
+use crate::objects::chunks::ChunkStore;
+use crate::state::entry::LogId;
+use crate::state::{NODE_IDS_PER_EPOCH, State, history_id};
+
+/// How far the new log starts after the highest index in the bucket. The old log had more entries.
+const INDEX_GAP: u64 = 1 << 32;
+
+/// The identity of the new log.
+pub(super) struct NewEpoch {
+    pub(super) fence: RecoveryFence,
+    /// The only member.
+    pub(super) identity: WalIdentity,
+    /// The entry after which the new log starts.
+    pub(super) at: LogId,
+    /// The highest index that the earlier logs are known to have reached.
+    previous_index: u64,
+}
+
+impl NewEpoch {
+    pub(super) fn new(
+        lost: &State,
+        listing: &BucketListing,
+        fence: RecoveryFence,
+        chunks: &ChunkStore,
+        entropy: &dyn Entropy,
+    ) -> Self {
+        let snapshots = listing.snapshots.iter().map(|(it, _)| (it.term, it.index));
+        let archived = listing.archive.iter().map(|it| (it.name.term, it.name.last));
+        let known = snapshots.chain(archived).chain(lost.applied().map(|it| (it.term, it.index)));
+        let (term, previous_index) =
+            known.fold((0, 0), |max, it| (max.0.max(it.0), max.1.max(it.1)));
+        let intents = listing.streams.values().flat_map(|it| &it.chunks).map(|(it, _)| it.intent);
+        let index = intents.fold(previous_index, u64::max).saturating_add(INDEX_GAP);
+        // No earlier log can have had this node id, because no other recovery has this epoch.
+        let node_id = lost.next_node_id().max(u64::from(fence.epoch) * NODE_IDS_PER_EPOCH + 1);
+        let identity =
+            WalIdentity::generate(*chunks.names.cluster_id().as_bytes(), node_id, entropy);
+        Self { fence, identity, at: LogId { term: term.saturating_add(1), index }, previous_index }
+    }
+
+    /// Returns the first State. `shipped` has the chunks with all live records of `lost`.
+    pub(super) fn start(
+        &self,
+        lost: &State,
+        mut shipped: BTreeMap<StreamId, ShippedStream>,
+        chunks: &ChunkStore,
+        release_streams: bool,
+    ) -> Result<State, Error> {
+        let (mut image, epoch, running_ms) = (lost.to_image(), self.fence.epoch, lost.running_ms());
+        for stream in &mut image.streams {
+            if let Some(shipped) = StreamId::new(stream.id).and_then(|id| shipped.remove(&id)) {
+                self.commit(stream, shipped, running_ms);
+            }
+            stream.safe_offsets.push(SafeOffset { epoch, offset: stream.next_offset });
+            // A closed stream may be from a namespace that has had another owner since, and a stream
+            // without a log has no known owner at all.
+            if release_streams && !stream.closed && lost.applied().is_some() {
+                let uid = RECOVERED_UID.to_owned();
+                stream.object = Some(stored::ObjectRef { uid, ..Default::default() });
+            }
+        }
+        if chunks.keks.active(lost).is_err() {
+            // The new leader activates the last key of its file.
+            image.retired_kek_ids.push(std::mem::take(&mut image.kek_id));
+            image.kek_fingerprint.clear();
+        }
+        let (LogId { term, index }, previous_index) = (self.at, self.previous_index);
+        image.epoch = epoch;
+        image.epoch_starts.push(stored::EpochStart {
+            epoch,
+            previous_index,
+            index: index.saturating_add(1),
+            running_ms,
+            history_id: history_id(self.fence.incarnation),
+        });
+        (image.entry_term, image.entry_number) = (term, 0);
+        (image.applied_term, image.applied_index) = (term, index);
+        (image.membership_term, image.membership_index) = (term, index);
+        self.replace_members(&mut image);
+        // The snapshot descriptor belongs to the lost log.
+        (image.snapshot, image.drained_index) = (None, None);
+        image.incarnation = self.fence.incarnation.to_vec().into();
+        image.incarnation_before.clear();
+        image.keys_changed_index = index;
+        State::from_image(image).map_err(Error::Image)
+    }
+
+    /// Adds the new chunks, and marks those whose records the lost log had already trimmed.
+    fn commit(&self, stream: &mut stored::Stream, shipped: ShippedStream, running_ms: u64) {
+        for chunk in shipped.chunks {
+            let ChunkRef { base_offset, next_offset, intent, r, .. } = chunk;
+            if next_offset <= stream.first_offset {
+                let (index, marked_ms) = (self.at.index, running_ms);
+                stream.marked_chunks.push(MarkedChunk { base_offset, intent, r, index, marked_ms });
+            } else {
+                stream.chunks.push(ChunkRef { sealed_running_ms: running_ms, ..chunk });
+            }
+        }
+        stream.shipped_offset = stream.next_offset;
+        stream.last_digest = shipped.digest.to_vec().into();
+        stream.key_object_r = shipped.key_object_r;
+        stream.open_seals.clear();
+    }
+
+    fn replace_members(&self, image: &mut stored::State) {
+        let WalIdentity { node_id: id, disk_id, .. } = self.identity;
+        let node = stored::Node { id, disk_id: disk_id.to_vec().into(), ..Default::default() };
+        let configurations = vec![stored::Voters { node_ids: vec![id] }];
+        let membership = stored::Membership { configurations, nodes: vec![node] };
+        let before = image.membership.replace(membership).unwrap_or_default();
+        image.removed_node_ids.extend(before.nodes.iter().map(|node| node.id));
+        image.removed_node_ids.sort_unstable();
+        image.removed_node_ids.dedup();
+    }
+}

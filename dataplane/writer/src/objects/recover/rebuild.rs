@@ -1,0 +1,196 @@
+//! Builds the streams from their chunks and key objects alone. This is the last resort.
+//!
+//! Those objects do not record trims, deletions, permissions, subscriptions or producers, and the
+//! settings in them may be years old. Nothing is guessed: a stream starts at offset 0, has no
+//! retention limit, and belongs to no one.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use pyramid_protocol::limits::STREAM_NAME_BYTES_MAX;
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::v1::StreamSettings;
+use pyramid_protocol::{Entropy, Offset, StreamId};
+use pyramid_storage::chunk;
+use pyramid_storage::key_object::OpenError;
+
+use super::chain::{self, ChainEnd, ChainLink};
+use super::replay::{self, Replay};
+use super::report::{Loss, RecoveryReport, SkippedObject};
+use super::scan::{BucketListing, BucketScanner, FoundKey, GETS_MAX, StreamObjects};
+use super::types::{Error, RecoveryPhase};
+use crate::state::{FIRST_DIGEST, FIRST_REVISION, State};
+
+/// The uid of a stream whose Kubernetes object is unknown. It may be from a deleted namespace, so the
+/// operator asks the Writer's owner before it hands the stream to a tenant.
+const UNKNOWN_UID: &str = "unknown";
+
+/// A stream as its objects show it.
+struct FoundStream {
+    stream: stored::Stream,
+    /// The latest epoch in which the stream is known to have existed.
+    last_epoch: u32,
+    former_name: Option<String>,
+    /// Whether an authentic chunk of another history reaches beyond the chosen one.
+    has_other_history: bool,
+    /// The chunks that failed authentication, each with its base offset.
+    rejected: Vec<(Offset, SkippedObject)>,
+}
+
+pub(super) async fn run(
+    scanner: &BucketScanner,
+    listing: &BucketListing,
+    entropy: &dyn Entropy,
+) -> Result<(Replay, RecoveryReport), Error> {
+    scanner.start(RecoveryPhase::Checking, listing.streams.len());
+    let ids: Vec<StreamId> = listing.streams.keys().copied().collect();
+    let reads = ids.into_iter().map(|id| read_stream(scanner, id, listing, entropy));
+    let read: Vec<_> = stream::iter(reads).buffered(GETS_MAX).try_collect().await?;
+    let (mut report, mut found, mut key_error) = (RecoveryReport::default(), Vec::new(), None);
+    for (id, read) in listing.streams.keys().zip(read) {
+        match read {
+            Ok(stream) => found.push(stream),
+            Err(error) => {
+                let reason =
+                    error.as_ref().map_or("it has no key object".to_owned(), OpenError::to_string);
+                report.losses.push(Loss::LostStream { stream: format!("stream {id}"), reason });
+                key_error = error.or(key_error);
+            }
+        }
+    }
+    if found.is_empty() {
+        let prefix = scanner.chunks.names.all_key_objects_prefix();
+        return Err(key_error.map_or(Error::Empty { prefix }, Error::Key));
+    }
+    rename_duplicates(&mut found);
+    let image = stored::State {
+        cluster_id: scanner.chunks.names.cluster_id().as_bytes().to_vec().into(),
+        epoch: found.iter().map(|it| it.last_epoch).max().unwrap_or(0),
+        time_ms: found.iter().map(|it| it.stream.last_time_ms).max().unwrap_or(0),
+        streams: found.iter().map(|it| it.stream.clone()).collect(),
+        ..State::default().to_image()
+    };
+    let state = State::from_image(image).map_err(Error::Image)?;
+    report.describe(&state);
+    let mut found: BTreeMap<u64, _> = found.into_iter().map(|it| (it.stream.id, it)).collect();
+    for described in &mut report.streams {
+        let Some(found) = found.remove(&described.stream_id.get()) else { continue };
+        for gap in found.stream.chunks.iter().filter(|it| chunk::is_placeholder(it)) {
+            described.add_missing(gap.base_offset..gap.next_offset);
+        }
+        described.former_name = found.former_name;
+        report.losses.extend(described.losses());
+        let (stream, from) = (described.name.clone(), described.next_offset);
+        report.losses.extend(found.has_other_history.then_some(Loss::LeftOut { stream, from }));
+        for (base, skipped) in found.rejected {
+            if base >= from {
+                report.losses.push(Loss::Unusable(skipped));
+            } else {
+                report.ignored_objects.push(skipped);
+            }
+        }
+    }
+    for loss in replay::beyond(scanner, listing, &state).await? {
+        if !report.losses.contains(&loss) {
+            report.losses.push(loss);
+        }
+    }
+    Ok((Replay::of(state), report))
+}
+
+async fn read_stream(
+    scanner: &BucketScanner,
+    id: StreamId,
+    listing: &BucketListing,
+    entropy: &dyn Entropy,
+) -> Result<Result<FoundStream, Option<OpenError>>, Error> {
+    let empty = StreamObjects::default();
+    let objects = listing.streams.get(&id).unwrap_or(&empty);
+    let key = match scanner.stream_key(id, objects).await? {
+        Ok(key) => key,
+        Err(error) => return Ok(Err(error)),
+    };
+    let (names, stream_key) = (objects.chunks.clone(), &key.object.key);
+    let heads = names.into_iter().map(|(name, _)| async move {
+        Ok::<_, Error>((name, scanner.head(&name, stream_key).await?))
+    });
+    let heads: Vec<_> = stream::iter(heads).buffered(GETS_MAX).try_collect().await?;
+    let (mut links, mut rejected) = (Vec::new(), Vec::new());
+    for (name, head) in heads {
+        match head {
+            Ok(link) => links.push(link),
+            Err(error) => {
+                let key = scanner.chunks.names.chunk(&name);
+                rejected.push((name.base_offset, SkippedObject { key, reason: error.to_string() }));
+            }
+        }
+    }
+    scanner.count_step();
+    let epochs = links.iter().map(|link| link.chunk.epoch);
+    let last_epoch = epochs.fold(key.object.origin.stored_epoch, u32::max);
+    let next_max = links.iter().map(|link| link.chunk.next_offset).max().unwrap_or(0);
+    // The key stays under the KEK of its object, so that the Writer rotates it if that is old.
+    let wrapped_key = Some(scanner.chunks.keks.loaded().with_newest(&key.kek_id).wrap(stream_key));
+    let stream = stored::Stream { wrapped_key, ..build_stream(&key, links, entropy) };
+    let has_other_history = next_max > stream.next_offset;
+    Ok(Ok(FoundStream { stream, last_epoch, former_name: None, has_other_history, rejected }))
+}
+
+/// Follows the chunks of a stream. Each gap gets a placeholder, which restored chunks can replace.
+fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) -> stored::Stream {
+    let FoundKey { object, r, older_r, .. } = key;
+    let epoch = object.origin.created_epoch;
+    let mut end = ChainEnd { next: 0, digest: FIRST_DIGEST, time_ms: 0, epoch, key_generation: 0 };
+    let (mut chunks, mut safe_offsets) = (Vec::new(), Vec::new());
+    for link in chain::follow(end, links) {
+        let gap: Range<Offset> = Offset::new(end.next)..Offset::new(link.chunk.base_offset);
+        if gap.start < gap.end {
+            chunks.push(chunk::lost(&gap, end.epoch, end.time_ms, &object.key, entropy));
+        }
+        if end.epoch < link.chunk.epoch {
+            // An earlier recovery cut the stream here or later.
+            safe_offsets.push(stored::SafeOffset { epoch: link.chunk.epoch, offset: end.next });
+        }
+        end = ChainEnd::of(&link);
+        chunks.push(link.chunk);
+    }
+    let settings = object.settings.unwrap_or_default();
+    stored::Stream {
+        id: object.stream_id.get(),
+        name: object.name.clone(),
+        object: Some(stored::ObjectRef { uid: UNKNOWN_UID.to_owned(), ..Default::default() }),
+        revision: FIRST_REVISION,
+        next_offset: end.next,
+        shipped_offset: end.next,
+        last_time_ms: end.time_ms,
+        settings: Some(StreamSettings { retention_ms: 0, retention_bytes: 0, ..settings }),
+        key_object_r: Some(*r),
+        replaced_key_r: *older_r,
+        chunks,
+        last_digest: end.digest.to_vec().into(),
+        safe_offsets,
+        created_epoch: object.origin.created_epoch,
+        created_index: object.origin.created_index,
+        ..stored::Stream::default()
+    }
+}
+
+/// Of the streams with one name, closes all but the newest under a name that no Kubernetes object can
+/// have. They were deleted or abandoned, but their records may be the only copy.
+fn rename_duplicates(found: &mut [FoundStream]) {
+    // A fenced Writer may have created a stream late, so the order of creation counts last.
+    found.sort_by_key(|FoundStream { stream, last_epoch, .. }| {
+        (stream.name.clone(), *last_epoch, stream.created_epoch, stream.created_index)
+    });
+    for same_name in found.chunk_by_mut(|a, b| a.stream.name == b.stream.name) {
+        for FoundStream { stream, former_name, .. } in same_name.iter_mut().rev().skip(1) {
+            let (name, suffix) = (std::mem::take(&mut stream.name), format!("~{}", stream.id));
+            let (kept, _) =
+                name.split_at(name.floor_char_boundary(STREAM_NAME_BYTES_MAX - suffix.len()));
+            (stream.name, stream.closed) = (format!("{kept}{suffix}"), true);
+            *former_name = Some(name);
+        }
+    }
+    found.sort_by_key(|found| found.stream.id);
+}

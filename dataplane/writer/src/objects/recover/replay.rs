@@ -1,0 +1,359 @@
+//! Loads a snapshot and applies the archive with [`State::apply`].
+//!
+//! Whole objects are applied, so the result is a complete prefix of the lost log. Every object that
+//! reaches beyond that prefix, or contradicts it, is reported as a loss. The exception is a late
+//! upload of a fenced Writer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_storage::ObjectKey;
+use pyramid_storage::cluster_file::ClusterFile;
+use pyramid_storage::key_object::OpenError;
+
+use super::report::{Loss, RecoveryReport, SkippedObject};
+use super::scan::{ArchiveReader, BucketListing, BucketScanner, ReadArchive};
+use super::types::{Error, RecoveryPhase};
+use crate::objects::archive::{self, Archive, EntryDigest, ListedArchive, ReplayEntry};
+use crate::state::State;
+use crate::state::entry::{self, Entry, is_known_feature_level};
+use crate::state::live_index::LiveIndex;
+
+/// The number of unused archive objects that are read to name the streams in them.
+const INSPECTED_OBJECTS_MAX: usize = 32;
+
+/// The lost log, as far as it has been applied.
+#[derive(Default)]
+pub(super) struct Replay {
+    pub(super) state: State,
+    /// The batches that only the archive holds.
+    pub(super) live: LiveIndex,
+    pub(super) snapshot: Option<ObjectKey>,
+    /// The index of the first entry after the snapshot.
+    pub(super) first_index: u64,
+    /// The objects that were applied, in order.
+    pub(super) applied: Vec<ListedArchive>,
+    /// The Writer's archive interval, according to the last object.
+    pub(super) interval_ms: u64,
+    /// The newer snapshots that cannot be opened.
+    unreadable: Vec<((u32, u64), SkippedObject)>,
+    /// The digests of the applied entries at which a listed object ends, or after which one starts.
+    digests: BTreeMap<u64, EntryDigest>,
+}
+
+/// What one pass over the archive could not apply.
+#[derive(Default)]
+struct Rest {
+    /// The objects that cannot be opened, each with the epoch and the index at which it ends.
+    unreadable: Vec<((u32, u64), ObjectKey, OpenError)>,
+    /// The objects that only a leaked key can have sealed.
+    forged: Vec<ObjectKey>,
+    /// The objects of another history.
+    conflicting: Vec<ListedArchive>,
+    /// The objects after a gap.
+    unreached: Vec<ListedArchive>,
+}
+
+/// Continues the `earlier` replay, or else starts from the newest snapshot that leads to a complete
+/// state.
+pub(super) async fn run(
+    scanner: &BucketScanner,
+    listing: &BucketListing,
+    file: Option<&ClusterFile>,
+    earlier: Option<Replay>,
+) -> Result<(Replay, RecoveryReport), Error> {
+    let (replay, rest) = match earlier {
+        Some(mut replay) => {
+            let rest = replay.extend(scanner, &listing.archive).await?;
+            (replay, rest)
+        }
+        None => start(scanner, listing).await?,
+    };
+    let mut report = RecoveryReport { snapshot: replay.snapshot.clone(), ..Default::default() };
+    report.describe(&replay.state);
+    replay.report_rest(scanner, listing, rest, &mut report).await?;
+    replay.report_twin(scanner, listing, &mut report).await?;
+    replay.report_earlier_epochs(scanner, listing, file, &mut report).await?;
+    // Only a Writer records its term. A recovery that was interrupted has used no epoch.
+    let used = file.filter(|file| file.holder.term.is_some()).map(|file| file.epoch);
+    let missing = used.filter(|epoch| *epoch > replay.state.epoch());
+    report.losses.extend(missing.map(|epoch| Loss::MissingEpoch { epoch }));
+    Ok((replay, report))
+}
+
+/// Returns where the archive has records beyond a State that was `rebuilt` from chunks.
+pub(super) async fn beyond(
+    scanner: &BucketScanner,
+    listing: &BucketListing,
+    rebuilt: &State,
+) -> Result<Vec<Loss>, Error> {
+    let archived = match start(scanner, listing).await {
+        Ok((replay, _)) => replay.state,
+        Err(error) if error.is_store_failure() => return Err(error),
+        Err(_) => return Ok(Vec::new()),
+    };
+    let left_out = archived.streams_by_name("", None).filter_map(|stream| {
+        let from = rebuilt.stream(stream.id).map_or(stream.first, |it| it.next.max(stream.first));
+        (from < stream.next).then(|| Loss::LeftOut { stream: stream.name.to_string(), from })
+    });
+    Ok(left_out.collect())
+}
+
+async fn start(scanner: &BucketScanner, listing: &BucketListing) -> Result<(Replay, Rest), Error> {
+    let (mut unreadable, mut has_opened) = (Vec::new(), false);
+    // Before the first snapshot, the archive starts with the first entry.
+    for snapshot in listing.snapshots.iter().rev().map(Some).chain([None]) {
+        let mut replay = Replay::default();
+        if let Some((name, len)) = snapshot {
+            let key = scanner.snapshot_key(name);
+            match scanner.snapshot(name, *len).await? {
+                Ok(state) => {
+                    (replay.first_index, replay.snapshot) = (state.next_index(), Some(key));
+                    replay.state = state;
+                }
+                Err(error) => {
+                    unreadable.push(((name.epoch, name.index), key, error));
+                    continue;
+                }
+            }
+        }
+        let rest = replay.extend(scanner, &listing.archive).await?;
+        if replay.is_complete() {
+            replay.unreadable = unreadable.into_iter().map(skip).collect();
+            return Ok((replay, rest));
+        }
+        has_opened |= replay.state.applied().is_some();
+        unreadable.extend(rest.unreadable.into_iter().filter(|_| snapshot.is_none()));
+    }
+    let mut errors = unreadable.into_iter().map(|(_, _, error)| error);
+    let first = errors.next();
+    match first {
+        Some(error @ (OpenError::UnknownKek { .. } | OpenError::WrongKek { .. }))
+            if !has_opened =>
+        {
+            Err(Error::Key(error))
+        }
+        Some(error) => Err(Error::NoLog { reason: error.to_string() }),
+        None => Err(Error::NoLog { reason: "snapshots or archive objects are missing".to_owned() }),
+    }
+}
+
+fn skip<End>((end, key, error): (End, ObjectKey, OpenError)) -> (End, SkippedObject) {
+    (end, SkippedObject { key, reason: error.to_string() })
+}
+
+impl Replay {
+    /// Wraps a State whose records are all in committed chunks.
+    pub(super) fn of(state: State) -> Self {
+        Self { state, ..Self::default() }
+    }
+
+    /// Returns whether every record is in a committed chunk or in an applied object. A snapshot by
+    /// itself may lack records that later entries commit.
+    fn is_complete(&self) -> bool {
+        self.state.cluster_id().is_some()
+            && self.state.streams().all(|stream| {
+                self.live.live_from(stream.id).unwrap_or(stream.next) == stream.shipped
+            })
+    }
+
+    /// Applies the listed objects that continue the log.
+    async fn extend(
+        &mut self,
+        scanner: &BucketScanner,
+        listed: &[ListedArchive],
+    ) -> Result<Rest, Error> {
+        let epochs = self.state.epoch()..u32::MAX;
+        let objects = archive::continuing(listed, epochs, self.state.next_index());
+        let ends = objects.iter().flat_map(|it| [it.name.first.saturating_sub(1), it.name.last]);
+        let (ends, mut rest): (BTreeSet<u64>, _) = (ends.collect(), Rest::default());
+        scanner.start(RecoveryPhase::Replaying, objects.len());
+        let mut reader = ArchiveReader::new(scanner, objects.clone());
+        while reader.peek().is_some_and(|it| it.name.first <= self.state.next_index())
+            && let Some(ReadArchive { listed, key, opened }) = reader.next().await?
+        {
+            let is_new = listed.name.last >= self.state.next_index();
+            match opened {
+                Err(error) => {
+                    rest.unreadable.push(((listed.name.epoch, listed.name.last), key, error));
+                }
+                Ok((_, kek_id)) if self.state.is_kek_retired(&kek_id) => {
+                    rest.forged.extend(is_new.then_some(key));
+                }
+                Ok((archive, _)) if !self.agrees_with(&archive) => rest.conflicting.push(listed),
+                Ok((archive, _)) if is_new => {
+                    self.apply(&archive, &ends);
+                    self.applied.push(listed);
+                    let level = self.state.feature_level();
+                    if !is_known_feature_level(level) {
+                        let reason = format!("it has feature level {level}");
+                        return Err(Error::UnsupportedVersion { key, reason });
+                    }
+                }
+                Ok(_) => {}
+            }
+        }
+        let next = self.state.next_index();
+        rest.unreached.extend(objects.into_iter().filter(|it| it.name.first > next));
+        Ok(rest)
+    }
+
+    /// Returns whether an object and the applied entries are from one history where they meet.
+    fn agrees_with(&self, archive: &Archive) -> bool {
+        let (Some(applied), Some(first)) = (self.state.applied(), archive.entries.first()) else {
+            return true;
+        };
+        let agrees = |index, digest| self.digests.get(&index).is_none_or(|own| *own == digest);
+        match archive.entries.iter().rfind(|entry| entry.id.index <= applied.index) {
+            Some(ReplayEntry { id, head, .. }) => {
+                (id.index < applied.index || *id == applied)
+                    && agrees(id.index, archive::digest(id.term, head))
+            }
+            None => {
+                first.id.term >= applied.term
+                    && archive.previous_digest.is_none_or(|digest| agrees(applied.index, digest))
+            }
+        }
+    }
+
+    fn apply(&mut self, archive: &Archive, ends: &BTreeSet<u64>) {
+        let next = self.state.next_index();
+        for ReplayEntry { id, head, entry, .. } in &archive.entries {
+            if id.index >= next {
+                self.live.apply(&self.state.apply(*id, entry));
+                if ends.contains(&id.index) {
+                    self.digests.insert(id.index, archive::digest(id.term, head));
+                }
+            }
+        }
+        self.interval_ms = archive.interval_ms;
+    }
+
+    async fn report_rest(
+        &self,
+        scanner: &BucketScanner,
+        listing: &BucketListing,
+        Rest { unreadable, forged, conflicting, unreached }: Rest,
+        report: &mut RecoveryReport,
+    ) -> Result<(), Error> {
+        let (names, next) = (&scanner.chunks.names, self.state.next_index());
+        let epoch = self.state.epoch();
+        let newest =
+            listing.snapshots.last().filter(|(it, _)| (it.epoch, it.index) >= (epoch, next));
+        let mut newest = newest.map(|(name, _)| (name.index + 1, scanner.snapshot_key(name)));
+        for (end, skipped) in unreadable.into_iter().map(skip).chain(self.unreadable.clone()) {
+            newest.take_if(|(_, newest)| *newest == skipped.key);
+            if end.0 > epoch || (end.0 == epoch && end.1 >= next) {
+                report.losses.push(Loss::Unusable(skipped));
+            } else {
+                report.ignored_objects.push(skipped);
+            }
+        }
+        let reason = "a rotation had already retired its key, so it is forged";
+        let forged = forged.into_iter().map(|key| SkippedObject { key, reason: reason.to_owned() });
+        report.ignored_objects.extend(forged);
+        let after = unreached.first().map(|it| (it.name.first, names.archive(&it.name))).or(newest);
+        report
+            .losses
+            .extend(after.map(|(end, key)| Loss::ArchiveGap { entries: next..end, next: key }));
+        let other = conflicting.first().map(|it| names.archive(&it.name));
+        report.losses.extend(other.map(|key| Loss::OtherHistory { key, epoch }));
+        let (streams, _) = inspect(scanner, &unreached).await?;
+        report.losses.extend(self.left_out(&streams, epoch));
+        Ok(())
+    }
+
+    /// Looks for a snapshot of another recovery, which has started the same epoch in a copy of the
+    /// bucket. Its log may be shorter than this one, so that its archive was never compared.
+    async fn report_twin(
+        &self,
+        scanner: &BucketScanner,
+        listing: &BucketListing,
+        report: &mut RecoveryReport,
+    ) -> Result<(), Error> {
+        let (epoch, own) = (self.state.epoch(), self.state.epoch_starts().last());
+        for (name, len) in listing.snapshots.iter().filter(|(it, _)| epoch > 0 && it.epoch == epoch)
+        {
+            let key = scanner.snapshot_key(name);
+            if self.snapshot.as_ref() != Some(&key)
+                && let Ok(other) = scanner.snapshot(name, *len).await?
+                && other.epoch_starts().last() != own
+            {
+                report.losses.push(Loss::OtherHistory { key, epoch });
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks at the objects that earlier epochs have stored after their recovery.
+    ///
+    /// A fenced Writer leaves at most one, and cannot replace `cluster.json`. More of them arrive
+    /// from another bucket: either a backlog that is older than this history, or the objects of a
+    /// Writer that has continued there, for example after a trial recovery from a backup.
+    async fn report_earlier_epochs(
+        &self,
+        scanner: &BucketScanner,
+        listing: &BucketListing,
+        file: Option<&ClusterFile>,
+        report: &mut RecoveryReport,
+    ) -> Result<(), Error> {
+        let is_late = |it: &&ListedArchive| {
+            let start = self.state.epoch_starts().iter().find(|start| start.epoch > it.name.epoch);
+            start.is_some_and(|start| it.name.last > start.previous_index)
+        };
+        let late: Vec<ListedArchive> = listing.archive.iter().filter(is_late).copied().collect();
+        for late in late.chunk_by(|a, b| a.name.epoch == b.name.epoch) {
+            let Some((first, last)) = late.first().zip(late.last()) else { continue };
+            let has_cluster_file = file.is_some_and(|file| file.epoch == last.name.epoch);
+            let has_continued = has_cluster_file || last.name.first > first.name.last;
+            let inspected = if has_continued { late } else { &[] };
+            let (streams, newest_ms) = inspect(scanner, inspected).await?;
+            if has_cluster_file || newest_ms > self.state.time_ms() {
+                let (key, epoch) = (scanner.chunks.names.archive(&last.name), self.state.epoch());
+                report.losses.push(Loss::OtherHistory { key, epoch });
+                report.losses.extend(self.left_out(&streams, last.name.epoch));
+            } else {
+                report.late_objects += late.len();
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns where these streams, as they were in `epoch`, have records that this history lacks.
+    fn left_out(&self, streams: &BTreeMap<StreamId, String>, epoch: u32) -> Vec<Loss> {
+        let losses = streams.iter().map(|(id, name)| match self.state.stream(*id) {
+            Some(stream) => Loss::LeftOut {
+                stream: stream.name.to_string(),
+                from: stream.safe_since(epoch).unwrap_or(stream.next),
+            },
+            None => Loss::LeftOut { stream: name.clone(), from: Offset::START },
+        });
+        losses.collect()
+    }
+}
+
+/// Returns the streams with appends in the last of these objects, each with its name or else its id,
+/// and the newest log time in them.
+async fn inspect(
+    scanner: &BucketScanner,
+    objects: &[ListedArchive],
+) -> Result<(BTreeMap<StreamId, String>, u64), Error> {
+    let last = objects.iter().skip(objects.len().saturating_sub(INSPECTED_OBJECTS_MAX));
+    let mut reader = ArchiveReader::new(scanner, last.copied().collect());
+    let (mut names, mut ids, mut newest_ms) = (BTreeMap::new(), BTreeSet::new(), 0);
+    while let Some(read) = reader.next().await? {
+        for ReplayEntry { head, entry, .. } in read.opened.into_iter().flat_map(|it| it.0.entries) {
+            newest_ms = entry::stamp_of(&head).map_or(0, |stamp| stamp.time_ms).max(newest_ms);
+            if let Entry::Batch { ops, .. } = entry {
+                ids.extend(ops.iter().map(|op| op.stream_id));
+            } else if let Entry::Control { command: Command::CreateStream(create), .. } = entry {
+                names.insert(create.stream_id, create.name);
+            }
+        }
+    }
+    let name =
+        |id: StreamId| (id, names.remove(&id.get()).unwrap_or_else(|| format!("stream {id}")));
+    Ok((ids.into_iter().map(name).collect(), newest_ms))
+}

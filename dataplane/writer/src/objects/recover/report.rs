@@ -1,0 +1,201 @@
+//! What a recovery restores, and what it gives up.
+
+use std::ops::Range;
+
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_storage::ObjectKey;
+
+use crate::state::{State, Stream};
+
+/// The number of losses that the text of an error names.
+const SUMMARY_LOSSES_MAX: usize = 3;
+
+/// The result of a recovery. Entries after the end of the archive are lost with the volumes, and the
+/// bucket does not show how many there were.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecoveryReport {
+    /// The epoch of the recovered Writer. It signals to readers that records may have been lost.
+    pub epoch: u32,
+    /// The snapshot that the recovery started from, if any.
+    pub snapshot: Option<ObjectKey>,
+    /// The log index of the last recovered entry, or `None` after a rebuild from chunks.
+    pub index: Option<u64>,
+    /// The log time of that entry, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The recovered streams, sorted by name.
+    pub streams: Vec<RecoveredStream>,
+    /// What the recovery gives up. Each of these needs [`super::Options::allow_loss`].
+    pub losses: Vec<Loss>,
+    /// The objects that failed a check, and that the recovery can do without.
+    pub ignored_objects: Vec<SkippedObject>,
+    /// The number of chunks that were uploaded after the end of the archive.
+    pub later_chunks: usize,
+    /// The number of objects that a fenced Writer or an interrupted recovery has left.
+    pub late_objects: usize,
+}
+
+impl RecoveryReport {
+    /// Returns whether nothing is known to be lost, except for the last moments.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.losses.is_empty()
+    }
+
+    /// Describes the first few losses in one line.
+    pub(super) fn summary(&self) -> String {
+        let first = self.losses.iter().take(SUMMARY_LOSSES_MAX).map(Loss::to_string);
+        let rest = self.losses.len().saturating_sub(SUMMARY_LOSSES_MAX);
+        first.chain((rest > 0).then(|| format!("{rest} more"))).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Sets the position and the streams from the recovered State.
+    pub(super) fn describe(&mut self, state: &State) {
+        (self.index, self.time_ms) = (state.applied().map(|at| at.index), state.time_ms());
+        self.streams = state.streams_by_name("", None).map(|it| RecoveredStream::of(it)).collect();
+    }
+}
+
+/// Something that a recovery gives up.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Loss {
+    /// Committed chunks are missing or damaged. Reading these offsets fails until they are restored.
+    #[error(
+        "{stream}: offsets {} to {} (exclusive) are missing: restore their chunks from a copy of \
+         the bucket",
+        offsets.start,
+        offsets.end
+    )]
+    MissingRecords { stream: String, offsets: Range<Offset> },
+    /// The bucket has intact records of a stream that the recovery cannot use.
+    #[error("{stream}: intact records from offset {from} on would be left out")]
+    LeftOut { stream: String, from: Offset },
+    /// No key opens a stream. Its objects are left in place.
+    #[error("{stream}: the stream would be left out: {reason}")]
+    LostStream { stream: String, reason: String },
+    /// The archive continues after a gap.
+    #[error(
+        "the archive lacks the log entries {} to {} (exclusive) before {next}: wait until the copy \
+         of the bucket is complete, or restore them",
+        entries.start,
+        entries.end
+    )]
+    ArchiveGap { entries: Range<u64>, next: ObjectKey },
+    /// The chunks go on for much longer than the archive.
+    #[error(
+        "the chunks continue well after the end of the archive, so archive objects are missing or \
+         were far behind: restore them, or see --from-chunks"
+    )]
+    ArchiveEndsEarly,
+    /// An object that may hold later records cannot be used.
+    #[error("{} may hold later records, but cannot be used: {}", .0.key, .0.reason)]
+    Unusable(SkippedObject),
+    /// Another log has stored objects here too.
+    #[error(
+        "the store holds two histories: {key} is not part of the one in epoch {epoch}; move the \
+         snapshots and archive objects of the unwanted history away"
+    )]
+    OtherHistory { key: ObjectKey, epoch: u32 },
+    /// A Writer has run in a later epoch than the objects reach.
+    #[error(
+        "a Writer has run in epoch {epoch}, according to cluster.json, but its snapshots and \
+         archive objects are missing: restore them"
+    )]
+    MissingEpoch { epoch: u32 },
+}
+
+impl Loss {
+    /// Returns the name of the stream, if the loss concerns one.
+    #[must_use]
+    pub fn stream(&self) -> Option<&str> {
+        match self {
+            Self::MissingRecords { stream, .. }
+            | Self::LeftOut { stream, .. }
+            | Self::LostStream { stream, .. } => Some(stream),
+            Self::ArchiveGap { .. }
+            | Self::ArchiveEndsEarly
+            | Self::Unusable(_)
+            | Self::OtherHistory { .. }
+            | Self::MissingEpoch { .. } => None,
+        }
+    }
+}
+
+/// An object that a recovery does not use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SkippedObject {
+    /// The key of the object.
+    pub key: ObjectKey,
+    /// Why the object is not used.
+    pub reason: String,
+}
+
+/// A stream that was recovered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveredStream {
+    /// The id of the stream, which is unchanged.
+    pub stream_id: StreamId,
+    /// The name of the stream.
+    pub name: String,
+    /// The original name, if a rebuild from chunks found a newer stream with it. Such a stream is
+    /// closed.
+    pub former_name: Option<String>,
+    /// The offset of the oldest record.
+    pub first_offset: Offset,
+    /// The offset that the next record will get.
+    pub next_offset: Offset,
+    /// The log time of the newest record, if any, in milliseconds since the Unix epoch.
+    pub newest_ms: Option<u64>,
+    /// The sorted offset ranges whose chunks are missing or damaged. Reading them fails.
+    pub missing: Vec<Range<Offset>>,
+    /// The stream reached at least this offset, according to the chunks after the archive.
+    pub known_offset: Offset,
+}
+
+impl RecoveredStream {
+    fn of(stream: &Stream) -> Self {
+        Self {
+            stream_id: stream.id,
+            name: stream.name.to_string(),
+            former_name: None,
+            first_offset: stream.first,
+            next_offset: stream.next,
+            newest_ms: Some(stream.last_time_ms).filter(|ms| *ms > 0),
+            missing: Vec::new(),
+            known_offset: stream.next,
+        }
+    }
+
+    /// Adds a range that follows all others, and merges it with the last one if they are adjacent.
+    pub(super) fn add_missing(&mut self, range: Range<u64>) {
+        let range = Offset::new(range.start)..Offset::new(range.end);
+        if let Some(last) = self.missing.last_mut().filter(|last| last.end == range.start) {
+            last.end = range.end;
+        } else if range.start < range.end {
+            self.missing.push(range);
+        }
+    }
+
+    /// Returns a loss for each missing range.
+    pub fn losses(&self) -> impl Iterator<Item = Loss> {
+        let ranges = self.missing.iter().cloned();
+        ranges.map(|offsets| Loss::MissingRecords { stream: self.name.clone(), offsets })
+    }
+
+    /// Describes what is worth knowing, but needs no decision.
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        let Self { next_offset, known_offset, .. } = self;
+        let later = (known_offset > next_offset).then(|| {
+            format!(
+                "offsets {next_offset} to {known_offset} (exclusive) were shipped after the \
+                 end of the archive, and are not recovered"
+            )
+        });
+        let renamed = self.former_name.iter().map(move |former| {
+            format!(
+                "it was renamed from {former:?} and closed, because a newer stream has that \
+                 name: delete it unless you need its records"
+            )
+        });
+        renamed.chain(later)
+    }
+}

@@ -1,0 +1,311 @@
+//! Tests of buckets that lack objects or hold too many, and of what a recovery leaves untouched.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyramid_protocol::Offset;
+use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_protocol::pb::v1::{Reason, StreamSettings};
+use pyramid_storage::ObjectKey;
+use pyramid_writer::objects::recover::{Error, Loss, Options};
+use tokio::time::sleep;
+
+use super::{
+    ALLOW_LOSS, ARCHIVED, FLAGS, FROM_CHUNKS, TAKE_OVER, all_chunks, archive, archived,
+    assert_serves, copy_objects, killed_after_snapshot, lose_snapshots_if, open, recover,
+    replacement_machine, ship_past_snapshot, snapshot, snapshots, stream_summaries, values,
+    with_copy_of_store,
+};
+use crate::harness::{read, wait_until};
+use crate::machine::Machine;
+use crate::store::names;
+
+/// The orphan age is also the time for which a recovered Writer deletes nothing.
+const SHORT_HOLD: [&str; 4] = ["--chunk-age-ms", "3000", "--orphan-age-seconds", "24"];
+
+/// Returns the losses for which the drill and the recovery both stop, without changing anything.
+pub(super) async fn refused(machine: &Machine, options: Options) -> Vec<Loss> {
+    let changes = machine.store.changes();
+    let drill = open(machine, Arc::clone(&machine.store) as _, options).await.unwrap().check();
+    let (Err(Error::Loss(drill)), Err(Error::Loss(real))) =
+        (drill, recover(machine, options).await)
+    else {
+        panic!("the recovery was not refused")
+    };
+    assert_eq!((&drill, machine.store.changes()), (&real, changes));
+    real.losses
+}
+
+fn missing(from: u64, to: u64) -> Loss {
+    Loss::MissingRecords { stream: "a".to_owned(), offsets: Offset::new(from)..Offset::new(to) }
+}
+
+fn left_out(stream: &str, from: u64) -> Loss {
+    Loss::LeftOut { stream: stream.to_owned(), from: Offset::new(from) }
+}
+
+/// Flips a bit of an object, counting from its start or from its end.
+fn damage(machine: &Machine, key: &ObjectKey, at: isize) {
+    let objects = machine.store.objects();
+    let mut bytes = objects.iter().find(|(found, _)| found == key).unwrap().1.to_vec();
+    let at = at.rem_euclid(bytes.len().cast_signed()).cast_unsigned();
+    bytes[at] ^= 1;
+    machine.store.tamper(key, bytes.into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_snapshot_replaces_one_that_is_damaged_or_lost() {
+    let mut lost = Machine::new();
+    let writer = ship_past_snapshot(&lost).await;
+    snapshot(&writer, &lost.store).await;
+    lost.kill(writer).await;
+    let stored = snapshots(&lost.store);
+    let [.., (older, _), (newest, _)] = &stored[..] else { panic!("{stored:?}") };
+    // A damaged header looks like a wrong key.
+    for at in [Some(110), Some(-1), None] {
+        let machine = with_copy_of_store(&lost);
+        at.map_or_else(|| machine.store.lose(newest), |at| damage(&machine, newest, at));
+        let report = recover(&machine, TAKE_OVER).await.unwrap();
+        assert_eq!(report.snapshot.as_ref(), Some(older));
+        assert_eq!(report.ignored_objects.len(), usize::from(at.is_some()));
+        assert_serves(&machine, &ARCHIVED).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_chunk_needs_a_flag_and_can_be_restored_later() {
+    let lost = killed_after_snapshot().await;
+    // Chunk 0 is in the snapshot, and the others are newer.
+    for (at, options) in [(0, TAKE_OVER), (2, TAKE_OVER), (0, FROM_CHUNKS), (1, FROM_CHUNKS)] {
+        let machine = with_copy_of_store(&lost);
+        let key = all_chunks(&machine.store).remove(at);
+        let object = machine.store.objects().into_iter().find(|it| it.0 == key).unwrap();
+        machine.store.lose(&key);
+        let at = u64::try_from(at).unwrap();
+        let unshipped = options.from_chunks.then(|| left_out("a", 3));
+        let expected: Vec<_> = [missing(at, at + 1)].into_iter().chain(unshipped).collect();
+        assert_eq!(refused(&machine, options).await, expected);
+
+        recover(&machine, Options { allow_loss: true, ..options }).await.unwrap();
+        let mut writer = machine.start(&SHORT_HOLD).await;
+        let items = writer.read(read("a", at)).await;
+        let [.., Item::Refused(refusal)] = &items[..] else { panic!("{items:?}") };
+        assert_eq!(refusal.reason(), Reason::Damaged);
+        machine.store.tamper(&key, object.1);
+        let drill = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER).await.unwrap();
+        assert_eq!(drill.report().losses, []);
+        writer.append("a", &["new"]).await;
+        sleep(Duration::from_secs(90)).await;
+        assert_eq!(writer.values("a", 0).await[..3], values(&["0", "1", "2"]));
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_head_of_the_newest_chunk_is_a_loss() {
+    let machine = replacement_machine(&killed_after_snapshot().await);
+    let key = all_chunks(&machine.store).pop().unwrap();
+    damage(&machine, &key, 100);
+    assert_eq!(refused(&machine, TAKE_OVER).await, [missing(2, 3)]);
+    let losses = refused(&machine, FROM_CHUNKS).await;
+    assert!(
+        matches!(&losses[..], [Loss::Unusable(it), Loss::LeftOut { .. }] if it.key == key),
+        "{losses:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn gap_in_the_archive_needs_a_flag() {
+    let lost = killed_after_snapshot().await;
+    let objects = archive(&lost.store);
+    let [.., middle, newest] = &objects[..] else { panic!("{objects:?}") };
+
+    let machine = with_copy_of_store(&lost);
+    machine.store.lose(middle);
+    let name = names().parse_archive(middle).unwrap();
+    let gap = Loss::ArchiveGap { entries: name.first..name.last + 1, next: newest.clone() };
+    assert_eq!(refused(&machine, TAKE_OVER).await, [gap, left_out("a", 2)]);
+    recover(&machine, ALLOW_LOSS).await.unwrap();
+    assert_serves(&machine, &["0", "1"]).await;
+    // The administrator has decided, so what was left out is no second history.
+    recover(&replacement_machine(&machine), TAKE_OVER).await.unwrap();
+
+    let machine = with_copy_of_store(&lost);
+    damage(&machine, newest, -1);
+    let losses = refused(&machine, TAKE_OVER).await;
+    assert!(matches!(&losses[..], [Loss::Unusable(it)] if it.key == *newest), "{losses:?}");
+
+    let machine = with_copy_of_store(&lost);
+    objects.iter().for_each(|key| machine.store.lose(key));
+    assert_eq!(refused(&machine, TAKE_OVER).await, [Loss::ArchiveEndsEarly, left_out("a", 1)]);
+    lose_snapshots_if(&machine.store, |_, _| true);
+    let without_log = recover(&machine, ALLOW_LOSS).await;
+    assert!(matches!(without_log, Err(Error::NoLog { .. })), "{without_log:?}");
+    recover(&machine, FROM_CHUNKS).await.unwrap();
+    assert_serves(&machine, &["0", "1", "2"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunks_may_continue_only_briefly_after_the_archive() {
+    for (seconds, is_normal) in [(31, true), (33, false)] {
+        let (mut machine, mut writer) = Machine::with_stream_a(&[]).await;
+        archived(&writer, &machine.store).await;
+        let kept = archive(&machine.store);
+        sleep(Duration::from_secs(100)).await;
+        writer.ship("a", "0").await;
+        sleep(Duration::from_secs(seconds)).await;
+        writer.ship("a", "1").await;
+        machine.kill(writer).await;
+        archive(&machine.store)
+            .iter()
+            .filter(|it| !kept.contains(it))
+            .for_each(|it| machine.store.lose(it));
+        let machine = replacement_machine(&machine);
+        if is_normal {
+            let report = recover(&machine, TAKE_OVER).await.unwrap();
+            assert_eq!((report.later_chunks, report.streams[0].known_offset), (2, Offset::new(2)));
+        } else {
+            assert_eq!(
+                refused(&machine, TAKE_OVER).await,
+                [Loss::ArchiveEndsEarly, left_out("a", 0)]
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trial_recovery_in_a_backup_hides_no_later_records() {
+    for (syncs_cluster_file, trial_is_later) in [(true, false), (false, false), (true, true)] {
+        let machine = Machine::new();
+        let mut writer = ship_past_snapshot(&machine).await;
+        let backup = with_copy_of_store(&machine);
+        recover(&backup, TAKE_OVER).await.unwrap();
+        let file =
+            backup.store.objects().into_iter().find(|it| it.0 == names().cluster_file()).unwrap();
+        for stream in ["a", "b"] {
+            writer.put_stream(stream).await;
+            writer.append(stream, &["later"]).await;
+            archived(&writer, &machine.store).await;
+        }
+        writer.stop().await;
+        if trial_is_later {
+            sleep(Duration::from_secs(60)).await;
+            let mut trial = backup.start(&[]).await;
+            trial.append("a", &["trial"]).await;
+            trial.stop().await;
+        }
+        copy_objects(&machine.store, &backup.store);
+        if !syncs_cluster_file {
+            backup.store.tamper(&file.0, file.1);
+        }
+        let backup = replacement_machine(&backup);
+        let losses = refused(&backup, TAKE_OVER).await;
+        assert!(matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }), "{losses:?}");
+        assert!(
+            losses.contains(&left_out("a", 4)) && losses.contains(&left_out("b", 0)),
+            "{losses:?}"
+        );
+        lose_snapshots_if(&backup.store, |_, name| name.epoch == 1);
+        let is_trial = |key: &ObjectKey| names().parse_archive(key).unwrap().epoch == 1;
+        archive(&backup.store).into_iter().filter(is_trial).for_each(|key| backup.store.lose(&key));
+        let report = recover(&backup, TAKE_OVER).await.unwrap();
+        assert_eq!(stream_summaries(&report), [("a", 0, 5, vec![]), ("b", 0, 1, vec![])]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_recoveries_of_one_epoch_are_two_histories() {
+    let lost = killed_after_snapshot().await;
+    let copies = [with_copy_of_store(&lost), with_copy_of_store(&lost)];
+    for (machine, value) in copies.iter().zip(["one", "other"]) {
+        recover(machine, TAKE_OVER).await.unwrap();
+        let mut writer = machine.start(&[]).await;
+        writer.append("a", &[value]).await;
+        writer.stop().await;
+    }
+    for _ in 0..2 {
+        let merged = with_copy_of_store(&copies[1]);
+        copy_objects(&copies[0].store, &merged.store);
+        let losses = refused(&merged, TAKE_OVER).await;
+        assert!(matches!(losses[0], Loss::OtherHistory { epoch: 1, .. }), "{losses:?}");
+        // Then the snapshots of one history are beyond the end of the other.
+        let mut writer = copies[1].start(&FLAGS).await;
+        for _ in 0..3 {
+            writer.append("a", &["more"]).await;
+            snapshot(&writer, &copies[1].store).await;
+        }
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_the_old_writer_is_reported_and_kept() {
+    let mut machine = Machine::new();
+    let mut writer = ship_past_snapshot(&machine).await;
+    let next = with_copy_of_store(&machine);
+    for stream in ["a", "b"] {
+        writer.put_stream(stream).await;
+        writer.ship(stream, "late").await;
+        archived(&writer, &machine.store).await;
+    }
+    machine.kill(writer).await;
+    recover(&next, TAKE_OVER).await.unwrap();
+    let mut writer = next.start(&SHORT_HOLD).await;
+    writer.put_stream("b").await;
+    writer.append("b", &["new"]).await;
+    let mut backlog = machine.store.objects();
+    backlog.retain(|(key, _)| *key != names().cluster_file());
+    backlog.iter().for_each(|(key, bytes)| next.store.tamper(key, bytes.clone()));
+    snapshot(&writer, &next.store).await;
+
+    let again = with_copy_of_store(&next);
+    let report = recover(&again, TAKE_OVER).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 4, vec![]), ("b", 0, 1, vec![])]);
+    assert!(report.late_objects >= 4, "{report:?}");
+    assert_serves(&again, &ARCHIVED).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn epoch_without_objects_is_a_loss() {
+    let machine = replacement_machine(&killed_after_snapshot().await);
+    let behind = with_copy_of_store(&machine);
+    recover(&machine, TAKE_OVER).await.unwrap();
+    machine.start(&FLAGS).await.stop().await;
+    let file =
+        machine.store.objects().into_iter().find(|it| it.0 == names().cluster_file()).unwrap();
+    behind.store.tamper(&file.0, file.1);
+    assert_eq!(refused(&behind, TAKE_OVER).await, [Loss::MissingEpoch { epoch: 1 }]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovered_writer_trims_and_deletes_nothing_for_the_orphan_age() {
+    let waits = ["--url-lifetime-seconds", "1", "--orphan-age-seconds", "100"];
+    let flags = [&FLAGS[..], &waits].concat();
+    let mut machine = Machine::new();
+    let mut writer = ship_past_snapshot(&machine).await;
+    writer.put_stream("b").await;
+    writer.ship("b", "0").await;
+    writer
+        .put_stream_with("a", StreamSettings { retention_ms: 60_000, ..Default::default() })
+        .await;
+    archived(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    let machine = replacement_machine(&machine);
+    recover(&machine, TAKE_OVER).await.unwrap();
+    let mut kept: Vec<ObjectKey> =
+        machine.store.objects().into_iter().map(|(key, _)| key).collect();
+    kept.retain(|key| names().parse_snapshot(key).is_none_or(|name| name.epoch == 0));
+    let remaining = || machine.store.objects().iter().filter(|(key, _)| kept.contains(key)).count();
+
+    let mut writer = machine.start(&flags).await;
+    writer.delete_stream("b").await;
+    for _ in 0..9 {
+        writer.append("a", &["new"]).await;
+        sleep(Duration::from_secs(10)).await;
+    }
+    assert_eq!((writer.info("a").await.first_offset, remaining()), (0, kept.len()));
+    // Only cluster.json and the key object of `a` are still needed.
+    wait_until("the end of the hold", async || remaining() == 2).await;
+    writer.stop().await;
+}

@@ -1,0 +1,259 @@
+//! Loses all volumes at random moments, under the faults of the run, and recovers the Writer.
+//!
+//! The observer has the State after every entry, so each recovery is compared with the State at its
+//! index. Before it, copies of the bucket that lag, lack objects or have received them out of order
+//! must either yield such a State too, or report what they lack.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use pyramid_e2e::check::AllowedLoss;
+use pyramid_e2e::history::HistoryLine;
+use pyramid_storage::object_store::FaultRates;
+use pyramid_storage::verify::{self, FindingKind};
+use pyramid_storage::{MemoryStore, ObjectKey};
+use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_writer::objects::checkpoint;
+use pyramid_writer::objects::recover::{Error, Loss, Options, Recovery, RecoveryReport};
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+use tokio::task::JoinSet;
+
+use super::{ScheduledAction, SimEnv};
+use crate::simulation::admin::{CLUSTER_ID, STREAMS};
+use crate::simulation::machine::CrashKind;
+use crate::simulation::objects;
+use crate::simulation::plan::Fault;
+
+/// A disaster follows one in this many faults.
+const FAULTS_PER_DISASTER: u32 = 5;
+
+/// The number of incomplete copies of the bucket that are tried at each disaster.
+const COPIES: usize = 4;
+
+/// The time in which the pushers deliver what they had read from the lost Writer.
+const DELIVERY_TIME: Duration = Duration::from_secs(10);
+
+/// How long to watch for pushes that a halted pusher must not send.
+const HALT_OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
+
+/// The time limit for a recovery, which first waits for a response from the lost Writer.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The simulation checks the losses itself.
+const OPTIONS: Options = Options {
+    take_over: false,
+    allow_loss: true,
+    from_chunks: false,
+    release_streams: false,
+    expected_epoch: None,
+};
+
+/// The disasters of one run.
+#[derive(Default)]
+pub(in crate::simulation) struct Disasters {
+    /// The records that each recovery was allowed to lose.
+    losses: Vec<AllowedLoss>,
+    /// The contents of the bucket after each fault.
+    earlier: Vec<Vec<(ObjectKey, Bytes)>>,
+    /// The number of copies that were recovered without a loss, and of those that reported one.
+    pub(in crate::simulation) copies: [usize; 2],
+}
+
+impl Disasters {
+    pub(in crate::simulation) fn count(&self) -> usize {
+        self.losses.len()
+    }
+
+    pub(super) fn remove_lost_records(&self, lines: Vec<HistoryLine>) -> Vec<HistoryLine> {
+        self.losses.iter().fold(lines, |lines, loss| loss.remove_lost_records(&lines))
+    }
+}
+
+impl SimEnv {
+    /// Waits until a recovery would find the streams and the subscription.
+    pub(super) async fn wait_for_first_archive(&mut self) -> anyhow::Result<()> {
+        let index = self.writer.committed_state()?.context("no log")?.next_index() - 1;
+        self.wait_for("the streams are archived", |env| {
+            let leader = env.writer.leader().and_then(|index| env.writer[index].member());
+            leader.is_some_and(|it| {
+                it.shipper.is_archived(index) || it.shipper.recovery_point_ms().is_none()
+            })
+        })
+        .await
+    }
+
+    pub(super) async fn maybe_lose_volumes(&mut self) -> anyhow::Result<()> {
+        self.disasters.earlier.push(self.writer.store.objects());
+        if !self.rng.random_ratio(1, FAULTS_PER_DISASTER) {
+            return Ok(());
+        }
+        self.load.record_permits.add_permits(self.plan.records_per_step);
+        let time = self.random_duration(self.plan.pause_max);
+        self.advance(time).await?;
+        self.destroy()?;
+        for _ in 0..COPIES {
+            self.check_copy().await.context("a copy of the bucket")?;
+        }
+        let report = self.recover().await.context("a recovery")?;
+        let ends = report.streams.iter().map(|it| (it.name.clone(), it.next_offset.get()));
+        let mut loss = AllowedLoss { truncation_offsets: ends.collect(), lines: 0 };
+        self.advance(DELIVERY_TIME).await?;
+        (0..self.plan.replicas).for_each(|index| self.writer[index].start());
+        self.roll_back_application(&loss).await?;
+        loss.lines = self.recorder.lines().len();
+        tracing::info!(?loss, "the Writer is recovered");
+        self.disasters.losses.push(loss);
+        self.start_appenders();
+        self.start_readers();
+        if self.plan.replicas > 1 {
+            self.wanted.send_replace((0..self.plan.replicas).collect());
+            self.start_reconciler();
+        }
+        self.check_objects()
+    }
+
+    /// Destroys all replicas as they are, and then ends the other faults.
+    fn destroy(&mut self) -> anyhow::Result<()> {
+        tracing::info!("losing all volumes");
+        // The clients have state about records that may be lost, so they are replaced.
+        (self.appenders, self.readers) = (JoinSet::new(), JoinSet::new());
+        (self.reconciler, self.lost_node_id) = (JoinSet::new(), None);
+        let concerns_process = |action: &ScheduledAction| {
+            matches!(action, ScheduledAction::Crash(..) | ScheduledAction::StartWriter(_))
+        };
+        for (_, action) in std::mem::take(&mut self.scheduled) {
+            if !concerns_process(&action) {
+                self.next(action)?;
+            }
+        }
+        self.scheduled.clear();
+        self.network.stall(Duration::ZERO);
+        self.writer.store.clear_faults();
+        for machine in self.writer.iter_mut() {
+            machine.crash(CrashKind::Kill);
+            machine.wipe();
+        }
+        Ok(())
+    }
+
+    /// Recovers the first machine, with a failing store if the run has that fault.
+    async fn recover(&mut self) -> anyhow::Result<RecoveryReport> {
+        let store = Arc::clone(&self.writer.store);
+        let planned = self.writer[0].open_recovery(Arc::clone(&store), OPTIONS)?.await?;
+        self.check_prefix(&planned, &store)?;
+        // Log time jumps with the clocks, and an upload may hang for longer than chunks may go on.
+        let is_explained =
+            |loss: &Loss| matches!(loss, Loss::ArchiveEndsEarly | Loss::LeftOut { .. });
+        let losses = &planned.report().losses;
+        ensure!(
+            losses.is_empty()
+                || (losses.contains(&Loss::ArchiveEndsEarly) && losses.iter().all(is_explained)),
+            "the object store is incomplete: {losses:?}"
+        );
+        ensure!(planned.report().index >= last_archived(&store)?, "an archive object is left out");
+        if self.plan.faults.contains(&Fault::StoreFailure) {
+            let rates = FaultRates {
+                fail_before: 150,
+                timeout_after: 150,
+                wrong_bit: 20,
+                ..FaultRates::default()
+            };
+            store.fail_at_random(rates, self.rng.random());
+        }
+        let recovering = self.writer[0].recover(OPTIONS)?;
+        let report =
+            self.run_until(RECOVERY_TIMEOUT, "the Writer is recovered", recovering).await?;
+        store.clear_faults();
+        ensure!(report == *planned.report(), "the drill reported {:?}", planned.report());
+        let found = checkpoint::find(&self.writer[0].disk.copy(1), &CLUSTER_ID)?.newest;
+        let observer = self.writer.observer.as_ref().context("no observer")?;
+        observer.continue_from(found.context("no checkpoint")?.image.state);
+        Ok(report)
+    }
+
+    /// Checks that a recovery has the State of the lost Writer at its index.
+    fn check_prefix(&self, recovery: &Recovery, store: &MemoryStore) -> anyhow::Result<()> {
+        let (state, index) = (recovery.state(), recovery.report().index.context("no index")?);
+        let observer = self.writer.observer.as_ref().context("no observer")?;
+        let expected = observer.state_at(index).context("the index was never committed")?;
+        let mut missing = objects::missing_objects(&expected, store)?;
+        missing.retain(|key| key.as_str().ends_with(".pyc"));
+        // A repeated upload may replace a missing chunk.
+        ensure!(*state == expected || !missing.is_empty(), "{state:?} differs from {expected:?}");
+        Ok(())
+    }
+
+    async fn check_copy(&mut self) -> anyhow::Result<()> {
+        let earlier = self.disasters.earlier.choose(&mut self.rng).cloned().unwrap_or_default();
+        // Of the objects in the earlier and in the current bucket, these percentages are copied.
+        let shares = *[[100, 0], [0, 90], [100, 50], [70, 70]].choose(&mut self.rng).unwrap();
+        let mut objects = BTreeMap::new();
+        for (contents, share) in [earlier, self.writer.store.objects()].into_iter().zip(shares) {
+            objects.extend(contents.into_iter().filter(|_| self.rng.random_ratio(share, 100)));
+        }
+        let (copy, names) = (Arc::new(MemoryStore::new()), objects::names()?);
+        objects.into_iter().for_each(|(key, bytes)| copy.tamper(&key, bytes));
+        let options = Options { take_over: true, ..OPTIONS };
+        let recovery = match self.writer[0].open_recovery(Arc::clone(&copy), options)?.await {
+            Ok(recovery) => recovery,
+            Err(Error::NoLog { .. } | Error::Empty { .. }) => return Ok(()),
+            Err(error) => bail!(error),
+        };
+        self.check_prefix(&recovery, &copy)?;
+        let report = recovery.report().clone();
+        self.disasters.copies[usize::from(!report.is_complete())] += 1;
+        let is_whole = !report.is_complete() || report.index >= last_archived(&copy)?;
+        ensure!(is_whole, "an archive object is left out without a report: {report:?}");
+
+        let mut machine = self.writer[0].second_writer(SimDisk::new())?;
+        machine.store = Arc::clone(&copy);
+        machine.recover(options)?.await?;
+        // Now every record must be in a chunk, except for those that were reported as missing.
+        let recovered = machine.open_recovery(Arc::clone(&copy), options)?.await?;
+        let options =
+            verify::Options { writer: Some(recovered.expected_chunks()), ..Default::default() };
+        let verified =
+            verify::verify(copy, &names, &machine.key_file.keks()?, &options, &mut |_| ()).await?;
+        let has_gaps = report.streams.iter().any(|stream| !stream.missing.is_empty());
+        let is_explained = |kind: &FindingKind| {
+            *kind == FindingKind::MissingKey || (has_gaps && *kind == FindingKind::Missing)
+        };
+        let findings = verified.findings;
+        ensure!(findings.iter().all(|it| is_explained(&it.kind)), "{findings:?} after {report:?}");
+        Ok(())
+    }
+
+    /// Checks that an application with lost records receives no pushes, then rolls it back.
+    async fn roll_back_application(&mut self, loss: &AllowedLoss) -> anyhow::Result<()> {
+        let database = self.application.database();
+        let before = STREAMS.iter().map(|stream| database.position(stream));
+        let before = before.collect::<anyhow::Result<Vec<_>>>()?;
+        self.advance(HALT_OBSERVATION_PERIOD).await?;
+        for (stream, before) in STREAMS.iter().zip(before) {
+            let cut = loss
+                .truncation_offsets
+                .get(*stream)
+                .copied()
+                .context("a stream is not recovered")?;
+            if before > Some(cut) {
+                let now = database.position(stream)?;
+                ensure!(
+                    now == before,
+                    "a halted application moved from {before:?} to {now:?} in {stream}"
+                );
+                database.roll_back(stream, cut);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the index of the last entry in any archive object.
+fn last_archived(store: &MemoryStore) -> anyhow::Result<Option<u64>> {
+    let names = objects::names()?;
+    Ok(store.objects().iter().filter_map(|(key, _)| Some(names.parse_archive(key)?.last)).max())
+}
