@@ -1,4 +1,4 @@
-//! The archiver uploads the applied entries to the [archive](super::archive), so that a loss of all
+//! The archiver uploads the applied entries to the [`archive`], so that a loss of all
 //! volumes costs only the last seconds.
 //!
 //! The leader starts a round at most once per interval, and only after a change. A round uploads
