@@ -50,6 +50,9 @@ const COMMIT_DELAY: Duration = Duration::from_millis(5);
 /// are in flight, so a follower with a hung disk would otherwise fill the leader's log.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often a call without responses checks whether it holds back a purge.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// How long a replica may take to install a snapshot, in addition to the time for its size.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -376,6 +379,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
             // openraft backs off inside `input`. Calling the peer first would bypass the backoff.
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             let mut pipeline = AppendPipeline::open(client, input.boxed());
+            pipeline.matched_index = first.prev_log_id.as_ref().map_or(0, |prev| prev.index());
             pipeline.send(first);
             let results = stream::unfold(pipeline, move |mut pipeline| async move {
                 let result = pipeline.next_result().await.transpose()?;
@@ -398,6 +402,10 @@ struct AppendPipeline<'s> {
     delayed: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
     /// When the wait for the next response started.
     waiting_since: Instant,
+    /// When that wait was last checked.
+    checked_at: Instant,
+    /// The index after which this call sends entries that the follower has not acknowledged.
+    matched_index: u64,
     /// The report that this call has carried last.
     sent_report: Bytes,
 }
@@ -422,6 +430,8 @@ impl<'s> AppendPipeline<'s> {
             window: InflightWindow::default(),
             delayed: None,
             waiting_since: Instant::now(),
+            checked_at: Instant::now(),
+            matched_index: 0,
             sent_report: Bytes::new(),
         }
     }
@@ -469,8 +479,8 @@ impl<'s> AppendPipeline<'s> {
     }
 
     /// Reports a follower that has lost entries, and fails the call of one that is too slow.
-    fn check_progress(&self, result: &StreamAppendResult<TypeConfig>) -> Result<(), Status> {
-        let PeerClient { peers, target, is_heartbeat, .. } = self.client;
+    fn check_progress(&mut self, result: &StreamAppendResult<TypeConfig>) -> Result<(), Status> {
+        let PeerClient { target, is_heartbeat, .. } = self.client;
         match result {
             // A heartbeat names the last entry that the follower has acknowledged.
             Err(StreamAppendError::Conflict(lost)) if *is_heartbeat => tracing::error!(
@@ -479,10 +489,18 @@ impl<'s> AppendPipeline<'s> {
                 "a replica has lost entries that it had acknowledged; sending them again; its disk \
                  ignores syncs or was restored from a backup, which can lose records"
             ),
-            Ok(Some(matched)) if !is_heartbeat && peers.blocks_purge(matched.index()) => {
-                return Err(Status::aborted("the replica is too slow, and the log is filling up"));
+            Ok(Some(matched)) => {
+                self.matched_index = matched.index();
+                return self.check_purge();
             }
-            Ok(_) | Err(_) => {}
+            Ok(None) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    fn check_purge(&self) -> Result<(), Status> {
+        if !self.client.is_heartbeat && self.client.peers.blocks_purge(self.matched_index) {
+            return Err(Status::aborted("the replica is too slow, and the log is filling up"));
         }
         Ok(())
     }
@@ -493,6 +511,8 @@ impl<'s> AppendPipeline<'s> {
             let is_open = self.requests.is_some();
             let is_waiting = !is_open || !self.window.is_empty();
             let send_at = self.delayed.as_ref().map(|(_, at)| *at);
+            let stalled_at = self.waiting_since + STALL_TIMEOUT;
+            let check_at = self.waiting_since.max(self.checked_at) + SILENCE_CHECK_INTERVAL;
             tokio::select! {
                 biased;
                 response = self.responses.next() => {
@@ -515,8 +535,12 @@ impl<'s> AppendPipeline<'s> {
                 () = sleep_until(send_at.unwrap_or(self.waiting_since)), if send_at.is_some() => {
                     self.send_delayed();
                 }
-                () = sleep_until(self.waiting_since + STALL_TIMEOUT), if is_waiting => {
-                    return Err(stall_error());
+                () = sleep_until(check_at.min(stalled_at)), if is_waiting => {
+                    self.checked_at = Instant::now();
+                    if self.checked_at >= stalled_at {
+                        return Err(stall_error());
+                    }
+                    self.check_purge()?;
                 }
             }
         }
