@@ -19,9 +19,9 @@ Examples:
   pyramid drain                                # Then stop the Writer, and recover it elsewhere
   pyramid drain --undo                         # Accept appends again
 
-Once this command has succeeded, `pyramid recover` restores every acknowledged record. Producers
-are told to retry, and reads continue. The Writer stays drained across restarts, but the Writer
-that is recovered from it is not.")]
+Once this command has succeeded, `pyramid recover` restores every acknowledged record. Appends
+get a retryable refusal, and reads continue. The Writer stays drained across restarts, but the
+Writer that is recovered from it is not.")]
 pub(crate) struct Args {
     #[command(flatten)]
     backend: BackendArgs,

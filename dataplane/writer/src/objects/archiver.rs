@@ -21,6 +21,7 @@ use pyramid_protocol::{Backoff, Entropy, millis};
 use pyramid_storage::DamagedError;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::Condition;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::log::appender::AppenderFailure;
@@ -59,7 +60,11 @@ const STOP_ATTEMPTS_MAX: u32 = 3;
 
 /// How far the archive reaches, as one leader knows it.
 #[derive(Debug, Default)]
-pub(super) struct ArchiveProgress(Mutex<Positions>);
+pub(super) struct ArchiveProgress {
+    positions: Mutex<Positions>,
+    /// Signals that an object was archived.
+    advanced: Notify,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Positions {
@@ -76,19 +81,30 @@ struct Positions {
 impl ArchiveProgress {
     /// Returns whether the entry at `index` is known to be archived.
     pub(super) fn covers(&self, index: u64) -> bool {
-        self.0.lock().next.is_some_and(|next| next > index)
+        self.positions.lock().next.is_some_and(|next| next > index)
+    }
+
+    /// Waits until the entry at `index` is archived. This method is cancel safe.
+    pub(super) async fn wait_for(&self, index: u64) {
+        loop {
+            let advanced = self.advanced.notified();
+            if self.covers(index) {
+                return;
+            }
+            advanced.await;
+        }
     }
 
     /// Asks for the entries up to `index`, even if none of them is a change.
     pub(super) fn require(&self, index: u64, is_urgent: bool) {
-        let mut positions = self.0.lock();
+        let mut positions = self.positions.lock();
         positions.required = positions.required.max(Some(index));
         positions.urgent = positions.urgent.max(is_urgent.then_some(index));
     }
 
     /// Returns the log time of the oldest change that may not be archived, if there is one.
     pub(super) fn recovery_point_ms(&self, view: &View) -> Option<u64> {
-        let Positions { next, since_ms, .. } = *self.0.lock();
+        let Positions { next, since_ms, .. } = *self.positions.lock();
         let is_behind = view.changed_index() >= Some(next.unwrap_or_else(|| surely_archived(view)));
         is_behind.then(|| since_ms.unwrap_or_else(|| view.read(|state, _| state.time_ms())))
     }
@@ -106,7 +122,7 @@ pub(super) async fn run(handle: ShipperHandle, period: Arc<LeaderPeriod>, metric
     let (mut backoff, mut log_limiter) = (BACKOFF, LogLimiter::new());
     let (mut round_at, mut list_at) = (Instant::now(), Instant::now());
     loop {
-        let Positions { next, required, urgent, .. } = *progress.0.lock();
+        let Positions { next, required, urgent, .. } = *progress.positions.lock();
         archiver.find_recovery_point().await;
         let now = Instant::now();
         let drained = view.read(|state, _| state.drained_index());
@@ -194,14 +210,14 @@ impl<'a> Archiver<'a> {
         let epoch = view.read(|state, _| state.epoch());
         if lists {
             let listed = self.uploader.first_missing(epoch).await?;
-            let mut positions = progress.0.lock();
+            let mut positions = progress.positions.lock();
             // An object that failed its check may be in the listing.
             let next = positions.next.map_or(listed, |next| next.min(listed));
             if positions.next.replace(next) != Some(next) {
                 positions.since_ms = None;
             }
         }
-        let Positions { next, required, .. } = *progress.0.lock();
+        let Positions { next, required, .. } = *progress.positions.lock();
         if view.changed_index().max(required) < next {
             return Ok(());
         }
@@ -218,8 +234,9 @@ impl<'a> Archiver<'a> {
             self.check_owner(true).await?;
             next = name.last + 1;
             let since_ms = self.first_change_ms(next).await;
-            let mut positions = progress.0.lock();
+            let mut positions = progress.positions.lock();
             (positions.next, positions.since_ms) = (Some(next), since_ms);
+            progress.advanced.notify_waiters();
         }
         Ok(())
     }
@@ -240,11 +257,11 @@ impl<'a> Archiver<'a> {
     /// Records the time of the oldest change that is not archived, unless it is known.
     async fn find_recovery_point(&self) {
         let progress = &self.period.archive;
-        let Positions { next, since_ms, .. } = *progress.0.lock();
+        let Positions { next, since_ms, .. } = *progress.positions.lock();
         if since_ms.is_none() {
             let next = next.unwrap_or_else(|| surely_archived(&self.handle.view));
             let since_ms = self.first_change_ms(next).await;
-            progress.0.lock().since_ms = since_ms;
+            progress.positions.lock().since_ms = since_ms;
         }
     }
 

@@ -14,7 +14,6 @@
 
 mod install;
 
-use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,7 +163,9 @@ impl Checkpointer {
                     while self.parts.installs.try_recv().is_ok() {}
                     return self;
                 }
-                () = SnapshotPublisher::join(self.publisher.as_mut(), &self.parts.view) => {}
+                Some(publisher) = SnapshotPublisher::wait(self.publisher.as_mut(), &self.parts.view) => {
+                    publisher.publish_if_due(&self.parts, self.limits).await;
+                }
                 Some((step, reply)) = self.parts.installs.recv() => {
                     let result = shutdown.run_until_cancelled(self.install(step)).await;
                     // The Raft thread may have stopped.
@@ -380,8 +381,13 @@ impl SnapshotPublisher {
         (is_known && parts.shipper.waits_for_snapshots(snapshots)) || self.is_newest_lost
     }
 
+    /// Returns whether a publication may start.
+    fn is_idle(&self) -> bool {
+        self.task.is_empty() && self.retry.is_ready(Instant::now())
+    }
+
     async fn publish_if_due(&mut self, parts: &CheckpointerParts, limits: CheckpointLimits) {
-        if !self.task.is_empty() || !self.retry.is_ready(Instant::now()) {
+        if !self.is_idle() {
             return;
         }
         let CheckpointerParts { view, wal, shipper, .. } = parts;
@@ -440,16 +446,22 @@ impl SnapshotPublisher {
         self.task.spawn(self.period.ended().clone().run_until_cancelled_owned(work));
     }
 
-    /// Waits for the running publication and handles its result. Never completes without one.
-    async fn join(publisher: Option<&mut Self>, view: &View) {
-        let Some(publisher) = publisher else { return pending().await };
-        match publisher.task.join_next().await {
-            Some(Ok(Some(published))) => publisher.handle_published(published, view),
-            Some(Ok(None)) => {}
-            // The panic hook terminates the process, so only tests get here.
-            Some(Err(error)) => tracing::error!(%error, "publishing a snapshot panicked"),
-            None => pending().await,
+    /// Waits until a complete candidate is archived, or until the running publication ends, and
+    /// handles its result. Returns the publisher if it can publish now.
+    async fn wait<'a>(publisher: Option<&'a mut Self>, view: &View) -> Option<&'a mut Self> {
+        let publisher = publisher?;
+        let complete_at = publisher.period.snapshots.candidate().and(publisher.complete_at);
+        if let Some(complete_at) = complete_at.filter(|_| publisher.is_idle()) {
+            publisher.period.archive.wait_for(complete_at).await;
+            return Some(publisher);
         }
+        match publisher.task.join_next().await? {
+            Ok(Some(published)) => publisher.handle_published(published, view),
+            Ok(None) => {}
+            // The panic hook terminates the process, so only tests get here.
+            Err(error) => tracing::error!(%error, "publishing a snapshot panicked"),
+        }
+        None
     }
 
     fn handle_published(&mut self, published: Result<u64, Error>, view: &View) {

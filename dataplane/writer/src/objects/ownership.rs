@@ -483,7 +483,7 @@ impl Bucket {
         }
     }
 
-    /// Checks, without the log, that the objects were claimed in this period, and by nobody since.
+    /// Checks, without the log, that the objects were last claimed in this period.
     pub(super) async fn check_after_leadership(&self) -> Result<(), Error> {
         let ended = || Error::Log(AppenderFailure::NotLeader);
         let claimed = self.claimed.lock().ok_or_else(ended)?;

@@ -268,6 +268,10 @@ async fn unavailable_store_gets_few_delete_requests() {
     let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
     writer.ship("a", "x").await;
+    // The archive grows independently of the cleanup.
+    let count =
+        || store.objects().iter().filter(|(key, _)| names().parse_archive(key).is_none()).count();
+    let objects = count();
     for r in 0..ORPHANS {
         store.tamper(&names().key_object(a, r), Bytes::from_static(b"orphan"));
         store.fail_next(StoreOperation::Delete, Fault::FailBefore);
@@ -277,8 +281,7 @@ async fn unavailable_store_gets_few_delete_requests() {
     let calls = store.faults_injected() - met;
     assert!((1..200).contains(&calls), "{calls} calls");
     store.clear_faults();
-    let is_clean = async || store.objects().iter().all(|(_, bytes)| bytes != "orphan");
-    wait_until("deleting all orphans", is_clean).await;
+    wait_until("deleting all orphans", async || count() == objects).await;
     writer.stop().await;
 }
 

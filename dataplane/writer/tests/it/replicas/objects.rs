@@ -28,9 +28,8 @@ const FAST_CLAIM_MAX: Duration = Duration::from_secs(10);
 pub(super) const SHORT_AGES: [&str; 6] =
     ["--chunk-age-ms", "1000", "--url-lifetime-seconds", "1", "--orphan-age-seconds", "1"];
 
-/// Flags for a log of which appends may use 14 MiB. That is only 11 s of [`Cluster::fill`], in which
-/// chunks, the archive, a snapshot and two checkpoints must follow each other.
-pub(super) const SMALL_LOG: [&str; 4] = ["--wal-bytes-max", "16777216", "--chunk-age-ms", "500"];
+/// Flags for a log of which appends may use 14 MiB.
+pub(super) const SMALL_LOG: [&str; 4] = ["--wal-bytes-max", "16777216", "--chunk-age-ms", "1000"];
 
 /// The size of the records that fill a log.
 const RECORD_BYTES: u64 = 128 << 10;

@@ -259,6 +259,17 @@ fn feature_level_rises_when_it_is_due_and_supported() {
 }
 
 #[test]
+fn drain_follows_the_annotation() {
+    let set = |drained| WriterAction::SetDrained { cluster_id: CLUSTER_ID, drained };
+    let (mut asked, mut drained) = (Deployment::new(1), Deployment::new(1));
+    asked.annotate(annotation::DRAIN, annotation::TRUE);
+    drained.info(0).set_drain_state(pb::DrainState::Drained);
+    assert_eq!([next(&asked), next(&drained)], [set(true), set(false)]);
+    drained.annotate(annotation::DRAIN, annotation::TRUE);
+    assert_eq!(next(&drained), WriterAction::Stable);
+}
+
+#[test]
 fn requested_leader_must_be_a_voter() {
     for (pod, node_id) in [("billing-writer-2", Some(3)), ("billing-writer-3", None)] {
         let mut three = Deployment::new(3);
