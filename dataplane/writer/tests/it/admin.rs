@@ -221,6 +221,8 @@ async fn config_listing_is_paged_and_hashes_declarations() {
     for name in ["t", "s"] {
         writer.put_subscription(subscription(name, 3, &["a/x"])).await.unwrap();
     }
+    // The listings would differ in the recovery point if the archive caught up between them.
+    wait_until("the archive", async || writer.info("b").await.recovery_point_ms == 0).await;
     let all = config_page(&mut writer, "", 0).await;
     assert_eq!(all.next, "");
     let found: Vec<_> =

@@ -111,6 +111,31 @@ fn segment_matches_golden_file() {
     assert_eq!(found, expected);
 }
 
+#[test]
+fn checkpoint_is_usable_after_a_purge_mark_is_lost() {
+    let disk = SimDisk::new();
+    wal::create(&disk, &config(), &IDENTITY).unwrap();
+    let (wal, _, mut driver) = open_golden(&disk);
+    let ids: Vec<_> = (0..12).map(|index| LogId { term: 1 + index / 2, index }).collect();
+    for id in &ids {
+        let entry = LogEntry { id: *id, payload: Bytes::from(vec![1; 3 << 10]) };
+        wal.append(vec![entry], Box::new(drop)).unwrap();
+        driver.turn(Duration::ZERO);
+    }
+    wal.purge(PurgeMark { upto: ids[3], complete_at: 3 }, Box::new(drop)).unwrap();
+    let base = wal.base(ids[11]);
+
+    let killed = Arc::new(disk.after_kill());
+    let (reopened, opened, _driver) =
+        Wal::open_driven(killed, config(), &IDENTITY, Some(&base)).unwrap();
+    assert!(opened.purged.is_none() && opened.report.entries < 12, "{opened:?}");
+    let found = reopened.entries(0..12, None).unwrap();
+    assert_eq!(found.iter().map(|entry| entry.id).collect::<Vec<_>>(), ids);
+
+    driver.turn(Duration::ZERO);
+    assert_eq!(wal.base(ids[11]).terms, [ids[4], ids[6], ids[8], ids[10]]);
+}
+
 // The log remembers where it ended at startup until its volume has been compared with the bucket.
 
 fn append(wal: &Wal, driver: &mut WalDriver, indexes: std::ops::RangeInclusive<u64>) {

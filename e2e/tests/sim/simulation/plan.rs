@@ -261,6 +261,8 @@ impl SimPlan {
         self.scenario = scenario;
         if scenario == Scenario::LostVolume {
             self.steps += 8;
+            // A recovered Writer has one voter until the others have joined.
+            self.faults.retain(|fault| !Fault::MISCONFIGURATIONS.contains(fault));
         } else if scenario == Scenario::Rotations {
             (self.steps, self.pause_max) = (40, Duration::from_millis(1_500));
             self.records_per_step /= 3;

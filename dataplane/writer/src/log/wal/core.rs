@@ -100,6 +100,8 @@ pub struct FlushResult {
     pub first_entry: Option<(u64, u64)>,
     /// The LSN below which the log is durable.
     pub end_lsn: u64,
+    /// The last purged index, if the block contains a purge mark.
+    pub purged: Option<u64>,
 }
 
 impl FlushResult {
@@ -162,8 +164,6 @@ pub struct WalCore {
 struct InFlight {
     flushed: FlushResult,
     is_idle: bool,
-    /// The index of a purge mark in the block. Its segments are freed once the block is durable.
-    purged: Option<u64>,
 }
 
 /// The contents of the next block.
@@ -275,7 +275,7 @@ impl WalCore {
                 match (result, self.in_flight.take()) {
                     (Ok(()), Some(done)) => {
                         self.idle_at = (!done.is_idle).then(|| now + self.config.idle_after);
-                        if let Some(purged) = done.purged {
+                        if let Some(purged) = done.flushed.purged {
                             self.files.free(purged);
                         }
                         output.flushed = Some(done.flushed);
@@ -342,12 +342,13 @@ impl WalCore {
             if let Some(sequence) = waiting {
                 self.queue.retain(is_commit_mark);
                 self.queue.iter_mut().for_each(|item| item.completes = None);
-                let before = output.flushed.map(|flushed| flushed.first_entry);
+                let before = output.flushed;
                 output.flushed = Some(FlushResult {
                     sequence: Some(sequence),
                     last: self.tail.last,
-                    first_entry: before.flatten(),
+                    first_entry: before.and_then(|flushed| flushed.first_entry),
                     end_lsn: self.end_lsn,
+                    purged: before.and_then(|flushed| flushed.purged),
                 });
             }
         }
@@ -459,12 +460,12 @@ impl WalCore {
         self.prev_header_crc = checked.header_crc;
         self.tail.position += checked.header.block_len();
         self.end_lsn = self.tail.position;
-        let flushed =
-            FlushResult { sequence, last: self.tail.last, first_entry, end_lsn: self.end_lsn };
         let purged = frames.iter().rev().find_map(|frame| {
             if let Frame::Purged(purged) = frame { Some(purged.upto.index) } else { None }
         });
-        self.in_flight = Some(InFlight { flushed, is_idle: plan.is_idle, purged });
+        let (last, end_lsn) = (self.tail.last, self.end_lsn);
+        let flushed = FlushResult { sequence, last, first_entry, end_lsn, purged };
+        self.in_flight = Some(InFlight { flushed, is_idle: plan.is_idle });
         let start_lsn = self.tail.end - self.config.segment_bytes;
         let spare = spare.map(|(number, _)| number);
         BlockWrite { start_lsn, spare, at: lsn - start_lsn, block: bytes }
@@ -630,6 +631,7 @@ mod tests {
             sequence: Some(1),
             last: Some(LogId { term: 1, index: 1 }),
             first_entry: Some((1, 8192)),
+            purged: None,
             end_lsn: 12288,
         };
         assert_eq!(second.flushed, Some(flushed));

@@ -327,6 +327,9 @@ impl WalDriver {
                 Some(sample) => inner.log.sample(sample),
                 None => {}
             }
+            if let Some(purged) = flushed.purged {
+                inner.log.prune_terms(purged.saturating_add(1));
+            }
             if let Some(sequence) = flushed.sequence {
                 inner.log.flushed(sequence);
                 let count = inner.callbacks.partition_point(|(at, _)| *at <= sequence);

@@ -28,7 +28,8 @@ pub(crate) struct LogicalLog {
     first: u64,
     /// The index that the next entry must have, or `None` if the log has never had an entry.
     next: Option<u64>,
-    /// The first entry of each term, in ascending order.
+    /// The first entry of each term, in ascending order. Purged terms remain until the purge mark
+    /// is flushed; see [`LogicalLog::prune_terms`].
     terms: VecDeque<LogId>,
     /// A contiguous suffix of the log.
     cache: VecDeque<CachedEntry>,
@@ -103,7 +104,8 @@ impl LogicalLog {
         let earlier = before.terms.iter().filter(|run| next.is_some_and(|next| run.index < next));
         self.terms = earlier.copied().collect();
         self.samples = before.samples.iter().copied().collect();
-        self.prune_indexes();
+        self.prune_terms(self.first);
+        self.prune_samples();
     }
 
     /// Returns the range of readable indexes.
@@ -221,18 +223,24 @@ impl LogicalLog {
         let first = purged.upto.index.saturating_add(1);
         self.first = first.max(indexes.start);
         self.next = Some(self.next.unwrap_or(first).max(first));
-        self.prune_indexes();
+        self.prune_samples();
         while self.cache.front().is_some_and(|cached| cached.entry.id.index < first) {
             self.evict_oldest();
         }
     }
 
-    fn prune_indexes(&mut self) {
-        let first = self.first;
+    /// Drops the terms that end before `first`, once the purge mark is durable.
+    ///
+    /// A checkpoint records the terms for the segments that a restart skips. If it were written
+    /// without them and the mark were then lost, the log would have entries without a term.
+    pub(crate) fn prune_terms(&mut self, first: u64) {
         while self.terms.get(1).is_some_and(|run| run.index <= first) {
             self.terms.pop_front();
         }
-        while self.samples.get(1).is_some_and(|sample| sample.index <= first) {
+    }
+
+    fn prune_samples(&mut self) {
+        while self.samples.get(1).is_some_and(|sample| sample.index <= self.first) {
             self.samples.pop_front();
         }
     }
@@ -258,7 +266,10 @@ impl LogicalLog {
                 self.check_truncate(after).map_err(|_| ReplayError)?;
                 self.truncate_after(after);
             }
-            Frame::Purged(purged) => self.purge(purged),
+            Frame::Purged(purged) => {
+                self.purge(purged);
+                self.prune_terms(self.first);
+            }
             Frame::SegmentHead(head) => self.replay_head(&head)?,
             Frame::Idle => {}
         }
@@ -274,7 +285,7 @@ impl LogicalLog {
         Ok(())
     }
 
-    /// Returns the first entry of each term that is still in the log, in ascending order.
+    /// Returns the first entry of each term that a restart may find, in ascending order.
     pub(crate) fn terms(&self) -> impl Iterator<Item = LogId> + '_ {
         self.terms.iter().copied()
     }
