@@ -83,6 +83,13 @@ const NO_METADATA_ENDPOINT_RULE: &str = concat!(
 const SIZE_LIMIT_RULE: &str =
     "!isQuantity(self) || quantity(self).compareTo(quantity('64Ti')) <= 0";
 
+/// The Writer refuses to start with a chunk size above 64 MiB. The lower limit catches a forgotten
+/// unit, which would cost one upload per batch.
+const CHUNK_SIZE_RULE: &str = concat!(
+    "!isQuantity(self) || (quantity(self).compareTo(quantity('64Ki')) >= 0",
+    " && quantity(self).compareTo(quantity('64Mi')) <= 0)"
+);
+
 /// Without this rule, a request above its limit would only be rejected when the StatefulSet is
 /// applied. Quantities may be written as numbers.
 const MEMORY_REQUEST_RULE: &str = request_within_limit_rule!("memory");
@@ -186,6 +193,10 @@ pub struct WriterSpec {
     pub storage: Storage,
     /// The bucket to which sealed chunks of the log are shipped.
     pub object_storage: ObjectStorage,
+    /// Determines when the records of a Stream are sealed into a chunk and shipped to the bucket.
+    /// A change restarts the replicas, one at a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chunks: Option<ChunkLimits>,
     /// The key that encrypts all data in the bucket. If unset, the operator generates one and
     /// stores it in the Secret "NAME-writer-kek". Back up this key: the bucket cannot be decrypted
     /// without it.
@@ -326,6 +337,27 @@ pub struct ObjectStorage {
     /// object store. Defaults to the public root CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_config_map_ref: Option<LocalRef>,
+}
+
+/// The limits of a chunk. It is sealed as soon as either is reached.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct ChunkLimits {
+    /// The size of the records at which a chunk is sealed, from 64Ki to 64Mi. Defaults to 8Mi. The
+    /// Writer reduces it if its memory limit is less than 12 times this size plus 64Mi.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        length(min = 1, max = 32),
+        regex(pattern = "^[0-9]+([.][0-9]+)?([kMGTPE]|[KMGTPE]i)?$")
+    )]
+    #[x_kube(validation = Rule::new(CHUNK_SIZE_RULE).message("chunks.size must be from 64Ki to 64Mi"))]
+    pub size: Option<String>,
+    /// The age of the oldest record at which a chunk is sealed, in seconds. It also sets how often
+    /// snapshots are published. A shorter age removes trimmed chunks from the bucket sooner, but
+    /// costs more requests. Defaults to 3600.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 86_400))]
+    pub max_age_seconds: Option<i32>,
 }
 
 /// A reference to an object in the same namespace.

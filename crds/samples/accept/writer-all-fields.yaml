@@ -9,6 +9,9 @@ spec:
     size: 1Gi
     storageClassName: fast
     whenDeleted: Delete
+  chunks:
+    size: 16Mi
+    maxAgeSeconds: 600
   encryption:
     keySecretRef:
       name: billing-kek

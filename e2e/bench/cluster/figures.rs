@@ -127,8 +127,9 @@ async fn pods(
 const SHOP_NAMESPACE: &str = "figures-shop";
 /// How long to wait for fresh memory statistics, which the kubelet samples every ten seconds.
 const MEMORY_SETTLE_TIME: Duration = Duration::from_secs(30);
-/// A chunk is sealed this long after its first record.
-const CHUNK_AGE: Duration = Duration::from_secs(600);
+/// By default, a chunk is sealed this long after its first record. A temporary cluster has a
+/// shorter age, but a running one may not.
+const DEFAULT_CHUNK_AGE: Duration = Duration::from_secs(3600);
 /// The minimum interval between updates of a Stream's size: `waits.statsSeconds` in the chart.
 const STATS_PERIOD: Duration = Duration::from_secs(30);
 /// The API server proxy path to the default Writer's metrics.
@@ -180,7 +181,7 @@ async fn wait_until_shipped(cluster: &Cluster) -> anyhow::Result<()> {
         Ok(live.context("pyramid_writer_live_bytes is missing")?.value < 1.0)
     };
     cluster
-        .wait_for("all records are in chunks", CHUNK_AGE + MEMORY_SETTLE_TIME, are_shipped)
+        .wait_for("all records are in chunks", DEFAULT_CHUNK_AGE + MEMORY_SETTLE_TIME, are_shipped)
         .await?;
     let mut before = None;
     let mut since = Instant::now();

@@ -13,6 +13,11 @@ use pyramid_e2e::process::{TestDir, log_line};
 
 use self::figures::MeasurementSettings;
 
+/// The chart values of a temporary cluster. The idle measurement waits until the last chunk is
+/// sealed, which would take an hour with the default age.
+const CHART_VALUES: &str =
+    "--set defaultWriter.spec.replicas=1 --set defaultWriter.spec.chunks.maxAgeSeconds=600";
+
 /// Measure the resource usage and latency of Pyramid on a cluster.
 #[derive(Debug, Parser)]
 struct Args {
@@ -63,8 +68,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Some(state) => Cluster::open(state)?,
         None => {
             let cluster = Cluster::start(&dir.join("cluster")).await?;
-            let one_replica = "--set defaultWriter.spec.replicas=1";
-            cluster.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND} {one_replica}")).await?;
+            cluster.shell(&format!("{PREPARE_SCRIPT}{INSTALL_COMMAND} {CHART_VALUES}")).await?;
             cluster
         }
     };

@@ -36,6 +36,7 @@ defaultWriter:
   spec:
     storage: {size: 50Gi, storageClassName: fast}
     objectStorage: {bucket: acme-events, region: eu-north-1, credentialsSecretRef: {name: acme-s3}}
+    chunks: {size: 16Mi, maxAgeSeconds: 600}
     allowedStreams: {from: Same}
 injector: {failurePolicy: Ignore, timeoutSeconds: 10, excludedNamespaces: [legacy], enforce: false, caBundle: cm9vdAo=}
 pki: {trustDomain: acme.example, rootLifetimeSeconds: 7200, writerLifetimeSeconds: 600, operatorLifetimeSeconds: 360, podLifetimeSeconds: 360, unboundLifetimeSeconds: 360}

@@ -99,6 +99,8 @@ spec:
             - {name: PYRAMID_S3_REGION, value: "eu-north-1"}
             - {name: PYRAMID_S3_CREDENTIALS, value: "/etc/pyramid/s3"}
             - {name: PYRAMID_S3_CA, value: "/etc/pyramid/s3-ca/ca.crt"}
+            - {name: PYRAMID_CHUNK_BYTES, value: "1572864"}
+            - {name: PYRAMID_CHUNK_AGE_MS, value: "600000"}
             - {name: PYRAMID_WAL_BYTES_MAX, value: "34359738368"}
             - {name: PYRAMID_URL_LIFETIME_SECONDS, value: "300"}
             - {name: PYRAMID_LOG_FORMAT, value: "json"}

@@ -13,15 +13,21 @@ use super::upgrade::scale_operator;
 const STREAM: &str = "streams.pyramid.dev/orders";
 
 /// Chunks that are older than the Stream's retention are deleted from the bucket.
+///
+/// The deletion takes several chunk ages, so the age must be short. The scenario has its own
+/// Writer, because others expect the default Writer to seal chunks only when they are full.
 pub(crate) async fn retention_deletes_old_chunks(cluster: &Cluster) -> anyhow::Result<()> {
+    let writer = format!("{}  chunks: {{maxAgeSeconds: 5}}\n", dedicated_writer("trimming"));
     let shop = Shop::new(cluster, "kept").await?;
-    shop.apply_examples(&["stream"]).await?;
+    Shop::system(cluster).apply(&writer).await?;
+    let bound = "spec: {writerRef: {name: trimming, namespace: pyramid-system}}\n";
+    shop.apply(&format!("{}{bound}", example("stream")?)).await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
     shop.ship_two_chunks().await?;
     shop.patch(STREAM, r#"{"spec": {"retention": {"maxAgeSeconds": 60}}}"#).await?;
     let is_empty = async || Ok(shop.objects(".pyc").await?.is_empty());
     cluster.wait_for("the chunks are gone", DEADLINE, is_empty).await?;
-    shop.delete().await
+    shop.delete_with_writer("trimming").await
 }
 
 /// A retained Stream that is recreated keeps its records, offsets, readers and chunks.

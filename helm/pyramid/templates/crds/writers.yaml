@@ -91,6 +91,33 @@ spec:
                     - All
                     type: string
                 type: object
+              chunks:
+                description: >-
+                  Determines when the records of a Stream are sealed into a chunk and shipped to
+                  the bucket. A change restarts the replicas, one at a time.
+                properties:
+                  maxAgeSeconds:
+                    description: >-
+                      The age of the oldest record at which a chunk is sealed, in seconds. It also
+                      sets how often snapshots are published. A shorter age removes trimmed chunks from
+                      the bucket sooner, but costs more requests. Defaults to 3600.
+                    format: int32
+                    maximum: 86400
+                    minimum: 1
+                    type: integer
+                  size:
+                    description: >-
+                      The size of the records at which a chunk is sealed, from 64Ki to 64Mi. Defaults
+                      to 8Mi. The Writer reduces it if its memory limit is less than 12 times this
+                      size plus 64Mi.
+                    maxLength: 32
+                    minLength: 1
+                    pattern: ^[0-9]+([.][0-9]+)?([kMGTPE]|[KMGTPE]i)?$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: chunks.size must be from 64Ki to 64Mi
+                      rule: "!isQuantity(self) || (quantity(self).compareTo(quantity('64Ki')) >= 0 && quantity(self).compareTo(quantity('64Mi')) <= 0)"
+                type: object
               encryption:
                 description: "The key that encrypts all data in the bucket. If unset, the operator generates one and stores it in the Secret \"NAME-writer-kek\". Back up this key: the bucket cannot be decrypted without it."
                 properties:

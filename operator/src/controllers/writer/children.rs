@@ -33,9 +33,10 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec}
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pyramid_crds::writer::{CA_KEY, ObjectStorage, pod_name};
+use pyramid_crds::writer::{CA_KEY, ChunkLimits, ObjectStorage, pod_name};
 use pyramid_crds::{Writer, label};
 
+use crate::kubernetes::quantity;
 use crate::settings::{NetworkPolicySettings, Settings};
 
 /// The port for producers, pushers and the CLI.
@@ -562,6 +563,9 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ca_config_map_ref,
     } = &parent.writer.spec.object_storage;
     let prefix = prefix.clone().unwrap_or_else(|| format!("{}/{}", parent.namespace, parent.name));
+    let ChunkLimits { size, max_age_seconds } =
+        parent.writer.spec.chunks.clone().unwrap_or_default();
+    let chunk_bytes = size.as_deref().and_then(quantity::bytes);
     let wal_bytes = (volume_bytes / 100 * WAL_PERCENT).min(WAL_BYTES_MAX);
     let url_lifetime_seconds = settings.waits.chunk_url_seconds;
     let variables = [
@@ -580,6 +584,8 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("S3_CREDENTIALS", credentials_secret_ref.as_ref().map(|_| S3_CREDENTIALS_PATH.to_owned())),
         ("S3_CA", ca_config_map_ref.as_ref().map(|_| format!("{S3_CA_PATH}/{CA_KEY}"))),
         ("ARCHIVE_INTERVAL_MS", archive_interval_seconds.map(|seconds| format!("{seconds}000"))),
+        ("CHUNK_BYTES", chunk_bytes.map(|bytes| bytes.to_string())),
+        ("CHUNK_AGE_MS", max_age_seconds.map(|seconds| format!("{seconds}000"))),
         ("WAL_BYTES_MAX", Some(wal_bytes.to_string())),
         ("URL_LIFETIME_SECONDS", Some(url_lifetime_seconds.to_string())),
         ("LOG_FORMAT", Some("json".to_owned())),
@@ -691,6 +697,7 @@ mod tests {
         spec.object_storage.endpoint = Some("https://s3.example.com".to_owned());
         spec.object_storage.credentials_secret_ref = Some(reference("acme-s3"));
         spec.object_storage.ca_config_map_ref = Some(reference("acme-ca"));
+        spec.chunks = Some(from::<ChunkLimits>(json!({"size": "1.5Mi", "maxAgeSeconds": 600})));
         spec.encryption = Some(Encryption { key_secret_ref: reference("acme-key") });
         spec.scheduling = Some(from::<Scheduling>(json!({
             "nodeSelector": {"disk": "fast"},
@@ -706,6 +713,13 @@ mod tests {
         let set = stateful_set(parent(&writer), &settings, volume, 1, Some("s1"));
         let expected = parse_yaml(include_str!("../../../tests/golden/writer_full.yaml"));
         assert_eq!(to_json(&set), expected);
+    }
+
+    #[test]
+    fn empty_chunk_limits_do_not_change_the_pod() {
+        let mut empty = writer();
+        empty.spec.chunks = Some(ChunkLimits::default());
+        assert_eq!(build(&empty, &settings()), build(&writer(), &settings()));
     }
 
     /// `OpenShift` rejects Pods that set `fsGroup`.

@@ -1,0 +1,10 @@
+apiVersion: pyramid.dev/v1alpha1
+kind: Writer
+metadata:
+  name: billing
+spec:
+  chunks:
+    size: 64Mi
+    maxAgeSeconds: 86400
+  objectStorage:
+    bucket: acme-events

@@ -1,0 +1,10 @@
+# rejected by the schema: spec.chunks.maxAgeSeconds: Invalid value: 0
+apiVersion: pyramid.dev/v1alpha1
+kind: Writer
+metadata:
+  name: billing
+spec:
+  chunks:
+    maxAgeSeconds: 0
+  objectStorage:
+    bucket: acme-events
