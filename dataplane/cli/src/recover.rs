@@ -181,8 +181,9 @@ impl RecoveryJob {
         if !should_verify {
             return Ok(0);
         }
-        let (expected, now) =
-            (recovery.expected_chunks(), async { Ok(open().await?.expected_chunks()) });
+        let (expected, now) = (recovery.expected_chunks().await?, async {
+            Ok(open().await?.expected_chunks().await?)
+        });
         verify::verify_recovery(Arc::clone(&store), &self.names, &self.keks, expected, now, output)
             .await
     }

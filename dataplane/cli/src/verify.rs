@@ -447,6 +447,10 @@ async fn read_locations(
         match item {
             Some(Item::Chunk(location)) => {
                 let head = referenced_chunk(&location, info, cluster_id)?;
+                // A merge may have replaced the chunks of earlier locations.
+                if location.generation > 0 {
+                    heads.truncate(heads.partition_point(|it| it.base_offset < head.base_offset));
+                }
                 if !is_contiguous(heads.last(), from, &head) {
                     let expected = heads.last().map_or(from, |last| last.next_offset.get());
                     bail!(

@@ -6,7 +6,8 @@
 //! it takes many stalled readers to block an active one.
 //!
 //! Chunks are decoded a few frames ahead of their reader. These frames are not counted; instead,
-//! the number of open chunks per partition is limited.
+//! the number of open chunks per partition is limited. A small chunk counts as a fraction of one,
+//! by its size, so many of them can be fetched in parallel.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,13 +17,19 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 /// The default number of concurrently open chunks.
 const CHUNKS_MAX: usize = 4;
 
+/// An open chunk takes one permit for each of these decoded bytes, which also cover a connection.
+const CHUNK_PERMIT_BYTES: u64 = 64 << 10;
+
+/// The permits of a large chunk, which cover the frames that are decoded ahead.
+const CHUNK_PERMITS_MAX: u8 = 16;
+
 /// A limit on buffered bytes. Clones are cheap and share the limit.
 #[derive(Clone, Debug)]
 pub struct ByteBudget {
     pool: BytePool,
     reserve: BytePool,
     chunks: Arc<Semaphore>,
-    chunks_max: usize,
+    chunk_permits_max: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -78,20 +85,21 @@ impl ByteBudget {
     #[must_use]
     pub fn new(bytes: u32) -> Self {
         let pool = BytePool::new(bytes);
-        let chunks = Arc::new(Semaphore::new(CHUNKS_MAX));
-        Self { reserve: pool.clone(), pool, chunks, chunks_max: CHUNKS_MAX }
+        let chunk_permits_max = CHUNKS_MAX * usize::from(CHUNK_PERMITS_MAX);
+        let chunks = Arc::new(Semaphore::new(chunk_permits_max));
+        Self { reserve: pool.clone(), pool, chunks, chunk_permits_max }
     }
 
     /// Creates a partition with an additional `reserve_bytes` for readers that hold nothing, and at
-    /// most `chunks_max` open chunks. Both values are raised to at least 1.
+    /// most `chunks_max` open large chunks. Both values are raised to at least 1.
     #[must_use]
     pub fn partition(&self, reserve_bytes: u32, chunks_max: usize) -> Self {
-        let chunks_max = chunks_max.max(1);
+        let chunk_permits_max = chunks_max.max(1) * usize::from(CHUNK_PERMITS_MAX);
         Self {
             pool: self.pool.clone(),
             reserve: BytePool::new(reserve_bytes.max(1)),
-            chunks: Arc::new(Semaphore::new(chunks_max)),
-            chunks_max,
+            chunks: Arc::new(Semaphore::new(chunk_permits_max)),
+            chunk_permits_max,
         }
     }
 
@@ -113,21 +121,28 @@ impl ByteBudget {
         self.pool.free.available_permits()
     }
 
-    /// Waits for a permit to open a chunk.
-    pub(crate) async fn open_chunk(&self) -> ChunkPermit {
-        let permit = Arc::clone(&self.chunks).acquire_owned().await;
-        ChunkPermit { _permit: permit.expect("a budget's semaphores are never closed") }
+    /// Waits for a permit to open a chunk that decodes to `plain_bytes`.
+    pub(crate) async fn open_chunk(&self, plain_bytes: u64) -> ChunkPermit {
+        let permit = Arc::clone(&self.chunks).acquire_many_owned(chunk_permits(plain_bytes).into());
+        ChunkPermit { _permit: permit.await.expect("a budget's semaphores are never closed") }
     }
 
     /// Returns a permit to prefetch a chunk, but only while more than half of the permits are free,
     /// so that prefetching never starves a reader without a chunk.
-    pub(crate) fn try_prefetch_chunk(&self) -> Option<ChunkPermit> {
-        if self.chunks.available_permits() * 2 <= self.chunks_max {
+    pub(crate) fn try_prefetch_chunk(&self, plain_bytes: u64) -> Option<ChunkPermit> {
+        if self.chunks.available_permits() * 2 <= self.chunk_permits_max {
             return None;
         }
-        let permit = Arc::clone(&self.chunks).try_acquire_owned().ok()?;
-        Some(ChunkPermit { _permit: permit })
+        let permits = chunk_permits(plain_bytes).into();
+        Some(ChunkPermit {
+            _permit: Arc::clone(&self.chunks).try_acquire_many_owned(permits).ok()?,
+        })
     }
+}
+
+fn chunk_permits(plain_bytes: u64) -> u8 {
+    let permits = u8::try_from(plain_bytes.div_ceil(CHUNK_PERMIT_BYTES));
+    permits.unwrap_or(u8::MAX).clamp(1, CHUNK_PERMITS_MAX)
 }
 
 impl BudgetShare {
@@ -255,18 +270,29 @@ mod tests {
     #[tokio::test]
     async fn open_chunks_are_limited() {
         let part = ByteBudget::new(10).partition(5, 1);
-        let open = part.open_chunk().await;
-        assert!(part.open_chunk().now_or_never().is_none());
+        let open = part.open_chunk(8 << 20).await;
+        assert!(part.open_chunk(8 << 20).now_or_never().is_none());
         drop(open);
-        assert!(part.open_chunk().now_or_never().is_some());
+        assert!(part.open_chunk(8 << 20).now_or_never().is_some());
     }
 
     #[tokio::test]
     async fn prefetch_uses_at_most_half_of_the_permits() {
         let part = ByteBudget::new(10).partition(5, 4);
-        let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk()).collect();
+        let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk(8 << 20)).collect();
         assert_eq!(open.len(), 2);
-        assert!(part.open_chunk().now_or_never().is_some());
-        assert!(ByteBudget::new(10).partition(5, 1).try_prefetch_chunk().is_some());
+        assert!(part.open_chunk(8 << 20).now_or_never().is_some());
+        assert!(ByteBudget::new(10).partition(5, 1).try_prefetch_chunk(8 << 20).is_some());
+    }
+
+    #[test]
+    fn small_chunks_are_prefetched_by_their_size() {
+        for (plain_bytes, expected) in [(0, 32), (64 << 10, 32), ((64 << 10) + 1, 16), (1 << 20, 2)]
+        {
+            let budget = ByteBudget::new(10);
+            let open: Vec<_> =
+                std::iter::from_fn(|| budget.try_prefetch_chunk(plain_bytes)).collect();
+            assert_eq!(open.len(), expected, "{plain_bytes} bytes");
+        }
     }
 }

@@ -11,12 +11,15 @@
 mod options;
 mod progress;
 
+use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::fmt;
+use std::future::pending;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::{FutureExt, Stream};
+use futures::Stream;
 use pyramid_protocol::pb::v1::read_response::Item as PbItem;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -156,12 +159,12 @@ struct ReadDriver {
 /// The number of chunk failures after which a reader with `falls_back` reads through the Writer.
 const CHUNK_FAILURES_MAX: u32 = 3;
 
-/// The responses of one call, with one item of lookahead.
+/// The responses of one call, with lookahead.
 struct PeekableResponses {
     messages: Streaming<pb::ReadResponse>,
-    /// The next chunk, which is already being prefetched.
-    chunk: Option<(pb::ChunkLocation, ChunkBatches)>,
-    /// The next item, if it is not a chunk that can be prefetched.
+    /// The next chunks, which are already being prefetched.
+    chunks: VecDeque<(pb::ChunkLocation, ChunkBatches)>,
+    /// The item after them, if it is not a chunk that can be prefetched.
     peeked: Option<Result<Option<PbItem>, tonic::Status>>,
 }
 
@@ -248,7 +251,7 @@ impl ReadDriver {
     }
 
     /// Runs one `Read` call until it ends.
-    async fn call(&mut self, writer: &ReplicaHandle) -> CallResult<std::convert::Infallible> {
+    async fn call(&mut self, writer: &ReplicaHandle) -> CallResult<Infallible> {
         let request = self.progress.request();
         let timed = request.min_next_offset.is_none();
         let mut calls = writer.grpc_client();
@@ -268,10 +271,10 @@ impl ReadDriver {
         let (first, messages) =
             opened.map_err(|status| classify_refusal(Refusal::from_status(&status)))?;
         self.prefer_leader(writer, first.as_ref()).await?;
-        let mut messages = PeekableResponses { messages, chunk: None, peeked: None };
+        let mut messages = PeekableResponses { messages, chunks: VecDeque::new(), peeked: None };
         self.handle_item(first, &mut messages).await?;
         loop {
-            if let Some((location, chunk)) = messages.chunk.take() {
+            if let Some((location, chunk)) = messages.chunks.pop_front() {
                 self.read_chunk(location, chunk, &mut messages).await?;
                 continue;
             }
@@ -346,7 +349,7 @@ impl ReadDriver {
                 self.deliver_batches(Batches { batches, permit, origin: BatchOrigin::Writer }).await
             }
             Some(PbItem::Chunk(location)) => {
-                let open = self.progress.options().budget.open_chunk().await;
+                let open = self.progress.options().budget.open_chunk(location.plain_bytes).await;
                 let chunk = self.open(&location, open)?;
                 self.read_chunk(location, chunk, messages).await
             }
@@ -413,7 +416,7 @@ impl ReadDriver {
         Ok(ChunkBatches::open(fetcher, location.clone(), reached.offset, open))
     }
 
-    /// Reads a chunk to its end while prefetching the next one.
+    /// Reads a chunk to its end while prefetching the next ones.
     async fn read_chunk(
         &mut self,
         location: pb::ChunkLocation,
@@ -422,8 +425,12 @@ impl ReadDriver {
     ) -> CallResult<()> {
         let end = Offset::new(location.next_offset);
         loop {
-            self.prefetch(end, messages)?;
-            match chunk.next(&self.share).await {
+            let read = tokio::select! {
+                biased;
+                Err(outcome) = self.prefetch(end, messages) => return Err(outcome),
+                read = chunk.next(&self.share) => read,
+            };
+            match read {
                 Ok(Some(batches)) => self.deliver_batches(batches).await?,
                 Ok(None) => return self.progress.check_offset(end).map_err(protocol_violation),
                 Err(error) => return Err(self.handle_chunk_error(&error)),
@@ -442,22 +449,26 @@ impl ReadDriver {
         classify_chunk_error(error)
     }
 
-    /// Prefetches the chunk that starts at `end`, if its location has arrived and a permit is free.
-    /// This hides the object store's time to first byte.
-    fn prefetch(&self, end: Offset, ahead: &mut PeekableResponses) -> CallResult<()> {
-        if ahead.chunk.is_some() || ahead.peeked.is_some() {
-            return Ok(());
-        }
-        let Some(open) = self.progress.options().budget.try_prefetch_chunk() else { return Ok(()) };
-        let Some(item) = next(&mut ahead.messages).now_or_never() else { return Ok(()) };
-        match item {
-            Ok(Some(PbItem::Chunk(location))) if location.base_offset == end.get() => {
-                let chunk = self.open(&location, open)?;
-                ahead.chunk = Some((location, chunk));
+    /// Prefetches the chunks from `end` on as their locations arrive, while permits are free. This
+    /// hides the object store's time to first byte. This method is cancel safe.
+    async fn prefetch(&self, end: Offset, ahead: &mut PeekableResponses) -> CallResult<Infallible> {
+        let budget = &self.progress.options().budget;
+        loop {
+            let item = match ahead.peeked.take() {
+                Some(item) => item,
+                None => next(&mut ahead.messages).await,
+            };
+            let end = ahead.chunks.back().map_or(end.get(), |(last, _)| last.next_offset);
+            if let Ok(Some(PbItem::Chunk(location))) = &item
+                && location.base_offset == end
+                && let Some(open) = budget.try_prefetch_chunk(location.plain_bytes)
+            {
+                ahead.chunks.push_back((location.clone(), self.open(location, open)?));
+            } else {
+                ahead.peeked = Some(item);
+                return pending().await;
             }
-            other => ahead.peeked = Some(other),
         }
-        Ok(())
     }
 
     /// Resets the failure tracking after progress.

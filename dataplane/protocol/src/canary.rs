@@ -68,6 +68,10 @@ pub enum Canary {
     AppliesRuleBelowLevel = 25,
     /// A snapshot is published before the archive has the entries that committed its chunks.
     PurgesBeforeArchive = 26,
+    /// The chunks in an index page that cannot be read count as unreferenced.
+    IgnoresUnreadablePage = 27,
+    /// The sources of a merged chunk are deleted while a snapshot still refers to them.
+    DeletesSourcesEarly = 28,
 }
 
 impl Canary {

@@ -33,7 +33,7 @@ mod tests;
 pub use self::{
     decode::Chunk,
     encode::{
-        ChunkIdentity, SealError, SealedChunk, head_len, is_placeholder, lost, seal,
+        ChunkIdentity, SealError, SealedChunk, head_len, is_placeholder, lost, merge, seal,
         seal_with_digest,
     },
     format::{

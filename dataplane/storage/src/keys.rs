@@ -5,6 +5,7 @@
 //!  └ stream    generations of 32 random bytes; a rotation adds one; stored wrapped by a KEK
 //!     ├ digest     HKDF-SHA256(first generation, "pyramid digest v1")
 //!     ├ writer     HKDF-SHA256(generation, "pyramid chunk writer v1")
+//!     ├ index      HKDF-SHA256(generation, "pyramid index v1"); wraps the key of each index page
 //!     └ chunk      32 random bytes for each chunk; stored in its header, wrapped by a generation
 //!        ├ enc     HKDF-SHA256(chunk key, "pyramid chunk enc v1")
 //!        ├ mac     HKDF-SHA256(chunk key, "pyramid chunk mac v1")
@@ -92,6 +93,22 @@ impl StreamKey {
     #[must_use]
     pub fn extends(&self, older: &Self) -> bool {
         self.0.starts_with(&older.0)
+    }
+
+    /// Returns the key as it was when `generation` was the newest, or `None` if there is no such
+    /// generation.
+    #[must_use]
+    pub fn at_generation(&self, generation: u32) -> Option<Self> {
+        let older = self.0.get(..usize::try_from(generation).ok()?)?;
+        (!older.is_empty()).then(|| Self(older.to_vec()))
+    }
+
+    /// Returns the keys that seal index pages. The id of each is the number of its generation.
+    pub(crate) fn index_keys(&self) -> Keks {
+        let keys = (1_u32..).zip(&self.0);
+        Keks {
+            keys: keys.map(|(id, key)| (id.to_string(), derive(key, "pyramid index v1"))).collect(),
+        }
     }
 
     /// Returns `None` unless `bytes` has 32 bytes for each of 1 to [`KEY_GENERATIONS_MAX`]

@@ -9,8 +9,8 @@
 //! head and each frame before decrypting, and returns batches.
 //!
 //! [`keys`] defines the key hierarchy, [`key_object`] stores stream keys, [`snapshot_object`]
-//! stores images of the Writer's state, [`archive_object`] stores its log, and [`cluster_file`]
-//! records which history a bucket holds.
+//! stores images of the Writer's state, [`archive_object`] stores its log, [`index_page`] stores
+//! references to old chunks, and [`cluster_file`] records which history a bucket holds.
 //!
 //! This crate deliberately contains no policy, such as what to seal or when to delete. Retries are
 //! left to the caller; jobs that scan a whole bucket can use [`object_store::RetryingStore`].
@@ -25,6 +25,7 @@ mod file_url;
 mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+pub mod index_page;
 pub mod key_object;
 pub mod keys;
 pub mod object_names;

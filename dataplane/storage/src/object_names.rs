@@ -4,12 +4,14 @@
 //! <prefix>/<cluster id>/cluster.json
 //! <prefix>/<cluster id>/a/<epoch>-<first>-<last>-<term>-<r>.pya      archive of the log
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<base>-<intent>-<r>.pyc   chunk
+//! <prefix>/<cluster id>/c/<hh>/<stream id>/<last>-<intent>-<r>.pyi   index page
 //! <prefix>/<cluster id>/k/<stream id>-<r>.pyk                        stream key and name
 //! <prefix>/<cluster id>/s/<epoch>-<index>-<term>-<r>.pys             snapshot
 //! ```
 //!
 //! A cluster id has 32 hexadecimal digits and `r` has 16. Stream ids have 16 decimal digits, and
-//! `base` and `intent` have 20, so a stream's chunks are listed in offset order. Epochs have 10
+//! `base` and `intent` have 20, so a stream's chunks are listed in offset order. A page is named
+//! after its last offset, so it is listed after its chunks. Epochs have 10
 //! digits, and log indexes and terms have 20, so the newest snapshot is listed last.
 //!
 //! `hh` is the first byte of the SHA-256 of the stream id (8 bytes, little endian). The 256
@@ -41,6 +43,18 @@ pub struct ChunkName {
     pub stream_id: StreamId,
     pub base_offset: Offset,
     /// The log index of the `Seal` command.
+    pub intent: u64,
+    /// A random number that is unique to the upload attempt.
+    pub r: u64,
+}
+
+/// The fields of an index page's object key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PageName {
+    pub stream_id: StreamId,
+    /// The offset of the last record in the page's chunks.
+    pub last_offset: Offset,
+    /// The last applied log index when the page was built.
     pub intent: u64,
     /// A random number that is unique to the upload attempt.
     pub r: u64,
@@ -122,7 +136,28 @@ impl ObjectNames {
         })
     }
 
-    /// Returns the common prefix of a stream's chunks.
+    /// Returns the key of an index page.
+    #[must_use]
+    pub fn page(&self, name: &PageName) -> ObjectKey {
+        let PageName { stream_id, last_offset, intent, r } = name;
+        let dir = chunk_dir(*stream_id);
+        self.key(&format!("{dir}{:020}-{intent:020}-{r:016x}.pyi", last_offset.get()))
+    }
+
+    /// Returns the key of an index page that the Writer's state references.
+    #[must_use]
+    pub fn page_of(&self, stream_id: StreamId, page: &stored::PageRef) -> ObjectKey {
+        let last_offset = Offset::new(page.next_offset.saturating_sub(1));
+        self.page(&PageName { stream_id, last_offset, intent: page.intent, r: page.r })
+    }
+
+    /// Returns the key after which a listing has a stream's chunks and pages from `offset` on.
+    #[must_use]
+    pub fn before_offset(&self, stream_id: StreamId, offset: Offset) -> ObjectKey {
+        self.key(&format!("{}{:020}", chunk_dir(stream_id), offset.get()))
+    }
+
+    /// Returns the common prefix of a stream's chunks and index pages.
     #[must_use]
     pub fn chunks_prefix(&self, stream_id: StreamId) -> String {
         format!("{}/{}", self.root, chunk_dir(stream_id))
@@ -137,18 +172,31 @@ impl ObjectNames {
     /// Parses the key of a chunk. Returns `None` for any other key.
     #[must_use]
     pub fn parse_chunk(&self, key: &ObjectKey) -> Option<ChunkName> {
+        let (stream_id, base_offset, intent, r) = self.parse_fields(key, ".pyc")?;
+        let name = ChunkName { stream_id, base_offset, intent, r };
+        // Accept only the canonical form.
+        (self.chunk(&name) == *key).then_some(name)
+    }
+
+    /// Parses the key of an index page. Returns `None` for any other key.
+    #[must_use]
+    pub fn parse_page(&self, key: &ObjectKey) -> Option<PageName> {
+        let (stream_id, last_offset, intent, r) = self.parse_fields(key, ".pyi")?;
+        let name = PageName { stream_id, last_offset, intent, r };
+        (self.page(&name) == *key).then_some(name)
+    }
+
+    fn parse_fields(&self, key: &ObjectKey, suffix: &str) -> Option<(StreamId, Offset, u64, u64)> {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/c/")?;
         let (_, name) = name.split_once('/')?;
         let (stream_id, name) = name.split_once('/')?;
-        let mut parts = name.strip_suffix(".pyc")?.splitn(3, '-');
-        let name = ChunkName {
-            stream_id: StreamId::new(stream_id.parse().ok()?)?,
-            base_offset: Offset::new(parts.next()?.parse().ok()?),
-            intent: parts.next()?.parse().ok()?,
-            r: u64::from_str_radix(parts.next()?, 16).ok()?,
-        };
-        // Accept only the canonical form.
-        (self.chunk(&name) == *key).then_some(name)
+        let mut parts = name.strip_suffix(suffix)?.splitn(3, '-');
+        Some((
+            StreamId::new(stream_id.parse().ok()?)?,
+            Offset::new(parts.next()?.parse().ok()?),
+            parts.next()?.parse().ok()?,
+            u64::from_str_radix(parts.next()?, 16).ok()?,
+        ))
     }
 
     /// Returns the object key of a key object.

@@ -1,4 +1,5 @@
-//! The format of key objects, snapshots and archive objects, which can be opened with the KEK alone.
+//! The format of key objects, snapshots and archive objects, which can be opened with the KEK alone,
+//! and of index pages, for which a key that is derived from the stream key takes its place.
 //!
 //! ```text
 //! header (144) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
@@ -6,7 +7,7 @@
 //!   0  8 "PYRSEAL1"   8 2 version (1)   10 2 header_len (144)   12 4 kind
 //!  16 16 cluster id
 //!  32 16 ident: stream id 8, zero 8 (1 stream-key); index 8, term 8 (2 snapshot);
-//!               first index 8, last index 8 (3 archive)
+//!               first index 8, last index 8 (3 archive); stream id 8, r 8 (4 index-page)
 //!  48  4 frame_count   52 4 zero
 //!  56  8 plain_bytes   64 8 total_len
 //!  72 32 KEK id, padded with zeros
@@ -46,6 +47,8 @@ pub(crate) enum ObjectKind {
     Snapshot,
     /// A range of log entries, in frames of any length.
     Archive,
+    /// References to chunks of one stream: `stored.v1.IndexPage`.
+    IndexPage,
 }
 
 impl ObjectKind {
@@ -54,11 +57,12 @@ impl ObjectKind {
             Self::StreamKey => 1,
             Self::Snapshot => 2,
             Self::Archive => 3,
+            Self::IndexPage => 4,
         }
     }
 
     fn of(number: u32) -> Option<Self> {
-        [Self::StreamKey, Self::Snapshot, Self::Archive]
+        [Self::StreamKey, Self::Snapshot, Self::Archive, Self::IndexPage]
             .into_iter()
             .find(|kind| kind.number() == number)
     }
@@ -68,6 +72,7 @@ impl ObjectKind {
             Self::StreamKey => "stream-key",
             Self::Snapshot => "snapshot",
             Self::Archive => "archive",
+            Self::IndexPage => "index-page",
         }
     }
 
@@ -77,6 +82,7 @@ impl ObjectKind {
             Self::StreamKey => 64 << 10,
             Self::Snapshot => 4 << 30,
             Self::Archive => 128 << 20,
+            Self::IndexPage => 4 << 20,
         }
     }
 

@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 
 use self::objects::{
     CandidateChunk, FetchedKeyObject, KeyTable, StoreReader, StreamKeys, VerifyContext,
-    check_chunk, check_sealed, unreadable_finding,
+    check_chunk, check_page, check_sealed, unreadable_finding,
 };
 pub use self::{
     chain::{ExpectedStream, ReferencedChunk, WriterView},
@@ -48,7 +48,7 @@ use crate::{
     cluster_id::ClusterId,
     key_object::KEY_OBJECT_BYTES_MAX,
     keys::Keks,
-    object_names::{ChunkName, ObjectNames},
+    object_names::{ChunkName, ObjectNames, PageName},
     object_store::{self, ListedObject, ObjectKey, ObjectStore},
     sealed_object::ObjectIdentity,
     snapshot_object::{self, SnapshotId},
@@ -315,6 +315,8 @@ impl Verifier<'_, '_> {
                     self.mark_listed(current.replace(name.stream_id));
                 }
                 self.chunk(listed, name).await?;
+            } else if let Some(name) = names.parse_page(&listed.key) {
+                self.page(listed, name).await?;
             } else if let Some(name) = names.parse_snapshot(&listed.key) {
                 let id = SnapshotId { index: name.index, term: name.term };
                 self.sealed(listed, snapshot_object::identity(names.cluster_id(), id)).await?;
@@ -351,6 +353,17 @@ impl Verifier<'_, '_> {
         self.tasks.spawn(async move {
             let candidate = check_chunk(&context, key, name).await.map(Box::new);
             (TaskResult::Chunk(stream_id, candidate), len)
+        });
+        Ok(())
+    }
+
+    async fn page(&mut self, listed: ListedObject, name: PageName) -> Result<(), Error> {
+        let ListedObject { key, len } = listed;
+        self.wait_for_slot().await?;
+        let context = Arc::clone(&self.context);
+        self.tasks.spawn(async move {
+            let problem = check_page(&context, &key, name).await;
+            (TaskResult::Sealed(key, problem), len)
         });
         Ok(())
     }

@@ -16,7 +16,7 @@ use crate::log::raft::RaftTiming;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryShares, memory_limit};
 use crate::objects::archive;
 use crate::objects::checkpointer::CHECKPOINT_BYTES;
-use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, ShipperSettings};
+use crate::objects::shipper::{CHUNK_BYTES_MAX, CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings};
 use crate::state::entry;
 
 /// The maximum bytes in flight per stream.
@@ -232,8 +232,9 @@ pub struct LimitArgs {
         value_parser = size::within(1..=CHUNK_BYTES_MAX))]
     pub chunk_bytes: u64,
 
-    /// Seal a chunk when its oldest record reaches this age in milliseconds.
-    #[arg(long, env = "PYRAMID_CHUNK_AGE_MS", default_value_t = 600_000, value_name = "MS",
+    /// Seal a chunk when its oldest record reaches this age in milliseconds. A snapshot is started
+    /// this often too, and trimmed chunks are deleted after three of them.
+    #[arg(long, env = "PYRAMID_CHUNK_AGE_MS", default_value_t = 3_600_000, value_name = "MS",
         value_parser = clap::value_parser!(u64).range(1..))]
     pub chunk_age_ms: u64,
 
@@ -276,8 +277,8 @@ pub struct DeletionArgs {
         value_parser = clap::value_parser!(u64).range(1..=604_800))]
     pub url_lifetime_seconds: u64,
 
-    /// Delay before trimmed chunks and the objects of deleted streams are removed from the object
-    /// store. Default and minimum: twice the URL lifetime.
+    /// Delay before trimmed and merged chunks and the objects of deleted streams are removed from
+    /// the object store. Default and minimum: twice the URL lifetime.
     #[arg(long, env = "PYRAMID_DELETE_WAIT_SECONDS", value_name = "SECONDS")]
     pub delete_wait_seconds: Option<u64>,
 
@@ -422,6 +423,7 @@ impl ReplicaArgs {
                 archive_interval: Duration::from_millis(limits.archive_interval_ms),
                 archive_bytes_max: memory.archive.min(archive::OBJECT_BYTES_MAX),
                 live_index_bytes_max: memory.live_index,
+                index: IndexLimits::new(memory.unpaged_bytes_max()),
             },
             url_lifetime: Duration::from_secs(url_lifetime_seconds),
             wal_bytes_max,

@@ -11,7 +11,9 @@
 //! | cache | log entries cached for readers | the write-ahead log |
 //! | live index | locations of live records | the shipper, which throttles appends |
 //! | uploads | chunks being built and uploaded | the shipper |
-//! | state | streams, chunks, producers and subscriptions | the leader, before it proposes |
+//! | state | streams, producers and subscriptions | the leader, before it proposes |
+//! | | references to chunks and index pages | the compactor, which moves chunks into pages |
+//! | pages | index pages cached for readers | the cache |
 //!
 //! The remainder is left for the program itself and for allocator overhead.
 
@@ -46,9 +48,12 @@ const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 /// keeps snapshots well below their limit of 4 GiB.
 const STATE_BYTES_MAX: u64 = 2 << 30;
 
-/// Commands may fill this percentage of the share for State. The rest is left for chunks, so that
-/// creating streams and producers cannot stop appends.
+/// Commands may fill this percentage of the share for State. The rest is left for the references
+/// to chunks and index pages.
 const STATE_COMMANDS_PERCENT: u64 = 90;
+
+/// References to chunks may fill this percentage of the share for State before they move into pages.
+const STATE_CHUNKS_PERCENT: u64 = 5;
 
 /// How long a client should wait before it retries while the share for State is full.
 const STATE_RETRY_AFTER_MS: u32 = 5_000;
@@ -74,6 +79,8 @@ pub struct MemoryShares {
     pub archive: u64,
     /// The share for the metadata of streams, chunks, producers and subscriptions.
     pub state: u64,
+    /// The share for index pages that are cached for readers.
+    pub pages: u64,
 }
 
 impl MemoryShares {
@@ -85,9 +92,10 @@ impl MemoryShares {
         let cache = (shared / 8).min(CACHE_BYTES_MAX);
         Self {
             calls: shared / 16 * 3,
-            // Reads get an eighth, plus whatever the two caps leave unused. Large Writers usually
+            // Reads and pages get an eighth, plus whatever the two caps leave unused. Large Writers usually
             // serve many pushers.
-            reads: shared / 16 * 5 - in_flight - cache,
+            reads: shared / 16 * 5 - in_flight - cache - shared / 128,
+            pages: shared / 128,
             responses: shared / 16,
             in_flight,
             cache,
@@ -106,34 +114,29 @@ impl MemoryShares {
         growth_bytes: usize,
     ) -> Result<(), StateFull> {
         let after = used_bytes.saturating_add(growth_bytes) as u64;
-        if growth_bytes == 0 || after <= self.state * STATE_COMMANDS_PERCENT / 100 {
+        let max_bytes = self.state * STATE_COMMANDS_PERCENT / 100;
+        if growth_bytes == 0 || after <= max_bytes {
             return Ok(());
         }
-        let refused = "new streams, producers, subscriptions and permissions";
-        Err(StateFull { used_bytes, max_bytes: self.state, refused })
+        Err(StateFull { used_bytes, max_bytes })
     }
 
-    /// Checks whether appends are accepted while State uses `used_bytes`. Accepted records must be
-    /// shipped, so refusing appends is the only way to stop the growth of chunk references.
-    pub(crate) fn check_append(&self, used_bytes: usize) -> Result<(), StateFull> {
-        if used_bytes as u64 <= self.state {
-            return Ok(());
-        }
-        Err(StateFull { used_bytes, max_bytes: self.state, refused: "appends" })
+    /// Returns how much memory the references to chunks that are in no page may use, in bytes.
+    pub(crate) fn unpaged_bytes_max(&self) -> usize {
+        usize::try_from(self.state * STATE_CHUNKS_PERCENT / 100).unwrap_or(usize::MAX)
     }
 }
 
 /// The share for State is too full for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the Writer's metadata uses {used_bytes} of {max_bytes} bytes of memory, so {refused} are \
-     refused; set retention on streams with many chunks, delete streams, or raise \
+    "the Writer's metadata uses {used_bytes} of {max_bytes} bytes of memory, so new streams, \
+     producers, subscriptions and permissions are refused; delete streams, or raise \
      --memory-bytes-max (on Kubernetes, the Writer's memory limit)"
 )]
 pub(crate) struct StateFull {
     used_bytes: usize,
     max_bytes: u64,
-    refused: &'static str,
 }
 
 impl From<StateFull> for Refusal {
@@ -620,20 +623,19 @@ mod tests {
         for memory_bytes in [MEMORY_BYTES_MIN, 1 << 30, 1 << 40] {
             let shares = MemoryShares::of(memory_bytes);
             let MemoryShares { calls, reads, responses, in_flight, cache, .. } = shares;
-            let MemoryShares { live_index, uploads, archive, state, .. } = shares;
-            let of_clients = calls + reads + responses + in_flight;
+            let MemoryShares { live_index, uploads, archive, state, pages, .. } = shares;
+            let of_clients = calls + reads + responses + in_flight + pages;
             let all = BASE_BYTES + of_clients + cache + live_index + uploads + archive + state;
             assert!(all <= memory_bytes, "{all} of {memory_bytes}");
         }
     }
 
     #[test]
-    fn state_share_refuses_commands_before_appends() {
+    fn state_share_refuses_only_commands_that_grow_it() {
         let shares = MemoryShares { state: 1_000, ..MemoryShares::of(0) };
         let commands = [(890, 10), (890, 11), (2_000, 0)];
         let commands = commands.map(|(used, growth)| shares.check_command(used, growth).is_ok());
         assert_eq!(commands, [true, false, true]);
-        assert_eq!([1_000, 1_001].map(|used| shares.check_append(used).is_ok()), [true, false]);
     }
 
     #[test]

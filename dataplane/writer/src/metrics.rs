@@ -161,12 +161,16 @@ metrics! {
     key_objects_restored: Counter = "key_objects_restored",
         "Number of key objects uploaded again because they were missing or damaged";
     chunks_lost: Gauge = "chunks_lost",
-        "Number of committed chunks missing from the last listing of the object store";
+        "Number of chunks and index pages that the sweep has found to be lost";
     chunks: Counter = "chunks_shipped", "Number of chunks shipped";
     chunk_plain_bytes: Counter = "chunks_shipped_plain" in Bytes,
         "Size of the shipped chunks before compression";
     chunk_stored_bytes: Counter = "chunks_shipped_stored" in Bytes,
         "Size of the shipped chunks as stored";
+    chunks_merged: Counter = "chunks_merged", "Number of small chunks that were merged into larger ones";
+    pages_stored: Counter = "index_pages_stored", "Number of index pages stored";
+    repairs: Counter = "index_repairs",
+        "Number of times that a lost index page or chunk was replaced using other objects";
     store_calls: Counters<(StoreCall, StoreResult)> = "store_calls",
         "Number of object store calls, by call and result";
     store_latency: Histograms<StoreCall> = "store_latency" in Seconds,

@@ -1,5 +1,5 @@
-//! Manages everything that is stored outside the log (chunks, keys, checkpoints, snapshots and
-//! the archive), and recovers a Writer from it.
+//! Manages everything that is stored outside the log (chunks, index pages, keys, checkpoints,
+//! snapshots and the archive), and recovers a Writer from it.
 
 pub mod archive;
 pub(crate) mod archiver;
@@ -9,6 +9,7 @@ pub mod chunks;
 mod cleaner;
 pub mod error;
 mod gaps;
+pub mod index;
 pub mod keks;
 mod key_objects;
 pub mod ownership;

@@ -19,8 +19,10 @@
 mod control;
 mod data;
 pub mod entry;
+mod extents;
 mod growth;
 mod image;
+mod index;
 pub mod live_index;
 mod outcome;
 mod producers;
@@ -45,6 +47,7 @@ pub use self::data::{
     CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, NODE_IDS_PER_EPOCH, State, generation, history_id,
 };
 use self::entry::{Entry, LogId, Op, Stamp};
+pub use self::extents::{Extent, Extents};
 pub use self::image::ImageError;
 pub use self::outcome::{
     AppendOutcome, AppendPosition, AppendRefusal, ApplyResult, ControlOutcome, ControlRefusal,
@@ -52,7 +55,10 @@ pub use self::outcome::{
 };
 use self::producers::DuplicateCheck;
 pub use self::producers::{Producer, Producers, is_ended, producer_id};
-pub use self::stream::{Chunks, DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream};
+pub use self::size::REFERENCE_BYTES;
+pub use self::stream::{
+    DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, StreamCursor,
+};
 
 impl State {
     /// Applies the next entry of the log.

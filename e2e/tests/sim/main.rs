@@ -53,6 +53,8 @@ struct RunTotals {
     checkpoints: usize,
     freed_files: usize,
     snapshots: usize,
+    pages: usize,
+    merged_chunks: usize,
     installs: usize,
     takeovers: u64,
     leader_changes: usize,
@@ -74,6 +76,8 @@ impl RunTotals {
         self.checkpoints += run.trace.checkpoints();
         self.freed_files += run.trace.freed_files();
         self.snapshots += run.trace.snapshots();
+        let [pages, merged_chunks] = run.trace.compacted();
+        (self.pages, self.merged_chunks) = (self.pages + pages, self.merged_chunks + merged_chunks);
         self.installs += run.trace.installs();
         self.takeovers += run.takeovers;
         self.leader_changes += run.leader_changes;
@@ -146,6 +150,7 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
     assert!(total.chunks >= seeds, "too quiet: {total:?}");
     let minimum = usize::try_from(seeds / 2).unwrap();
     assert!(total.checkpoints >= minimum, "too quiet: {total:?}");
+    assert!(total.pages.min(total.merged_chunks) >= minimum, "too quiet: {total:?}");
     assert!(total.freed_files > 0, "too quiet: {total:?}");
     assert!(total.snapshots >= minimum, "too quiet: {total:?}");
 }
@@ -238,7 +243,10 @@ fn object_store_has_exactly_the_referenced_objects() {
         let stats = churn(seed).unwrap();
         log_line(&format!("churn, seed {seed}: {stats:?}"));
         assert!(
-            stats.deleted_objects > 20 && stats.remaining_objects > 5 && stats.crashes > 2,
+            stats.deleted_objects > 20
+                && stats.remaining_objects > 5
+                && stats.crashes > 2
+                && stats.compactions > 0,
             "too quiet"
         );
     }
@@ -250,7 +258,8 @@ fn idle_writer_only_appends_the_time() {
         let calls = idle_hour(seed).unwrap();
         // The Writer scans for orphans, lost snapshots and lost archive objects hourly, and reads
         // cluster.json every 5 s.
-        let most = 2 * 6 + 12 * 73;
+        // Each sweep also reads the index pages, of which each stream has at most one here.
+        let most = 2 * (6 + 2) + 12 * 73;
         assert!(calls <= most, "seed {seed}: {calls} calls of the object store");
     }
 }

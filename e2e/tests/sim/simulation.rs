@@ -90,6 +90,17 @@ impl RunTrace {
         reused + self.operations(OperationKind::Remove, "wal/0")
     }
 
+    /// Returns the numbers of index pages and of merged chunks that remain.
+    #[must_use]
+    pub(crate) fn compacted(&self) -> [usize; 2] {
+        let pages = self.objects.iter().filter(|(key, _)| key.as_str().ends_with(".pyi"));
+        let heads = self
+            .objects
+            .iter()
+            .filter_map(|(_, bytes)| pyramid_storage::chunk::outline("", bytes).ok());
+        [pages.count(), heads.filter(|head| head.header.generation > 0).count()]
+    }
+
     /// Returns the number of retained snapshots.
     #[must_use]
     pub(crate) fn snapshots(&self) -> usize {

@@ -283,11 +283,26 @@ async fn corrupt_chunk_is_detected_and_not_returned() {
 }
 
 #[tokio::test]
+async fn small_chunks_are_fetched_in_parallel() {
+    let writer = writer_with_chunks(12).await;
+    let (mut reader, before) = (reader(&writer, options(&writer)), writer.store.calls());
+    read_records(&mut reader, 1).await;
+    // The reader is not polled any further, so only requests that were made ahead can follow.
+    let fetched = async {
+        while writer.store.calls() < before + 12 {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(Duration::from_secs(60), fetched).await.unwrap();
+}
+
+#[tokio::test]
 async fn expired_location_is_refreshed() {
-    let writer = writer_with_chunks(3).await;
+    let writer = writer_with_chunks(14).await;
     let all = expected_records(&writer, 0);
-    // Expire the location of the second chunk, which was issued at the start of the read.
-    let mut reader = reader(&writer, options(&writer));
+    // Expire a location that was issued at the start of the read, but is too far ahead to prefetch.
+    let budget = ByteBudget::new(1 << 20).partition(1, 1);
+    let mut reader = reader(&writer, Options { budget, ..options(&writer) });
     let mut taken = read_records(&mut reader, 1).await;
     writer.store.fail_next(StoreOperation::Get, Fault::Expire);
     while taken.len() < all.len() {

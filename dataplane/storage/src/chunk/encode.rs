@@ -28,10 +28,9 @@ pub struct ChunkIdentity<'a> {
     /// The epoch in which the chunk is sealed.
     pub epoch: u32,
     pub stream_id: StreamId,
-    /// The log index of the `Seal` command.
+    /// The log index of the `Seal` command, or the last applied one for a merged chunk.
     pub intent: u64,
-    /// The generation of the chunk, which is always 0. Higher generations are reserved for merged
-    /// chunks.
+    /// 0 for a sealed range. A merged chunk has a higher generation than all of its sources.
     pub generation: u32,
     /// The stream key, whose newest generation protects the chunk.
     pub stream_key: &'a StreamKey,
@@ -142,6 +141,55 @@ pub fn seal_with_digest(
         chunk_ref,
         digests,
     })
+}
+
+/// Seals the records of consecutive chunks as one chunk, and verifies it. Each source is a reference
+/// with its whole object. The batches that end at or before `first` are left out.
+///
+/// Offsets, times and digests stay the same. So do the epoch and the key generation, which must be
+/// those of all sources, because neither may decrease along a stream.
+///
+/// # Errors
+///
+/// Names a source that is damaged. It names the first one if the sources do not form one chunk.
+pub fn merge(
+    names: &ObjectNames,
+    stream_id: StreamId,
+    intent: u64,
+    stream_key: &StreamKey,
+    (sources, first): (Vec<(stored::ChunkRef, Bytes)>, Offset),
+    entropy: &dyn Entropy,
+) -> Result<SealedChunk, DamagedError> {
+    let (oldest, _) = sources.first().cloned().unwrap_or_default();
+    let unmergeable = || DamagedError::new(names.chunk_of(stream_id, &oldest).as_str());
+    let (mut batches, mut digests, mut generation) = (Vec::new(), None::<Digests>, 0);
+    for (source, bytes) in sources {
+        let chunk = Chunk::open_ref(names, stream_id, &source, stream_key, &bytes)?;
+        let own = chunk.header().digests(stream_key).filter(|_| {
+            (source.epoch, source.key_generation) == (oldest.epoch, oldest.key_generation)
+        });
+        let own = own.ok_or_else(unmergeable)?;
+        digests = Some(Digests { before: digests.unwrap_or(own).before, ..own });
+        generation = generation.max(source.generation.saturating_add(1));
+        batches.extend(chunk.open_all(&bytes)?);
+    }
+    let (digests, stream_key) =
+        digests.zip(stream_key.at_generation(oldest.key_generation)).ok_or_else(unmergeable)?;
+    let mut before = DigestChain::new(&stream_key, digests.before);
+    let trimmed = batches.partition_point(|batch| batch.next_offset() <= first);
+    batches.drain(..trimmed).for_each(|batch| before.push(&batch));
+    let identity = ChunkIdentity {
+        names,
+        epoch: oldest.epoch,
+        stream_id,
+        intent,
+        generation,
+        stream_key: &stream_key,
+        digest_before: before.digest(),
+    };
+    let sealed = seal_with_digest(&identity, &batches, digests.after, entropy).ok();
+    drop(batches);
+    sealed.filter(|sealed| sealed.verify(&identity).is_ok()).ok_or_else(unmergeable)
 }
 
 /// Builds the header fields that are known without reading any record. The others are zero.

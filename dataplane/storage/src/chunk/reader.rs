@@ -345,6 +345,7 @@ pub async fn location(
         cluster_id: names.cluster_id().as_bytes().to_vec().into(),
         stream_id: stream_id.get(),
         generation: chunk.generation,
+        plain_bytes: chunk.plain_bytes,
     })
 }
 

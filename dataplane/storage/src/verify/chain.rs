@@ -1,7 +1,7 @@
 //! Checks that the chunks of one stream form a chain. This module does no I/O.
 //!
-//! Several objects may cover the same range, because of repeated uploads or leftovers from an older
-//! epoch. The best path through the stream is the one that ends in the newest epoch, then reaches
+//! Several objects may cover the same range, because of merges, repeated uploads or leftovers from an
+//! older epoch. The best path through the stream is the one that ends in the newest epoch, then reaches
 //! the highest offset, then has the fewest damaged chunks. All other chunks are extra. The walk
 //! resumes after a gap, so one lost chunk produces one finding.
 
@@ -259,7 +259,7 @@ impl<'a> ChainWalk<'a> {
         };
         let mut reached = holder.info.next_offset;
         for next in self.chosen.iter().skip(after) {
-            if next.base_offset != reached {
+            if next.base_offset != reached || reached >= info.next_offset {
                 break;
             }
             reached = next.info.next_offset;

@@ -12,7 +12,7 @@ use crate::{
     frame::{CorruptError, FrameTable},
     key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, OpenError},
     keys::{Keks, StreamKey},
-    object_names::{ChunkName, ObjectNames},
+    object_names::{ChunkName, ObjectNames, PageName},
     object_store::{Error, Listing, ObjectKey, ObjectStore, RetryingStore},
     sealed_object::{self, ObjectIdentity, SealedObject},
 };
@@ -479,7 +479,35 @@ fn claimed_next(name: &ChunkName, front: &[u8]) -> Option<Offset> {
     (header.base_offset == name.base_offset).then_some(header.next_offset)
 }
 
-/// Authenticates every byte of a snapshot or an archive object without interpreting the content.
+/// Authenticates an index page. A stream without a key is reported for its chunks.
+pub(super) async fn check_page(
+    context: &VerifyContext,
+    key: &ObjectKey,
+    PageName { stream_id, r, .. }: PageName,
+) -> Option<FindingKind> {
+    let identity = crate::index_page::identity(context.names.cluster_id(), stream_id, r);
+    let check = async |stream_keys: &[StreamKey]| {
+        let mut problem = None;
+        for stream_key in stream_keys {
+            problem =
+                Some(check_sealed(&context.store, &stream_key.index_keys(), key, identity).await?);
+        }
+        problem
+    };
+    check(context.keys.of(stream_id)).await?;
+    // A rotation may have added a generation, or a bit may have been flipped in transit.
+    let problem = match context.current_keys(stream_id).await {
+        Ok(keys) => check(&keys).await?,
+        Err(error) => unreadable_finding(&error),
+    };
+    Some(if matches!(problem, FindingKind::WrongKek { .. }) {
+        FindingKind::Damaged
+    } else {
+        problem
+    })
+}
+
+/// Authenticates every byte of a sealed object without interpreting the content.
 /// Returns `None` if it is intact or was deleted after the listing.
 pub(super) async fn check_sealed(
     store: &StoreReader,

@@ -453,13 +453,12 @@ fn too_many_streams() -> Refusal {
     ))
 }
 
-/// Reserves the bytes of an append, unless the log or State is full or too many bytes are in flight.
+/// Reserves the bytes of an append, unless the log is full or too many bytes are in flight.
 fn reserve(member: &Member, stream_id: StreamId, bytes: usize) -> Result<Permit, Refusal> {
     let usage = member.usage();
     if usage.refuses_appends() {
         return Err(member.wal_full(usage));
     }
-    member.memory.shares.check_append(member.view.read(|state, _| state.memory_bytes()))?;
     member
         .admission
         .admit(stream_id, bytes, usage.admitted_permille())

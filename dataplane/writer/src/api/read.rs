@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures::{Stream, stream};
 use pyramid_protocol::limits::LOCATIONS_PER_READ_MAX;
-use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_protocol::pb::stored::v1::{ChunkRef, PageRef};
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
@@ -31,7 +31,7 @@ use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation, MemoryShare};
 use crate::metrics::{Call, ReadSource};
-use crate::objects::chunks;
+use crate::objects::{chunks, index};
 use crate::state::view::Subscription;
 use crate::state::{State, Stream as StreamState};
 
@@ -134,6 +134,8 @@ struct ReadSession {
 /// A chunk that the Writer reads on behalf of the caller.
 struct OpenChunk {
     reader: ChunkReader,
+    /// The revision of the index from which the chunk is.
+    index_revision: u64,
     _reservation: MemoryReservation,
 }
 
@@ -147,6 +149,7 @@ struct ReadLimit {
 /// The source of the next item.
 enum NextSource {
     Chunk(Arc<StreamState>, ChunkRef),
+    Page(Arc<StreamState>, PageRef),
     Live { end: Offset },
     CaughtUp { next: Offset },
 }
@@ -278,7 +281,29 @@ fn open(
         );
         member_refusal(member, &error)
     })?;
-    Ok(OpenChunk { reader, _reservation: reservation })
+    Ok(OpenChunk { reader, index_revision: stream.index_revision, _reservation: reservation })
+}
+
+/// Returns the chunks of an index page.
+async fn read_page(
+    member: &Member,
+    stream: &StreamState,
+    page: &PageRef,
+) -> Result<Arc<Vec<ChunkRef>>, Refusal> {
+    member.chunks.cached_page(stream, page).await.map_err(|error| {
+        tracing::warn!(stream = %stream.id, error = error_chain(&error), "failed to read an index page");
+        match error {
+            index::Error::Key(error) => member_refusal(member, &chunks::Error::Key(error)),
+            index::Error::Store(error) => store_refusal(&error),
+            index::Error::LostPage { .. } => Refusal::new(
+                Reason::Unavailable,
+                format!(
+                    "{error}; retry while the Writer rebuilds it, or else see the Writer's log and \
+                     restore the object"
+                ),
+            ),
+        }
+    })
 }
 
 /// Returns the refusal of `member`, which cannot open or locate a chunk.
@@ -383,7 +408,9 @@ impl ReadSession {
                 }
                 continue;
             }
-            match self.member.view.read(|state, _| self.step(state))? {
+            match self.next_source().await? {
+                // The index has changed while the page was read.
+                NextSource::Page(..) => {}
                 NextSource::Chunk(stream, chunk) if self.want_locations => {
                     let located = self.locate(&stream, &chunk).await?;
                     // The permission may have been revoked during the object store call, and the
@@ -437,15 +464,35 @@ impl ReadSession {
         })
     }
 
+    /// Returns the source of the next item, and looks up its chunk if that is in a page.
+    async fn next_source(&mut self) -> Result<NextSource, Refusal> {
+        let source = self.member.view.read(|state, _| self.step(state))?;
+        let NextSource::Page(stream, page) = source else { return Ok(source) };
+        let chunks = read_page(&self.member, &stream, &page).await;
+        // The read may have taken so long that the records were trimmed, or the page was replaced.
+        self.check_permission()?;
+        match self.member.view.read(|state, _| self.step(state))? {
+            NextSource::Page(stream, current) if current.r == page.r => {
+                let chunk = index::chunk_at(&chunks?, self.position).cloned();
+                Ok(NextSource::Chunk(stream, chunk.ok_or_else(|| self.gap_refusal())?))
+            }
+            source @ (NextSource::Chunk(..)
+            | NextSource::Page(..)
+            | NextSource::Live { .. }
+            | NextSource::CaughtUp { .. }) => Ok(source),
+        }
+    }
+
     fn step(&self, state: &State) -> Result<NextSource, Refusal> {
         let stream = existing_stream(state, &self.caller, self.name.as_str(), self.stream_id)?;
         if self.position < stream.first {
             return Err(trimmed_refusal(stream, self.position));
         }
+        if let Some(page) = stream.pages.at(self.position) {
+            return Ok(NextSource::Page(Arc::clone(stream), page.clone()));
+        }
         if self.position < stream.shipped {
-            let chunk = stream.chunks.from(self.position).next();
-            let chunk = chunk.filter(|chunk| chunk.base_offset <= self.position.get());
-            let chunk = chunk.ok_or_else(|| self.gap_refusal())?;
+            let chunk = stream.chunks.at(self.position).ok_or_else(|| self.gap_refusal())?;
             return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone()));
         }
         if self.position < stream.next {
@@ -487,15 +534,37 @@ impl ReadSession {
                 None
             }
             Err(error) => {
-                // The chunk of a stalled reader may have been trimmed and deleted.
-                self.member.view.read(|state, _| self.step(state))?;
-                return Err(read_refusal(&self.member, &error));
+                // The chunk of a stalled reader may have been trimmed or merged, and deleted.
+                let opened = chunk.index_revision;
+                let source = self.member.view.read(|state, _| self.step(state))?;
+                let (NextSource::Chunk(stream, _) | NextSource::Page(stream, _)) = source else {
+                    return Err(read_refusal(&self.member, &error));
+                };
+                if stream.index_revision == opened {
+                    return Err(self.loss_refusal(&stream, &error));
+                }
+                None
             }
         };
         if batches.is_none() {
             self.chunk = None;
         }
         Ok(batches)
+    }
+
+    /// Returns the refusal for a chunk that cannot be read, and asks the cleaner to repair a loss.
+    fn loss_refusal(&self, stream: &StreamState, error: &ReadError) -> Refusal {
+        let refusal = read_refusal(&self.member, error);
+        if refusal.reason() != Reason::Damaged {
+            return refusal;
+        }
+        self.member.chunks.pages.suspect(self.stream_id, self.position);
+        if stream.garbage_index(self.position).is_none() {
+            return refusal;
+        }
+        // The chunk may be a merged one whose sources still exist.
+        let message = format!("{}, or retry while the Writer attempts a repair", refusal.message);
+        Refusal::new(Reason::Unavailable, message)
     }
 
     async fn read_live(&self, end: Offset) -> Result<Vec<Batch>, Refusal> {
@@ -676,11 +745,21 @@ async fn offset_at_time(
     // Search chunks and log under one lock, or a range being shipped could be missed in both.
     let found = member.view.read(|state, live| {
         let stream = existing_stream(state, caller, stream.name.as_str(), stream.id)?;
-        let in_chunk = stream.chunks.from(stream.first).find(|c| c.last_time_ms >= time_ms);
-        let in_chunk = in_chunk.cloned();
-        Ok::<_, Refusal>((Arc::clone(stream), in_chunk, live.batch_since(stream.id, time_ms)))
+        Ok::<_, Refusal>((Arc::clone(stream), live.batch_since(stream.id, time_ms)))
     });
-    let (stream, in_chunk, in_log) = found?;
+    let (stream, in_log) = found?;
+    let is_before = |chunk: &ChunkRef| chunk.last_time_ms < time_ms;
+    let page = stream.pages.after(|page| page.last_time_ms < time_ms).next();
+    let in_chunk = match page {
+        Some(page) => {
+            read_page(member, &stream, page).await?.iter().find(|it| !is_before(it)).cloned()
+        }
+        None => stream.chunks.after(is_before).next().cloned(),
+    };
+    // A page may still have chunks that are trimmed.
+    if in_chunk.as_ref().is_some_and(|chunk| chunk.next_offset <= stream.first.get()) {
+        return Ok(stream.first);
+    }
     let base = match in_chunk {
         Some(chunk) => {
             let start = ChunkStart::Time(time_ms);

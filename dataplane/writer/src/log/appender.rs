@@ -668,7 +668,7 @@ impl EntryClass {
             | Command::SealAbandoned(_)
             | Command::StreamKeyStored(_)
             | Command::StreamObjectsDeleted(_)
-            | Command::ChunksDeleted(_)
+            | Command::GarbageDeleted(_)
             | Command::UseKek(_)
             | Command::RotateStreamKey(_)
             | Command::KeyObjectDeleted(_)
@@ -679,7 +679,11 @@ impl EntryClass {
             | Command::StartEpoch(_)
             | Command::SetDrained(_)
             | Command::SetTime(_) => Self::FreesSpace,
-            Command::Trim(_) | Command::Retain(_) | Command::ChunkRestored(_) => Self::Trim,
+            Command::Trim(_)
+            | Command::Retain(_)
+            | Command::PageTrimmed(_)
+            | Command::ChunksReplaced(_)
+            | Command::SweepAdvanced(_) => Self::Trim,
             Command::CreateStream(_)
             | Command::PutStream(_)
             | Command::InitProducer(_)

@@ -323,6 +323,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         | ControlRefusal::RangeMismatch
         | ControlRefusal::PreviousChunkMissing { .. }
         | ControlRefusal::DigestMismatch
+        | ControlRefusal::IndexChanged
         | ControlRefusal::StreamExists
         | ControlRefusal::StaleSnapshot { .. }
         | ControlRefusal::IncarnationMismatch => {

@@ -10,6 +10,9 @@
 //! Every replica retains the log that another one still needs, until that part alone takes half of
 //! its budget. A replica that is left behind then installs a snapshot, which this task does too.
 //!
+//! Trimmed and merged chunks wait for regular snapshots. Only the deletion of a stream, a key
+//! rotation or a filling log forces one, which seals the records of all streams early.
+//!
 //! An idle Writer does none of this: its periodic `SetTime` entries do not trigger a checkpoint.
 
 mod install;
@@ -64,6 +67,11 @@ const FORCE_SEAL_DIVISOR: u64 = 4;
 /// by this.
 const ARCHIVE_WAIT_DIVISOR: u64 = 16;
 
+/// Deleted streams force at most this many snapshots per delete wait, after a burst that covers two
+/// deletions.
+const FORCED_SNAPSHOTS_PER_WAIT: u32 = 10;
+const FORCED_SNAPSHOTS_BURST: u32 = 6;
+
 /// How long a checkpoint waits for the local log, which may be stalled while others commit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -111,6 +119,10 @@ struct SnapshotPublisher {
     period: Arc<LeaderPeriod>,
     /// The WAL byte position at which the candidate was taken.
     candidate_lsn: u64,
+    /// When the last candidate was taken.
+    candidate_at: Instant,
+    /// Until when the snapshots that deleted streams have forced count against their limit.
+    forced_until: Instant,
     /// The index at which all records of the candidate were in committed chunks.
     complete_at: Option<u64>,
     /// The running publication. It yields the result of [`snapshot::remove_old`], or `None` if the
@@ -223,6 +235,7 @@ impl Checkpointer {
         // Only a leader takes a candidate, and only one at a time.
         let idle = self.publisher.as_ref().filter(|_| self.candidate().is_none());
         let is_unpublished = changed > published && idle.is_some();
+        let has_garbage = idle.is_some_and(|publisher| publisher.period.snapshots.is_behind());
         let wants_snapshot = idle.is_some_and(|publisher| publisher.needs_snapshot(&self.parts));
         let is_purge_stuck =
             shipper.local_usage().is_under_pressure() && published > self.purgeable();
@@ -230,8 +243,10 @@ impl Checkpointer {
         let since = LogActivity {
             log_bytes: wal.flushed_lsn().saturating_sub(self.last.lsn),
             len_bytes: self.last.len_bytes,
-            age: now.duration_since(self.last.at),
-            is_unsaved: changed > self.newest_index() || is_unpublished,
+            // A checkpoint that was no candidate does not delay the next snapshot.
+            age: now
+                .duration_since(idle.map_or(self.last.at, |it| it.candidate_at.min(self.last.at))),
+            is_unsaved: changed > self.newest_index() || is_unpublished || has_garbage,
             is_blocking: is_purge_stuck || is_full || wants_snapshot,
         };
         if !self.limits.is_due(&since) || !self.write_retry.is_ready(now) {
@@ -240,14 +255,14 @@ impl Checkpointer {
         let applied = view.read(|state, _| state.applied()).map(|applied| applied.index);
         if applied == self.newest_index() {
             // A new checkpoint needs a new entry, and clients may be unable to append one.
-            if since.is_blocking && self.publisher.is_some() {
+            if (since.is_blocking || has_garbage) && self.publisher.is_some() {
                 let time = Command::SetTime(stored::SetTime::default());
                 // On failure the next tick retries.
                 drop(self.parts.appender.command(time).await);
             }
             return;
         }
-        match self.write(is_unpublished || wants_snapshot).await {
+        match self.write(is_unpublished || has_garbage || wants_snapshot).await {
             Ok(()) => self.write_retry = RetryTimer::READY,
             Err(error) => {
                 self.write_retry.record_failure(now);
@@ -271,6 +286,7 @@ impl Checkpointer {
         tracing::debug!(index = info.index, len_bytes, is_candidate, "wrote a checkpoint");
         if let Some(publisher) = self.publisher.as_mut().filter(|_| is_candidate) {
             (publisher.candidate_lsn, publisher.complete_at) = (info.flushed_lsn, None);
+            publisher.candidate_at = Instant::now();
         }
         self.last = LastCheckpoint { at: Instant::now(), lsn: info.flushed_lsn, len_bytes };
         self.on_disk.push(info);
@@ -365,6 +381,8 @@ impl SnapshotPublisher {
         Self {
             period,
             candidate_lsn: 0,
+            candidate_at: Instant::now(),
+            forced_until: Instant::now(),
             complete_at: None,
             task: JoinSet::new(),
             listed_at: Instant::now(),
@@ -378,7 +396,16 @@ impl SnapshotPublisher {
         let snapshots = &self.period.snapshots;
         // Another snapshot does not help until the old ones have been removed.
         let is_known = parts.view.snapshot().is_none() || snapshots.is_known();
-        (is_known && parts.shipper.waits_for_snapshots(snapshots)) || self.is_newest_lost
+        (is_known && self.is_forced(&parts.shipper)) || self.is_newest_lost
+    }
+
+    /// Returns whether a key rotation or the deletion of a stream calls for a snapshot now.
+    fn is_forced(&self, shipper: &ShipperHandle) -> bool {
+        let snapshots = &self.period.snapshots;
+        let used = self.forced_until.saturating_duration_since(Instant::now());
+        let is_allowed = used <= forced_interval(shipper) * (FORCED_SNAPSHOTS_BURST - 1);
+        shipper.rotation_waits_for(snapshots)
+            || (is_allowed && shipper.deletion_waits_for(snapshots))
     }
 
     /// Returns whether a publication may start.
@@ -406,9 +433,8 @@ impl SnapshotPublisher {
             .complete_at
             .or_else(|| view.read(|state, live| complete_at(state, live, candidate)));
         let held_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
-        let is_urgent = limits.is_late(held_bytes)
-            || parts.needs_space()
-            || shipper.waits_for_snapshots(snapshots);
+        let is_urgent =
+            limits.is_late(held_bytes) || parts.needs_space() || self.is_forced(shipper);
         if let Some(complete_at) = self.complete_at {
             // The canary is a deliberate bug for `make canaries`.
             if self.period.archive.covers(complete_at) || Canary::PurgesBeforeArchive.is_planted() {
@@ -427,6 +453,12 @@ impl SnapshotPublisher {
     }
 
     fn publish(&mut self, parts: &CheckpointerParts, candidate: u64, complete_at: u64) {
+        if self.is_forced(&parts.shipper)
+            && parts.shipper.deletion_waits_for(&self.period.snapshots)
+        {
+            self.forced_until =
+                self.forced_until.max(Instant::now()) + forced_interval(&parts.shipper);
+        }
         let priority = parts.shipper.usage(&parts.wal).background_priority();
         let (disk, cluster_id, threads) =
             (Arc::clone(&parts.disk), parts.cluster_id, parts.threads);
@@ -504,6 +536,12 @@ impl SnapshotPublisher {
             snapshots.set_candidate(None);
         }
     }
+}
+
+/// Returns the average time between two snapshots that deleted streams force.
+fn forced_interval(shipper: &ShipperHandle) -> Duration {
+    // The flag has no upper limit, and the result is added to an instant.
+    (shipper.defaults.delete_wait / FORCED_SNAPSHOTS_PER_WAIT).min(Duration::from_secs(3_600))
 }
 
 /// Returns the last log index that a start from this checkpoint does not need.

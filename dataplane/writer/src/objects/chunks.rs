@@ -10,6 +10,7 @@ use pyramid_storage::chunk::{ChunkReader, LocateError, StartPosition, location};
 use pyramid_storage::keys::UnwrapError;
 use pyramid_storage::{ObjectNames, ObjectStore, StreamKey};
 
+use crate::objects::index::PageCache;
 use crate::objects::keks::SharedKeks;
 use crate::state::Stream;
 
@@ -26,6 +27,8 @@ pub struct ChunkStore {
     pub url_lifetime: Duration,
     /// The threads on which chunks are built and decrypted.
     pub threads: Threads,
+    /// The index pages that readers have used last.
+    pub pages: Arc<PageCache>,
 }
 
 /// An error from locating or reading a chunk.

@@ -1,10 +1,8 @@
 //! The cleaner maintains the objects of existing streams.
 //!
-//! Each round applies retention, replaces key objects, and deletes the chunks that were marked long enough
-//! ago. Periodically a round also sweeps the store for orphans: objects from failed uploads that no
-//! log entry refers to. An object is deleted only after it has been unreferenced for the whole
-//! orphan age, as observed by one continuously running leader. The sweep also finds objects that
-//! the store has lost. It restores key objects, and reports chunks or [fills their gaps](gaps).
+//! Each round visits the next streams. It applies retention, replaces key objects, and deletes the
+//! garbage that no snapshot and no reader needs any more. It also takes a step of the [`sweep`],
+//! which finds orphaned and lost objects.
 //!
 //! For the orphan age after a recovery, nothing is trimmed or deleted.
 //!
@@ -12,34 +10,31 @@
 //! next round or sweep.
 
 mod delete;
+mod sweep;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{self as stored, GarbageRange};
 use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Offset, StreamId};
-use pyramid_storage::object_names::ChunkName;
-use pyramid_storage::{ObjectKey, ObjectNames, object_store};
+use pyramid_protocol::{Canary, Offset, StreamId};
+use pyramid_storage::{index_page, object_store};
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::delete::ObjectDeleter;
+use self::sweep::Sweep;
 use crate::log::appender::AppenderFailure;
 use crate::objects::error::Error;
-use crate::objects::retry::{ListPaginator, LogLimiter};
+use crate::objects::index::StreamObject;
+use crate::objects::key_objects;
+use crate::objects::retry::LogLimiter;
 use crate::objects::shipper::handle::{ShipperHandle, has_elapsed};
-use crate::objects::{gaps, key_objects};
-use crate::state::{ControlRefusal, State, Stream};
+use crate::state::{ControlRefusal, State, Stream, StreamCursor};
 
 /// The pause between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The delay before the first sweep. A Writer in a crash loop should not list a large bucket on
-/// every start, but a short-lived one should still repair and report lost objects.
-const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(60);
 
 /// The maximum pause after a failed round.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -47,38 +42,26 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of failures or lost chunks that one round logs.
 const LOGGED_FAILURES_MAX: usize = 10;
 
-/// The number of marked chunks per stream that one round deletes and then reports to the log.
-const DELETES_PER_ROUND_MAX: usize = 100;
-
-/// The maximum number of suspected orphans tracked. Others are found once these are deleted.
-const ORPHAN_CANDIDATES_MAX: usize = 100_000;
-
-/// The maximum number of streams whose key object one round stores or deletes.
-const KEY_OBJECTS_PER_ROUND_MAX: usize = 1_000;
+/// Garbage stays for the delete wait, but at most this long, after the last snapshot that needed it
+/// is gone. A replica of the bucket thereby gets the newer objects before the deletions.
+const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// The background task that applies retention, replaces key objects and sweeps the object store.
 pub(super) struct ObjectCleaner {
     handle: ShipperHandle,
     deleter: Arc<ObjectDeleter>,
-    /// Unreferenced objects, and when each was first seen.
-    orphan_candidates: BTreeMap<ObjectKey, Instant>,
-    next_sweep: Instant,
+    cursor: StreamCursor,
+    /// Since when no snapshot has predated each of these log indexes, in ascending order.
+    barriers: VecDeque<(u64, Instant)>,
+    sweep: Sweep,
     /// The failures of the current round, each with its stream if it has one.
     failures: Vec<(Option<StreamId>, Error)>,
-    lost_log_limiter: LogLimiter,
 }
 
 impl ObjectCleaner {
     pub(super) fn new(handle: ShipperHandle, deleter: Arc<ObjectDeleter>) -> Self {
-        let next_sweep = Instant::now() + FIRST_SWEEP_DELAY.min(handle.sweep_interval());
-        Self {
-            handle,
-            deleter,
-            orphan_candidates: BTreeMap::new(),
-            next_sweep,
-            failures: Vec::new(),
-            lost_log_limiter: LogLimiter::new(),
-        }
+        let (sweep, cursor) = (Sweep::new(&handle), StreamCursor::default());
+        Self { handle, deleter, cursor, barriers: VecDeque::new(), sweep, failures: Vec::new() }
     }
 
     pub(super) async fn run(mut self) {
@@ -136,222 +119,138 @@ impl ObjectCleaner {
     }
 
     async fn run_round(&mut self, running_ms: u64) -> Result<(), Error> {
-        if !self.handle.is_on_hold() {
-            self.trim(running_ms).await?;
-            self.delete_marked(running_ms).await?;
+        self.repair_suspects().await?;
+        let streams = self.handle.view.read(|state, _| state.next_streams(&mut self.cursor));
+        let (is_on_hold, barrier) = (self.handle.is_on_hold(), self.settled_barrier());
+        let wait = self.handle.defaults.delete_wait;
+        for stream in streams.iter().filter(|_| !is_on_hold) {
+            let trimmed = self.trim(stream, running_ms).await;
+            // The log reserves its remaining space for shipping and deleting chunks.
+            if !matches!(trimmed, Err(Error::Log(AppenderFailure::LogFull))) {
+                self.continue_after(Some(stream.id), trimmed)?;
+            }
+            for range in &stream.garbage {
+                self.deleter.period.snapshots.require(range.index);
+                // The canary is a deliberate bug for `make canaries`.
+                let is_early = !range.trimmed && Canary::DeletesSourcesEarly.is_planted();
+                if is_early
+                    || (Some(range.index) <= barrier
+                        && has_elapsed(range.marked_ms, running_ms, wait))
+                {
+                    let deleted = self.delete_garbage(stream.id, range).await;
+                    self.continue_after(Some(stream.id), deleted)?;
+                }
+            }
         }
         // Replacing key objects uses log space and frees none.
         if !self.handle.usage(&self.handle.parts.wal).refuses_appends() {
-            self.replace_key_objects().await?;
-        }
-        let now = Instant::now();
-        if now >= self.next_sweep {
-            self.delete_orphans(now).await?;
-            self.next_sweep = now + self.handle.sweep_interval();
-        }
-        Ok(())
-    }
-
-    /// Proposes `Retain` for streams with expired chunks. State decides what to trim on apply.
-    async fn trim(&mut self, running_ms: u64) -> Result<(), Error> {
-        let due: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let due = state.streams().filter(|item| item.retained_from(running_ms) > item.first);
-            due.map(|stream| stream.id).collect()
-        });
-        for stream_id in due {
-            let retain = Command::Retain(stored::Retain { stream_id: stream_id.get() });
-            let trimmed = self.commit(retain).await;
-            if matches!(trimmed, Err(Error::Log(AppenderFailure::LogFull))) {
-                // The log reserves its remaining space for shipping and deleting chunks.
-                break;
+            let due = streams.iter().filter(|stream| stream.has_outdated_key_object());
+            let due = due.filter(|stream| !is_on_hold || stream.key_object_r.is_none());
+            for stream_id in due.map(|stream| stream.id).collect::<Vec<_>>() {
+                let replaced = self.replace_key_object(stream_id).await;
+                self.continue_after(Some(stream_id), replaced)?;
             }
-            self.continue_after(Some(stream_id), trimmed)?;
         }
-        Ok(())
+        drop(streams);
+        self.sweep_if_due().await
     }
 
-    async fn delete_marked(&mut self, running_ms: u64) -> Result<(), Error> {
-        let due: Vec<_> = self.handle.view.read(|state, _| {
-            let due = state.streams_with_pending_chunks().filter_map(|stream| {
-                Some((stream.id, self.last_deletable_chunk(stream, running_ms)?))
-            });
-            due.collect()
-        });
-        for (stream_id, last) in due {
-            let deleted = self.delete_marked_upto(stream_id, last).await;
-            self.continue_after(Some(stream_id), deleted)?;
+    /// Returns the newest log index that no snapshot has predated for the replication wait.
+    fn settled_barrier(&mut self) -> Option<u64> {
+        let barrier = self.deleter.period.snapshots.barrier()?;
+        if self.barriers.back().is_none_or(|(newest, _)| *newest < barrier) {
+            self.barriers.push_back((barrier, Instant::now()));
         }
-        Ok(())
+        let wait = self.handle.defaults.delete_wait.min(REPLICATION_WAIT_MAX);
+        let settled = self.barriers.partition_point(|(_, since)| since.elapsed() >= wait);
+        self.barriers.drain(..settled.checked_sub(1)?);
+        self.barriers.front().map(|(index, _)| barrier.min(*index))
     }
 
-    /// Deletes the marked chunks of a stream, up to and including the one with base offset `last`.
-    async fn delete_marked_upto(&self, stream_id: StreamId, last: u64) -> Result<(), Error> {
-        let marked = self
-            .handle
-            .view
-            .read(|state, _| state.stream(stream_id).map(|stream| Arc::clone(&stream.marked)));
-        let marked = marked.unwrap_or_default();
-        let names = &self.deleter.chunks.names;
-        let keys = marked.iter().take_while(|item| item.base_offset <= last).map(|item| {
-            let stored::MarkedChunk { base_offset, intent, r, .. } = *item;
-            names.chunk(&ChunkName { stream_id, base_offset: Offset::new(base_offset), intent, r })
-        });
-        let deleted = self.deleter.delete_objects(keys.collect()).await;
+    /// Trims the expired pages and chunks, and then the start of the first page. State decides
+    /// again on apply, with the settings of that moment.
+    async fn trim(&self, stream: &Stream, running_ms: u64) -> Result<(), Error> {
+        let (id, stream_id) = (stream.id, stream.id.get());
+        if stream.retained_from(running_ms) > stream.first {
+            self.commit(Command::Retain(stored::Retain { stream_id })).await?;
+        } else if stream.page_to_trim(running_ms).is_none() {
+            return Ok(());
+        }
+        let Some(stream) = self.handle.view.read(|state, _| state.stream(id).cloned()) else {
+            return Ok(());
+        };
+        // Failing on a lost page in every round would slow down the work for all streams.
+        let page = stream.page_to_trim(running_ms);
+        let Some(page) = page.filter(|it| !self.sweep.is_checked(id, it.next_offset)) else {
+            return Ok(());
+        };
+        let chunks = self.deleter.chunks.read_page(&stream, page).await?;
+        let first = stream.retained_in_page(&chunks, running_ms).get();
+        let (trimmed, rest) = chunks.split_at(chunks.partition_point(|it| it.next_offset <= first));
+        // If nothing remains, the next round trims the whole page.
+        let Some((newest, page)) = trimmed.last().zip(index_page::summarize(page, rest)) else {
+            return Ok(());
+        };
+        let (page, sealed_running_ms) = (Some(page), newest.sealed_running_ms);
+        self.commit(Command::PageTrimmed(stored::PageTrimmed {
+            stream_id,
+            page,
+            sealed_running_ms,
+        }))
+        .await
+    }
+
+    /// Deletes the unreferenced objects that one listing finds at the start of a range.
+    async fn delete_garbage(&self, stream_id: StreamId, range: &GarbageRange) -> Result<(), Error> {
+        let GarbageRange { base_offset, next_offset: end, trimmed, index, .. } = *range;
+        let chunks = &self.deleter.chunks;
+        let start = chunks.names.before_offset(stream_id, Offset::new(base_offset));
+        // Another store would list nothing, and the objects would be forgotten.
+        self.deleter.check_bucket().await?;
+        let listing = chunks.list_after(stream_id, &start).await?;
+        let objects = listing.objects.into_iter();
+        let objects: Vec<_> = objects
+            .filter_map(|it| Some((StreamObject::parse(&chunks.names, &it.key)?, it.key)))
+            .collect();
+        let reached = objects.last().filter(|_| listing.more).map(|(last, _)| last.offset.get());
+        let next_offset = reached.map_or(end, |reached| reached.max(base_offset + 1).min(end));
+        // A newer object may belong to a merge that is about to be committed.
+        let garbage = objects
+            .into_iter()
+            .filter(|(it, _)| it.offset.get() < end && (trimmed || it.intent <= index));
+        // Nothing that happens later can need a trimmed object.
+        let due_upto = if trimmed { u64::MAX } else { index };
+        let deleted = self
+            .deleter
+            .delete_objects(garbage.map(|(_, key)| key).collect(), due_upto)
+            .await
+            .map(drop);
         if !matches!(deleted, Ok(()) | Err(Error::Store(object_store::Error::Refused { .. }))) {
             return deleted;
         }
         // An object that the store refuses to delete becomes an orphan. Otherwise it would keep all
-        // later marked chunks of the stream in State.
-        let (stream_id, base_offset) = (stream_id.get(), last);
-        self.commit(Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset }))
-            .await?;
+        // later garbage of the stream.
+        let stream_id = stream_id.get();
+        let command = stored::GarbageDeleted { stream_id, trimmed, index, next_offset };
+        self.commit(Command::GarbageDeleted(command)).await?;
         deleted
     }
 
-    /// Returns the base offset of the last marked chunk that may be deleted now.
-    fn last_deletable_chunk(&self, stream: &Stream, running_ms: u64) -> Option<u64> {
-        let (wait, snapshots) = (self.handle.defaults.delete_wait, &self.deleter.period.snapshots);
-        let due = stream.marked.iter().take(DELETES_PER_ROUND_MAX).take_while(|item| {
-            has_elapsed(item.marked_ms, running_ms, wait) && snapshots.all_at_or_after(item.index)
-        });
-        due.last().map(|item| item.base_offset)
-    }
-
-    /// Commits a command for a stream that may have been deleted or rotated concurrently.
+    /// Commits a command for a stream that may have been deleted or changed concurrently.
     async fn commit(&self, command: Command) -> Result<(), Error> {
         match self.deleter.commit(command).await {
             Ok(())
             | Err(Error::Refused(
-                ControlRefusal::NotFound | ControlRefusal::KeyGenerationMismatch,
+                ControlRefusal::NotFound
+                | ControlRefusal::KeyGenerationMismatch
+                | ControlRefusal::IndexChanged,
             )) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    async fn delete_orphans(&mut self, now: Instant) -> Result<(), Error> {
-        let names = self.deleter.chunks.names.clone();
-        let mut orphan_candidates = BTreeMap::new();
-        // This set collects the streams whose key object is in the listing.
-        let mut with_key = HashSet::new();
-        let mut unlisted = self.handle.view.read(|state, _| UnlistedChunks::new(state));
-        for prefix in [names.all_chunks_prefix(), names.all_key_objects_prefix()] {
-            let mut pages = ListPaginator::new(&*self.deleter.chunks.store, &prefix);
-            while let Some(keys) = ObjectDeleter::next_keys(&mut pages).await? {
-                // State is read after the listing, so it accounts for every listed object.
-                self.handle.view.read(|state, _| {
-                    for key in keys {
-                        with_key.extend(stream_with_key(state, &names, &key));
-                        if let Some(chunk) = names.parse_chunk(&key) {
-                            unlisted.record_listed(state, &chunk);
-                        }
-                        if is_orphan(state, &names, &key)
-                            && orphan_candidates.len() < ORPHAN_CANDIDATES_MAX
-                        {
-                            let since = self.orphan_candidates.get(&key).copied().unwrap_or(now);
-                            orphan_candidates.insert(key, since);
-                        }
-                    }
-                });
-            }
-        }
-        self.orphan_candidates = orphan_candidates;
-        let is_old =
-            |since: &Instant| now.duration_since(*since) >= self.handle.defaults.orphan_age;
-        let old = self.orphan_candidates.iter().filter(|(_, since)| is_old(since));
-        let mut old: Vec<ObjectKey> = old.map(|(key, _)| key.clone()).collect();
-        let mut unverified: BTreeSet<StreamId> = self.handle.view.read(|state, _| {
-            let stored = state.streams().filter(|stream| stream.key_object_r.is_some());
-            stored.map(|stream| stream.id).filter(|id| !with_key.contains(id)).collect()
-        });
-        // An orphan may be the last readable key object of its stream.
-        unverified.extend(old.iter().filter_map(|key| names.parse_key_object(key)));
-        let without_key = self.ensure_key_objects(unverified).await?;
-        old.retain(|key| names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id)));
-        // An orphan may have the records of a lost chunk.
-        let with_gaps: HashSet<StreamId> = unlisted.streams().collect();
-        old.retain(|key| {
-            names.parse_chunk(key).is_none_or(|it| !with_gaps.contains(&it.stream_id))
-        });
-        if !old.is_empty() && !self.handle.is_on_hold() {
-            let count = old.len();
-            let deleted = self.deleter.delete_objects(old).await;
-            if deleted.is_ok() {
-                tracing::info!(count, "deleted orphaned objects of failed uploads");
-            }
-            self.continue_after(None, deleted)?;
-        }
-        self.report_lost_chunks(&unlisted).await
-    }
-
-    /// Verifies the key objects of `streams`. Returns the streams whose current key object was
-    /// missing or could not be checked; none of their key objects may be deleted now.
-    async fn ensure_key_objects(
-        &mut self,
-        streams: BTreeSet<StreamId>,
-    ) -> Result<BTreeSet<StreamId>, Error> {
-        let mut without_key = BTreeSet::new();
-        for stream_id in streams {
-            // Look the stream up late, so the key object of a deleted stream is not restored.
-            let stream = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
-            if let Some(stream) = stream {
-                let restored = self.deleter.ensure_key_object(&stream).await;
-                if !matches!(restored, Ok(false)) {
-                    without_key.insert(stream_id);
-                }
-                self.continue_after(Some(stream_id), restored.map(drop))?;
-            }
-        }
-        Ok(without_key)
-    }
-}
-
-/// Returns the stream whose current key object is `key`.
-fn stream_with_key(state: &State, names: &ObjectNames, key: &ObjectKey) -> Option<StreamId> {
-    let stream = state.stream(names.parse_key_object(key)?)?;
-    let r = stream.key_object_r?;
-    (names.key_object(stream.id, r) == *key).then_some(stream.id)
-}
-
-/// Returns whether no entry will ever refer to the object and no recovery needs it.
-fn is_orphan(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
-    let is_gone = |id| state.is_id_used(id) && state.deleting(id).is_none();
-    if let Some(chunk) = names.parse_chunk(key) {
-        let ChunkName { stream_id, base_offset, intent, r } = chunk;
-        // A chunk that is newer than the snapshot may be the only copy that a recovery finds.
-        let is_covered = state.snapshot().is_some_and(|newest| intent <= newest.index);
-        return is_covered
-            && state.stream(stream_id).map_or_else(
-                || is_gone(stream_id),
-                |stream| {
-                    stream.open_seal(intent).is_none() && !stream.refers_to(base_offset, intent, r)
-                },
-            );
-    }
-    let Some(stream_id) = names.parse_key_object(key) else { return false };
-    state.stream(stream_id).map_or_else(
-        || is_gone(stream_id),
-        // The first key object that was committed for a generation is final.
-        |stream| stream.key_object_r.is_some_and(|r| names.key_object(stream_id, r) != *key),
-    )
-}
-
-impl ObjectCleaner {
-    /// Takes the next step for each stream whose key was rotated: stores a key object with all
+    /// Takes the next step for a stream whose key was rotated: stores a key object with all
     /// generations, or deletes the older ones.
-    async fn replace_key_objects(&mut self) -> Result<(), Error> {
-        let is_on_hold = self.handle.is_on_hold();
-        let due: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let due = state.streams().filter(|stream| stream.has_outdated_key_object());
-            let due = due.filter(|stream| !is_on_hold || stream.key_object_r.is_none());
-            due.map(|stream| stream.id).take(KEY_OBJECTS_PER_ROUND_MAX).collect()
-        });
-        for stream_id in due {
-            let replaced = self.replace_key_object(stream_id).await;
-            self.continue_after(Some(stream_id), replaced)?;
-        }
-        Ok(())
-    }
-
     async fn replace_key_object(&self, stream_id: StreamId) -> Result<(), Error> {
         let found = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
         let Some(stream) = found else { return Ok(()) };
@@ -368,124 +267,12 @@ impl ObjectCleaner {
         if self.deleter.ensure_key_object(&stream).await? {
             return Ok(());
         }
-        self.deleter.delete_objects(older).await?;
+        self.deleter.delete_objects(older, 0).await?;
         let (stream_id, key_generation) = (stream_id.get(), stream.key_generation());
         self.commit(Command::KeyObjectDeleted(stored::KeyObjectDeleted {
             stream_id,
             key_generation,
         }))
         .await
-    }
-}
-
-/// Counts, per stream, the committed chunks that a sweep has not listed yet.
-///
-/// A sweep lists all chunks anyway, so counting them is a cheap test for lost chunks. Only streams
-/// with a shortfall are listed again and compared chunk by chunk.
-struct UnlistedChunks(HashMap<StreamId, CommittedChunks>);
-
-/// The chunks of one stream that were committed before the sweep. A later chunk may belong on a
-/// page that was listed before its upload.
-struct CommittedChunks {
-    upto: Offset,
-    count: usize,
-}
-
-impl UnlistedChunks {
-    fn new(state: &State) -> Self {
-        let streams = state.streams().filter(|stream| !stream.chunks.is_empty());
-        let committed = streams.map(|stream| {
-            (stream.id, CommittedChunks { upto: stream.shipped, count: stream.chunks.len() })
-        });
-        Self(committed.collect())
-    }
-
-    /// Counts a chunk that was listed.
-    fn record_listed(&mut self, state: &State, chunk: &ChunkName) {
-        let ChunkName { stream_id, base_offset, intent, r } = *chunk;
-        if let Some(committed) = self.0.get_mut(&stream_id)
-            && base_offset < committed.upto
-            && let Some(stream) = state.stream(stream_id)
-            && stream.has_chunk(base_offset, intent, r)
-        {
-            committed.count = committed.count.saturating_sub(1);
-        }
-    }
-
-    /// Returns the streams with unlisted chunks. These may just have been trimmed during the sweep.
-    fn streams(&self) -> impl Iterator<Item = StreamId> {
-        self.0.iter().filter(|(_, committed)| committed.count > 0).map(|(id, _)| *id)
-    }
-}
-
-impl ObjectCleaner {
-    /// Counts the committed chunks that the object store has lost, and logs them.
-    async fn report_lost_chunks(&mut self, unlisted: &UnlistedChunks) -> Result<(), Error> {
-        let streams: Vec<StreamId> = unlisted.streams().collect();
-        if !streams.is_empty() {
-            // Do not report losses if this is simply the wrong store.
-            self.deleter.check_bucket().await?;
-        }
-        let mut lost = Vec::new();
-        for stream_id in streams {
-            let mut chunks = self.lost_chunks(stream_id).await?;
-            if !chunks.is_empty() {
-                let filled = self.fill_gaps(stream_id, &chunks).await;
-                self.continue_after(Some(stream_id), filled)?;
-                chunks = self.lost_chunks(stream_id).await?;
-            }
-            lost.extend(chunks.into_iter().map(|chunk| (stream_id, chunk)));
-        }
-        self.deleter.metrics.chunks_lost.set(i64::try_from(lost.len()).unwrap_or(i64::MAX));
-        if lost.is_empty() || !self.lost_log_limiter.admit(()) {
-            return Ok(());
-        }
-        for (stream_id, chunk) in lost.iter().take(LOGGED_FAILURES_MAX) {
-            tracing::error!(
-                stream = self.stream_name(*stream_id),
-                first_offset = chunk.base_offset,
-                next_offset = chunk.next_offset,
-                object = %self.deleter.chunks.names.chunk_of(*stream_id, chunk),
-                lost_chunks = lost.len(),
-                "the object store has lost a chunk, and its records cannot be read: restore the \
-                 object, and check what else deletes objects there"
-            );
-        }
-        Ok(())
-    }
-
-    /// Commits the objects that have the records of `lost` chunks.
-    async fn fill_gaps(&self, stream_id: StreamId, lost: &[ChunkRef]) -> Result<(), Error> {
-        let found = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
-        let (Some(stream), chunks) = (found, &self.deleter.chunks) else { return Ok(()) };
-        let listed = self.deleter.list_all(&chunks.names.chunks_prefix(stream_id)).await?;
-        let listed: Vec<_> =
-            listed.iter().filter_map(|key| chunks.names.parse_chunk(key)).collect();
-        for lost in lost {
-            let found = gaps::find_replacements(chunks, &stream, lost, &listed).await;
-            for restored in found.map_err(Error::Store)? {
-                let first_offset = restored.chunk.as_ref().map(|chunk| chunk.base_offset);
-                self.commit(Command::ChunkRestored(restored)).await?;
-                tracing::info!(stream = %stream.name, first_offset, "a restored chunk fills a gap");
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the committed chunks of a stream that are missing from the object store.
-    async fn lost_chunks(&self, stream_id: StreamId) -> Result<Vec<ChunkRef>, Error> {
-        let find = || self.handle.view.read(|state, _| state.stream(stream_id).cloned());
-        let Some(before) = find() else { return Ok(Vec::new()) };
-        let names = &self.deleter.chunks.names;
-        let listed = self.deleter.list_all(&names.chunks_prefix(stream_id)).await?;
-        let listed: HashSet<ObjectKey> = listed.into_iter().collect();
-        // Chunks that were trimmed during the listing may already be deleted.
-        let Some(stream) = find() else { return Ok(Vec::new()) };
-        let lost = before.chunks.iter().filter(|chunk| {
-            let base_offset = Offset::new(chunk.base_offset);
-            !listed.contains(&names.chunk_of(stream_id, chunk))
-                && stream.has_chunk(base_offset, chunk.intent, chunk.r)
-        });
-        Ok(lost.cloned().collect())
     }
 }

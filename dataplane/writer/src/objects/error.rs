@@ -1,4 +1,4 @@
-//! The error type of uploads, deletions and key rotations.
+//! The error type of uploads, merges, deletions and key rotations.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use crate::log::appender::AppenderFailure;
 use crate::log::{live, wal};
 use crate::metrics::UploadFailure;
-use crate::objects::ownership;
 use crate::objects::retry::call_timeout;
+use crate::objects::{index, ownership};
 use crate::state::{ControlRefusal, entry};
 
 /// The reason why an attempt failed. Callers retry on every variant, after a delay.
@@ -30,6 +30,8 @@ pub enum Error {
     Seal(#[source] chunk::SealError),
     #[error("verify a stored object")]
     Damaged(#[source] DamagedError),
+    #[error(transparent)]
+    LostPage(index::Error),
     #[error("access the object store")]
     Store(#[source] object_store::Error),
     #[error("claim the objects of this cluster")]
@@ -44,6 +46,16 @@ pub enum Error {
     Refused(ControlRefusal),
 }
 
+impl From<index::Error> for Error {
+    fn from(error: index::Error) -> Self {
+        match error {
+            index::Error::Key(error) => Self::Key(error),
+            index::Error::Store(error) => Self::Store(error),
+            index::Error::LostPage { .. } => Self::LostPage(error),
+        }
+    }
+}
+
 impl Error {
     /// Returns the metric label for an upload that failed with this error.
     pub(super) fn label(&self) -> UploadFailure {
@@ -52,7 +64,7 @@ impl Error {
                 UploadFailure::Read
             }
             Self::Key(_) => UploadFailure::Key,
-            Self::Seal(_) | Self::Damaged(_) => UploadFailure::Chunk,
+            Self::Seal(_) | Self::Damaged(_) | Self::LostPage(_) => UploadFailure::Chunk,
             Self::Bucket(ownership::Error::OtherStore) => UploadFailure::OtherStore,
             Self::Store(_) | Self::Bucket(_) | Self::Reappeared(_) => UploadFailure::Store,
             Self::Timeout => UploadFailure::Timeout,
@@ -91,6 +103,7 @@ impl Error {
             | Self::Key(_)
             | Self::Seal(_)
             | Self::Damaged(_)
+            | Self::LostPage(_)
             | Self::Timeout
             | Self::Reappeared(_)
             | Self::Log(_)

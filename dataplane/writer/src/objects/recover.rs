@@ -41,7 +41,7 @@ use tokio::time::sleep;
 
 use self::epoch::NewEpoch;
 use self::fence::Fencer;
-use self::replay::Replay;
+use self::replay::{Repair, Replay};
 pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject};
 use self::scan::{BucketListing, BucketScanner};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
@@ -50,11 +50,12 @@ use crate::log::disk::Disk;
 use crate::log::wal;
 use crate::objects::checkpoint::Checkpoint;
 use crate::objects::chunks::ChunkStore;
+use crate::objects::index::{self, PageCache, sections};
 use crate::objects::keks::SharedKeks;
 use crate::objects::snapshot;
+use crate::state::State;
 use crate::state::entry::LogId;
 use crate::state::view::StateImage;
-use crate::state::{State, Stream};
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -102,6 +103,7 @@ impl Recovery {
             names,
             keks: SharedKeks::new(keks),
             url_lifetime: Duration::ZERO,
+            pages: Arc::new(PageCache::new(0)),
             threads,
         };
         let scanner = BucketScanner::new(chunks.clone(), progress);
@@ -126,10 +128,34 @@ impl Recovery {
         &self.survey.replay.state
     }
 
-    /// Returns the chunks that [`Self::state`] refers to, for verification.
-    #[must_use]
-    pub fn expected_chunks(&self) -> WriterView {
-        WriterView { streams: self.state().streams().map(|it| (it.id, expected(it))).collect() }
+    /// Returns the chunks that the recovered Writer would refer to, for verification.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unreachable.
+    pub async fn expected_chunks(&self) -> Result<WriterView, Error> {
+        let mut view = WriterView::default();
+        for stream in self.state().streams() {
+            let mut heads = Vec::new();
+            for section in sections(stream, 0..u64::MAX) {
+                let start = Some(section.offsets().start);
+                let repair = self.survey.replay.repairs.iter().find(|it| {
+                    it.stream_id == stream.id && it.chunks.first().map(|it| it.base_offset) == start
+                });
+                let read = match repair {
+                    Some(repair) => Ok(repair.chunks.clone()),
+                    None => self.scanner.chunks.read_section(stream, &section).await,
+                };
+                if !matches!(read, Err(index::Error::LostPage { .. })) {
+                    heads.extend(read?.iter().map(referenced));
+                }
+            }
+            let (name, first_offset, shipped_offset) =
+                (stream.name.to_string(), stream.first, stream.shipped);
+            view.streams
+                .insert(stream.id, ExpectedStream { name, first_offset, shipped_offset, heads });
+        }
+        Ok(view)
     }
 
     /// Checks that the administrator has asked for what the bucket would yield.
@@ -173,9 +199,10 @@ impl Recovery {
         fencer.check(&fence).await?;
         self.check()?;
 
-        let Survey { listing, replay, report } = self.survey;
+        let Survey { listing, mut replay, report } = self.survey;
         let (chunks, entropy) = (&scanner.chunks, &fencer.entropy);
         let epoch = NewEpoch::new(&replay.state, &listing, fence, chunks, &**entropy);
+        repair(chunks, &mut replay, epoch.at, &**entropy).await?;
         let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
         let state = epoch.start(&replay.state, shipped, chunks, options.release_streams)?;
         scanner.start(RecoveryPhase::Writing, 0);
@@ -201,12 +228,14 @@ async fn survey(
 ) -> Result<Survey, Error> {
     let mut attempts = 1;
     loop {
-        let listing = scanner.list().await?;
+        let listing = scanner.list(options.from_chunks).await?;
         let found = if options.from_chunks {
             rebuild::run(scanner, &listing, &*fencer.entropy).await
         } else {
             match replay::run(scanner, &listing, file, earlier.take()).await {
-                Ok((replay, report)) => audit::run(scanner, &listing, replay, report).await,
+                Ok((replay, report)) => {
+                    audit::run(scanner, &listing, replay, report, &*fencer.entropy).await
+                }
                 Err(error) => Err(error),
             }
         };
@@ -222,6 +251,23 @@ async fn survey(
         }
         sleep(SURVEY_RETRY_DELAY).await;
     }
+}
+
+/// Applies the repairs to the State, as if they were the entry `at`.
+async fn repair(
+    store: &ChunkStore,
+    replay: &mut Replay,
+    at: LogId,
+    entropy: &dyn Entropy,
+) -> Result<(), Error> {
+    for Repair { stream_id, chunks, is_page } in std::mem::take(&mut replay.repairs) {
+        let Some(stream) = replay.state.stream(stream_id) else { continue };
+        let command =
+            retry(|| store.replacement(stream, (chunks.clone(), is_page), at.index, entropy))
+                .await?;
+        replay.state.chunks_replaced(at, &command).expect("the section is from this State");
+    }
+    Ok(())
 }
 
 /// Stores the State as a snapshot, so that the new log needs no earlier entries.
@@ -255,16 +301,10 @@ async fn retry<T, E, F: Future<Output = Result<T, E>>>(attempt: impl Fn() -> F) 
     attempt().await
 }
 
-fn expected(stream: &Stream) -> ExpectedStream {
-    let head = |chunk: &ChunkRef| ReferencedChunk {
+fn referenced(chunk: &ChunkRef) -> ReferencedChunk {
+    ReferencedChunk {
         base_offset: Offset::new(chunk.base_offset),
         next_offset: Offset::new(chunk.next_offset),
         head_sha256: <[u8; 32]>::try_from(chunk.head_sha256.as_ref()).unwrap_or_default(),
-    };
-    ExpectedStream {
-        name: stream.name.to_string(),
-        first_offset: stream.first,
-        shipped_offset: stream.shipped,
-        heads: stream.chunks.iter().map(head).collect(),
     }
 }

@@ -1,7 +1,7 @@
 //! The shipper seals streams into chunks and uploads them to the object store.
 //!
-//! It also runs the tasks that archive the log, rotate keys, and delete the objects of deleted
-//! streams, trimmed chunks, and orphaned objects.
+//! It also runs the tasks that archive the log, rotate keys, merge chunks, and delete the objects of
+//! deleted streams, trimmed chunks, and orphaned objects.
 //!
 //! The shipper is active only on the leader. A seal is a replicated command. Its log index, called
 //! the intent, permanently identifies the range. Open seals are uploaded in offset order per
@@ -14,7 +14,9 @@
 //! again. Each upload has its own object name, and State accepts one chunk per intent, so an upload
 //! of a former leader that still arrives leaves only an orphaned object.
 
+mod compactor;
 pub(super) mod handle;
+mod merges;
 mod plan;
 mod upload;
 
@@ -35,7 +37,7 @@ pub use crate::objects::shipper::handle::ShipperHandle;
 use crate::objects::shipper::handle::{LeaderPeriod, is_due, is_unreferenced};
 pub(crate) use crate::objects::shipper::plan::CHUNK_BYTES_MAX;
 use crate::objects::shipper::plan::TICK_INTERVAL;
-pub use crate::objects::shipper::plan::{CHUNK_MEMORY_FACTOR, ShipperSettings};
+pub use crate::objects::shipper::plan::{CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings};
 use crate::objects::shipper::upload::{BuildSlots, ChunkMemory, ChunkUploader, UploadSlots};
 use crate::objects::{archiver, rotation};
 
@@ -151,6 +153,7 @@ impl Shipper {
         background.spawn(Arc::clone(&self.uploader).watch_store());
         let (period, metrics) = (Arc::clone(&self.period), Arc::clone(&self.uploader.metrics));
         background.spawn(archiver::run(self.handle.clone(), period, metrics));
+        background.spawn(compactor::run(Arc::clone(&self.uploader)));
         background.spawn(rotation::run(self.handle.clone()));
         background.spawn(ObjectCleaner::new(self.handle.clone(), Arc::clone(&self.deleter)).run());
         let mut tick = interval(TICK_INTERVAL);
@@ -217,7 +220,7 @@ impl Shipper {
 
     fn upload_open(&mut self) {
         let open: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let open = state.streams_with_pending_chunks().filter(|it| !it.open_seals.is_empty());
+            let open = state.streams_with_open_seals();
             open.map(|stream| stream.id).filter(|id| !self.uploading.contains(id)).collect()
         });
         for stream_id in open {

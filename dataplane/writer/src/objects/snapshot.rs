@@ -364,6 +364,8 @@ struct SnapshotIndexes {
     candidate: Option<u64>,
     /// The result of [`remove_old`]. `None` if there is no snapshot or the result is unknown.
     oldest: Option<u64>,
+    /// The newest entry whose garbage is known to wait for snapshots.
+    required: u64,
 }
 
 impl SnapshotRetention {
@@ -371,9 +373,25 @@ impl SnapshotRetention {
     /// entry may be deleted.
     #[must_use]
     pub fn all_at_or_after(&self, index: u64) -> bool {
-        let SnapshotIndexes { candidate, oldest } = *self.0.lock();
-        oldest.is_some_and(|oldest| oldest >= index)
-            && candidate.is_none_or(|candidate| candidate >= index)
+        self.barrier().is_some_and(|barrier| barrier >= index)
+    }
+
+    /// Returns the newest index that no snapshot predates, if it is known.
+    pub(crate) fn barrier(&self) -> Option<u64> {
+        let SnapshotIndexes { candidate, oldest, .. } = *self.0.lock();
+        oldest.map(|oldest| oldest.min(candidate.unwrap_or(u64::MAX)))
+    }
+
+    /// Asks for regular snapshots, even without a change, until none predates `index`.
+    pub(crate) fn require(&self, index: u64) {
+        let mut indexes = self.0.lock();
+        indexes.required = indexes.required.max(index);
+    }
+
+    /// Returns whether a snapshot is known to predate what was [required](Self::require).
+    pub(crate) fn is_behind(&self) -> bool {
+        let SnapshotIndexes { oldest, required, .. } = *self.0.lock();
+        oldest.is_some_and(|oldest| oldest < required)
     }
 
     /// Returns the index of the checkpoint that is waiting to be published.

@@ -277,8 +277,7 @@ fn keys_in_use(member: &Member) -> u64 {
 
 impl StateSample {
     fn read(state: &State, live: &LiveIndex, pushers: &[Pusher]) -> Self {
-        let oldest_seals =
-            state.streams_with_pending_chunks().filter_map(|it| it.open_seals.first());
+        let oldest_seals = state.streams_with_open_seals().filter_map(|it| it.open_seals.first());
         let next_offsets = if state.stream_count() > SERIES_MAX {
             Vec::new()
         } else {
@@ -290,7 +289,7 @@ impl StateSample {
             live_bytes: live.len_bytes(),
             live_since_ms: state.streams().filter_map(|one| live.live_since_ms(one.id)).min(),
             live_index_bytes: count(live.memory_bytes()),
-            memory_bytes: count(state.memory_bytes()),
+            memory_bytes: count(state.memory_bytes() + state.index_bytes()),
             open_seals: count(state.open_seal_count()),
             streams_deleting: count(state.all_deleting().count()),
             oldest_sealed_ms: oldest_seals.map(|seal| seal.sealed_running_ms).min(),
@@ -324,8 +323,7 @@ impl StateSample {
                 "Estimated memory used by the metadata of streams, chunks, producers and \
                  subscriptions";
             "state_memory_max" in Bytes = member.map(|member| member.memory.shares.state),
-                "Limit on metadata memory; new objects are refused above 90%, and appends above \
-                 100%";
+                "Limit on metadata memory; streams, producers and subscriptions may use 90% of it";
             "open_seals" = Some(self.open_seals),
                 "Number of sealed ranges that are waiting to be shipped";
             "streams_deleting" = Some(self.streams_deleting),

@@ -32,6 +32,7 @@ use crate::objects::archiver;
 use crate::objects::checkpoint::{self, CheckpointInfo};
 use crate::objects::checkpointer::{self, Checkpointer};
 use crate::objects::chunks::ChunkStore;
+use crate::objects::index::PageCache;
 use crate::objects::keks::{self, SharedKeks};
 use crate::objects::ownership::{BucketParts, Claimant, StopReason, StoreFindings};
 use crate::objects::shared_volume::SharedVolume;
@@ -206,6 +207,7 @@ pub(super) fn chunks(
         names,
         keks: keks.clone(),
         url_lifetime: config.url_lifetime,
+        pages: Arc::new(PageCache::new(config.memory.pages)),
         threads: *threads,
     })
 }

@@ -6,15 +6,14 @@ use std::sync::Arc;
 
 use pyramid_protocol::limits::{ID_MAX, NAME_BYTES_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
-use pyramid_storage::chunk::is_placeholder;
 use stored::command::Command;
 
 use super::data::{CLUSTER_ID_LEN, Incarnation, State};
+use super::extents::Extents;
 use super::outcome::{ControlOutcome, ControlRefusal, StateChange};
 use super::producers::InitProducerArgs;
-use super::stream::{Chunks, DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
+use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream};
 use crate::state::entry::LogId;
 
 /// The length of a key in bytes.
@@ -53,7 +52,8 @@ impl State {
             Command::Retain(command) => self.retain(at, command, change),
             Command::Seal(command) => self.seal(at, command, change),
             Command::ChunkCommitted(command) => self.chunk_committed(at, command, change),
-            Command::ChunksDeleted(command) => self.chunks_deleted(command, change),
+            Command::PageTrimmed(command) => self.page_trimmed(at, command, change),
+            Command::GarbageDeleted(command) => self.garbage_deleted(command, change),
             Command::SealAbandoned(command) => self.seal_abandoned(command),
             Command::StreamKeyStored(command) => self.stream_key_stored(command, change),
             Command::StreamObjectsDeleted(command) => self.stream_objects_deleted(command, change),
@@ -71,7 +71,11 @@ impl State {
                 self.drained_index = command.drained.then_some(at.index);
                 Ok(ControlOutcome::DrainedSet)
             }
-            Command::ChunkRestored(command) => self.chunk_restored(command),
+            Command::ChunksReplaced(command) => self.chunks_replaced(at, command),
+            Command::SweepAdvanced(command) => {
+                self.swept_after.clone_from(&command.after);
+                Ok(ControlOutcome::ObjectsDeleted)
+            }
             // The clocks were already advanced when the entry was accepted.
             Command::SetTime(_) => Ok(ControlOutcome::TimeSet { time_ms: self.time_ms }),
         }
@@ -141,8 +145,10 @@ impl State {
             wrapped_key,
             key_object_r: None,
             replaced_key_r: None,
-            chunks: Chunks::default(),
-            marked: Arc::default(),
+            pages: Extents::default(),
+            chunks: Extents::default(),
+            index_revision: 0,
+            garbage: Vec::new(),
             open_seals: Vec::new(),
             producers: Arc::default(),
             last_digest: FIRST_DIGEST,
@@ -298,29 +304,6 @@ impl State {
             stream.mark_trimmed(at.index, running_ms);
         })?;
         *change = Some(StateChange::Shipped { stream_id: id, next });
-        Ok(ControlOutcome::Committed)
-    }
-
-    /// The proposer ensures that the new chunk has the records of the lost one.
-    pub(crate) fn chunk_restored(&mut self, command: &stored::ChunkRestored) -> Result {
-        let stream = self.existing_stream(command.stream_id)?;
-        let chunk = command.chunk.clone().ok_or(invalid("no chunk"))?;
-        let lost = stream.chunks.from(Offset::new(chunk.base_offset)).next();
-        let lost = lost.filter(|it| it.r == command.lost_r).ok_or(ControlRefusal::NotFound)?;
-        let is_part = is_placeholder(lost) && lost.base_offset < chunk.base_offset;
-        if chunk.next_offset != lost.next_offset
-            || (chunk.base_offset != lost.base_offset && !is_part)
-        {
-            return Err(ControlRefusal::RangeMismatch);
-        }
-        let rest = stored::ChunkRef { next_offset: chunk.base_offset, ..lost.clone() };
-        let chunk = stored::ChunkRef { sealed_running_ms: lost.sealed_running_ms, ..chunk };
-        let parts: Vec<_> = is_part.then_some(rest).into_iter().chain([chunk]).collect();
-        self.resize(stream.id, |stream| {
-            stream.chunks = stream.chunks.replacing(&parts);
-            // The rest of a gap has no object to delete.
-            stream.chunks.take_below(stream.first);
-        })?;
         Ok(ControlOutcome::Committed)
     }
 
@@ -481,7 +464,11 @@ impl State {
         self.streams.stream_mut(id).ok_or(ControlRefusal::NotFound)
     }
 
-    fn resize<T>(&mut self, id: StreamId, change: impl FnOnce(&mut Stream) -> T) -> Result<T> {
+    pub(super) fn resize<T>(
+        &mut self,
+        id: StreamId,
+        change: impl FnOnce(&mut Stream) -> T,
+    ) -> Result<T> {
         self.streams.resize(id, change).ok_or(ControlRefusal::NotFound)
     }
 }
@@ -549,128 +536,6 @@ fn digest(bytes: &[u8]) -> Result<[u8; DIGEST_LEN]> {
 
 pub(super) const fn invalid(what: &'static str) -> ControlRefusal {
     ControlRefusal::Invalid { what }
-}
-
-// This section implements retention. Trimming advances the first offset, and marks the chunks that
-// are entirely below it. Readers no longer get the locations of marked chunks, and their objects
-// are deleted later.
-
-impl State {
-    pub(super) fn trim(
-        &mut self,
-        at: LogId,
-        command: &stored::Trim,
-        change: &mut Option<StateChange>,
-    ) -> Result {
-        let stream = self.existing_stream(command.stream_id)?;
-        let first = Offset::new(command.first_offset);
-        if first > stream.next {
-            return Err(ControlRefusal::BeyondNext { next: stream.next });
-        }
-        self.trim_to(at, stream.id, first, change)
-    }
-
-    pub(super) fn retain(
-        &mut self,
-        at: LogId,
-        command: &stored::Retain,
-        change: &mut Option<StateChange>,
-    ) -> Result {
-        let stream = self.existing_stream(command.stream_id)?;
-        let first = stream.retained_from(self.running_ms);
-        self.trim_to(at, stream.id, first, change)
-    }
-
-    fn trim_to(
-        &mut self,
-        at: LogId,
-        id: StreamId,
-        first: Offset,
-        change: &mut Option<StateChange>,
-    ) -> Result {
-        let running_ms = self.running_ms;
-        let stream = self.existing_stream(id.get())?;
-        if first <= stream.first {
-            return Ok(ControlOutcome::Trimmed { first: stream.first });
-        }
-        self.resize(id, |stream| {
-            stream.first = first;
-            stream.mark_trimmed(at.index, running_ms);
-        })?;
-        *change = Some(StateChange::Trimmed { stream_id: id });
-        Ok(ControlOutcome::Trimmed { first })
-    }
-
-    /// The proposer ensures that the deletion delays have passed.
-    pub(super) fn chunks_deleted(
-        &mut self,
-        command: &stored::ChunksDeleted,
-        change: &mut Option<StateChange>,
-    ) -> Result {
-        let stream = self.existing_stream(command.stream_id)?;
-        let id = stream.id;
-        let deleted = stream.marked.partition_point(|item| item.base_offset <= command.base_offset);
-        if deleted > 0 {
-            self.resize(id, |stream| drop(Arc::make_mut(&mut stream.marked).drain(..deleted)))?;
-            *change = Some(StateChange::ObjectsDeleted { stream_id: id });
-        }
-        Ok(ControlOutcome::ObjectsDeleted)
-    }
-}
-
-impl Stream {
-    /// Returns the first offset after applying the retention settings, which drop whole chunks,
-    /// oldest first. `running_ms` is the current running time; a chunk's age counts from its seal.
-    /// A closed stream retains everything, because a missing Kubernetes object must never cause
-    /// data loss.
-    #[must_use]
-    pub fn retained_from(&self, running_ms: u64) -> Offset {
-        if self.closed {
-            return self.first;
-        }
-        let StreamSettings { retention_ms, retention_bytes, .. } = self.settings;
-        let mut first = self.first;
-        let mut remaining_bytes = self.chunks.total_len();
-        for chunk in self.chunks.iter() {
-            remaining_bytes = remaining_bytes.saturating_sub(chunk.total_len);
-            let old_ms = chunk.sealed_running_ms.saturating_add(retention_ms);
-            let is_old = retention_ms > 0 && old_ms <= running_ms;
-            let is_over_size = retention_bytes > 0 && remaining_bytes >= retention_bytes;
-            if !is_old && !is_over_size {
-                break;
-            }
-            first = first.max(Offset::new(chunk.next_offset));
-        }
-        first
-    }
-
-    /// Returns whether State refers to this chunk object, as a committed or a marked chunk.
-    #[must_use]
-    pub fn refers_to(&self, base: Offset, intent: u64, r: u64) -> bool {
-        let named = (base.get(), intent, r);
-        self.has_chunk(base, intent, r)
-            || self.marked.iter().any(|item| (item.base_offset, item.intent, item.r) == named)
-    }
-
-    /// Returns whether this object is a committed chunk of the stream.
-    #[must_use]
-    pub fn has_chunk(&self, base: Offset, intent: u64, r: u64) -> bool {
-        let chunk = self.chunks.from(base).next();
-        chunk.is_some_and(|chunk| {
-            (chunk.base_offset, chunk.intent, chunk.r) == (base.get(), intent, r)
-        })
-    }
-
-    /// Marks the chunks that are entirely below the first offset for deletion.
-    pub(super) fn mark_trimmed(&mut self, index: u64, marked_ms: u64) {
-        let trimmed = self.chunks.take_below(self.first);
-        if !trimmed.is_empty() {
-            Arc::make_mut(&mut self.marked).extend(trimmed.into_iter().map(|chunk| {
-                let stored::ChunkRef { base_offset, intent, r, .. } = chunk;
-                stored::MarkedChunk { base_offset, intent, r, index, marked_ms }
-            }));
-        }
-    }
 }
 
 // This section implements key rotation.
@@ -790,7 +655,7 @@ impl Stream {
     #[must_use]
     pub fn has_outdated_key_object(&self) -> bool {
         // A recovery may find chunks without a key object.
-        self.replaced_key_r.is_some() || (self.key_object_r.is_none() && !self.chunks.is_empty())
+        self.replaced_key_r.is_some() || (self.key_object_r.is_none() && self.chunk_count() > 0)
     }
 
     /// Returns whether the stream's key and key objects use this KEK and no other.

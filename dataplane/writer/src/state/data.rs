@@ -8,11 +8,14 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{SpiffeId, StreamId, StreamName};
 
 use super::entry::LogId;
-use super::stream::{DeletingStream, Stream, StreamShards};
+use super::stream::{DeletingStream, Stream, StreamCursor, StreamShards};
 use super::subscriptions::Subscriptions;
 
 /// The length of a cluster id in bytes.
 pub const CLUSTER_ID_LEN: usize = 16;
+
+/// About this many streams are visited in one round of a background task.
+const STREAMS_PER_ROUND: usize = 1_000;
 
 /// The feature level of a new cluster.
 const FIRST_FEATURE_LEVEL: u32 = 1;
@@ -44,6 +47,7 @@ pub struct State {
     pub(super) keys_changed_index: u64,
     pub(super) epoch_starts: Arc<Vec<stored::EpochStart>>,
     pub(super) drained_index: Option<u64>,
+    pub(super) swept_after: String,
 }
 
 impl Default for State {
@@ -69,6 +73,7 @@ impl Default for State {
             keys_changed_index: 0,
             epoch_starts: Arc::default(),
             drained_index: None,
+            swept_after: String::new(),
         }
     }
 }
@@ -96,6 +101,12 @@ impl State {
     #[must_use]
     pub fn drained_index(&self) -> Option<u64> {
         self.drained_index
+    }
+
+    /// Returns the object key after which the sweep continues, without the prefix of all chunks.
+    #[must_use]
+    pub fn swept_after(&self) -> &str {
+        &self.swept_after
     }
 
     /// Returns the index of the next entry to apply.
@@ -207,9 +218,16 @@ impl State {
         self.streams.iter()
     }
 
-    /// Returns the streams with open seals or marked chunks, in unspecified order. Other streams
+    /// Returns the next streams for a background task that visits all of them in turn, so that the
+    /// work of one round has a bound.
+    #[must_use]
+    pub fn next_streams(&self, cursor: &mut StreamCursor) -> Vec<Arc<Stream>> {
+        self.streams.next_slice(cursor, STREAMS_PER_ROUND)
+    }
+
+    /// Returns the streams with open seals, in unspecified order. Other streams
     /// are not visited, so background tasks can call this on every tick.
-    pub fn streams_with_pending_chunks(&self) -> impl Iterator<Item = &Arc<Stream>> {
+    pub fn streams_with_open_seals(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.streams.pending()
     }
 

@@ -9,18 +9,33 @@ use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{InitProducer, PutStream};
 
 use super::data::State;
-use super::size::{PRODUCER_BYTES, STREAM_BYTES, permissions_bytes, subscription_bytes};
+use super::size::{
+    PRODUCER_BYTES, REFERENCE_BYTES, STREAM_BYTES, permissions_bytes, subscription_bytes,
+};
 use super::stream::Stream;
 
 impl State {
-    /// Returns the estimated memory of this state in bytes. This takes constant time.
+    /// Returns the estimated memory of this state in bytes, without the references to chunks and
+    /// pages. This takes constant time.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.streams.memory_bytes() + self.subscriptions.memory_bytes()
+        self.streams.size().memory_bytes + self.subscriptions.memory_bytes()
     }
 
-    /// Returns how many bytes a client's command would add to [`State::memory_bytes`]. Commands
-    /// that ship records count as 0, because the log cannot be purged without them.
+    /// Returns the estimated memory of the references to chunks and pages, in bytes.
+    #[must_use]
+    pub fn index_bytes(&self) -> usize {
+        let size = self.streams.size();
+        (size.chunks + size.pages) * REFERENCE_BYTES
+    }
+
+    /// Returns the number of chunks of all streams that are in no page.
+    #[must_use]
+    pub fn unpaged_chunk_count(&self) -> usize {
+        self.streams.size().chunks
+    }
+
+    /// Returns how many bytes a client's command would add to [`State::memory_bytes`].
     #[must_use]
     pub fn growth_bytes(&self, command: &Command) -> usize {
         if let Command::CreateStream(create) = command {
@@ -64,10 +79,7 @@ mod tests {
 
     use super::*;
     use crate::state::ControlOutcome;
-    use crate::state::size::{
-        CHUNK_BYTES, DELETED_STREAM_BYTES, GRANT_BYTES, MARKED_CHUNK_BYTES, STRING_BYTES,
-        SUBSCRIPTION_BYTES,
-    };
+    use crate::state::size::{DELETED_STREAM_BYTES, GRANT_BYTES, STRING_BYTES, SUBSCRIPTION_BYTES};
     use crate::state::tests::fixture::{
         ORDERS, TestLog, commit, create, delete, init_producer, key_stored, object, seal, trim,
     };
@@ -131,17 +143,19 @@ mod tests {
         let ControlOutcome::Sealed { intent } = log.command(seal(ORDERS, 0, 1)) else {
             panic!("not sealed");
         };
-        let chunks_deleted = stored::ChunksDeleted { stream_id: ORDERS, base_offset: 0 };
         for (command, expected) in [
-            (Command::ChunkCommitted(commit(intent, 0, 1, (0, 1))), STREAM_BYTES + CHUNK_BYTES),
-            (trim(ORDERS, 1), STREAM_BYTES + MARKED_CHUNK_BYTES),
-            (Command::ChunksDeleted(chunks_deleted), STREAM_BYTES),
-            (delete(ORDERS), DELETED_STREAM_BYTES),
+            (
+                Command::ChunkCommitted(commit(intent, 0, 1, (0, 1))),
+                (STREAM_BYTES, REFERENCE_BYTES),
+            ),
+            (trim(ORDERS, 1), (STREAM_BYTES, 0)),
+            (delete(ORDERS), (DELETED_STREAM_BYTES, 0)),
         ] {
             assert_eq!(log.state.growth_bytes(&command), 0, "{command:?}");
             log.command(command);
             let restored = State::decode(&log.state.encode()).unwrap();
-            assert_eq!([log.state.memory_bytes(), restored.memory_bytes()], [expected; 2]);
+            let sizes = [&log.state, &restored].map(|it| (it.memory_bytes(), it.index_bytes()));
+            assert_eq!(sizes, [expected; 2]);
         }
     }
 }

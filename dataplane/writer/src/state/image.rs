@@ -15,8 +15,9 @@ use sha2::{Digest, Sha256};
 
 use super::control::{check_snapshot, check_subscription, key_generation, object};
 use super::data::{Incarnation, State};
+use super::extents::{Extents, contiguous_offsets};
 use super::producers::{Producer, Producers};
-use super::stream::{Chunks, DIGEST_LEN, DeletingStream, Stream, StreamShards};
+use super::stream::{DIGEST_LEN, DeletingStream, Stream, StreamShards};
 use super::subscriptions::Subscriptions;
 use crate::state::entry::{FEATURE_LEVEL_MAX, LogId, is_known_feature_level};
 
@@ -104,6 +105,7 @@ impl State {
             keys_changed_index: self.keys_changed_index,
             epoch_starts: self.epoch_starts.to_vec(),
             drained_index: self.drained_index,
+            swept_after: self.swept_after.clone(),
         }
     }
 
@@ -175,6 +177,7 @@ impl State {
             keys_changed_index: image.keys_changed_index,
             epoch_starts: Arc::new(image.epoch_starts),
             drained_index: image.drained_index,
+            swept_after: image.swept_after,
         })
     }
 }
@@ -271,7 +274,9 @@ impl Stream {
             producers: producers.map(|(id, item)| item.to_image(id)).collect(),
             last_digest: Bytes::copy_from_slice(&self.last_digest),
             safe_offsets: self.safe_offsets.clone(),
-            marked_chunks: self.marked.to_vec(),
+            garbage: self.garbage.clone(),
+            pages: self.pages.iter().cloned().collect(),
+            index_revision: self.index_revision,
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -318,33 +323,26 @@ impl Stream {
             wrapped_key,
             key_object_r: image.key_object_r,
             replaced_key_r: image.replaced_key_r,
-            chunks: Chunks::default(),
-            marked: Arc::new(image.marked_chunks),
+            pages: Extents::default(),
+            chunks: Extents::default(),
+            index_revision: image.index_revision,
+            garbage: image.garbage,
             open_seals: image.open_seals,
             producers: Arc::new(producers(image.producers)?),
             last_digest,
             safe_offsets: image.safe_offsets,
         };
-        let marked = &stream.marked;
-        let kept_from = image.chunks.first().map_or(image.shipped_offset, |item| item.base_offset);
+        check(stream.garbage.is_sorted_by_key(|it| it.index), || "garbage is not sorted".into())?;
+        let unpaged_from = image.chunks.first().map_or(image.shipped_offset, |it| it.base_offset);
+        let ends = [contiguous_offsets(&image.pages), contiguous_offsets(&image.chunks)];
+        let [pages_end, chunks_end] = ends.map(|offsets| offsets.map(|it| it.end));
         check(
-            marked.is_sorted_by(|a, b| a.base_offset < b.base_offset && a.index <= b.index)
-                && marked.last().is_none_or(|last| last.base_offset < kept_from),
-            || {
-                "chunks marked for deletion are not sorted, or do not precede the retained chunks"
-                    .into()
-            },
+            (image.pages.is_empty() || pages_end == Some(unpaged_from))
+                && (image.chunks.is_empty() || chunks_end == Some(image.shipped_offset)),
+            || "pages and chunks are not contiguous up to the shipped offset".into(),
         )?;
-        let mut end = image.chunks.first().map(|chunk| chunk.base_offset);
-        for chunk in image.chunks {
-            check(end == Some(chunk.base_offset), || "chunk offsets are not contiguous".into())?;
-            check(chunk.base_offset < chunk.next_offset, || "empty chunk".into())?;
-            end = Some(chunk.next_offset);
-            stream.chunks.push(chunk);
-        }
-        check(end.is_none_or(|end| end == image.shipped_offset), || {
-            "chunks do not end at the shipped offset".into()
-        })?;
+        image.pages.into_iter().for_each(|page| stream.pages.push(page));
+        image.chunks.into_iter().for_each(|chunk| stream.chunks.push(chunk));
         check_open_seals(&stream)?;
         Ok(stream)
     }

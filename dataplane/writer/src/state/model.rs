@@ -90,8 +90,6 @@ pub(super) struct ModelSeal {
     pub(super) len: u64,
     /// The index and running time of the entry that marked the chunk.
     pub(super) marked: Option<(u64, u64)>,
-    /// Whether the chunk was deleted from the object store.
-    pub(super) is_deleted: bool,
 }
 
 #[derive(Clone)]
@@ -234,7 +232,7 @@ impl ModelStream {
     pub(super) fn deleting(&self) -> Option<(u64, DeletingStream)> {
         let (index, deleted_ms) = self.deleting?;
         let committed =
-            self.seals.iter().filter(|seal| seal.committed.is_some() && !seal.is_deleted);
+            self.seals.iter().filter(|seal| seal.committed.is_some() && seal.marked.is_none());
         let has_key = self.keys.iter().any(|(_, r)| r.is_some());
         let object_count = (committed.count() + usize::from(has_key)) as u64;
         let had_uploads = !self.seals.is_empty() || has_key;
@@ -457,13 +455,6 @@ impl StateModel {
                 stream.trim(stream.retained_from(running_ms), index, running_ms);
                 Ok(ControlOutcome::Trimmed { first: Offset::new(stream.first) })
             }
-            Command::ChunksDeleted(deleted) => {
-                let stream = self.existing_stream(deleted.stream_id)?;
-                for seal in &mut stream.seals {
-                    seal.is_deleted |= seal.marked.is_some() && seal.base <= deleted.base_offset;
-                }
-                Ok(ControlOutcome::ObjectsDeleted)
-            }
             Command::Seal(seal) => self.seal(index, seal),
             Command::ChunkCommitted(commit) => self.commit(index, commit),
             Command::SealAbandoned(abandoned) => {
@@ -555,7 +546,10 @@ impl StateModel {
                 self.is_drained = set.drained;
                 Ok(ControlOutcome::DrainedSet)
             }
-            Command::ChunkRestored(_) => unreachable!("the model loses no chunk"),
+            Command::ChunksReplaced(_)
+            | Command::PageTrimmed(_)
+            | Command::GarbageDeleted(_)
+            | Command::SweepAdvanced(_) => unreachable!("the tests of the index cover these"),
         }
     }
 
@@ -634,7 +628,6 @@ impl StateModel {
             committed: None,
             len: 0,
             marked: None,
-            is_deleted: false,
         });
         Ok(ControlOutcome::Sealed { intent: index })
     }

@@ -240,7 +240,7 @@ pub enum ControlOutcome {
         /// The log index of this entry.
         intent: u64,
     },
-    /// The chunk was committed.
+    /// The chunk was committed, or a part of the index was replaced.
     Committed,
     /// The open seals of a deleted stream were abandoned.
     Abandoned,
@@ -253,7 +253,8 @@ pub enum ControlOutcome {
     KekActivated,
     /// The stream key has a new generation.
     KeyRotated,
-    /// The deletion of chunks, a key object, or all objects of a stream was recorded.
+    /// The deletion of chunks, a key object, or all objects of a stream was recorded, or the
+    /// progress of the sweep.
     ObjectsDeleted,
     /// The snapshot was recorded as the newest one.
     SnapshotPublished,
@@ -352,6 +353,8 @@ pub enum ControlRefusal {
     },
     /// `ChunkCommitted`: the chunk does not continue the stream digest. Rebuild it.
     DigestMismatch,
+    /// `ChunksReplaced`, `PageTrimmed`: a trim, a snapshot or another change came first. Start again.
+    IndexChanged,
     /// `SealAbandoned`, `StreamObjectsDeleted`: the stream still exists, so its ranges must be
     /// shipped and its objects kept.
     StreamExists,

@@ -4,14 +4,11 @@
 use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::pb::v1::StreamPermissions;
 
-/// The memory of a stream with its names and keys, without permissions, chunks and producers.
+/// The memory of a stream with its names, keys and garbage ranges, without permissions, chunks and producers.
 pub(super) const STREAM_BYTES: usize = 3_000;
 
-/// The memory of a committed chunk.
-pub(super) const CHUNK_BYTES: usize = 300;
-
-/// The memory of a trimmed chunk whose object awaits deletion.
-pub(super) const MARKED_CHUNK_BYTES: usize = 64;
+/// The memory of a reference to a chunk or to an index page.
+pub const REFERENCE_BYTES: usize = 300;
 
 /// The memory of a producer with a full deduplication history, so that appends never add to it.
 pub(super) const PRODUCER_BYTES: usize = 1_500;

@@ -1,4 +1,4 @@
-//! The state of one [`Stream`], its list of [`Chunks`], and the sharded map of all streams.
+//! The state of one [`Stream`], and the sharded map of all streams.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -7,17 +7,15 @@ use std::sync::Arc;
 
 use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::pb::stored::v1::{
-    ChunkRef, MarkedChunk, ObjectRef, OpenSeal, SafeOffset, WrappedKey,
+    ChunkRef, GarbageRange, ObjectRef, OpenSeal, PageRef, SafeOffset, WrappedKey,
 };
 use pyramid_protocol::pb::v1::{StreamPermissions, StreamSettings};
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use super::control::WRAPPED_KEY_LEN;
+use super::extents::Extents;
 use super::producers::Producers;
-use super::size::{
-    CHUNK_BYTES, DELETED_STREAM_BYTES, MARKED_CHUNK_BYTES, PRODUCER_BYTES, STREAM_BYTES,
-    permissions_bytes,
-};
+use super::size::{DELETED_STREAM_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes};
 
 /// The length of a stream's running digest in bytes.
 pub const DIGEST_LEN: usize = 32;
@@ -69,11 +67,14 @@ pub struct Stream {
     pub key_object_r: Option<u64>,
     /// The random name suffix (`r`) of the previous key object, until that object is deleted.
     pub replaced_key_r: Option<u64>,
-    /// The committed chunks.
-    pub chunks: Chunks,
-    /// The chunks that are entirely below `first` and await deletion, sorted by base offset.
-    /// Readers no longer get their locations.
-    pub marked: Arc<Vec<MarkedChunk>>,
+    /// The index pages, which refer to the older chunks.
+    pub pages: Extents<PageRef>,
+    /// The committed chunks after the last page.
+    pub chunks: Extents<ChunkRef>,
+    /// The number of times that a part of `pages` or `chunks` was replaced.
+    pub index_revision: u64,
+    /// The ranges with objects that await deletion, sorted by index. Apply adds at most four.
+    pub garbage: Vec<GarbageRange>,
     /// The sealed ranges that are not committed yet. They are contiguous and start at `shipped`.
     pub open_seals: Vec<OpenSeal>,
     /// The idempotent producers.
@@ -85,14 +86,12 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Returns the estimated memory of this stream in bytes.
-    fn memory_bytes(&self) -> usize {
-        STREAM_BYTES
+    fn size(&self) -> StreamsSize {
+        let memory_bytes = STREAM_BYTES
             + self.wrapped_key.wrapped.len().saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
-            + self.chunks.len() * CHUNK_BYTES
-            + self.marked.len() * MARKED_CHUNK_BYTES
-            + self.producers.len() * PRODUCER_BYTES
+            + self.producers.len() * PRODUCER_BYTES;
+        StreamsSize { memory_bytes, chunks: self.chunks.len(), pages: self.pages.len() }
     }
 
     /// Returns the offset up to which the stream is sealed. The next seal starts there.
@@ -115,11 +114,6 @@ impl Stream {
         self.open_seals.iter().find(|seal| seal.intent == intent)
     }
 
-    /// Returns whether the stream has a chunk to upload or to delete.
-    fn has_pending_chunks(&self) -> bool {
-        !self.open_seals.is_empty() || !self.marked.is_empty()
-    }
-
     /// Commits a chunk. The caller has verified that it matches the first open seal.
     pub(super) fn commit(&mut self, chunk: ChunkRef, digest_after: [u8; DIGEST_LEN]) {
         self.open_seals.remove(0);
@@ -129,117 +123,13 @@ impl Stream {
     }
 }
 
-/// The number of chunks per block, which bounds what `push` copies while the list is shared.
-const BLOCK_LEN: usize = 256;
-
-/// The committed chunks of one stream, contiguous and sorted by base offset.
-///
-/// A clone is cheap and immutable, so a reader or an uploader can iterate over it while the stream
-/// changes.
-#[derive(Clone, Debug, Default)]
-pub struct Chunks {
-    // No block is empty.
-    blocks: Arc<Vec<Arc<Vec<ChunkRef>>>>,
-    count: usize,
-    total_len: u64,
-}
-
-/// Equality ignores block boundaries.
-impl PartialEq for Chunks {
-    fn eq(&self, other: &Self) -> bool {
-        self.count == other.count && self.iter().eq(other.iter())
-    }
-}
-
-impl Eq for Chunks {}
-
-impl Chunks {
-    /// Returns the number of chunks.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.count
-    }
-
-    /// Returns whether there are no chunks.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.blocks.is_empty()
-    }
-
-    /// Returns the total size of the chunk objects in bytes.
-    #[must_use]
-    pub fn total_len(&self) -> u64 {
-        self.total_len
-    }
-
-    /// Returns all chunks in offset order.
-    pub fn iter(&self) -> impl Iterator<Item = &ChunkRef> {
-        self.blocks.iter().flat_map(|block| block.iter())
-    }
-
-    /// Returns the chunks that hold records at or after `offset`. The first may start before it.
-    pub fn from(&self, offset: Offset) -> impl Iterator<Item = &ChunkRef> {
-        let ends_before = |chunk: &ChunkRef| chunk.next_offset <= offset.get();
-        let skipped = self.blocks.partition_point(|block| block.last().is_some_and(ends_before));
-        self.blocks
-            .iter()
-            .skip(skipped)
-            .flat_map(|block| block.iter())
-            .skip_while(move |chunk| chunk.next_offset <= offset.get())
-    }
-
-    /// Returns the newest chunk.
-    #[must_use]
-    pub fn last(&self) -> Option<&ChunkRef> {
-        self.blocks.last().and_then(|block| block.last())
-    }
-
-    /// Appends a chunk.
-    pub(super) fn push(&mut self, chunk: ChunkRef) {
-        self.count += 1;
-        self.total_len = self.total_len.saturating_add(chunk.total_len);
-        let blocks = Arc::make_mut(&mut self.blocks);
-        match blocks.last_mut() {
-            Some(last) if last.len() < BLOCK_LEN => Arc::make_mut(last).push(chunk),
-            Some(_) | None => blocks.push(Arc::new(vec![chunk])),
-        }
-    }
-
-    /// Returns the list with `parts` in place of the chunk that starts at the same offset.
-    pub(super) fn replacing(&self, parts: &[ChunkRef]) -> Self {
-        let (mut chunks, base) = (Self::default(), parts.first().map(|it| it.base_offset));
-        for chunk in self.iter() {
-            let is_replaced = Some(chunk.base_offset) == base;
-            let parts = if is_replaced { parts } else { std::slice::from_ref(chunk) };
-            parts.iter().for_each(|part| chunks.push(part.clone()));
-        }
-        chunks
-    }
-
-    /// Removes and returns the chunks that end at or below `offset`.
-    pub(super) fn take_below(&mut self, offset: Offset) -> Vec<ChunkRef> {
-        let ends_below = |chunk: &ChunkRef| chunk.next_offset <= offset.get();
-        if !self.iter().next().is_some_and(ends_below) {
-            return Vec::new();
-        }
-        let blocks = Arc::make_mut(&mut self.blocks);
-        let whole = blocks.partition_point(|block| block.last().is_some_and(ends_below));
-        let mut taken: Vec<ChunkRef> =
-            blocks.drain(..whole).flat_map(Arc::unwrap_or_clone).collect();
-        if let Some(first) = blocks.first_mut() {
-            let part = first.partition_point(ends_below);
-            taken.extend(Arc::make_mut(first).drain(..part));
-        }
-        self.count -= taken.len();
-        let taken_len: u64 = taken.iter().map(|chunk| chunk.total_len).sum();
-        self.total_len = self.total_len.saturating_sub(taken_len);
-        taken
-    }
-}
-
 /// The number of shards. A clone copies this many pointers, and the first change after it copies
 /// one shard.
 const SHARDS: u32 = 256;
+
+/// The position of a background task that visits all streams in turn.
+#[derive(Debug, Default)]
+pub struct StreamCursor(u8);
 
 /// A deleted stream that may still have objects in the object store.
 ///
@@ -250,7 +140,7 @@ pub struct DeletingStream {
     pub index: u64,
     /// The [running time](super::State::running_ms) at the deletion.
     pub deleted_ms: u64,
-    /// The number of objects that State knew of: committed and marked chunks, and the key object.
+    /// The number of objects that State knew of: chunks, pages and the key object.
     pub object_count: u64,
     /// Whether an upload may have started. If not, the stream has no objects and no chunk readers.
     pub had_uploads: bool,
@@ -262,15 +152,32 @@ pub struct DeletingStream {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StreamShards {
     shards: Vec<Arc<StreamShard>>,
-    /// The estimated memory of all streams and deleted ids.
-    memory_bytes: usize,
+    size: StreamsSize,
+}
+
+/// What some streams keep in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct StreamsSize {
+    /// The estimated memory of the streams and of deleted ids, without chunks and pages.
+    pub(super) memory_bytes: usize,
+    /// The number of chunks that are in no page.
+    pub(super) chunks: usize,
+    pub(super) pages: usize,
+}
+
+impl StreamsSize {
+    fn update(&mut self, before: Self, after: Self) {
+        self.memory_bytes = self.memory_bytes - before.memory_bytes + after.memory_bytes;
+        self.chunks = self.chunks - before.chunks + after.chunks;
+        self.pages = self.pages - before.pages + after.pages;
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct StreamShard {
     /// The streams whose id maps to this shard.
     streams: BTreeMap<StreamId, Arc<Stream>>,
-    /// The subset of `streams` with open seals or marked chunks.
+    /// The subset of `streams` with open seals.
     pending: BTreeSet<StreamId>,
     /// The ids of deleted streams that map to this shard.
     deleted: BTreeSet<StreamId>,
@@ -284,7 +191,7 @@ impl Default for StreamShards {
     fn default() -> Self {
         Self {
             shards: (0..SHARDS).map(|_| Arc::new(StreamShard::default())).collect(),
-            memory_bytes: 0,
+            size: StreamsSize::default(),
         }
     }
 }
@@ -308,10 +215,10 @@ impl StreamShards {
         change: impl FnOnce(&mut Stream) -> T,
     ) -> Option<T> {
         let stream = self.stream_mut(id)?;
-        let before = stream.memory_bytes();
+        let before = stream.size();
         let result = change(stream);
-        let (after, is_pending) = (stream.memory_bytes(), stream.has_pending_chunks());
-        self.memory_bytes = self.memory_bytes - before + after;
+        let (after, is_pending) = (stream.size(), !stream.open_seals.is_empty());
+        self.size.update(before, after);
         self.set_pending(id, is_pending);
         Some(result)
     }
@@ -325,8 +232,8 @@ impl StreamShards {
         }
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
-        self.memory_bytes
+    pub(super) fn size(&self) -> StreamsSize {
+        self.size
     }
 
     pub(super) fn id(&self, name: &StreamName) -> Option<StreamId> {
@@ -340,9 +247,9 @@ impl StreamShards {
     /// Adds a stream whose id and name are free.
     pub(super) fn insert(&mut self, stream: Stream) {
         let (id, name) = (stream.id, stream.name.clone());
-        self.memory_bytes += stream.memory_bytes();
+        self.size.update(StreamsSize::default(), stream.size());
         self.names_mut(&name).insert(name, id);
-        self.set_pending(id, stream.has_pending_chunks());
+        self.set_pending(id, !stream.open_seals.is_empty());
         self.shard_mut(id).streams.insert(id, Arc::new(stream));
     }
 
@@ -356,16 +263,16 @@ impl StreamShards {
         // Look it up first, so that an unknown id does not copy the shard.
         self.stream(id)?;
         let stream = self.shard_mut(id).streams.remove(&id)?;
-        self.memory_bytes -= stream.memory_bytes();
+        self.size.update(stream.size(), StreamsSize::default());
         self.names_mut(&stream.name).remove(&stream.name);
         self.set_pending(id, false);
         self.insert_deleted(id);
-        let chunks = stream.chunks.len() + stream.marked.len();
-        let objects = chunks + usize::from(stream.has_key_object());
+        let objects =
+            stream.chunk_count() + stream.pages.len() as u64 + u64::from(stream.has_key_object());
         let deleting = DeletingStream {
             index,
             deleted_ms,
-            object_count: u64::try_from(objects).unwrap_or(u64::MAX),
+            object_count: objects,
             had_uploads: objects > 0 || !stream.open_seals.is_empty(),
             had_records: stream.next > Offset::START,
         };
@@ -392,12 +299,25 @@ impl StreamShards {
     }
 
     pub(super) fn insert_deleted(&mut self, id: StreamId) {
-        self.memory_bytes += DELETED_STREAM_BYTES;
+        self.size.memory_bytes += DELETED_STREAM_BYTES;
         self.shard_mut(id).deleted.insert(id);
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.shards.iter().flat_map(|shard| shard.streams.values())
+    }
+
+    /// Returns the streams of the shards from `cursor` on, until there are `len_min` of them or all.
+    pub(super) fn next_slice(&self, cursor: &mut StreamCursor, len_min: usize) -> Vec<Arc<Stream>> {
+        let mut slice = Vec::new();
+        for shard in self.shards.iter().cycle().skip(cursor.0.into()).take(self.shards.len()) {
+            slice.extend(shard.streams.values().cloned());
+            cursor.0 = cursor.0.wrapping_add(1);
+            if slice.len() >= len_min {
+                break;
+            }
+        }
+        slice
     }
 
     pub(super) fn pending(&self) -> impl Iterator<Item = &Arc<Stream>> {
@@ -470,66 +390,4 @@ fn id_shard(id: StreamId) -> usize {
 
 fn name_shard(name: &StreamName) -> usize {
     usize::from(crc32c(name.as_str().as_bytes()).to_le_bytes()[0])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn chunk(base: u64) -> ChunkRef {
-        ChunkRef { base_offset: base, next_offset: base + 10, total_len: 7, ..ChunkRef::default() }
-    }
-
-    fn chunks(count: u64) -> Chunks {
-        let mut chunks = Chunks::default();
-        for number in 0..count {
-            chunks.push(chunk(number * 10));
-        }
-        chunks
-    }
-
-    #[test]
-    fn iteration_starts_at_chunk_containing_offset() {
-        for count in [0, 1, 255, 256, 257, 600] {
-            let chunks = chunks(count);
-            assert_eq!(chunks.len() as u64, count);
-            assert_eq!(chunks.is_empty(), count == 0);
-            assert_eq!(chunks.total_len(), count * 7);
-            assert_eq!(chunks.last(), count.checked_sub(1).map(|last| chunk(last * 10)).as_ref());
-            for offset in [0, 1, 9, 10, 2559, 2560, 2561, 5999, 6000] {
-                let found: Vec<_> = chunks.from(Offset::new(offset)).cloned().collect();
-                let expected: Vec<_> =
-                    chunks.iter().filter(|chunk| chunk.next_offset > offset).cloned().collect();
-                assert_eq!(found, expected, "{count} chunks from {offset}");
-            }
-        }
-    }
-
-    #[test]
-    fn take_below_removes_only_whole_chunks() {
-        for count in [0, 1, 255, 256, 257, 600] {
-            for offset in [0, 9, 10, 11, 2549, 2550, 2560, 2570, 5990, 6000, 9000] {
-                let mut rest = chunks(count);
-                let taken = rest.take_below(Offset::new(offset));
-                let below = count.min(offset / 10);
-                assert!(taken.iter().eq(chunks(below).iter()), "{count} chunks below {offset}");
-                let mut expected = Chunks::default();
-                (below..count).for_each(|number| expected.push(chunk(number * 10)));
-                assert_eq!(rest, expected, "{count} chunks below {offset}");
-                assert_eq!(rest.total_len(), (count - below) * 7);
-                rest.push(chunk(count * 10));
-                assert_eq!(rest.last(), Some(&chunk(count * 10)));
-                assert_eq!(rest.from(Offset::new(count * 10)).count(), 1);
-            }
-        }
-    }
-
-    #[test]
-    fn clone_is_unaffected_by_later_changes() {
-        let mut chunks = chunks(3);
-        let before = chunks.clone();
-        chunks.push(chunk(30));
-        assert_eq!(before.len(), 3);
-        assert_eq!(chunks.len(), 4);
-    }
 }

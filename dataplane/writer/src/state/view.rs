@@ -301,9 +301,10 @@ fn newest(
 pub(crate) fn is_change(entry: &Entry) -> bool {
     match entry {
         Entry::Batch { .. } => true,
-        Entry::Control { command, .. } => {
-            !matches!(command, Command::SnapshotPublished(_) | Command::SetTime(_))
-        }
+        Entry::Control { command, .. } => !matches!(
+            command,
+            Command::SnapshotPublished(_) | Command::SetTime(_) | Command::SweepAdvanced(_)
+        ),
         Entry::Blank | Entry::Membership(_) => false,
     }
 }
@@ -458,20 +459,16 @@ mod tests {
         let settings = Some(StreamSettings { retention_bytes: 1, ..Default::default() });
         let (object, stream_id) = (object(1), ORDERS);
         let put = stored::PutStream { object, stream_id, settings, ..Default::default() };
-        // Each row has the committed and marked chunks afterwards, and the number of wake-ups.
+        // Each row has the chunks and garbage ranges afterwards, and the number of wake-ups.
         for (command, expected) in [
             (Command::PutStream(put), (2, 0, 2)),
             (Command::Retain(stored::Retain { stream_id }), (1, 1, 0)),
-            (
-                Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset: 0 }),
-                (1, 0, 0),
-            ),
         ] {
             apply(&mut log, &view, command);
             let wakeups = usize::from(pusher.borrow_and_update().has_changed())
                 + usize::from(reader.borrow_and_update().has_changed())
                 + usize::from(growth.changed().now_or_never().is_some());
-            assert_eq!((log.orders().chunks.len(), log.orders().marked.len(), wakeups), expected);
+            assert_eq!((log.orders().chunks.len(), log.orders().garbage.len(), wakeups), expected);
         }
     }
 

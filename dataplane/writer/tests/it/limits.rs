@@ -231,7 +231,7 @@ fn with_state_share(machine: &Machine, bytes: u64) -> Config {
 #[track_caller]
 fn assert_state_full(refusal: &Refusal, refused: &str) {
     assert_throttled(refusal);
-    for part in [&format!("so {refused}"), "set retention", "--memory-bytes-max"] {
+    for part in [&format!("so {refused}"), "delete streams", "--memory-bytes-max"] {
         assert!(refusal.message.contains(part), "{refusal:?} lacks {part:?}");
     }
 }
@@ -270,37 +270,6 @@ async fn full_state_refuses_only_commands_that_grow_it() {
     writer.put_subscription(subscription("s", 2, &["b"])).await.unwrap();
     writer.delete_stream("a").await;
     writer.put_stream("c").await;
-    writer.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn chunks_that_fill_the_state_stop_appends_until_trimmed() {
-    let machine = Machine::new();
-    // The share holds the stream and exactly four chunks.
-    let config = || with_state_share(&machine, 4_200);
-    let (mut writer, _) = machine.bootstrap_with_tenants(config()).await;
-    writer.put_stream_with("a", pb::StreamSettings { chunk_bytes: 1, ..Default::default() }).await;
-    for _ in 0..4 {
-        writer.ship("a", "x").await;
-    }
-    // Records that were accepted are shipped even if their chunks exceed the share.
-    machine.store.fail_at_random(STORE_DOWN, 1);
-    writer.append("a", &["y"]).await;
-    writer.append("a", &["z"]).await;
-    machine.store.clear_faults();
-    assert_eq!(writer.seal("a").await.chunk_count, 6);
-    let try_append =
-        async |writer: &mut Writer| writer.session().await.append(append("a", &["x"])).await;
-    assert_state_full(&try_append(&mut writer).await.unwrap_err(), "appends");
-    writer.stop().await;
-
-    // A Writer starts with a State that exceeds its share, so that it can be trimmed.
-    let (mut writer, _) = machine.try_start(config()).await.unwrap();
-    assert_state_full(&try_append(&mut writer).await.unwrap_err(), "appends");
-    assert_eq!(writer.values("a", 0).await.len(), 6);
-    let settings = pb::StreamSettings { retention_bytes: 1, ..Default::default() };
-    writer.put_stream_with("a", settings).await;
-    wait_until("accepting appends again", async || try_append(&mut writer).await.is_ok()).await;
     writer.stop().await;
 }
 

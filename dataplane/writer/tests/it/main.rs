@@ -12,6 +12,7 @@ mod append;
 mod attach;
 mod authorization;
 mod harness;
+mod history;
 mod hostile;
 mod limits;
 mod machine;

@@ -460,7 +460,8 @@ async fn plan_matches_recovery_and_changes_nothing() {
     let writer = ship_past_snapshot(&machine).await;
     let changes = machine.store.changes();
     let recovery = open(&machine, Arc::clone(&machine.store) as _, DEFAULT).await.unwrap();
-    let (planned, expected) = (recovery.report().clone(), recovery.expected_chunks());
+    let (planned, expected) =
+        (recovery.report().clone(), recovery.expected_chunks().await.unwrap());
     assert_eq!(machine.store.changes(), changes);
     let heads = &expected.streams[&stream(&planned, "a").stream_id].heads;
     assert_eq!(

@@ -19,7 +19,8 @@ use crate::ops::wait_for_metric;
 use crate::store::{STORE_DOWN, chunk_bases, names};
 
 /// Flags for short deletion delays, which the paused clock skips.
-const FLAGS: [&str; 4] = ["--url-lifetime-seconds", "2", "--orphan-age-seconds", "1"];
+const FLAGS: [&str; 6] =
+    ["--url-lifetime-seconds", "2", "--chunk-age-ms", "3000", "--orphan-age-seconds", "1"];
 
 async fn wait_for_bases(store: &MemoryStore, expected: &[u64]) {
     wait_until("deleting the trimmed chunks", async || chunk_bases(store) == expected).await;
@@ -78,7 +79,7 @@ async fn wall_clock_skew_does_not_affect_retention() {
     const HOUR: Duration = Duration::from_secs(3_600);
     for ahead in [8 * HOUR, 72 * HOUR] {
         let machine = Machine::new();
-        let mut writer = machine.bootstrap(&FLAGS).await;
+        let mut writer = machine.bootstrap(&FLAGS[..2]).await;
         let retention_ms = u64::try_from(AGE.as_millis()).unwrap();
         let settings = pb::StreamSettings { retention_ms, ..Default::default() };
         writer.put_stream_with("a", settings).await;
@@ -87,7 +88,7 @@ async fn wall_clock_skew_does_not_affect_retention() {
         for (clock_is_ahead, next_offset) in [(ahead, 4), (Duration::ZERO, 5)] {
             writer.stop().await;
             machine.set_clock_ahead(clock_is_ahead);
-            writer = machine.start(&FLAGS).await;
+            writer = machine.start(&FLAGS[..2]).await;
             // This append moves the log time to the skewed clock.
             assert_eq!(writer.append("a", &["late"]).await.next_offset, Some(next_offset));
             sleep(Duration::from_secs(2)).await;
@@ -196,7 +197,6 @@ async fn orphaned_objects_are_deleted() {
     for key in orphans.iter().chain(&others) {
         store.put(key, Bytes::from_static(b"orphan"), Condition::Absent).await.unwrap();
     }
-    // A trim triggers a snapshot, because its deletion has to wait for one.
     assert_eq!(writer.trim("a", 1).await, Ok(1));
     wait_until("deleting the orphans", async || !orphans.iter().any(exists)).await;
     assert!(others.iter().all(exists));
@@ -243,7 +243,7 @@ async fn locked_chunk_does_not_keep_others_marked() {
     let machine = Machine::new();
     let store = &machine.store;
     // Keep the default orphan age, so that no sweep deletes anything.
-    let mut writer = machine.bootstrap(&FLAGS[..2]).await;
+    let mut writer = machine.bootstrap(&FLAGS[..4]).await;
     writer.put_stream("a").await;
     ship_three_chunks(&mut writer).await;
     let is_first = |key: &ObjectKey| {
@@ -268,9 +268,9 @@ async fn unavailable_store_gets_few_delete_requests() {
     let mut writer = machine.bootstrap(&FLAGS).await;
     let a = StreamId::new(writer.put_stream("a").await.stream_id).unwrap();
     writer.ship("a", "x").await;
-    // The archive grows independently of the cleanup.
-    let count =
-        || store.objects().iter().filter(|(key, _)| names().parse_archive(key).is_none()).count();
+    let count = || {
+        store.objects().iter().filter(|(key, _)| names().parse_key_object(key).is_some()).count()
+    };
     let objects = count();
     for r in 0..ORPHANS {
         store.tamper(&names().key_object(a, r), Bytes::from_static(b"orphan"));

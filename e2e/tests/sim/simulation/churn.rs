@@ -10,8 +10,11 @@ use pyramid_protocol::pb::v1::{
     SealRequest, StreamInfo, StreamPermissions, StreamSettings, TrimRequest,
 };
 use pyramid_storage::ObjectKey;
+use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::FaultRates;
+use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_writer::objects::checkpoint;
+use pyramid_writer::state::State;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
@@ -45,6 +48,8 @@ pub(crate) struct ChurnStats {
     pub(crate) deleted_objects: usize,
     /// The number of objects at the end.
     pub(crate) remaining_objects: usize,
+    /// The number of merges and stored pages in the streams that remain.
+    pub(crate) compactions: u64,
     /// The number of Writer crashes.
     pub(crate) crashes: u32,
 }
@@ -130,6 +135,7 @@ impl ChurnSimulation {
     }
 
     async fn advance(&mut self, time: Duration) -> anyhow::Result<()> {
+        self.check_snapshots()?;
         self.observed_objects.extend(self.machine.store.objects().into_iter().map(|(key, _)| key));
         tokio::select! {
             ended = self.machine.wait_for_exit() => match ended? {
@@ -138,6 +144,27 @@ impl ChurnSimulation {
             },
             () = sleep(time) => Ok(()),
         }
+    }
+
+    /// Checks that the oldest snapshot still has all of its chunks and pages.
+    fn check_snapshots(&self) -> anyhow::Result<()> {
+        let (store, names, keks) =
+            (&self.machine.store, objects::names()?, self.machine.key_file.keks()?);
+        let mut snapshots = store.objects().into_iter();
+        let oldest = snapshots.find_map(|(key, bytes)| Some((names.parse_snapshot(&key)?, bytes)));
+        let Some((SnapshotName { index, term, .. }, bytes)) = oldest else { return Ok(()) };
+        let image = snapshot_object::open(
+            "",
+            &bytes,
+            names.cluster_id(),
+            SnapshotId { index, term },
+            &keks,
+        )?;
+        let mut missing =
+            objects::missing_objects(&State::decode(&image.to_vec().into())?, store, &keks)?;
+        missing.retain(|key| key.as_str().starts_with(&names.all_chunks_prefix()));
+        ensure!(missing.is_empty(), "the snapshot at index {index} lacks {missing:?}");
+        Ok(())
     }
 
     /// Creates a stream or changes its retention.
@@ -221,7 +248,8 @@ impl ChurnSimulation {
         let objects = objects.into_iter();
         let (snapshots, others): (BTreeSet<_>, BTreeSet<_>) =
             objects.partition(|key| names.parse_snapshot(key).is_some());
-        let expected = referenced_objects(&state, &names);
+        let expected =
+            referenced_objects(&state, &self.machine.store, &self.machine.key_file.keks()?)?;
         let lost: Vec<_> = expected.difference(&others).collect();
         let left: Vec<_> = others.difference(&expected).collect();
         ensure!(lost.is_empty(), "referenced objects are missing: {lost:?}");
@@ -236,6 +264,7 @@ impl ChurnSimulation {
         Ok(ChurnStats {
             deleted_objects: self.observed_objects.len().saturating_sub(left),
             remaining_objects: left,
+            compactions: state.streams().map(|stream| stream.index_revision).sum(),
             crashes: self.crashes,
         })
     }

@@ -9,6 +9,7 @@ use pyramid_e2e::history::HistoryRecorder;
 use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_storage::MemoryStore;
 use pyramid_writer::log::disk::sim::OperationKind;
+use pyramid_writer::objects::shipper::IndexLimits;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
@@ -28,7 +29,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(600);
 /// checks for that every ten minutes.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(72 * 60);
 
-/// The default age at which a chunk is sealed.
+/// The age at which the chunk of a cold stream is sealed.
 const CHUNK_AGE: Duration = Duration::from_secs(600);
 
 /// The number of records per append.
@@ -103,6 +104,7 @@ pub(crate) async fn cold_stream(seed: u64) -> anyhow::Result<u64> {
         cache_bytes: segment_bytes,
         chunk_bytes: segment_bytes,
         chunk_age: CHUNK_AGE,
+        index: IndexLimits::new(1 << 20),
     };
     let network = SimNetwork::new(seed, Duration::from_millis(1));
     let mut machine = SimMachine::new(&sizes, &network, seed)?;

@@ -42,6 +42,7 @@ impl LeakedKeys {
         &mut self,
         state: &State,
         chunks: &BTreeMap<ObjectKey, Bytes>,
+        keks: &Keks,
     ) -> anyhow::Result<()> {
         let names = objects::names()?;
         for Leak { stream_id, wrapped, key, successor } in &mut self.leaks {
@@ -55,8 +56,8 @@ impl LeakedKeys {
             }
             let (_, from) =
                 successor.get_or_insert_with(|| (stream.wrapped_key.clone(), stream.next));
-            for chunk in stream.chunks.from(*from) {
-                let name = names.chunk_of(*stream_id, chunk);
+            for chunk in objects::chunks_from(stream, *from, chunks, keks)? {
+                let name = names.chunk_of(*stream_id, &chunk);
                 let Some(bytes) = chunks.get(&name) else { continue };
                 ensure!(Chunk::open("", key, bytes).is_err(), "a leaked key opens {name}");
                 *from = Offset::new(chunk.next_offset);

@@ -500,6 +500,7 @@ fn config(sizes: &WriterSizes) -> anyhow::Result<Config> {
     config.wal_bytes_max = Some(sizes.wal_bytes);
     config.chunks.chunk_bytes = sizes.chunk_bytes;
     config.chunks.chunk_age = sizes.chunk_age;
+    config.chunks.index = sizes.index;
     config.timing = RaftTiming {
         heartbeat: Duration::from_millis(100),
         election_min: Duration::from_millis(200),
@@ -588,6 +589,11 @@ impl KeyFile {
 
     pub(super) fn keks(&self) -> anyhow::Result<Keks> {
         Ok(Keks::load(&self.path())?)
+    }
+
+    /// Returns the keys that the file has without a defect.
+    pub(super) fn shared_keks(&self) -> anyhow::Result<Keks> {
+        Ok(Keks::parse(&self.keys.concat())?)
     }
 
     fn write(&self) -> anyhow::Result<()> {

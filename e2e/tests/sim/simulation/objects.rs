@@ -1,17 +1,22 @@
 //! Determines which objects must be in the object store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use bytes::Bytes;
+use pyramid_protocol::Offset;
+use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_storage::verify::{self, Options};
-use pyramid_storage::{ClusterId, MemoryStore, ObjectKey, ObjectNames, ObjectStore};
+use pyramid_storage::{
+    ClusterId, Keks, MemoryStore, ObjectKey, ObjectNames, ObjectStore, index_page,
+};
 use pyramid_writer::log::data_dir::{DataDir, DataDirState};
 use pyramid_writer::log::disk::sim::SimDisk;
 use pyramid_writer::log::wal::{self, Wal};
 use pyramid_writer::objects::checkpoint;
-use pyramid_writer::state::State;
 use pyramid_writer::state::entry::Entry;
+use pyramid_writer::state::{State, Stream};
 
 use super::admin::CLUSTER_ID;
 use super::machine::SimMachine;
@@ -20,14 +25,40 @@ pub(super) fn names() -> anyhow::Result<ObjectNames> {
     Ok(ObjectNames::new("", ClusterId::new(CLUSTER_ID))?)
 }
 
-/// Returns all objects that a state references, except snapshots.
-pub(super) fn referenced_objects(state: &State, names: &ObjectNames) -> BTreeSet<ObjectKey> {
+/// Returns all objects that a state references, directly or in pages, except snapshots.
+pub(super) fn referenced_objects(
+    state: &State,
+    store: &MemoryStore,
+    keks: &Keks,
+) -> anyhow::Result<BTreeSet<ObjectKey>> {
+    let (names, objects) = (names()?, BTreeMap::from_iter(store.objects()));
     let mut keys = BTreeSet::from([names.cluster_file()]);
     for stream in state.streams() {
         keys.extend(stream.key_object_r.map(|r| names.key_object(stream.id, r)));
-        keys.extend(stream.chunks.iter().map(|chunk| names.chunk_of(stream.id, chunk)));
+        keys.extend(stream.pages.iter().map(|page| names.page_of(stream.id, page)));
+        let chunks = chunks_from(stream, Offset::START, &objects, keks)?;
+        keys.extend(chunks.iter().map(|chunk| names.chunk_of(stream.id, chunk)));
     }
-    keys
+    Ok(keys)
+}
+
+/// Returns the chunks with records from `offset` on, except those in missing pages.
+pub(super) fn chunks_from(
+    stream: &Stream,
+    offset: Offset,
+    objects: &BTreeMap<ObjectKey, Bytes>,
+    keks: &Keks,
+) -> anyhow::Result<Vec<ChunkRef>> {
+    let (names, mut chunks) = (names()?, Vec::new());
+    for page in stream.pages.from(offset) {
+        if let Some(bytes) = objects.get(&names.page_of(stream.id, page)) {
+            let key = keks.unwrap(&stream.wrapped_key)?;
+            chunks.extend(index_page::open(&names, stream.id, page, &key, bytes)?);
+        }
+    }
+    chunks.retain(|chunk| chunk.next_offset > offset.get());
+    chunks.extend(stream.chunks.from(offset).cloned());
+    Ok(chunks)
 }
 
 /// What a start finds on a disk.
@@ -67,9 +98,10 @@ pub(super) fn recovered_state(machine: &SimMachine) -> anyhow::Result<Option<Sta
 pub(super) fn missing_objects(
     state: &State,
     store: &MemoryStore,
+    keks: &Keks,
 ) -> anyhow::Result<BTreeSet<ObjectKey>> {
     let names = names()?;
-    let mut missing = referenced_objects(state, &names);
+    let mut missing = referenced_objects(state, store, keks)?;
     if !state.has_objects() {
         missing.remove(&names.cluster_file());
     }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pyramid_writer::objects::shipper::IndexLimits;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -196,6 +197,7 @@ pub(super) struct WriterSizes {
     pub(super) cache_bytes: u64,
     pub(super) chunk_bytes: u64,
     pub(super) chunk_age: Duration,
+    pub(super) index: IndexLimits,
 }
 
 /// The parameters of a run, drawn from its seed.
@@ -292,6 +294,11 @@ impl SimPlan {
                 cache_bytes: rng.random_range(0..64 << 10),
                 chunk_bytes: rng.random_range(500..10_000),
                 chunk_age: Duration::from_millis(rng.random_range(100..3_000)),
+                index: IndexLimits {
+                    merge_chunks: rng.random_range(2..5),
+                    page_chunks_max: rng.random_range(2..7),
+                    unpaged_chunks_max: rng.random_range(0..12),
+                },
             },
             scenario: Scenario::random(rng),
         }

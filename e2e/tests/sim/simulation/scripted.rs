@@ -14,6 +14,7 @@ use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_writer::log::wal::LogId;
 use pyramid_writer::member::Member;
 use pyramid_writer::objects::checkpoint;
+use pyramid_writer::objects::shipper::IndexLimits;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{self, CLUSTER_ID, ORDERS, POLL_INTERVAL};
@@ -34,6 +35,7 @@ const SEGMENT_BYTES: u64 = 64 << 10;
 
 /// The sizes at which the Writer proposes no entries of its own.
 const QUIET_SIZES: WriterSizes = WriterSizes {
+    index: IndexLimits::new(1 << 20),
     segment_bytes: SEGMENT_BYTES,
     wal_bytes: 64 * SEGMENT_BYTES,
     checkpoint_bytes: 16 * SEGMENT_BYTES,

@@ -425,7 +425,8 @@ impl SimEnv {
     /// grace period ends, and that no record is trimmed too early.
     fn check_objects(&mut self) -> anyhow::Result<()> {
         let now = self.writer.store.objects().into_iter();
-        let now = now.filter(|(key, _)| key.as_str().ends_with(".pyc")).collect();
+        let prefix = objects::names()?.all_chunks_prefix();
+        let now = now.filter(|(key, _)| key.as_str().starts_with(&prefix)).collect();
         let before = std::mem::replace(&mut self.chunks, now);
         let may_delete = self.writer.iter().any(SimMachine::may_delete_chunks);
         for (key, bytes) in before {
@@ -434,8 +435,9 @@ impl SimEnv {
         }
         let Some(state) = self.writer.committed_state()? else { return Ok(()) };
         self.retention.check_age(&state, &self.writer)?;
-        self.leaked.check(&state, &self.chunks)?;
-        let mut missing = objects::missing_objects(&state, &self.writer.store)?;
+        let keks = self.writer[0].key_file.shared_keks()?;
+        self.leaked.check(&state, &self.chunks, &keks)?;
+        let mut missing = objects::missing_objects(&state, &self.writer.store, &keks)?;
         if self.plan.scenario == Scenario::LostKeyObjects {
             missing.retain(|key| !key.as_str().ends_with(KEY_OBJECT_SUFFIX));
         }
@@ -752,7 +754,11 @@ impl SimEnv {
         let end = Instant::now() + SHIPPING_TIMEOUT;
         loop {
             let state = self.writer.committed_state()?.context("the Writer has no log")?;
-            let missing = objects::missing_objects(&state, &self.writer.store)?;
+            let missing = objects::missing_objects(
+                &state,
+                &self.writer.store,
+                &self.writer[0].key_file.shared_keks()?,
+            )?;
             if missing.is_empty() {
                 return Ok(());
             }

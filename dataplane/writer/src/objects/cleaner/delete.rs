@@ -1,4 +1,4 @@
-//! Deletes the objects of deleted streams. The cleaner deletes trimmed chunks.
+//! Deletes the objects of deleted streams. The cleaner deletes trimmed and merged chunks.
 //!
 //! Deleting a stream removes its chunks from State, so no new reader gets their locations. The
 //! deleter then waits at least twice the URL lifetime, so that earlier readers and uploads have
@@ -11,8 +11,8 @@
 //! Deletion also waits until no snapshot predates it, because a recovery from such a snapshot would
 //! need the objects. By then, the archive objects with its records are gone.
 //!
-//! Every DELETE of a chunk or key object goes through [`ObjectDeleter::deletable`], which keeps a deposed
-//! leader from deleting what its successor has stored.
+//! Every DELETE of a chunk, page or key object goes through [`ObjectDeleter::deletable`], which keeps
+//! a deposed leader from deleting what its successor has stored.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,21 +20,21 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{self as stored, ChunkRef};
 use pyramid_protocol::text::error_chain;
-use pyramid_protocol::{Backoff, Entropy, StreamId};
-use pyramid_storage::object_names::ChunkName;
-use pyramid_storage::{ObjectKey, ObjectNames, object_store};
+use pyramid_protocol::{Backoff, Canary, Entropy, StreamId};
+use pyramid_storage::{ObjectKey, object_store};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::metrics::Metrics;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::error::{Error, within_timeout};
-use crate::objects::key_objects;
+use crate::objects::index::{self, StreamObject, chunk_at};
 use crate::objects::retry::{ListPaginator, LogLimiter, retry_delay};
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
+use crate::objects::{gaps, key_objects};
 use crate::state::{DeletingStream, State, Stream};
 
 /// The backoff between attempts to delete a stream's objects.
@@ -179,25 +179,43 @@ impl ObjectDeleter {
     }
 
     /// Deletes objects of this cluster, which need not exist. If the store refuses to delete one,
-    /// the others are still deleted and the error is returned at the end.
-    pub(super) async fn delete_objects(&self, keys: Vec<ObjectKey>) -> Result<(), Error> {
-        let calls = self.deletable(keys).await?.into_iter().map(|key| self.delete_object(key));
+    /// the others are still deleted and the error is returned at the end. What has become garbage
+    /// after the log index `due_upto` is spared. Returns the number of deleted objects.
+    pub(super) async fn delete_objects(
+        &self,
+        keys: Vec<ObjectKey>,
+        due_upto: u64,
+    ) -> Result<usize, Error> {
+        let calls =
+            self.deletable(keys, due_upto).await?.into_iter().map(|key| self.delete_object(key));
         let mut deletions = DeletionSummary::default();
         deletions.add(stream::iter(calls).buffer_unordered(CONCURRENT_REQUESTS)).await?;
-        deletions.refused.map_or(Ok(()), Err)
+        deletions.refused.map_or(Ok(deletions.done), Err)
     }
 
     /// Confirms ownership and leadership after a listing, and returns the listed objects that State
     /// does not need as of then.
-    async fn deletable(&self, mut listed: Vec<ObjectKey>) -> Result<Vec<ObjectKey>, Error> {
-        if !listed.is_empty() {
-            let checked = self.period.bucket.check_before_deleting();
-            within_timeout(0, checked).await?.map_err(Error::Bucket)?;
-            // Work on a copy, because the listing may be long and `View::read` blocks apply.
-            let state = self.handle.view.read(|state, _| state.clone());
-            listed.retain(|key| !is_needed(&state, &self.chunks.names, key));
+    async fn deletable(
+        &self,
+        listed: Vec<ObjectKey>,
+        due_upto: u64,
+    ) -> Result<Vec<ObjectKey>, Error> {
+        if listed.is_empty() {
+            return Ok(listed);
         }
-        Ok(listed)
+        let checked = self.period.bucket.check_before_deleting();
+        within_timeout(0, checked).await?.map_err(Error::Bucket)?;
+        // Work on a copy, because the listing may be long and `View::read` blocks apply.
+        let state = self.handle.view.read(|state, _| state.clone());
+        let mut usage =
+            ObjectUsage { chunks: &self.chunks, state, due_upto, page: None, stored: None };
+        let mut deletable = Vec::new();
+        for key in listed {
+            if !usage.is_needed(&key).await? {
+                deletable.push(key);
+            }
+        }
+        Ok(deletable)
     }
 
     async fn delete_object(&self, key: ObjectKey) -> Result<(), Error> {
@@ -233,7 +251,7 @@ impl ObjectDeleter {
     ) -> Result<(), Error> {
         let mut pages = ListPaginator::new(&*self.chunks.store, prefix);
         while let Some(keys) = Self::next_keys(&mut pages).await? {
-            let keys = self.deletable(keys).await?;
+            let keys = self.deletable(keys, 0).await?;
             let done_before = deletions.done;
             let calls = keys.into_iter().map(|key| async move {
                 self.delete_object(key).await?;
@@ -249,18 +267,68 @@ impl ObjectDeleter {
     }
 }
 
-/// Returns whether an object is a committed chunk or the current key object of a stream, or may
-/// still be committed as one.
-fn is_needed(state: &State, names: &ObjectNames, key: &ObjectKey) -> bool {
-    if let Some(ChunkName { stream_id, base_offset, intent, r }) = names.parse_chunk(key) {
-        return state.stream(stream_id).is_some_and(|stream| {
-            stream.open_seal(intent).is_some() || stream.has_chunk(base_offset, intent, r)
-        });
+/// Decides which objects a State needs. Asking in key order saves requests.
+struct ObjectUsage<'a> {
+    chunks: &'a ChunkStore,
+    state: State,
+    due_upto: u64,
+    /// The page that was read last, with its chunks unless it is lost.
+    page: Option<(ObjectKey, Option<Vec<ChunkRef>>)>,
+    /// The chunk that was checked last, and whether it is intact.
+    stored: Option<(ObjectKey, bool)>,
+}
+
+impl ObjectUsage<'_> {
+    /// Returns whether an object is part of a stream, may still be committed, may be needed by a
+    /// snapshot, or may be the last copy of its records.
+    async fn is_needed(&mut self, key: &ObjectKey) -> Result<bool, index::Error> {
+        let names = &self.chunks.names;
+        let Some(StreamObject { stream_id, offset, intent, is_page }) =
+            StreamObject::parse(names, key)
+        else {
+            let stream = names.parse_key_object(key).and_then(|id| self.state.stream(id));
+            return Ok(stream.is_some_and(|stream| {
+                stream.key_object_r.is_none_or(|r| names.key_object(stream.id, r) == *key)
+            }));
+        };
+        let Some(stream) = self.state.stream(stream_id) else { return Ok(false) };
+        if stream.open_seal(intent).is_some() || stream.garbage_index(offset) > Some(self.due_upto)
+        {
+            return Ok(true);
+        }
+        let mut current = stream.chunks.at(offset);
+        if let Some(page) = stream.pages.at(offset) {
+            let page_key = names.page_of(stream_id, page);
+            if is_page {
+                return Ok(page_key == *key);
+            }
+            if self.page.as_ref().is_none_or(|(read, _)| *read != page_key) {
+                let chunks = match self.chunks.read_page(stream, page).await {
+                    Err(index::Error::LostPage { .. }) => None,
+                    chunks => Some(chunks?),
+                };
+                self.page = Some((page_key, chunks));
+            }
+            // The canary is a deliberate bug for `make canaries`.
+            let Some((_, Some(chunks))) = &self.page else {
+                return Ok(!Canary::IgnoresUnreadablePage.is_planted());
+            };
+            current = chunk_at(chunks, offset);
+        }
+        let Some(current) = current.filter(|_| !is_page) else { return Ok(false) };
+        let current_key = names.chunk_of(stream_id, current);
+        if current_key == *key {
+            return Ok(true);
+        }
+        if self.stored.as_ref().is_none_or(|(checked, _)| *checked != current_key) {
+            let is_intact = gaps::is_intact(self.chunks, stream, current).await?;
+            if !is_intact {
+                self.chunks.pages.suspect(stream_id, offset);
+            }
+            self.stored = Some((current_key, is_intact));
+        }
+        Ok(matches!(self.stored, Some((_, false))))
     }
-    let stream = names.parse_key_object(key).and_then(|id| state.stream(id));
-    stream.is_some_and(|stream| {
-        stream.key_object_r.is_none_or(|r| names.key_object(stream.id, r) == *key)
-    })
 }
 
 /// The result of a series of deletions.

@@ -1,22 +1,25 @@
 //! Compares the replayed State with the chunks in the bucket, in both directions.
 //!
-//! Every committed chunk must exist. The heads of those that are newer than the snapshot are read,
-//! and the lengths of the others are taken from the listing. Chunks that the State does not know are
+//! Every committed chunk must exist, which is checked page by page. The heads of those that are
+//! newer than the snapshot are read, and the lengths of the others are taken from a listing.
+//! Chunks that the State does not know are
 //! normal just after the end of the archive, because both are uploaded independently.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunkRestored};
-use pyramid_protocol::{Offset, StreamId};
+use pyramid_protocol::pb::stored::v1::ChunkRef;
+use pyramid_protocol::{Entropy, Offset, StreamId};
 use pyramid_storage::object_names::ChunkName;
 
-use super::replay::Replay;
+use super::replay::{Repair, Replay};
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{BucketListing, BucketScanner, GETS_MAX, StreamObjects};
 use super::types::{Error, RecoveryPhase};
-use crate::objects::gaps;
+use crate::objects::gaps::SectionChecker;
+use crate::objects::index::{Section, sections};
 use crate::state::{State, Stream};
 
 /// How much longer than the archive interval the chunks may continue after the archive, in
@@ -26,8 +29,6 @@ const ARCHIVE_DELAY_MS_MAX: u64 = 30_000;
 /// What the objects of one stream show.
 #[derive(Default)]
 struct StreamAudit {
-    missing: Vec<Range<u64>>,
-    restored: Vec<ChunkRestored>,
     /// The authentic chunks with records after the end of the stream.
     later: Vec<ChunkRef>,
     /// The name in the key object, if one was read.
@@ -42,23 +43,24 @@ pub(super) async fn run(
     listing: &BucketListing,
     mut replay: Replay,
     mut report: RecoveryReport,
+    entropy: &dyn Entropy,
 ) -> Result<(Replay, RecoveryReport), Error> {
     remove_undecryptable(scanner, &mut replay, &mut report)?;
-    let (state, empty) = (&replay.state, StreamObjects::default());
-    let unknown = listing.streams.keys().copied().filter(|id| !state.is_id_used(*id));
-    let ids: Vec<StreamId> = state.streams().map(|stream| stream.id).chain(unknown).collect();
-    scanner.start(RecoveryPhase::Checking, ids.len());
-    let audits = ids
-        .into_iter()
-        .map(|id| audit_stream(scanner, &replay, id, listing.streams.get(&id).unwrap_or(&empty)));
-    let mut audits: BTreeMap<StreamId, StreamAudit> =
+    let mut missing = check_committed(scanner, &mut replay, &mut report, entropy).await?;
+    let state = &replay.state;
+    let ids = listing.streams.keys().copied();
+    let ids: Vec<StreamId> =
+        ids.filter(|id| state.stream(*id).is_some() || !state.is_id_used(*id)).collect();
+    let audits = ids.into_iter().map(|id| audit_stream(scanner, state, id, listing));
+    let audits: BTreeMap<StreamId, StreamAudit> =
         stream::iter(audits).buffer_unordered(GETS_MAX).try_collect().await?;
 
     let ends_early = ends_early(&replay, listing, audits.values().flat_map(|it| &it.later));
     for stream in &mut report.streams {
-        let Some(audit) = audits.get_mut(&stream.stream_id) else { continue };
-        audit.missing.drain(..).for_each(|range| stream.add_missing(range));
-        let known = audit.later.iter().map(|chunk| Offset::new(chunk.next_offset));
+        let ranges = missing.remove(&stream.stream_id).unwrap_or_default();
+        ranges.into_iter().for_each(|range| stream.add_missing(range));
+        let later = audits.get(&stream.stream_id).into_iter().flat_map(|audit| &audit.later);
+        let known = later.map(|chunk| Offset::new(chunk.next_offset));
         stream.known_offset = known.fold(stream.next_offset, Offset::max);
         report.losses.extend(stream.losses());
     }
@@ -75,9 +77,6 @@ pub(super) async fn run(
         report.later_chunks += audit.later.len();
         report.late_objects += audit.late_objects;
         report.ignored_objects.extend(audit.ignored);
-        for restored in audit.restored {
-            replay.state.chunk_restored(&restored).expect("the chunk was found for this State");
-        }
     }
     Ok((replay, report))
 }
@@ -125,57 +124,64 @@ fn ends_early<'a>(
     !has_archive || later.into_iter().any(|it| it.last_time_ms > end_ms || it.epoch > state.epoch())
 }
 
+/// Checks all sections of all indexes. Records the repairs in `replay`, and returns the offsets that
+/// stay missing.
+async fn check_committed(
+    scanner: &BucketScanner,
+    replay: &mut Replay,
+    report: &mut RecoveryReport,
+    entropy: &dyn Entropy,
+) -> Result<BTreeMap<StreamId, Vec<Range<u64>>>, Error> {
+    let (BucketScanner { chunks, gets, .. }, first_index) = (scanner, replay.first_index);
+    let mut all = Vec::new();
+    for stream in replay.state.streams() {
+        all.extend(sections(stream, 0..u64::MAX).map(|section| (Arc::clone(stream), section)));
+    }
+    scanner.start(RecoveryPhase::Checking, all.len());
+    let checks = stream::iter(all).map(|(stream, section)| async move {
+        let checker = SectionChecker { chunks, stream: &stream, entropy, gets };
+        let checked = checker.check(&section, first_index).await?;
+        scanner.count_step();
+        Ok::<_, Error>((stream.id, matches!(section, Section::Page(_)), checked))
+    });
+    let (mut checks, mut missing) = (checks.buffered(GETS_MAX), BTreeMap::<_, Vec<_>>::new());
+    replay.repairs.clear();
+    while let Some((stream_id, is_page, checked)) = checks.try_next().await? {
+        missing.entry(stream_id).or_default().extend(checked.lost.into_iter().map(|it| it.1));
+        if !checked.repaired.is_empty() {
+            let reason = "it is missing or damaged, but other objects have what it held";
+            let repaired = checked.repaired.into_iter();
+            report
+                .ignored_objects
+                .extend(repaired.map(|key| SkippedObject { key, reason: reason.to_owned() }));
+            replay.repairs.push(Repair { stream_id, chunks: checked.chunks, is_page });
+        }
+    }
+    Ok(missing)
+}
+
 async fn audit_stream(
     scanner: &BucketScanner,
-    replay: &Replay,
+    state: &State,
     id: StreamId,
-    objects: &StreamObjects,
+    listing: &BucketListing,
 ) -> Result<(StreamId, StreamAudit), Error> {
     let mut audit = StreamAudit::default();
-    if let Some(stream) = replay.state.stream(id) {
-        audit.check_committed(scanner, stream, objects, replay.first_index).await?;
+    if let Some(objects) = listing.streams.get(&id) {
+        audit.check_unknown(scanner, state, id, objects).await?;
     }
-    audit.check_unknown(scanner, &replay.state, id, objects).await?;
-    scanner.count_step();
     Ok((id, audit))
 }
 
-impl StreamAudit {
-    async fn check_committed(
-        &mut self,
-        scanner: &BucketScanner,
-        stream: &Stream,
-        objects: &StreamObjects,
-        first_index: u64,
-    ) -> Result<(), Error> {
-        let is_listed = |chunk: &ChunkRef| {
-            let name = (chunk.base_offset, chunk.intent, chunk.r, chunk.total_len);
-            let listed =
-                |(it, len): &(ChunkName, u64)| (it.base_offset.get(), it.intent, it.r, *len);
-            objects.chunks.binary_search_by_key(&name, listed).is_ok()
-        };
-        let doubtful = stream.chunks.iter().filter(|it| it.intent >= first_index || !is_listed(it));
-        let doubtful: Vec<ChunkRef> = doubtful.cloned().collect();
-        let checks = doubtful.into_iter().map(|chunk| async move {
-            Ok::<_, Error>((!scanner.is_stored(stream.id, &chunk).await?).then_some(chunk))
-        });
-        let lost: Vec<_> = stream::iter(checks).buffered(GETS_MAX).try_collect().await?;
-        let listed: Vec<ChunkName> = objects.chunks.iter().map(|(name, _)| *name).collect();
-        for lost in lost.into_iter().flatten() {
-            let found = gaps::find_replacements(&scanner.chunks, stream, &lost, &listed).await;
-            let found = found.map_err(Error::Store)?;
-            let earliest = found.last().and_then(|it| it.chunk.as_ref());
-            let end = earliest.map_or(lost.next_offset, |chunk| chunk.base_offset);
-            self.missing.push(lost.base_offset.max(stream.first.get())..end);
-            // The replacements after the first offset cover all that is still retained.
-            let is_retained = |it: &ChunkRestored| {
-                it.chunk.as_ref().is_some_and(|it| it.next_offset > stream.first.get())
-            };
-            self.restored.extend(found.into_iter().filter(is_retained));
-        }
-        Ok(())
-    }
+/// Returns whether the stream refers to a chunk, or may do so in a page or as garbage.
+fn may_refer_to(stream: &Stream, name: &ChunkName) -> bool {
+    let offset = name.base_offset;
+    stream.chunks.at(offset).is_some_and(|chunk| chunk.r == name.r)
+        || stream.pages.at(offset).is_some()
+        || stream.garbage_index(offset).is_some()
+}
 
+impl StreamAudit {
     /// Reads the heads of the chunks that State does not refer to and that may have later records.
     async fn check_unknown(
         &mut self,
@@ -186,15 +192,14 @@ impl StreamAudit {
     ) -> Result<(), Error> {
         let (stream, start) = (state.stream(id), state.epoch_starts().last());
         let mut unknown = Vec::new();
-        for (name @ ChunkName { base_offset, intent, r, .. }, _) in &objects.chunks {
-            if stream.is_some_and(|stream| stream.has_chunk(*base_offset, *intent, *r)) {
+        for name @ ChunkName { base_offset, intent, .. } in &objects.chunks {
+            if stream.is_some_and(|stream| may_refer_to(stream, name)) {
                 continue;
             }
             match start.filter(|start| *intent < start.index) {
                 Some(start) => {
-                    let is_known = stream.is_some_and(|it| it.refers_to(*base_offset, *intent, *r));
-                    let is_late = stream.is_none() || *intent > start.previous_index;
-                    self.late_objects += usize::from(is_late && !is_known);
+                    self.late_objects +=
+                        usize::from(stream.is_none() || *intent > start.previous_index);
                 }
                 None if stream.is_none_or(|it| *base_offset >= it.shipped) => unknown.push(*name),
                 None => {}

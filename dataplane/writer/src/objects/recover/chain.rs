@@ -1,7 +1,7 @@
 //! Selects the chunks that form a stream when there is no log. This module does no I/O.
 //!
-//! Several chunks may cover the same range: retries of one upload, and chunks from a Writer that
-//! had already been fenced. Of all paths through the chunks, the one that ends in the newest
+//! Several chunks may cover the same range: retries of one upload, a merged chunk and its sources,
+//! and chunks from a Writer that had already been fenced. Of all paths through the chunks, the one that ends in the newest
 //! history is chosen. A path continues after a gap, so a lost chunk loses only its own range.
 
 use std::collections::{BTreeMap, HashSet};
@@ -79,7 +79,8 @@ impl ChainPaths {
     fn next(&self, end: &ChainEnd) -> Option<&(PathScore, ChainLink)> {
         self.links.range(end.next..).find_map(|(_, here)| {
             let followers = here.iter().filter(|(_, link)| self.may_follow(end, link));
-            followers.max_by_key(|(score, _)| *score)
+            // A merged chunk wins, because some of its sources may be deleted.
+            followers.max_by_key(|(score, link)| (*score, link.chunk.next_offset))
         })
     }
 

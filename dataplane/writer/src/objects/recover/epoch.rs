@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Entropy, StreamId};
-use stored::{ChunkRef, MarkedChunk, SafeOffset};
+use stored::{ChunkRef, GarbageRange, SafeOffset};
 
 use super::fence::RecoveryFence;
 use super::scan::BucketListing;
@@ -47,8 +47,7 @@ impl NewEpoch {
         let known = snapshots.chain(archived).chain(lost.applied().map(|it| (it.term, it.index)));
         let (term, previous_index) =
             known.fold((0, 0), |max, it| (max.0.max(it.0), max.1.max(it.1)));
-        let intents = listing.streams.values().flat_map(|it| &it.chunks).map(|(it, _)| it.intent);
-        let index = intents.fold(previous_index, u64::max).saturating_add(INDEX_GAP);
+        let index = listing.intent_max.max(previous_index).saturating_add(INDEX_GAP);
         // No earlier log can have had this node id, because no other recovery has this epoch.
         let node_id = lost.next_node_id().max(u64::from(fence.epoch) * NODE_IDS_PER_EPOCH + 1);
         let identity =
@@ -105,15 +104,18 @@ impl NewEpoch {
 
     /// Adds the new chunks, and marks those whose records the lost log had already trimmed.
     fn commit(&self, stream: &mut stored::Stream, shipped: ShippedStream, running_ms: u64) {
-        for chunk in shipped.chunks {
-            let ChunkRef { base_offset, next_offset, intent, r, .. } = chunk;
-            if next_offset <= stream.first_offset {
-                let (index, marked_ms) = (self.at.index, running_ms);
-                stream.marked_chunks.push(MarkedChunk { base_offset, intent, r, index, marked_ms });
-            } else {
-                stream.chunks.push(ChunkRef { sealed_running_ms: running_ms, ..chunk });
-            }
-        }
+        let (trimmed, retained): (Vec<_>, Vec<_>) =
+            shipped.chunks.into_iter().partition(|it| it.next_offset <= stream.first_offset);
+        stream.garbage.extend(trimmed.last().map(|last| GarbageRange {
+            base_offset: stream.shipped_offset,
+            next_offset: last.next_offset,
+            trimmed: true,
+            index: self.at.index,
+            marked_ms: running_ms,
+        }));
+        stream.chunks.extend(
+            retained.into_iter().map(|it| ChunkRef { sealed_running_ms: running_ms, ..it }),
+        );
         stream.shipped_offset = stream.next_offset;
         stream.last_digest = shipped.digest.to_vec().into();
         stream.key_object_r = shipped.key_object_r;

@@ -112,9 +112,9 @@ async fn read_stream(
         Err(error) => return Ok(Err(error)),
     };
     let (names, stream_key) = (objects.chunks.clone(), &key.object.key);
-    let heads = names.into_iter().map(|(name, _)| async move {
-        Ok::<_, Error>((name, scanner.head(&name, stream_key).await?))
-    });
+    let heads = names
+        .into_iter()
+        .map(|name| async move { Ok::<_, Error>((name, scanner.head(&name, stream_key).await?)) });
     let heads: Vec<_> = stream::iter(heads).buffered(GETS_MAX).try_collect().await?;
     let (mut links, mut rejected) = (Vec::new(), Vec::new());
     for (name, head) in heads {

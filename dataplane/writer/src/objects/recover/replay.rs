@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_storage::ObjectKey;
@@ -36,10 +37,19 @@ pub(super) struct Replay {
     pub(super) applied: Vec<ListedArchive>,
     /// The Writer's archive interval, according to the last object.
     pub(super) interval_ms: u64,
+    /// The sections of `state` that have lost objects, which others can replace.
+    pub(super) repairs: Vec<Repair>,
     /// The newer snapshots that cannot be opened.
     unreadable: Vec<((u32, u64), SkippedObject)>,
     /// The digests of the applied entries at which a listed object ends, or after which one starts.
     digests: BTreeMap<u64, EntryDigest>,
+}
+
+/// The chunks that replace a section of an index.
+pub(super) struct Repair {
+    pub(super) stream_id: StreamId,
+    pub(super) chunks: Vec<ChunkRef>,
+    pub(super) is_page: bool,
 }
 
 /// What one pass over the archive could not apply.

@@ -5,14 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use pyramid_protocol::StreamId;
-use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_storage::chunk::{self, Chunk, Digests};
 use pyramid_storage::key_object::{self, KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::object_names::{ChunkName, SnapshotName};
 use pyramid_storage::object_store::{self, ListedObject, Object};
 use pyramid_storage::snapshot_object::{self, SnapshotId};
 use pyramid_storage::{DamagedError, ObjectKey, StreamKey, archive_object};
-use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, watch};
 
 use super::chain::ChainLink;
@@ -42,6 +40,8 @@ pub(super) struct BucketListing {
     /// The snapshots and their lengths, oldest first.
     pub(super) snapshots: Vec<(SnapshotName, u64)>,
     pub(super) archive: Vec<ListedArchive>,
+    /// The highest log index in the name of a chunk or page.
+    pub(super) intent_max: u64,
 }
 
 /// The objects of one stream.
@@ -49,8 +49,8 @@ pub(super) struct BucketListing {
 pub(super) struct StreamObjects {
     /// The random suffix (`r`) in the name of each key object.
     pub(super) key_objects: Vec<u64>,
-    /// The chunks and their lengths, in offset order.
-    pub(super) chunks: Vec<(ChunkName, u64)>,
+    /// The chunks, in offset order.
+    pub(super) chunks: Vec<ChunkName>,
 }
 
 impl BucketListing {
@@ -83,7 +83,7 @@ pub(super) struct BucketScanner {
     pub(super) chunks: ChunkStore,
     progress: watch::Sender<RecoveryProgress>,
     /// Limits the number of concurrent reads.
-    gets: Semaphore,
+    pub(super) gets: Semaphore,
 }
 
 impl BucketScanner {
@@ -101,9 +101,16 @@ impl BucketScanner {
     }
 
     /// Lists the archive last, so that a running Writer has archived what the others refer to.
-    pub(super) async fn list(&self) -> Result<BucketListing, Error> {
+    ///
+    /// Without `keeps_history`, the chunks that are older than all snapshots are left out, so that
+    /// memory does not depend on their number. The index of any replay has those that count.
+    pub(super) async fn list(&self, keeps_history: bool) -> Result<BucketListing, Error> {
         self.start(RecoveryPhase::Listing, 0);
         let (names, mut found) = (&self.chunks.names, BucketListing::default());
+        let snapshots = self.chunks.store.list(&names.snapshots_prefix(), None).await;
+        let snapshots = snapshots.map_err(Error::Store)?.objects.into_iter();
+        let indexes = snapshots.filter_map(|it| Some(names.parse_snapshot(&it.key)?.index));
+        let history_upto = indexes.min().filter(|_| !keeps_history);
         let prefixes =
             [names.all_chunks_prefix(), names.all_key_objects_prefix(), names.snapshots_prefix()];
         for prefix in prefixes {
@@ -111,7 +118,11 @@ impl BucketScanner {
             while let Some(page) = pages.next().await.map_err(Error::Store)? {
                 for ListedObject { key, len } in page {
                     if let Some(name) = names.parse_chunk(&key) {
-                        found.streams.entry(name.stream_id).or_default().chunks.push((name, len));
+                        found.intent_max = found.intent_max.max(name.intent);
+                        let chunks = &mut found.streams.entry(name.stream_id).or_default().chunks;
+                        chunks.extend(Some(name).filter(|it| Some(it.intent) > history_upto));
+                    } else if let Some(name) = names.parse_page(&key) {
+                        found.intent_max = found.intent_max.max(name.intent);
                     } else if let Some((id, r)) = names.parse_key_object_name(&key) {
                         found.streams.entry(id).or_default().key_objects.push(r);
                     } else if let Some(name) = names.parse_snapshot(&key) {
@@ -213,20 +224,6 @@ impl BucketScanner {
             && (header.intent, header.total_len) == (name.intent, found.total_len);
         let Digests { before, after } = header.digests(key).filter(|_| is_named)?;
         Some(ChainLink { chunk: chunk.to_ref(&found.bytes, name.r)?, before, after })
-    }
-
-    /// Returns whether the object of a committed chunk has the length and the head that the log pins.
-    pub(super) async fn is_stored(&self, id: StreamId, chunk: &ChunkRef) -> Result<bool, Error> {
-        let key = self.chunks.names.chunk_of(id, chunk);
-        for _ in 0..READS_MAX {
-            if let Some(found) = self.get(&key, chunk.head_len.into()).await?
-                && found.total_len == chunk.total_len
-                && Sha256::digest(&found.bytes).as_slice() == chunk.head_sha256
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// Reads an object until it opens, at most [`READS_MAX`] times.

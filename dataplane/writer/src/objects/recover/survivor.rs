@@ -165,10 +165,11 @@ impl Survivor {
             last.is_some_and(|last| !log.has_entry(last, term_at))
                 || names.parse_chunk(key).is_some_and(|name| !log.has_chunk(&name))
         };
-        let committed = log
-            .whole
-            .streams()
-            .flat_map(|stream| stream.chunks.iter().map(|chunk| names.chunk_of(stream.id, chunk)));
+        // The pages stand for their chunks, which the sweep checks later.
+        let committed = log.whole.streams().flat_map(|stream| {
+            let pages = stream.pages.iter().map(|page| names.page_of(stream.id, page));
+            pages.chain(stream.chunks.iter().map(|chunk| names.chunk_of(stream.id, chunk)))
+        });
         let snapshot =
             self.view.snapshot().map(|it| names.snapshot(it.epoch, it.index, it.term, it.r));
         let mut missing: BTreeSet<ObjectKey> = committed.chain(snapshot).collect();
@@ -300,9 +301,13 @@ impl SurvivingLog {
                 && term_at(index).is_none_or(|own| own == term))
     }
 
-    /// Returns whether the log has the seal of a chunk. A seal is committed before its upload.
+    /// Returns whether the log has the seal of a chunk. A seal is committed before its upload. A
+    /// merged chunk has no seal, and only records that were shipped before.
     fn has_chunk(&self, name: &ChunkName) -> bool {
+        let is_shipped =
+            self.whole.stream(name.stream_id).is_some_and(|it| name.base_offset < it.shipped);
         Some(name.intent) <= self.known.applied().map(|id| id.index)
+            || (is_shipped && name.intent <= self.last.index)
             || self.uncertain_seals.contains(&(
                 name.intent,
                 name.stream_id.get(),

@@ -9,8 +9,10 @@ use pyramid_storage::{Keks, ObjectKey, ObjectNames, ObjectStore, cluster_file, o
 
 use super::report::RecoveryReport;
 use crate::log::data_dir;
+use crate::objects::index;
 use crate::objects::{self, snapshot};
 use crate::state::ImageError;
+use pyramid_protocol::text::error_chain;
 
 /// The inputs of a recovery.
 pub struct RecoverySource {
@@ -193,6 +195,17 @@ pub enum Error {
     /// The snapshot of the recovered State could not be stored.
     #[error("store the recovered state")]
     Snapshot(#[source] snapshot::Error),
+}
+
+impl From<index::Error> for Error {
+    fn from(error: index::Error) -> Self {
+        match error {
+            index::Error::Store(error) => Self::Store(error),
+            index::Error::Key(_) | index::Error::LostPage { .. } => {
+                Self::Changed(error_chain(&error))
+            }
+        }
+    }
 }
 
 impl Error {

@@ -168,22 +168,25 @@ impl ShipperHandle {
         is_only_kek || snapshots.all_at_or_after(state.keys_changed_index())
     }
 
-    /// Returns whether the deletion of objects, or the retirement of an older KEK, is waiting only
-    /// for newer snapshots.
+    /// Returns whether the objects of a deleted stream are waiting only for newer snapshots.
     #[must_use]
-    pub(in crate::objects) fn waits_for_snapshots(&self, snapshots: &SnapshotRetention) -> bool {
+    pub(in crate::objects) fn deletion_waits_for(&self, snapshots: &SnapshotRetention) -> bool {
         let running_ms = self.appender.running_ms().filter(|_| !self.is_on_hold());
         let Some(running_ms) = running_ms else { return false };
         let wait = self.defaults.delete_wait;
         self.view.read(|state, _| {
-            let mut marked = state.streams_with_pending_chunks().filter_map(|it| it.marked.first());
-            state.all_deleting().any(|(_, item)| {
-                is_due(item, running_ms, wait) && !is_unreferenced(item, snapshots)
-            }) || marked.any(|item| {
-                has_elapsed(item.marked_ms, running_ms, wait)
-                    && !snapshots.all_at_or_after(item.index)
-            }) || (!self.snapshots_use_active_kek(state, snapshots) && state.is_rotated())
+            let mut deleting = state.all_deleting();
+            deleting.any(|(_, it)| is_due(it, running_ms, wait) && !is_unreferenced(it, snapshots))
         })
+    }
+
+    /// Returns whether the retirement of an older KEK is waiting only for newer snapshots.
+    #[must_use]
+    pub(in crate::objects) fn rotation_waits_for(&self, snapshots: &SnapshotRetention) -> bool {
+        !self.is_on_hold()
+            && self.view.read(|state, _| {
+                !self.snapshots_use_active_kek(state, snapshots) && state.is_rotated()
+            })
     }
 
     /// Returns the keys for wrapping and encrypting.

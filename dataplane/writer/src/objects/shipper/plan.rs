@@ -6,8 +6,9 @@ use pyramid_protocol::pb::stored::v1::OpenSeal;
 use pyramid_protocol::pb::v1::StreamSettings;
 use pyramid_protocol::{Offset, millis};
 
-use crate::state::Stream;
+use crate::objects::index::PAGE_CHUNKS_MAX;
 use crate::state::live_index::UnsealedTail;
+use crate::state::{REFERENCE_BYTES, Stream};
 
 /// The largest configurable chunk size, in record bytes. With little memory the effective limit is
 /// lower; see [`ShipperSettings::chunk_bytes_max`].
@@ -38,7 +39,7 @@ pub struct ShipperSettings {
     pub chunk_age: Duration,
     /// The memory limit for chunks that are being built or uploaded.
     pub chunk_memory_bytes_max: u64,
-    /// How long trimmed chunks and the objects of deleted streams are kept.
+    /// How long trimmed and merged chunks and the objects of deleted streams are kept.
     pub delete_wait: Duration,
     /// How long an object must have been unreferenced before it is deleted as an orphan.
     pub orphan_age: Duration,
@@ -48,6 +49,28 @@ pub struct ShipperSettings {
     pub archive_bytes_max: u64,
     /// The memory limit for the live index.
     pub live_index_bytes_max: u64,
+    /// When chunks are merged, and when their references move into index pages.
+    pub index: IndexLimits,
+}
+
+/// The thresholds of the compactor. Only tests use other values than those of [`IndexLimits::new`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexLimits {
+    /// The number of small chunks of one generation that are merged, at least 2.
+    pub merge_chunks: usize,
+    /// The number of chunks in a full index page, at least 1.
+    pub page_chunks_max: usize,
+    /// The number of chunks of all streams above which references move into pages early.
+    pub unpaged_chunks_max: usize,
+}
+
+impl IndexLimits {
+    /// Returns the limits for references that may use this many bytes of memory.
+    #[must_use]
+    pub const fn new(unpaged_bytes_max: usize) -> Self {
+        let unpaged_chunks_max = unpaged_bytes_max / REFERENCE_BYTES;
+        Self { merge_chunks: 16, page_chunks_max: PAGE_CHUNKS_MAX, unpaged_chunks_max }
+    }
 }
 
 /// The thresholds at which one stream is sealed.
@@ -137,13 +160,14 @@ pub(super) fn next_build(stream: &Stream, built: Option<Offset>) -> NextBuild {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use pyramid_protocol::pb::stored::v1::command::Command;
 
     use super::*;
     use crate::state::tests::fixture::{ORDERS, TestLog, commit, id, key_stored, op, seal};
 
-    const DEFAULTS: ShipperSettings = ShipperSettings {
+    pub(crate) const DEFAULTS: ShipperSettings = ShipperSettings {
+        index: IndexLimits::new(1 << 20),
         archive_interval: Duration::from_secs(2),
         archive_bytes_max: 1 << 20,
         live_index_bytes_max: 1 << 20,

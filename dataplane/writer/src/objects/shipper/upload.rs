@@ -29,8 +29,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio::try_join;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::limits::{BuildPermit, ChunkContent, ChunkPermit, UploadResult};
-pub(super) use self::limits::{BuildSlots, ChunkMemory, UploadSlots};
+use self::limits::{BuildPermit, ChunkPermit, UploadResult};
+pub(super) use self::limits::{BuildSlots, ChunkContent, ChunkMemory, UploadSlots};
 use crate::log::appender::AppenderFailure;
 use crate::log::live;
 use crate::log::wal::Wal;
@@ -404,7 +404,8 @@ impl ChunkUploader {
         Ok((ChunkBuild { seal, chunk }, digest_after))
     }
 
-    async fn put(&self, sealed: &SealedChunk) -> Result<(), Error> {
+    /// Stores a chunk, and reads its head back.
+    pub(super) async fn put(&self, sealed: &SealedChunk) -> Result<(), Error> {
         let store = &self.chunks.store;
         store
             .put(sealed.key(), sealed.bytes().clone(), Condition::Absent)
@@ -451,7 +452,7 @@ impl ChunkUploader {
         }
     }
 
-    async fn command(&self, command: Command) -> Result<(), Error> {
+    pub(super) async fn command(&self, command: Command) -> Result<(), Error> {
         let (_, applied) =
             self.handle.appender.command_retrying_when_full(command).await.map_err(Error::Log)?;
         applied.command_result().map_err(Error::Refused)

@@ -328,12 +328,19 @@ impl TestCase {
         assert_eq!(stream.replaced_key_r, model.replaced_key_r());
         assert_eq!(stream.wrapped_key.kek_id, model.kek_id());
         assert_eq!(stream.key_generation(), model.key_generation());
-        let left = model.seals.iter().filter(|seal| !seal.is_deleted);
-        let (marked, left): (Vec<_>, Vec<_>) = left.partition(|seal| seal.marked.is_some());
-        let actual = stream.marked.iter();
+        let (marked, left): (Vec<_>, Vec<_>) =
+            model.seals.iter().partition(|seal| seal.marked.is_some());
+        // The first trim has its own range, and a second range has all later ones.
+        let (oldest, later): (Vec<_>, Vec<_>) =
+            marked.iter().copied().partition(|seal| seal.marked == marked[0].marked);
+        let expected = [oldest, later].into_iter().filter_map(|seals| {
+            let (first, last) = seals.first().zip(seals.last())?;
+            Some((first.base..last.next, last.marked))
+        });
+        let actual = stream.garbage.iter();
         let actual =
-            actual.map(|item| (item.base_offset, item.intent, Some((item.index, item.marked_ms))));
-        assert!(actual.eq(marked.iter().map(|seal| (seal.base, seal.intent, seal.marked))));
+            actual.map(|it| (it.base_offset..it.next_offset, Some((it.index, it.marked_ms))));
+        assert!(actual.eq(expected));
         let (done, open): (Vec<_>, Vec<_>) =
             left.into_iter().partition(|seal| seal.committed.is_some());
         let chunks =
@@ -619,13 +626,7 @@ impl EntryGenerator {
                 let first_offset = self.random_below(stream.next() + 2);
                 Command::Trim(stored::Trim { stream_id, first_offset })
             }
-            39..=42 => match self.one_in(2) {
-                true => Command::Retain(stored::Retain { stream_id }),
-                false => {
-                    let base_offset = self.random_below(stream.next() + 1);
-                    Command::ChunksDeleted(stored::ChunksDeleted { stream_id, base_offset })
-                }
-            },
+            39..=42 => Command::Retain(stored::Retain { stream_id }),
             43..=56 => Command::Seal(self.seal(stream, stream_id)),
             57..=78 => Command::ChunkCommitted(self.commit(stream, stream_id)),
             79 | 80 => {

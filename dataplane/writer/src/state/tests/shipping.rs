@@ -56,22 +56,20 @@ fn seals_must_be_contiguous_and_within_the_stream() {
 }
 
 #[test]
-fn stream_is_pending_while_it_has_seals_or_marked_chunks() {
+fn stream_is_listed_while_it_has_open_seals() {
     let mut log = TestLog::with_orders(1);
     log.appended(op(ORDERS, 1));
     log.command(key_stored(ORDERS, 3));
     let first = log.next_id().index;
-    let chunks_deleted = stored::ChunksDeleted { stream_id: ORDERS, base_offset: 0 };
     for (command, expected) in [
         (seal(ORDERS, 0, 1), 1),
         (commit_command(commit(first, 0, 1, (0, 1))), 0),
-        (trim(ORDERS, 1), 1),
-        (Command::ChunksDeleted(chunks_deleted), 0),
+        (trim(ORDERS, 1), 0),
         (seal(ORDERS, 1, 2), 1),
         (delete(ORDERS), 0),
     ] {
         log.command(command.clone());
-        assert_eq!(log.state.streams_with_pending_chunks().count(), expected, "{command:?}");
+        assert_eq!(log.state.streams_with_open_seals().count(), expected, "{command:?}");
         assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state, "{command:?}");
     }
 }
@@ -224,18 +222,14 @@ fn retain() -> Command {
     Command::Retain(stored::Retain { stream_id: ORDERS })
 }
 
-fn chunks_deleted(base_offset: u64) -> Command {
-    Command::ChunksDeleted(stored::ChunksDeleted { stream_id: ORDERS, base_offset })
-}
-
 fn trimmed_outcome(first: u64) -> ControlOutcome {
     ControlOutcome::Trimmed { first: Offset::new(first) }
 }
 
-/// Returns the base offsets of the marked chunks and of the remaining chunks.
+/// Returns the offsets in the garbage ranges, and the base offsets of the remaining chunks.
 fn base_offsets(log: &TestLog) -> (Vec<u64>, Vec<u64>) {
     let stream = log.orders();
-    let marked = stream.marked.iter().map(|item| item.base_offset).collect();
+    let marked = stream.garbage.iter().flat_map(|it| it.base_offset..it.next_offset).collect();
     (marked, stream.chunks.iter().map(|item| item.base_offset).collect())
 }
 
@@ -288,7 +282,7 @@ fn trim_marks_chunks_entirely_below_first_offset() {
     assert_eq!(base_offsets(&log), (vec![0, 1], vec![2, 3]));
     let marked_at = (log.state.applied().unwrap().index, log.running_ms);
     let stream = log.orders();
-    assert_eq!((stream.marked[1].index, stream.marked[1].marked_ms), marked_at);
+    assert_eq!((stream.garbage[0].index, stream.garbage[0].marked_ms), marked_at);
     assert_eq!(stream.chunks.total_len(), 200);
     // A chunk that is shipped after the trim is marked too.
     log.command(trim(ORDERS, 5));
@@ -297,32 +291,6 @@ fn trim_marks_chunks_entirely_below_first_offset() {
     assert_eq!(base_offsets(&log), (vec![0, 1, 2, 3, 4], vec![]));
     assert_eq!(log.offsets(ORDERS), (5, 5, 5));
     assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
-}
-
-#[test]
-fn deleted_chunks_are_removed_from_state() {
-    let mut log = log_with_hourly_chunks(StreamSettings::default());
-    log.command(trim(ORDERS, 3));
-    let chunk = log.orders().chunks.iter().next().unwrap().clone();
-    let marked = log.orders().marked[0];
-    let refers_to =
-        |log: &TestLog, base, intent, r| log.orders().refers_to(Offset::new(base), intent, r);
-    assert!(refers_to(&log, 3, chunk.intent, chunk.r));
-    assert!(refers_to(&log, 0, marked.intent, marked.r));
-    assert!(!refers_to(&log, 3, chunk.intent, chunk.r + 1));
-    assert!(!refers_to(&log, 0, marked.intent, marked.r + 1));
-    let applied = log.control(chunks_deleted(1));
-    assert_eq!(applied.control, Some(ControlOutcome::ObjectsDeleted));
-    assert_eq!(applied.change, Some(StateChange::ObjectsDeleted { stream_id: id(ORDERS) }));
-    assert_eq!(base_offsets(&log), (vec![2], vec![3]));
-    assert!(!refers_to(&log, 0, marked.intent, marked.r));
-    assert_eq!(log.control(chunks_deleted(1)).change, None);
-    // Unmarked chunks are kept, whatever offset the command names.
-    log.command(chunks_deleted(9));
-    assert_eq!(base_offsets(&log), (vec![], vec![3]));
-    log.command(delete(ORDERS));
-    assert_eq!(log.apply_refused(chunks_deleted(9)), ControlRefusal::NotFound);
-    assert_eq!(log.apply_refused(retain()), ControlRefusal::NotFound);
 }
 
 #[test]
@@ -341,4 +309,123 @@ fn wall_clock_jump_expires_no_record() {
     assert_eq!(log.command(retain()), trimmed_outcome(0));
     log.running_ms += 1;
     assert_eq!(log.command(retain()), trimmed_outcome(1));
+}
+
+/// Returns `orders` of [`log_with_hourly_chunks`] with its first three chunks in a page.
+fn log_with_page(settings: StreamSettings) -> (TestLog, Vec<stored::ChunkRef>) {
+    let mut log = log_with_hourly_chunks(settings);
+    let chunks: Vec<_> = log.orders().chunks.iter().cloned().collect();
+    assert_eq!(log.command(replace(&log, page(&chunks[..3]), 0..0)), ControlOutcome::Committed);
+    (log, chunks)
+}
+
+fn page(chunks: &[stored::ChunkRef]) -> Option<stored::PageRef> {
+    pyramid_storage::index_page::summarize(&stored::PageRef::default(), chunks)
+}
+
+/// Returns the command that stores `page`, or else a chunk with the `merged` offsets.
+fn replace(log: &TestLog, page: Option<stored::PageRef>, merged: std::ops::Range<u64>) -> Command {
+    let (base_offset, next_offset) = (merged.start, merged.end);
+    let chunk = stored::ChunkRef { base_offset, next_offset, ..Default::default() };
+    Command::ChunksReplaced(stored::ChunksReplaced {
+        stream_id: ORDERS,
+        index_revision: log.orders().index_revision,
+        intent: log.state.applied().unwrap().index,
+        chunks: page.is_none().then_some(chunk).into_iter().collect(),
+        page,
+        merged_base_offset: base_offset,
+        merged_next_offset: next_offset,
+    })
+}
+
+fn garbage(log: &TestLog) -> Vec<(u64, u64, bool)> {
+    log.orders().garbage.iter().map(|it| (it.base_offset, it.next_offset, it.trimmed)).collect()
+}
+
+#[test]
+fn page_replaces_references_and_then_an_older_page() {
+    let (mut log, chunks) = log_with_page(StreamSettings::default());
+    let sizes = |log: &TestLog| {
+        let stream = log.orders();
+        (stream.chunk_count(), stream.chunk_bytes(), log.state.unpaged_chunk_count())
+    };
+    assert_eq!((sizes(&log), garbage(&log)), ((4, 400, 1), vec![]));
+    for (page, merged) in [(page(&chunks[1..]), 0..0), (page(&chunks[..2]), 0..0), (None, 0..4)] {
+        assert_eq!(log.apply_refused(replace(&log, page, merged)), ControlRefusal::IndexChanged);
+    }
+    log.command(replace(&log, page(&chunks), 0..0));
+    assert_eq!((sizes(&log), garbage(&log)), ((4, 400, 0), vec![(2, 3, false)]));
+    assert_eq!(State::decode(&log.state.encode()).unwrap(), log.state);
+}
+
+#[test]
+fn merge_is_refused_after_a_trim_or_another_change() {
+    let before = log_with_hourly_chunks(StreamSettings::default());
+    let merge = replace(&before, None, 1..3);
+    let index = before.state.applied().unwrap().index;
+    let snapshot = stored::SnapshotDescriptor {
+        index,
+        complete_at: index,
+        sha256: vec![0; 32].into(),
+        membership: Some(stored::Membership::default()),
+        ..Default::default()
+    };
+    let published =
+        Command::SnapshotPublished(stored::SnapshotPublished { snapshot: Some(snapshot) });
+    for first in [trim(ORDERS, 2), replace(&before, None, 1..3), published] {
+        let mut log = before.clone();
+        assert_eq!(log.control(first).command_result(), Ok(()));
+        assert_eq!(log.apply_refused(merge.clone()), ControlRefusal::IndexChanged);
+    }
+    let mut log = before;
+    log.command(trim(ORDERS, 1));
+    assert_eq!(log.command(merge), ControlOutcome::Committed);
+    assert_eq!(garbage(&log), [(0, 1, true), (1, 3, false)]);
+    // The merged chunk stays, but a part of it is trimmed now.
+    log.command(trim(ORDERS, 2));
+    assert_eq!(log.apply_refused(replace(&log, None, 1..4)), ControlRefusal::IndexChanged);
+}
+
+#[test]
+fn part_of_a_page_is_trimmed_only_if_it_has_expired() {
+    let settings = StreamSettings { retention_ms: 3 * HOUR_MS, ..Default::default() };
+    let (mut log, chunks) = log_with_page(settings);
+    let cut = |at: usize| {
+        let (page, sealed_running_ms) = (page(&chunks[at..3]), chunks[at - 1].sealed_running_ms);
+        Command::PageTrimmed(stored::PageTrimmed { stream_id: ORDERS, page, sealed_running_ms })
+    };
+    let is_due = |log: &TestLog| log.orders().page_to_trim(log.running_ms).is_some();
+    assert_eq!((log.command(retain()), is_due(&log)), (trimmed_outcome(0), true));
+    assert_eq!(log.apply_refused(cut(2)), ControlRefusal::IndexChanged);
+    assert_eq!((log.command(cut(1)), is_due(&log)), (trimmed_outcome(1), false));
+    assert_eq!(log.apply_refused(cut(1)), ControlRefusal::IndexChanged);
+    log.command(trim(ORDERS, 2));
+    assert!(is_due(&log));
+    assert_eq!((log.command(cut(2)), log.orders().chunk_bytes()), (trimmed_outcome(2), 200));
+    log.running_ms += 2 * HOUR_MS;
+    assert_eq!((log.command(retain()), log.orders().pages.len()), (trimmed_outcome(3), 0));
+    assert_eq!(garbage(&log), [(0, 1, true), (1, 3, true)]);
+}
+
+#[test]
+fn deletion_advances_only_the_range_that_it_names() {
+    let mut log = log_with_hourly_chunks(StreamSettings::default());
+    log.command(trim(ORDERS, 2));
+    log.command(trim(ORDERS, 3));
+    let [older, newer] = [0, 1].map(|at| log.orders().garbage[at].index);
+    let deleted = |index, next_offset| {
+        let stream_id = ORDERS;
+        Command::GarbageDeleted(stored::GarbageDeleted {
+            stream_id,
+            trimmed: true,
+            index,
+            next_offset,
+        })
+    };
+    log.command(trim(ORDERS, 4));
+    assert_eq!(log.control(deleted(newer, 3)).change, None, "the range has grown since");
+    log.command(deleted(older, 1));
+    assert_eq!(garbage(&log), [(1, 2, true), (2, 4, true)]);
+    log.command(deleted(older, 2));
+    assert_eq!(garbage(&log), [(2, 4, true)]);
 }

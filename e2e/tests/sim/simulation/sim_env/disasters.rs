@@ -144,7 +144,7 @@ impl SimEnv {
     async fn recover(&mut self) -> anyhow::Result<RecoveryReport> {
         let store = Arc::clone(&self.writer.store);
         let planned = self.writer[0].open_recovery(Arc::clone(&store), OPTIONS)?.await?;
-        self.check_prefix(&planned, &store)?;
+        self.check_prefix(&planned)?;
         // Log time jumps with the clocks, and an upload may hang for longer than chunks may go on.
         let is_explained =
             |loss: &Loss| matches!(loss, Loss::ArchiveEndsEarly | Loss::LeftOut { .. });
@@ -176,14 +176,11 @@ impl SimEnv {
     }
 
     /// Checks that a recovery has the State of the lost Writer at its index.
-    fn check_prefix(&self, recovery: &Recovery, store: &MemoryStore) -> anyhow::Result<()> {
+    fn check_prefix(&self, recovery: &Recovery) -> anyhow::Result<()> {
         let (state, index) = (recovery.state(), recovery.report().index.context("no index")?);
         let observer = self.writer.observer.as_ref().context("no observer")?;
         let expected = observer.state_at(index).context("the index was never committed")?;
-        let mut missing = objects::missing_objects(&expected, store)?;
-        missing.retain(|key| key.as_str().ends_with(".pyc"));
-        // A repeated upload may replace a missing chunk.
-        ensure!(*state == expected || !missing.is_empty(), "{state:?} differs from {expected:?}");
+        ensure!(*state == expected, "{state:?} differs from {expected:?}");
         Ok(())
     }
 
@@ -203,7 +200,7 @@ impl SimEnv {
             Err(Error::NoLog { .. } | Error::Empty { .. }) => return Ok(()),
             Err(error) => bail!(error),
         };
-        self.check_prefix(&recovery, &copy)?;
+        self.check_prefix(&recovery)?;
         let report = recovery.report().clone();
         self.disasters.copies[usize::from(!report.is_complete())] += 1;
         let is_whole = !report.is_complete() || report.index >= last_archived(&copy)?;
@@ -214,8 +211,10 @@ impl SimEnv {
         machine.recover(options)?.await?;
         // Now every record must be in a chunk, except for those that were reported as missing.
         let recovered = machine.open_recovery(Arc::clone(&copy), options)?.await?;
-        let options =
-            verify::Options { writer: Some(recovered.expected_chunks()), ..Default::default() };
+        let options = verify::Options {
+            writer: Some(recovered.expected_chunks().await?),
+            ..Default::default()
+        };
         let verified =
             verify::verify(copy, &names, &machine.key_file.keks()?, &options, &mut |_| ()).await?;
         let has_gaps = report.streams.iter().any(|stream| !stream.missing.is_empty());

@@ -30,14 +30,14 @@ pub(crate) struct ChunkMemory {
 
 /// The size of the input of a chunk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ChunkContent {
-    pub(super) record_bytes: u64,
+pub(crate) struct ChunkContent {
+    pub(crate) record_bytes: u64,
     /// An upper bound on the number of batches.
-    pub(super) batches_max: u64,
+    pub(crate) batches_max: u64,
 }
 
 /// The memory of one chunk. Dropping it frees the memory.
-pub(super) struct ChunkPermit(OwnedSemaphorePermit);
+pub(crate) struct ChunkPermit(OwnedSemaphorePermit);
 
 impl ChunkMemory {
     /// Creates a budget. `chunk_bytes_max` is the record size of the largest chunk.
@@ -50,7 +50,7 @@ impl ChunkMemory {
     }
 
     /// Waits, in FIFO order, for the memory to build a chunk.
-    pub(super) async fn acquire(&self, content: ChunkContent) -> ChunkPermit {
+    pub(crate) async fn acquire(&self, content: ChunkContent) -> ChunkPermit {
         let permit = Arc::clone(&self.free).acquire_many_owned(self.build_bytes(content));
         ChunkPermit(permit.await.expect("the semaphore is never closed"))
     }

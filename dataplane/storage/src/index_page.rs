@@ -1,0 +1,125 @@
+//! An index page stores the references to a range of a stream's chunks, so that the Writer need not
+//! keep them in memory.
+//!
+//! A page never changes, and the log pins its hash. It is sealed under the stream key, so a key
+//! rotation rewrites no page, and the deletion of the stream erases it.
+
+use bytes::Bytes;
+use prost::Message as _;
+use pyramid_protocol::pb::stored::v1::{ChunkRef, IndexPage, PageRef};
+use pyramid_protocol::{Entropy, StreamId};
+use sha2::{Digest as _, Sha256};
+
+use crate::{
+    chunk::DamagedError,
+    cluster_id::ClusterId,
+    keys::StreamKey,
+    object_names::ObjectNames,
+    sealed_object::{self, ObjectIdentity, ObjectKind},
+};
+
+/// Seals consecutive `chunks`, and returns the object and its reference. Returns `None` if there
+/// are no chunks, if they exceed 4 MiB, or if `stream_key` lacks the generation of the last one.
+#[must_use]
+pub fn seal(
+    cluster_id: ClusterId,
+    stream_id: StreamId,
+    intent: u64,
+    chunks: &[ChunkRef],
+    stream_key: &StreamKey,
+    entropy: &dyn Entropy,
+) -> Option<(Bytes, PageRef)> {
+    // A newer generation may not be in a key object yet.
+    let keys = stream_key.at_generation(chunks.last()?.key_generation)?.index_keys();
+    let (content, r) = (IndexPage { chunks: chunks.to_vec() }.encode_to_vec(), entropy.u64());
+    let bytes = sealed_object::seal(&identity(cluster_id, stream_id, r), &content, &keys, entropy)?;
+    let (size, sha256) = (u32::try_from(bytes.len()).ok()?, Sha256::digest(&bytes).to_vec().into());
+    let page = summarize(&PageRef { intent, r, size, sha256, ..PageRef::default() }, chunks)?;
+    Some((bytes, page))
+}
+
+/// Returns the reference to the object of `page`, of which only `chunks` remain. Returns `None` if
+/// none does.
+#[must_use]
+pub fn summarize(page: &PageRef, chunks: &[ChunkRef]) -> Option<PageRef> {
+    let (oldest, newest) = chunks.first().zip(chunks.last())?;
+    Some(PageRef {
+        base_offset: oldest.base_offset,
+        next_offset: newest.next_offset,
+        chunk_count: u32::try_from(chunks.len()).ok()?,
+        total_len: chunks.iter().map(|chunk| chunk.total_len).sum(),
+        oldest_next_offset: oldest.next_offset,
+        oldest_total_len: oldest.total_len,
+        oldest_sealed_running_ms: oldest.sealed_running_ms,
+        last_time_ms: newest.last_time_ms,
+        sealed_running_ms: newest.sealed_running_ms,
+        head_sha256: newest.head_sha256.clone(),
+        ..page.clone()
+    })
+}
+
+/// Returns the chunks of `page` that are not trimmed. `bytes` is its whole object.
+///
+/// # Errors
+///
+/// Fails if the object is not the one that the reference describes.
+pub fn open(
+    names: &ObjectNames,
+    stream_id: StreamId,
+    page: &PageRef,
+    stream_key: &StreamKey,
+    bytes: &[u8],
+) -> Result<Vec<ChunkRef>, DamagedError> {
+    let open = || {
+        let pinned = Some(bytes).filter(|it| Sha256::digest(it).as_slice() == page.sha256)?;
+        let identity = identity(names.cluster_id(), stream_id, page.r);
+        let content = sealed_object::open(&identity, pinned, &stream_key.index_keys()).ok()?;
+        // Decode from a slice, so that one reference does not keep the whole page in memory.
+        let mut chunks = IndexPage::decode(content.as_slice()).ok()?.chunks;
+        chunks.retain(|chunk| chunk.base_offset >= page.base_offset);
+        (summarize(page, &chunks)? == *page).then_some(chunks)
+    };
+    open().ok_or_else(|| DamagedError { object: names.page_of(stream_id, page).to_string() })
+}
+
+pub(crate) fn identity(cluster_id: ClusterId, stream_id: StreamId, r: u64) -> ObjectIdentity {
+    ObjectIdentity { kind: ObjectKind::IndexPage, cluster_id, ident: [stream_id.get(), r] }
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::SeededEntropy;
+
+    use super::*;
+
+    #[test]
+    fn page_opens_only_as_what_the_log_describes() {
+        let (entropy, id) = (SeededEntropy::new(1), StreamId::new(7).unwrap());
+        let names = ObjectNames::new("", ClusterId::new([1; 16])).unwrap();
+        let key = StreamKey::random(&entropy);
+        let chunk = |base_offset| ChunkRef {
+            base_offset,
+            next_offset: base_offset + 1,
+            key_generation: 1,
+            ..ChunkRef::default()
+        };
+        let (chunks, rotated) = ([5, 6, 7].map(chunk), key.clone().rotate(&entropy).unwrap());
+        let seal = |chunks| seal(names.cluster_id(), id, 9, chunks, &rotated, &entropy);
+        let (bytes, page) = seal(&chunks).unwrap();
+        let name = names.parse_page(&names.page_of(id, &page)).unwrap();
+        assert_eq!((name.last_offset.get(), name.intent, name.r), (7, 9, page.r));
+        for key in [&key, &rotated] {
+            assert_eq!(open(&names, id, &page, key, &bytes).unwrap(), chunks);
+        }
+        let trimmed = summarize(&page, &chunks[1..]).unwrap();
+        assert_eq!(open(&names, id, &trimmed, &key, &bytes).unwrap(), chunks[1..]);
+
+        let (other, _) = seal(&chunks).unwrap();
+        assert!(open(&names, id, &page, &key, &other).is_err());
+        assert!(open(&names, id, &page, &key, &bytes[1..]).is_err());
+        assert!(open(&names, id, &page, &StreamKey::random(&entropy), &bytes).is_err());
+        assert!(open(&names, StreamId::new(8).unwrap(), &page, &key, &bytes).is_err());
+        assert!(open(&names, id, &PageRef { chunk_count: 2, ..page }, &key, &bytes).is_err());
+        assert_eq!(seal(&[]), None);
+    }
+}

@@ -1,0 +1,409 @@
+//! The sweep compares the object store with the index of each stream, in both directions.
+//!
+//! An orphan is an object from a failed upload, which no log entry refers to. It is deleted after it
+//! has been unreferenced for the whole orphan age, as observed by one continuously running leader.
+//! A lost key object is restored. A lost page or chunk is [repaired](crate::objects::gaps) from
+//! other objects if that is possible, and reported otherwise.
+//!
+//! Each step covers one listing request and the pages of its objects, and steps are seconds apart.
+//! The log records the position now and then, so that the next leader continues there.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyramid_protocol::pb::stored::v1::SweepAdvanced;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::{Canary, StreamId};
+use pyramid_storage::{ObjectKey, ObjectNames};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::{LOGGED_FAILURES_MAX, ObjectCleaner};
+use crate::objects::error::{Error, within_timeout};
+use crate::objects::gaps::SectionChecker;
+use crate::objects::index::{self, Section, StreamObject, sections};
+use crate::objects::retry::LogLimiter;
+use crate::objects::shipper::ShipperHandle;
+use crate::state::{State, Stream};
+
+/// The delay before the first step. A Writer in a crash loop should not list the bucket on every
+/// start, but a short-lived one should still repair and report lost objects.
+const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(60);
+
+/// The maximum number of steps per sweep interval, which is one in 10 s by default.
+const STEPS_PER_INTERVAL: u32 = 360;
+
+/// The position is committed after this many steps.
+const STEPS_PER_COMMIT: u32 = 6;
+
+/// The maximum number of suspected orphans tracked. Others are found once these are deleted.
+const ORPHAN_CANDIDATES_MAX: usize = 10_000;
+
+/// How long a loss that readers keep meeting is not checked again.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The maximum number of concurrent reads of a repair.
+const GETS_MAX: usize = 8;
+
+/// The progress of the sweep.
+pub(super) struct Sweep {
+    next_step_at: Instant,
+    next_key_objects_at: Instant,
+    /// The last key that this pass has checked.
+    after: Option<ObjectKey>,
+    /// The streams at the start of this pass, in the order of their objects.
+    streams: Vec<StreamId>,
+    steps: u32,
+    /// The number of lost objects that this pass has found.
+    lost_count: usize,
+    /// The streams that have lost objects in the previous pass, and in this one.
+    with_losses: [BTreeSet<StreamId>; 2],
+    /// Unreferenced objects, and when each was first seen.
+    orphan_candidates: BTreeMap<ObjectKey, Instant>,
+    /// When the section that ends at an offset was last checked for a reader.
+    checked_at: BTreeMap<(StreamId, u64), Instant>,
+    lost_log_limiter: LogLimiter,
+}
+
+impl Sweep {
+    pub(super) fn new(handle: &ShipperHandle) -> Self {
+        let start = Instant::now() + FIRST_SWEEP_DELAY.min(handle.sweep_interval());
+        let prefix = handle.parts.chunks.names.all_chunks_prefix();
+        let after = handle.view.read(|state, _| format!("{prefix}{}", state.swept_after()));
+        Self {
+            next_step_at: start,
+            next_key_objects_at: start,
+            // The prefix alone is not a key.
+            after: after.parse().ok(),
+            streams: Vec::new(),
+            steps: 0,
+            lost_count: 0,
+            with_losses: Default::default(),
+            orphan_candidates: BTreeMap::new(),
+            checked_at: BTreeMap::new(),
+            lost_log_limiter: LogLimiter::new(),
+        }
+    }
+
+    /// Returns whether the section that ends at an offset has just been checked for a loss.
+    pub(super) fn is_checked(&self, id: StreamId, end: u64) -> bool {
+        self.checked_at.contains_key(&(id, end))
+    }
+
+    fn add_orphan(&mut self, key: ObjectKey) {
+        if self.orphan_candidates.len() < ORPHAN_CANDIDATES_MAX {
+            self.orphan_candidates.entry(key).or_insert_with(Instant::now);
+        }
+    }
+}
+
+/// The keys that one listing request has covered. `None` means that there is no bound.
+struct KeyWindow {
+    after: Option<ObjectKey>,
+    upto: Option<ObjectKey>,
+}
+
+impl KeyWindow {
+    fn contains(&self, key: &ObjectKey) -> bool {
+        self.after.as_ref() < Some(key) && self.upto.as_ref().is_none_or(|upto| key <= upto)
+    }
+
+    /// Returns the part of `streams` that may have objects in the window.
+    fn streams<'a>(&self, names: &ObjectNames, streams: &'a [StreamId]) -> &'a [StreamId] {
+        let start = streams.partition_point(|id| {
+            let prefix = names.chunks_prefix(*id);
+            let after = self.after.as_ref().map_or("", ObjectKey::as_str);
+            prefix.as_str() < after && !after.starts_with(&prefix)
+        });
+        let end = streams.partition_point(|id| {
+            self.upto.as_ref().is_none_or(|upto| names.chunks_prefix(*id).as_str() <= upto.as_str())
+        });
+        streams.get(start..end).unwrap_or_default()
+    }
+
+    /// Returns the offsets at which a stream may have objects in the window.
+    fn offsets(&self, names: &ObjectNames, id: StreamId) -> Range<u64> {
+        let offset = |key: Option<&ObjectKey>| {
+            Some(StreamObject::parse(names, key?).filter(|it| it.stream_id == id)?.offset.get())
+        };
+        let end = offset(self.upto.as_ref()).map_or(u64::MAX, |last| last.saturating_add(1));
+        offset(self.after.as_ref()).unwrap_or(0)..end
+    }
+}
+
+impl ObjectCleaner {
+    pub(super) async fn sweep_if_due(&mut self) -> Result<(), Error> {
+        let (now, interval) = (Instant::now(), self.handle.sweep_interval());
+        if now >= self.sweep.next_key_objects_at {
+            let swept = self.sweep_key_objects().await;
+            self.continue_after(None, swept)?;
+            self.sweep.next_key_objects_at = now + interval;
+        }
+        if now < self.sweep.next_step_at {
+            return Ok(());
+        }
+        self.sweep_step().await?;
+        let is_done = self.sweep.after.is_none();
+        self.sweep.next_step_at =
+            now + if is_done { interval } else { interval / STEPS_PER_INTERVAL };
+        let (gauge, lost) = (&self.deleter.metrics.chunks_lost, self.sweep.lost_count);
+        let lost = i64::try_from(lost).unwrap_or(i64::MAX);
+        gauge.set(if is_done { lost } else { lost.max(gauge.get()) });
+        self.sweep.steps += 1;
+        if is_done {
+            (self.sweep.steps, self.sweep.lost_count) = (0, 0);
+            let [_, current] = std::mem::take(&mut self.sweep.with_losses);
+            self.sweep.with_losses = [current, BTreeSet::new()];
+        }
+        if self.sweep.steps.is_multiple_of(STEPS_PER_COMMIT) {
+            let committed = self.commit_position().await;
+            self.continue_after(None, committed)?;
+        }
+        self.delete_orphans().await
+    }
+
+    async fn commit_position(&self) -> Result<(), Error> {
+        let prefix = self.deleter.chunks.names.all_chunks_prefix();
+        let after = self.sweep.after.as_ref().and_then(|key| key.as_str().strip_prefix(&prefix));
+        let after = after.unwrap_or_default().to_owned();
+        if self.handle.view.read(|state, _| state.swept_after() == after) {
+            return Ok(());
+        }
+        self.commit(Command::SweepAdvanced(SweepAdvanced { after })).await
+    }
+
+    async fn sweep_step(&mut self) -> Result<(), Error> {
+        let names = self.deleter.chunks.names.clone();
+        // State is read first, so the listing must have all objects that it refers to.
+        let state = self.handle.view.read(|state, _| state.clone());
+        if self.sweep.steps == 0 {
+            self.sweep.streams = state.streams().map(|stream| stream.id).collect();
+            self.sweep.streams.sort_by_cached_key(|id| names.chunks_prefix(*id));
+        }
+        let (prefix, after) = (names.all_chunks_prefix(), self.sweep.after.clone());
+        let listing = self.deleter.chunks.store.list(&prefix, after.as_ref());
+        let listing = within_timeout(0, listing).await?.map_err(Error::Store)?;
+        let upto = listing.objects.last().filter(|_| listing.more).map(|last| last.key.clone());
+        let window = KeyWindow { after, upto };
+        let mut listed: BTreeMap<StreamId, BTreeMap<ObjectKey, StreamObject>> = BTreeMap::new();
+        for key in listing.objects.into_iter().map(|object| object.key) {
+            if let Some(object) = StreamObject::parse(&names, &key) {
+                listed.entry(object.stream_id).or_default().insert(key, object);
+            }
+        }
+        // An object that is newer than the snapshot may still be committed, or be the only copy that
+        // a recovery finds.
+        let is_settled = |intent| state.snapshot().is_some_and(|newest| intent <= newest.index);
+        for id in window.streams(&names, &self.sweep.streams).to_vec() {
+            let Some(stream) = state.stream(id) else { continue };
+            let mut objects = listed.remove(&id).unwrap_or_default();
+            let compared = self.compare(stream, &window, &mut objects).await;
+            if compared.is_err() {
+                objects.clear();
+            }
+            self.continue_after(Some(id), compared)?;
+            for (key, StreamObject { offset, intent, .. }) in objects {
+                let is_known =
+                    stream.open_seal(intent).is_some() || stream.garbage_index(offset).is_some();
+                if is_settled(intent) && !is_known {
+                    self.sweep.add_orphan(key);
+                }
+            }
+        }
+        for (key, object) in listed.into_values().flatten() {
+            if is_settled(object.intent) && is_gone(&state, object.stream_id) {
+                self.sweep.add_orphan(key);
+            }
+        }
+        self.sweep.after = window.upto;
+        Ok(())
+    }
+
+    /// Removes the objects that the stream's index refers to from `listed`, and handles those that
+    /// are missing from it.
+    async fn compare(
+        &mut self,
+        stream: &Stream,
+        window: &KeyWindow,
+        listed: &mut BTreeMap<ObjectKey, StreamObject>,
+    ) -> Result<(), Error> {
+        let names = self.deleter.chunks.names.clone();
+        for section in sections(stream, window.offsets(&names, stream.id)) {
+            if let Section::Page(page) = &section {
+                listed.remove(&names.page_of(stream.id, page));
+            }
+            let has_loss = match self.deleter.chunks.read_section(stream, &section).await {
+                Err(index::Error::LostPage { offsets, .. }) => {
+                    // The canary is a deliberate bug for `make canaries`.
+                    if !Canary::IgnoresUnreadablePage.is_planted() {
+                        listed.retain(|_, object| !offsets.contains(&object.offset.get()));
+                    }
+                    true
+                }
+                chunks => {
+                    let keys = chunks?.into_iter().map(|chunk| names.chunk_of(stream.id, &chunk));
+                    keys.filter(|key| listed.remove(key).is_none() && window.contains(key)).count()
+                        > 0
+                }
+            };
+            if has_loss {
+                let lost = self.repair(stream.id, section.offsets()).await?;
+                let [_, with_losses] = &mut self.sweep.with_losses;
+                with_losses.extend(lost.first().map(|_| stream.id));
+                self.sweep.lost_count += lost.iter().filter(|key| window.contains(key)).count();
+            }
+        }
+        Ok(())
+    }
+
+    /// Repairs the losses that readers and other tasks have met.
+    pub(super) async fn repair_suspects(&mut self) -> Result<(), Error> {
+        self.sweep.checked_at.retain(|_, at| at.elapsed() < REPAIR_INTERVAL);
+        for (id, offset) in self.deleter.chunks.pages.take_suspects() {
+            let offsets = offset.get()..offset.get().saturating_add(1);
+            let stream = self.handle.view.read(|state, _| state.stream(id).cloned());
+            let section = stream.and_then(|stream| sections(&stream, offsets.clone()).next());
+            let Some(end) = section.map(|section| section.offsets().end) else { continue };
+            if !self.sweep.is_checked(id, end) {
+                let repaired = self.repair(id, offsets).await.map(drop);
+                if !repaired.as_ref().is_err_and(Error::affects_all) {
+                    self.sweep.checked_at.insert((id, end), Instant::now());
+                }
+                self.continue_after(Some(id), repaired)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the current sections at these offsets, and commits what can replace their lost objects.
+    /// Logs and returns the objects that stay lost.
+    async fn repair(&mut self, id: StreamId, offsets: Range<u64>) -> Result<Vec<ObjectKey>, Error> {
+        // Do not report losses if this is simply the wrong store.
+        self.deleter.check_bucket().await?;
+        let (chunks, entropy) = (&self.deleter.chunks, &*self.handle.parts.entropy);
+        let (gets, mut lost, mut from) = (Semaphore::new(GETS_MAX), Vec::new(), offsets.start);
+        while from < offsets.end
+            && let Some(stream) = self.handle.view.read(|state, _| state.stream(id).cloned())
+        {
+            let Some(section) = sections(&stream, from..offsets.end).next() else { break };
+            from = section.offsets().end;
+            let checker = SectionChecker { chunks, stream: &stream, entropy, gets: &gets };
+            let checked = checker.check(&section, u64::MAX).await?;
+            lost.extend(checked.lost);
+            // The check may have taken minutes, in which other parts of the index have changed.
+            let current = self.handle.view.read(|state, _| state.stream(id).cloned());
+            let is_same = |it: &Arc<Stream>| {
+                sections(it, section.offsets()).next().as_ref() == Some(&section)
+            };
+            if let Some(stream) = current.filter(|it| !checked.repaired.is_empty() && is_same(it)) {
+                let is_page = matches!(section, Section::Page(_));
+                let intent = self.handle.view.read(|state, _| state.next_index().saturating_sub(1));
+                let command =
+                    chunks.replacement(&stream, (checked.chunks, is_page), intent, entropy);
+                self.deleter.commit(Command::ChunksReplaced(command.await?)).await?;
+                self.deleter.metrics.repairs.inc();
+                tracing::warn!(
+                    stream = %stream.name,
+                    offsets = ?section.offsets(),
+                    "repaired the loss of an index page or a chunk from other objects; check what \
+                     else deletes or modifies objects in the object store"
+                );
+            }
+        }
+        if !lost.is_empty() && self.sweep.lost_log_limiter.admit(()) {
+            for (key, offsets) in lost.iter().take(LOGGED_FAILURES_MAX) {
+                tracing::error!(
+                    stream = self.stream_name(id),
+                    first_offset = offsets.start,
+                    next_offset = offsets.end,
+                    object = %key,
+                    lost_chunks = lost.len(),
+                    "the object store has lost a chunk or an index page, and these records cannot \
+                     be read: restore the object, and check what else deletes objects there"
+                );
+            }
+        }
+        Ok(lost.into_iter().map(|(key, _)| key).collect())
+    }
+
+    /// Finds orphaned key objects, and restores the lost ones.
+    async fn sweep_key_objects(&mut self) -> Result<(), Error> {
+        let names = self.deleter.chunks.names.clone();
+        let listed = self.deleter.list_all(&names.all_key_objects_prefix()).await?;
+        // State is read after the listing, so it accounts for every listed object.
+        let (state, mut with_key) =
+            (self.handle.view.read(|state, _| state.clone()), HashSet::new());
+        for key in listed {
+            let Some((id, r)) = names.parse_key_object_name(&key) else { continue };
+            // The first key object that was committed for a generation is final.
+            match state.stream(id).and_then(|stream| stream.key_object_r) {
+                Some(current) if current == r => drop(with_key.insert(id)),
+                None if !is_gone(&state, id) => {}
+                Some(_) | None => self.sweep.add_orphan(key),
+            }
+        }
+        let stored = state.streams().filter(|stream| stream.key_object_r.is_some());
+        let unlisted = stored.map(|stream| stream.id).filter(|id| !with_key.contains(id)).collect();
+        let without_key = self.ensure_key_objects(unlisted).await?;
+        // The store may lose the restored objects again, so their orphans start to age once more.
+        let is_unaffected = |key: &ObjectKey| {
+            names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id))
+        };
+        self.sweep.orphan_candidates.retain(|key, _| is_unaffected(key));
+        Ok(())
+    }
+
+    async fn delete_orphans(&mut self) -> Result<(), Error> {
+        let (names, age) = (self.deleter.chunks.names.clone(), self.handle.defaults.orphan_age);
+        let old = self.sweep.orphan_candidates.iter().filter(|(_, since)| since.elapsed() >= age);
+        let mut old: Vec<ObjectKey> = old.map(|(key, _)| key.clone()).collect();
+        // An orphan may be the last readable key object of its stream.
+        let owners = old.iter().filter_map(|key| names.parse_key_object(key)).collect();
+        let without_key = self.ensure_key_objects(owners).await?;
+        old.retain(|key| names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id)));
+        // An orphan from a failed merge may have the records of a lost chunk.
+        let has_losses = |id| self.sweep.with_losses.iter().any(|streams| streams.contains(&id));
+        old.retain(|key| names.parse_chunk(key).is_none_or(|it| !has_losses(it.stream_id)));
+        if old.is_empty() || self.handle.is_on_hold() {
+            return Ok(());
+        }
+        let deleted = self.deleter.delete_objects(old.clone(), 0).await;
+        if let Ok(count @ 1..) = deleted {
+            tracing::info!(count, "deleted orphaned objects of failed uploads");
+        }
+        self.continue_after(None, deleted.map(drop))?;
+        // The next pass finds the objects that remain.
+        for key in &old {
+            self.sweep.orphan_candidates.remove(key);
+        }
+        Ok(())
+    }
+
+    /// Verifies the key objects of `streams`. Returns the streams whose current key object was
+    /// missing or could not be checked; none of their key objects may be deleted now.
+    async fn ensure_key_objects(
+        &mut self,
+        streams: BTreeSet<StreamId>,
+    ) -> Result<BTreeSet<StreamId>, Error> {
+        let mut without_key = BTreeSet::new();
+        for stream_id in streams {
+            // Look the stream up late, so the key object of a deleted stream is not restored.
+            let stream = self.handle.view.read(|state, _| state.stream(stream_id).cloned());
+            if let Some(stream) = stream {
+                let restored = self.deleter.ensure_key_object(&stream).await;
+                if !matches!(restored, Ok(false)) {
+                    without_key.insert(stream_id);
+                }
+                self.continue_after(Some(stream_id), restored.map(drop))?;
+            }
+        }
+        Ok(without_key)
+    }
+}
+
+/// Returns whether a stream is deleted, and the log has recorded that its objects are gone.
+fn is_gone(state: &State, id: StreamId) -> bool {
+    state.stream(id).is_none() && state.is_id_used(id) && state.deleting(id).is_none()
+}

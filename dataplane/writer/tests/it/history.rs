@@ -1,0 +1,393 @@
+//! Tests of long histories: index pages and merged chunks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use pyramid_protocol::pb::v1::read_request::Start;
+use pyramid_protocol::pb::v1::read_response::Item;
+use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::{Offset, StreamId, SystemEntropy, Threads};
+use pyramid_storage::object_names::ChunkName;
+use pyramid_storage::{Keks, MemoryStore, ObjectKey, verify};
+use pyramid_writer::config::Config;
+use pyramid_writer::log::data_dir::DataDir;
+use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_writer::objects::recover::{Options, Recovery, RecoverySource};
+use pyramid_writer::objects::shipper::IndexLimits;
+use pyramid_writer::replica::wal_config;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::harness::{Writer, read, wait_until};
+use crate::machine::Machine;
+use crate::ops::wait_for_metric;
+use crate::store::{chunk_bases, names};
+
+/// Flags with which garbage and orphans are deleted within seconds.
+const SHORT_WAITS: [&str; 6] =
+    ["--url-lifetime-seconds", "2", "--chunk-age-ms", "3000", "--orphan-age-seconds", "1"];
+
+/// A flag with which no chunk is small enough to be merged.
+const NO_MERGES: [&str; 2] = ["--chunk-bytes", "1"];
+
+/// Returns a configuration with pages of four chunks.
+fn small_pages(machine: &Machine, flags: &[&str]) -> Config {
+    let mut config = machine.dir.config(flags);
+    config.chunks.index = IndexLimits { page_chunks_max: 4, ..config.chunks.index };
+    config
+}
+
+/// Starts a Writer whose stream `a` has ten chunks of one record, eight of them in two pages.
+async fn with_two_pages(machine: &Machine, flags: &[&str]) -> Writer {
+    let config = small_pages(machine, &[flags, &NO_MERGES].concat());
+    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
+    writer.put_stream("a").await;
+    ship(&mut writer, "a", 0..10).await;
+    wait_for_metric(&writer, "index_pages_stored_total", 2.0).await;
+    writer
+}
+
+/// Ships one chunk for each offset, whose record is that offset.
+async fn ship(writer: &mut Writer, stream: &str, offsets: std::ops::Range<u64>) {
+    for offset in offsets {
+        writer.ship(stream, &offset.to_string()).await;
+    }
+}
+
+fn records(offsets: std::ops::Range<u64>) -> Vec<(u64, String)> {
+    offsets.map(|offset| (offset, offset.to_string())).collect()
+}
+
+fn pages(store: &MemoryStore) -> Vec<ObjectKey> {
+    let keys = store.objects().into_iter().map(|(key, _)| key);
+    keys.filter(|key| names().parse_page(key).is_some()).collect()
+}
+
+/// Returns the first chunk with this base offset.
+fn chunk(store: &MemoryStore, base: u64) -> (ObjectKey, Bytes) {
+    let is_wanted = |key| names().parse_chunk(key).is_some_and(|it| it.base_offset.get() == base);
+    store.objects().iter().find(|(key, _)| is_wanted(key)).unwrap().clone()
+}
+
+fn keks(machine: &Machine) -> Keks {
+    Keks::load(&machine.dir.path().join("kek")).unwrap()
+}
+
+async fn findings(machine: &Machine, expected: Option<verify::WriterView>) -> Vec<verify::Finding> {
+    let (store, options) =
+        (Arc::clone(&machine.store), verify::Options { writer: expected, ..Default::default() });
+    verify::verify(store, &names(), &keks(machine), &options, &mut |_| ()).await.unwrap().findings
+}
+
+async fn open_recovery(machine: &Machine, from_chunks: bool) -> Recovery {
+    let source = RecoverySource {
+        store: Arc::clone(&machine.store) as _,
+        names: names(),
+        keks: keks(machine),
+        entropy: Arc::new(SystemEntropy),
+        threads: Threads::Inline,
+        buffer_bytes: 1 << 20,
+    };
+    let options = Options { from_chunks, ..Options::default() };
+    Recovery::open(source, options, watch::Sender::default()).await.unwrap()
+}
+
+/// Loses the volume, and starts a Writer that is recovered without a loss.
+async fn recover(machine: &mut Machine, from_chunks: bool) -> Writer {
+    let recovery = open_recovery(machine, from_chunks).await;
+    assert_eq!(recovery.report().losses, []);
+    machine.disk = SimDisk::new();
+    let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
+    let wal = wal_config(&machine.dir.config(&[]), &machine.disk);
+    Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
+    drop(directory);
+    machine.start(&[]).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_never_stops_appends_and_its_memory_levels_off() {
+    let machine = Machine::new();
+    // Two streams fill the share, and there is memory for six references.
+    let mut config = machine.dir.config(&[&SHORT_WAITS[..], &NO_MERGES].concat());
+    (config.memory.state, config.chunks.index) = (6_700, IndexLimits::new(1_800));
+    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
+    for stream in ["a", "b"] {
+        writer.put_stream(stream).await;
+    }
+    for round in 0..6 {
+        for stream in ["a", "b"] {
+            ship(&mut writer, stream, round * 10..round * 10 + 10).await;
+        }
+        // Each stream keeps one page, which it extends.
+        wait_for_metric(&writer, "state_memory_bytes", 6_600.0).await;
+    }
+    wait_until("deleting the replaced pages", async || pages(&machine.store).len() == 2).await;
+    assert_eq!(writer.info("a").await.chunk_count, 60);
+    assert_eq!(writer.values("b", 7).await, records(7..60));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_by_offset_and_by_time_go_through_pages() {
+    let machine = Machine::new();
+    let (mut writer, _) = machine.bootstrap_with_tenants(small_pages(&machine, &NO_MERGES)).await;
+    writer.put_stream("a").await;
+    let mut times = Vec::new();
+    for offset in 0..10 {
+        ship(&mut writer, "a", offset..offset + 1).await;
+        times.push(writer.info("a").await.last_time_ms);
+        sleep(Duration::from_secs(1)).await;
+    }
+    wait_for_metric(&writer, "index_pages_stored_total", 2.0).await;
+    writer.stop().await;
+    let mut writer = machine.start(&[]).await;
+    assert_eq!(writer.trim("a", 2).await, Ok(2));
+    for (offset, time_ms) in (0..).zip(times) {
+        let items = writer
+            .read(pb::ReadRequest { start: Some(Start::TimeMs(time_ms)), ..read("a", 0) })
+            .await;
+        let Item::Start(start) = &items[0] else { panic!("{items:?}") };
+        let first = offset.max(2);
+        assert_eq!(start.position.unwrap().offset, first);
+        assert_eq!(writer.values("a", first).await, records(first..10));
+    }
+    assert_eq!(findings(&machine, None).await, []);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
+    let machine = Machine::new();
+    let (mut writer, store) = (with_two_pages(&machine, &SHORT_WAITS).await, &machine.store);
+    let wait_for = async |first, page_count| {
+        let expected = (Vec::from_iter(first..10), page_count);
+        wait_until("the deletions", async || (chunk_bases(store), pages(store).len()) == expected)
+            .await;
+    };
+    assert_eq!(writer.trim("a", 3).await, Ok(3));
+    wait_for(3, 2).await;
+    let retention_bytes = 4 * chunk(store, 9).1.len() as u64;
+    writer.put_stream_with("a", pb::StreamSettings { retention_bytes, ..Default::default() }).await;
+    wait_for(6, 1).await;
+    assert_eq!(writer.values("a", 6).await, records(6..10));
+    writer.delete_stream("a").await;
+    wait_for(10, 0).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn trim_seals_no_other_stream() {
+    let machine = Machine::new();
+    let mut writer = with_two_pages(&machine, &SHORT_WAITS).await;
+    writer
+        .put_stream_with(
+            "slow",
+            pb::StreamSettings {
+                chunk_bytes: 1 << 20,
+                chunk_age_ms: 100_000,
+                ..Default::default()
+            },
+        )
+        .await;
+    writer.append("slow", &["x"]).await;
+    assert_eq!(writer.trim("a", 10).await, Ok(10));
+    sleep(Duration::from_secs(90)).await;
+    assert_eq!(writer.info("slow").await.chunk_count, 0);
+    wait_until("the deletions", async || chunk_bases(&machine.store) == [0]).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_streams_force_snapshots_at_a_bounded_rate() {
+    // Each forced snapshot seals the stream `a`. The limit is a burst of six, and one per minute.
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    for _ in 0..30 {
+        writer.put_stream("short").await;
+        for stream in ["a", "short"] {
+            writer.append(stream, &["x"]).await;
+        }
+        writer.delete_stream("short").await;
+        sleep(Duration::from_secs(5)).await;
+    }
+    let chunks = writer.info("a").await.chunk_count;
+    assert!((2..=8).contains(&chunks), "{chunks} chunks");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_page_fails_only_its_range_and_is_rebuilt() {
+    let machine = Machine::new();
+    let (mut writer, store) = (with_two_pages(&machine, &[]).await, &machine.store);
+    let lost = pages(store);
+    store.lose(&lost[0]);
+    assert_eq!(writer.values("a", 4).await, records(4..10));
+    let items = writer.read(read("a", 1)).await;
+    let Some(Item::Refused(refusal)) = items.last() else { panic!("{items:?}") };
+    let expected = format!("the index page {} for offsets 0 to 4 is missing or damaged", lost[0]);
+    assert!(
+        refusal.reason() == Reason::Unavailable && refusal.message.starts_with(&expected),
+        "{refusal:?}"
+    );
+    wait_for_metric(&writer, "index_repairs_total", 1.0).await;
+    assert_eq!(writer.values("a", 0).await, records(0..10));
+
+    store.tamper(&lost[1], Bytes::from_static(b"damaged"));
+    let found = findings(&machine, None).await;
+    assert_eq!(
+        found.iter().map(|it| it.object.clone()).collect::<Vec<_>>(),
+        [Some(lost[1].to_string())]
+    );
+    // No reader notices this one, because the page is cached.
+    wait_for_metric(&writer, "index_repairs_total", 2.0).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_deleted_under_a_page_that_cannot_be_rebuilt() {
+    let machine = Machine::new();
+    let (mut writer, store) = (with_two_pages(&machine, &SHORT_WAITS).await, &machine.store);
+    let (key, bytes) = chunk(store, 3);
+    store.lose(&key);
+    store.lose(&pages(store)[0]);
+    wait_for_metric(&writer, "chunks_lost", 1.0).await;
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(chunk_bases(store), [0, 1, 2, 4, 5, 6, 7, 8, 9]);
+    store.tamper(&key, bytes);
+    wait_for_metric(&writer, "chunks_lost", 0.0).await;
+    assert_eq!(writer.values("a", 0).await, records(0..10));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
+    let mut machine = Machine::new();
+    with_two_pages(&machine, &[]).await.stop().await;
+    let (key, bytes) = chunk(&machine.store, 5);
+    machine.store.lose(&key);
+    let report = open_recovery(&machine, false).await.report().clone();
+    assert_eq!(report.streams[0].missing, [Offset::new(5)..Offset::new(6)].to_vec());
+    machine.store.tamper(&key, bytes);
+
+    pages(&machine.store).iter().for_each(|page| machine.store.lose(page));
+    let expected = open_recovery(&machine, false).await.expected_chunks().await.unwrap();
+    assert_eq!(findings(&machine, Some(expected)).await, []);
+    let mut writer = recover(&mut machine, false).await;
+    assert_eq!(writer.values("a", 0).await, records(0..10));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn merge_keeps_the_records_and_then_deletes_the_sources() {
+    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    ship(&mut writer, "a", 0..15).await;
+    let batches = async |writer: &mut Writer| -> Vec<Bytes> {
+        let items =
+            writer.read(pb::ReadRequest { max_records: 15, ..read("a", 0) }).await.into_iter();
+        items
+            .flat_map(|item| if let Item::Batches(it) = item { it.batches } else { Vec::new() })
+            .collect()
+    };
+    let before = batches(&mut writer).await;
+    ship(&mut writer, "a", 15..16).await;
+    wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+    assert_eq!(chunk_bases(&machine.store).len(), 17, "a reader may still use its URL");
+    assert_eq!(findings(&machine, None).await, []);
+    ship(&mut writer, "a", 16..17).await;
+    wait_until("deleting the sources", async || chunk_bases(&machine.store) == [0, 16]).await;
+    assert_eq!(batches(&mut writer).await, before);
+    assert_eq!(findings(&machine, None).await, []);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn trimmed_records_are_erased_from_a_merged_chunk() {
+    for unpaged_bytes_max in [1 << 20, 0] {
+        let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+        ship(&mut writer, "a", 0..16).await;
+        wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+        writer.stop().await;
+        let mut config = machine.dir.config(&SHORT_WAITS);
+        config.chunks.index = IndexLimits::new(unpaged_bytes_max);
+        let (mut writer, _) = machine.try_start(config).await.unwrap();
+        for first in [5, 11] {
+            assert_eq!(writer.trim("a", first).await, Ok(first));
+            wait_until("the erasure", async || chunk_bases(&machine.store) == [first]).await;
+            assert_eq!(writer.values("a", first).await, records(first..16));
+        }
+        assert_eq!(pages(&machine.store).is_empty(), unpaged_bytes_max > 0);
+        assert_eq!(findings(&machine, None).await, []);
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sources_of_a_damaged_merged_chunk_replace_it() {
+    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    ship(&mut writer, "a", 0..16).await;
+    wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+    let chunks =
+        machine.store.objects().into_iter().filter(|(key, _)| names().parse_chunk(key).is_some());
+    let (merged, bytes) =
+        chunks.max_by_key(|(key, _)| names().parse_chunk(key).unwrap().intent).unwrap();
+    let mut bytes = bytes.to_vec();
+    *bytes.last_mut().unwrap() ^= 1;
+    machine.store.tamper(&merged, bytes.into());
+    // The sources are merged again, and deleted only then.
+    wait_for_metric(&writer, "chunks_merged_total", 32.0).await;
+    wait_until("the deletions", async || chunk_bases(&machine.store) == [0]).await;
+    assert_eq!(writer.values("a", 0).await, records(0..16));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn merged_chunk_and_its_sources_stand_in_for_each_other() {
+    for from_chunks in [false, true] {
+        let (mut machine, mut writer) = Machine::with_stream_a(&[]).await;
+        ship(&mut writer, "a", 0..16).await;
+        let sources: BTreeSet<_> =
+            machine.store.objects().into_iter().map(|(key, _)| key).collect();
+        wait_for_metric(&writer, "chunks_merged_total", 16.0).await;
+        writer.stop().await;
+        let mut keys = machine.store.objects().into_iter().map(|(key, _)| key);
+        let merged = keys.find(|key| names().parse_chunk(key).is_some() && !sources.contains(key));
+        machine.store.lose(&if from_chunks { chunk(&machine.store, 3).0 } else { merged.unwrap() });
+        let mut writer = recover(&mut machine, from_chunks).await;
+        assert_eq!(writer.values("a", 0).await, records(0..16));
+        writer.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sweep_takes_steps_and_resumes_after_a_restart() {
+    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    let stream_id = StreamId::new(writer.info("a").await.stream_id).unwrap();
+    ship(&mut writer, "a", 0..1).await;
+    wait_until("a snapshot", async || {
+        machine.store.objects().iter().any(|(key, _)| names().parse_snapshot(key).is_some())
+    })
+    .await;
+    writer.stop().await;
+    // Ten listings cover these objects, which the sweep keeps because they seem to be new.
+    let name = |base, intent| {
+        names().chunk(&ChunkName { stream_id, base_offset: Offset::new(base), intent, r: 9 })
+    };
+    (1..10_000).for_each(|base| machine.store.tamper(&name(base, u64::MAX), Bytes::new()));
+    let writer = machine.start(&SHORT_WAITS).await;
+    sleep(Duration::from_millis(7_500)).await;
+    writer.stop().await;
+
+    let [early, late] = [name(10, 1), name(8_000, 1)];
+    [&early, &late].into_iter().for_each(|key| machine.store.tamper(key, Bytes::new()));
+    let writer = machine.start(&SHORT_WAITS).await;
+    let mut deleted = Vec::new();
+    while deleted.len() < 2 {
+        sleep(Duration::from_secs(1)).await;
+        let keys: BTreeSet<_> = machine.store.objects().into_iter().map(|(key, _)| key).collect();
+        let gone = [&early, &late].into_iter().filter(|key| !keys.contains(key));
+        deleted.extend(gone.filter(|key| !deleted.contains(key)).collect::<Vec<_>>());
+    }
+    assert_eq!(deleted, [&late, &early]);
+    writer.stop().await;
+}

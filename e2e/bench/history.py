@@ -1,0 +1,252 @@
+#!/usr/bin/env python3
+"""Measures how a Writer with 1 GiB copes with a long history, and plots memory and objects.
+
+`large` and `trim` add synthetic references to the checkpoint of a real Writer, whose chunks do not
+exist. `slow` seals real chunks. The object store is `fake_s3.py`. This script needs grpcio-tools.
+"""
+
+import argparse
+import hashlib
+import json
+import os
+import queue
+import re
+import struct
+import sys
+import tempfile
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+
+from measure import Tools, print_line
+from systems import Program, Pyramid, free_port
+
+HERE = Path(__file__).resolve().parent
+# The length of a checkpoint's header and of its hash; see docs/formats.md.
+HEADER_LEN, HASH_LEN = 72, 32
+PAGE_CHUNKS, CHUNK_RECORDS, CHUNK_BYTES = 900, 8_000, 8 << 20
+SLOW_STREAMS = 20
+# With these flags, snapshots and deletions follow within seconds.
+SHORT_WAITS = ["--chunk-age-ms", 2_000, "--url-lifetime-seconds", 2]
+
+sys.path.append(str(HERE.parents[1] / "dataplane/protocol/proto"))
+stored = grpc.protos("pyramid/stored/v1/stored.proto")
+messages, services = grpc.protos_and_services("pyramid/v1/writer.proto")
+
+
+class Writer(Pyramid):
+    """A Writer with its own object store."""
+
+    def __enter__(self):
+        self.url, self.listen, self.ops = (f"127.0.0.1:{free_port()}" for _ in range(3))
+        self.store = Program([sys.executable, HERE / "fake_s3.py", self.url.split(":")[1]], "ready", self.tools.scratch)
+        self.store.start()
+        return super().__enter__()
+
+    def __exit__(self, *_):
+        super().__exit__()
+        self.store.stop()
+
+    def program(self, memory="1GiB"):
+        options = ["--object-store", "s3://bench", "--s3-endpoint", f"http://{self.url}", "--listen", self.listen,
+                   "--admin-listen", "127.0.0.1:0", "--local-listen", "127.0.0.1:0", "--ops-listen", self.ops,
+                   "--memory-bytes-max", memory, *SHORT_WAITS]
+        keys = {"AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
+        return Program([self.tools.pyramid, "dev", *options], r"(?m)^ready|pyramid stream", self.directory, keys)
+
+    def restart(self, change=None, memory="1GiB"):
+        """Calls `change` with the State in the newest checkpoint. Returns the start time in seconds."""
+        self.server.stop()
+        if change:
+            path = max((self.directory / ".pyramid/checkpoint").glob("*.ckpt"))
+            data = path.read_bytes()
+            checkpoint = stored.Checkpoint.FromString(data[HEADER_LEN:-HASH_LEN])
+            change(checkpoint.state)
+            body = checkpoint.SerializeToString()
+            data = data[:HEADER_LEN - 8] + struct.pack("<Q", len(body)) + body
+            path.write_bytes(data + hashlib.sha256(data).digest())
+        self.server, start = self.program(memory), time.monotonic()
+        self.server.start()
+        return time.monotonic() - start
+
+    def control(self, **request):
+        with urllib.request.urlopen(f"http://{self.url}/control", json.dumps(request).encode()) as response:
+            return json.load(response)
+
+    def metric(self, name):
+        with urllib.request.urlopen(f"http://{self.ops}/metrics") as response:
+            found = re.search(rf"(?m)^pyramid_writer_{name} (\S+)", response.read().decode())
+        return float(found[1]) if found else 0
+
+    def peak_mib(self):
+        status = Path(f"/proc/{self.server.process.pid}/status").read_text()
+        return int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) >> 10
+
+    def calls(self):
+        tls = self.directory / ".pyramid/tls/user"
+        credentials = grpc.ssl_channel_credentials(*((tls / it).read_bytes() for it in ("ca.crt", "tls.key", "tls.crt")))
+        return services.WriterStub(grpc.secure_channel(self.listen, credentials))
+
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.2)
+
+
+def add_pages(stream, chunks):
+    for first in range(0, chunks, PAGE_CHUNKS):
+        count, base = min(PAGE_CHUNKS, chunks - first), first * CHUNK_RECORDS
+        stream.pages.add(
+            base_offset=base, next_offset=base + count * CHUNK_RECORDS, intent=1, r=2**63 + first, size=100_000,
+            sha256=os.urandom(32), head_sha256=os.urandom(32), chunk_count=count, total_len=count * CHUNK_BYTES,
+            oldest_next_offset=base + CHUNK_RECORDS, oldest_total_len=CHUNK_BYTES, last_time_ms=2**40 + first)
+    stream.next_offset = stream.shipped_offset = chunks * CHUNK_RECORDS
+
+
+def measure_large(tools, _):
+    print_line(["chunks", "streams", "restart", "peak memory with a snapshot"])
+    print_line(["---"] * 4)
+    lines = {}
+    for streams in (1, 1_000, 30_000):
+        for chunks in (0, 4_000_000, 12_000_000):
+            with Writer(tools) as writer:
+                writer.create(streams)
+                seconds = writer.restart(lambda state: [add_pages(it, chunks // streams) for it in state.streams])
+                before = writer.metric("snapshot_index")
+                writer.stream("create", "probe")
+                writer.stream("append", "probe", "x")
+                wait_until(lambda: writer.metric("snapshot_index") > before + 3)
+                print_line([f"{chunks:,}", f"{streams:,}", f"{seconds:.2f} s", f"{writer.peak_mib()} MiB"])
+                lines.setdefault(f"streams: {streams:,}", []).append((chunks / 1e6, writer.peak_mib()))
+    return "Peak memory in MiB", "million chunks", lines
+
+
+def measure_trim(tools, arguments):
+    count = arguments.trimmed_chunks
+
+    def add_chunks(state):
+        stream = state.streams[0]
+        for number in range(count):
+            stream.chunks.add(base_offset=number, next_offset=number + 1, intent=1, r=number, total_len=CHUNK_BYTES,
+                              plain_bytes=CHUNK_BYTES, head_sha256=os.urandom(32), head_len=2816,
+                              wrapped_key=stream.chunks[0].wrapped_key, key_generation=1)
+        del stream.chunks[0]
+        stream.next_offset = stream.shipped_offset = count
+        spread = hashlib.sha256(struct.pack("<Q", stream.id)).hexdigest()[:2]
+        prefix = f"{state.cluster_id.hex()}/c/{spread}/{stream.id:016}"
+        writer.control(objects=[f"{prefix}/{it:020}-{1:020}-{it:016x}.pyc" for it in range(count)], length=CHUNK_BYTES)
+
+    def median_ms():
+        return writer.append(seconds=10, records=1, in_flight=1, rate=200)["latency_ms"]["p50"]
+
+    def count_gets():
+        return sum(count for name, count in writer.control()["requests"].items() if name in ("GET .pyi", "GET .pyc"))
+
+    with Writer(tools) as writer:
+        writer.stream("create", "large")
+        writer.stream("append", "large", "x")
+        writer.stream("seal", "large", "--wait")
+        # The Writer moves these references into real pages, and needs more memory until then.
+        writer.restart(add_chunks, memory="16GiB")
+        wait_until(lambda: writer.metric("index_pages_stored_total") >= count // PAGE_CHUNKS)
+        writer.restart()
+        before = count_gets()
+        request = messages.ReadRequest(stream="large", offset=count // 2, want_locations=True, max_records=1)
+        assert any(item.HasField("chunk") for item in writer.calls().Read(request))
+        requests, usual = count_gets() - before, median_ms()
+        writer.stream("trim", "large", count)
+        trimming = median_ms()
+        wait_until(lambda: writer.control()["objects"][".pyc"] < count - 1_000)
+        left = writer.control()["objects"][".pyc"]
+        deleting = median_ms()
+        rate = (left - writer.control()["objects"][".pyc"]) / 10
+        print_line(["chunks", "extra requests of a read", "median append", "after the trim", "during the deletion",
+                    "deletions", "peak memory"])
+        print_line(["---"] * 7)
+        print_line([f"{count:,}", str(requests), *(f"{it:.2f} ms" for it in (usual, trimming, deleting)),
+                    f"{rate:.0f}/s", f"{writer.peak_mib()} MiB"])
+
+
+def measure_slow(tools, arguments):
+    def fill(name):
+        requests = queue.SimpleQueue()
+        responses = calls.Append(iter(requests.get, None))
+        for number in range(step):
+            requests.put(messages.AppendRequest(stream=name, records={"records": [{"value": b"%100d" % number}]}))
+            assert next(responses).HasField("appended")
+            calls.Seal(messages.SealRequest(stream=name))
+        requests.put(None)
+
+    names, step = [f"slow-{number}" for number in range(SLOW_STREAMS)], arguments.seals // 5
+    print_line(["seals per stream", "chunks per stream", "objects in the store", "memory", "slowest replay"])
+    print_line(["---"] * 5)
+    lines = {"objects": [(0, 0)], "memory in MiB": []}
+    with Writer(tools) as writer, ThreadPoolExecutor(SLOW_STREAMS) as pool:
+        writer.stream("create", *names)
+        calls = writer.calls()
+
+        def count_chunks():
+            return sum(calls.GetStream(messages.GetStreamRequest(stream=name)).chunk_count for name in names)
+
+        def replay(name):
+            start = time.monotonic()
+            assert writer.stream("read", name, "--object-store-http").count(b"\n") == seals
+            return time.monotonic() - start
+
+        for seals in range(step, arguments.seals + 1, step):
+            list(pool.map(fill, names))
+            wait_until(lambda: writer.count_shipped(names) == SLOW_STREAMS)
+            wait_until(lambda: writer.control()["objects"][".pyc"] == count_chunks() < 50 * SLOW_STREAMS)
+            objects, mib = sum(writer.control(delay=0.015)["objects"].values()), writer.resident_bytes() >> 20
+            print_line([f"{seals:,}", f"{count_chunks() / SLOW_STREAMS:.0f}", str(objects), f"{mib} MiB",
+                        f"{max(map(replay, names)):.2f} s"])
+            writer.control(delay=0)
+            lines["objects"].append((seals, objects))
+            lines["memory in MiB"].append((seals, mib))
+    return f"{SLOW_STREAMS} slow streams", "seals per stream", lines
+
+
+def plot(title, x_label, lines):
+    """Returns a line chart as SVG. Both axes start at 0."""
+    x_max, y_max = (max(point[axis] for points in lines.values() for point in points) for axis in (0, 1))
+
+    def text(x, y, words, attributes=""):
+        return f'<text x="{x:.0f}" y="{y:.0f}" {attributes}>{words}</text>'
+
+    parts = ['<rect width="560" height="260" fill="white"/>', '<path d="M60 35V220H440" fill="none" stroke="gray"/>',
+             text(60, 20, title, 'font-weight="bold"'), text(250, 252, x_label, 'text-anchor="middle"')]
+    for share in (0, 0.5, 1):
+        parts += [text(60 + 380 * share, 236, f"{x_max * share:,.0f}", 'text-anchor="middle"'),
+                  text(54, 224 - 180 * share, f"{y_max * share:,.0f}", 'text-anchor="end"')]
+    for row, ((name, points), color) in enumerate(zip(lines.items(), ("#1f6feb", "#bc4c00", "#1a7f37"))):
+        points = [(60 + 380 * x / x_max, 220 - 180 * y / y_max) for x, y in points]
+        path = " ".join(f"{x:.0f},{y:.0f}" for x, y in points)
+        parts += [f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="2"/>',
+                  text(448, 50 + 18 * row, name, f'fill="{color}"')]
+    start = '<svg xmlns="http://www.w3.org/2000/svg" width="560" height="260" font-family="sans-serif" font-size="13">'
+    return "\n".join([start, *parts, "</svg>\n"])
+
+
+def main():
+    tables = {"large": measure_large, "trim": measure_trim, "slow": measure_slow}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("programs", type=Path, help="the directory with `pyramid`")
+    parser.add_argument("--only", choices=tables, help="print only this table")
+    parser.add_argument("--seals", type=int, default=10_000, help="how often each slow stream is sealed")
+    parser.add_argument("--trimmed-chunks", type=int, default=1_000_000, help="the number of chunks to trim")
+    parser.add_argument("--plots", type=Path, help="the directory for history-large.svg and history-slow.svg")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory() as scratch:
+        tools = Tools(arguments.programs.resolve(), None, scratch)
+        for name in [arguments.only] if arguments.only else tables:
+            chart = tables[name](tools, arguments)
+            if chart and arguments.plots:
+                (arguments.plots / f"history-{name}.svg").write_text(plot(*chart))
+            print()
+
+
+if __name__ == "__main__":
+    main()
