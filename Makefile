@@ -188,6 +188,7 @@ bench-failover: programs ## measure the pause after 50 kills of the leader, lead
 
 bench-members: programs ## measure adding, replacing and removing replicas with 10 GB of history
 	e2e/bench/members.py --programs $(DIST)
+	e2e/bench/members.py --programs $(DIST) --oldest-snapshot
 
 bench-recovery: programs tools ## measure what a disaster costs, and the duration of a recovery from S3
 	e2e/bench/recovery.py $(DIST) $(WEED)

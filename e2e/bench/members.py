@@ -23,6 +23,9 @@ LOAD = ("--idempotent", "--producers", 16, "--records", 1, "--in-flight", 1)
 # The time that the load gets to start, in seconds.
 WARM_UP_SECONDS = 2
 FILL_BYTES = 64 << 20
+# A slow stream holds up two snapshots in a row, each for a quarter of the WAL budget of 2 GiB. After this many
+# bytes, the second one is about to be forced.
+OLDEST_SNAPSHOT_BYTES = 1 << 30
 
 
 def host(number):
@@ -61,15 +64,17 @@ class Writer:
              *(word for flag, port in ports.items() for word in (flag, f"{host(number)}:{port}"))], r"(?m)^ready", home)
         self.replicas[number].start()
 
-    def found(self, history_bytes):
+    def found(self, history_bytes, has_slow_stream):
         self.run("certificate", "init", "--data-dir", "pki")
         self.start_empty(1)
         self.run("replica", "bootstrap", "--writer", f"{host(1)}:7400", "--admin", f"{host(1)}:7402")
-        self.run("stream", "create", "history")
+        self.run("stream", "create", "history", "slow")
         # Compression works within one chunk, so repeating these lines does not help it.
         text = os.urandom(FILL_BYTES).replace(b"\n", b"n").replace(b"\r", b"r")
         lines = b"\n".join(text[at:at + 16384] for at in range(0, FILL_BYTES, 16384))
         for _ in range(-(-history_bytes // FILL_BYTES)):
+            if has_slow_stream:
+                self.run("stream", "append", "slow", "x")
             self.run("stream", "append", "history", input=lines)
         self.run("stream", "seal", "history", "--wait")
 
@@ -109,12 +114,15 @@ def main():
     parser.add_argument("--programs", type=Path, required=True, help="the directory with `pyramid` and `pyramid-writer`")
     parser.add_argument("--gigabytes", type=float, default=10, help="the size of the history")
     parser.add_argument("--seconds", type=int, default=35, help="the duration of the load per change")
+    parser.add_argument("--oldest-snapshot", action="store_true",
+                        help="store 1 GiB beside a slow stream, so that the snapshot is as old as it can be")
     arguments = parser.parse_args()
+    history_bytes = OLDEST_SNAPSHOT_BYTES if arguments.oldest_snapshot else int(arguments.gigabytes * 1e9)
     addresses = {number: f"{host(number)}:7400" for number in range(1, 6)}
     with tempfile.TemporaryDirectory() as directory:
         writer, seconds = Writer(arguments.programs.resolve(), Path(directory)), arguments.seconds
         try:
-            writer.found(int(arguments.gigabytes * 1e9))
+            writer.found(history_bytes, arguments.oldest_snapshot)
             print(f"The object store holds {writer.stored_bytes() / 1e9:.1f} GB.\n")
             print("| change | duration | pause | appends | sent to a new replica |\n" + "| --- " * 5 + "|")
             for number in range(2, 6):

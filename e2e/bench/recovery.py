@@ -3,7 +3,7 @@
 
 Each case fills a bucket through a real Writer, and kills it. `load` does that under half the sustained
 rate. `size` recovers many chunks and many bytes twice: with the archive, and from the chunks alone. Its
-10 GB case needs 12 GB of disk.
+10 GB case needs 12 GB of disk. `age` recovers from the oldest snapshot that the default chunk age allows.
 """
 
 import argparse
@@ -25,6 +25,8 @@ from systems import PyramidOnS3, free_port
 STREAMS, CHUNKS_PER_STREAM = 1_000, 10
 # The large case appends a file of 100 MB this many times.
 FILE_RECORDS, FILE_COPIES = 100_000, 100
+# The snapshot can be two hours old, and an archive object is stored every 2 s.
+ARCHIVE_OBJECTS_MAX = 3_600
 # The size of an append of `pyramid bench append`, in bytes.
 APPEND_BYTES = 100 * 1024
 
@@ -35,7 +37,7 @@ class WatchedWriter(PyramidOnS3):
     def __init__(self, tools, interval_seconds):
         super().__init__(tools)
         self.ops = f"127.0.0.1:{free_port()}"
-        self.options = ["--archive-interval-ms", interval_seconds * 1000, "--ops-listen", self.ops]
+        self.options = ["--archive-interval-ms", round(interval_seconds * 1000), "--ops-listen", self.ops]
 
     def metric(self, name):
         with urllib.request.urlopen(f"http://{self.ops}/metrics") as response:
@@ -57,16 +59,35 @@ def many_chunks(writer):
     return STREAMS * CHUNKS_PER_STREAM
 
 
-def many_bytes(writer):
-    """Ships 10 GB that compress to half their size, and returns the number of records."""
+def many_bytes(writer, copies=FILE_COPIES, slow_stream=None):
+    """Ships 100 MB per copy that compress to half their size, and returns the number of records."""
     records = writer.directory / "records"
     with records.open("w") as file:
         file.writelines(f"{os.urandom(500).hex()}\n" for _ in range(FILE_RECORDS))
     writer.stream("create", "large")
-    for _ in range(FILE_COPIES):
+    for _ in range(copies):
+        if slow_stream:
+            writer.stream("append", slow_stream, "x")
         writer.stream("append", "large", "--file", records)
         writer.stream("seal", "large", "--wait")
-    return FILE_RECORDS * FILE_COPIES
+    return (FILE_RECORDS + bool(slow_stream)) * copies
+
+
+def long_archive(writer):
+    """Appends small records to many streams until the archive has the objects of two hours."""
+    names, records = [f"stream-{number:04}" for number in range(STREAMS)], 0
+    writer.stream("create", *names)
+    while writer.metric("archive_objects_total") < ARCHIVE_OBJECTS_MAX:
+        writer.stream("append", names[records % STREAMS], "x")
+        records += 1
+        time.sleep(0.05)
+    return records
+
+
+def large_archive(writer):
+    """Appends half the WAL budget. A slow stream holds up two snapshots, each for a quarter of it."""
+    writer.stream("create", "slow")
+    return many_bytes(writer, copies=10, slow_stream="slow")
 
 
 def recover(writer, data_dir, *flags):
@@ -134,15 +155,38 @@ def measure_size(tools, _):
             subprocess.run([tools.pyramid, "drain"], cwd=writer.directory, capture_output=True, check=True)
             writer.server.stop(signal.SIGKILL)
             for source, flags in (("archive", []), ("chunks", ["--from-chunks"])):
-                report, cells = recover(writer, source, *flags)
-                recovered = sum(it["next_offset"] - it["first_offset"] for it in report["streams"])
-                if recovered != records:
-                    sys.exit(f"recovered {recovered} of {records} records")
-                print_line([title, source, *cells])
+                print_line([title, source, *recover_all(writer, records, source, *flags)])
+
+
+def measure_age(tools, _):
+    print_line(["since the snapshot", "time", "peak memory"])
+    print_line(["---"] * 3)
+    # The short interval stores the objects of two hours within minutes.
+    cases = ((f"{ARCHIVE_OBJECTS_MAX:,} archive objects, {STREAMS:,} unsealed streams", 0.1, long_archive),
+             ("1 GB of log", 2, large_archive))
+    for title, interval, fill in cases:
+        writer = WatchedWriter(tools, interval)
+        writer.options += ["--wal-bytes-max", "2GiB"]
+        with writer:
+            records = fill(writer)
+            # A drain would seal the slow streams.
+            while writer.metric("recovery_point_age_seconds") > 0:
+                time.sleep(0.2)
+            writer.server.stop(signal.SIGKILL)
+            print_line([title, *recover_all(writer, records, "recovered")])
+
+
+def recover_all(writer, records, data_dir, *flags):
+    """Works like `recover`, but fails unless it yields this many records. Returns the cells."""
+    report, cells = recover(writer, data_dir, *flags)
+    recovered = sum(it["next_offset"] - it["first_offset"] for it in report["streams"])
+    if recovered != records:
+        sys.exit(f"recovered {recovered} of {records} records")
+    return cells
 
 
 def main():
-    tables = {"load": measure_load, "size": measure_size}
+    tables = {"load": measure_load, "size": measure_size, "age": measure_age}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", type=Path, help="the directory with `pyramid`")

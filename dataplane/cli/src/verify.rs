@@ -119,12 +119,21 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let (store, names) = open(&source.settings, &source.prefix, cluster).await?;
     let cluster = names.cluster_id();
     // Query the Writer first, so that every chunk it references has already been uploaded.
-    let (writer, unshipped) = match source.writer {
-        Some(connection) => Some(writer_view(connection, cluster, &streams).await?).unzip(),
+    let client = match source.writer {
+        Some(connection) => Some(connection.target()?.client().await?),
+        None => None,
+    };
+    let (writer, unshipped) = match &client {
+        Some(client) => Some(writer_view(client, cluster, &streams).await?).unzip(),
         None => (None, None),
     };
     let listed = writer.as_ref().map(|writer| writer.streams.keys().copied().collect());
-    let report = verify_all(store, &names, &source.keks, streams, writer).await?;
+    let options = Options { streams, writer, ..Options::default() };
+    let mut report = verify_all(store, &names, &source.keks, &options).await?;
+    if let Some(client) = &client {
+        let now = async { Ok(writer_view(client, cluster, &options.streams).await?.0) };
+        remove_outdated(&mut report, &options, now).await;
+    }
     ignore_closed(print_report(&report, listed.as_ref(), unshipped, output))?;
     Ok(report_exit_code(&report))
 }
@@ -151,7 +160,7 @@ pub(crate) async fn open(
 }
 
 /// Verifies the chunks that a recovery would use, prints the report and returns the exit code.
-/// `now` yields a fresh view, which is used to ignore chunks that were trimmed during verification.
+/// `now` yields a fresh view, for [`remove_outdated`].
 pub(crate) async fn verify_recovery(
     store: Arc<dyn ObjectStore>,
     names: &ObjectNames,
@@ -161,28 +170,39 @@ pub(crate) async fn verify_recovery(
     output: &mut Output,
 ) -> anyhow::Result<u8> {
     let listed = expected.streams.keys().copied().collect();
-    let mut report = verify_all(store, names, keks, Vec::new(), Some(expected)).await?;
-    if !report.is_clean() {
-        let now = now.await?;
-        let before = report.findings.len();
-        report.findings.retain(|finding| !is_trimmed(finding, &now));
-        let trimmed = u64::try_from(before - report.findings.len())?;
-        report.finding_count = report.finding_count.saturating_sub(trimmed);
-    }
+    let options = Options { writer: Some(expected), ..Options::default() };
+    let mut report = verify_all(store, names, keks, &options).await?;
+    remove_outdated(&mut report, &options, now).await;
     ignore_closed(print_report(&report, Some(&listed), None, output))?;
     Ok(report_exit_code(&report))
 }
 
-/// Returns whether the finding is about missing objects that are no longer referenced.
-fn is_trimmed(finding: &Finding, now: &WriterView) -> bool {
-    let Finding {
-        kind: FindingKind::Missing, stream: Some(stream), offsets: Some(offsets), ..
-    } = finding
-    else {
-        return false;
+/// Removes the findings about chunks that a running Writer has deleted during the verification.
+/// `now` yields a fresh view. If that fails, all findings stay.
+async fn remove_outdated(
+    report: &mut Report,
+    options: &Options,
+    now: impl Future<Output = anyhow::Result<WriterView>>,
+) {
+    let has_missing = report.findings.iter().any(|it| it.kind == FindingKind::Missing);
+    let Some(earlier) = options.writer.as_ref().filter(|_| has_missing) else { return };
+    let now = match now.await {
+        Ok(now) => now,
+        Err(error) => {
+            return print_notice(&format!(
+                "missing chunks may only have been trimmed or merged during the verification, \
+                 which could not be checked: {error:#}"
+            ));
+        }
     };
-    let expected = now.streams.get(&stream.id);
-    expected.is_none_or(|expected| offsets.to.is_some_and(|to| to <= expected.first_offset))
+    let outdated = report.findings.extract_if(.., |it| earlier.is_outdated(it, &now)).count();
+    report.finding_count = report.finding_count.saturating_sub(outdated as u64);
+    if outdated > 0 {
+        print_notice(&format!(
+            "{outdated} ranges were trimmed, merged or deleted during the verification; the next \
+             run checks the merged ones"
+        ));
+    }
 }
 
 fn report_exit_code(report: &Report) -> u8 {
@@ -261,12 +281,11 @@ async fn verify_all(
     store: Arc<dyn ObjectStore>,
     names: &ObjectNames,
     keks: &Keks,
-    streams: Vec<String>,
-    writer: Option<WriterView>,
+    options: &Options,
 ) -> anyhow::Result<Report> {
     let progress = ProgressIndicator::bytes();
     let mut total = JoinSet::new();
-    if !progress.is_hidden() && streams.is_empty() {
+    if !progress.is_hidden() && options.streams.is_empty() {
         let (store, prefix) = (Arc::clone(&store), names.root_prefix());
         let progress = progress.clone();
         total.spawn(async move {
@@ -276,13 +295,12 @@ async fn verify_all(
             }
         });
     }
-    let options = Options { streams, writer, ..Options::default() };
     let mut on_progress = |done: verify::VerifyProgress| progress.set(done.bytes);
     let interrupt = ShutdownSignal::listen()?;
     tokio::select! {
         biased;
         () = interrupt.wait() => Err(InterruptedError.into()),
-        verified = verify::verify(store, names, keks, &options, &mut on_progress) => {
+        verified = verify::verify(store, names, keks, options, &mut on_progress) => {
             verified.map_err(explain_error)
         }
     }
@@ -328,11 +346,10 @@ const ITEM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Writer returns the chunks as the locations of a read. Only the SHA-256 of each chunk's head
 /// is kept, and the chunk keys are discarded.
 async fn writer_view(
-    connection: connection::Args,
+    client: &Client,
     cluster_id: ClusterId,
     names: &[String],
 ) -> anyhow::Result<(WriterView, u64)> {
-    let client = connection.target()?.client().await?;
     let (mut streams, mut unshipped) = (BTreeMap::new(), 0);
     let mut after = String::new();
     loop {
@@ -345,7 +362,7 @@ async fn writer_view(
             let Some(stream_id) = StreamId::new(info.stream_id) else { continue };
             unshipped +=
                 info.next_offset.saturating_sub(info.shipped_offset.max(info.first_offset));
-            if let Some(expected) = expected_chunks(&client, info, cluster_id).await? {
+            if let Some(expected) = expected_chunks(client, info, cluster_id).await? {
                 streams.insert(stream_id, expected);
             }
         }

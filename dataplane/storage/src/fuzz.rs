@@ -89,6 +89,7 @@ fn fuzz_object_names(bytes: &[u8]) {
     let Ok(key) = format!("{}{text}", names.root_prefix()).parse::<ObjectKey>() else { return };
     let kinds = [
         names.parse_chunk(&key).is_some(),
+        names.parse_page(&key).is_some(),
         names.parse_key_object(&key).is_some(),
         names.parse_snapshot(&key).is_some(),
     ];

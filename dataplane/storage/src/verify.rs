@@ -11,8 +11,8 @@
 //! gap: every chunk that the Writer references must exist and have the expected head hash.
 //!
 //! Memory use is bounded. At most [`Options::parallel`] chunks are read concurrently, each holding
-//! one 4 MiB piece and one frame. In addition, each stream takes a few hundred bytes, and each
-//! chunk of the streams in progress takes about 300.
+//! one 4 MiB piece and one frame. In addition, each stream takes a few hundred bytes, and so
+//! does each chunk that is damaged or overlaps another one. A [`WriterView`] has 48 bytes per chunk.
 //!
 //! Verification deliberately repairs nothing. It reports bad objects and leaves the decision to the
 //! user.
@@ -60,6 +60,9 @@ pub const PARALLEL_DEFAULT: usize = 4;
 /// The number of unreadable objects at which the store is assumed to be down and verification
 /// aborts.
 pub const UNREADABLE_MAX: u64 = 20;
+
+/// The runs of a stream are folded whenever it has at least this many new candidates.
+const FOLD_LEN_MIN: usize = if cfg!(test) { 2 } else { 4096 };
 
 /// Options for [`verify`].
 #[derive(Clone, Debug)]
@@ -288,6 +291,8 @@ enum TaskResult {
 #[derive(Default)]
 struct PendingStream {
     candidates: Vec<CandidateChunk>,
+    /// The number of candidates after their runs were last folded.
+    folded_len: usize,
     outstanding: u64,
     /// Whether all chunks of the stream have been listed.
     is_listed: bool,
@@ -303,7 +308,7 @@ struct Verifier<'a, 'p> {
     done: BTreeSet<StreamId>,
 }
 
-impl Verifier<'_, '_> {
+impl<'a> Verifier<'a, '_> {
     async fn verify_prefix(&mut self, prefix: &str) -> Result<(), Error> {
         let mut pages = ListPaginator::new(prefix.to_owned());
         let mut current = None;
@@ -347,6 +352,7 @@ impl Verifier<'_, '_> {
             }
             return Ok(());
         }
+        self.fold_if_due(stream_id).await?;
         self.wait_for_slot().await?;
         self.open.entry(stream_id).or_default().outstanding += 1;
         let context = Arc::clone(&self.context);
@@ -354,6 +360,22 @@ impl Verifier<'_, '_> {
             let candidate = check_chunk(&context, key, name).await.map(Box::new);
             (TaskResult::Chunk(stream_id, candidate), len)
         });
+        Ok(())
+    }
+
+    /// Frees the memory of the good chunks of a long stream.
+    async fn fold_if_due(&mut self, stream_id: StreamId) -> Result<(), Error> {
+        let is_due = |it: &PendingStream| it.candidates.len() >= 2 * it.folded_len + FOLD_LEN_MIN;
+        if !self.open.get(&stream_id).is_some_and(is_due) {
+            return Ok(());
+        }
+        while !self.tasks.is_empty() {
+            self.join_next_task().await?;
+        }
+        let (expected, open) =
+            (self.expected_stream(stream_id), self.open.entry(stream_id).or_default());
+        open.candidates = chain::fold_runs(std::mem::take(&mut open.candidates), expected);
+        open.folded_len = open.candidates.len();
         Ok(())
     }
 
@@ -427,22 +449,22 @@ impl Verifier<'_, '_> {
 
     fn check_chain(&mut self, stream_id: StreamId, candidates: Vec<CandidateChunk>) {
         self.done.insert(stream_id);
-        let expected = self.expected_stream(stream_id).cloned();
+        let expected = self.expected_stream(stream_id);
         let mut label = self.context.keys.label(stream_id);
         if label.name.is_none() {
-            label.name = expected.as_ref().map(|expected| expected.name.clone());
+            label.name = expected.map(|expected| expected.name.clone());
         }
         if self.context.keys.of(stream_id).is_empty() && !candidates.is_empty() {
-            self.report_missing_key(&label, &candidates, expected.as_ref());
+            self.report_missing_key(&label, &candidates, expected);
             return;
         }
-        let outcome = chain::chain(&label, candidates, expected.as_ref());
+        let outcome = chain::chain(&label, candidates, expected);
         outcome.findings.into_iter().for_each(|finding| self.recorder.add_finding(finding));
         outcome.notes.into_iter().for_each(|note| self.recorder.note(note));
         self.recorder.report.streams.push(outcome.total);
     }
 
-    fn expected_stream(&self, stream_id: StreamId) -> Option<&ExpectedStream> {
+    fn expected_stream(&self, stream_id: StreamId) -> Option<&'a ExpectedStream> {
         self.options.writer.as_ref()?.streams.get(&stream_id)
     }
 

@@ -473,7 +473,7 @@ fn check_checkpoint(found: Checkpoint) {
     let again = State::from_image(state.to_image());
     assert_eq!(again.as_ref(), Ok(&state), "the next image cannot be read");
     assert!(
-        LiveIndex::from_image(live.to_image(), &state).is_ok(),
+        LiveIndex::from_image(live.images().collect::<Vec<_>>(), &state).is_ok(),
         "the next live index image cannot be read"
     );
 }

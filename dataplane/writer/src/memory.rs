@@ -10,10 +10,13 @@
 //! | in flight | unacknowledged appends | [`Admission`](crate::log::admission::Admission) |
 //! | cache | log entries cached for readers | the write-ahead log |
 //! | live index | locations of live records | the shipper, which throttles appends |
-//! | uploads | chunks being built and uploaded | the shipper |
+//! | uploads | chunks and snapshots being built and uploaded | the shipper |
 //! | state | streams, producers and subscriptions | the leader, before it proposes |
 //! | | references to chunks and index pages | the compactor, which moves chunks into pages |
 //! | pages | index pages cached for readers | the cache |
+//!
+//! A checkpoint is written in small pieces, and needs no share. A follower uploads nothing, so it
+//! installs a snapshot in the share for uploads, which is twice that for State.
 //!
 //! The remainder is left for the program itself and for allocator overhead.
 
@@ -73,7 +76,7 @@ pub struct MemoryShares {
     pub cache: u64,
     /// The share for the index of live records.
     pub live_index: u64,
-    /// The share for chunks that are being built and uploaded.
+    /// The share for chunks and snapshots that are being built and uploaded.
     pub uploads: u64,
     /// The share for the archive object that is being built and uploaded.
     pub archive: u64,

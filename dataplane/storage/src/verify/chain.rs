@@ -8,6 +8,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
 };
 
 use pyramid_protocol::{Offset, StreamId};
@@ -29,10 +30,10 @@ pub(super) struct ChainReport {
 /// Checks the chunk chain of one stream.
 pub(super) fn chain(
     stream: &StreamLabel,
-    mut candidates: Vec<CandidateChunk>,
+    candidates: Vec<CandidateChunk>,
     expected: Option<&ExpectedStream>,
 ) -> ChainReport {
-    candidates.sort_by(|a, b| a.key.cmp(&b.key));
+    let candidates = fold_runs(candidates, expected);
     let paths = ChainPaths::new(&candidates, expected);
     let start = match expected {
         Some(expected) => expected.start(),
@@ -48,6 +49,56 @@ pub(super) fn chain(
     };
     walk.run(start, expected.map(ExpectedStream::end));
     walk.finish(start, expected)
+}
+
+/// Sorts the candidates, and replaces each run of good chunks with one candidate, which changes no
+/// report. Further candidates may be added to the result if their keys are greater.
+///
+/// A chunk is good if it is intact, referenced, and overlaps no other object. The first one after a
+/// break is not folded, because a finding may name it.
+pub(super) fn fold_runs(
+    mut candidates: Vec<CandidateChunk>,
+    expected: Option<&ExpectedStream>,
+) -> Vec<CandidateChunk> {
+    candidates.sort_by(|a, b| a.key.cmp(&b.key));
+    let (mut folded, mut rest) = (Vec::<CandidateChunk>::new(), candidates.into_iter().peekable());
+    // These are the end of all earlier objects, and the number of good chunks that lead up to it.
+    let (mut reached, mut good_count) = (Offset::START, 0_usize);
+    while let Some(candidate) = rest.next() {
+        let base = candidate.name.base_offset;
+        let next =
+            candidate.info.as_ref().map_or(base.advance(1).unwrap_or(base), |it| it.next_offset);
+        let good = candidate.info.as_ref().filter(|info| {
+            candidate.problem.is_none()
+                && is_referenced(expected, base, info)
+                && reached <= base
+                && rest.peek().is_some_and(|later| next <= later.name.base_offset)
+        });
+        reached = reached.max(next);
+        let last = folded.last_mut().and_then(|last| last.info.as_mut());
+        let link = last.zip(good).filter(|(last, info)| {
+            last.next_offset == base
+                && ChainTip::of(last).is_followed_by(info)
+                && (last.epoch, last.key_generation) == (info.epoch, info.key_generation)
+        });
+        good_count = if link.is_some() { good_count + 1 } else { usize::from(good.is_some()) };
+        if let Some((run, info)) = link.filter(|_| good_count > 2) {
+            (run.next_offset, run.last_time_ms) = (info.next_offset, info.last_time_ms);
+            run.digest_after = info.digest_after;
+            run.chunk_count += info.chunk_count;
+            run.plain_bytes += info.plain_bytes;
+            run.total_len += info.total_len;
+        } else {
+            folded.push(candidate);
+        }
+    }
+    folded
+}
+
+fn is_referenced(expected: Option<&ExpectedStream>, base: Offset, info: &ChunkInfo) -> bool {
+    // A run has only referenced chunks.
+    info.chunk_count > 1
+        || expected.is_none_or(|it| it.refers_to(base, info.next_offset, &info.head_sha256))
 }
 
 /// Ranks the path from a chunk to its end. The path with the greatest score is chosen.
@@ -110,10 +161,7 @@ impl<'a> ChainPaths<'a> {
         for (index, candidate) in candidates.iter().enumerate().rev() {
             let Some(info) = &candidate.info else { continue };
             let base_offset = candidate.name.base_offset;
-            let is_referenced = expected.is_none_or(|expected| {
-                expected.refers_to(base_offset, info.next_offset, &info.head_sha256)
-            });
-            if !is_referenced {
+            if !is_referenced(expected, base_offset, info) {
                 continue;
             }
             let end = ChainTip::of(info);
@@ -326,7 +374,7 @@ impl<'a> ChainWalk<'a> {
                 total.first_offset = chunk.base_offset;
             }
             total.next_offset = chunk.info.next_offset;
-            total.chunks += 1;
+            total.chunks += chunk.info.chunk_count;
             total.records += chunk.info.next_offset.get() - chunk.base_offset.get();
             total.stored_bytes += chunk.info.total_len;
             total.plain_bytes += chunk.info.plain_bytes;
@@ -340,6 +388,39 @@ impl<'a> ChainWalk<'a> {
 pub struct WriterView {
     /// Streams that are missing from this map are verified against the bucket alone.
     pub streams: BTreeMap<StreamId, ExpectedStream>,
+}
+
+impl WriterView {
+    /// Returns whether a finding is about missing chunks that the Writer had trimmed, merged or
+    /// deleted by the time of the `later` view.
+    #[must_use]
+    pub fn is_outdated(&self, finding: &Finding, later: &Self) -> bool {
+        let Finding {
+            kind: FindingKind::Missing,
+            stream: Some(stream),
+            offsets: Some(OffsetSpan { from, to: Some(to) }),
+            ..
+        } = finding
+        else {
+            return false;
+        };
+        let Some(earlier) = self.streams.get(&stream.id) else { return false };
+        let Some(later) = later.streams.get(&stream.id) else { return true };
+        let missing = earlier.heads_in(*from..*to);
+        let is_referenced = |head: &ReferencedChunk| {
+            later.refers_to(head.base_offset, head.next_offset, &head.head_sha256)
+        };
+        // A view lacks the chunks of a lost page, which proves no merge.
+        let is_known = |stream: &ExpectedStream| {
+            let mut at = (*from).max(stream.first_offset);
+            for head in stream.heads_in(at..*to) {
+                at = if head.base_offset <= at { head.next_offset } else { at };
+            }
+            at >= *to
+        };
+        *to <= later.first_offset
+            || (is_known(earlier) && is_known(later) && !missing.iter().any(is_referenced))
+    }
 }
 
 /// A Writer's record of one stream.
@@ -375,6 +456,12 @@ impl ExpectedStream {
         self.heads
             .last()
             .map_or(self.shipped_offset, |head| head.next_offset.max(self.shipped_offset))
+    }
+
+    fn heads_in(&self, offsets: Range<Offset>) -> &[ReferencedChunk] {
+        let start = self.heads.partition_point(|head| head.next_offset <= offsets.start);
+        let end = self.heads.partition_point(|head| head.base_offset < offsets.end);
+        self.heads.get(start..end).unwrap_or_default()
     }
 
     pub(super) fn refers_to(&self, base: Offset, next: Offset, head_sha256: &[u8; 32]) -> bool {

@@ -282,9 +282,11 @@ fn open_key_object(
 /// happened in transit.
 const READS_MAX: u32 = 2;
 
-/// The authenticated metadata of a chunk.
+/// The authenticated metadata of a chunk, or of a run of chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ChunkInfo {
+    /// The number of chunks; see [`fold_runs`](super::chain::fold_runs).
+    pub(super) chunk_count: u64,
     pub(super) next_offset: Offset,
     pub(super) epoch: u32,
     pub(super) key_generation: u32,
@@ -460,6 +462,7 @@ fn info(chunk: &Chunk, digests: Digests, front: &Bytes) -> Option<ChunkInfo> {
     let header = chunk.header();
     let head_len = usize::try_from(chunk.frame_range(0)?.start).ok()?;
     Some(ChunkInfo {
+        chunk_count: 1,
         next_offset: header.next_offset,
         epoch: header.epoch,
         key_generation: header.key_generation,

@@ -16,6 +16,7 @@ use pyramid_storage::{
     Chunk, ClusterId, Keks, ObjectNames, StreamKey,
     archive_object::{self, Sections},
     chunk::{ChunkIdentity, DIGEST_START, DigestChain, seal},
+    index_page,
     key_object::{KeyObject, Origin},
     object_names::ArchiveName,
     snapshot_object::{self, SnapshotId},
@@ -160,4 +161,15 @@ fn golden_archive_object_round_trips() {
     let golden = compare("archive_v1.pya", &sealed.unwrap());
     let opened = archive_object::open("golden", &golden, cluster_id, &name, &keks()).unwrap();
     assert!(opened == parts.concat());
+}
+
+#[test]
+fn golden_index_page_round_trips() {
+    let (key, chunk) = (stream_key(), chunk());
+    let chunks = [Chunk::open("golden", &key, &chunk).unwrap().to_ref(&chunk, 7).unwrap()];
+    let (cluster_id, entropy) = (names().cluster_id(), SeededEntropy::new(7));
+    let (bytes, page) =
+        index_page::seal(cluster_id, stream_id(), 100, &chunks, &key, &entropy).unwrap();
+    let golden = compare("index_page_v1.pyi", &bytes);
+    assert_eq!(index_page::open(&names(), stream_id(), &page, &key, &golden).unwrap(), chunks);
 }

@@ -4,10 +4,13 @@
 //! the applied state. No record is skipped or sent twice if a range moves from the log to the
 //! object store during the read.
 //!
+//! Small chunks are fetched in parallel, within the memory that one large chunk needs.
+//!
 //! A replica without a leader serves a stale read, so that history remains readable when the
 //! majority is lost. Its records are committed, but it cannot know where the stream ends or whether
 //! it exists. In place of any such claim, it responds with `NOT_LEADER`.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::{Stream, stream};
@@ -48,9 +51,12 @@ const FIRST_ITEM_BYTES_MAX: usize = 16 << 10;
 /// [`FIRST_ITEM_BYTES_MAX`].
 const UNSENT_BYTES_MAX: usize = 4 << 20;
 
-/// The memory needed to read a chunk for a caller: a few frames of read-ahead, both encrypted and
-/// decrypted.
-const OPEN_CHUNK_BYTES: usize = 2 << 20;
+/// The memory for the open chunks of one read. A large chunk needs all of it, for a few frames of
+/// read-ahead that are both encrypted and decrypted.
+const OPEN_CHUNKS_BYTES_MAX: usize = 2 << 20;
+
+/// The memory of an open chunk apart from its content. It limits a read to 32 requests at a time.
+const OPEN_CHUNK_BYTES_MIN: usize = 63 << 10;
 
 /// Returns the response stream of one `Read` call.
 pub(super) fn items(
@@ -127,12 +133,15 @@ struct ReadSession {
     caught_up: bool,
     subscription: Subscription,
     chunk: Option<OpenChunk>,
+    /// The chunks after `chunk` that are being fetched, in offset order.
+    ahead: VecDeque<OpenChunk>,
     /// The position at which a chunk last failed verification and was retried.
     damaged_at: Option<Offset>,
 }
 
 /// A chunk that the Writer reads on behalf of the caller.
 struct OpenChunk {
+    reference: ChunkRef,
     reader: ChunkReader,
     /// The revision of the index from which the chunk is.
     index_revision: u64,
@@ -148,10 +157,15 @@ struct ReadLimit {
 
 /// The source of the next item.
 enum NextSource {
-    Chunk(Arc<StreamState>, ChunkRef),
+    /// A chunk, and its page if it is in one.
+    Chunk(Arc<StreamState>, ChunkRef, Option<index::CachedPage>),
     Page(Arc<StreamState>, PageRef),
-    Live { end: Offset },
-    CaughtUp { next: Offset },
+    Live {
+        end: Offset,
+    },
+    CaughtUp {
+        next: Offset,
+    },
 }
 
 async fn start_read(
@@ -246,6 +260,7 @@ async fn open_session(
         caught_up: false,
         subscription,
         chunk: None,
+        ahead: VecDeque::new(),
         damaged_at: None,
         configuration,
         subscriptions,
@@ -265,6 +280,14 @@ fn trimmed_refusal(stream: &StreamState, offset: Offset) -> Refusal {
     .with_detail(Detail::FirstOffset(stream.first.get()))
 }
 
+/// Returns the memory needed to read a chunk, in bytes.
+fn open_bytes(chunk: &ChunkRef) -> usize {
+    // Decoded batches take more memory than their encoding.
+    let content = chunk.total_len.saturating_add(chunk.plain_bytes.saturating_mul(2));
+    let content = usize::try_from(content).unwrap_or(usize::MAX);
+    content.saturating_add(OPEN_CHUNK_BYTES_MIN).min(OPEN_CHUNKS_BYTES_MAX)
+}
+
 fn open(
     member: &Member,
     account: &MemoryAccount,
@@ -272,8 +295,8 @@ fn open(
     chunk: ChunkRef,
     start: ChunkStart,
 ) -> Result<OpenChunk, Refusal> {
-    let reservation = account.reserve(MemoryShare::Reads, OPEN_CHUNK_BYTES)?;
-    let reader = member.chunks.read(stream, chunk, start).map_err(|error| {
+    let reservation = account.reserve(MemoryShare::Reads, open_bytes(&chunk))?;
+    let reader = member.chunks.read(stream, chunk.clone(), start).map_err(|error| {
         tracing::error!(
             stream = %stream.id,
             error = error_chain(&error),
@@ -281,7 +304,8 @@ fn open(
         );
         member_refusal(member, &error)
     })?;
-    Ok(OpenChunk { reader, index_revision: stream.index_revision, _reservation: reservation })
+    let index_revision = stream.index_revision;
+    Ok(OpenChunk { reference: chunk, reader, index_revision, _reservation: reservation })
 }
 
 /// Returns the chunks of an index page.
@@ -289,7 +313,7 @@ async fn read_page(
     member: &Member,
     stream: &StreamState,
     page: &PageRef,
-) -> Result<Arc<Vec<ChunkRef>>, Refusal> {
+) -> Result<index::CachedPage, Refusal> {
     member.chunks.cached_page(stream, page).await.map_err(|error| {
         tracing::warn!(stream = %stream.id, error = error_chain(&error), "failed to read an index page");
         match error {
@@ -411,16 +435,16 @@ impl ReadSession {
             match self.next_source().await? {
                 // The index has changed while the page was read.
                 NextSource::Page(..) => {}
-                NextSource::Chunk(stream, chunk) if self.want_locations => {
+                NextSource::Chunk(stream, chunk, _) if self.want_locations => {
                     let located = self.locate(&stream, &chunk).await?;
                     // The permission may have been revoked during the object store call, and the
                     // location contains keys.
                     self.check_permission()?;
                     return Ok(Some(located));
                 }
-                NextSource::Chunk(stream, chunk) => {
-                    let start = ChunkStart::Offset(self.position);
-                    self.chunk = Some(open(&self.member, &self.account, &stream, chunk, start)?);
+                NextSource::Chunk(stream, chunk, page) => {
+                    let page = page.as_deref().map_or(&[][..], Vec::as_slice);
+                    self.open_chunks(&stream, chunk, page)?;
                 }
                 NextSource::Live { end } => {
                     let batches = self.read_live(end).await?;
@@ -452,6 +476,46 @@ impl ReadSession {
         }
     }
 
+    /// Opens `chunk` at the position, and as many of its successors as fit in the memory and in the
+    /// limits of the read. `page` has the chunks of its page, if it is in one.
+    fn open_chunks(
+        &mut self,
+        stream: &StreamState,
+        chunk: ChunkRef,
+        page: &[ChunkRef],
+    ) -> Result<(), Refusal> {
+        // A merge may have replaced the chunks that were fetched ahead.
+        let current = self.ahead.pop_front().filter(|next| next.reference == chunk);
+        let current = if let Some(current) = current {
+            current
+        } else {
+            self.ahead.clear();
+            open(&self.member, &self.account, stream, chunk, ChunkStart::Offset(self.position))?
+        };
+        let (mut end, mut memory_bytes, mut plain_bytes) = (0, 0, 0_u64);
+        for OpenChunk { reference, .. } in [&current].into_iter().chain(&self.ahead) {
+            (end, memory_bytes) = (reference.next_offset, memory_bytes + open_bytes(reference));
+            plain_bytes += reference.plain_bytes;
+        }
+        self.chunk = Some(current);
+        while let Some(next) = index::chunk_at(page, Offset::new(end))
+            .or_else(|| stream.chunks.at(Offset::new(end)))
+            .filter(|next| next.base_offset == end)
+            && memory_bytes + open_bytes(next) <= OPEN_CHUNKS_BYTES_MAX
+            && self.limit.continues_after(end.saturating_sub(self.position.get()), plain_bytes)
+        {
+            let start = ChunkStart::Offset(Offset::new(end));
+            // A failure is reported if it recurs when the read reaches the chunk.
+            let Ok(opened) = open(&self.member, &self.account, stream, next.clone(), start) else {
+                break;
+            };
+            self.ahead.push_back(opened);
+            (end, memory_bytes) = (next.next_offset, memory_bytes + open_bytes(next));
+            plain_bytes += next.plain_bytes;
+        }
+        Ok(())
+    }
+
     /// Rechecks the read permission if the configuration has changed since the last check.
     fn check_permission(&mut self) -> Result<(), Refusal> {
         if !self.configuration.has_changed().unwrap_or(false) {
@@ -467,14 +531,19 @@ impl ReadSession {
     /// Returns the source of the next item, and looks up its chunk if that is in a page.
     async fn next_source(&mut self) -> Result<NextSource, Refusal> {
         let source = self.member.view.read(|state, _| self.step(state))?;
+        if matches!(source, NextSource::Live { .. } | NextSource::CaughtUp { .. }) {
+            self.ahead.clear();
+        }
         let NextSource::Page(stream, page) = source else { return Ok(source) };
         let chunks = read_page(&self.member, &stream, &page).await;
         // The read may have taken so long that the records were trimmed, or the page was replaced.
         self.check_permission()?;
         match self.member.view.read(|state, _| self.step(state))? {
             NextSource::Page(stream, current) if current.r == page.r => {
-                let chunk = index::chunk_at(&chunks?, self.position).cloned();
-                Ok(NextSource::Chunk(stream, chunk.ok_or_else(|| self.gap_refusal())?))
+                let chunks = chunks?;
+                let chunk = index::chunk_at(&chunks, self.position).cloned();
+                let chunk = chunk.ok_or_else(|| self.gap_refusal())?;
+                Ok(NextSource::Chunk(stream, chunk, Some(chunks)))
             }
             source @ (NextSource::Chunk(..)
             | NextSource::Page(..)
@@ -493,7 +562,7 @@ impl ReadSession {
         }
         if self.position < stream.shipped {
             let chunk = stream.chunks.at(self.position).ok_or_else(|| self.gap_refusal())?;
-            return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone()));
+            return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone(), None));
         }
         if self.position < stream.next {
             return Ok(NextSource::Live { end: stream.next });
@@ -537,7 +606,7 @@ impl ReadSession {
                 // The chunk of a stalled reader may have been trimmed or merged, and deleted.
                 let opened = chunk.index_revision;
                 let source = self.member.view.read(|state, _| self.step(state))?;
-                let (NextSource::Chunk(stream, _) | NextSource::Page(stream, _)) = source else {
+                let (NextSource::Chunk(stream, ..) | NextSource::Page(stream, _)) = source else {
                     return Err(read_refusal(&self.member, &error));
                 };
                 if stream.index_revision == opened {
@@ -652,6 +721,11 @@ impl ReadLimit {
         self.is_first
             || (self.records.is_none_or(|left| records <= left)
                 && self.bytes.is_none_or(|left| bytes <= left))
+    }
+
+    /// Returns whether the read needs more than this many further records and bytes.
+    fn continues_after(&self, records: u64, bytes: u64) -> bool {
+        self.records.is_none_or(|left| records < left) && self.bytes.is_none_or(|left| bytes < left)
     }
 
     fn consume(&mut self, records: u64, bytes: u64) {

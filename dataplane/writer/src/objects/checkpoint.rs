@@ -22,7 +22,7 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::{Buf as _, BufMut as _};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1 as stored;
 use sha2::{Digest as _, Sha256};
@@ -30,11 +30,12 @@ use sha2::{Digest as _, Sha256};
 use crate::log::data_dir::{CHECKPOINT_DIR as DIR, checkpoint_file_name as file_name};
 use crate::log::disk::Disk;
 use crate::log::wal;
-use crate::state::State;
 use crate::state::entry::FEATURE_LEVEL_MAX;
 use crate::state::entry::LogId;
+use crate::state::fields::{field_header, split_field};
 use crate::state::live_index::LiveIndex;
 use crate::state::view::StateImage;
+use crate::state::{EncodedState, State};
 
 const MAGIC: &[u8; 8] = b"PYRCKPT1";
 const VERSION: u32 = 1;
@@ -43,6 +44,12 @@ const VERSION: u32 = 1;
 pub const STAGED_PATH: &str = "checkpoint/snapshot.tmp";
 const HEADER_LEN: usize = 72;
 const HASH_LEN: usize = 32;
+
+/// The number of the field `state` in `stored.v1.Checkpoint`.
+const STATE_FIELD: u32 = 1;
+
+/// A file is written in pieces of about this many bytes.
+const WRITE_BYTES: usize = 1 << 20;
 
 /// The value of `purgeable` that means "none".
 const NONE: u64 = u64::MAX;
@@ -130,16 +137,19 @@ impl Checkpoint {
     }
 
     fn write_to(&self, disk: &dyn Disk, cluster_id: &[u8; 16], path: &str) -> io::Result<u64> {
-        let bytes = self.encode(cluster_id);
         disk.create_dir(DIR)?;
         disk.sync_dir("")?;
         let written = disk.create(path).and_then(|file| {
-            file.write_at(&bytes, 0)?;
-            file.sync()
+            let mut len_bytes = 0;
+            self.encode(cluster_id, |piece| {
+                file.write_at(piece, len_bytes)?;
+                len_bytes += piece.len() as u64;
+                Ok(())
+            })?;
+            file.sync().map(|()| len_bytes)
         });
         // Free the space now. Otherwise the next checkpoint removes the file.
-        written.inspect_err(|_| drop(disk.remove(path)))?;
-        Ok(u64::try_from(bytes.len()).unwrap_or(u64::MAX))
+        written.inspect_err(|_| drop(disk.remove(path)))
     }
 
     fn rename_from(&self, disk: &dyn Disk, from: &str) -> io::Result<()> {
@@ -148,17 +158,46 @@ impl Checkpoint {
         disk.sync_dir(DIR)
     }
 
-    fn encode(&self, cluster_id: &[u8; 16]) -> Vec<u8> {
+    /// Passes the file to `write` piece by piece, so that it is never in memory as a whole.
+    fn encode(
+        &self,
+        cluster_id: &[u8; 16],
+        mut write: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let StateImage { state, live, snapshot, changed_index } = &self.image;
-        let body = stored::Checkpoint {
-            state: Some(state.to_image()),
-            live_streams: live.to_image(),
+        let rest = stored::Checkpoint {
             terms: self.base.terms.iter().map(to_term_start).collect(),
             snapshot: snapshot.as_deref().cloned(),
             changed_index: *changed_index,
+            ..Default::default()
         };
-        let body_len = body.encoded_len();
-        let mut bytes = Vec::with_capacity(HEADER_LEN + body_len + HASH_LEN);
+        let other_parts = || {
+            let live = live.images().map(|stream| stored::Checkpoint {
+                live_streams: vec![stream],
+                ..Default::default()
+            });
+            live.chain([rest.clone()]).map(|part| part.encode_to_vec())
+        };
+        let state_len = state.encode_parts().map(|part| part.len()).sum();
+        let state_header = field_header(STATE_FIELD, state_len);
+        let others_len: usize = other_parts().map(|part| part.len()).sum();
+        let mut piece = self.header(cluster_id, state_header.len() + state_len + others_len);
+        let mut hash = Sha256::new();
+        for part in [state_header].into_iter().chain(state.encode_parts()).chain(other_parts()) {
+            piece.put_slice(&part);
+            if piece.len() >= WRITE_BYTES {
+                hash.update(&piece);
+                write(&piece)?;
+                piece.clear();
+            }
+        }
+        let hash = hash.chain_update(&piece).finalize();
+        piece.put_slice(&hash);
+        write(&piece)
+    }
+
+    fn header(&self, cluster_id: &[u8; 16], body_len: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);
         bytes.put_u32_le(VERSION);
         bytes.put_u32_le(0);
@@ -168,21 +207,14 @@ impl Checkpoint {
         bytes.put_u64_le(self.base.flushed_lsn);
         bytes.put_u64_le(self.info().purgeable.unwrap_or(NONE));
         bytes.put_u64_le(u64::try_from(body_len).unwrap_or(u64::MAX));
-        body.encode_raw(&mut bytes);
-        let hash = Sha256::digest(&bytes);
-        bytes.put_slice(&hash);
         bytes
     }
 
     fn decode(bytes: &[u8], cluster_id: &[u8; 16]) -> Option<Self> {
-        let checked = strip_hash(bytes)?;
-        let (header, body) = (CheckpointHeader::decode(checked)?, checked.get(HEADER_LEN..)?);
-        if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
-            return None;
-        }
-        // Decode from a slice, so that State does not keep the whole file in memory.
-        let body = stored::Checkpoint::decode(body).ok()?;
-        let state = State::from_image(body.state?).ok()?;
+        let (header, state, body) = split(bytes, cluster_id)?;
+        // Decode from slices, so that nothing keeps the whole file in memory.
+        let state = State::decode_known_fields(state).ok()?;
+        let body = stored::Checkpoint::decode(body.as_slice()).ok()?;
         if state.applied() != Some(header.covers) {
             return None;
         }
@@ -198,6 +230,21 @@ impl Checkpoint {
             },
         })
     }
+}
+
+/// Returns the header, the image of State and the other fields of an intact file of this cluster.
+fn split<'a>(
+    bytes: &'a [u8],
+    cluster_id: &[u8; 16],
+) -> Option<(CheckpointHeader, &'a [u8], Vec<u8>)> {
+    let checked = strip_hash(bytes)?;
+    let (header, body) = (CheckpointHeader::decode(checked)?, checked.get(HEADER_LEN..)?);
+    if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
+        return None;
+    }
+    let (states, others) = split_field(body, STATE_FIELD).ok()?;
+    let [state] = states.try_into().ok()?;
+    Some((header, state, others))
 }
 
 fn to_term_start(run: &LogId) -> stored::TermStart {
@@ -273,11 +320,7 @@ pub fn open(
     index: u64,
 ) -> Result<Option<Checkpoint>, Error> {
     let path = &path(index);
-    let file = disk.open(path).map_err(io_error("open", path))?;
-    let len = file.len().map_err(io_error("measure", path))?;
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
-    bytes.truncate(read);
+    let bytes = read(disk, path)?;
     let is_newer = bytes.strip_prefix(MAGIC.as_slice()).is_some_and(|mut rest| {
         rest.try_get_u32_le().is_ok_and(|version| version > VERSION) && strip_hash(&bytes).is_some()
     });
@@ -286,6 +329,27 @@ pub fn open(
         return Err(Error::Unsupported { path: path.to_owned() });
     }
     Ok(checkpoint)
+}
+
+/// Reads the image of State in the checkpoint with this index. Returns `None` if it is damaged.
+pub(super) fn open_state(
+    disk: &dyn Disk,
+    cluster_id: &[u8; 16],
+    index: u64,
+) -> Result<Option<EncodedState>, Error> {
+    let bytes = Bytes::from(read(disk, &path(index))?);
+    let Some((header, image, _)) = split(&bytes, cluster_id) else { return Ok(None) };
+    let state = EncodedState::new(bytes.slice_ref(image)).ok();
+    Ok(state.filter(|state| state.summary.applied() == Some(header.covers)))
+}
+
+fn read(disk: &dyn Disk, path: &str) -> Result<Vec<u8>, Error> {
+    let file = disk.open(path).map_err(io_error("open", path))?;
+    let len = file.len().map_err(io_error("measure", path))?;
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
+    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
+    bytes.truncate(read);
+    Ok(bytes)
 }
 
 /// Returns whether the file is intact, but its State needs a newer program.
@@ -368,6 +432,12 @@ mod tests {
         }
     }
 
+    fn encoded(checkpoint: &Checkpoint) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        checkpoint.encode(&CLUSTER, |piece| io::Write::write_all(&mut bytes, piece)).unwrap();
+        bytes
+    }
+
     fn commit_of(intent: u64, next: u64) -> stored::command::Command {
         stored::command::Command::ChunkCommitted(commit(intent, 0, next, (0, 1)))
     }
@@ -380,8 +450,11 @@ mod tests {
     fn assert_same(found: Option<&Checkpoint>, expected: &Checkpoint) {
         let found = found.expect("a checkpoint");
         assert_eq!((&found.image.state, &found.base), (&expected.image.state, &expected.base));
-        assert_eq!(found.image.live.to_image(), expected.image.live.to_image());
-        assert_eq!(found.encode(&CLUSTER), expected.encode(&CLUSTER));
+        assert_eq!(
+            found.image.live.images().collect::<Vec<_>>(),
+            expected.image.live.images().collect::<Vec<_>>()
+        );
+        assert_eq!(encoded(found), encoded(expected));
     }
 
     #[test]
@@ -481,10 +554,43 @@ mod tests {
         let expected = checkpoint(3);
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/checkpoint_v1.ckpt");
         if std::env::var_os("UPDATE_GENERATED").is_some() {
-            std::fs::write(&path, expected.encode(&CLUSTER)).unwrap();
+            std::fs::write(&path, encoded(&expected)).unwrap();
         }
         let golden = std::fs::read(&path).unwrap();
-        assert!(expected.encode(&CLUSTER) == golden, "the bytes of a checkpoint have changed");
+        assert!(encoded(&expected) == golden, "the bytes of a checkpoint have changed");
         assert_same(Checkpoint::decode(&golden, &CLUSTER).as_ref(), &expected);
+    }
+
+    #[test]
+    fn large_checkpoint_is_written_in_small_pieces() {
+        let mut large = checkpoint(5);
+        let mut image = large.image.state.to_image();
+        image.streams[0].pages = (0..30_000)
+            .map(|number| stored::PageRef {
+                base_offset: number,
+                next_offset: number + 1,
+                sha256: vec![7; 100].into(),
+                ..Default::default()
+            })
+            .collect();
+        let stream = &mut image.streams[0];
+        (stream.shipped_offset, stream.next_offset) = (30_000, 30_000);
+        (stream.chunks, stream.open_seals, stream.index_revision) = (Vec::new(), Vec::new(), 9);
+        (large.image.state, large.image.live) =
+            (State::from_image(image.clone()).unwrap(), LiveIndex::default());
+        let mut mib = Vec::new();
+        let measure = |piece: &[u8]| {
+            mib.push((piece.len() / WRITE_BYTES, piece.len() < WRITE_BYTES + 200));
+            Ok(())
+        };
+        large.encode(&CLUSTER, measure).unwrap();
+        assert_eq!(mib, [(1, true), (1, true), (1, true), (0, true)]);
+
+        let disk = SimDisk::new();
+        large.write(&disk, &CLUSTER).unwrap();
+        assert_same(newest_checkpoint(&disk).as_ref(), &large);
+        let state = open_state(&disk, &CLUSTER, large.base.covers.index).unwrap().unwrap();
+        assert!(state.image == image.encode_to_vec(), "the parts are what prost would encode");
+        assert_eq!(state.summary.stream_count(), 0);
     }
 }

@@ -36,7 +36,7 @@ use crate::log::data_dir::retain_checkpoints;
 use crate::log::disk::{Disk, is_full};
 use crate::log::raft::{Consensus, InstallRequest};
 use crate::log::wal::{LogId, Wal};
-use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, open};
+use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, open_state};
 use crate::objects::retry::LogLimiter;
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::snapshot::{self, Error};
@@ -119,6 +119,10 @@ struct SnapshotPublisher {
     period: Arc<LeaderPeriod>,
     /// The WAL byte position at which the candidate was taken.
     candidate_lsn: u64,
+    /// The length of the candidate's file in bytes.
+    candidate_bytes: u64,
+    /// A stream that held up the candidate at the last check. While it does, no other one is checked.
+    unshipped_stream: Option<StreamId>,
     /// When the last candidate was taken.
     candidate_at: Instant,
     /// Until when the snapshots that deleted streams have forced count against their limit.
@@ -286,7 +290,7 @@ impl Checkpointer {
         tracing::debug!(index = info.index, len_bytes, is_candidate, "wrote a checkpoint");
         if let Some(publisher) = self.publisher.as_mut().filter(|_| is_candidate) {
             (publisher.candidate_lsn, publisher.complete_at) = (info.flushed_lsn, None);
-            publisher.candidate_at = Instant::now();
+            (publisher.candidate_at, publisher.candidate_bytes) = (Instant::now(), len_bytes);
         }
         self.last = LastCheckpoint { at: Instant::now(), lsn: info.flushed_lsn, len_bytes };
         self.on_disk.push(info);
@@ -381,6 +385,8 @@ impl SnapshotPublisher {
         Self {
             period,
             candidate_lsn: 0,
+            candidate_bytes: 0,
+            unshipped_stream: None,
             candidate_at: Instant::now(),
             forced_until: Instant::now(),
             complete_at: None,
@@ -429,9 +435,10 @@ impl SnapshotPublisher {
             }
             return;
         };
+        let unshipped = &mut self.unshipped_stream;
         self.complete_at = self
             .complete_at
-            .or_else(|| view.read(|state, live| complete_at(state, live, candidate)));
+            .or_else(|| view.read(|state, live| complete_at(state, live, candidate, unshipped)));
         let held_bytes = wal.flushed_lsn().saturating_sub(self.candidate_lsn);
         let is_urgent =
             limits.is_late(held_bytes) || parts.needs_space() || self.is_forced(shipper);
@@ -463,12 +470,14 @@ impl SnapshotPublisher {
         let (disk, cluster_id, threads) =
             (Arc::clone(&parts.disk), parts.cluster_id, parts.threads);
         let (period, is_on_hold) = (Arc::clone(&self.period), parts.shipper.is_on_hold());
+        let (memory, len_bytes) = (parts.shipper.memory.clone(), self.candidate_bytes);
         self.spawn(async move {
-            let reading = threads.spawn_blocking(move || open(&*disk, &cluster_id, candidate));
+            let permit = memory.acquire_bytes(len_bytes * snapshot::MEMORY_FACTOR).await;
+            let reading =
+                threads.spawn_blocking(move || open_state(&*disk, &cluster_id, candidate));
             let read = reading.await.expect("reading a checkpoint does not panic");
-            let checkpoint = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
-            snapshot::publish(&period.bucket, checkpoint.image.state, complete_at, priority)
-                .await?;
+            let state = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
+            snapshot::publish(&period.bucket, state, complete_at, priority, permit).await?;
             snapshot::remove_old(&period.bucket, is_on_hold).await
         });
     }
@@ -550,11 +559,18 @@ fn purgeable(checkpoint: &CheckpointInfo) -> Option<u64> {
 }
 
 /// Returns the last applied index if all records up to the candidate are in committed chunks.
-fn complete_at(state: &State, live: &LiveIndex, candidate: u64) -> Option<u64> {
+/// Otherwise sets `unshipped` to a stream that has others.
+fn complete_at(
+    state: &State,
+    live: &LiveIndex,
+    candidate: u64,
+    unshipped: &mut Option<StreamId>,
+) -> Option<u64> {
+    let known = unshipped.filter(|id| live.is_live_upto(*id, candidate));
+    *unshipped = known.or_else(|| live.last_live_upto(candidate));
     // The canary is a deliberate bug for `make canaries`: it publishes before the records are
     // shipped. It is never active in a normal build.
-    let is_live = live.oldest_index().is_some_and(|oldest| oldest <= candidate)
-        && !Canary::PurgesBeforeCommit.is_planted();
+    let is_live = unshipped.is_some() && !Canary::PurgesBeforeCommit.is_planted();
     state.applied().filter(|_| !is_live).map(|applied| applied.index)
 }
 
@@ -657,7 +673,9 @@ mod tests {
         let mut log = TestLog::with_orders(2);
         let applied = |log: &TestLog| log.state.applied().unwrap().index;
         let candidate = applied(&log);
-        let complete = |log: &TestLog| complete_at(&log.state, &log.live, candidate);
+        let mut unshipped = None;
+        let mut complete =
+            |log: &TestLog| complete_at(&log.state, &log.live, candidate, &mut unshipped);
         assert_eq!(complete(&log), None);
         log.command(key_stored(ORDERS, 3));
         let intent = log.next_id().index;

@@ -4,7 +4,6 @@
 //! evict what readers need.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -56,21 +55,42 @@ pub enum Error {
 
 /// The pages that readers have used last, and the losses that they have met.
 pub struct PageCache {
-    /// The chunks of each page, by its stream, `r` and base offset.
-    pages: Mutex<LruCache<(StreamId, u64, u64), CachedPage>>,
+    pages: Mutex<CachedPages>,
     fetches: Semaphore,
     suspects: Mutex<BTreeSet<(StreamId, Offset)>>,
 }
 
-type CachedPage = Arc<Vec<ChunkRef>>;
+/// The chunks of a page.
+pub(crate) type CachedPage = Arc<Vec<ChunkRef>>;
+
+/// The stream, `r` and base offset of a page.
+type PageId = (StreamId, u64, u64);
+
+struct CachedPages {
+    by_id: LruCache<PageId, CachedPage>,
+    chunk_count: usize,
+    chunk_count_max: usize,
+}
+
+impl CachedPages {
+    /// Adds a page, and evicts others until the rest fits.
+    fn insert(&mut self, id: PageId, page: CachedPage) {
+        self.chunk_count += page.len();
+        self.chunk_count -= self.by_id.put(id, page).map_or(0, |same| same.len());
+        while self.chunk_count > self.chunk_count_max && self.by_id.len() > 1 {
+            self.chunk_count -= self.by_id.pop_lru().map_or(0, |(_, oldest)| oldest.len());
+        }
+    }
+}
 
 impl PageCache {
-    /// Creates a cache for as many full pages as fit in `bytes_max`, and at least one.
+    /// Creates a cache for as many pages as fit in `bytes_max`, and at least one.
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
-        let len = usize::try_from(bytes_max).unwrap_or(0) / (PAGE_CHUNKS_MAX * REFERENCE_BYTES);
+        let chunk_count_max = usize::try_from(bytes_max).unwrap_or(0) / REFERENCE_BYTES;
+        let pages = CachedPages { by_id: LruCache::unbounded(), chunk_count: 0, chunk_count_max };
         Self {
-            pages: Mutex::new(LruCache::new(NonZeroUsize::new(len).unwrap_or(NonZeroUsize::MIN))),
+            pages: Mutex::new(pages),
             fetches: Semaphore::new(FETCHES_MAX),
             suspects: Mutex::default(),
         }
@@ -154,7 +174,7 @@ impl ChunkStore {
     /// See [`Error`]. A lost page is reported to the cleaner, which rebuilds it.
     pub async fn cached_page(&self, stream: &Stream, page: &PageRef) -> Result<CachedPage, Error> {
         let id = (stream.id, page.r, page.base_offset);
-        let cached = || self.pages.pages.lock().get(&id).cloned();
+        let cached = || self.pages.pages.lock().by_id.get(&id).cloned();
         if let Some(chunks) = cached() {
             return Ok(chunks);
         }
@@ -164,8 +184,10 @@ impl ChunkStore {
         if let Some(chunks) = cached() {
             return Ok(chunks);
         }
-        let chunks = Arc::new(self.read_page(stream, page).await?);
-        self.pages.pages.lock().put(id, Arc::clone(&chunks));
+        let mut chunks = self.read_page(stream, page).await?;
+        chunks.shrink_to_fit();
+        let chunks = Arc::new(chunks);
+        self.pages.pages.lock().insert(id, Arc::clone(&chunks));
         Ok(chunks)
     }
 
@@ -262,4 +284,20 @@ async fn request<T>(
         Err(object_store::Error::Unavailable { action: "access", key, reason, wait: None })
     };
     timeout(call_timeout(len), call).await.unwrap_or_else(timed_out).map_err(Error::Store)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cache_is_bounded_by_the_chunks_in_its_pages() {
+        let mut pages = PageCache::new(10 * REFERENCE_BYTES as u64).pages.into_inner();
+        let cached = [(1, 4), (2, 6), (2, 6), (3, 1), (4, 11)].map(|(r, len)| {
+            let page = Arc::new(vec![ChunkRef::default(); len]);
+            pages.insert((StreamId::new(1).unwrap(), r, 0), page);
+            pages.chunk_count
+        });
+        assert_eq!(cached, [4, 10, 10, 7, 11]);
+    }
 }

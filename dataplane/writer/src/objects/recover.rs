@@ -31,8 +31,9 @@ mod types;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, SnapshotDescriptor};
-use pyramid_protocol::{Entropy, Offset, Priority};
+use pyramid_protocol::{Entropy, Offset, Priority, StreamId};
 use pyramid_storage::cluster_file::ClusterFile;
 use pyramid_storage::object_store::RetryingStore;
 use pyramid_storage::verify::{ExpectedStream, ReferencedChunk, WriterView};
@@ -43,19 +44,19 @@ use self::epoch::NewEpoch;
 use self::fence::Fencer;
 use self::replay::{Repair, Replay};
 pub use self::report::{Loss, RecoveredStream, RecoveryReport, SkippedObject};
-use self::scan::{BucketListing, BucketScanner};
+use self::scan::{BucketListing, BucketScanner, GETS_MAX};
 pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
 use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use crate::log::disk::Disk;
 use crate::log::wal;
 use crate::objects::checkpoint::Checkpoint;
 use crate::objects::chunks::ChunkStore;
-use crate::objects::index::{self, PageCache, sections};
+use crate::objects::index::{self, PAGE_CHUNKS_MAX, PageCache, Section, sections};
 use crate::objects::keks::SharedKeks;
 use crate::objects::snapshot;
-use crate::state::State;
 use crate::state::entry::LogId;
 use crate::state::view::StateImage;
+use crate::state::{EncodedState, State};
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -203,6 +204,9 @@ impl Recovery {
         let (chunks, entropy) = (&scanner.chunks, &fencer.entropy);
         let epoch = NewEpoch::new(&replay.state, &listing, fence, chunks, &**entropy);
         repair(chunks, &mut replay, epoch.at, &**entropy).await?;
+        if options.from_chunks && replay.state.unpaged_chunk_count() > PAGE_CHUNKS_MAX {
+            store_pages(scanner, &mut replay.state, epoch.at, &**entropy).await?;
+        }
         let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
         let state = epoch.start(&replay.state, shipped, chunks, options.release_streams)?;
         scanner.start(RecoveryPhase::Writing, 0);
@@ -270,6 +274,36 @@ async fn repair(
     Ok(())
 }
 
+/// Moves all references to chunks into pages, as if that were the entry `at`, so that a Writer
+/// can start in its usual memory.
+async fn store_pages(
+    scanner: &BucketScanner,
+    state: &mut State,
+    at: LogId,
+    entropy: &dyn Entropy,
+) -> Result<(), Error> {
+    let streams: Vec<_> = state.streams().cloned().collect();
+    let pages = streams.iter().map(|stream| stream.chunks.len().div_ceil(PAGE_CHUNKS_MAX));
+    scanner.start(RecoveryPhase::Writing, pages.sum());
+    let mut puts = Vec::new();
+    for stream in &streams {
+        for section in sections(stream, 0..u64::MAX) {
+            let Section::Chunks(chunks) = section else { continue };
+            let put = move || (chunks.clone(), true);
+            puts.push(retry(move || scanner.chunks.replacement(stream, put(), at.index, entropy)));
+        }
+    }
+    let mut commands = stream::iter(puts).buffered(GETS_MAX);
+    while let Some(mut command) = commands.try_next().await? {
+        let stream = StreamId::new(command.stream_id).and_then(|id| state.stream(id));
+        // The earlier pages of the stream have changed its revision, but not these chunks.
+        command.index_revision = stream.map_or(0, |stream| stream.index_revision);
+        state.chunks_replaced(at, &command).expect("the section is from this State");
+        scanner.count_step();
+    }
+    Ok(())
+}
+
 /// Stores the State as a snapshot, so that the new log needs no earlier entries.
 async fn store(
     chunks: &ChunkStore,
@@ -277,7 +311,9 @@ async fn store(
     state: State,
 ) -> Result<Checkpoint, Error> {
     let covers = state.applied().unwrap_or(LogId { term: 0, index: 0 });
-    let store = || snapshot::store(chunks, entropy, state.clone(), covers.index, Priority::Normal);
+    let encoded = EncodedState::new(state.encode()).map_err(Error::Image)?;
+    let store =
+        || snapshot::store(chunks, entropy, encoded.clone(), covers.index, Priority::Normal);
     let snapshot: Option<SnapshotDescriptor> = retry(store).await.map_err(Error::Snapshot)?;
     let image = StateImage {
         state,

@@ -18,13 +18,14 @@ mod compactor;
 pub(super) mod handle;
 mod merges;
 mod plan;
+mod schedule;
 mod upload;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pyramid_protocol::{Offset, StreamId};
+use pyramid_protocol::StreamId;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -38,8 +39,11 @@ use crate::objects::shipper::handle::{LeaderPeriod, is_due, is_unreferenced};
 pub(crate) use crate::objects::shipper::plan::CHUNK_BYTES_MAX;
 use crate::objects::shipper::plan::TICK_INTERVAL;
 pub use crate::objects::shipper::plan::{CHUNK_MEMORY_FACTOR, IndexLimits, ShipperSettings};
-use crate::objects::shipper::upload::{BuildSlots, ChunkMemory, ChunkUploader, UploadSlots};
+use crate::objects::shipper::schedule::SealSchedule;
+pub(super) use crate::objects::shipper::upload::ChunkPermit;
+use crate::objects::shipper::upload::{BuildSlots, ChunkUploader, UploadSlots};
 use crate::objects::{archiver, rotation};
+use crate::state::view::ChangedStreams;
 
 /// The maximum number of concurrent chunk uploads.
 const UPLOADS_MAX: usize = 4;
@@ -47,14 +51,10 @@ const UPLOADS_MAX: usize = 4;
 /// Seals, uploads and deletes whenever this replica leads, until `shutdown`. Uploads in flight are
 /// cancelled when leadership ends; their seals stay open and are uploaded later.
 pub async fn run(handle: ShipperHandle, metrics: Arc<Metrics>, shutdown: CancellationToken) {
-    // The memory budget outlives a period of leadership, because a build that has started cannot be
-    // cancelled.
-    let ShipperSettings { chunk_memory_bytes_max, chunk_bytes_max, .. } = handle.defaults;
-    let memory = ChunkMemory::new(chunk_memory_bytes_max, chunk_bytes_max);
     let shipping = async {
         loop {
             let period = handle.wait_for_period().await;
-            let shipper = Shipper::new(&handle, &period, memory.clone(), &metrics);
+            let shipper = Shipper::new(&handle, &period, &metrics);
             tokio::select! {
                 biased;
                 () = period.ended().cancelled() => {}
@@ -107,6 +107,8 @@ async fn log_usage_changes(handle: &ShipperHandle) {
 struct Shipper {
     handle: ShipperHandle,
     period: Arc<LeaderPeriod>,
+    changed: ChangedStreams,
+    schedule: SealSchedule,
     uploader: Arc<ChunkUploader>,
     uploads: JoinSet<StreamId>,
     uploading: HashSet<StreamId>,
@@ -116,27 +118,26 @@ struct Shipper {
 }
 
 impl Shipper {
-    fn new(
-        handle: &ShipperHandle,
-        period: &Arc<LeaderPeriod>,
-        memory: ChunkMemory,
-        metrics: &Arc<Metrics>,
-    ) -> Self {
+    fn new(handle: &ShipperHandle, period: &Arc<LeaderPeriod>, metrics: &Arc<Metrics>) -> Self {
         let uploader = ChunkUploader {
             wal: handle.parts.wal.clone(),
             chunks: handle.parts.chunks.clone(),
             entropy: Arc::clone(&handle.parts.entropy),
             metrics: Arc::clone(metrics),
-            memory,
+            memory: handle.memory.clone(),
             build_slots: BuildSlots::new(handle.parts.chunks.threads.cores()),
             upload_slots: UploadSlots::new(UPLOADS_MAX),
             log_limiter: Mutex::new(LogLimiter::new()),
             period: Arc::clone(period),
             handle: handle.clone(),
         };
+        let changed = handle.view.track_changes();
+        changed.extend(handle.view.read(|_, live| live.stream_ids().collect::<Vec<_>>()));
         Self {
             handle: handle.clone(),
             period: Arc::clone(period),
+            changed,
+            schedule: SealSchedule::new(handle.defaults),
             uploader: Arc::new(uploader),
             uploads: JoinSet::new(),
             uploading: HashSet::new(),
@@ -164,6 +165,8 @@ impl Shipper {
                 Some(uploaded) = self.uploads.join_next() => match uploaded {
                     Ok(stream_id) => {
                         self.uploading.remove(&stream_id);
+                        // It may have been sealed again since its task has finished.
+                        self.changed.extend([stream_id]);
                     }
                     // The panic hook terminates the process, so only tests get here.
                     Err(error) => {
@@ -182,6 +185,9 @@ impl Shipper {
                 },
                 () = self.handle.sealed.notified() => {}
                 _ = tick.tick() => {
+                    if let Some(running_ms) = self.handle.appender.running_ms() {
+                        self.delete_due(running_ms);
+                    }
                     if let Some(now_ms) = self.handle.appender.log_time_ms()
                         && self.seal_due(now_ms).await
                     {
@@ -190,46 +196,40 @@ impl Shipper {
                     }
                 }
             }
-            if let Some(running_ms) = self.handle.appender.running_ms() {
-                self.upload_open();
-                self.delete_due(running_ms);
+            if self.handle.appender.running_ms().is_some() {
+                self.follow_changes();
             }
         }
     }
 
     /// Seals the streams that are due. Returns whether anything was sealed, so that more may be
     /// due.
-    async fn seal_due(&self, now_ms: u64) -> bool {
-        let pressure = self.handle.usage(&self.handle.parts.wal).is_under_pressure();
-        let due: BTreeMap<StreamId, Offset> = self.handle.view.read(|state, live| {
-            live.all_unsealed()
-                .filter_map(|(id, unsealed)| {
-                    let settings = &state.stream(id)?.settings;
-                    let rule = plan::SealThresholds::new(settings, self.handle.defaults, pressure);
-                    match rule.due(&unsealed, now_ms)? {
-                        plan::SealExtent::All => Some((id, unsealed.next)),
-                        plan::SealExtent::OneChunk => {
-                            Some((id, live.seal_range(id, rule.chunk_bytes)?.next))
-                        }
-                    }
-                })
-                .collect()
+    async fn seal_due(&mut self, now_ms: u64) -> bool {
+        self.follow_changes();
+        let Self { handle, schedule, .. } = self;
+        let pressure = handle.usage(&handle.parts.wal).is_under_pressure();
+        let allowed = handle.seals_allowed();
+        let due = handle.view.read(|state, live| {
+            schedule.set_pressure(state, live, pressure);
+            schedule.due(state, live, now_ms).take(allowed).collect::<Vec<_>>()
         });
-        self.handle.seal_all(due).await
+        !due.is_empty() && handle.seal_all(due).await
     }
 
-    fn upload_open(&mut self) {
-        let open: Vec<StreamId> = self.handle.view.read(|state, _| {
-            let open = state.streams_with_open_seals();
-            open.map(|stream| stream.id).filter(|id| !self.uploading.contains(id)).collect()
-        });
-        for stream_id in open {
-            self.uploading.insert(stream_id);
-            let uploader = Arc::clone(&self.uploader);
-            self.uploads.spawn(async move {
-                uploader.ship(stream_id).await;
-                stream_id
+    /// Schedules the next seal of each stream that has changed, and uploads its open seals.
+    fn follow_changes(&mut self) {
+        for stream_id in self.changed.take() {
+            let has_open_seals = self.handle.view.read(|state, live| {
+                self.schedule.update(state, live, stream_id);
+                state.stream(stream_id).is_some_and(|stream| !stream.open_seals.is_empty())
             });
+            if has_open_seals && self.uploading.insert(stream_id) {
+                let uploader = Arc::clone(&self.uploader);
+                self.uploads.spawn(async move {
+                    uploader.ship(stream_id).await;
+                    stream_id
+                });
+            }
         }
     }
 

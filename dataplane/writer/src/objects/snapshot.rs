@@ -7,6 +7,8 @@
 //! Publishing reads the checkpoint, encrypts its State, decrypts and compares it, puts it under a
 //! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
 //! an unreferenced object, which the next snapshot removes.
+//!
+//! At most two copies of the image are in memory at a time: see [`MEMORY_FACTOR`].
 
 use std::sync::Arc;
 
@@ -30,11 +32,15 @@ use crate::objects::checkpoint;
 use crate::objects::chunks::ChunkStore;
 use crate::objects::ownership::{self, Bucket, BucketParts};
 use crate::objects::retry::{ListPaginator, call_timeout};
+use crate::objects::shipper::ChunkPermit;
 use crate::state::entry::LogId;
-use crate::state::{ControlRefusal, State};
+use crate::state::{ControlRefusal, EncodedState, State};
 
 /// The number of snapshots retained in the object store.
 const RETAINED_SNAPSHOTS: usize = 3;
+
+/// The memory needed to publish a checkpoint, as a multiple of its length.
+pub(super) const MEMORY_FACTOR: u64 = 2;
 
 /// The maximum number of concurrent deletions.
 const DELETES_MAX: usize = 8;
@@ -112,20 +118,22 @@ impl Error {
 }
 
 /// Publishes `state` as a snapshot. All of its records must be in committed chunks as of the log
-/// index `complete_at`.
+/// index `complete_at`. `memory` is released before the commit, which may wait for log space.
 ///
 /// # Errors
 ///
 /// Fails if the snapshot cannot be stored or committed. At most an unreferenced object remains.
 pub(super) async fn publish(
     bucket: &Bucket,
-    state: State,
+    state: EncodedState,
     complete_at: u64,
     priority: Priority,
+    memory: ChunkPermit,
 ) -> Result<(), Error> {
     let BucketParts { chunks, entropy, appender, .. } = &*bucket.parts;
     bucket.check().await.map_err(Error::Bucket)?;
     let stored = store(chunks, entropy, state, complete_at, priority).await?;
+    drop(memory);
     // An empty log has nothing to publish.
     let Some(snapshot) = stored else { return Ok(()) };
     let command =
@@ -193,15 +201,17 @@ pub(super) async fn remove_old(bucket: &Bucket, is_on_hold: bool) -> Result<u64,
 pub(crate) async fn store(
     chunks: &ChunkStore,
     entropy: &Arc<dyn Entropy>,
-    state: State,
+    state: EncodedState,
     complete_at: u64,
     priority: Priority,
 ) -> Result<Option<stored::SnapshotDescriptor>, Error> {
-    let (Some(applied), Some((membership_id, membership))) = (state.applied(), state.membership())
+    let summary = &state.summary;
+    let (Some(applied), Some((membership_id, membership))) =
+        (summary.applied(), summary.membership())
     else {
         return Ok(None);
     };
-    let (epoch, membership) = (state.epoch(), (**membership).clone());
+    let (epoch, membership) = (summary.epoch(), (**membership).clone());
     let bytes = seal(chunks, entropy, state, applied, priority).await?;
     let r = entropy.u64();
     let key = chunks.names.snapshot(epoch, applied.index, applied.term, r);
@@ -253,8 +263,9 @@ pub(super) async fn fetch(
         }
         let place = SnapshotId { index, term };
         let image = snapshot_object::open(key.as_str(), &object.bytes, cluster_id, place, &keks);
+        drop(object);
         // An authentic image that does not decode was written by a newer version.
-        match State::decode(&Bytes::copy_from_slice(&image.map_err(FetchError::Sealed)?)) {
+        match State::decode(&image.map_err(FetchError::Sealed)?) {
             Ok(state) if state.applied() != Some(LogId { term, index }) => {
                 Err(FetchError::Mismatch { key })
             }
@@ -269,20 +280,21 @@ pub(super) async fn fetch(
 async fn seal(
     chunks: &ChunkStore,
     entropy: &Arc<dyn Entropy>,
-    state: State,
+    EncodedState { image, summary }: EncodedState,
     applied: LogId,
     priority: Priority,
 ) -> Result<Bytes, Error> {
-    let (keks, entropy) = (chunks.keks.active(&state).map_err(Error::Key)?, Arc::clone(entropy));
+    let (keks, entropy) = (chunks.keks.active(&summary).map_err(Error::Key)?, Arc::clone(entropy));
     let cluster_id = chunks.names.cluster_id();
     let place = SnapshotId { index: applied.index, term: applied.term };
     let sealing = chunks.threads.spawn_background(priority, move || {
-        let image = state.encode();
+        let image_sha256 = Sha256::digest(&image);
         let sealed = snapshot_object::seal(cluster_id, place, &image, &keks, &*entropy)
             .ok_or(Error::TooLarge { bytes: image.len() })?;
+        drop(image);
         let opened = snapshot_object::open("the snapshot", &sealed, cluster_id, place, &keks)
             .map_err(Error::Sealed)?;
-        assert!(*opened == *image, "the decrypted snapshot equals its image");
+        assert_eq!(Sha256::digest(&*opened), image_sha256, "the snapshot decrypts to its image");
         Ok(sealed)
     });
     sealing.await.expect("sealing does not panic")

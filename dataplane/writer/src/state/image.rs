@@ -2,12 +2,15 @@
 //! it.
 //!
 //! Equal states encode to equal bytes. An absent log id has an index of all ones.
+//!
+//! An image is encoded and decoded one stream at a time, so that no second copy of State is built.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::message;
 use pyramid_protocol::limits::{ID_MAX, PRODUCER_BATCHES_MAX, PRODUCERS_PER_STREAM_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Canary, Offset, StreamId, StreamName};
@@ -16,6 +19,7 @@ use sha2::{Digest, Sha256};
 use super::control::{check_snapshot, check_subscription, key_generation, object};
 use super::data::{Incarnation, State};
 use super::extents::{Extents, contiguous_offsets};
+use super::fields::{field, field_header, split_field};
 use super::producers::{Producer, Producers};
 use super::stream::{DIGEST_LEN, DeletingStream, Stream, StreamShards};
 use super::subscriptions::Subscriptions;
@@ -23,6 +27,11 @@ use crate::state::entry::{FEATURE_LEVEL_MAX, LogId, is_known_feature_level};
 
 /// The index that encodes an absent log id.
 const NO_INDEX: u64 = u64::MAX;
+
+/// The numbers of the long lists in `stored.v1.State` and `stored.v1.Stream`.
+const STREAMS_FIELD: u32 = 12;
+const SUBSCRIPTIONS_FIELD: u32 = 13;
+const PAGES_FIELD: u32 = 23;
 
 /// An image is damaged or was written by a newer version, and must not be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,11 +43,58 @@ pub struct ImageError {
 
 type Result<T> = std::result::Result<T, ImageError>;
 
+/// A valid image, from which a snapshot is made.
+#[derive(Clone, Debug)]
+pub struct EncodedState {
+    /// The image.
+    pub image: Bytes,
+    /// The State in it, without streams and subscriptions.
+    pub summary: State,
+}
+
+impl EncodedState {
+    /// Validates an image, and keeps only its summary decoded.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the image, or one of its streams, is invalid.
+    pub fn new(image: Bytes) -> Result<Self> {
+        let (streams, rest) = split_image(&image)?;
+        for stream in streams {
+            Stream::from_image(stream?, rest.epoch)?;
+        }
+        let summary = State::from_image(stored::State { subscriptions: Vec::new(), ..rest })?;
+        Ok(Self { image, summary })
+    }
+}
+
+/// Returns the streams of an image, which are decoded on demand, and its other fields. Decoding
+/// copies the bytes, so the result does not keep the image in memory.
+fn split_image(
+    image: &[u8],
+) -> Result<(impl Iterator<Item = Result<stored::Stream>>, stored::State)> {
+    let malformed = |error| invalid(format!("the image is not a valid protobuf message: {error}"));
+    let (streams, rest) = split_field(image, STREAMS_FIELD).map_err(malformed)?;
+    let rest = stored::State::decode(rest.as_slice()).map_err(malformed)?;
+    Ok((streams.into_iter().map(move |it| stored::Stream::decode(it).map_err(malformed)), rest))
+}
+
 impl State {
     /// Encodes the state as an image.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        self.to_image().encode_to_vec().into()
+        self.encode_parts().collect::<Vec<_>>().concat().into()
+    }
+
+    /// Returns the image in consecutive parts, each of which is encoded on demand.
+    pub fn encode_parts(&self) -> impl Iterator<Item = Vec<u8>> {
+        let mut streams: Vec<_> = self.streams.iter().collect();
+        streams.sort_unstable_by_key(|stream| stream.id);
+        let subscriptions = self.subscriptions.after("");
+        std::iter::once(self.fields_before_streams().encode_to_vec())
+            .chain(streams.into_iter().flat_map(|stream| stream.encode_parts()))
+            .chain(subscriptions.map(|item| field(SUBSCRIPTIONS_FIELD, &**item)))
+            .chain(std::iter::once_with(|| self.fields_after_subscriptions().encode_to_vec()))
     }
 
     /// Decodes an image.
@@ -46,36 +102,39 @@ impl State {
     /// # Errors
     ///
     /// Fails if the bytes are not a valid image, or contain a field unknown to this version.
-    pub fn decode(bytes: &Bytes) -> Result<Self> {
-        let image = stored::State::decode(bytes.clone()).map_err(|error| {
-            invalid(format!("the image is not a valid protobuf message: {error}"))
-        })?;
-        let state = Self::from_image(image)?;
-        check(state.encode() == bytes, || {
+    pub fn decode(image: &[u8]) -> Result<Self> {
+        let state = Self::decode_known_fields(image)?;
+        let rest = state.encode_parts().try_fold(image, |rest, part| rest.strip_prefix(&*part));
+        check(rest.is_some_and(<[u8]>::is_empty), || {
             "the image is not in canonical form, or was written by a newer version".into()
         })?;
         Ok(state)
     }
 
+    /// Works like [`Self::decode`], but ignores unknown fields.
+    pub(crate) fn decode_known_fields(image: &[u8]) -> Result<Self> {
+        let (streams, rest) = split_image(image)?;
+        Self::from_parts(streams, rest)
+    }
+
     /// Returns the SHA-256 of the image, which is equal on all replicas at the same index.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
-        Sha256::digest(self.encode()).into()
+        self.encode_parts().fold(Sha256::new(), Digest::chain_update).finalize().into()
     }
 
-    /// Converts the state to its protobuf message.
+    /// Converts the state to its protobuf message, which takes about as much memory as the state.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the encoder has a bug.
     #[must_use]
     pub fn to_image(&self) -> stored::State {
-        let mut streams: Vec<_> = self.streams.iter().map(|stream| stream.to_image()).collect();
-        streams.sort_unstable_by_key(|stream| stream.id);
-        let mut used_stream_ids: Vec<_> = self.streams.deleted().map(StreamId::get).collect();
-        used_stream_ids.sort_unstable();
-        let mut deleting_streams: Vec<_> =
-            self.streams.all_deleting().map(|(id, item)| item.to_image(id)).collect();
-        deleting_streams.sort_unstable_by_key(|item| item.stream_id);
+        stored::State::decode(&*self.encode()).expect("an image is a valid message")
+    }
+
+    fn fields_before_streams(&self) -> stored::State {
         let (applied_term, applied_index) = encode_log_id(self.applied);
-        let (incarnation, incarnation_before) =
-            self.incarnation.map(Incarnation::to_bytes).unwrap_or_default();
         let membership_id = self.membership.as_ref().map(|(at, _)| *at);
         let (membership_term, membership_index) = encode_log_id(membership_id);
         stored::State {
@@ -83,7 +142,6 @@ impl State {
             epoch: self.epoch,
             feature_level: self.feature_level,
             time_ms: self.time_ms,
-            running_ms: self.running_ms,
             entry_term: self.entry_term,
             entry_number: self.entry_number,
             applied_term,
@@ -91,8 +149,20 @@ impl State {
             membership: self.membership.as_ref().map(|(_, membership)| (**membership).clone()),
             membership_term,
             membership_index,
-            streams,
-            subscriptions: self.subscriptions.after("").map(|item| (**item).clone()).collect(),
+            ..stored::State::default()
+        }
+    }
+
+    fn fields_after_subscriptions(&self) -> stored::State {
+        let mut used_stream_ids: Vec<_> = self.streams.deleted().map(StreamId::get).collect();
+        used_stream_ids.sort_unstable();
+        let mut deleting_streams: Vec<_> =
+            self.streams.all_deleting().map(|(id, item)| item.to_image(id)).collect();
+        deleting_streams.sort_unstable_by_key(|item| item.stream_id);
+        let (incarnation, incarnation_before) =
+            self.incarnation.map(Incarnation::to_bytes).unwrap_or_default();
+        stored::State {
+            running_ms: self.running_ms,
             used_stream_ids,
             removed_node_ids: self.removed_node_ids.iter().copied().collect(),
             deleting_streams,
@@ -106,6 +176,7 @@ impl State {
             epoch_starts: self.epoch_starts.to_vec(),
             drained_index: self.drained_index,
             swept_after: self.swept_after.clone(),
+            ..stored::State::default()
         }
     }
 
@@ -114,7 +185,14 @@ impl State {
     /// # Errors
     ///
     /// Fails if the image violates an invariant of State.
-    pub fn from_image(image: stored::State) -> Result<Self> {
+    pub fn from_image(mut image: stored::State) -> Result<Self> {
+        Self::from_parts(std::mem::take(&mut image.streams).into_iter().map(Ok), image)
+    }
+
+    fn from_parts(
+        stream_images: impl Iterator<Item = Result<stored::Stream>>,
+        image: stored::State,
+    ) -> Result<Self> {
         let cluster_id = match image.cluster_id.as_ref() {
             [] => None,
             id => Some(id.try_into().map_err(|_| invalid("the cluster id has an invalid length"))?),
@@ -138,7 +216,7 @@ impl State {
                     .ok_or(invalid("the incarnation id is malformed"))?,
             ),
         };
-        let mut streams = streams(image.streams, &image.used_stream_ids, image.epoch)?;
+        let mut streams = streams(stream_images, &image.used_stream_ids, image.epoch)?;
         restore_deleting_streams(&mut streams, image.deleting_streams)?;
         let mut subscriptions = Subscriptions::default();
         check(image.subscriptions.is_sorted_by(|a, b| a.name < b.name), || {
@@ -182,11 +260,16 @@ impl State {
     }
 }
 
-fn streams(images: Vec<stored::Stream>, deleted: &[u64], epoch: u32) -> Result<StreamShards> {
-    let mut streams = StreamShards::default();
-    check(images.is_sorted_by(|a, b| a.id < b.id), || "streams are not sorted".into())?;
+fn streams(
+    images: impl Iterator<Item = Result<stored::Stream>>,
+    deleted: &[u64],
+    epoch: u32,
+) -> Result<StreamShards> {
+    let (mut streams, mut previous) = (StreamShards::default(), None);
     for image in images {
+        let image = image?;
         let id = image.id;
+        check(previous.replace(id) < Some(id), || "streams are not sorted".into())?;
         let stream = Stream::from_image(image, epoch)
             .map_err(|error| invalid(format!("stream {id}: {}", error.what)))?;
         check(streams.id(&stream.name).is_none(), || {
@@ -251,7 +334,19 @@ impl DeletingStream {
 }
 
 impl Stream {
-    fn to_image(&self) -> stored::Stream {
+    /// Returns the stream as a field of the image. Each page is a part, because their number has no
+    /// limit.
+    fn encode_parts(&self) -> impl Iterator<Item = Vec<u8>> {
+        let before = self.fields_before_pages().encode_to_vec();
+        let after = stored::Stream { index_revision: self.index_revision, ..Default::default() };
+        let pages = self.pages.iter().map(|page| message::encoded_len(PAGES_FIELD, page));
+        let len = before.len() + pages.sum::<usize>() + after.encoded_len();
+        let pages = self.pages.iter().map(|page| field(PAGES_FIELD, page));
+        let start = [field_header(STREAMS_FIELD, len), before];
+        start.into_iter().chain(pages).chain([after.encode_to_vec()])
+    }
+
+    fn fields_before_pages(&self) -> stored::Stream {
         // The canary is a deliberate bug for `make canaries`: it omits the producers. It is never
         // active in a normal build.
         let producers = self.producers.iter().filter(|_| !Canary::ForgetsProducers.is_planted());
@@ -275,8 +370,8 @@ impl Stream {
             last_digest: Bytes::copy_from_slice(&self.last_digest),
             safe_offsets: self.safe_offsets.clone(),
             garbage: self.garbage.clone(),
-            pages: self.pages.iter().cloned().collect(),
-            index_revision: self.index_revision,
+            pages: Vec::new(),
+            index_revision: 0,
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,

@@ -204,9 +204,23 @@ impl LiveIndex {
         self.streams.get(&stream_id)?.unsealed()
     }
 
-    /// Returns the unsealed tails of all streams, in id order.
-    pub fn all_unsealed(&self) -> impl Iterator<Item = (StreamId, UnsealedTail)> + '_ {
-        self.streams.iter().filter_map(|(id, stream)| Some((*id, stream.unsealed()?)))
+    /// Returns the streams that have a live batch, in id order.
+    pub fn stream_ids(&self) -> impl Iterator<Item = StreamId> {
+        self.streams.keys().copied()
+    }
+
+    /// Returns whether a stream has a live batch at or below a log index.
+    #[must_use]
+    pub fn is_live_upto(&self, stream_id: StreamId, index: u64) -> bool {
+        self.streams.get(&stream_id).is_some_and(|stream| stream.live.batch.index <= index)
+    }
+
+    /// Of the streams with a live batch at or below a log index, returns the one that has been live
+    /// for the shortest time. It is probably shipped last.
+    #[must_use]
+    pub fn last_live_upto(&self, index: u64) -> Option<StreamId> {
+        let since = self.streams.iter().map(|(id, stream)| (stream.live.batch.index, *id));
+        since.filter(|(since, _)| *since <= index).max().map(|(_, id)| id)
     }
 
     /// Returns the streams with an unsealed batch at or below a log index, and their next offsets.
@@ -600,14 +614,11 @@ fn take_varint(rows: &mut &[u8]) -> Option<u64> {
 impl LiveIndex {
     /// Converts the index to protobuf messages for a checkpoint. Only the blocks are stored; the
     /// first live and first unsealed batches are derived from the State in the same checkpoint.
-    #[must_use]
-    pub fn to_image(&self) -> Vec<stored::LiveStream> {
-        let streams = self.streams.iter();
-        let images = streams.map(|(id, stream)| stored::LiveStream {
+    pub fn images(&self) -> impl Iterator<Item = stored::LiveStream> {
+        self.streams.iter().map(|(id, stream)| stored::LiveStream {
             stream_id: id.get(),
             blocks: stream.blocks.iter().map(IndexBlock::to_image).collect(),
-        });
-        images.collect()
+        })
     }
 
     /// Restores the index from an image that was taken together with `state`.

@@ -6,7 +6,7 @@
 //! lost.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
 use pyramid_protocol::Canary;
@@ -33,6 +33,22 @@ pub struct View {
     recent_changes: Mutex<RecentChanges>,
     /// The State after the latest `SnapshotPublished` entry, until it is taken to be hashed.
     to_hash: Mutex<Option<State>>,
+    /// The set of the latest [`ChangedStreams`], while that exists.
+    changed: Mutex<Weak<Mutex<BTreeSet<StreamId>>>>,
+}
+
+/// The streams whose records, seals or settings have changed since they were last taken.
+pub(crate) struct ChangedStreams(Arc<Mutex<BTreeSet<StreamId>>>);
+
+impl ChangedStreams {
+    pub(crate) fn take(&self) -> BTreeSet<StreamId> {
+        std::mem::take(&mut self.0.lock())
+    }
+
+    /// Marks streams as changed.
+    pub(crate) fn extend(&self, streams: impl IntoIterator<Item = StreamId>) {
+        self.0.lock().extend(streams);
+    }
 }
 
 type Subscribers = HashMap<StreamId, Vec<Arc<ViewSubscriber>>>;
@@ -113,6 +129,7 @@ impl View {
             subscriptions: watch::Sender::new(()),
             recent_changes: Mutex::default(),
             to_hash: Mutex::default(),
+            changed: Mutex::default(),
         }
     }
 
@@ -149,7 +166,11 @@ impl View {
             }
         }
         let changed = applied.change.as_ref().and_then(changed_stream);
-        self.wake(applied.grown.iter().map(|grown| grown.stream_id).chain(changed));
+        let changed = applied.grown.iter().map(|grown| grown.stream_id).chain(changed);
+        if let Some(tracked) = self.changed.lock().upgrade() {
+            tracked.lock().extend(changed.clone());
+        }
+        self.wake(changed);
         applied
     }
 
@@ -168,6 +189,13 @@ impl View {
         self.subscriptions.send_replace(());
         let watched: Vec<StreamId> = self.subscribers.lock().keys().copied().collect();
         self.wake(watched.into_iter());
+    }
+
+    /// Collects the streams that entries change from now on. An earlier result gets no more of them.
+    pub(crate) fn track_changes(&self) -> ChangedStreams {
+        let changed = Arc::default();
+        *self.changed.lock() = Arc::downgrade(&changed);
+        ChangedStreams(changed)
     }
 
     /// Takes the State after the latest `SnapshotPublished` entry. All replicas pass that point, so

@@ -10,17 +10,19 @@ use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Offset, StreamId, SystemEntropy, Threads};
 use pyramid_storage::object_names::ChunkName;
+use pyramid_storage::object_store::{Fault, StoreOperation};
 use pyramid_storage::{Keks, MemoryStore, ObjectKey, verify};
 use pyramid_writer::config::Config;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::log::disk::sim::SimDisk;
+use pyramid_writer::objects::index::PAGE_CHUNKS_MAX;
 use pyramid_writer::objects::recover::{Options, Recovery, RecoverySource};
 use pyramid_writer::objects::shipper::IndexLimits;
 use pyramid_writer::replica::wal_config;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::harness::{Writer, read, wait_until};
+use crate::harness::{Writer, append, read, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{chunk_bases, names};
@@ -158,6 +160,25 @@ async fn reads_by_offset_and_by_time_go_through_pages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn read_fetches_small_chunks_in_parallel() {
+    let machine = Machine::new();
+    let config = machine.dir.config(&NO_MERGES);
+    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
+    writer.put_stream("a").await;
+    ship(&mut writer, "a", 0..100).await;
+    sleep(Duration::from_secs(10)).await;
+    let calls = machine.store.calls();
+    let items = writer.read(pb::ReadRequest { max_records: 2, ..read("a", 0) }).await;
+    assert_eq!((items.len(), machine.store.calls() - calls), (3, 2), "nothing is fetched in vain");
+
+    let (latency, start) = (Duration::from_millis(100), Instant::now());
+    (0..200).for_each(|_| machine.store.fail_next(StoreOperation::Get, Fault::Delay(latency)));
+    assert_eq!(writer.values("a", 0).await, records(0..100));
+    assert_eq!(start.elapsed().div_duration_f32(latency).floor(), 4.0, "32 are fetched at a time");
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn trims_and_retention_delete_exactly_their_chunks_in_pages() {
     let machine = Machine::new();
     let (mut writer, store) = (with_two_pages(&machine, &SHORT_WAITS).await, &machine.store);
@@ -279,6 +300,26 @@ async fn recovery_rebuilds_lost_pages_and_reports_lost_chunks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn recovery_from_many_chunks_stores_pages() {
+    let (mut machine, count) = (Machine::new(), PAGE_CHUNKS_MAX as u64 + 1);
+    let (mut writer, _) = machine.bootstrap_with_tenants(machine.dir.config(&NO_MERGES)).await;
+    writer.put_stream("a").await;
+    let mut session = writer.session().await;
+    for offset in 0..count {
+        session.append(append("a", &[&offset.to_string()])).await.unwrap();
+    }
+    drop(session);
+    assert_eq!(writer.seal("a").await.chunk_count, count);
+    writer.stop().await;
+    pages(&machine.store).iter().for_each(|page| machine.store.lose(page));
+    let mut writer = recover(&mut machine, true).await;
+    assert_eq!(pages(&machine.store).len(), 2);
+    wait_for_metric(&writer, "state_memory_bytes", 3_600.0).await;
+    assert_eq!(writer.values("a", 0).await, records(0..count));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn merge_keeps_the_records_and_then_deletes_the_sources() {
     let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
     ship(&mut writer, "a", 0..15).await;
@@ -389,5 +430,24 @@ async fn sweep_takes_steps_and_resumes_after_a_restart() {
         deleted.extend(gone.filter(|key| !deleted.contains(key)).collect::<Vec<_>>());
     }
     assert_eq!(deleted, [&late, &early]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn sweep_restores_a_key_object_beyond_the_first_listing() {
+    let (machine, mut writer) = Machine::with_stream_a(&SHORT_WAITS).await;
+    ship(&mut writer, "a", 0..1).await;
+    let key_objects = || {
+        let keys = machine.store.objects().into_iter().map(|(key, _)| key);
+        keys.filter(|key| names().parse_key_object(key).is_some()).collect::<Vec<_>>()
+    };
+    let own = key_objects().remove(0);
+    // These belong to no known stream, so they stay.
+    for id in (1..=2_500).filter_map(StreamId::new) {
+        machine.store.tamper(&names().key_object(id, 1), Bytes::new());
+    }
+    sleep(Duration::from_secs(5)).await;
+    machine.store.lose(&own);
+    wait_until("restoring the key object", async || key_objects().len() == 2_501).await;
     writer.stop().await;
 }

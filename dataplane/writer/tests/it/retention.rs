@@ -453,7 +453,7 @@ async fn no_remaining_object_decrypts_a_deleted_stream() {
         let Some(SnapshotName { index, term, .. }) = names().parse_snapshot(&key) else { continue };
         let place = SnapshotId { index, term };
         let image = snapshot_object::open(key.as_str(), &bytes, names().cluster_id(), place, &keks);
-        let state = State::decode(&image.unwrap().to_vec().into()).unwrap();
+        let state = State::decode(&image.unwrap()).unwrap();
         assert!(state.stream(id(a)).is_none(), "{key} has the stream's key");
         assert!(state.stream(id(b)).is_some_and(|stream| keks.unwrap(&stream.wrapped_key).is_ok()));
         snapshots += 1;

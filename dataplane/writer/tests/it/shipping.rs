@@ -624,7 +624,7 @@ async fn replicate(from: &TestDir, to: &TestDir, store: &MemoryStore) -> Snapsho
     let place = SnapshotId { index, term };
     let image =
         snapshot_object::open(key.as_str(), &object.bytes, names.cluster_id(), place, &keks);
-    let state = State::decode(&image.unwrap().to_vec().into()).unwrap();
+    let state = State::decode(&image.unwrap()).unwrap();
 
     fs::copy(from.path().join("kek"), to.path().join("kek")).unwrap();
     fs::create_dir(to.path().join("data")).unwrap();

@@ -160,8 +160,7 @@ impl ChurnSimulation {
             SnapshotId { index, term },
             &keks,
         )?;
-        let mut missing =
-            objects::missing_objects(&State::decode(&image.to_vec().into())?, store, &keks)?;
+        let mut missing = objects::missing_objects(&State::decode(&image)?, store, &keks)?;
         missing.retain(|key| key.as_str().starts_with(&names.all_chunks_prefix()));
         ensure!(missing.is_empty(), "the snapshot at index {index} lacks {missing:?}");
         Ok(())

@@ -1,9 +1,15 @@
 //! Tests chain selection with overlapping chunks and with a Writer's view.
 
+use std::sync::Arc;
+
 use pyramid_protocol::Offset;
 
 use super::{EPOCH, TestBucket, batches, counts, head, span, span_from};
-use crate::verify::{Finding, FindingKind, Note, NoteKind, StreamLabel, chain::ExpectedStream};
+use crate::verify::{
+    Finding, FindingKind, Note, NoteKind, Options, StreamLabel,
+    chain::{ExpectedStream, fold_runs},
+    objects::{KeyTable, StoreReader, VerifyContext, check_chunk},
+};
 
 #[tokio::test]
 async fn duplicate_upload_is_extra() {
@@ -251,4 +257,60 @@ async fn chunk_with_a_different_head_hash_is_missing() {
         report.findings,
         [bucket.finding(FindingKind::Missing, None, "orders", span(20, 30))]
     );
+}
+
+#[tokio::test]
+async fn runs_of_good_chunks_are_folded_around_findings() {
+    let mut bucket = TestBucket::new().await;
+    bucket.add_stream("orders", 77);
+    (0..40).for_each(|_| bucket.ship("orders"));
+    let orders = &bucket.streams["orders"];
+    bucket.delete(orders.key(10)).await;
+    bucket.flip_bit(orders.key(20), bucket.bytes(orders.key(20)).len() - 1);
+    bucket.put(&bucket.reseal(30));
+    for options in [Options::default(), bucket.writer()] {
+        let report = bucket.verify_with(&options).await.unwrap();
+        let expected = [
+            bucket.finding(FindingKind::Missing, None, "orders", span(100, 110)),
+            bucket.finding(FindingKind::Damaged, Some(orders.key(20)), "orders", span(200, 210)),
+        ];
+        assert_eq!(report.findings, expected);
+        assert_eq!(report.notes.iter().map(|it| it.offsets).collect::<Vec<_>>(), [span(300, 310)]);
+        assert_eq!(counts(&report)["orders"], (38, 380, 0, 400));
+    }
+
+    let keys = KeyTable::open(Vec::new(), &bucket.names, &bucket.keks);
+    let store = StoreReader::new(Arc::clone(&bucket.store) as _);
+    let (names, keks) = (bucket.names.clone(), bucket.keks.clone());
+    let (context, mut candidates) = (VerifyContext { store, names, keks, keys }, Vec::new());
+    for key in orders.chunks.iter().map(|chunk| chunk.key().clone()) {
+        let name = bucket.names.parse_chunk(&key).unwrap();
+        candidates.extend(check_chunk(&context, key, name).await);
+    }
+    let folded = fold_runs(candidates, None).into_iter().map(|it| it.info.unwrap().chunk_count);
+    assert_eq!(folded.collect::<Vec<_>>(), [1, 9, 1, 8, 1, 1, 17, 1]);
+}
+
+#[tokio::test]
+async fn missing_chunk_is_outdated_only_if_the_writer_has_dropped_it() {
+    let bucket = TestBucket::with_two_streams().await;
+    let (id, earlier) = (bucket.streams["orders"].id, bucket.writer().writer.unwrap());
+    let finding = bucket.finding(FindingKind::Missing, None, "orders", span(10, 30));
+    let is_outdated = |change: &dyn Fn(&mut ExpectedStream)| {
+        let mut later = earlier.clone();
+        change(later.streams.get_mut(&id).unwrap());
+        earlier.is_outdated(&finding, &later)
+    };
+    let merge = |stream: &mut ExpectedStream, count: usize| {
+        stream.heads[0].next_offset = stream.heads[count - 1].next_offset;
+        stream.heads.drain(1..count);
+    };
+    let trim = |stream: &mut ExpectedStream, count: usize| {
+        stream.heads.drain(..count);
+        stream.first_offset = stream.heads[0].base_offset;
+    };
+    assert!(!is_outdated(&|_| {}));
+    assert_eq!([2, 3].map(|count| is_outdated(&|it| merge(it, count))), [false, true]);
+    assert_eq!([2, 3].map(|count| is_outdated(&|it| trim(it, count))), [false, true]);
+    assert!(!is_outdated(&|it| it.heads.clear()), "the page of these chunks is lost");
 }

@@ -6,6 +6,7 @@
 //! other objects if that is possible, and reported otherwise.
 //!
 //! Each step covers one listing request and the pages of its objects, and steps are seconds apart.
+//! Key objects are checked likewise, with one request in each round of the cleaner.
 //! The log records the position now and then, so that the next leader continues there.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -51,6 +52,8 @@ const GETS_MAX: usize = 8;
 pub(super) struct Sweep {
     next_step_at: Instant,
     next_key_objects_at: Instant,
+    /// The last key object that this pass has checked.
+    key_objects_after: Option<ObjectKey>,
     /// The last key that this pass has checked.
     after: Option<ObjectKey>,
     /// The streams at the start of this pass, in the order of their objects.
@@ -75,6 +78,7 @@ impl Sweep {
         Self {
             next_step_at: start,
             next_key_objects_at: start,
+            key_objects_after: None,
             // The prefix alone is not a key.
             after: after.parse().ok(),
             streams: Vec::new(),
@@ -139,7 +143,9 @@ impl ObjectCleaner {
         if now >= self.sweep.next_key_objects_at {
             let swept = self.sweep_key_objects().await;
             self.continue_after(None, swept)?;
-            self.sweep.next_key_objects_at = now + interval;
+            if self.sweep.key_objects_after.is_none() {
+                self.sweep.next_key_objects_at = now + interval;
+            }
         }
         if now < self.sweep.next_step_at {
             return Ok(());
@@ -182,13 +188,10 @@ impl ObjectCleaner {
             self.sweep.streams = state.streams().map(|stream| stream.id).collect();
             self.sweep.streams.sort_by_cached_key(|id| names.chunks_prefix(*id));
         }
-        let (prefix, after) = (names.all_chunks_prefix(), self.sweep.after.clone());
-        let listing = self.deleter.chunks.store.list(&prefix, after.as_ref());
-        let listing = within_timeout(0, listing).await?.map_err(Error::Store)?;
-        let upto = listing.objects.last().filter(|_| listing.more).map(|last| last.key.clone());
-        let window = KeyWindow { after, upto };
+        let (window, keys) =
+            self.list(&names.all_chunks_prefix(), self.sweep.after.clone()).await?;
         let mut listed: BTreeMap<StreamId, BTreeMap<ObjectKey, StreamObject>> = BTreeMap::new();
-        for key in listing.objects.into_iter().map(|object| object.key) {
+        for key in keys {
             if let Some(object) = StreamObject::parse(&names, &key) {
                 listed.entry(object.stream_id).or_default().insert(key, object);
             }
@@ -219,6 +222,18 @@ impl ObjectCleaner {
         }
         self.sweep.after = window.upto;
         Ok(())
+    }
+
+    /// Sends one listing request, and returns the range that it covers and the keys in it.
+    async fn list(
+        &self,
+        prefix: &str,
+        after: Option<ObjectKey>,
+    ) -> Result<(KeyWindow, Vec<ObjectKey>), Error> {
+        let listing = self.deleter.chunks.store.list(prefix, after.as_ref());
+        let listing = within_timeout(0, listing).await?.map_err(Error::Store)?;
+        let keys: Vec<_> = listing.objects.into_iter().map(|object| object.key).collect();
+        Ok((KeyWindow { after, upto: keys.last().filter(|_| listing.more).cloned() }, keys))
     }
 
     /// Removes the objects that the stream's index refers to from `listed`, and handles those that
@@ -328,10 +343,12 @@ impl ObjectCleaner {
         Ok(lost.into_iter().map(|(key, _)| key).collect())
     }
 
-    /// Finds orphaned key objects, and restores the lost ones.
+    /// Finds the next orphaned key objects, and restores the lost ones among them.
     async fn sweep_key_objects(&mut self) -> Result<(), Error> {
         let names = self.deleter.chunks.names.clone();
-        let listed = self.deleter.list_all(&names.all_key_objects_prefix()).await?;
+        let (prefix, after) =
+            (names.all_key_objects_prefix(), self.sweep.key_objects_after.clone());
+        let (window, listed) = self.list(&prefix, after).await?;
         // State is read after the listing, so it accounts for every listed object.
         let (state, mut with_key) =
             (self.handle.view.read(|state, _| state.clone()), HashSet::new());
@@ -344,14 +361,23 @@ impl ObjectCleaner {
                 Some(_) | None => self.sweep.add_orphan(key),
             }
         }
-        let stored = state.streams().filter(|stream| stream.key_object_r.is_some());
-        let unlisted = stored.map(|stream| stream.id).filter(|id| !with_key.contains(id)).collect();
+        // Key objects sort by their stream, so most streams need no key to be compared.
+        let id_of = |key: &Option<ObjectKey>| names.parse_key_object(key.as_ref()?);
+        let (from, upto) = (id_of(&window.after), id_of(&window.upto));
+        let unlisted = state.streams().filter(|it| {
+            (from <= Some(it.id) && upto.is_none_or(|upto| it.id <= upto))
+                && !with_key.contains(&it.id)
+                && it.key_object_r.is_some_and(|r| window.contains(&names.key_object(it.id, r)))
+        });
+        let unlisted = unlisted.map(|stream| stream.id).collect();
+        drop(state);
         let without_key = self.ensure_key_objects(unlisted).await?;
         // The store may lose the restored objects again, so their orphans start to age once more.
         let is_unaffected = |key: &ObjectKey| {
             names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id))
         };
         self.sweep.orphan_candidates.retain(|key, _| is_unaffected(key));
+        self.sweep.key_objects_after = window.upto;
         Ok(())
     }
 

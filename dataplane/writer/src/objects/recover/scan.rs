@@ -157,7 +157,7 @@ impl BucketScanner {
             Err(error) => return Ok(Err(error)),
         };
         // An authentic image that does not decode was written by a newer version.
-        match State::decode(&Bytes::copy_from_slice(&image)) {
+        match State::decode(&image) {
             Ok(state) if state.epoch() == name.epoch => Ok(Ok(state)),
             Ok(_) => Ok(Err(DamagedError { object: key.to_string() }.into())),
             Err(error) => Err(Error::UnsupportedVersion { key, reason: error.to_string() }),

@@ -24,6 +24,7 @@ use crate::log::wal::{self, Wal};
 use crate::objects::archiver::ArchiveProgress;
 use crate::objects::ownership::{Bucket, BucketParts};
 use crate::objects::shipper::plan::{self, ShipperSettings};
+use crate::objects::shipper::upload::ChunkMemory;
 use crate::objects::snapshot::SnapshotRetention;
 use crate::state::view::View;
 use crate::state::{ControlOutcome, ControlRefusal, DeletingStream, State};
@@ -76,6 +77,9 @@ pub struct ShipperHandle {
     pub(in crate::objects) appender: AppenderHandle,
     pub(in crate::objects) defaults: ShipperSettings,
     pub(in crate::objects) sealed: Arc<Notify>,
+    /// The budget outlives a period of leadership, because a build that has started cannot be
+    /// cancelled.
+    pub(in crate::objects) memory: ChunkMemory,
     /// The latest period of leadership, which may have ended.
     latest: Arc<Mutex<Option<Arc<LeaderPeriod>>>>,
 }
@@ -90,6 +94,7 @@ impl ShipperHandle {
             parts: Arc::new(parts),
             defaults,
             sealed: Arc::default(),
+            memory: ChunkMemory::new(defaults.chunk_memory_bytes_max, defaults.chunk_bytes_max),
             latest: Arc::default(),
         }
     }
@@ -267,11 +272,15 @@ impl ShipperHandle {
         self.period().map(|period| period.errors.lock().message()).unwrap_or_default()
     }
 
+    /// Returns how many more seals may be open.
+    pub(super) fn seals_allowed(&self) -> usize {
+        OPEN_SEALS_MAX.saturating_sub(self.view.read(|state, _| state.open_seal_count()))
+    }
+
     /// Seals each stream up to the given offset, within the limit on open seals. Returns whether at
     /// least one seal was attempted and all succeeded.
     pub(crate) async fn seal_all(&self, due: impl IntoIterator<Item = (StreamId, Offset)>) -> bool {
-        let open = self.view.read(|state, _| state.open_seal_count());
-        let due = due.into_iter().take(OPEN_SEALS_MAX.saturating_sub(open));
+        let due = due.into_iter().take(self.seals_allowed());
         let is_log_full = AtomicBool::new(false);
         let seals = stream::iter(due).map(async |(stream_id, upto)| {
             // Skip the remaining seals. There may be thousands, and all would fail.

@@ -104,7 +104,14 @@ impl SealThresholds {
         Self { chunk_bytes, seal_bytes: chunk_bytes / part, seal_age_ms: age_ms / part }
     }
 
-    /// Returns how much to seal now, if anything. This runs for every stream, so it must be cheap.
+    /// Returns the log time from which a seal is due, unless the stream changes. A full chunk counts
+    /// as due since its first record.
+    pub(super) fn due_ms(&self, unsealed: &UnsealedTail) -> u64 {
+        let wait_ms = if unsealed.len_bytes >= self.seal_bytes { 0 } else { self.seal_age_ms };
+        unsealed.oldest_ms.saturating_add(wait_ms)
+    }
+
+    /// Returns how much to seal now, if anything.
     /// Ages use log time: after a wall clock jump a chunk may be smaller than usual, or up to twice
     /// as old.
     pub(super) fn due(&self, unsealed: &UnsealedTail, now_ms: u64) -> Option<SealExtent> {

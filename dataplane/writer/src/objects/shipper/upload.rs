@@ -29,8 +29,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio::try_join;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::limits::{BuildPermit, ChunkPermit, UploadResult};
-pub(super) use self::limits::{BuildSlots, ChunkContent, ChunkMemory, UploadSlots};
+use self::limits::{BuildPermit, UploadResult};
+pub(super) use self::limits::{BuildSlots, ChunkContent, UploadSlots};
+pub(in crate::objects) use self::limits::{ChunkMemory, ChunkPermit};
 use crate::log::appender::AppenderFailure;
 use crate::log::live;
 use crate::log::wal::Wal;

@@ -117,10 +117,8 @@ fn seal_range_has_whole_batches_and_at_least_one() {
         oldest_ms: 1598,
     };
     assert_eq!(live.unsealed(id(1)), Some(unsealed));
-    assert_eq!(live.all_unsealed().collect::<Vec<_>>(), [(id(1), unsealed)]);
     live.apply(&apply_result(302, vec![], sealed_change(600)));
     assert_eq!((live.seal_range(id(1), 1000), live.unsealed(id(1))), (None, None));
-    assert_eq!(live.all_unsealed().count(), 0);
     // Sealed batches are still live.
     assert_eq!((live.live_bytes(id(1)), live.len_bytes()), (6000, 6000));
     live.apply(&apply_result(303, vec![written_batch(1, 0, 600, 1, 5)], None));

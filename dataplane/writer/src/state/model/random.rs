@@ -158,8 +158,13 @@ impl TestCase {
                 0..=2 => {
                     self.count("step image restored");
                     self.state = State::decode(&self.state.encode()).unwrap();
-                    let live = LiveIndex::from_image(self.live.to_image(), &self.state).unwrap();
-                    assert_eq!(live.to_image(), self.live.to_image());
+                    let live =
+                        LiveIndex::from_image(self.live.images().collect::<Vec<_>>(), &self.state)
+                            .unwrap();
+                    assert_eq!(
+                        live.images().collect::<Vec<_>>(),
+                        self.live.images().collect::<Vec<_>>()
+                    );
                     self.live = live;
                 }
                 3..=5 => {

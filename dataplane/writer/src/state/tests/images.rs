@@ -97,7 +97,7 @@ fn image_from_newer_version_is_refused() {
     let mut bytes = populated_log().state.encode().to_vec();
     // Append field 31, which State does not have.
     bytes.extend([0xf8, 0x01, 0x01]);
-    assert!(State::decode(&bytes.into()).is_err());
+    assert!(State::decode(&bytes).is_err());
     let mut image = populated_log().state.to_image();
     image.feature_level = 2;
     assert!(State::from_image(image).is_err());

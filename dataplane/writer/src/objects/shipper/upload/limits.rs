@@ -14,7 +14,7 @@ const BUILD_BYTES_MIN: u64 = 2 << 20;
 /// The memory overhead of each batch while a chunk is built.
 const BATCH_BYTES: u64 = 128;
 
-/// The memory budget for chunks. One permit is one byte.
+/// The memory budget for chunks and for the snapshot that is being published. One permit is one byte.
 ///
 /// A chunk needs more memory while it is built than afterwards, so its permit shrinks. Streams get
 /// memory for their first chunk in FIFO order. Further chunks of a stream are built ahead only if
@@ -36,7 +36,7 @@ pub(crate) struct ChunkContent {
     pub(crate) batches_max: u64,
 }
 
-/// The memory of one chunk. Dropping it frees the memory.
+/// The memory of one chunk or snapshot. Dropping it frees the memory.
 pub(crate) struct ChunkPermit(OwnedSemaphorePermit);
 
 impl ChunkMemory {
@@ -51,7 +51,12 @@ impl ChunkMemory {
 
     /// Waits, in FIFO order, for the memory to build a chunk.
     pub(crate) async fn acquire(&self, content: ChunkContent) -> ChunkPermit {
-        let permit = Arc::clone(&self.free).acquire_many_owned(self.build_bytes(content));
+        self.acquire_bytes(self.build_bytes(content).into()).await
+    }
+
+    /// Waits, in FIFO order, for this much memory, or for the whole budget if that is less.
+    pub(crate) async fn acquire_bytes(&self, bytes: u64) -> ChunkPermit {
+        let permit = Arc::clone(&self.free).acquire_many_owned(self.capped(bytes));
         ChunkPermit(permit.await.expect("the semaphore is never closed"))
     }
 
@@ -73,8 +78,12 @@ impl ChunkMemory {
             .saturating_mul(CHUNK_MEMORY_FACTOR)
             .saturating_add(batches_max.saturating_mul(BATCH_BYTES))
             .max(BUILD_BYTES_MIN);
+        self.capped(build_bytes)
+    }
+
+    fn capped(&self, bytes: u64) -> u32 {
         let bytes_max = u32::try_from(self.bytes_max).unwrap_or(u32::MAX);
-        u32::try_from(build_bytes).unwrap_or(u32::MAX).min(bytes_max)
+        u32::try_from(bytes).unwrap_or(u32::MAX).min(bytes_max)
     }
 }
 
