@@ -106,21 +106,30 @@ def add_pages(stream, chunks):
     stream.next_offset = stream.shipped_offset = chunks * CHUNK_RECORDS
 
 
+def peak_with_snapshot(writer):
+    """Waits for a new snapshot, and returns the peak memory in MiB."""
+    before = writer.metric("snapshot_index")
+    writer.stream("append", "probe", "x")
+    wait_until(lambda: writer.metric("snapshot_index") > before + 3)
+    return writer.peak_mib()
+
+
 def measure_large(tools, _):
-    print_line(["chunks", "streams", "restart", "peak memory with a snapshot"])
-    print_line(["---"] * 4)
+    print_line(["chunks", "streams", "restart", "peak memory with a snapshot", "after a trim and a deletion"])
+    print_line(["---"] * 5)
     lines = {}
     for streams in (1, 1_000, 30_000):
         for chunks in (0, 4_000_000, 12_000_000):
             with Writer(tools) as writer:
                 writer.create(streams)
                 seconds = writer.restart(lambda state: [add_pages(it, chunks // streams) for it in state.streams])
-                before = writer.metric("snapshot_index")
                 writer.stream("create", "probe")
-                writer.stream("append", "probe", "x")
-                wait_until(lambda: writer.metric("snapshot_index") > before + 3)
-                print_line([f"{chunks:,}", f"{streams:,}", f"{seconds:.2f} s", f"{writer.peak_mib()} MiB"])
-                lines.setdefault(f"streams: {streams:,}", []).append((chunks / 1e6, writer.peak_mib()))
+                peak = peak_with_snapshot(writer)
+                writer.stream("trim", "idle-00000000", chunks // streams * CHUNK_RECORDS // 2)
+                writer.stream("rm", "idle-00000000", "--yes")
+                print_line([f"{chunks:,}", f"{streams:,}", f"{seconds:.2f} s", f"{peak} MiB",
+                            f"{peak_with_snapshot(writer)} MiB"])
+                lines.setdefault(f"streams: {streams:,}", []).append((chunks / 1e6, peak))
     return "Peak memory in MiB", "million chunks", lines
 
 
@@ -168,6 +177,8 @@ def measure_trim(tools, arguments):
         print_line(["---"] * 7)
         print_line([f"{count:,}", str(requests), *(f"{it:.2f} ms" for it in (usual, trimming, deleting)),
                     f"{rate:.0f}/s", f"{writer.peak_mib()} MiB"])
+    micros = [1000 * it for it in (usual, trimming, deleting)]
+    return "Median append in µs", "0: before, 1: after the trim, 2: during the deletion", {"latency": list(enumerate(micros))}
 
 
 def measure_slow(tools, arguments):
@@ -237,7 +248,7 @@ def main():
     parser.add_argument("--only", choices=tables, help="print only this table")
     parser.add_argument("--seals", type=int, default=10_000, help="how often each slow stream is sealed")
     parser.add_argument("--trimmed-chunks", type=int, default=1_000_000, help="the number of chunks to trim")
-    parser.add_argument("--plots", type=Path, help="the directory for history-large.svg and history-slow.svg")
+    parser.add_argument("--plots", type=Path, help="the directory for the plots")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         tools = Tools(arguments.programs.resolve(), None, scratch)

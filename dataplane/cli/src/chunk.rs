@@ -54,6 +54,9 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
     let bytes = fs::read(&file).with_context(|| format!("read {}", file.display()))?;
     let name = file.display().to_string();
     let outline = outline(&name, &bytes).ok().with_context(|| {
+        if file.extension().is_some_and(|extension| extension == "pyi") {
+            return format!("{name} is an index page, not a chunk; `pyramid verify` checks it");
+        }
         format!("{name} is not a chunk in a supported format, or its header is damaged")
     })?;
     let stored = u64::try_from(bytes.len())?;

@@ -131,7 +131,14 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let options = Options { streams, writer, ..Options::default() };
     let mut report = verify_all(store, &names, &source.keks, &options).await?;
     if let Some(client) = &client {
-        let now = async { Ok(writer_view(client, cluster, &options.streams).await?.0) };
+        let now = async {
+            let (mut now, _) = writer_view(client, cluster, &options.streams).await?;
+            // A stream is also absent if its permission was revoked, which proves no deletion.
+            for (id, earlier) in options.writer.iter().flat_map(|view| &view.streams) {
+                now.streams.entry(*id).or_insert_with(|| earlier.clone());
+            }
+            Ok(now)
+        };
         remove_outdated(&mut report, &options, now).await;
     }
     ignore_closed(print_report(&report, listed.as_ref(), unshipped, output))?;
@@ -382,9 +389,9 @@ async fn expected_chunks(
 ) -> anyhow::Result<Option<ExpectedStream>> {
     let mut first = info.first_offset;
     let mut heads: Vec<ReferencedChunk> = Vec::new();
-    let mut failures = 0;
+    let (mut failures, mut after_lost_page) = (0, 0);
     loop {
-        let from = heads.last().map_or(first, |head| head.next_offset.get());
+        let from = heads.last().map_or(first, |head| head.next_offset.get()).max(after_lost_page);
         if from >= info.shipped_offset {
             break;
         }
@@ -415,6 +422,11 @@ async fn expected_chunks(
                 failures += 1;
                 let wait = Duration::from_millis(refusal.retry_after_ms.into());
                 sleep(wait.max(RETRY_DELAY_MIN)).await;
+            }
+            // The range has no expected chunks, so it is reported as missing.
+            (Reason::Unavailable, Some(Detail::NextOffset(next))) if *next > from => {
+                print_notice(&format!("{}: {}", info.name, refusal.message));
+                (failures, after_lost_page) = (0, *next);
             }
             _ => bail!("query the Writer for the chunks of {}: {}", info.name, refusal.message),
         }
@@ -468,8 +480,10 @@ async fn read_locations(
                 if location.generation > 0 {
                     heads.truncate(heads.partition_point(|it| it.base_offset < head.base_offset));
                 }
-                if !is_contiguous(heads.last(), from, &head) {
-                    let expected = heads.last().map_or(from, |last| last.next_offset.get());
+                // The read may have started after a lost page.
+                let last = heads.last().filter(|last| last.next_offset.get() >= from);
+                if !is_contiguous(last, from, &head) {
+                    let expected = last.map_or(from, |last| last.next_offset.get());
                     bail!(
                         "the Writer returned a chunk of {} from {} to {}, but offset {expected} \
                          was expected; this is a bug in the Writer",
@@ -581,11 +595,9 @@ fn to_text(
         lines.push(format!("{}: {}", finding.kind.as_str(), describe_finding(finding)));
         lines.push(format!("  {}", remediation(&finding.kind)));
     }
-    lines.extend(overflow_line(report.finding_count, "finding"));
-    for note in report.notes.iter().take(PRINTED_FINDINGS_MAX) {
-        lines.push(format!("note: {}", note_text(note)));
-    }
-    lines.extend(overflow_line(report.note_count, "note"));
+    let hidden = report.finding_count.saturating_sub(PRINTED_FINDINGS_MAX as u64);
+    lines.extend(overflow_line(hidden, "finding"));
+    lines.extend(note_lines(report));
     if report.finding_count + report.note_count > 0 {
         lines.push(String::new());
     }
@@ -611,6 +623,31 @@ fn to_text(
     lines
 }
 
+/// Prints the redundant objects of a stream as one line, because each merge and trim leaves many.
+fn note_lines(report: &Report) -> Vec<String> {
+    let is_alike = |a: &Note, b: &Note| {
+        a.kind == NoteKind::Extra && (&a.kind, &a.stream) == (&b.kind, &b.stream)
+    };
+    let (mut lines, mut hidden) = (Vec::new(), report.note_count);
+    for alike in report.notes.chunk_by(is_alike).take(PRINTED_FINDINGS_MAX) {
+        let Some((first, others)) = alike.split_first() else { continue };
+        hidden = hidden.saturating_sub(alike.len() as u64);
+        let text = if others.is_empty() {
+            note_text(first)
+        } else {
+            format!(
+                "{}: {} objects are intact, but outside the stream's chain, as after a merge or a \
+                 trim; do not delete them, because the Writer does that itself",
+                describe_location(first.stream.as_ref(), None, None),
+                alike.len()
+            )
+        };
+        lines.push(format!("note: {text}"));
+    }
+    lines.extend(overflow_line(hidden, "note"));
+    lines
+}
+
 fn unshipped_line(unshipped: Option<u64>) -> Option<String> {
     match unshipped {
         Some(0) => None,
@@ -622,14 +659,9 @@ fn unshipped_line(unshipped: Option<u64>) -> Option<String> {
     }
 }
 
-fn overflow_line(count: u64, noun: &str) -> Option<String> {
-    let hidden = count
-        .checked_sub(u64::try_from(PRINTED_FINDINGS_MAX).ok()?)
-        .filter(|hidden| *hidden > 0)?;
-    Some(format!(
-        "and {}; use --output json to see all",
-        pluralize(hidden, &format!("more {noun}"))
-    ))
+fn overflow_line(hidden: u64, noun: &str) -> Option<String> {
+    let more = pluralize(hidden, &format!("more {noun}"));
+    (hidden > 0).then(|| format!("and {more}; use --output json to see all"))
 }
 
 /// Formats the stream, offsets and object of a finding.
@@ -717,7 +749,7 @@ fn note_text(note: &Note) -> String {
     let location = describe_location(stream.as_ref(), *offsets, object.as_deref());
     match kind {
         NoteKind::Extra => format!(
-            "{location}: intact, but redundant; do not delete it, because the Writer may reference \
+            "{location}: intact, but outside the stream's chain; do not delete it, because the Writer may reference \
              this copy, and deletes orphaned objects itself"
         ),
         NoteKind::BadExtra { problem } => {

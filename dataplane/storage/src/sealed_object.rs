@@ -196,16 +196,10 @@ pub(crate) fn open(
     keks: &Keks,
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
     let sealed = SealedObject::open(name, object, keks)?;
-    if u64::try_from(object.len()) != Ok(sealed.table.end()) {
-        return Err(OpenError::Damaged);
-    }
     let mut content = Zeroizing::new(Vec::with_capacity(
         usize::try_from(sealed.plain_bytes).map_err(|_| CorruptError)?,
     ));
-    for frame in 0..sealed.table.rows().len() {
-        let ciphertext = sealed.table.ciphertext(frame, object).ok_or(CorruptError)?;
-        content.extend_from_slice(&sealed.open_frame(frame, ciphertext)?);
-    }
+    sealed.for_each_frame(object, |frame| content.extend_from_slice(frame))?;
     Ok(content)
 }
 
@@ -256,6 +250,22 @@ impl SealedObject {
     /// header is invalid.
     pub(crate) fn head_len(bytes: &[u8]) -> Option<usize> {
         frame::head_len(HEADER_LEN, ObjectHeader::decode(bytes).ok()?.frame_count)
+    }
+
+    /// Decrypts the frames of the whole `object` in order.
+    pub(crate) fn for_each_frame(
+        &self,
+        object: &[u8],
+        mut take: impl FnMut(&[u8]),
+    ) -> Result<(), OpenError> {
+        if u64::try_from(object.len()) != Ok(self.table.end()) {
+            return Err(OpenError::Damaged);
+        }
+        for frame in 0..self.table.rows().len() {
+            let ciphertext = self.table.ciphertext(frame, object).ok_or(CorruptError)?;
+            take(&self.open_frame(frame, ciphertext)?);
+        }
+        Ok(())
     }
 
     /// Decrypts one frame. `ciphertext` must be exactly the bytes in [`FrameTable::range`].

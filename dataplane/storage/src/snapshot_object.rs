@@ -5,13 +5,14 @@
 
 use bytes::Bytes;
 use pyramid_protocol::Entropy;
+use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use crate::{
     cluster_id::ClusterId,
     key_object::OpenError,
     keys::Keks,
-    sealed_object::{self, ObjectIdentity, ObjectKind},
+    sealed_object::{self, ObjectIdentity, ObjectKind, SealedObject},
 };
 
 /// Identifies the last log entry that a snapshot includes.
@@ -48,6 +49,25 @@ pub fn open(
 ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
     sealed_object::open(&identity(cluster_id, id), bytes, keks)
         .map_err(|error| OpenError::of(object, error))
+}
+
+/// Returns the SHA-256 of what [`open`] would return, with one frame in memory at a time.
+///
+/// # Errors
+///
+/// Fails like [`open`].
+pub fn image_sha256(
+    object: &str,
+    bytes: &[u8],
+    cluster_id: ClusterId,
+    id: SnapshotId,
+    keks: &Keks,
+) -> Result<[u8; 32], OpenError> {
+    let mut hash = Sha256::new();
+    SealedObject::open(&identity(cluster_id, id), bytes, keks)
+        .and_then(|sealed| sealed.for_each_frame(bytes, |frame| hash.update(frame)))
+        .map_err(|error| OpenError::of(object, error))?;
+    Ok(hash.finalize().into())
 }
 
 pub(crate) fn identity(cluster_id: ClusterId, id: SnapshotId) -> ObjectIdentity {

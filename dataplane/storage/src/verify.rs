@@ -12,7 +12,7 @@
 //!
 //! Memory use is bounded. At most [`Options::parallel`] chunks are read concurrently, each holding
 //! one 4 MiB piece and one frame. In addition, each stream takes a few hundred bytes, and so
-//! does each chunk that is damaged or overlaps another one. A [`WriterView`] has 48 bytes per chunk.
+//! does each chunk that is damaged, unreferenced or overlapping. A [`WriterView`] has 48 bytes per chunk.
 //!
 //! Verification deliberately repairs nothing. It reports bad objects and leaves the decision to the
 //! user.

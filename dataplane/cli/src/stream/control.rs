@@ -50,7 +50,7 @@ pub(super) struct CreateArgs {
     chunk_bytes: Option<u64>,
 
     /// Seal a chunk when its oldest record reaches this age in milliseconds. Default: the Writer's
-    /// setting.
+    /// setting. A longer age delays the deletion of trimmed records in all streams.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
     chunk_age_ms: Option<u64>,
 
@@ -247,8 +247,9 @@ pub(crate) async fn seal_stream(
 Examples:
   pyramid stream trim orders 1000              # Discard records 0 to 999
 
-Trimming cannot be undone. Chunks that contain only trimmed records are deleted from the object
-store after a delay (the Writer's --delete-wait-seconds), once no snapshot references them.")]
+Trimming cannot be undone. The records leave the object store after four to eight times the
+longest chunk age of any stream, which is four to eight hours by default. A partly trimmed chunk
+stays unless it is a merged one.")]
 pub(super) struct TrimArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -287,8 +288,9 @@ Examples:
   pyramid stream rm orders --yes
 
 Removal cannot be undone. The Writer deletes the stream's chunks and key object from the object
-store after a delay (its --delete-wait-seconds). On a Kubernetes cluster, the deletionPolicy of
-the Stream object decides whether the records are deleted. By default, they are retained.")]
+store after its --delete-wait-seconds, 10 minutes by default. Its volume holds a copy until that
+part of the log is reused. On a Kubernetes cluster, the deletionPolicy of the Stream object decides
+whether the records are deleted. By default, they are retained.")]
 pub(super) struct RemoveArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]

@@ -22,7 +22,9 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, FaultKind, Reason, Refusal};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Batch, Offset, Position, StreamId, StreamName};
-use pyramid_storage::chunk::{ChunkReader, LocateError, ReadError, StartPosition as ChunkStart};
+use pyramid_storage::chunk::{
+    ChunkReader, LocateError, ReadError, StartPosition as ChunkStart, is_placeholder,
+};
 use pyramid_storage::object_store;
 use tokio::sync::watch;
 use tonic::Status;
@@ -145,6 +147,8 @@ struct OpenChunk {
     reader: ChunkReader,
     /// The revision of the index from which the chunk is.
     index_revision: u64,
+    /// Whether it was opened before the read reached it, so that a failure may be long past.
+    is_prefetched: bool,
     _reservation: MemoryReservation,
 }
 
@@ -305,7 +309,13 @@ fn open(
         member_refusal(member, &error)
     })?;
     let index_revision = stream.index_revision;
-    Ok(OpenChunk { reference: chunk, reader, index_revision, _reservation: reservation })
+    Ok(OpenChunk {
+        reference: chunk,
+        reader,
+        index_revision,
+        is_prefetched: false,
+        _reservation: reservation,
+    })
 }
 
 /// Returns the chunks of an index page.
@@ -325,7 +335,8 @@ async fn read_page(
                     "{error}; retry while the Writer rebuilds it, or else see the Writer's log and \
                      restore the object"
                 ),
-            ),
+            )
+            .with_detail(Detail::NextOffset(page.next_offset)),
         }
     })
 }
@@ -509,7 +520,7 @@ impl ReadSession {
             let Ok(opened) = open(&self.member, &self.account, stream, next.clone(), start) else {
                 break;
             };
-            self.ahead.push_back(opened);
+            self.ahead.push_back(OpenChunk { is_prefetched: true, ..opened });
             (end, memory_bytes) = (next.next_offset, memory_bytes + open_bytes(next));
             plain_bytes += next.plain_bytes;
         }
@@ -602,6 +613,7 @@ impl ReadSession {
                 self.damaged_at = Some(self.position);
                 None
             }
+            Err(ReadError::Store(_)) if chunk.is_prefetched => None,
             Err(error) => {
                 // The chunk of a stalled reader may have been trimmed or merged, and deleted.
                 let opened = chunk.index_revision;
@@ -628,6 +640,16 @@ impl ReadSession {
             return refusal;
         }
         self.member.chunks.pages.suspect(self.stream_id, self.position);
+        let open = self.chunk.as_ref().map(|chunk| &chunk.reference);
+        if let Some(ChunkRef { base_offset, next_offset, .. }) =
+            open.filter(|it| is_placeholder(it))
+        {
+            let message = format!(
+                "the chunks with offsets {base_offset} to {next_offset} were missing when the \
+                 Writer was recovered; restore the objects"
+            );
+            return Refusal::new(Reason::Damaged, message);
+        }
         if stream.garbage_index(self.position).is_none() {
             return refusal;
         }

@@ -313,7 +313,7 @@ async fn store(
     let covers = state.applied().unwrap_or(LogId { term: 0, index: 0 });
     let encoded = EncodedState::new(state.encode()).map_err(Error::Image)?;
     let store =
-        || snapshot::store(chunks, entropy, encoded.clone(), covers.index, Priority::Normal);
+        || snapshot::store(chunks, entropy, encoded.clone(), covers.index, Priority::Normal, None);
     let snapshot: Option<SnapshotDescriptor> = retry(store).await.map_err(Error::Snapshot)?;
     let image = StateImage {
         state,

@@ -8,7 +8,8 @@
 //! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
 //! an unreferenced object, which the next snapshot removes.
 //!
-//! At most two copies of the image are in memory at a time: see [`MEMORY_FACTOR`].
+//! The image is in memory only while it is encrypted. The upload, which may hang, holds just the
+//! compressed object.
 
 use std::sync::Arc;
 
@@ -39,8 +40,11 @@ use crate::state::{ControlRefusal, EncodedState, State};
 /// The number of snapshots retained in the object store.
 const RETAINED_SNAPSHOTS: usize = 3;
 
-/// The memory needed to publish a checkpoint, as a multiple of its length.
+/// The memory needed to encrypt a checkpoint, as a multiple of its length.
 pub(super) const MEMORY_FACTOR: u64 = 2;
+
+/// The maximum size of one request that reads a snapshot back.
+const READ_BACK_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum number of concurrent deletions.
 const DELETES_MAX: usize = 8;
@@ -128,11 +132,11 @@ pub(super) async fn publish(
     state: EncodedState,
     complete_at: u64,
     priority: Priority,
-    memory: ChunkPermit,
+    mut memory: ChunkPermit,
 ) -> Result<(), Error> {
     let BucketParts { chunks, entropy, appender, .. } = &*bucket.parts;
     bucket.check().await.map_err(Error::Bucket)?;
-    let stored = store(chunks, entropy, state, complete_at, priority).await?;
+    let stored = store(chunks, entropy, state, complete_at, priority, Some(&mut memory)).await?;
     drop(memory);
     // An empty log has nothing to publish.
     let Some(snapshot) = stored else { return Ok(()) };
@@ -193,7 +197,7 @@ pub(super) async fn remove_old(bucket: &Bucket, is_on_hold: bool) -> Result<u64,
 }
 
 /// Stores the image of a State under a new name, and returns its descriptor for the log. Returns
-/// `None` if no entry has been applied yet.
+/// `None` if no entry has been applied yet. `memory` shrinks to the object before its upload.
 ///
 /// # Errors
 ///
@@ -204,6 +208,7 @@ pub(crate) async fn store(
     state: EncodedState,
     complete_at: u64,
     priority: Priority,
+    memory: Option<&mut ChunkPermit>,
 ) -> Result<Option<stored::SnapshotDescriptor>, Error> {
     let summary = &state.summary;
     let (Some(applied), Some((membership_id, membership))) =
@@ -216,6 +221,9 @@ pub(crate) async fn store(
     let r = entropy.u64();
     let key = chunks.names.snapshot(epoch, applied.index, applied.term, r);
     let size = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+    if let Some(memory) = memory {
+        memory.shrink_to(size + size.min(READ_BACK_BYTES_MAX as u64));
+    }
     let sha256: [u8; 32] = Sha256::digest(&bytes).into();
     put(&*chunks.store, &key, bytes).await?;
     Ok(Some(stored::SnapshotDescriptor {
@@ -288,14 +296,16 @@ async fn seal(
     let cluster_id = chunks.names.cluster_id();
     let place = SnapshotId { index: applied.index, term: applied.term };
     let sealing = chunks.threads.spawn_background(priority, move || {
-        let image_sha256 = Sha256::digest(&image);
+        let sha256: [u8; 32] = Sha256::digest(&image).into();
         let sealed = snapshot_object::seal(cluster_id, place, &image, &keks, &*entropy)
             .ok_or(Error::TooLarge { bytes: image.len() })?;
         drop(image);
-        let opened = snapshot_object::open("the snapshot", &sealed, cluster_id, place, &keks)
-            .map_err(Error::Sealed)?;
-        assert_eq!(Sha256::digest(&*opened), image_sha256, "the snapshot decrypts to its image");
-        Ok(sealed)
+        let opened =
+            snapshot_object::image_sha256("the snapshot", &sealed, cluster_id, place, &keks)
+                .map_err(Error::Sealed)?;
+        assert_eq!(opened, sha256, "the snapshot decrypts to its image");
+        // Its buffer has room for an image that does not compress.
+        Ok(Bytes::copy_from_slice(&sealed))
     });
     sealing.await.expect("sealing does not panic")
 }
@@ -309,12 +319,17 @@ async fn put(store: &dyn ObjectStore, key: &ObjectKey, bytes: Bytes) -> Result<(
         Err(error) => return Err(Error::Store(error)),
     }
     // Read back the whole object: after the purge it is the only copy.
-    let stored = within_timeout(len, store.get(key, 0..len)).await?.map_err(Error::Store)?;
-    if stored.total_len == len && stored.bytes == bytes {
-        Ok(())
-    } else {
-        Err(Error::ReadBackMismatch { key: key.clone() })
+    let mut start = 0;
+    for expected in bytes.chunks(READ_BACK_BYTES_MAX) {
+        let end = start + expected.len() as u64;
+        let stored = within_timeout(end - start, store.get(key, start..end)).await?;
+        let stored = stored.map_err(Error::Store)?;
+        if stored.total_len != len || stored.bytes != expected {
+            return Err(Error::ReadBackMismatch { key: key.clone() });
+        }
+        start = end;
     }
+    Ok(())
 }
 
 /// Returns the epoch and index of the oldest snapshot to retain. `names` is sorted oldest first. An

@@ -22,7 +22,7 @@ use pyramid_writer::replica::wal_config;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{Writer, append, read, wait_until};
+use crate::harness::{Writer, append, read, values, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{chunk_bases, names};
@@ -175,6 +175,13 @@ async fn read_fetches_small_chunks_in_parallel() {
     (0..200).for_each(|_| machine.store.fail_next(StoreOperation::Get, Fault::Delay(latency)));
     assert_eq!(writer.values("a", 0).await, records(0..100));
     assert_eq!(start.elapsed().div_duration_f32(latency).floor(), 4.0, "32 are fetched at a time");
+
+    machine.store.clear_faults();
+    let lost = chunk(&machine.store, 50).0;
+    machine.store.lose(&lost);
+    let items = writer.read(read("a", 0)).await;
+    assert_eq!(items.iter().flat_map(values).collect::<Vec<_>>(), records(0..50));
+    assert!(matches!(items.last(), Some(Item::Refused(it)) if it.reason() == Reason::Damaged));
     writer.stop().await;
 }
 
@@ -221,6 +228,40 @@ async fn trim_seals_no_other_stream() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_chunk_age_applies_to_an_idle_stream() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
+    writer.append("a", &["x"]).await;
+    sleep(Duration::from_secs(10)).await;
+    let settings = pb::StreamSettings { chunk_age_ms: 20_000, ..Default::default() };
+    writer.put_stream_with("a", settings).await;
+    for (seconds, chunk_count) in [(9, 0), (2, 1)] {
+        sleep(Duration::from_secs(seconds)).await;
+        assert_eq!(writer.info("a").await.chunk_count, chunk_count);
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_snapshot_upload_does_not_delay_chunks() {
+    let machine = Machine::new();
+    let mut config = machine.dir.config(&SHORT_WAITS);
+    // The snapshot needs all of this while it is encrypted, and a chunk needs 2 MiB.
+    config.chunks.chunk_memory_bytes_max = (2 << 20) + (50 << 10);
+    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
+    for number in 0..100 {
+        writer.put_stream(&format!("{number}{}", "x".repeat(200))).await;
+    }
+    writer.put_stream("a").await;
+    machine.store.slow_down_puts(".pys", Duration::from_secs(25));
+    writer.append("a", &["x"]).await;
+    sleep(Duration::from_secs(10)).await;
+    let start = Instant::now();
+    writer.ship("a", "y").await;
+    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_streams_force_snapshots_at_a_bounded_rate() {
     // Each forced snapshot seals the stream `a`. The limit is a burst of six, and one per minute.
     let (_machine, mut writer) = Machine::with_stream_a(&[]).await;
@@ -251,6 +292,7 @@ async fn lost_page_fails_only_its_range_and_is_rebuilt() {
         refusal.reason() == Reason::Unavailable && refusal.message.starts_with(&expected),
         "{refusal:?}"
     );
+    assert_eq!(refusal.detail, Some(pb::refusal::Detail::NextOffset(4)));
     wait_for_metric(&writer, "index_repairs_total", 1.0).await;
     assert_eq!(writer.values("a", 0).await, records(0..10));
 

@@ -760,8 +760,9 @@ async fn thousand_streams_are_rebuilt_from_their_chunks() {
     assert_eq!(report.streams.len(), 1_000);
     assert!(report.is_complete());
     assert!(report.streams.iter().all(|stream| stream.next_offset == Offset::new(CHUNKS)));
-    // Expect one request per object before the fence and one after it, plus the listings.
-    assert!(calls < 2 * STREAMS * (CHUNKS + 1) + 200, "{calls} calls");
+    // Expect one request per object before the fence and one after it, plus the listings. Each
+    // stream also gets an index page, which is read back.
+    assert!(calls < 2 * STREAMS * (CHUNKS + 1) + 2 * STREAMS + 200, "{calls} calls");
     let mut writer = machine.start(&[]).await;
     let expected: Vec<String> = (0..CHUNKS).map(|number| number.to_string()).collect();
     let expected: Vec<&str> = expected.iter().map(String::as_str).collect();

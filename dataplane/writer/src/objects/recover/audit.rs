@@ -149,7 +149,7 @@ async fn check_committed(
     while let Some((stream_id, is_page, checked)) = checks.try_next().await? {
         missing.entry(stream_id).or_default().extend(checked.lost.into_iter().map(|it| it.1));
         if !checked.repaired.is_empty() {
-            let reason = "it is missing or damaged, but other objects have what it held";
+            let reason = "it is missing or damaged, and is rebuilt from intact chunks";
             let repaired = checked.repaired.into_iter();
             report
                 .ignored_objects

@@ -89,7 +89,7 @@ impl ChunkMemory {
 
 impl ChunkPermit {
     /// Releases all memory except that of the finished object.
-    fn shrink_to(&mut self, object_bytes: u64) {
+    pub(crate) fn shrink_to(&mut self, object_bytes: u64) {
         let object_bytes = usize::try_from(object_bytes).unwrap_or(usize::MAX);
         let unused = self.0.num_permits().saturating_sub(object_bytes);
         drop(self.0.split(unused));
