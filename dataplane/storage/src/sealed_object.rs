@@ -156,6 +156,35 @@ pub(crate) fn seal_frames(
     entropy: &dyn Entropy,
 ) -> Option<Bytes> {
     let plain_len: usize = frames.iter().map(|frame| frame.as_ref().len()).sum();
+    seal_each(name, frames.into_iter(), plain_len, plain_len, keks, entropy)
+}
+
+/// Works like [`seal`] on `plain_len` bytes, with which `read` fills one frame at a time. The object
+/// grows as needed, so content that compresses well takes little memory.
+pub(crate) fn seal_from(
+    name: &ObjectIdentity,
+    plain_len: usize,
+    mut read: impl FnMut(&mut [u8]),
+    keks: &Keks,
+    entropy: &dyn Entropy,
+) -> Option<Bytes> {
+    let frames = (0..plain_len).step_by(frame::TARGET_LEN).map(|start| {
+        let mut frame = Zeroizing::new(vec![0; frame::TARGET_LEN.min(plain_len - start)]);
+        read(&mut frame);
+        frame
+    });
+    seal_each(name, frames, plain_len, 0, keks, entropy)
+}
+
+/// Seals frames of `plain_len` bytes in all, in a buffer with room for `reserved_len` of them.
+fn seal_each(
+    name: &ObjectIdentity,
+    frames: impl ExactSizeIterator<Item = impl AsRef<[u8]>>,
+    plain_len: usize,
+    reserved_len: usize,
+    keks: &Keks,
+    entropy: &dyn Entropy,
+) -> Option<Bytes> {
     let plain_bytes = u64::try_from(plain_len).ok()?;
     let frame_count = u32::try_from(frames.len()).ok()?;
     if !(1..=name.kind.plain_bytes_max()).contains(&plain_bytes)
@@ -167,7 +196,7 @@ pub(crate) fn seal_frames(
     let keys = key.frame_keys(name.kind.name());
     let context = name.frame_context();
     let head_len = frame::head_len(HEADER_LEN, frame_count)?;
-    let object = frame::reserve(head_len, frames.len(), plain_len);
+    let object = frame::reserve(head_len, frames.len(), reserved_len);
     let binding = FrameBinding { number: 0, context: &context, keys: &keys };
     let (mut sealer, mut first_offset) = (FrameSealer::new(binding, entropy, object), 0);
     for frame in frames {

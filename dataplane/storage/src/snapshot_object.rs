@@ -34,6 +34,20 @@ pub fn seal(
     sealed_object::seal(&identity(cluster_id, id), image, keks, entropy)
 }
 
+/// Works like [`seal`] on an image of `len` bytes that is not in memory. `read` fills a buffer with
+/// its next bytes.
+#[must_use]
+pub fn seal_from(
+    cluster_id: ClusterId,
+    id: SnapshotId,
+    len: usize,
+    read: impl FnMut(&mut [u8]),
+    keks: &Keks,
+    entropy: &dyn Entropy,
+) -> Option<Bytes> {
+    sealed_object::seal_from(&identity(cluster_id, id), len, read, keks, entropy)
+}
+
 /// Opens the snapshot `id`. `object` is its object key, for error messages.
 ///
 /// # Errors
@@ -89,7 +103,11 @@ mod tests {
         let opened = |cluster_id, id, bytes: &[u8]| {
             open("s/1", bytes, cluster_id, id, &keks).map(|image| image.to_vec())
         };
-        assert_eq!(opened(cluster_id, id, &bytes), Ok(image));
+        assert_eq!(opened(cluster_id, id, &bytes), Ok(image.clone()));
+        let fill = |frame: &mut [u8]| frame.fill(9);
+        let streamed = seal_from(cluster_id, id, image.len(), fill, &keks, &SystemEntropy).unwrap();
+        let sha256 = image_sha256("s/1", &streamed, cluster_id, id, &keks);
+        assert_eq!(sha256, Ok(Sha256::digest(&image).into()));
         let damaged = |result| matches!(result, Err(OpenError::Damaged(_)));
         assert!(damaged(opened(ClusterId::new([2; 16]), id, &bytes)));
         assert!(damaged(opened(cluster_id, SnapshotId { index: 8, ..id }, &bytes)));

@@ -49,7 +49,7 @@ pub use self::data::{
 };
 use self::entry::{Entry, LogId, Op, Stamp};
 pub use self::extents::{Extent, Extents};
-pub use self::image::{EncodedState, ImageError};
+pub use self::image::ImageError;
 pub use self::outcome::{
     AppendOutcome, AppendPosition, AppendRefusal, ApplyResult, ControlOutcome, ControlRefusal,
     ProducerSession, StateChange, StreamEndUpdate, WrittenBatch,

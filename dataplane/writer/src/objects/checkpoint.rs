@@ -19,23 +19,23 @@
 //!
 //! The [checkpointer](super::checkpointer) decides when to write one.
 
-use std::io;
+use std::io::{self, BufReader, Read};
 use std::sync::Arc;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::{Buf as _, BufMut as _};
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1 as stored;
 use sha2::{Digest as _, Sha256};
 
 use crate::log::data_dir::{CHECKPOINT_DIR as DIR, checkpoint_file_name as file_name};
-use crate::log::disk::Disk;
+use crate::log::disk::{Disk, File};
 use crate::log::wal;
+use crate::state::State;
 use crate::state::entry::FEATURE_LEVEL_MAX;
 use crate::state::entry::LogId;
-use crate::state::fields::{field_header, split_field};
+use crate::state::fields::{field_header, read_varint, split_field};
 use crate::state::live_index::LiveIndex;
 use crate::state::view::StateImage;
-use crate::state::{EncodedState, State};
 
 const MAGIC: &[u8; 8] = b"PYRCKPT1";
 const VERSION: u32 = 1;
@@ -211,7 +211,13 @@ impl Checkpoint {
     }
 
     fn decode(bytes: &[u8], cluster_id: &[u8; 16]) -> Option<Self> {
-        let (header, state, body) = split(bytes, cluster_id)?;
+        let checked = strip_hash(bytes)?;
+        let (header, body) = (CheckpointHeader::decode(checked)?, checked.get(HEADER_LEN..)?);
+        if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
+            return None;
+        }
+        let (states, body) = split_field(body, STATE_FIELD).ok()?;
+        let [state] = states.try_into().ok()?;
         // Decode from slices, so that nothing keeps the whole file in memory.
         let state = State::decode_known_fields(state).ok()?;
         let body = stored::Checkpoint::decode(body.as_slice()).ok()?;
@@ -230,21 +236,6 @@ impl Checkpoint {
             },
         })
     }
-}
-
-/// Returns the header, the image of State and the other fields of an intact file of this cluster.
-fn split<'a>(
-    bytes: &'a [u8],
-    cluster_id: &[u8; 16],
-) -> Option<(CheckpointHeader, &'a [u8], Vec<u8>)> {
-    let checked = strip_hash(bytes)?;
-    let (header, body) = (CheckpointHeader::decode(checked)?, checked.get(HEADER_LEN..)?);
-    if header.cluster_id != *cluster_id || u64::try_from(body.len()) != Ok(header.body_len) {
-        return None;
-    }
-    let (states, others) = split_field(body, STATE_FIELD).ok()?;
-    let [state] = states.try_into().ok()?;
-    Some((header, state, others))
 }
 
 fn to_term_start(run: &LogId) -> stored::TermStart {
@@ -320,7 +311,11 @@ pub fn open(
     index: u64,
 ) -> Result<Option<Checkpoint>, Error> {
     let path = &path(index);
-    let bytes = read(disk, path)?;
+    let file = disk.open(path).map_err(io_error("open", path))?;
+    let len = file.len().map_err(io_error("measure", path))?;
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
+    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
+    bytes.truncate(read);
     let is_newer = bytes.strip_prefix(MAGIC.as_slice()).is_some_and(|mut rest| {
         rest.try_get_u32_le().is_ok_and(|version| version > VERSION) && strip_hash(&bytes).is_some()
     });
@@ -331,25 +326,91 @@ pub fn open(
     Ok(checkpoint)
 }
 
-/// Reads the image of State in the checkpoint with this index. Returns `None` if it is damaged.
-pub(super) fn open_state(
-    disk: &dyn Disk,
-    cluster_id: &[u8; 16],
-    index: u64,
-) -> Result<Option<EncodedState>, Error> {
-    let bytes = Bytes::from(read(disk, &path(index))?);
-    let Some((header, image, _)) = split(&bytes, cluster_id) else { return Ok(None) };
-    let state = EncodedState::new(bytes.slice_ref(image)).ok();
-    Ok(state.filter(|state| state.summary.applied() == Some(header.covers)))
+/// A valid image of State that is read on demand, so that it need not fit in memory.
+pub(crate) struct ImageReader {
+    /// The State in the image. It may lack the streams and subscriptions.
+    pub(super) summary: State,
+    pub(super) len: usize,
+    pub(super) sha256: [u8; 32],
+    pub(super) bytes: Box<dyn Read + Send>,
 }
 
-fn read(disk: &dyn Disk, path: &str) -> Result<Vec<u8>, Error> {
-    let file = disk.open(path).map_err(io_error("open", path))?;
-    let len = file.len().map_err(io_error("measure", path))?;
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    let read = file.read_at(&mut bytes, 0).map_err(io_error("read", path))?;
-    bytes.truncate(read);
-    Ok(bytes)
+impl ImageReader {
+    pub(super) fn of(state: &State) -> Self {
+        let image = state.encode();
+        let (len, sha256) = (image.len(), Sha256::digest(&image).into());
+        Self { summary: state.clone(), len, sha256, bytes: Box::new(image.reader()) }
+    }
+
+    /// Verifies the checkpoint with this index. Returns `None` if it is damaged.
+    pub(super) fn open(
+        disk: &dyn Disk,
+        cluster_id: &[u8; 16],
+        index: u64,
+    ) -> Result<Option<Self>, Error> {
+        use io::ErrorKind::{InvalidData, UnexpectedEof};
+        let path = &path(index);
+        match Self::verify(disk.open(path).map_err(io_error("open", path))?, cluster_id) {
+            Err(error) if matches!(error.kind(), InvalidData | UnexpectedEof) => Ok(None),
+            verified => verified.map_err(io_error("read", path)),
+        }
+    }
+
+    fn verify(file: Arc<dyn File>, cluster_id: &[u8; 16]) -> io::Result<Option<Self>> {
+        let start = FileReader { file: Arc::clone(&file), position: 0 };
+        let (mut hashed, mut header) = (HashingReader::new(BufReader::new(start)), [0; HEADER_LEN]);
+        hashed.read_exact(&mut header)?;
+        let Some(header) = CheckpointHeader::decode(&header) else { return Ok(None) };
+        // State is the first field of the body.
+        let (mut body, mut state_header) = ((&mut hashed).take(header.body_len), Vec::new());
+        read_varint(&mut body, &mut state_header)?;
+        let len = read_varint(&mut body, &mut state_header)?;
+        let mut image = HashingReader::new((&mut body).take(len));
+        let summary = State::summarize(&mut image)?;
+        let sha256 = image.hash.finalize().into();
+        io::copy(&mut body, &mut io::sink())?;
+        let mut hash = [0; HASH_LEN];
+        hashed.inner.read_exact(&mut hash)?;
+        let is_intact = hashed.hash.finalize().as_slice() == hash
+            && header.cluster_id == *cluster_id
+            && summary.applied() == Some(header.covers);
+        let bytes =
+            Box::new(FileReader { file, position: (HEADER_LEN + state_header.len()) as u64 });
+        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        Ok(is_intact.then_some(Self { summary, len, sha256, bytes }))
+    }
+}
+
+struct FileReader {
+    file: Arc<dyn File>,
+    position: u64,
+}
+
+impl Read for FileReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.file.read_at(buffer, self.position)?;
+        self.position += len as u64;
+        Ok(len)
+    }
+}
+
+struct HashingReader<R> {
+    inner: R,
+    hash: Sha256,
+}
+
+impl<R> HashingReader<R> {
+    fn new(inner: R) -> Self {
+        Self { inner, hash: Sha256::new() }
+    }
+}
+
+impl<R: Read> Read for HashingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.inner.read(buffer)?;
+        self.hash.update(buffer.split_at(len).0);
+        Ok(len)
+    }
 }
 
 /// Returns whether the file is intact, but its State needs a newer program.
@@ -589,8 +650,28 @@ mod tests {
         let disk = SimDisk::new();
         large.write(&disk, &CLUSTER).unwrap();
         assert_same(newest_checkpoint(&disk).as_ref(), &large);
-        let state = open_state(&disk, &CLUSTER, large.base.covers.index).unwrap().unwrap();
-        assert!(state.image == image.encode_to_vec(), "the parts are what prost would encode");
-        assert_eq!(state.summary.stream_count(), 0);
+        let reader = ImageReader::open(&disk, &CLUSTER, large.base.covers.index).unwrap().unwrap();
+        let mut read = Vec::new();
+        reader.bytes.take(reader.len as u64).read_to_end(&mut read).unwrap();
+        assert!(read == image.encode_to_vec(), "the parts are what prost would encode");
+        assert_eq!((reader.sha256, reader.summary.stream_count()), (large.image.state.hash(), 0));
+    }
+
+    #[test]
+    fn image_of_a_damaged_or_truncated_file_is_not_published() {
+        let (disk, checkpoint) = (SimDisk::new(), checkpoint(5));
+        checkpoint.write(&disk, &CLUSTER).unwrap();
+        let (index, intact) = (checkpoint.base.covers.index, encoded(&checkpoint));
+        let opens = |bytes: &[u8]| {
+            disk.remove(&path(index)).unwrap();
+            disk.create(&path(index)).unwrap().write_at(bytes, 0).unwrap();
+            ImageReader::open(&disk, &CLUSTER, index).unwrap().is_some()
+        };
+        assert!(opens(&intact));
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[at] ^= 1 << (at % 8);
+            assert!(!opens(&damaged) && !opens(&intact[..at]), "byte {at}");
+        }
     }
 }

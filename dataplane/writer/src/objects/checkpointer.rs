@@ -36,7 +36,7 @@ use crate::log::data_dir::retain_checkpoints;
 use crate::log::disk::{Disk, is_full};
 use crate::log::raft::{Consensus, InstallRequest};
 use crate::log::wal::{LogId, Wal};
-use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, open_state};
+use crate::objects::checkpoint::{Checkpoint, CheckpointInfo, ImageReader};
 use crate::objects::retry::LogLimiter;
 use crate::objects::shipper::handle::{LeaderPeriod, ShipperHandle};
 use crate::objects::snapshot::{self, Error};
@@ -474,7 +474,7 @@ impl SnapshotPublisher {
         self.spawn(async move {
             let permit = memory.acquire_bytes(len_bytes * snapshot::MEMORY_FACTOR).await;
             let reading =
-                threads.spawn_blocking(move || open_state(&*disk, &cluster_id, candidate));
+                threads.spawn_blocking(move || ImageReader::open(&*disk, &cluster_id, candidate));
             let read = reading.await.expect("reading a checkpoint does not panic");
             let state = read.map_err(Error::Checkpoint)?.ok_or(Error::Damaged)?;
             snapshot::publish(&period.bucket, state, complete_at, priority, permit).await?;

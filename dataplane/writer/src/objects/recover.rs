@@ -49,14 +49,14 @@ pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoveryS
 use crate::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
 use crate::log::disk::Disk;
 use crate::log::wal;
-use crate::objects::checkpoint::Checkpoint;
+use crate::objects::checkpoint::{Checkpoint, ImageReader};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::index::{self, PAGE_CHUNKS_MAX, PageCache, Section, sections};
 use crate::objects::keks::SharedKeks;
 use crate::objects::snapshot;
+use crate::state::State;
 use crate::state::entry::LogId;
 use crate::state::view::StateImage;
-use crate::state::{EncodedState, State};
 
 /// The number of attempts for each object store request, which spans about a minute.
 const TRIES_MAX: u32 = 12;
@@ -311,9 +311,16 @@ async fn store(
     state: State,
 ) -> Result<Checkpoint, Error> {
     let covers = state.applied().unwrap_or(LogId { term: 0, index: 0 });
-    let encoded = EncodedState::new(state.encode()).map_err(Error::Image)?;
-    let store =
-        || snapshot::store(chunks, entropy, encoded.clone(), covers.index, Priority::Normal, None);
+    let store = || {
+        snapshot::store(
+            chunks,
+            entropy,
+            ImageReader::of(&state),
+            covers.index,
+            Priority::Normal,
+            None,
+        )
+    };
     let snapshot: Option<SnapshotDescriptor> = retry(store).await.map_err(Error::Snapshot)?;
     let image = StateImage {
         state,

@@ -8,8 +8,7 @@
 //! new name, reads it back, and commits it to the log. A crash between any two steps leaves at most
 //! an unreferenced object, which the next snapshot removes.
 //!
-//! The image is in memory only while it is encrypted. The upload, which may hang, holds just the
-//! compressed object.
+//! The image is read and encrypted frame by frame, so only the compressed object is in memory.
 
 use std::sync::Arc;
 
@@ -29,18 +28,18 @@ use tokio::time::timeout;
 
 use crate::log::appender::AppenderFailure;
 use crate::objects::archive::{self, ListedArchive};
-use crate::objects::checkpoint;
+use crate::objects::checkpoint::{self, ImageReader};
 use crate::objects::chunks::ChunkStore;
 use crate::objects::ownership::{self, Bucket, BucketParts};
 use crate::objects::retry::{ListPaginator, call_timeout};
 use crate::objects::shipper::ChunkPermit;
 use crate::state::entry::LogId;
-use crate::state::{ControlRefusal, EncodedState, State};
+use crate::state::{ControlRefusal, State};
 
 /// The number of snapshots retained in the object store.
 const RETAINED_SNAPSHOTS: usize = 3;
 
-/// The memory needed to encrypt a checkpoint, as a multiple of its length.
+/// The memory needed to encrypt a checkpoint that does not compress, as a multiple of its length.
 pub(super) const MEMORY_FACTOR: u64 = 2;
 
 /// The maximum size of one request that reads a snapshot back.
@@ -55,6 +54,9 @@ pub enum Error {
     /// The checkpoint cannot be read.
     #[error("read the checkpoint")]
     Checkpoint(#[source] checkpoint::Error),
+    /// The checkpoint could not be read a second time.
+    #[error("read the checkpoint")]
+    Io(#[source] std::io::Error),
     /// The checkpoint is damaged. The next checkpoint replaces it.
     #[error("the checkpoint is damaged")]
     Damaged,
@@ -109,6 +111,7 @@ impl Error {
         match self {
             Self::Damaged | Self::Key(_) | Self::TooLarge { .. } | Self::Refused(_) => true,
             Self::Checkpoint(_)
+            | Self::Io(_)
             | Self::Sealed(_)
             | Self::ReadBackMismatch { .. }
             | Self::Bucket(_)
@@ -129,7 +132,7 @@ impl Error {
 /// Fails if the snapshot cannot be stored or committed. At most an unreferenced object remains.
 pub(super) async fn publish(
     bucket: &Bucket,
-    state: EncodedState,
+    state: ImageReader,
     complete_at: u64,
     priority: Priority,
     mut memory: ChunkPermit,
@@ -205,7 +208,7 @@ pub(super) async fn remove_old(bucket: &Bucket, is_on_hold: bool) -> Result<u64,
 pub(crate) async fn store(
     chunks: &ChunkStore,
     entropy: &Arc<dyn Entropy>,
-    state: EncodedState,
+    state: ImageReader,
     complete_at: u64,
     priority: Priority,
     memory: Option<&mut ChunkPermit>,
@@ -288,7 +291,7 @@ pub(super) async fn fetch(
 async fn seal(
     chunks: &ChunkStore,
     entropy: &Arc<dyn Entropy>,
-    EncodedState { image, summary }: EncodedState,
+    ImageReader { summary, len, sha256, mut bytes }: ImageReader,
     applied: LogId,
     priority: Priority,
 ) -> Result<Bytes, Error> {
@@ -296,16 +299,18 @@ async fn seal(
     let cluster_id = chunks.names.cluster_id();
     let place = SnapshotId { index: applied.index, term: applied.term };
     let sealing = chunks.threads.spawn_background(priority, move || {
-        let sha256: [u8; 32] = Sha256::digest(&image).into();
-        let sealed = snapshot_object::seal(cluster_id, place, &image, &keks, &*entropy)
-            .ok_or(Error::TooLarge { bytes: image.len() })?;
-        drop(image);
+        let mut result = Ok(());
+        let read = |frame: &mut [u8]| {
+            if result.is_ok() {
+                result = bytes.read_exact(frame);
+            }
+        };
+        let sealed = snapshot_object::seal_from(cluster_id, place, len, read, &keks, &*entropy)
+            .ok_or(Error::TooLarge { bytes: len })?;
+        result.map_err(Error::Io)?;
         let opened =
-            snapshot_object::image_sha256("the snapshot", &sealed, cluster_id, place, &keks)
-                .map_err(Error::Sealed)?;
-        assert_eq!(opened, sha256, "the snapshot decrypts to its image");
-        // Its buffer has room for an image that does not compress.
-        Ok(Bytes::copy_from_slice(&sealed))
+            snapshot_object::image_sha256("the snapshot", &sealed, cluster_id, place, &keks);
+        if opened.map_err(Error::Sealed)? == sha256 { Ok(sealed) } else { Err(Error::Damaged) }
     });
     sealing.await.expect("sealing does not panic")
 }

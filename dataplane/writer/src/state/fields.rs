@@ -3,6 +3,8 @@
 //! The encoding of a message is the concatenation of its fields; see
 //! <https://protobuf.dev/programming-guides/encoding/>.
 
+use std::io::{self, Read};
+
 use prost::encoding::{self, DecodeContext, WireType};
 use prost::{DecodeError, Message};
 
@@ -41,4 +43,35 @@ pub(crate) fn split_field(
         }
     }
     Ok((values, others))
+}
+
+/// Reads the encoding of the next field, or returns `None` at the end of the message.
+pub(super) fn read_field(message: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
+    let mut field = Vec::new();
+    let key = match read_varint(message, &mut field) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && field.is_empty() => {
+            return Ok(None);
+        }
+        key => key?,
+    };
+    let len = match WireType::try_from(key & 7)? {
+        WireType::Varint => read_varint(message, &mut field).map(|_| 0)?,
+        WireType::LengthDelimited => read_varint(message, &mut field)?,
+        WireType::SixtyFourBit => 8,
+        WireType::ThirtyTwoBit => 4,
+        WireType::StartGroup | WireType::EndGroup => 0,
+    };
+    // A truncated field fails when it is decoded.
+    message.take(len).read_to_end(&mut field)?;
+    Ok(Some(field))
+}
+
+/// Reads a varint, and appends its encoding to `bytes`.
+pub(crate) fn read_varint(message: &mut impl Read, bytes: &mut Vec<u8>) -> io::Result<u64> {
+    let (start, mut byte) = (bytes.len(), [0x80]);
+    while byte[0] >= 0x80 && bytes.len() - start < 10 {
+        message.read_exact(&mut byte)?;
+        bytes.extend(byte);
+    }
+    Ok(encoding::decode_varint(&mut bytes.split_at(start).1)?)
 }

@@ -6,6 +6,7 @@
 //! An image is encoded and decoded one stream at a time, so that no second copy of State is built.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use sha2::{Digest, Sha256};
 use super::control::{check_snapshot, check_subscription, key_generation, object};
 use super::data::{Incarnation, State};
 use super::extents::{Extents, contiguous_offsets};
-use super::fields::{field, field_header, split_field};
+use super::fields::{field, field_header, read_field, split_field};
 use super::producers::{Producer, Producers};
 use super::stream::{DIGEST_LEN, DeletingStream, Stream, StreamShards};
 use super::subscriptions::Subscriptions;
@@ -42,42 +43,6 @@ pub struct ImageError {
 }
 
 type Result<T> = std::result::Result<T, ImageError>;
-
-/// A valid image, from which a snapshot is made.
-#[derive(Clone, Debug)]
-pub struct EncodedState {
-    /// The image.
-    pub image: Bytes,
-    /// The State in it, without streams and subscriptions.
-    pub summary: State,
-}
-
-impl EncodedState {
-    /// Validates an image, and keeps only its summary decoded.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the image, or one of its streams, is invalid.
-    pub fn new(image: Bytes) -> Result<Self> {
-        let (streams, rest) = split_image(&image)?;
-        for stream in streams {
-            Stream::from_image(stream?, rest.epoch)?;
-        }
-        let summary = State::from_image(stored::State { subscriptions: Vec::new(), ..rest })?;
-        Ok(Self { image, summary })
-    }
-}
-
-/// Returns the streams of an image, which are decoded on demand, and its other fields. Decoding
-/// copies the bytes, so the result does not keep the image in memory.
-fn split_image(
-    image: &[u8],
-) -> Result<(impl Iterator<Item = Result<stored::Stream>>, stored::State)> {
-    let malformed = |error| invalid(format!("the image is not a valid protobuf message: {error}"));
-    let (streams, rest) = split_field(image, STREAMS_FIELD).map_err(malformed)?;
-    let rest = stored::State::decode(rest.as_slice()).map_err(malformed)?;
-    Ok((streams.into_iter().map(move |it| stored::Stream::decode(it).map_err(malformed)), rest))
-}
 
 impl State {
     /// Encodes the state as an image.
@@ -113,8 +78,28 @@ impl State {
 
     /// Works like [`Self::decode`], but ignores unknown fields.
     pub(crate) fn decode_known_fields(image: &[u8]) -> Result<Self> {
-        let (streams, rest) = split_image(image)?;
+        let malformed =
+            |error| invalid(format!("the image is not a valid protobuf message: {error}"));
+        let (streams, rest) = split_field(image, STREAMS_FIELD).map_err(malformed)?;
+        // Decoding from a slice copies, so the result does not keep the image in memory.
+        let rest = stored::State::decode(rest.as_slice()).map_err(malformed)?;
+        let streams = streams.into_iter().map(|it| stored::Stream::decode(it).map_err(malformed));
         Self::from_parts(streams, rest)
+    }
+
+    /// Validates an image field by field, and returns its State without streams and subscriptions.
+    /// An invalid image yields [`io::ErrorKind::InvalidData`] or [`io::ErrorKind::UnexpectedEof`].
+    pub(crate) fn summarize(image: &mut impl io::Read) -> io::Result<Self> {
+        let invalid_data = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let mut summary = stored::State::default();
+        while let Some(field) = read_field(image)? {
+            summary.merge(field.as_slice())?;
+            summary.subscriptions.clear();
+            if let Some(stream) = summary.streams.pop() {
+                Stream::from_image(stream, summary.epoch).map_err(invalid_data)?;
+            }
+        }
+        Self::from_image(summary).map_err(invalid_data)
     }
 
     /// Returns the SHA-256 of the image, which is equal on all replicas at the same index.
