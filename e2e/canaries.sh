@@ -41,8 +41,7 @@ tests_for() {
         ComparesKeysByName) echo defects::key_with_the_same_id ;;
         AppliesRuleBelowLevel) echo control::new_rule_applies ;;
         PurgesBeforeArchive) echo archive::snapshot_waits ;;
-        IgnoresUnreadablePage) echo history::nothing_is_deleted_under ;;
-        DeletesSourcesEarly) echo object_store_has_exactly ;;
+        IgnoresUnreadablePage | DeletesSourcesEarly) echo object_store_has_exactly ;;
         *)
             echo "no test is listed for the bug $1" >&2
             return 1

@@ -246,7 +246,7 @@ fn object_store_has_exactly_the_referenced_objects() {
             stats.deleted_objects > 20
                 && stats.remaining_objects > 5
                 && stats.crashes > 2
-                && stats.compactions > 0,
+                && stats.pages > 0,
             "too quiet"
         );
     }

@@ -29,6 +29,9 @@ use super::plan::SimPlan;
 /// The number of random actions.
 const STEPS: u32 = 200;
 
+/// How long the index pages are lost, which is twice the orphan age.
+const PAGE_LOSS_DURATION: Duration = Duration::from_secs(600);
+
 /// The maximum pause between two actions.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -48,8 +51,8 @@ pub(crate) struct ChurnStats {
     pub(crate) deleted_objects: usize,
     /// The number of objects at the end.
     pub(crate) remaining_objects: usize,
-    /// The number of merges and stored pages in the streams that remain.
-    pub(crate) compactions: u64,
+    /// The number of index pages that the random actions caused.
+    pub(crate) pages: usize,
     /// The number of Writer crashes.
     pub(crate) crashes: u32,
 }
@@ -86,13 +89,17 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
         churn.step().await?;
     }
     churn.machine.store.clear_faults();
+    let names = objects::names()?;
+    let pages = churn.observed_objects.iter().filter_map(|key| names.parse_page(key)).count();
+    churn.fill_pages().await?;
+    churn.withhold_pages().await?;
     churn.advance(SETTLE_TIMEOUT).await?;
     idle::observe_idle_writer(&mut churn.machine).await.context("after the churn")?;
     churn.remove_old_keks().await?;
     churn.machine.stop();
     churn.machine.wait_for_exit().await??;
     objects::verify(&churn.machine).await?;
-    churn.verify()
+    churn.verify(pages)
 }
 
 impl ChurnSimulation {
@@ -128,6 +135,32 @@ impl ChurnSimulation {
         }
         let pause = self.pause();
         self.advance(pause).await
+    }
+
+    /// Creates a stream whose chunks are neither trimmed nor merged, so that they fill pages.
+    async fn fill_pages(&mut self) -> anyhow::Result<()> {
+        let name = "paged";
+        self.put_with(name.into(), StreamSettings { chunk_bytes: 1, ..Default::default() }).await?;
+        for _ in 0..12 {
+            self.append(name.into()).await;
+        }
+        self.advance(2 * PAUSE_MAX).await
+    }
+
+    /// Loses each page together with its last chunk, so that it cannot be rebuilt, and restores both
+    /// later. The other chunks of the page must survive that.
+    async fn withhold_pages(&self) -> anyhow::Result<()> {
+        let (store, names) = (&self.machine.store, objects::names()?);
+        let objects = store.objects();
+        // A page is named after its last offset, so it follows its last chunk.
+        let pairs = objects.windows(2).filter(|pair| {
+            names.parse_chunk(&pair[0].0).is_some() && names.parse_page(&pair[1].0).is_some()
+        });
+        let withheld: Vec<_> = pairs.flatten().collect();
+        withheld.iter().for_each(|(key, _)| store.lose(key));
+        sleep(PAGE_LOSS_DURATION).await;
+        withheld.into_iter().for_each(|(key, bytes)| store.tamper(key, bytes.clone()));
+        Ok(())
     }
 
     fn pause(&mut self) -> Duration {
@@ -168,12 +201,16 @@ impl ChurnSimulation {
 
     /// Creates a stream or changes its retention.
     async fn put(&mut self, name: String) -> anyhow::Result<()> {
-        self.generation += 1;
         let settings = StreamSettings {
             retention_ms: self.rng.random_range(0..3) * 120_000,
             retention_bytes: self.rng.random_range(0..3) * 2_000,
             ..StreamSettings::default()
         };
+        self.put_with(name, settings).await
+    }
+
+    async fn put_with(&mut self, name: String, settings: StreamSettings) -> anyhow::Result<()> {
+        self.generation += 1;
         let put = PutStream {
             object: Some(ObjectRef {
                 uid: name.clone(),
@@ -236,7 +273,7 @@ impl ChurnSimulation {
     }
 
     /// Compares the objects in the store with those that the log references.
-    fn verify(&self) -> anyhow::Result<ChurnStats> {
+    fn verify(&self, pages: usize) -> anyhow::Result<ChurnStats> {
         let found = checkpoint::find(&self.machine.disk, &CLUSTER_ID)?;
         let state = found.newest.context("no checkpoint after a clean stop")?.image.state;
         ensure!(state.all_deleting().count() == 0, "a deleted stream still has objects");
@@ -263,7 +300,7 @@ impl ChurnSimulation {
         Ok(ChurnStats {
             deleted_objects: self.observed_objects.len().saturating_sub(left),
             remaining_objects: left,
-            compactions: state.streams().map(|stream| stream.index_revision).sum(),
+            pages,
             crashes: self.crashes,
         })
     }

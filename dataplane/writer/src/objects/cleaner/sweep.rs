@@ -390,7 +390,11 @@ impl ObjectCleaner {
         let without_key = self.ensure_key_objects(owners).await?;
         old.retain(|key| names.parse_key_object(key).is_none_or(|id| !without_key.contains(&id)));
         // An orphan from a failed merge may have the records of a lost chunk.
-        let has_losses = |id| self.sweep.with_losses.iter().any(|streams| streams.contains(&id));
+        // The canary is a deliberate bug for `make canaries`.
+        let has_losses = |id| {
+            self.sweep.with_losses.iter().any(|streams| streams.contains(&id))
+                && !Canary::IgnoresUnreadablePage.is_planted()
+        };
         old.retain(|key| names.parse_chunk(key).is_none_or(|it| !has_losses(it.stream_id)));
         if old.is_empty() || self.handle.is_on_hold() {
             return Ok(());
