@@ -51,7 +51,7 @@ class Writer(Pyramid):
         self.store.stop()
 
     def program(self, memory="1GiB"):
-        options = ["--object-store", "s3://bench", "--s3-endpoint", f"http://{self.url}", "--listen", self.listen,
+        options = ["--object-store", "s3://bench", "--store-endpoint", f"http://{self.url}", "--listen", self.listen,
                    "--admin-listen", "127.0.0.1:0", "--local-listen", "127.0.0.1:0", "--ops-listen", self.ops,
                    "--memory-bytes-max", memory, *SHORT_WAITS]
         keys = {"AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}

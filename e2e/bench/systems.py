@@ -310,8 +310,8 @@ class PyramidOnS3(Pyramid):
         for name in ("accessKeyId", "secretAccessKey"):
             (keys / name).write_text("unused")
         self.bucket = store.new_bucket()
-        self.store_options = ["--object-store", f"s3://{self.bucket}", "--s3-endpoint", store.url,
-                              "--s3-region", "us-east-1", "--s3-credentials", keys]
+        self.store_options = ["--object-store", f"s3://{self.bucket}", "--store-endpoint", store.url,
+                              "--s3-region", "us-east-1", "--store-credentials", keys]
         self.options = [*self.options, *self.store_options]
         return super().program()
 

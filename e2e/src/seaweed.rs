@@ -233,9 +233,9 @@ impl Seaweed {
         Credentials::writer().write_files(&dir.join("credentials"))?;
         Ok([
             ("--object-store", format!("s3://{}", self.new_bucket().await?)),
-            ("--s3-endpoint", endpoint),
+            ("--store-endpoint", endpoint),
             ("--s3-region", REGION.to_owned()),
-            ("--s3-credentials", dir.join("credentials").display().to_string()),
+            ("--store-credentials", dir.join("credentials").display().to_string()),
         ])
     }
 

@@ -74,7 +74,7 @@ Examples:
                                                # pyramid.v1.Consumer on 127.0.0.1:50051
   pyramid dev --replicas 3                     # Run three replicas; kill the leader to see a
                                                # failover
-  pyramid dev --object-store s3://orders --s3-endpoint https://s3.example.org --s3-credentials keys
+  pyramid dev --object-store s3://orders --store-endpoint https://s3.example.org --store-credentials keys
                                                # Store chunks in S3, with the credentials in
                                                # keys/accessKeyId and keys/secretAccessKey
   pyramid dev --data-dir other --listen 127.0.0.1:0 --admin-listen 127.0.0.1:0 \\
@@ -449,7 +449,7 @@ impl StartupContext<'_> {
             tls: certificates::tls(&dir.path),
             object_store: label.clone(),
             objects: store.directory.clone(),
-            object_store_ca: store.objects.s3_ca.clone(),
+            object_store_ca: store.objects.store_ca.clone(),
             object_store_http: store.is_plain_http,
             kek_file: dir.kek_file.clone(),
         };
@@ -485,7 +485,7 @@ impl StartupContext<'_> {
             readiness: Readiness::Local,
             chunk_directory: store.directory.clone(),
             tls: Some(identities.pusher_directory.clone()),
-            object_store_ca: store.objects.s3_ca.clone(),
+            object_store_ca: store.objects.store_ca.clone(),
             object_store_http: store.is_plain_http,
             pushes_max: PUSHES_MAX,
             timing: Timing::DEFAULT,

@@ -308,16 +308,17 @@ fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
 /// Returns the command that starts the recovered Writer.
 fn next_command(args: &Args) -> String {
     let Args { data_dir, object_store, objects, segment_bytes, .. } = args;
-    let ObjectArgs { object_prefix, s3_endpoint, s3_region, s3_ca, s3_credentials } = objects;
+    let ObjectArgs { object_prefix, store_endpoint, s3_region, store_ca, store_credentials } =
+        objects;
     let path = |path: &Path| path.display().to_string();
     let flags = [
         ("--data-dir", Some(path(data_dir)).filter(|_| data_dir != Path::new(DATA_DIR))),
         ("--object-store", object_store.clone()),
         ("--object-prefix", Some(object_prefix.clone()).filter(|prefix| !prefix.is_empty())),
-        ("--s3-endpoint", s3_endpoint.clone()),
+        ("--store-endpoint", store_endpoint.clone()),
         ("--s3-region", s3_region.clone()),
-        ("--s3-ca", s3_ca.as_deref().map(path)),
-        ("--s3-credentials", s3_credentials.as_deref().map(path)),
+        ("--store-ca", store_ca.as_deref().map(path)),
+        ("--store-credentials", store_credentials.as_deref().map(path)),
         ("--segment-bytes", (*segment_bytes != SEGMENT_BYTES).then(|| segment_bytes.to_string())),
     ];
     let arguments = flags.iter().filter_map(|(flag, value)| {

@@ -30,7 +30,8 @@ pub use self::{
     layer::{StoreLayer, StoreOperation, StoreRequest},
     retrying::RetryingStore,
     settings::{
-        Endpoint, OpenError, ProbeError, S3Options, S3Settings, SettingsError, StoreSettings, probe,
+        Endpoint, OpenError, ProbeError, S3Settings, SettingsError, StoreOptions, StoreSettings,
+        probe,
     },
 };
 

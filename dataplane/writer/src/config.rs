@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args as ClapArgs, Parser};
-use pyramid_storage::object_store::{S3Options, SettingsError, StoreSettings};
+use pyramid_storage::object_store::{SettingsError, StoreOptions, StoreSettings};
 use pyramid_storage::{ClusterId, ObjectNames};
 use pyramid_telemetry::logs;
 
@@ -166,22 +166,22 @@ pub struct ObjectArgs {
 
     /// Endpoint of an S3-compatible server other than AWS: `https://HOST[:PORT]`. Implies
     /// path-style addressing.
-    #[arg(long, env = "PYRAMID_S3_ENDPOINT", value_name = "URL")]
-    pub s3_endpoint: Option<String>,
+    #[arg(long, env = "PYRAMID_STORE_ENDPOINT", value_name = "URL")]
+    pub store_endpoint: Option<String>,
 
     /// Region of the bucket. Default: `AWS_REGION` or the AWS profile. If neither is set, the
-    /// region of the EC2 instance is used, or us-east-1 if --s3-endpoint is set.
+    /// region of the EC2 instance is used, or us-east-1 if --store-endpoint is set.
     #[arg(long, env = "PYRAMID_S3_REGION", value_name = "REGION")]
     pub s3_region: Option<String>,
 
     /// CA certificates (PEM) for verifying the S3 server. Default: the system trust store.
-    #[arg(long, env = "PYRAMID_S3_CA", value_name = "FILE")]
-    pub s3_ca: Option<PathBuf>,
+    #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE")]
+    pub store_ca: Option<PathBuf>,
 
     /// Directory with the files `accessKeyId`, `secretAccessKey` and optionally `sessionToken`,
     /// which are reloaded when they change. Default: the same credential chain as the AWS CLI.
-    #[arg(long, env = "PYRAMID_S3_CREDENTIALS", value_name = "DIR")]
-    pub s3_credentials: Option<PathBuf>,
+    #[arg(long, env = "PYRAMID_STORE_CREDENTIALS", value_name = "DIR")]
+    pub store_credentials: Option<PathBuf>,
 }
 
 impl ObjectArgs {
@@ -191,12 +191,12 @@ impl ObjectArgs {
     ///
     /// The error names the invalid flag.
     pub fn into_settings(self, url: &str) -> Result<(StoreSettings, String), SettingsError> {
-        let Self { object_prefix, s3_endpoint, s3_region, s3_ca, s3_credentials } = self;
-        let options = S3Options {
-            endpoint: s3_endpoint,
+        let Self { object_prefix, store_endpoint, s3_region, store_ca, store_credentials } = self;
+        let options = StoreOptions {
+            endpoint: store_endpoint,
             region: s3_region,
-            ca_file: s3_ca,
-            credentials_dir: s3_credentials,
+            ca_file: store_ca,
+            credentials_dir: store_credentials,
         };
         Ok((StoreSettings::parse(url, options)?, object_prefix))
     }

@@ -31,7 +31,7 @@ spec:
                 - {name: PYRAMID_OBJECT_STORE, value: "s3://my-events"}
                 - {name: PYRAMID_OBJECT_PREFIX, value: pyramid-system/default}
                 - {name: PYRAMID_S3_REGION, value: eu-north-1}
-                - {name: PYRAMID_S3_CREDENTIALS, value: /etc/pyramid/s3}
+                - {name: PYRAMID_STORE_CREDENTIALS, value: /etc/pyramid/s3}
                 - {name: PYRAMID_KEK_FILE, value: /etc/pyramid/kek}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use http::{Method, StatusCode};
-use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
+use pyramid_storage::object_store::{S3Settings, S3Store, StoreOptions};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
 use crate::cluster::layout::ClusterLayout;
@@ -112,7 +112,7 @@ impl S3<'_> {
     pub async fn open(&self) -> anyhow::Result<Arc<dyn ObjectStore>> {
         let credentials = self.layout.path("s3-credentials");
         Credentials::admin().write_files(&credentials)?;
-        let options = S3Options {
+        let options = StoreOptions {
             endpoint: Some(format!("http://{}", self.address())),
             region: Some(REGION.to_owned()),
             ca_file: None,

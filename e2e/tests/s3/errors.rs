@@ -7,7 +7,7 @@ use pyramid_e2e::process::{log_line, wait_until};
 use pyramid_e2e::seaweed::Credentials;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
-use pyramid_storage::object_store::{Condition, Error, S3Options};
+use pyramid_storage::object_store::{Condition, Error, StoreOptions};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
 use crate::test_env::{Bucket, DEADLINE, TestEnv, values};
@@ -27,7 +27,7 @@ async fn try_operations(store: &dyn ObjectStore) -> [Result<(), Error>; 4] {
 /// Opens the bucket with modified options and tries every operation.
 async fn try_with_options(
     bucket: &Bucket,
-    change: impl FnOnce(&mut S3Options),
+    change: impl FnOnce(&mut StoreOptions),
 ) -> [Result<(), Error>; 4] {
     let mut options = bucket.options.clone();
     change(&mut options);
@@ -162,7 +162,7 @@ async fn wrong_secret_can_be_fixed_without_a_restart() {
     let wrong = Credentials { secret_key: "wrong".to_owned(), ..Credentials::writer() };
     let mut env = TestEnv::prepare(Bucket::http().await, 42).await.unwrap();
     let dir = env.bucket.credentials("changing", &wrong);
-    env.spec.set("--s3-credentials", dir.display());
+    env.spec.set("--store-credentials", dir.display());
     expect_shipping_error(&mut env, "the secret key does not match the access key").await;
     Credentials::writer().write_files(&dir).unwrap();
     expect_shipped(&env).await;

@@ -133,7 +133,7 @@ async fn replay_bypasses_the_writer() {
     let bucket = Bucket::https().await;
     let store = CountingProxy::start(bucket.server.https_address()).await.unwrap();
     let mut env = TestEnv::prepare(bucket, 31).await.unwrap();
-    env.spec.set("--s3-endpoint", format!("https://{}", store.address()));
+    env.spec.set("--store-endpoint", format!("https://{}", store.address()));
     let identities = env.enable_tls().unwrap();
     env.start().await.unwrap();
     let mut noise = vec![0; NOISE_BYTES];

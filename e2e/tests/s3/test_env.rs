@@ -16,7 +16,7 @@ use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
 use pyramid_e2e::writer::{self, SMALL_SEGMENTS, WriterApi};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Records};
-use pyramid_storage::object_store::{S3Options, S3Settings, S3Store};
+use pyramid_storage::object_store::{S3Settings, S3Store, StoreOptions};
 use pyramid_storage::{Fetcher, HttpSettings, ObjectStore};
 
 pub(crate) struct TestEnv {
@@ -55,7 +55,7 @@ impl TestEnv {
             .flags([("--listen", &address), ("--admin-listen", &admin_address)])
             .flags([SMALL_SEGMENTS])
             .flags(bucket.flags())
-            .flags([("--object-prefix", "some/where"), ("--s3-endpoint", &proxy.url())]);
+            .flags([("--object-prefix", "some/where"), ("--store-endpoint", &proxy.url())]);
         let api = WriterApi::new(vec![address], slice::from_ref(&admin_address), None)?;
         Ok(Self { bucket, proxy, api, admin_address, dir, spec, writer: None })
     }
@@ -166,7 +166,7 @@ pub(crate) fn fetcher(ca_file: Option<PathBuf>) -> Fetcher {
 pub(crate) struct Bucket {
     pub(crate) server: &'static Seaweed,
     pub(crate) name: String,
-    pub(crate) options: S3Options,
+    pub(crate) options: StoreOptions,
     /// The directory that holds the credentials.
     dir: TestDir,
 }
@@ -186,8 +186,8 @@ impl Bucket {
     async fn on_server(server: &'static Seaweed) -> Self {
         let name = server.new_bucket().await.unwrap();
         let dir = TestDir::new().unwrap();
-        let mut bucket = Self { server, name, options: S3Options::default(), dir };
-        bucket.options = S3Options {
+        let mut bucket = Self { server, name, options: StoreOptions::default(), dir };
+        bucket.options = StoreOptions {
             endpoint: Some(server.http()),
             region: Some(REGION.to_owned()),
             ca_file: None,
@@ -218,14 +218,14 @@ impl Bucket {
 
     /// Returns the flags with which a Writer reaches this bucket.
     pub(crate) fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
-        let S3Options { endpoint, region, ca_file, credentials_dir } = self.options.clone();
+        let StoreOptions { endpoint, region, ca_file, credentials_dir } = self.options.clone();
         let text = |path: PathBuf| path.display().to_string();
         let flags = [
             ("--object-store", Some(format!("s3://{}", self.name))),
-            ("--s3-endpoint", endpoint),
+            ("--store-endpoint", endpoint),
             ("--s3-region", region),
-            ("--s3-ca", ca_file.map(text)),
-            ("--s3-credentials", credentials_dir.map(text)),
+            ("--store-ca", ca_file.map(text)),
+            ("--store-credentials", credentials_dir.map(text)),
         ];
         flags.into_iter().filter_map(|(flag, value)| Some((flag, value?)))
     }
@@ -235,7 +235,7 @@ impl Bucket {
     }
 
     /// Opens the bucket with different options.
-    pub(crate) async fn open_with(&self, options: S3Options) -> Arc<dyn ObjectStore> {
+    pub(crate) async fn open_with(&self, options: StoreOptions) -> Arc<dyn ObjectStore> {
         let settings = S3Settings::new(&self.name, options).unwrap();
         Arc::new(S3Store::open(&settings).await.unwrap())
     }

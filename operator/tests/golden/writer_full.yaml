@@ -95,10 +95,10 @@ spec:
             - {name: PYRAMID_KEK_FILE, value: "/etc/pyramid/kek"}
             - {name: PYRAMID_OBJECT_STORE, value: "s3://acme-events"}
             - {name: PYRAMID_OBJECT_PREFIX, value: "events"}
-            - {name: PYRAMID_S3_ENDPOINT, value: "https://s3.example.com"}
+            - {name: PYRAMID_STORE_ENDPOINT, value: "https://s3.example.com"}
             - {name: PYRAMID_S3_REGION, value: "eu-north-1"}
-            - {name: PYRAMID_S3_CREDENTIALS, value: "/etc/pyramid/s3"}
-            - {name: PYRAMID_S3_CA, value: "/etc/pyramid/s3-ca/ca.crt"}
+            - {name: PYRAMID_STORE_CREDENTIALS, value: "/etc/pyramid/s3"}
+            - {name: PYRAMID_STORE_CA, value: "/etc/pyramid/s3-ca/ca.crt"}
             - {name: PYRAMID_CHUNK_BYTES, value: "1572864"}
             - {name: PYRAMID_CHUNK_AGE_MS, value: "600000"}
             - {name: PYRAMID_WAL_BYTES_MAX, value: "34359738368"}

@@ -77,10 +77,10 @@ pub(crate) fn record(
 fn write(data_dir: &Path, name: &str, objects: &ObjectArgs) -> anyhow::Result<()> {
     let absolute = |path: &PathBuf| std::path::absolute(path).map(|it| it.display().to_string());
     let flags = [
-        ("--s3-endpoint", objects.s3_endpoint.clone()),
+        ("--store-endpoint", objects.store_endpoint.clone()),
         ("--s3-region", objects.s3_region.clone()),
-        ("--s3-ca", objects.s3_ca.as_ref().map(absolute).transpose()?),
-        ("--s3-credentials", objects.s3_credentials.as_ref().map(absolute).transpose()?),
+        ("--store-ca", objects.store_ca.as_ref().map(absolute).transpose()?),
+        ("--store-credentials", objects.store_credentials.as_ref().map(absolute).transpose()?),
     ];
     let flags = flags.into_iter().filter_map(|(flag, value)| Some(format!("{flag}={}\n", value?)));
     let text = format!("{name}\n{}", flags.collect::<String>());
@@ -104,13 +104,15 @@ pub(crate) fn merge_recorded_flags(
     let value = |flag: &str| {
         lines.iter().find_map(|line| line.strip_prefix(flag)?.strip_prefix('=')).map(str::to_owned)
     };
-    let ObjectArgs { object_prefix, s3_endpoint, s3_region, s3_ca, s3_credentials } = given;
+    let ObjectArgs { object_prefix, store_endpoint, s3_region, store_ca, store_credentials } =
+        given;
     let objects = ObjectArgs {
         object_prefix: if object_prefix.is_empty() { prefix.to_owned() } else { object_prefix },
-        s3_endpoint: s3_endpoint.or_else(|| value("--s3-endpoint")),
+        store_endpoint: store_endpoint.or_else(|| value("--store-endpoint")),
         s3_region: s3_region.or_else(|| value("--s3-region")),
-        s3_ca: s3_ca.or_else(|| value("--s3-ca").map(PathBuf::from)),
-        s3_credentials: s3_credentials.or_else(|| value("--s3-credentials").map(PathBuf::from)),
+        store_ca: store_ca.or_else(|| value("--store-ca").map(PathBuf::from)),
+        store_credentials: store_credentials
+            .or_else(|| value("--store-credentials").map(PathBuf::from)),
     };
     Ok(((url != DEFAULT_STORE).then(|| url.to_owned()), objects))
 }
@@ -152,7 +154,7 @@ impl SelectedStore {
         let url = absolute_url(&url)?;
         let directory = url.strip_prefix("file:").map(PathBuf::from);
         let is_plain_http =
-            objects.s3_endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
+            objects.store_endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
         let store = Self { url, objects, directory, is_plain_http, recorded_name: recorded };
         if !take_over {
             store.ensure_unchanged(&dir.path)?;
@@ -270,10 +272,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let all = |name: &str| ObjectArgs {
             object_prefix: name.to_owned(),
-            s3_endpoint: Some(format!("https://{name}.example")),
+            store_endpoint: Some(format!("https://{name}.example")),
             s3_region: Some(name.to_owned()),
-            s3_ca: Some(dir.path().join(name).join("ca.pem")),
-            s3_credentials: Some(dir.path().join(name)),
+            store_ca: Some(dir.path().join(name).join("ca.pem")),
+            store_credentials: Some(dir.path().join(name)),
         };
         let check = |url: Option<&str>, given, expected: (Option<&str>, ObjectArgs)| {
             let completed =

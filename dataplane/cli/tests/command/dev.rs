@@ -291,8 +291,8 @@ fn dev_with_endpoint(dir: &Path, endpoint: &str) -> Command {
     std::fs::write(credentials.join("accessKeyId"), "a").unwrap();
     std::fs::write(credentials.join("secretAccessKey"), "b").unwrap();
     let mut command = dev_command(&dir.join("data"));
-    command.args(["--object-store", "s3://orders", "--s3-endpoint", endpoint]);
-    command.args(["--s3-credentials", path_str(&credentials)]);
+    command.args(["--object-store", "s3://orders", "--store-endpoint", endpoint]);
+    command.args(["--store-credentials", path_str(&credentials)]);
     command
 }
 
@@ -361,7 +361,10 @@ fn invalid_store_flags_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     for (flags, expected) in [
         (&["--object-store", "s3://No"][..], "--object-store s3://No"),
-        (&["--object-store", "s3://orders", "--s3-endpoint", "orders"], "--s3-endpoint orders"),
+        (
+            &["--object-store", "s3://orders", "--store-endpoint", "orders"],
+            "--store-endpoint orders",
+        ),
         (&["--object-store", "ftp://orders"], "expected file:DIR"),
         (&["--s3-region", "eu-west-1"], "--s3-region applies only to s3://BUCKET"),
     ] {

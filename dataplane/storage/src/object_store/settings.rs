@@ -22,15 +22,15 @@ const ANY_PORT: u16 = 0;
 
 /// The unvalidated S3 flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct S3Options {
-    /// `--s3-endpoint`: the server's URL. Leave it unset for AWS.
+pub struct StoreOptions {
+    /// `--store-endpoint`: the server's URL. Leave it unset for AWS.
     pub endpoint: Option<String>,
     /// `--s3-region`: the bucket's region.
     pub region: Option<String>,
-    /// `--s3-ca`: a PEM file with the CA that signed the endpoint's certificate. It is read when
+    /// `--store-ca`: a PEM file with the CA that signed the endpoint's certificate. It is read when
     /// the store is opened. If unset, the system's CAs are used.
     pub ca_file: Option<PathBuf>,
-    /// `--s3-credentials`: a directory with the files `accessKeyId`, `secretAccessKey` and
+    /// `--store-credentials`: a directory with the files `accessKeyId`, `secretAccessKey` and
     /// optionally `sessionToken`, which are reloaded when they change. If unset, credentials come
     /// from the environment, a profile, a web identity or the instance metadata service.
     pub credentials_dir: Option<PathBuf>,
@@ -75,13 +75,13 @@ pub enum SettingsError {
     Bucket { bucket: String, reason: &'static str },
     /// The endpoint is not a bare `http` or `https` URL.
     #[error(
-        "--s3-endpoint {given}: expected https://HOST:PORT or http://HOST:PORT, without user \
+        "--store-endpoint {given}: expected https://HOST:PORT or http://HOST:PORT, without user \
          info, path or query"
     )]
     Endpoint { given: String },
     /// The endpoint may be a metadata service, which must never receive signed requests.
     #[error(
-        "--s3-endpoint {given}: this address may be a cloud metadata service; use the address of \
+        "--store-endpoint {given}: this address may be a cloud metadata service; use the address of \
          an object store"
     )]
     Metadata { given: String },
@@ -90,8 +90,8 @@ pub enum SettingsError {
     Region { given: String },
     /// The CA would be ignored, although the user evidently expects TLS.
     #[error(
-        "--s3-ca is set, but --s3-endpoint {endpoint} has no TLS; use an https:// endpoint or \
-         remove --s3-ca"
+        "--store-ca is set, but --store-endpoint {endpoint} has no TLS; use an https:// endpoint or \
+         remove --store-ca"
     )]
     CaWithoutTls { endpoint: String },
     /// An S3 flag was set for a directory store.
@@ -107,8 +107,8 @@ pub enum OpenError {
     /// The directory cannot be created or used.
     #[error("open the object store's directory")]
     Directory(#[source] Error),
-    /// The `--s3-ca` file or the system's CA bundle is unusable.
-    #[error("--s3-ca: {0}")]
+    /// The `--store-ca` file or the system's CA bundle is unusable.
+    #[error("--store-ca: {0}")]
     Trust(#[source] TrustError),
     /// The bucket is on AWS, but no region is configured.
     #[error("cannot determine the region of bucket {bucket}; set --s3-region or AWS_REGION")]
@@ -124,16 +124,16 @@ impl StoreSettings {
     /// # Errors
     ///
     /// The error names the flag to change.
-    pub fn parse(url: &str, options: S3Options) -> Result<Self, SettingsError> {
+    pub fn parse(url: &str, options: StoreOptions) -> Result<Self, SettingsError> {
         if let Some(directory) = url.strip_prefix("file:")
             && !directory.is_empty()
         {
-            let S3Options { endpoint, region, ca_file, credentials_dir } = options;
+            let StoreOptions { endpoint, region, ca_file, credentials_dir } = options;
             let given = [
-                ("--s3-endpoint", endpoint.is_some()),
+                ("--store-endpoint", endpoint.is_some()),
                 ("--s3-region", region.is_some()),
-                ("--s3-ca", ca_file.is_some()),
-                ("--s3-credentials", credentials_dir.is_some()),
+                ("--store-ca", ca_file.is_some()),
+                ("--store-credentials", credentials_dir.is_some()),
             ];
             return match given.into_iter().find(|(_, is_given)| *is_given) {
                 Some((flag, _)) => Err(SettingsError::OnlyForS3 { flag }),
@@ -153,7 +153,7 @@ impl StoreSettings {
         let is_plaintext = !endpoint.is_https && !endpoint.is_loopback;
         is_plaintext.then(|| {
             format!(
-                "--s3-endpoint {endpoint} has no TLS: presigned chunk URLs and request \
+                "--store-endpoint {endpoint} has no TLS: presigned chunk URLs and request \
                  signatures are sent unencrypted; use https://"
             )
         })
@@ -178,8 +178,8 @@ impl S3Settings {
     /// # Errors
     ///
     /// The error names the flag to change.
-    pub fn new(bucket: &str, options: S3Options) -> Result<Self, SettingsError> {
-        let S3Options { endpoint, region, ca_file, credentials_dir } = options;
+    pub fn new(bucket: &str, options: StoreOptions) -> Result<Self, SettingsError> {
+        let StoreOptions { endpoint, region, ca_file, credentials_dir } = options;
         if let Some(reason) = bucket_name_error(bucket) {
             return Err(SettingsError::Bucket { bucket: redact(bucket), reason });
         }
@@ -337,15 +337,15 @@ mod tests {
     use super::*;
     use crate::object_store::{Fault, MemoryStore, StoreOperation};
 
-    fn options() -> S3Options {
-        S3Options::default()
+    fn options() -> StoreOptions {
+        StoreOptions::default()
     }
 
-    fn options_with_endpoint(endpoint: &str) -> S3Options {
-        S3Options { endpoint: Some(endpoint.to_owned()), ..options() }
+    fn options_with_endpoint(endpoint: &str) -> StoreOptions {
+        StoreOptions { endpoint: Some(endpoint.to_owned()), ..options() }
     }
 
-    fn parse_to_string(url: &str, options: S3Options) -> Result<String, SettingsError> {
+    fn parse_to_string(url: &str, options: StoreOptions) -> Result<String, SettingsError> {
         StoreSettings::parse(url, options).map(|settings| settings.to_string())
     }
 
@@ -387,7 +387,7 @@ mod tests {
         {
             let warning = warning(endpoint).unwrap();
             assert!(
-                warning.starts_with(&format!("--s3-endpoint {endpoint} has no TLS")),
+                warning.starts_with(&format!("--store-endpoint {endpoint} has no TLS")),
                 "{warning}"
             );
         }
@@ -504,12 +504,12 @@ mod tests {
 
     #[test]
     fn conflicting_flags_are_rejected() {
-        let ca = || S3Options { ca_file: Some("/ca.crt".into()), ..options() };
+        let ca = || StoreOptions { ca_file: Some("/ca.crt".into()), ..options() };
         assert!(
             parse_to_string("s3://chunks", ca()).is_ok(),
             "a custom CA is allowed for AWS, to support proxies"
         );
-        let with = |endpoint: &str| S3Options {
+        let with = |endpoint: &str| StoreOptions {
             ca_file: Some("/ca.crt".into()),
             ..options_with_endpoint(endpoint)
         };
@@ -518,17 +518,20 @@ mod tests {
             parse_to_string("s3://chunks", with("http://a")),
             Err(SettingsError::CaWithoutTls { endpoint: "http://a".to_owned() })
         );
-        let region = |region: &str| S3Options { region: Some(region.to_owned()), ..options() };
+        let region = |region: &str| StoreOptions { region: Some(region.to_owned()), ..options() };
         assert!(parse_to_string("s3://chunks", region("eu-west-1")).is_ok());
         for invalid in ["", "EU", "eu west", "eu/west", &"a".repeat(REGION_LEN_MAX + 1)] {
             let expected = SettingsError::Region { given: invalid.to_owned() };
             assert_eq!(parse_to_string("s3://chunks", region(invalid)), Err(expected));
         }
         for (options, flag) in [
-            (options_with_endpoint("https://a"), "--s3-endpoint"),
+            (options_with_endpoint("https://a"), "--store-endpoint"),
             (region("eu-west-1"), "--s3-region"),
-            (ca(), "--s3-ca"),
-            (S3Options { credentials_dir: Some("/keys".into()), ..options() }, "--s3-credentials"),
+            (ca(), "--store-ca"),
+            (
+                StoreOptions { credentials_dir: Some("/keys".into()), ..options() },
+                "--store-credentials",
+            ),
         ] {
             assert_eq!(parse_to_string("file:/a", options), Err(SettingsError::OnlyForS3 { flag }));
         }

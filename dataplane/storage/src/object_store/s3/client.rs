@@ -204,7 +204,7 @@ mod tests {
     use super::*;
     use crate::{
         object_store::{
-            S3Options,
+            StoreOptions,
             s3::failure::{S3Failure, from_sdk_error},
         },
         test_server::{CannedResponse, TestServer},
@@ -232,7 +232,7 @@ mod tests {
             .build();
         let provider =
             ImdsCredentialsProvider::builder().configure(&ambient).imds_client(imds).build();
-        let options = S3Options { endpoint: Some(server.url()), ..S3Options::default() };
+        let options = StoreOptions { endpoint: Some(server.url()), ..StoreOptions::default() };
         let settings = S3Settings::new("chunks", options).unwrap();
         let config = base_config(&settings, Region::from_static(DEFAULT_REGION), http)
             .credentials_provider(SharedCredentialsProvider::new(provider));
@@ -266,7 +266,8 @@ mod tests {
             (None, None, endpoint(), Some("us-east-1")),
             (None, None, None, None),
         ] {
-            let options = S3Options { endpoint: at, region: region_given, ..S3Options::default() };
+            let options =
+                StoreOptions { endpoint: at, region: region_given, ..StoreOptions::default() };
             let settings = S3Settings::new("chunks", options).unwrap();
             let ambient = RegionProviderChain::first_try(ambient.map(Region::from_static));
             let found = region(&settings, ambient, &imds).await;

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The flag that error messages suggest for the object store's CA.
-pub(super) const CA_SETTING: &str = "--s3-ca";
+pub(super) const CA_SETTING: &str = "--store-ca";
 
 /// The longest `Retry-After` delay that is honoured, so that a bad header cannot stop uploads for a
 /// day.
@@ -92,11 +92,11 @@ pub(super) fn classify(failure: &S3Failure, context: &FailureContext<'_>) -> Err
         }
         S3Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, CA_SETTING)),
         S3Failure::CredentialFiles(reason) => {
-            (true, format!("cannot read the S3 credentials: {reason}; check --s3-credentials"))
+            (true, format!("cannot read the S3 credentials: {reason}; check --store-credentials"))
         }
         S3Failure::Credentials { is_permanent, cause } => {
             let cause = cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
-            let advice = "set --s3-credentials, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
+            let advice = "set --store-credentials, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
                           or assign a role to this machine or pod";
             (*is_permanent, format!("no credentials were found{cause}; {advice}"))
         }
@@ -226,7 +226,7 @@ fn wrong_region(response: &ErrorResponse, context: &FailureContext<'_>) -> Strin
             format!("the bucket {bucket} is in region {region}; set --s3-region {region}")
         }
         None if *has_endpoint => format!(
-            "the bucket {bucket} is not served at {server}; check --s3-endpoint and --s3-region"
+            "the bucket {bucket} is not served at {server}; check --store-endpoint and --s3-region"
         ),
         None => format!("the bucket {bucket} is not in this region; change --s3-region"),
     }
@@ -535,7 +535,7 @@ mod tests {
                 "301 PermanentRedirect, 307 TemporaryRedirect, 307 Redirect, 301, 302, 307, 308, \
                  400 AuthorizationHeaderMalformed, 400 IllegalLocationConstraintException, \
                  400 InvalidRegion",
-                "the bucket chunks is not served at https://s3; check --s3-endpoint and \
+                "the bucket chunks is not served at https://s3; check --store-endpoint and \
                  --s3-region",
             ),
             ("400 EntityTooLarge", "the object is too large for https://s3; reduce the chunk size"),
@@ -589,7 +589,7 @@ mod tests {
 
         let detail = || "detail".to_owned();
         for (failure, is_permanent, advice) in [
-            (Transport(FailureCause::UntrustedIssuer), true, "set the correct CA with --s3-ca"),
+            (Transport(FailureCause::UntrustedIssuer), true, "set the correct CA with --store-ca"),
             (
                 Transport(FailureCause::HostnameMismatch),
                 true,
@@ -613,8 +613,12 @@ mod tests {
             (Transport(FailureCause::Timeout), false, "https://s3 did not respond in time"),
             (Transport(FailureCause::Closed), false, "https://s3 closed the connection"),
             (Transport(FailureCause::Other(detail())), false, "https://s3: detail"),
-            (CredentialFiles(detail()), true, "detail; check --s3-credentials"),
-            (Credentials { is_permanent: true, cause: None }, true, "found; set --s3-credentials"),
+            (CredentialFiles(detail()), true, "detail; check --store-credentials"),
+            (
+                Credentials { is_permanent: true, cause: None },
+                true,
+                "found; set --store-credentials",
+            ),
             (Credentials { is_permanent: false, cause: Some(detail()) }, false, "(detail); set"),
             (
                 S3Failure::InvalidResponse("detail"),

@@ -13,7 +13,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    object_store::{S3Options, StoreSettings, probe},
+    object_store::{StoreOptions, StoreSettings, probe},
     test_server::{CannedResponse, RecordedRequest, TestCa, TestServer},
 };
 
@@ -43,7 +43,7 @@ async fn expire_cached_credentials() {
 }
 
 fn settings(endpoint: &str, credentials: &Path, ca_file: Option<&Path>) -> S3Settings {
-    let options = S3Options {
+    let options = StoreOptions {
         endpoint: Some(endpoint.to_owned()),
         region: None,
         ca_file: ca_file.map(Path::to_owned),
@@ -498,7 +498,7 @@ async fn only_the_configured_ca_is_trusted() {
     for store in others {
         let error = store.list("", None).await.unwrap_err();
         assert!(matches!(&error, Error::Refused { .. }), "{error:?}");
-        assert!(text(&error).ends_with("set the correct CA with --s3-ca"), "{error}");
+        assert!(text(&error).ends_with("set the correct CA with --store-ca"), "{error}");
     }
     for pem in ["", "no PEM"] {
         let path = keys.path().join("bad.crt");
