@@ -5,18 +5,16 @@
 #     spec:
 #       objectStorage:
 #         bucket: my-events
-#
-# The images are not in a public registry. Build them with `make images`, push them to your
-# registry, and set the three "repository" values. The defaults only work on nodes that have the
-# images preloaded under these names.
 
 # Labels added to all objects of the chart.
 commonLabels: {}
 
-# The operator image.
 image:
-  repository: localhost/pyramid-operator
-  # Defaults to the chart's appVersion.
+  # The registry and path that hold pyramid-operator, pyramid-writer and pyramid-pusher, such as
+  # "registry.example.com/pyramid". A chart that `make release` pushed defaults to its own registry.
+  # "localhost" only works on nodes that have the images preloaded.
+  registry: localhost
+  # The remaining fields apply to the operator image. The tag defaults to the chart's appVersion.
   tag: ""
   # An image digest such as "sha256:...". Takes precedence over the tag.
   digest: ""
@@ -28,12 +26,12 @@ imagePullSecrets: []
 writer:
   # The image for Writers that do not specify one.
   image:
-    repository: localhost/pyramid-writer
     tag: ""
     digest: ""
     pullPolicy: IfNotPresent
   # The security context of Writer Pods. "runAsNonRoot" and "seccompProfile" are always set. On
   # OpenShift, which assigns the group itself, set fsGroup to null. Changing this restarts Writers.
+  # Settings that violate the restricted Pod Security Standard are rejected.
   podSecurityContext:
     fsGroup: 65532
     fsGroupChangePolicy: OnRootMismatch
@@ -41,7 +39,6 @@ writer:
 pusher:
   # The image of the injected pusher container.
   image:
-    repository: localhost/pyramid-pusher
     tag: ""
     digest: ""
     pullPolicy: IfNotPresent
@@ -49,6 +46,8 @@ pusher:
   imagePullSecrets: []
   # A log level, or a filter such as "pyramid_pusher=debug,warn".
   logLevel: info
+  # Additional environment variables, for example [{name: HTTPS_PROXY, value: "http://proxy:3128"}].
+  extraEnv: []
   # Default resources. A Pod can override them with the annotations
   # pyramid.dev/pusher-{cpu,memory}-{request,limit}.
   resources:
@@ -121,8 +120,8 @@ createNamespaces: []
 
 # The Writer "default" in the release namespace, which hosts the Streams that reference no Writer.
 defaultWriter:
-  # Create it when the first such Stream appears. The operator reads "spec" only at that point. Make
-  # later changes on the Writer itself, with "kubectl edit writers.pyramid.dev default".
+  # Create it when the first such Stream appears. A later change of "spec" is applied to it, or its
+  # condition ChartValuesApplied says why not. Fields that did not change keep their manual edits.
   create: true
   # The Writer's spec; see "kubectl explain writer.spec". objectStorage.bucket is required, and
   # Streams stay unready until it is set. Here, replicas defaults to 3, and allowedStreams to

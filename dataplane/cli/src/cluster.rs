@@ -414,10 +414,7 @@ pub(crate) async fn explain_api_error(
 pub(crate) fn install_command(system: &str) -> String {
     format!(
         "helm install pyramid helm/pyramid --namespace {system} --create-namespace --set \
-         image.repository=REGISTRY/pyramid-operator --set \
-         writer.image.repository=REGISTRY/pyramid-writer --set \
-         pusher.image.repository=REGISTRY/pyramid-pusher --set \
-         defaultWriter.spec.objectStorage.bucket=BUCKET"
+         image.registry=REGISTRY --set defaultWriter.spec.objectStorage.bucket=BUCKET"
     )
 }
 

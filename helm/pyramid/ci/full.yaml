@@ -1,13 +1,13 @@
 # Overrides every default, except for the switches that bare.yaml covers, one of tag and digest per
 # image, and the resources that are not listed here.
 commonLabels: {team: platform}
-image: {repository: registry.example.com/pyramid-operator, tag: 0.1.1, pullPolicy: Always}
+image: {registry: "registry.example.com:5000/pyramid", tag: 0.1.1, pullPolicy: Always}
 imagePullSecrets: [{name: registry}, {name: mirror}]
 writer:
-  image: {repository: registry.example.com/pyramid-writer, digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", pullPolicy: Always}
+  image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", pullPolicy: Always}
   podSecurityContext: {fsGroup: null, fsGroupChangePolicy: null, supplementalGroups: [1000]}
 pusher:
-  image: {repository: registry.example.com/pyramid-pusher, tag: 0.1.1, pullPolicy: Never}
+  image: {tag: 0.1.1, pullPolicy: Never}
   imagePullSecrets: [{name: registry}]
   logLevel: debug
   resources: {requests: {cpu: 1}, limits: {cpu: 2, memory: 64Mi}}

@@ -37,13 +37,14 @@ The webhook port. With host networking, the kubelet already uses 10250.
 {{- end }}
 
 {{/*
-An image reference. Takes a dictionary with "image" and "version".
+An image reference. Takes a dictionary with the context "root", the "name" of the image, and its
+values "image".
 */}}
 {{- define "pyramid.image" -}}
 {{- if .image.digest -}}
-{{ .image.repository }}@{{ .image.digest }}
+{{ .root.Values.image.registry }}/{{ .name }}@{{ .image.digest }}
 {{- else -}}
-{{ .image.repository }}:{{ .image.tag | default .version }}
+{{ .root.Values.image.registry }}/{{ .name }}:{{ .image.tag | default .root.Chart.AppVersion }}
 {{- end }}
 {{- end }}
 
@@ -106,7 +107,7 @@ The operator's settings. The operator rejects unknown fields.
 trustDomain: {{ .Values.pki.trustDomain | quote }}
 {{- end }}
 clusterDomain: {{ .Values.clusterDomain | quote }}
-writerImage: {{ include "pyramid.image" (dict "image" .Values.writer.image "version" .Chart.AppVersion) | quote }}
+writerImage: {{ include "pyramid.image" (dict "root" . "name" "pyramid-writer" "image" .Values.writer.image) | quote }}
 writerPullPolicy: {{ .Values.writer.image.pullPolicy }}
 writerSecurityContext: {{ .Values.writer.podSecurityContext | default dict | toJson }}
 imagePullSecrets: {{ include "pyramid.secretNames" .Values.imagePullSecrets }}
@@ -142,9 +143,10 @@ excludedNamespaces: {{ .Values.injector.excludedNamespaces | toJson }}
 podAudit: {{ .Values.operator.podAudit }}
 writesWebhookBundle: {{ empty .Values.injector.caBundle }}
 pusher:
-  image: {{ include "pyramid.image" (dict "image" .Values.pusher.image "version" .Chart.AppVersion) | quote }}
+  image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-pusher" "image" .Values.pusher.image) | quote }}
   pullPolicy: {{ .Values.pusher.image.pullPolicy }}
   logLevel: {{ .Values.pusher.logLevel | quote }}
+  extraEnv: {{ .Values.pusher.extraEnv | toJson }}
   resources:
     {{- toYaml .Values.pusher.resources | nindent 4 }}
   imagePullSecrets: {{ include "pyramid.secretNames" .Values.pusher.imagePullSecrets }}

@@ -59,7 +59,7 @@ spec:
       {{- end }}
       containers:
         - name: operator
-          image: {{ include "pyramid.image" (dict "image" .Values.image "version" .Chart.AppVersion) | quote }}
+          image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.image) | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - --settings=/etc/pyramid/operator/settings.yaml

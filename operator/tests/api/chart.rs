@@ -136,6 +136,7 @@ fn labels_annotations_and_pod_settings_are_passed_on() {
     let release = Release::with(&json!({
         "commonLabels": {"team": "platform"},
         "serviceAccount": {"annotations": {"note": "x"}},
+        "pusher": {"extraEnv": [variable]},
         "operator": {"extraEnv": [variable], "podSecurityContext": {"runAsUser": 1000}},
     }));
     for object in release.objects.iter().filter(|object| !object.is_null()) {
@@ -146,12 +147,29 @@ fn labels_annotations_and_pod_settings_are_passed_on() {
     let pod = &release.operator_pod()["spec"];
     assert_eq!(pod["securityContext"]["runAsUser"], 1000);
     assert_eq!(list(&pod["containers"][0]["env"]).last(), Some(&variable));
+    assert_eq!(json!(release.settings().pusher.extra_env), json!([variable]));
 }
 
 #[test]
-fn notes_name_the_images_that_point_to_localhost() {
-    let notes = Release::with(&json!({"image": {"repository": "example.com/operator"}})).notes;
-    assert!(notes.contains("\n  pusher.image.repository, writer.image.repository\n"), "{notes}");
+fn notes_warn_only_about_the_registry_localhost() {
+    let warns = |values: Value| Release::with(&values).notes.contains("images preloaded");
+    assert!(warns(json!({})));
+    assert!(!warns(json!({"image": {"registry": "localhost:5000"}})));
+}
+
+#[test]
+fn one_registry_applies_to_all_images() {
+    let digest = format!("sha256:{}", "0".repeat(64));
+    let release = Release::with(&json!({
+        "image": {"registry": "example.com:5000/team", "tag": "1"},
+        "writer": {"image": {"digest": digest}},
+        "pusher": {"image": {"tag": "2"}},
+    }));
+    let operator = &release.operator_pod()["spec"]["containers"][0];
+    assert_eq!(operator["image"], "example.com:5000/team/pyramid-operator:1");
+    let settings = release.settings();
+    assert_eq!(settings.writer_image, format!("example.com:5000/team/pyramid-writer@{digest}"));
+    assert_eq!(settings.pusher.image, "example.com:5000/team/pyramid-pusher:2");
 }
 
 #[test]

@@ -89,7 +89,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: self-test
-      image: {{ include "pyramid.image" (dict "image" .Values.image "version" .Chart.AppVersion) | quote }}
+      image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.image) | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       args:
         - self-test
