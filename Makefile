@@ -3,16 +3,25 @@
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-# Published programs are static, so that an image needs nothing else.
-PLATFORM := $(shell uname -m)-unknown-linux-musl
+# Published programs are static, so that an image needs nothing else. ARCH is amd64 or arm64.
+HOST_ARCH := $(if $(filter aarch64 arm64,$(shell uname -m)),arm64,amd64)
+ARCH := $(HOST_ARCH)
+PROFILE := dist
+CPU_amd64 := x86_64
+CPU_arm64 := aarch64
+CPU := $(or $(CPU_$(ARCH)),$(error ARCH must be amd64 or arm64))
+PLATFORM := $(CPU)-unknown-linux-musl
 PROGRAMS := pyramid-operator pyramid-writer pyramid-pusher pyramid orders pyramid-probe
-DIST := $(TARGET)/$(PLATFORM)/dist
+PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
+DIST := $(TARGET)/$(PLATFORM)/$(PROFILE_DIR)
+add_target = @rustup target list --installed 2>/dev/null | grep -qx $(1) || rustup target add $(1)
 
 include e2e/tools/tools.mk
+include e2e/release/release.mk
 
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs demo demo-ha check fmt lint audit docs metrics build programs images test-images \
-	examples examples-all generate test sim torture fuzz canaries monitoring-test \
+	examples examples-all generate test sim torture fuzz canaries monitoring-test stores-test \
 	cluster-up cluster-down cluster-test cluster-test-ipv6 ha-test \
 	bench bench-failover bench-members bench-recovery bench-history bench-operator bench-cluster
 
@@ -57,6 +66,7 @@ lint: tools ## check format, lints, documentation, workflows and dependencies; c
 	.tools/buf lint dataplane/protocol/proto
 	e2e/bench/table.py --check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
+	.tools/shellcheck e2e/release/*.sh e2e/cluster/images.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
@@ -78,14 +88,18 @@ metrics: ## regenerate the tables in docs/metrics.md
 build: ## build every program and every test, with debug checks
 	$(CARGO) build --workspace --locked --bins --tests
 
-programs: ## build the static, fully optimised programs for release; takes 15 to 30 minutes
+programs: $(if $(filter $(HOST_ARCH),$(ARCH)),,$(ZIGBUILD)) ## build the static, fully optimised programs for ARCH; takes 15 to 30 minutes
+	$(call add_target,$(PLATFORM))
+ifeq ($(ARCH),$(HOST_ARCH))
 	@command -v musl-gcc >/dev/null || { \
 		echo "a C compiler for static programs is missing (on Debian: apt-get install musl-tools)" >&2; exit 1; }
-	@rustup target list --installed 2>/dev/null | grep -qx $(PLATFORM) || rustup target add $(PLATFORM)
-	$(CARGO) build --profile dist --locked --workspace $(PROGRAMS:%=--bin %) --target $(PLATFORM)
+	$(CARGO) build --profile $(PROFILE) --locked --workspace $(PROGRAMS:%=--bin %) --target $(PLATFORM)
+else
+	$(cross_build) --profile $(PROFILE) --locked --workspace $(PROGRAMS:%=--bin %) --target $(PLATFORM)
+endif
 
-images: programs ## build the images to publish, as archives in target/images
-	e2e/cluster/images.sh $(DIST) target/images
+images: programs ## build the images for ARCH, as archives in target/images
+	PROFILE=$(PROFILE) e2e/cluster/images.sh $(DIST) target/images
 
 test-images: build ## build images of the programs that tests use
 	e2e/cluster/images.sh $(TARGET)/debug target/test-images
@@ -152,6 +166,9 @@ monitoring-test: build monitoring-tools ## test alerts, and every query of the d
 	e2e/monitoring/alerts.sh
 	e2e/monitoring/queries.py $(TARGET)/debug
 
+stores-test: build stores-tools ## test the object stores against MinIO, Garage and emulators of Azure and Google Cloud
+	$(CARGO) test --workspace --locked --test s3 -- --ignored stores::
+
 ##@ Kubernetes on this machine (needs Linux and root)
 
 cluster-up: cluster-tools test-images ## start three Kubernetes nodes, or load new images into running ones
@@ -199,7 +216,8 @@ bench-history: programs $(PYTHON) ## measure memory, objects and replay with a l
 # The Go settings let the API server trade memory for CPU time, of which it needs the most.
 bench-operator: programs api-tools ## measure the operator with STREAMS Streams on a real API server
 	PYRAMID_PROGRAMS=$(abspath $(DIST)) PYRAMID_STREAMS=$(or $(STREAMS),2000) \
-		GOGC=300 GOMEMLIMIT=14GiB $(CARGO) test --workspace --locked --test api -- --ignored scale::
+		GOGC=300 GOMEMLIMIT=14GiB $(CARGO) test --workspace --locked --test api -- --ignored scale::many
+	PYRAMID_PROGRAMS=$(abspath $(DIST)) $(CARGO) test --workspace --locked --test api -- --ignored scale::large
 
 # This starts a new cluster unless PYRAMID_CLUSTER names the state directory of a running one.
 bench-cluster: cluster-tools build images ## measure memory and latency on a cluster

@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
-# Builds the images of all programs and the pause image, and writes them as archives.
-# Usage: images.sh PROGRAMS ARCHIVES, the input and output directories.
-# Static release binaries get minimal images with a size limit. Debug binaries are stripped, and
-# their images include the shared libraries of this machine.
-# Requires buildah or docker, and a C compiler.
+# Builds images and writes them as archives. An image has the architecture of its program.
+# Usage: images.sh PROGRAMS ARCHIVES [IMAGE...], with the input and output directories. Without names,
+# it builds the images of all programs and the pause image.
+# Static release binaries get minimal images with a size limit, unless PROFILE names a Cargo profile
+# other than dist. Debug binaries are stripped, and their images include the shared libraries of this
+# machine.
+# Requires buildah or docker, and a C compiler for the pause image.
 set -euo pipefail
 programs=$1
 archives=$2
+selected=${*:3}
 checkout=$(cd "$(dirname "$0")/../.." && pwd)
 
 # The size limit in bytes of an unpacked release image. Pulls are smaller, because registries
@@ -33,36 +36,54 @@ libraries() {
     ldd "$1" 2>/dev/null | grep -o '/[^ ]*' || true
 }
 
-# image NAME:TAG CONTAINERFILE: builds an image from the files in the context.
+# platform PROGRAM: prints the platform that the ELF header of a program names.
+platform() {
+    case $(od --address-radix n --format x1 --skip-bytes 18 --read-bytes 2 "$1") in
+    " 3e 00") echo linux/amd64 ;;
+    " b7 00") echo linux/arm64 ;;
+    *) echo "$1 is not a Linux program for amd64 or arm64; build it with \`make programs\`" >&2 && return 1 ;;
+    esac
+}
+
+is_selected() {
+    [[ -z $selected || " $selected " == *" $1 "* ]]
+}
+
+# image NAME:TAG CONTAINERFILE PROGRAM: builds an image from the files in the context.
 image() {
-    local name=localhost/$1 archive=$archives/${1%%:*}.tar
+    local name=localhost/$1 archive=$archives/${1%%:*}.tar platform
+    platform=$(platform "$context/$3")
     if command -v buildah >/dev/null; then
-        buildah build --quiet --isolation chroot --file "$2" --tag "$name" "$context" >/dev/null
+        buildah build --quiet --isolation chroot --platform "$platform" --file "$2" --tag "$name" \
+            "$context" >/dev/null
         # buildah would append to an existing archive.
         rm -f "$archive.part"
         buildah push --quiet "$name" "docker-archive:$archive.part:$name"
         buildah rmi "$name" >/dev/null
     else
-        docker build --quiet --file "$2" --tag "$name" "$context" >/dev/null
+        docker build --quiet --platform "$platform" --file "$2" --tag "$name" "$context" >/dev/null
         docker save --output "$archive.part" "$name"
     fi
     local size
     size=$(stat --format %s "$archive.part")
-    if [ "$published" = yes ] && [ "$size" -ge "$size_max" ]; then
+    if [ "$published" = yes ] && [ "${PROFILE:-dist}" = dist ] && [ "$size" -ge "$size_max" ]; then
         echo "$archive has $size bytes, the limit is $size_max" >&2
         exit 1
     fi
     mv "$archive.part" "$archive"
-    echo "$archive: $name, $((size / 1000000)) MB"
+    echo "$archive: $name, $platform, $((size / 1000000)) MB"
 }
 
 published=yes
-cc -static -O2 -s -o "$context/pause" "$checkout/e2e/cluster/pause/pause.c"
-image pause:1 "$checkout/e2e/cluster/pause/Containerfile"
-rm "$context/pause"
+if is_selected pause; then
+    cc -static -O2 -s -o "$context/pause" "$checkout/e2e/cluster/pause/pause.c"
+    image pause:1 "$checkout/e2e/cluster/pause/Containerfile" pause
+    rm "$context/pause"
+fi
 
 cp "$authorities" "$context"
 while read -r image program dir; do
+    is_selected "$image" || continue
     containerfile=$checkout/$dir/Containerfile
     mapfile -t shared < <(libraries "$programs/$program")
     if [ ${#shared[@]} -gt 0 ]; then
@@ -75,7 +96,7 @@ while read -r image program dir; do
     else
         cp "$programs/$program" "$context"
     fi
-    image "$image:$version" "$containerfile"
+    image "$image:$version" "$containerfile" "$program"
     rm "$context/$program"
 done <<'IMAGES'
 pyramid-operator pyramid-operator operator

@@ -5,16 +5,24 @@
 #
 #   etcd, CoreDNS, Prometheus  Go modules, because conda-forge has only old versions
 #   NATS, s2-lite, ts-proto    a Go module, a crate and an npm package, which conda-forge lacks
+#   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
+#   cargo-zigbuild, Zig        PyPI packages, which only cross builds need
 #
 # Each directory is named after its versions, so a new version is installed beside the old one.
 # The suites find the programs through links in .tools.
 
 PYRAMID_TOOLS ?= $(CURDIR)/.tools
 
+# Later versions of Azurite need Node.js 22.
+AZURITE_VERSION := 3.35.0
+FAKE_GCS_VERSION := 1.56.1
 NATS_VERSION := 2.15.1
 PROMETHEUS_MODULE_VERSION := 0.316.0
 S2_VERSION := 0.43.4
 TS_PROTO_VERSION := 2.23.11
+SYFT_VERSION := 1.44.0
+ZIG_VERSION := 0.17.1
+ZIGBUILD_VERSION := 0.24.0
 
 checksum = $(firstword $(shell cat $(1) | cksum))
 REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk-reader/requirements.txt
@@ -27,15 +35,21 @@ NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE_VERSION)
 S2_LITE := $(PYRAMID_TOOLS)/s2-lite-$(S2_VERSION)/bin/server
 TS_PROTO := $(PYRAMID_TOOLS)/ts-proto-$(TS_PROTO_VERSION)
+STORES := $(PYRAMID_TOOLS)/stores-$(call checksum,e2e/tools/stores.yml)
+AZURITE := $(PYRAMID_TOOLS)/azurite-$(AZURITE_VERSION)
+FAKE_GCS := $(PYRAMID_TOOLS)/fake-gcs-$(FAKE_GCS_VERSION)/fake-gcs-server
 WEED := $(CONDA)/bin/weed
+SYFT := $(PYRAMID_TOOLS)/syft-$(SYFT_VERSION)
+ZIGBUILD := $(PYRAMID_TOOLS)/zigbuild-$(ZIGBUILD_VERSION)-$(ZIG_VERSION)
 
 link = @mkdir -p .tools && ln -sfn $(1) .tools/
 require = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1; }
 require_go = $(call require,go,install Go 1.26 from https://go.dev/doc/install)
+cross_build = PATH="$(ZIGBUILD)/bin:$$PATH" $(CARGO) zigbuild
 comma := ,
 GO_FLAGS := -trimpath -ldflags "-s -w"
 
-.PHONY: tools api-tools cluster-tools cluster-packages monitoring-tools
+.PHONY: tools api-tools cluster-tools cluster-packages monitoring-tools stores-tools
 
 ##@ Tools (the targets above install what they need)
 
@@ -51,6 +65,9 @@ cluster-tools: cluster-packages api-tools $(COREDNS) ## also build CoreDNS, for 
 monitoring-tools: api-tools $(PROMETHEUS)
 	$(call link,$(PROMETHEUS)/*)
 
+stores-tools: $(STORES)/installed $(AZURITE) $(FAKE_GCS)
+	$(call link,$(STORES)/bin/minio $(STORES)/bin/garage $(AZURITE)/node_modules/.bin/azurite-blob $(FAKE_GCS))
+
 cluster-packages:
 	@missing=; for need in containerd runc ip=iproute2 iptables nft=nftables conntrack buildah; do \
 		command -v $${need%=*} >/dev/null || missing="$$missing $${need#*=}"; done; \
@@ -62,12 +79,21 @@ cluster-packages:
 
 # An environment cannot be renamed, so a marker shows that it is complete. The other rules rename
 # their result, so that an interrupted installation never looks complete.
-$(CONDA)/installed:
+$(CONDA)/installed: ENVIRONMENT := environment.yml
+$(STORES)/installed: ENVIRONMENT := stores.yml
+$(CONDA)/installed $(STORES)/installed:
 	$(call require,micromamba,the test tools come from conda-forge. Install micromamba$(comma) a single program \
 		(brew install micromamba$(comma) or see https://mamba.readthedocs.io). make demo and make check do not need it)
-	rm -rf $(CONDA)
+	rm -rf $(@D)
 	micromamba create --yes --quiet --override-channels --channel conda-forge \
-		--prefix $(CONDA) --file e2e/tools/environment.yml
+		--prefix $(@D) --file e2e/tools/$(ENVIRONMENT)
+	touch $@
+
+# Only a release needs syft, so it has its own environment.
+$(SYFT)/installed:
+	$(call require,micromamba,syft comes from conda-forge. See https://mamba.readthedocs.io)
+	rm -rf $(SYFT)
+	micromamba create --yes --quiet --override-channels --channel conda-forge --prefix $(SYFT) syft=$(SYFT_VERSION)
 	touch $@
 
 $(ETCD): PACKAGE := go.etcd.io/etcd/server/v3
@@ -82,6 +108,18 @@ $(NATS_SERVER):
 	rm -rf $(@D) $(@D).part
 	CGO_ENABLED=0 GOBIN=$(@D).part go install $(GO_FLAGS) github.com/nats-io/nats-server/v2@v$(NATS_VERSION)
 	mv $(@D).part $(@D)
+
+$(FAKE_GCS):
+	$(require_go)
+	rm -rf $(@D) $(@D).part
+	CGO_ENABLED=0 GOBIN=$(@D).part go install $(GO_FLAGS) github.com/fsouza/fake-gcs-server@v$(FAKE_GCS_VERSION)
+	mv $(@D).part $(@D)
+
+$(AZURITE):
+	$(call require,npm,install Node.js from https://nodejs.org)
+	rm -rf $@.part
+	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $@.part azurite@$(AZURITE_VERSION)
+	mv $@.part $@
 
 # The tests need neither the web UI nor service discovery.
 $(PROMETHEUS):
@@ -100,12 +138,14 @@ $(TS_PROTO):
 	npm install --silent --no-audit --no-fund --prefix $@.part ts-proto@$(TS_PROTO_VERSION)
 	mv $@.part $@
 
-# The virtual environment of the Python examples.
-$(PYTHON):
+# The virtual environments of the Python examples and of the cross compiler.
+$(PYTHON): PIP_PACKAGES := $(REQUIREMENTS:%=--requirement %)
+$(ZIGBUILD): PIP_PACKAGES := cargo-zigbuild==$(ZIGBUILD_VERSION) ziglang==$(ZIG_VERSION)
+$(PYTHON) $(ZIGBUILD):
 	@python3 -m pip --version >/dev/null 2>&1 || { \
 		echo "python3 with pip is missing (on Debian: apt-get install python3-pip)" >&2; exit 1; }
 	rm -rf $@.part
 	python3 -m venv --without-pip $@.part
 	PIP_PYTHON=$@.part/bin/python python3 -m pip install --quiet --disable-pip-version-check \
-		--root-user-action ignore $(REQUIREMENTS:%=--requirement %)
+		--root-user-action ignore $(PIP_PACKAGES)
 	mv $@.part $@

@@ -1,0 +1,50 @@
+# Builds and publishes a release. The top-level Makefile includes this file, and docs/releasing.md
+# describes the variables.
+
+ARCHS := amd64 arm64
+IMAGES := pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders
+OUT := target/publish
+RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" e2e/release/release.sh
+
+.PHONY: release release-check release-linux release-macos release-files release-push release-test demo-arm64
+
+##@ Release (see docs/releasing.md)
+
+# The checks come first, because the build takes up to an hour.
+release: release-check tools $(SYFT)/installed ## build the images for ARCHS and the chart, and push them to REGISTRY
+	$(call require,buildah,on Debian: apt-get install buildah)
+	rm -rf $(OUT)/images $(OUT)/files
+	for arch in $(ARCHS); do $(MAKE) release-linux ARCH=$$arch || exit 1; done
+	$(MAKE) release-files
+	$(MAKE) release-push
+
+release-check: ## check REGISTRY, and that Cargo.toml, the chart and TAG name the same version
+	@$(RELEASE) check $(TAG)
+
+release-linux: $(if $(PREBUILT),,programs) ## build the images and the CLI archive for ARCH
+	PROFILE=$(PROFILE) e2e/cluster/images.sh $(or $(PREBUILT),$(DIST)) $(OUT)/images/$(ARCH) $(IMAGES)
+	$(RELEASE) cli $(or $(PREBUILT),$(DIST)) linux-$(ARCH)
+
+release-macos: ## build the CLI archive for ARCH; needs macOS
+	$(call add_target,$(CPU)-apple-darwin)
+	$(CARGO) build --profile $(PROFILE) --locked -p pyramid --target $(CPU)-apple-darwin
+	$(RELEASE) cli $(TARGET)/$(CPU)-apple-darwin/$(PROFILE_DIR) darwin-$(ARCH)
+
+release-files: tools $(SYFT)/installed ## package the chart for REGISTRY, and write the SBOM and the checksums
+	$(RELEASE) chart
+	$(RELEASE) sbom $(SYFT)/bin/syft
+	$(RELEASE) checksums
+
+release-push: tools ## push the images for ARCHS and the chart to REGISTRY
+	$(RELEASE) push "$(ARCHS)" "$(IMAGES)"
+
+release-test: cluster-tools $(if $(PREBUILT),,build) ## release the debug programs to a local registry, and install from it on the local cluster
+	$(call require,docker-registry,on Debian: apt-get install docker-registry)
+	MAKE="$(MAKE)" e2e/release/install-test.sh $(or $(PREBUILT),$(TARGET)/debug) $(HOST_ARCH)
+
+demo-arm64: $(ZIGBUILD) ## build the demo for arm64, and run it under qemu
+	$(call require,qemu-aarch64,on Debian: apt-get install qemu-user)
+	$(call add_target,aarch64-unknown-linux-musl)
+	CARGO_PROFILE_DEV_DEBUG=false $(cross_build) --locked -p pyramid -p orders --no-default-features \
+		--target aarch64-unknown-linux-musl
+	e2e/release/qemu-demo.sh $(TARGET)/aarch64-unknown-linux-musl/debug
