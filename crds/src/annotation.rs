@@ -56,6 +56,11 @@ pub const SKIP_ROLLOUT_WAIT: &str = "pyramid.dev/skip-rollout-wait";
 /// Annotation on a terminating Stream or Writer that, if [`TRUE`], removes the finalizer and
 /// retains the data.
 pub const FORCE_DELETE: &str = "pyramid.dev/force-delete";
+/// Annotation on a Writer, Stream or Subscription that stops its reconciliation while it is [`TRUE`].
+pub const PAUSED: &str = "pyramid.dev/paused";
+/// Annotation on the default Writer in which the operator records the chart value
+/// `defaultWriter.spec` that it last applied, as JSON.
+pub const CHART_SPEC: &str = "pyramid.dev/chart-spec";
 /// Volume claim annotation in which the operator records the cluster id of the data.
 pub const CLUSTER_ID: &str = "pyramid.dev/cluster-id";
 

@@ -6,6 +6,10 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
+/// A longer message is truncated. Messages quote text that tenants control, and the operator caches
+/// them.
+pub const MESSAGE_BYTES_MAX: usize = 4 << 10;
+
 /// Condition types.
 pub mod types {
     /// The object is fully functional. Otherwise it has the reason of the first blocking condition.
@@ -19,6 +23,11 @@ pub mod types {
     /// The Writer refuses appends, and all acknowledged ones are archived. The condition is absent
     /// unless the Writer is asked to drain.
     pub const DRAINED: &str = "Drained";
+    /// The annotation `pyramid.dev/paused` stops reconciliation. The condition is absent otherwise.
+    pub const PAUSED: &str = "Paused";
+    /// The default Writer has the chart value `defaultWriter.spec`. The condition is absent unless
+    /// it is false.
+    pub const CHART_VALUES_APPLIED: &str = "ChartValuesApplied";
     /// The Writer is converging to its spec.
     pub const PROGRESSING: &str = "Progressing";
     /// Every replica of the Writer has a usable volume.
@@ -49,6 +58,10 @@ pub mod reasons {
     pub const ADMIN_UNREACHABLE: &str = "AdminUnreachable";
     /// `Programmed`: the Writer rejected the declaration for the reason given in the message.
     pub const REJECTED_BY_WRITER: &str = "RejectedByWriter";
+    /// `Paused`, `Progressing`: the object has the annotation `pyramid.dev/paused`.
+    pub const RECONCILIATION_PAUSED: &str = "ReconciliationPaused";
+    /// `ChartValuesApplied`: the message explains why the Writer was not changed.
+    pub const CHART_VALUES_REFUSED: &str = "ChartValuesRefused";
 
     /// `Ready`: the object is ready.
     pub const READY: &str = "Ready";
@@ -78,6 +91,8 @@ pub mod reasons {
     pub const APPENDS_REFUSED: &str = "AppendsRefused";
     /// `Ready`: an object with the name of one of the Writer's children has a different owner.
     pub const FOREIGN_CHILD: &str = "ForeignChild";
+    /// `Ready`, `Stalled`: the Writer may not use the service account that its spec names.
+    pub const SERVICE_ACCOUNT_NOT_ALLOWED: &str = "ServiceAccountNotAllowed";
     /// `Stalled`: the API server rejects one of the Writer's child objects.
     pub const REFUSED_BY_SERVER: &str = "RefusedByServer";
     /// `Ready`: the Secret with the Writer's key-encryption key is missing.
@@ -253,11 +268,13 @@ impl ConditionContext<'_> {
     ) -> Condition {
         let unchanged = find(self.previous, r#type).filter(|old| old.status == status.as_str());
         let since = unchanged.map_or(&self.now, |old| &old.last_transition_time);
+        let mut message: String = message.into();
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         Condition {
             type_: r#type.to_owned(),
             status: status.as_str().to_owned(),
             reason: reason.to_owned(),
-            message: message.into(),
+            message,
             observed_generation: Some(self.generation),
             last_transition_time: since.clone(),
         }

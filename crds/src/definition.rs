@@ -22,6 +22,10 @@ const LABEL_VALUE_LEN_MAX: usize = 63;
 const SELECTOR_LEN_MAX: usize = 16;
 /// The maximum number of values in one selector expression.
 const SELECTOR_VALUES_MAX: usize = 64;
+/// The maximum number of entries in each list and map of an affinity or of spread constraints.
+const PLACEMENT_ENTRIES_MAX: usize = 4;
+/// The maximum number of values in one of their expressions.
+const PLACEMENT_VALUES_MAX: usize = 16;
 
 /// The definition of one kind.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,6 +45,7 @@ pub struct CrdManifest {
 /// * The `spec` of a Stream is optional.
 /// * Names are restricted so that the names derived from them are valid.
 /// * The selector of a Subscription accepts only valid operators.
+/// * The affinity and spread constraints of a Writer have limits and short descriptions.
 /// * Every string and map in a spec has a size limit, including those in Kubernetes types. The
 ///   operator caches all objects, and one tenant must not exhaust its memory.
 /// * Integers have no fraction, descriptions are unwrapped, and keys are sorted.
@@ -59,11 +64,16 @@ pub fn all() -> Vec<CrdManifest> {
     let subscription_name = json!({"type": "string", "maxLength": subscription::NAME_LEN_MAX});
     let mut subscriptions = build_manifest::<Subscription>(&subscription_name, false);
     limit_selector(&mut subscriptions.object);
-    let mut definitions = vec![
-        build_manifest::<Writer>(&writer_name, false),
-        build_manifest::<Stream>(&stream_name, true),
-        subscriptions,
-    ];
+    let mut writers = build_manifest::<Writer>(&writer_name, false);
+    for field in ["affinity", "topologySpreadConstraints"] {
+        let place = format!("{SPEC_POINTER}/properties/scheduling/properties/{field}");
+        let schema = writers.object.pointer_mut(&place).expect("a Writer has this field");
+        let description = schema.get("description").cloned().unwrap_or_default();
+        limit_placement(schema);
+        insert_at_pointer(schema, "/description", &description);
+    }
+    let mut definitions =
+        vec![writers, build_manifest::<Stream>(&stream_name, true), subscriptions];
     for CrdManifest { object, .. } in &mut definitions {
         limit_strings(object.pointer_mut(SPEC_POINTER).expect("every kind has a spec"));
         *object = canonicalize(std::mem::take(object));
@@ -87,6 +97,35 @@ fn limit_selector(subscriptions: &mut Value) {
         let place = format!("{SPEC_POINTER}/properties/selector/properties/{place}");
         insert_at_pointer(subscriptions, &place, &value);
     }
+}
+
+/// Recursively adds limits to the schema of a Kubernetes scheduling type, and cuts its descriptions
+/// to one sentence. The full ones would double the size of the CRD.
+fn limit_placement(schema: &mut Value) {
+    let Some(schema) = schema.as_object_mut() else { return };
+    if let Some(Value::String(text)) = schema.get_mut("description")
+        && let Some(end) = text.find(". ").into_iter().chain(text.find(".\n")).min()
+    {
+        text.truncate(end + 1);
+    }
+    if schema.contains_key("items") {
+        schema.entry("maxItems").or_insert_with(|| json!(PLACEMENT_ENTRIES_MAX));
+        schema.insert("x-kubernetes-list-type".to_owned(), json!("atomic"));
+    }
+    if let Some(Value::Object(values)) = schema.get_mut("additionalProperties") {
+        values.insert("maxLength".to_owned(), json!(LABEL_VALUE_LEN_MAX));
+        schema.insert("maxProperties".to_owned(), json!(PLACEMENT_ENTRIES_MAX));
+    }
+    if let Some(Value::Object(properties)) = schema.get_mut("properties") {
+        // Anti-affinity across namespaces could keep the Pods of other tenants off a whole zone.
+        properties.remove("namespaces");
+        properties.remove("namespaceSelector");
+        if let Some(values) = properties.get_mut("values") {
+            insert_at_pointer(values, "/maxItems", &json!(PLACEMENT_VALUES_MAX));
+            insert_at_pointer(values, "/items/maxLength", &json!(LABEL_VALUE_LEN_MAX));
+        }
+    }
+    for_each_child(schema, limit_placement);
 }
 
 fn build_manifest<K: CustomResourceExt>(name: &Value, spec_may_be_absent: bool) -> CrdManifest {
@@ -157,11 +196,12 @@ fn limit_strings(schema: &mut Value) {
     }
     if schema.contains_key("additionalProperties") {
         // OpenAPI cannot limit the length of keys, so this needs a CEL rule.
-        let rule = json!([{
+        let rule = json!({
             "rule": format!("self.all(key, key.size() <= {TEXT_LEN_MAX})"),
             "message": format!("a key must have at most {TEXT_LEN_MAX} characters"),
-        }]);
-        schema.insert("x-kubernetes-validations".to_owned(), rule);
+        });
+        let rules = schema.entry("x-kubernetes-validations").or_insert_with(|| json!([]));
+        rules.as_array_mut().expect("validation rules are a list").push(rule);
     }
     for_each_child(schema, limit_strings);
 }

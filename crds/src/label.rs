@@ -19,6 +19,8 @@ pub const WRITER_NAME: &str = "pyramid.dev/writer";
 pub const INJECTED: &str = "pyramid.dev/injected";
 /// Namespace label that disables pusher injection if it is [`DISABLED`].
 pub const INJECTION: &str = "pyramid.dev/injection";
+/// Service account label that, if `true`, lets the Writers in its namespace run as the account.
+pub const ALLOW_WRITERS: &str = "pyramid.dev/allow-writers";
 
 /// The value of [`PART_OF`].
 pub const PYRAMID: &str = "pyramid";

@@ -6,14 +6,20 @@
 #![allow(clippy::doc_markdown, reason = "`kubectl explain` prints comments verbatim")]
 #![expect(clippy::duplicated_attributes, reason = "every printcolumn repeats the same keys")]
 
+pub mod pod;
+
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
+use k8s_openapi::api::core::v1::{
+    Affinity, ResourceRequirements, Toleration, TopologySpreadConstraint,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
+
+use self::pod::PodSettings;
 
 /// The maximum length of a Writer's name. It keeps all derived label values below 64 characters.
 pub const NAME_LEN_MAX: usize = 40;
@@ -35,10 +41,6 @@ pub fn pod_ordinal(pod: &str) -> Option<usize> {
     pod.rsplit_once("-writer-")?.1.parse().ok()
 }
 
-/// The key of the access key ID in the credentials Secret.
-pub const CREDENTIALS_ACCESS_KEY_ID: &str = "accessKeyId";
-/// The key of the secret access key in the credentials Secret.
-pub const CREDENTIALS_SECRET_ACCESS_KEY: &str = "secretAccessKey";
 /// The key of the CA bundle in the object store's CA ConfigMap.
 pub const CA_KEY: &str = "ca.crt";
 
@@ -213,6 +215,10 @@ pub struct WriterSpec {
     /// Constrains the nodes on which replicas may run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduling: Option<Scheduling>,
+    /// The labels, annotations, service account, environment and user of the Pods. A change
+    /// restarts the replicas, one at a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<PodSettings>,
     /// The compute resources of each replica. Defaults to requests of 250m CPU and 512Mi memory,
     /// and a memory limit of 1Gi. The memory limit must be at least 192Mi and determines the size
     /// of the Writer's caches.
@@ -277,6 +283,31 @@ pub enum DeletionPolicy {
     Delete,
 }
 
+/// The API of an object store.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Provider {
+    /// Amazon S3 or a compatible store.
+    #[default]
+    S3,
+    /// Google Cloud Storage.
+    #[serde(rename = "GCS")]
+    Gcs,
+    /// Azure Blob Storage.
+    Azure,
+}
+
+impl Provider {
+    /// Returns the keys that the credentials Secret must have.
+    #[must_use]
+    pub fn credential_keys(self) -> &'static [&'static str] {
+        match self {
+            Self::S3 => &["accessKeyId", "secretAccessKey"],
+            Self::Gcs => &["serviceAccountKey"],
+            Self::Azure => &["accountKey"],
+        }
+    }
+}
+
 /// The location of a bucket and the credentials for it.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
@@ -286,11 +317,30 @@ pub enum DeletionPolicy {
     validation = Rule::new("has(self.prefix) == has(oldSelf.prefix) && (!has(self.prefix) || self.prefix == oldSelf.prefix)")
         .message("objectStorage.prefix cannot be added, changed or removed").field_path(".prefix"),
     validation = Rule::new("has(self.endpoint) == has(oldSelf.endpoint)")
-        .message("objectStorage.endpoint cannot be added or removed").field_path(".endpoint")
+        .message("objectStorage.endpoint cannot be added or removed").field_path(".endpoint"),
+    validation = Rule::new("self.provider == oldSelf.provider")
+        .message("objectStorage.provider is immutable").field_path(".provider"),
+    validation = Rule::new("has(self.account) == (self.provider == 'Azure')")
+        .message("objectStorage.account is required for the provider Azure, and not allowed for others").field_path(".account"),
+    validation = Rule::new("!has(self.region) || self.provider == 'S3'")
+        .message("objectStorage.region applies only to the provider S3").field_path(".region"),
+    validation = Rule::new("!self.bucket.contains('_') || self.provider == 'GCS'")
+        .message("objectStorage.bucket may contain underscores only with the provider GCS").field_path(".bucket"),
+    validation = Rule::new("self.provider != 'Azure' || !self.bucket.matches('[.]|--')")
+        .message("objectStorage.bucket is an Azure container, and must not contain dots or consecutive hyphens").field_path(".bucket")
 )]
 pub struct ObjectStorage {
-    /// The name of an existing bucket. Immutable.
-    #[schemars(length(min = 3, max = 63), regex(pattern = "^[a-z0-9][a-z0-9.-]*[a-z0-9]$"))]
+    /// S3 for Amazon S3 and compatible stores, GCS for Google Cloud Storage, or Azure for Azure
+    /// Blob Storage. Immutable.
+    #[serde(default)]
+    pub provider: Provider,
+    /// The Azure storage account. Required for Azure, and not allowed otherwise. Immutable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 3, max = 24), regex(pattern = "^[a-z0-9]+$"))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("objectStorage.account is immutable"))]
+    pub account: Option<String>,
+    /// The name of an existing bucket, or of a container on Azure. Immutable.
+    #[schemars(length(min = 3, max = 63), regex(pattern = "^[a-z0-9][a-z0-9._-]*[a-z0-9]$"))]
     #[x_kube(validation = Rule::new("!self.contains('..') && !isIP(self)")
         .message("objectStorage.bucket must not contain consecutive dots or be an IP address"))]
     pub bucket: String,
@@ -307,16 +357,16 @@ pub struct ObjectStorage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 600))]
     pub archive_interval_seconds: Option<i32>,
-    /// The region of the bucket, such as "eu-north-1". Defaults to the region configured in the
+    /// The region of an S3 bucket, such as "eu-north-1". Defaults to the region configured in the
     /// environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64))]
     #[x_kube(validation = Rule::new("self.matches('^[a-z0-9-]+$')")
         .message("objectStorage.region must consist of lowercase letters, digits and '-', such as eu-north-1"))]
     pub region: Option<String>,
-    /// The URL of an S3-compatible object store, consisting of http or https, a host and an
-    /// optional port. Defaults to AWS S3. It can be changed after creation, but not added or
-    /// removed.
+    /// The URL of the object store, consisting of http or https, a host and an optional port.
+    /// Defaults to the provider's public service. It can be changed after creation, but not added
+    /// or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
@@ -328,8 +378,9 @@ pub struct ObjectStorage {
             .message("objectStorage.endpoint must not point to an instance metadata service, such as 169.254.169.254; use the address of an object store")
     )]
     pub endpoint: Option<String>,
-    /// A Secret in the Writer's namespace with the keys "accessKeyId", "secretAccessKey" and, for
-    /// temporary credentials, "sessionToken". If unset, the Writer uses the identity of its service
+    /// A Secret in the Writer's namespace. For S3 it has the keys "accessKeyId", "secretAccessKey"
+    /// and, for temporary credentials, "sessionToken". For GCS it has "serviceAccountKey", a JSON
+    /// key, and for Azure "accountKey". If unset, the Writer uses the identity of its service
     /// account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_secret_ref: Option<LocalRef>,
@@ -337,6 +388,19 @@ pub struct ObjectStorage {
     /// object store. Defaults to the public root CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_config_map_ref: Option<LocalRef>,
+}
+
+impl ObjectStorage {
+    /// Returns the location in the form that the Writer takes, such as `gs://BUCKET`.
+    #[must_use]
+    pub fn url(&self) -> String {
+        let (account, bucket) = (self.account.as_deref().unwrap_or_default(), &self.bucket);
+        match self.provider {
+            Provider::S3 => format!("s3://{bucket}"),
+            Provider::Gcs => format!("gs://{bucket}"),
+            Provider::Azure => format!("az://{account}/{bucket}"),
+        }
+    }
 }
 
 /// The limits of a chunk. It is sealed as soon as either is reached.
@@ -413,7 +477,7 @@ pub enum AllowedFrom {
 }
 
 /// Scheduling constraints for replicas.
-#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Scheduling {
     /// The labels that a node must have to run a replica.
@@ -424,6 +488,20 @@ pub struct Scheduling {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "atomic"))]
     pub tolerations: Option<Vec<Toleration>>,
+    /// The PriorityClass of the replica Pods. It must exist, and must not be a system class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 253), regex(pattern = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    #[x_kube(validation = Rule::new("!self.startsWith('system-')")
+        .message("scheduling.priorityClassName must not be a system class, which could preempt the cluster's own Pods; create a PriorityClass"))]
+    pub priority_class_name: Option<String>,
+    /// The affinity of the replica Pods, in addition to a preference for nodes without another
+    /// replica. Pod affinity and anti-affinity apply only to Pods in the Writer's namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<Affinity>,
+    /// Replaces the default constraints, which spread replicas over zones and nodes where possible.
+    /// A constraint without a labelSelector selects the Writer's Pods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
 }
 
 /// The compute resources of a container.
@@ -525,7 +603,8 @@ pub struct WriterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoverySummary>,
     /// The current conditions of the Writer. Known types are Ready, Degraded, Progressing,
-    /// StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Deleting and Stalled.
+    /// StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Paused, ChartValuesApplied,
+    /// Deleting and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),

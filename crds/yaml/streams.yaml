@@ -227,7 +227,7 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Stream. Known types are Ready, Accepted,
-                  Programmed, Deleting and Stalled.
+                  Programmed, Paused, Deleting and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -263,7 +263,7 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Subscription. Known types are Ready,
-                  ResolvedRefs, Programmed, Delivering and Stalled.
+                  ResolvedRefs, Programmed, Delivering, Paused and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod cache;
+mod pause;
 mod reconcile_loop;
 mod resolve;
 mod stats;

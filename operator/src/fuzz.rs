@@ -57,6 +57,7 @@ static WEBHOOK: LazyLock<(Runtime, Router)> = LazyLock::new(|| {
         image: "example.invalid/pyramid-pusher:0.1.0".to_owned(),
         pull_policy: "IfNotPresent".to_owned(),
         log_level: "info".to_owned(),
+        extra_env: Vec::new(),
         resources: ResourceRequirements::default(),
         image_pull_secrets: vec!["registry".to_owned()],
     };

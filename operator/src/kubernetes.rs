@@ -8,7 +8,7 @@
 //!
 //! Tenants control the size of labels, annotations and owner references. A hundred objects of 1.5
 //! MiB would exhaust the memory of every replica at startup, so an oversized list page is requested
-//! again with a smaller limit.
+//! again with a smaller limit, which the following pages keep.
 //!
 //! The API server also sends managed fields and the last applied configuration, each of which is
 //! larger than the rest of a Stream. Caches use [`strip_metadata`] and its variants to keep only a
@@ -16,18 +16,25 @@
 
 pub(crate) mod quantity;
 
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::request::Parts;
 use http::{Request, Response, Uri};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::client::Body;
-use kube::core::ObjectMeta;
+use kube::core::{DeserializeGuard, ObjectMeta};
 use kube::runtime::{utils, watcher};
 use kube::{Client, Resource};
-use pyramid_crds::annotation;
+use parking_lot::Mutex;
+use pyramid_crds::condition::MESSAGE_BYTES_MAX;
+use pyramid_crds::{Writer, annotation};
 use pyramid_protocol::Backoff;
-use pyramid_protocol::text::error_chain;
+use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, TRUST_BUNDLE_KEY};
+use pyramid_protocol::text::{error_chain, truncate};
+use serde_json::json;
 use tokio::time::timeout;
 
 /// The field manager for everything that the operator applies, except the fields named below.
@@ -39,7 +46,7 @@ pub(crate) const CA_MANAGER: &str = "pyramid-operator-ca";
 /// The field manager that owns only the statistics in the status of objects.
 pub(crate) const STATS_MANAGER: &str = "pyramid-operator-stats";
 
-/// The timeout of one request, including retries and the response body.
+/// The timeout of one request, including the response body.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A list page above this size is requested again with a smaller limit. A page of typical Streams
 /// takes 1.2 MiB. Decoding expands a page by at most a factor of ten.
@@ -50,7 +57,7 @@ const PAGE_SHRINK_FACTOR: u32 = 4;
 const LIMIT_PARAMETER: &str = "limit=";
 /// The maximum lengths of names in bytes, from RFC 1123.
 const DNS_LABEL_LEN_MAX: usize = 63;
-const DNS_SUBDOMAIN_LEN_MAX: usize = 253;
+pub(crate) const DNS_SUBDOMAIN_LEN_MAX: usize = 253;
 
 /// The response was lost or late. The request may still have taken effect.
 #[derive(Debug, thiserror::Error)]
@@ -92,21 +99,23 @@ pub(crate) async fn connect() -> kube::Result<Client> {
 
 fn with_timeout(unlimited: Client) -> Client {
     let namespace = unlimited.default_namespace().to_owned();
+    let page_lens = Arc::<ReducedPageLens>::default();
     let service = tower::service_fn(move |request: Request<Body>| {
-        let unlimited = unlimited.clone();
-        async move { call(&unlimited, request).await }
+        let (unlimited, page_lens) = (unlimited.clone(), Arc::clone(&page_lens));
+        async move {
+            match page_len(request.uri()) {
+                Some(len) => list(&unlimited, &page_lens, request.into_parts().0, len).await,
+                None => call(&unlimited, request).await,
+            }
+        }
     });
     Client::new(service, namespace)
 }
 
 async fn call(client: &Client, request: Request<Body>) -> kube::Result<Response<Body>> {
     let exchange = async {
-        let (head, body) = request.into_parts();
-        if let Some(page_len) = page_len(&head.uri) {
-            return list(client, head, page_len).await;
-        }
-        let is_watch = is_watch(&head.uri);
-        let response = client.send(Request::from_parts(head, body)).await?;
+        let is_watch = is_watch(request.uri());
+        let response = client.send(request).await?;
         if is_watch {
             return Ok(response);
         }
@@ -118,27 +127,62 @@ async fn call(client: &Client, request: Request<Body>) -> kube::Result<Response<
     result.unwrap_or_else(|_elapsed| Err(kube::Error::Service(RequestTimeout.into())))
 }
 
+/// The page size of each request path whose objects are too large for the requested size.
+type ReducedPageLens = Mutex<HashMap<String, u32>>;
+
 /// Fetches one list page, with fewer objects than requested if they are large. The continue token
 /// in the response is valid either way.
+///
+/// The API server encodes a whole page even if the client hangs up, so an oversized attempt is
+/// expensive. Each attempt has its own timeout, and the next page starts with the size that fitted.
 async fn list(
     client: &Client,
+    reduced: &ReducedPageLens,
     mut request: Parts,
-    mut page_len: u32,
+    requested_len: u32,
 ) -> kube::Result<Response<Body>> {
-    loop {
-        request.uri = with_page_len(&request.uri, page_len).map_err(kube::Error::HttpError)?;
-        let page = Request::from_parts(request.clone(), Body::empty());
-        let (head, body) = client.send(page).await?.into_parts();
-        // A single object is only bounded by the API server's own limit.
-        let bytes_max = if page_len > 1 { PAGE_BYTES_MAX } else { usize::MAX };
-        match Limited::new(body, bytes_max).collect().await {
-            Ok(body) => return Ok(Response::from_parts(head, Body::from(body.to_bytes()))),
-            Err(error) if error.is::<LengthLimitError>() => {
-                page_len = (page_len / PAGE_SHRINK_FACTOR).max(1);
-            }
-            Err(error) => return Err(kube::Error::Service(error)),
+    let path = request.uri.path().to_owned();
+    let remember = |len: u32| {
+        if len < requested_len {
+            reduced.lock().insert(path.clone(), len);
+        } else {
+            reduced.lock().remove(&path);
         }
+    };
+    let mut len = reduced.lock().get(&path).map_or(requested_len, |len| requested_len.min(*len));
+    loop {
+        request.uri = with_page_len(&request.uri, len).map_err(kube::Error::HttpError)?;
+        let attempt = async {
+            let page = Request::from_parts(request.clone(), Body::empty());
+            let (head, body) = client.send(page).await?.into_parts();
+            // A single object is only bounded by the API server's own limit.
+            let bytes_max = if len > 1 { PAGE_BYTES_MAX } else { usize::MAX };
+            match Limited::new(body, bytes_max).collect().await {
+                Ok(body) => Ok(Some((head, body.to_bytes()))),
+                Err(error) if error.is::<LengthLimitError>() => Ok(None),
+                Err(error) => Err(kube::Error::Service(error)),
+            }
+        };
+        let smaller = (len / PAGE_SHRINK_FACTOR).max(1);
+        let Ok(result) = timeout(CALL_TIMEOUT, attempt).await else {
+            // The page may be too large for the API server to encode in time.
+            remember(smaller);
+            return Err(kube::Error::Service(RequestTimeout.into()));
+        };
+        if let Some((head, body)) = result? {
+            if head.status.is_success() {
+                remember(next_page_len(len, body.len()));
+            }
+            return Ok(Response::from_parts(head, Body::from(body)));
+        }
+        len = smaller;
+        remember(len);
     }
+}
+
+/// Returns the size of the page after one that took `bytes`. It doubles while there is room.
+fn next_page_len(len: u32, bytes: usize) -> u32 {
+    if bytes <= PAGE_BYTES_MAX / 2 { len.saturating_mul(2) } else { len }
 }
 
 fn is_watch(uri: &Uri) -> bool {
@@ -170,6 +214,8 @@ pub(crate) const PAGE_LEN: u32 = 400;
 const LABELS_MAX: usize = 32;
 /// The number of finalizers kept in caches. An object that has more only delays its own tenant.
 const FINALIZERS_MAX: usize = 16;
+/// The part of a Writer annotation that is read. It holds 110 namespace UIDs or 240 stream ids.
+const ANNOTATION_BYTES_MAX: usize = 4 << 10;
 
 /// Watches are restarted at this interval. Load balancers in front of API servers drop connections
 /// after 240 s of inactivity, and a watch would miss events until it detected that.
@@ -206,15 +252,18 @@ pub(crate) fn watch_backoff() -> impl utils::Backoff {
     WatchBackoff(WATCH_BACKOFF)
 }
 
-/// Removes all metadata except for the identity and lifecycle state of the object.
+/// Removes all metadata except for the identity and lifecycle state of the object, and its pause.
 pub(crate) fn strip_metadata<K: Resource>(object: &mut K) {
     let meta = object.meta_mut();
     let all = std::mem::take(meta);
     let mut finalizers = all.finalizers;
     if let Some(finalizers) = &mut finalizers {
         finalizers.truncate(FINALIZERS_MAX);
+        finalizers.shrink_to_fit();
     }
+    let paused = all.annotations.and_then(|mut all| all.remove_entry(annotation::PAUSED));
     *meta = ObjectMeta {
+        annotations: paused.filter(|(_, value)| value == annotation::TRUE).map(|it| [it].into()),
         name: all.name,
         namespace: all.namespace,
         uid: all.uid,
@@ -238,8 +287,9 @@ pub(crate) fn strip_stream<K: Resource>(stream: &mut K) {
     }
     let mut annotations = meta.annotations.take();
     if let Some(annotations) = &mut annotations {
+        let read = [annotation::FORCE_DELETE, annotation::PAUSED];
         annotations
-            .retain(|name, value| name == annotation::FORCE_DELETE && value == annotation::TRUE);
+            .retain(|name, value| read.contains(&name.as_str()) && value == annotation::TRUE);
     }
     strip_metadata(stream);
     let meta = stream.meta_mut();
@@ -248,7 +298,7 @@ pub(crate) fn strip_stream<K: Resource>(stream: &mut K) {
 }
 
 /// Works like [`strip_metadata`], but keeps the Writer annotations that affect Streams.
-pub(crate) fn strip_writer<K: Resource>(writer: &mut K) {
+fn strip_writer_metadata<K: Resource>(writer: &mut K) {
     let mut annotations = writer.meta_mut().annotations.take();
     if let Some(annotations) = &mut annotations {
         let read = [
@@ -257,24 +307,77 @@ pub(crate) fn strip_writer<K: Resource>(writer: &mut K) {
             annotation::PURGE_STREAMS,
         ];
         annotations.retain(|name, _| read.contains(&name.as_str()));
+        for value in annotations.values_mut() {
+            *value = leading_entries(value).to_owned();
+        }
     }
     strip_metadata(writer);
     writer.meta_mut().annotations = annotations.filter(|annotations| !annotations.is_empty());
+}
+
+/// Returns the entries of a list that end within [`ANNOTATION_BYTES_MAX`]. No entry is cut, because
+/// a part of a stream id is the id of another stream.
+fn leading_entries(list: &str) -> &str {
+    if list.len() <= ANNOTATION_BYTES_MAX {
+        return list;
+    }
+    let is_separator = |c: char| c == ',' || c.is_whitespace();
+    let head = truncate(list, ANNOTATION_BYTES_MAX + 1);
+    head.rsplit_once(is_separator).map_or("", |(entries, _partial)| entries)
+}
+
+/// Keeps only the parts of a Writer that Streams, Subscriptions and metrics depend on. The Writer
+/// controller reads the whole object from the API server.
+pub(crate) fn strip_writer(guarded: &mut DeserializeGuard<Writer>) {
+    strip_writer_metadata(guarded);
+    let writer = match &mut guarded.0 {
+        Ok(writer) => writer,
+        Err(invalid) => {
+            // A decoding error quotes the offending value.
+            invalid.error = truncate(&invalid.error, MESSAGE_BYTES_MAX).to_owned();
+            return;
+        }
+    };
+    let read = json!({
+        "replicas": writer.spec.replicas,
+        "objectStorage": writer.spec.object_storage,
+        "allowedStreams": writer.spec.allowed_streams,
+    });
+    if let Ok(spec) = serde_json::from_value(read) {
+        writer.spec = spec;
+    }
+    let Some(status) = &mut writer.status else { return };
+    status.recovery = None;
+    for member in &mut status.members {
+        (member.image, member.node, member.problem) = (None, None, None);
+    }
+    for condition in &mut status.conditions {
+        condition.message = String::new();
+    }
+}
+
+/// Keeps only the keys of a `pyramid-bootstrap` that the operator writes. It overwrites those, but
+/// any other key that a tenant adds would stay.
+pub(crate) fn strip_bootstrap(map: &mut ConfigMap) {
+    strip_metadata(map);
+    map.binary_data = None;
+    if let Some(data) = &mut map.data {
+        data.retain(|key, _| [BOOTSTRAP_KEY, TRUST_BUNDLE_KEY].contains(&key.as_str()));
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
     use std::future::pending;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
 
     use futures::{StreamExt as _, stream};
     use http_body_util::StreamBody;
     use hyper::body::{Bytes, Frame};
-    use k8s_openapi::api::core::v1::ConfigMap;
     use kube::Api;
     use kube::api::{ListParams, WatchParams};
-    use serde_json::{Value, json};
+    use serde_json::Value;
     use tokio::time::Instant;
 
     use super::*;
@@ -332,12 +435,12 @@ mod tests {
             let page = ListParams::default().labels("team=shop").limit(len);
             config_maps.list(&page).await.unwrap().items.len()
         };
-        assert_eq!((listed(3).await, listed(32).await), (3, 2));
+        assert_eq!((listed(3).await, listed(32).await, listed(32).await), (3, 2, 2));
         let requested = requested.lock().unwrap();
         let path = "/api/v1/namespaces/shop/configmaps?limit=";
         assert_eq!(
             *requested,
-            [3, 32, 8, 2].map(|len| format!("{path}{len}&labelSelector=team%3Dshop"))
+            [3, 32, 8, 2, 2].map(|len| format!("{path}{len}&labelSelector=team%3Dshop"))
         );
     }
 
@@ -438,7 +541,7 @@ mod tests {
     fn writer_keeps_annotations_that_affect_streams() {
         let mut expected = expected_minimal();
         expected["metadata"]["annotations"] = json!({annotation::PURGE_STREAMS: "true"});
-        assert_eq!(apply_strip(strip_writer), expected);
+        assert_eq!(apply_strip(strip_writer_metadata), expected);
     }
 
     #[test]
@@ -453,5 +556,83 @@ mod tests {
         for name in ["", "-a", "a-", "A", ".", "..", "a/b", "a?b", "a#b", "%2f", &"a".repeat(254)] {
             assert_eq!(kinds(name), (false, false), "{name}");
         }
+    }
+
+    #[test]
+    fn page_grows_again_while_it_is_at_most_half_full() {
+        let half = PAGE_BYTES_MAX / 2;
+        assert_eq!([half, half + 1].map(|bytes| next_page_len(6, bytes)), [12, 6]);
+    }
+
+    /// The API server needs a second for each object, and each takes half a page.
+    #[tokio::test(start_paused = true)]
+    async fn slow_list_of_large_objects_completes() {
+        let service = tower::service_fn(|request: Request<Body>| async move {
+            let len = page_len(request.uri()).unwrap();
+            tokio::time::sleep(Duration::from_secs(len.into())).await;
+            let object = json!({"data": {"note": "x".repeat(PAGE_BYTES_MAX / 2)}});
+            let page = json!({"metadata": {}, "items": vec![object; len.min(2) as usize]});
+            Ok::<_, Infallible>(Response::new(Body::from(page.to_string().into_bytes())))
+        });
+        let api: Api<ConfigMap> = Api::all(with_timeout(Client::new(service, "shop")));
+        let mut seconds = Vec::new();
+        for _ in 0..3 {
+            let start = Instant::now();
+            let is_listed = api.list(&ListParams::default().limit(100)).await.is_ok();
+            seconds.push((is_listed, start.elapsed().as_secs()));
+        }
+        assert_eq!(seconds, [(false, 30), (true, 25 + 6 + 1), (true, 1)]);
+    }
+
+    #[test]
+    fn long_annotation_is_cut_between_entries() {
+        let full = format!("{},123", "7".repeat(ANNOTATION_BYTES_MAX - 4));
+        assert_eq!(leading_entries(&full), full);
+        assert_eq!(leading_entries(&format!("{full} 5")), full);
+        assert_eq!(leading_entries(&format!("{full}4")), full.strip_suffix(",123").unwrap());
+        assert_eq!(leading_entries(&"7".repeat(ANNOTATION_BYTES_MAX + 1)), "");
+    }
+
+    #[test]
+    fn dropped_finalizers_release_their_memory() {
+        let mut object = oversized_object();
+        strip_metadata(&mut object);
+        assert_eq!(object.metadata.finalizers.unwrap().capacity(), FINALIZERS_MAX);
+    }
+
+    #[test]
+    fn cached_writer_has_no_pod_settings_or_reports() {
+        let spec = json!({
+            "replicas": 3,
+            "objectStorage": {"bucket": "abc", "caConfigMapRef": {"name": "ca"}},
+            "allowedStreams": {"from": "All"},
+        });
+        let small = json!({"metadata": {"name": "w"}, "spec": spec, "status": {"epoch": 2}});
+        let mut large = small.clone();
+        large["metadata"]["annotations"] = json!({"note": "x"});
+        large["spec"]["scheduling"] = json!({"nodeSelector": {"a": "b"}});
+        large["status"]["recovery"] = json!({"streamCount": 1, "streams": []});
+        let mut guarded = DeserializeGuard(Ok(serde_json::from_value(large).unwrap()));
+        strip_writer(&mut guarded);
+        let expected: Writer = serde_json::from_value(small).unwrap();
+        assert_eq!(json!(guarded.0.unwrap()), json!(expected));
+    }
+
+    #[test]
+    fn cached_bootstrap_has_no_foreign_keys() {
+        let own = json!({BOOTSTRAP_KEY: "{}", TRUST_BUNDLE_KEY: "PEM"});
+        let mut map = json!({"data": own, "binaryData": {"blob": "AA=="}});
+        map["data"]["note"] = json!("x");
+        let mut map: ConfigMap = serde_json::from_value(map).unwrap();
+        strip_bootstrap(&mut map);
+        assert_eq!((json!(map.data), map.binary_data), (own, None));
+    }
+
+    #[test]
+    fn decoding_error_of_a_writer_is_truncated() {
+        let writer = json!({"metadata": {}, "spec": {"replicas": "x".repeat(MESSAGE_BYTES_MAX)}});
+        let mut guarded = serde_json::from_value(writer).unwrap();
+        strip_writer(&mut guarded);
+        assert_eq!(guarded.0.unwrap_err().error.len(), MESSAGE_BYTES_MAX);
     }
 }

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{PodSecurityContext, ResourceRequirements};
+use k8s_openapi::api::core::v1::{EnvVar, PodSecurityContext, ResourceRequirements};
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
 use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
 /// All configuration that does not come from Kubernetes objects.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -79,7 +80,19 @@ pub struct DefaultWriter {
     /// The Writer's spec. If it is `null` or lacks `objectStorage`, the status of unbound Streams
     /// explains how to set it.
     #[serde(default)]
-    pub spec: Option<serde_json::Value>,
+    pub spec: Option<Value>,
+}
+
+impl DefaultWriter {
+    /// Returns the spec to apply, or `None` if it has no bucket.
+    pub(crate) fn writer_spec(&self) -> Option<Map<String, Value>> {
+        let spec = self.spec.as_ref()?;
+        spec.pointer("/objectStorage/bucket")?.as_str().filter(|bucket| !bucket.is_empty())?;
+        let mut spec = spec.as_object()?.clone();
+        // The default Writer serves all namespaces unless the chart values restrict it.
+        spec.entry("allowedStreams").or_insert_with(|| json!({ "from": "All" }));
+        Some(spec)
+    }
 }
 
 /// The settings of the injected pusher container.
@@ -97,6 +110,9 @@ pub struct PusherSettings {
     /// The default resources, which Pod annotations can override.
     #[serde(default)]
     pub resources: ResourceRequirements,
+    /// Additional environment variables, such as `HTTPS_PROXY`.
+    #[serde(default)]
+    pub extra_env: Vec<EnvVar>,
     /// The Secrets to add to the Pod's `imagePullSecrets`.
     #[serde(default)]
     pub image_pull_secrets: Vec<String>,
@@ -338,6 +354,7 @@ pusher:
                 image: "pusher:1".to_owned(),
                 pull_policy: "IfNotPresent".to_owned(),
                 log_level: "info".to_owned(),
+                extra_env: Vec::new(),
                 resources: ResourceRequirements::default(),
                 image_pull_secrets: Vec::new(),
             },
@@ -407,7 +424,7 @@ waits:
             }),
             default_writer: DefaultWriter {
                 create: true,
-                spec: Some(serde_json::json!({"objectStorage": {"bucket": "b"}})),
+                spec: Some(json!({"objectStorage": {"bucket": "b"}})),
             },
             excluded_namespaces: vec!["legacy".to_owned()],
             pod_audit: false,
@@ -416,6 +433,7 @@ waits:
                 image: "pusher:1".to_owned(),
                 pull_policy: "Always".to_owned(),
                 log_level: "debug".to_owned(),
+                extra_env: Vec::new(),
                 resources: ResourceRequirements {
                     requests: Some([cpu].into()),
                     ..ResourceRequirements::default()

@@ -562,10 +562,16 @@ fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -
     let storage = &writer.spec.object_storage;
     let secret = storage.credentials_secret_ref.as_ref().map(|secret| &secret.name);
     match (reason, secret) {
-        (reasons::CREDENTIALS_MISSING, Some(secret)) => format!(
-            "kubectl create secret generic {secret} --namespace {namespace} \
-             --from-literal=accessKeyId=ID --from-literal=secretAccessKey=SECRET"
-        ),
+        (reasons::CREDENTIALS_MISSING, Some(secret)) => {
+            let keys = match storage.provider {
+                writer::Provider::S3 => {
+                    "--from-literal=accessKeyId=ID --from-literal=secretAccessKey=SECRET"
+                }
+                writer::Provider::Gcs => "--from-file=serviceAccountKey=KEY.json",
+                writer::Provider::Azure => "--from-literal=accountKey=KEY",
+            };
+            format!("kubectl create secret generic {secret} --namespace {namespace} {keys}")
+        }
         (reasons::NAMESPACE_NOT_ENABLED, _) if !enabled.is_empty() => {
             // `--set` replaces the whole list.
             let all = [enabled, &[namespace]].concat().join(",");
@@ -652,6 +658,10 @@ mod tests {
             let command = writer_fix(&object, reason, "sys", &[]);
             assert!(command.starts_with(prefix), "{reason}: {command}");
         }
+        let mut azure = object.clone();
+        azure.spec.object_storage.provider = writer::Provider::Azure;
+        let command = writer_fix(&azure, reasons::CREDENTIALS_MISSING, "sys", &[]);
+        assert!(command.ends_with(" sys --from-literal=accountKey=KEY"), "{command}");
         let settings = "clusterDomain: x\nwriterNamespaces: [\"ops\",\"bank\"]\npusher:\n";
         let enabled = writer_namespaces(settings);
         let command = writer_fix(&object, reasons::NAMESPACE_NOT_ENABLED, "ops", &enabled);

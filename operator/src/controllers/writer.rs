@@ -4,6 +4,7 @@
 //! ([`plan`](mod@plan)) and executes it ([`act`]). When no step is left, it updates the [`status`].
 
 mod act;
+mod chart;
 mod children;
 mod error;
 #[cfg(test)]
@@ -21,7 +22,8 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Service, ServiceAccount};
-use kube::core::DeserializeGuard;
+use kube::core::error_boundary::InvalidObject;
+use kube::core::{DeserializeGuard, ObjectMeta};
 use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, Resource, ResourceExt};
@@ -31,11 +33,13 @@ use pyramid_crds::condition::{ConditionContext, reasons, types};
 use pyramid_crds::{Writer, label};
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Entropy, SystemEntropy};
+use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use self::act::{ActionExecutor, AppliedChildren};
+use self::chart::SyncOutcome;
 use self::children::ParentWriter;
 use self::error::Error;
 use self::observe::{PassProgress, now};
@@ -43,7 +47,7 @@ use self::plan::{StallReason, WaitReason, WriterAction, plan};
 use crate::context::Context;
 use crate::controllers::cache::retries;
 use crate::controllers::cache::writers::StreamBindings;
-use crate::kubernetes::watch_config;
+use crate::kubernetes::{strip_metadata, strip_writer, watch_config};
 use crate::metrics;
 
 /// The number of Writers that are reconciled concurrently.
@@ -76,7 +80,24 @@ struct ReconcilerState {
     applied: HashMap<ObjectRef<Writer>, Arc<AppliedChildren>>,
 }
 
-type GuardedWriter = DeserializeGuard<Writer>;
+/// What the controller's own cache keeps of a Writer. kube caches objects as it decodes them, and
+/// tenants control their size. A reconciliation reads the whole Writer from the API server.
+#[derive(Clone, Debug, Deserialize, Resource)]
+#[resource(inherit = Writer)]
+#[serde(from = "DeserializeGuard<Writer>")]
+struct WatchedWriter {
+    metadata: ObjectMeta,
+    /// Why the Writer cannot be decoded.
+    invalid: Option<InvalidObject>,
+}
+
+impl From<DeserializeGuard<Writer>> for WatchedWriter {
+    fn from(mut guarded: DeserializeGuard<Writer>) -> Self {
+        strip_writer(&mut guarded);
+        strip_metadata(&mut guarded);
+        Self { metadata: guarded.meta().clone(), invalid: guarded.0.err() }
+    }
+}
 
 /// Runs until `shutdown`.
 pub(crate) async fn run(
@@ -85,7 +106,7 @@ pub(crate) async fn run(
     shutdown: CancellationToken,
 ) {
     let client = &context.client;
-    let mut controller = Controller::new(Api::<GuardedWriter>::all(client.clone()), watch_config())
+    let mut controller = Controller::new(Api::<WatchedWriter>::all(client.clone()), watch_config())
         .with_config(controller::Config::default().concurrency(CONCURRENCY));
     let children = watch_config().labels(&format!("{}={}", label::MANAGED_BY, label::OPERATOR));
     for namespace in watched_namespaces(&context.settings.writer_namespaces) {
@@ -156,7 +177,7 @@ where
 }
 
 async fn reconcile(
-    found: Arc<GuardedWriter>,
+    found: Arc<WatchedWriter>,
     reconciler: Arc<WriterReconciler>,
 ) -> Result<Action, Error> {
     let (Some(namespace), name) = (found.namespace(), found.name_any()) else {
@@ -164,9 +185,9 @@ async fn reconcile(
     };
     let key = ObjectRef::new(&name).within(&namespace);
     let start = Instant::now();
-    let result = match &found.0 {
-        Ok(_) => Box::pin(reconciler.reconcile(&namespace, &name, &key)).await,
-        Err(invalid) => reconciler.report_invalid(&namespace, &name, invalid).await,
+    let result = match &found.invalid {
+        None => Box::pin(reconciler.reconcile(&namespace, &name, &key)).await,
+        Some(invalid) => reconciler.report_invalid(&namespace, &name, invalid).await,
     };
     let metrics = &reconciler.context.metrics;
     metrics.record_reconcile(metrics::Controller::Writer, result.is_ok(), start.elapsed());
@@ -182,7 +203,7 @@ async fn reconcile(
 
 #[expect(clippy::needless_pass_by_value, reason = "kube requires this signature")]
 fn error_policy(
-    found: Arc<GuardedWriter>,
+    found: Arc<WatchedWriter>,
     error: &Error,
     reconciler: Arc<WriterReconciler>,
 ) -> Action {
@@ -233,6 +254,13 @@ impl WriterReconciler {
             };
             let parent = ParentWriter { writer: &writer, name, namespace };
             let context = &*self.context;
+            if pass.chart_refusal.is_none() {
+                match chart::sync(context, &writer).await? {
+                    SyncOutcome::Unchanged => {}
+                    SyncOutcome::Applied => continue,
+                    SyncOutcome::Refused(message) => pass.chart_refusal = Some(message),
+                }
+            }
             let live = Box::pin(observe::read(context, &self.bindings, parent, &mut pass)).await?;
             let observed = live.observe(parent, &pass)?;
             if let Some(leader) = observed.leader() {
@@ -300,7 +328,7 @@ impl WriterReconciler {
             step,
             WriterAction::Stable
                 | WriterAction::Stall(_)
-                | WriterAction::Wait(WaitReason::Rollout { .. })
+                | WriterAction::Wait(WaitReason::Rollout { .. } | WaitReason::Resume)
         ) && step != &WriterAction::Stall(StallReason::QuorumLost);
         let wait = if is_idle { waits.stats() } else { waits.progress() };
         Action::requeue(apply_jitter(wait, &SystemEntropy))
@@ -311,7 +339,7 @@ impl WriterReconciler {
         &self,
         namespace: &str,
         name: &str,
-        invalid: &kube::core::error_boundary::InvalidObject,
+        invalid: &InvalidObject,
     ) -> Result<Action, Error> {
         let generation = invalid.metadata.generation.unwrap_or_default();
         // The time must be stable, or each status update would trigger another one.

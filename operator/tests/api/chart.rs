@@ -92,6 +92,16 @@ fn openshift_gets_its_dns_port_and_no_fs_group() {
 }
 
 #[test]
+fn writer_security_context_must_be_restricted() {
+    for setting in ["runAsUser=0", "appArmorProfile.type=Unconfined", "seLinuxOptions.type=spc_t"] {
+        let value = format!("--set=writer.podSecurityContext.{setting}");
+        let output = Command::new(HELM).args(["template", CHART, &value]).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains("/writer/podSecurityContext"), "{setting}: {error}");
+    }
+}
+
+#[test]
 fn host_network_avoids_the_kubelet_port_and_keeps_dns() {
     let release = Release::with(&json!({"operator": {"hostNetwork": true}}));
     let pod = &release.operator_pod()["spec"];

@@ -7,9 +7,11 @@
 
 mod authority;
 mod chart;
+mod examples;
 mod issuer;
 mod lease;
 mod program;
 mod scale;
 mod silence;
 mod test_env;
+mod writers;

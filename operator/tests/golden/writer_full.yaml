@@ -97,8 +97,8 @@ spec:
             - {name: PYRAMID_OBJECT_PREFIX, value: "events"}
             - {name: PYRAMID_STORE_ENDPOINT, value: "https://s3.example.com"}
             - {name: PYRAMID_S3_REGION, value: "eu-north-1"}
-            - {name: PYRAMID_STORE_CREDENTIALS, value: "/etc/pyramid/s3"}
-            - {name: PYRAMID_STORE_CA, value: "/etc/pyramid/s3-ca/ca.crt"}
+            - {name: PYRAMID_STORE_CREDENTIALS, value: "/etc/pyramid/store"}
+            - {name: PYRAMID_STORE_CA, value: "/etc/pyramid/store-ca/ca.crt"}
             - {name: PYRAMID_CHUNK_BYTES, value: "1572864"}
             - {name: PYRAMID_CHUNK_AGE_MS, value: "600000"}
             - {name: PYRAMID_WAL_BYTES_MAX, value: "34359738368"}
@@ -137,16 +137,16 @@ spec:
             - {name: data, mountPath: /var/lib/pyramid}
             - {name: tls, mountPath: /etc/pyramid/tls, readOnly: true}
             - {name: kek, mountPath: /etc/pyramid/kek, readOnly: true}
-            - {name: s3, mountPath: /etc/pyramid/s3, readOnly: true}
-            - {name: s3-ca, mountPath: /etc/pyramid/s3-ca, readOnly: true}
+            - {name: store, mountPath: /etc/pyramid/store, readOnly: true}
+            - {name: store-ca, mountPath: /etc/pyramid/store-ca, readOnly: true}
       volumes:
         - name: tls
           secret: {secretName: billing-writer-tls, defaultMode: 288}
         - name: kek
           secret: {secretName: acme-key, defaultMode: 288}
-        - name: s3
+        - name: store
           secret: {secretName: acme-s3, defaultMode: 288}
-        - name: s3-ca
+        - name: store-ca
           configMap: {name: acme-ca, defaultMode: 288}
   volumeClaimTemplates:
     - apiVersion: v1

@@ -9,6 +9,8 @@ metadata:
   {{- if .Values.crds.keep }}
   annotations:
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   {{- end }}
 spec:
   group: pyramid.dev
@@ -270,7 +272,7 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Subscription. Known types are Ready,
-                  ResolvedRefs, Programmed, Delivering and Stalled.
+                  ResolvedRefs, Programmed, Delivering, Paused and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

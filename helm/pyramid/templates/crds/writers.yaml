@@ -9,6 +9,8 @@ metadata:
   {{- if .Values.crds.keep }}
   annotations:
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   {{- end }}
 spec:
   group: pyramid.dev
@@ -152,6 +154,17 @@ spec:
               objectStorage:
                 description: The bucket to which sealed chunks of the log are shipped.
                 properties:
+                  account:
+                    description: >-
+                      The Azure storage account. Required for Azure, and not allowed otherwise.
+                      Immutable.
+                    maxLength: 24
+                    minLength: 3
+                    pattern: ^[a-z0-9]+$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: objectStorage.account is immutable
+                      rule: self == oldSelf
                   archiveIntervalSeconds:
                     description: >-
                       How often new log entries are uploaded to the bucket, in seconds. A loss of all
@@ -162,10 +175,10 @@ spec:
                     minimum: 1
                     type: integer
                   bucket:
-                    description: The name of an existing bucket. Immutable.
+                    description: The name of an existing bucket, or of a container on Azure. Immutable.
                     maxLength: 63
                     minLength: 3
-                    pattern: ^[a-z0-9][a-z0-9.-]*[a-z0-9]$
+                    pattern: ^[a-z0-9][a-z0-9._-]*[a-z0-9]$
                     type: string
                     x-kubernetes-validations:
                     - message: objectStorage.bucket must not contain consecutive dots or be an IP address
@@ -186,9 +199,10 @@ spec:
                     type: object
                   credentialsSecretRef:
                     description: >-
-                      A Secret in the Writer's namespace with the keys "accessKeyId",
-                      "secretAccessKey" and, for temporary credentials, "sessionToken". If unset, the Writer uses the
-                      identity of its service account.
+                      A Secret in the Writer's namespace. For S3 it has the keys "accessKeyId",
+                      "secretAccessKey" and, for temporary credentials, "sessionToken". For GCS it has
+                      "serviceAccountKey", a JSON key, and for Azure "accountKey". If unset, the Writer uses
+                      the identity of its service account.
                     properties:
                       name:
                         description: The name of the referenced object.
@@ -201,9 +215,9 @@ spec:
                     type: object
                   endpoint:
                     description: >-
-                      The URL of an S3-compatible object store, consisting of http or https, a host
-                      and an optional port. Defaults to AWS S3. It can be changed after creation, but
-                      not added or removed.
+                      The URL of the object store, consisting of http or https, a host and an
+                      optional port. Defaults to the provider's public service. It can be changed after
+                      creation, but not added or removed.
                     maxLength: 512
                     minLength: 1
                     type: string
@@ -227,9 +241,19 @@ spec:
                     minLength: 1
                     pattern: ^[A-Za-z0-9_-][A-Za-z0-9._-]*(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*/?$
                     type: string
+                  provider:
+                    default: S3
+                    description: >-
+                      S3 for Amazon S3 and compatible stores, GCS for Google Cloud Storage, or Azure
+                      for Azure Blob Storage. Immutable.
+                    enum:
+                    - S3
+                    - GCS
+                    - Azure
+                    type: string
                   region:
                     description: >-
-                      The region of the bucket, such as "eu-north-1". Defaults to the region
+                      The region of an S3 bucket, such as "eu-north-1". Defaults to the region
                       configured in the environment.
                     maxLength: 64
                     minLength: 1
@@ -254,6 +278,182 @@ spec:
                 - fieldPath: .endpoint
                   message: objectStorage.endpoint cannot be added or removed
                   rule: has(self.endpoint) == has(oldSelf.endpoint)
+                - fieldPath: .provider
+                  message: objectStorage.provider is immutable
+                  rule: self.provider == oldSelf.provider
+                - fieldPath: .account
+                  message: >-
+                    objectStorage.account is required for the provider Azure, and not allowed for
+                    others
+                  rule: has(self.account) == (self.provider == 'Azure')
+                - fieldPath: .region
+                  message: objectStorage.region applies only to the provider S3
+                  rule: "!has(self.region) || self.provider == 'S3'"
+                - fieldPath: .bucket
+                  message: objectStorage.bucket may contain underscores only with the provider GCS
+                  rule: "!self.bucket.contains('_') || self.provider == 'GCS'"
+                - fieldPath: .bucket
+                  message: >-
+                    objectStorage.bucket is an Azure container, and must not contain dots or
+                    consecutive hyphens
+                  rule: self.provider != 'Azure' || !self.bucket.matches('[.]|--')
+              pod:
+                description: >-
+                  The labels, annotations, service account, environment and user of the Pods. A
+                  change restarts the replicas, one at a time.
+                properties:
+                  annotations:
+                    additionalProperties:
+                      maxLength: 2048
+                      type: string
+                    description: >-
+                      Additional annotations. Those of pyramid.dev, AppArmor and seccomp are refused.
+                      Change any annotation for a rolling restart.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: annotations of pyramid.dev, AppArmor and seccomp are not allowed here
+                      rule: >-
+                        self.all(key,
+                        !key.matches('^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                  env:
+                    description: Additional environment variables, such as HTTPS_PROXY.
+                    items:
+                      description: An environment variable.
+                      properties:
+                        name:
+                          description: >-
+                            The name of the variable. Of the Writer's own variables, only PYRAMID_LOG is
+                            allowed.
+                          maxLength: 128
+                          minLength: 1
+                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                          type: string
+                          x-kubernetes-validations:
+                          - message: >-
+                              pod.env must not set AWS_ENDPOINT_URL, AWS_ENDPOINT_URL_S3 or a PYRAMID_
+                              variable other than PYRAMID_LOG; use the fields of the Writer
+                            rule: self == 'PYRAMID_LOG' || !self.matches('^(PYRAMID_|AWS_ENDPOINT_URL(_S3)?$)')
+                        value:
+                          description: The value of the variable.
+                          maxLength: 2048
+                          type: string
+                        valueFrom:
+                          description: The source of the value, which is read when the container starts.
+                          properties:
+                            secretKeyRef:
+                              description: A key of a Secret in the Writer's namespace.
+                              properties:
+                                key:
+                                  description: The key in the Secret.
+                                  maxLength: 253
+                                  minLength: 1
+                                  pattern: ^[A-Za-z0-9._-]+$
+                                  type: string
+                                name:
+                                  description: The name of the Secret.
+                                  maxLength: 253
+                                  minLength: 1
+                                  pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                                  type: string
+                              required:
+                              - key
+                              - name
+                              type: object
+                          required:
+                          - secretKeyRef
+                          type: object
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: a variable in pod.env cannot have both value and valueFrom
+                        rule: "!has(self.value) || !has(self.valueFrom)"
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                  labels:
+                    additionalProperties:
+                      maxLength: 63
+                      pattern: ^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$
+                      type: string
+                    description: Additional labels. Those that the operator or Kubernetes sets are refused.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: >-
+                        pod.labels must not contain labels that Pyramid or Kubernetes sets, such as
+                        app.kubernetes.io/name and pyramid.dev/writer
+                      rule: >-
+                        self.all(key,
+                        !key.matches('^(pyramid[.]dev/|(statefulset|apps)[.]kubernetes[.]io/|(app[.]kubernetes[.]io/(name|instance|part-of|managed-by)|controller-revision-hash)$)'))
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                  securityContext:
+                    description: >-
+                      The user and groups of the Pods. Each field overrides that of the chart value
+                      writer.podSecurityContext.
+                    properties:
+                      fsGroup:
+                        description: The group that owns the volumes.
+                        format: int32
+                        minimum: 1
+                        type: integer
+                      runAsGroup:
+                        description: The primary group ID of the process. Defaults to that of the image.
+                        format: int32
+                        minimum: 1
+                        type: integer
+                      runAsUser:
+                        description: The user ID of the process. Defaults to that of the image.
+                        format: int32
+                        minimum: 1
+                        type: integer
+                      supplementalGroups:
+                        description: Additional group IDs of the process.
+                        items:
+                          format: int32
+                          minimum: 1
+                          type: integer
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                    type: object
+                  serviceAccountAnnotations:
+                    additionalProperties:
+                      maxLength: 2048
+                      type: string
+                    description: >-
+                      Annotations for the service account "NAME-writer", such as
+                      eks.amazonaws.com/role-arn.
+                    maxProperties: 16
+                    type: object
+                    x-kubernetes-validations:
+                    - message: annotations of pyramid.dev, AppArmor and seccomp are not allowed here
+                      rule: >-
+                        self.all(key,
+                        !key.matches('^(pyramid[.]dev|[^/]*security[.](alpha|beta)[.]kubernetes[.]io)/'))
+                    - message: a key must have at most 317 characters
+                      rule: self.all(key, key.size() <= 317)
+                  serviceAccountName:
+                    description: >-
+                      An existing service account to use instead of "NAME-writer", which the operator
+                      creates. It must have the label pyramid.dev/allow-writers=true, and must not be
+                      the operator's.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                    type: string
+                type: object
+                x-kubernetes-validations:
+                - message: >-
+                    pod.serviceAccountAnnotations cannot be combined with pod.serviceAccountName;
+                    annotate that service account yourself
+                  rule: "!has(self.serviceAccountName) || !has(self.serviceAccountAnnotations)"
               recoverFrom:
                 description: >-
                   Recovers the data of a lost Writer from the bucket, using the objectStorage and
@@ -330,6 +530,571 @@ spec:
               scheduling:
                 description: Constrains the nodes on which replicas may run.
                 properties:
+                  affinity:
+                    description: >-
+                      The affinity of the replica Pods, in addition to a preference for nodes without
+                      another replica. Pod affinity and anti-affinity apply only to Pods in the
+                      Writer's namespace.
+                    properties:
+                      nodeAffinity:
+                        description: Describes node affinity scheduling rules for the pod.
+                        properties:
+                          preferredDuringSchedulingIgnoredDuringExecution:
+                            description: >-
+                              The scheduler will prefer to schedule pods to nodes that satisfy the affinity
+                              expressions specified by this field, but it may choose a node that violates one or
+                              more of the expressions.
+                            items:
+                              description: >-
+                                An empty preferred scheduling term matches all objects with implicit weight 0
+                                (i.e.
+                              properties:
+                                preference:
+                                  description: A node selector term, associated with the corresponding weight.
+                                  properties:
+                                    matchExpressions:
+                                      description: A list of node selector requirements by node's labels.
+                                      items:
+                                        description: >-
+                                          A node selector requirement is a selector that contains values, a key, and an
+                                          operator that relates the key and values.
+                                        properties:
+                                          key:
+                                            description: The label key that the selector applies to.
+                                            maxLength: 317
+                                            type: string
+                                          operator:
+                                            description: Represents a key's relationship to a set of values.
+                                            maxLength: 317
+                                            type: string
+                                          values:
+                                            description: An array of string values.
+                                            items:
+                                              maxLength: 63
+                                              type: string
+                                            maxItems: 16
+                                            type: array
+                                            x-kubernetes-list-type: atomic
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    matchFields:
+                                      description: A list of node selector requirements by node's fields.
+                                      items:
+                                        description: >-
+                                          A node selector requirement is a selector that contains values, a key, and an
+                                          operator that relates the key and values.
+                                        properties:
+                                          key:
+                                            description: The label key that the selector applies to.
+                                            maxLength: 317
+                                            type: string
+                                          operator:
+                                            description: Represents a key's relationship to a set of values.
+                                            maxLength: 317
+                                            type: string
+                                          values:
+                                            description: An array of string values.
+                                            items:
+                                              maxLength: 63
+                                              type: string
+                                            maxItems: 16
+                                            type: array
+                                            x-kubernetes-list-type: atomic
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                  type: object
+                                weight:
+                                  description: >-
+                                    Weight associated with matching the corresponding nodeSelectorTerm, in the
+                                    range 1-100.
+                                  format: int32
+                                  type: integer
+                              required:
+                              - preference
+                              - weight
+                              type: object
+                            maxItems: 4
+                            type: array
+                            x-kubernetes-list-type: atomic
+                          requiredDuringSchedulingIgnoredDuringExecution:
+                            description: >-
+                              If the affinity requirements specified by this field are not met at scheduling
+                              time, the pod will not be scheduled onto the node.
+                            properties:
+                              nodeSelectorTerms:
+                                description: Required.
+                                items:
+                                  description: A null or empty node selector term matches no objects.
+                                  properties:
+                                    matchExpressions:
+                                      description: A list of node selector requirements by node's labels.
+                                      items:
+                                        description: >-
+                                          A node selector requirement is a selector that contains values, a key, and an
+                                          operator that relates the key and values.
+                                        properties:
+                                          key:
+                                            description: The label key that the selector applies to.
+                                            maxLength: 317
+                                            type: string
+                                          operator:
+                                            description: Represents a key's relationship to a set of values.
+                                            maxLength: 317
+                                            type: string
+                                          values:
+                                            description: An array of string values.
+                                            items:
+                                              maxLength: 63
+                                              type: string
+                                            maxItems: 16
+                                            type: array
+                                            x-kubernetes-list-type: atomic
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    matchFields:
+                                      description: A list of node selector requirements by node's fields.
+                                      items:
+                                        description: >-
+                                          A node selector requirement is a selector that contains values, a key, and an
+                                          operator that relates the key and values.
+                                        properties:
+                                          key:
+                                            description: The label key that the selector applies to.
+                                            maxLength: 317
+                                            type: string
+                                          operator:
+                                            description: Represents a key's relationship to a set of values.
+                                            maxLength: 317
+                                            type: string
+                                          values:
+                                            description: An array of string values.
+                                            items:
+                                              maxLength: 63
+                                              type: string
+                                            maxItems: 16
+                                            type: array
+                                            x-kubernetes-list-type: atomic
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                  type: object
+                                maxItems: 4
+                                type: array
+                                x-kubernetes-list-type: atomic
+                            required:
+                            - nodeSelectorTerms
+                            type: object
+                        type: object
+                      podAffinity:
+                        description: Describes pod affinity scheduling rules (e.g.
+                        properties:
+                          preferredDuringSchedulingIgnoredDuringExecution:
+                            description: >-
+                              The scheduler will prefer to schedule pods to nodes that satisfy the affinity
+                              expressions specified by this field, but it may choose a node that violates one or
+                              more of the expressions.
+                            items:
+                              description: >-
+                                The weights of all of the matched WeightedPodAffinityTerm fields are added
+                                per-node to find the most preferred node(s)
+                              properties:
+                                podAffinityTerm:
+                                  description: Required.
+                                  properties:
+                                    labelSelector:
+                                      description: A label query over a set of resources, in this case pods.
+                                      properties:
+                                        matchExpressions:
+                                          description: matchExpressions is a list of label selector requirements.
+                                          items:
+                                            description: >-
+                                              A label selector requirement is a selector that contains values, a key, and an
+                                              operator that relates the key and values.
+                                            properties:
+                                              key:
+                                                description: key is the label key that the selector applies to.
+                                                maxLength: 317
+                                                type: string
+                                              operator:
+                                                description: operator represents a key's relationship to a set of values.
+                                                maxLength: 317
+                                                type: string
+                                              values:
+                                                description: values is an array of string values.
+                                                items:
+                                                  maxLength: 63
+                                                  type: string
+                                                maxItems: 16
+                                                type: array
+                                                x-kubernetes-list-type: atomic
+                                            required:
+                                            - key
+                                            - operator
+                                            type: object
+                                          maxItems: 4
+                                          type: array
+                                          x-kubernetes-list-type: atomic
+                                        matchLabels:
+                                          additionalProperties:
+                                            maxLength: 63
+                                            type: string
+                                          description: matchLabels is a map of {key,value} pairs.
+                                          maxProperties: 4
+                                          type: object
+                                          x-kubernetes-validations:
+                                          - message: a key must have at most 317 characters
+                                            rule: self.all(key, key.size() <= 317)
+                                      type: object
+                                    matchLabelKeys:
+                                      description: >-
+                                        MatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                        into consideration.
+                                      items:
+                                        maxLength: 317
+                                        type: string
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    mismatchLabelKeys:
+                                      description: >-
+                                        MismatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                        into consideration.
+                                      items:
+                                        maxLength: 317
+                                        type: string
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    topologyKey:
+                                      description: >-
+                                        This pod should be co-located (affinity) or not co-located (anti-affinity) with
+                                        the pods matching the labelSelector in the specified namespaces, where
+                                        co-located is defined as running on a node whose value of the label with key topologyKey
+                                        matches that of any node on which any of the selected pods is running.
+                                      maxLength: 317
+                                      type: string
+                                  required:
+                                  - topologyKey
+                                  type: object
+                                weight:
+                                  description: >-
+                                    weight associated with matching the corresponding podAffinityTerm, in the range
+                                    1-100.
+                                  format: int32
+                                  type: integer
+                              required:
+                              - podAffinityTerm
+                              - weight
+                              type: object
+                            maxItems: 4
+                            type: array
+                            x-kubernetes-list-type: atomic
+                          requiredDuringSchedulingIgnoredDuringExecution:
+                            description: >-
+                              If the affinity requirements specified by this field are not met at scheduling
+                              time, the pod will not be scheduled onto the node.
+                            items:
+                              description: >-
+                                Defines a set of pods (namely those matching the labelSelector relative to the
+                                given namespace(s)) that this pod should be co-located (affinity) or not
+                                co-located (anti-affinity) with, where co-located is defined as running on a node whose
+                                value of the label with key <topologyKey> matches that of any node on which a pod
+                                of the set of pods is running
+                              properties:
+                                labelSelector:
+                                  description: A label query over a set of resources, in this case pods.
+                                  properties:
+                                    matchExpressions:
+                                      description: matchExpressions is a list of label selector requirements.
+                                      items:
+                                        description: >-
+                                          A label selector requirement is a selector that contains values, a key, and an
+                                          operator that relates the key and values.
+                                        properties:
+                                          key:
+                                            description: key is the label key that the selector applies to.
+                                            maxLength: 317
+                                            type: string
+                                          operator:
+                                            description: operator represents a key's relationship to a set of values.
+                                            maxLength: 317
+                                            type: string
+                                          values:
+                                            description: values is an array of string values.
+                                            items:
+                                              maxLength: 63
+                                              type: string
+                                            maxItems: 16
+                                            type: array
+                                            x-kubernetes-list-type: atomic
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    matchLabels:
+                                      additionalProperties:
+                                        maxLength: 63
+                                        type: string
+                                      description: matchLabels is a map of {key,value} pairs.
+                                      maxProperties: 4
+                                      type: object
+                                      x-kubernetes-validations:
+                                      - message: a key must have at most 317 characters
+                                        rule: self.all(key, key.size() <= 317)
+                                  type: object
+                                matchLabelKeys:
+                                  description: >-
+                                    MatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                    into consideration.
+                                  items:
+                                    maxLength: 317
+                                    type: string
+                                  maxItems: 4
+                                  type: array
+                                  x-kubernetes-list-type: atomic
+                                mismatchLabelKeys:
+                                  description: >-
+                                    MismatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                    into consideration.
+                                  items:
+                                    maxLength: 317
+                                    type: string
+                                  maxItems: 4
+                                  type: array
+                                  x-kubernetes-list-type: atomic
+                                topologyKey:
+                                  description: >-
+                                    This pod should be co-located (affinity) or not co-located (anti-affinity) with
+                                    the pods matching the labelSelector in the specified namespaces, where
+                                    co-located is defined as running on a node whose value of the label with key topologyKey
+                                    matches that of any node on which any of the selected pods is running.
+                                  maxLength: 317
+                                  type: string
+                              required:
+                              - topologyKey
+                              type: object
+                            maxItems: 4
+                            type: array
+                            x-kubernetes-list-type: atomic
+                        type: object
+                      podAntiAffinity:
+                        description: Describes pod anti-affinity scheduling rules (e.g.
+                        properties:
+                          preferredDuringSchedulingIgnoredDuringExecution:
+                            description: >-
+                              The scheduler will prefer to schedule pods to nodes that satisfy the
+                              anti-affinity expressions specified by this field, but it may choose a node that violates
+                              one or more of the expressions.
+                            items:
+                              description: >-
+                                The weights of all of the matched WeightedPodAffinityTerm fields are added
+                                per-node to find the most preferred node(s)
+                              properties:
+                                podAffinityTerm:
+                                  description: Required.
+                                  properties:
+                                    labelSelector:
+                                      description: A label query over a set of resources, in this case pods.
+                                      properties:
+                                        matchExpressions:
+                                          description: matchExpressions is a list of label selector requirements.
+                                          items:
+                                            description: >-
+                                              A label selector requirement is a selector that contains values, a key, and an
+                                              operator that relates the key and values.
+                                            properties:
+                                              key:
+                                                description: key is the label key that the selector applies to.
+                                                maxLength: 317
+                                                type: string
+                                              operator:
+                                                description: operator represents a key's relationship to a set of values.
+                                                maxLength: 317
+                                                type: string
+                                              values:
+                                                description: values is an array of string values.
+                                                items:
+                                                  maxLength: 63
+                                                  type: string
+                                                maxItems: 16
+                                                type: array
+                                                x-kubernetes-list-type: atomic
+                                            required:
+                                            - key
+                                            - operator
+                                            type: object
+                                          maxItems: 4
+                                          type: array
+                                          x-kubernetes-list-type: atomic
+                                        matchLabels:
+                                          additionalProperties:
+                                            maxLength: 63
+                                            type: string
+                                          description: matchLabels is a map of {key,value} pairs.
+                                          maxProperties: 4
+                                          type: object
+                                          x-kubernetes-validations:
+                                          - message: a key must have at most 317 characters
+                                            rule: self.all(key, key.size() <= 317)
+                                      type: object
+                                    matchLabelKeys:
+                                      description: >-
+                                        MatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                        into consideration.
+                                      items:
+                                        maxLength: 317
+                                        type: string
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    mismatchLabelKeys:
+                                      description: >-
+                                        MismatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                        into consideration.
+                                      items:
+                                        maxLength: 317
+                                        type: string
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    topologyKey:
+                                      description: >-
+                                        This pod should be co-located (affinity) or not co-located (anti-affinity) with
+                                        the pods matching the labelSelector in the specified namespaces, where
+                                        co-located is defined as running on a node whose value of the label with key topologyKey
+                                        matches that of any node on which any of the selected pods is running.
+                                      maxLength: 317
+                                      type: string
+                                  required:
+                                  - topologyKey
+                                  type: object
+                                weight:
+                                  description: >-
+                                    weight associated with matching the corresponding podAffinityTerm, in the range
+                                    1-100.
+                                  format: int32
+                                  type: integer
+                              required:
+                              - podAffinityTerm
+                              - weight
+                              type: object
+                            maxItems: 4
+                            type: array
+                            x-kubernetes-list-type: atomic
+                          requiredDuringSchedulingIgnoredDuringExecution:
+                            description: >-
+                              If the anti-affinity requirements specified by this field are not met at
+                              scheduling time, the pod will not be scheduled onto the node.
+                            items:
+                              description: >-
+                                Defines a set of pods (namely those matching the labelSelector relative to the
+                                given namespace(s)) that this pod should be co-located (affinity) or not
+                                co-located (anti-affinity) with, where co-located is defined as running on a node whose
+                                value of the label with key <topologyKey> matches that of any node on which a pod
+                                of the set of pods is running
+                              properties:
+                                labelSelector:
+                                  description: A label query over a set of resources, in this case pods.
+                                  properties:
+                                    matchExpressions:
+                                      description: matchExpressions is a list of label selector requirements.
+                                      items:
+                                        description: >-
+                                          A label selector requirement is a selector that contains values, a key, and an
+                                          operator that relates the key and values.
+                                        properties:
+                                          key:
+                                            description: key is the label key that the selector applies to.
+                                            maxLength: 317
+                                            type: string
+                                          operator:
+                                            description: operator represents a key's relationship to a set of values.
+                                            maxLength: 317
+                                            type: string
+                                          values:
+                                            description: values is an array of string values.
+                                            items:
+                                              maxLength: 63
+                                              type: string
+                                            maxItems: 16
+                                            type: array
+                                            x-kubernetes-list-type: atomic
+                                        required:
+                                        - key
+                                        - operator
+                                        type: object
+                                      maxItems: 4
+                                      type: array
+                                      x-kubernetes-list-type: atomic
+                                    matchLabels:
+                                      additionalProperties:
+                                        maxLength: 63
+                                        type: string
+                                      description: matchLabels is a map of {key,value} pairs.
+                                      maxProperties: 4
+                                      type: object
+                                      x-kubernetes-validations:
+                                      - message: a key must have at most 317 characters
+                                        rule: self.all(key, key.size() <= 317)
+                                  type: object
+                                matchLabelKeys:
+                                  description: >-
+                                    MatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                    into consideration.
+                                  items:
+                                    maxLength: 317
+                                    type: string
+                                  maxItems: 4
+                                  type: array
+                                  x-kubernetes-list-type: atomic
+                                mismatchLabelKeys:
+                                  description: >-
+                                    MismatchLabelKeys is a set of pod label keys to select which pods will be taken
+                                    into consideration.
+                                  items:
+                                    maxLength: 317
+                                    type: string
+                                  maxItems: 4
+                                  type: array
+                                  x-kubernetes-list-type: atomic
+                                topologyKey:
+                                  description: >-
+                                    This pod should be co-located (affinity) or not co-located (anti-affinity) with
+                                    the pods matching the labelSelector in the specified namespaces, where
+                                    co-located is defined as running on a node whose value of the label with key topologyKey
+                                    matches that of any node on which any of the selected pods is running.
+                                  maxLength: 317
+                                  type: string
+                              required:
+                              - topologyKey
+                              type: object
+                            maxItems: 4
+                            type: array
+                            x-kubernetes-list-type: atomic
+                        type: object
+                    type: object
                   nodeSelector:
                     additionalProperties:
                       maxLength: 317
@@ -340,6 +1105,19 @@ spec:
                     x-kubernetes-validations:
                     - message: a key must have at most 317 characters
                       rule: self.all(key, key.size() <= 317)
+                  priorityClassName:
+                    description: >-
+                      The PriorityClass of the replica Pods. It must exist, and must not be a system
+                      class.
+                    maxLength: 253
+                    minLength: 1
+                    pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        scheduling.priorityClassName must not be a system class, which could preempt
+                        the cluster's own Pods; create a PriorityClass
+                      rule: "!self.startsWith('system-')"
                   tolerations:
                     description: The tolerations of the replica Pods.
                     items:
@@ -383,6 +1161,107 @@ spec:
                           type: string
                       type: object
                     maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  topologySpreadConstraints:
+                    description: >-
+                      Replaces the default constraints, which spread replicas over zones and nodes
+                      where possible. A constraint without a labelSelector selects the Writer's Pods.
+                    items:
+                      description: >-
+                        TopologySpreadConstraint specifies how to spread matching pods among the given
+                        topology.
+                      properties:
+                        labelSelector:
+                          description: LabelSelector is used to find matching pods.
+                          properties:
+                            matchExpressions:
+                              description: matchExpressions is a list of label selector requirements.
+                              items:
+                                description: >-
+                                  A label selector requirement is a selector that contains values, a key, and an
+                                  operator that relates the key and values.
+                                properties:
+                                  key:
+                                    description: key is the label key that the selector applies to.
+                                    maxLength: 317
+                                    type: string
+                                  operator:
+                                    description: operator represents a key's relationship to a set of values.
+                                    maxLength: 317
+                                    type: string
+                                  values:
+                                    description: values is an array of string values.
+                                    items:
+                                      maxLength: 63
+                                      type: string
+                                    maxItems: 16
+                                    type: array
+                                    x-kubernetes-list-type: atomic
+                                required:
+                                - key
+                                - operator
+                                type: object
+                              maxItems: 4
+                              type: array
+                              x-kubernetes-list-type: atomic
+                            matchLabels:
+                              additionalProperties:
+                                maxLength: 63
+                                type: string
+                              description: matchLabels is a map of {key,value} pairs.
+                              maxProperties: 4
+                              type: object
+                              x-kubernetes-validations:
+                              - message: a key must have at most 317 characters
+                                rule: self.all(key, key.size() <= 317)
+                          type: object
+                        matchLabelKeys:
+                          description: >-
+                            MatchLabelKeys is a set of pod label keys to select the pods over which
+                            spreading will be calculated.
+                          items:
+                            maxLength: 317
+                            type: string
+                          maxItems: 4
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        maxSkew:
+                          description: MaxSkew describes the degree to which pods may be unevenly distributed.
+                          format: int32
+                          type: integer
+                        minDomains:
+                          description: MinDomains indicates a minimum number of eligible domains.
+                          format: int32
+                          type: integer
+                        nodeAffinityPolicy:
+                          description: >-
+                            NodeAffinityPolicy indicates how we will treat Pod's nodeAffinity/nodeSelector
+                            when calculating pod topology spread skew.
+                          maxLength: 317
+                          type: string
+                        nodeTaintsPolicy:
+                          description: >-
+                            NodeTaintsPolicy indicates how we will treat node taints when calculating pod
+                            topology spread skew.
+                          maxLength: 317
+                          type: string
+                        topologyKey:
+                          description: TopologyKey is the key of node labels.
+                          maxLength: 317
+                          type: string
+                        whenUnsatisfiable:
+                          description: >-
+                            WhenUnsatisfiable indicates how to deal with a pod if it doesn't satisfy the
+                            spread constraint.
+                          maxLength: 317
+                          type: string
+                      required:
+                      - maxSkew
+                      - topologyKey
+                      - whenUnsatisfiable
+                      type: object
+                    maxItems: 4
                     type: array
                     x-kubernetes-list-type: atomic
                 type: object
@@ -462,8 +1341,8 @@ spec:
               conditions:
                 description: >-
                   The current conditions of the Writer. Known types are Ready, Degraded,
-                  Progressing, StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Deleting and
-                  Stalled.
+                  Progressing, StorageReady, ObjectStorageReady, ReplicasSpread, Drained, Paused,
+                  ChartValuesApplied, Deleting and Stalled.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

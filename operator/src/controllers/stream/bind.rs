@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use pyramid_crds::writer::DEFAULT_NAME;
 use pyramid_crds::{Writer, annotation};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::controllers::cache::writers::{WriterName, allows_namespace};
 use crate::settings::DefaultWriter;
@@ -66,21 +66,13 @@ pub(super) fn select_writer(
             annotation::TRUE
         ));
     }
-    let spec = settings.spec.as_ref().and_then(Value::as_object);
-    let bucket = |spec: &&Map<String, Value>| {
-        let bucket = spec.get("objectStorage").and_then(|storage| storage.get("bucket"));
-        bucket.and_then(Value::as_str).is_some_and(|bucket| !bucket.is_empty())
-    };
-    let Some(spec) = spec.filter(bucket) else {
+    let Some(spec) = settings.writer_spec() else {
         return WriterSelection::NoObjectStorage(format!(
             "The default Writer needs a bucket: helm upgrade pyramid <chart> -n \
              {operator_namespace} --reset-then-reuse-values --set \
              defaultWriter.spec.objectStorage.bucket=<bucket>"
         ));
     };
-    let mut spec = spec.clone();
-    // The default Writer serves all namespaces unless the chart values restrict it.
-    spec.entry("allowedStreams").or_insert_with(|| json!({ "from": "All" }));
     WriterSelection::Create(spec)
 }
 
@@ -98,7 +90,7 @@ fn age_sort_key(writer: &Writer) -> (bool, Option<&Time>) {
 }
 
 /// Explains why the existing Writer named `default` cannot serve this Stream. The operator never
-/// edits that Writer, because any change to it is assumed to be intentional.
+/// reverts a change to that Writer, because it is assumed to be intentional.
 fn unusable_reason(default: &Writer, namespace: &str, operator_namespace: &str) -> String {
     let name = WriterName::from_writer(default);
     if default.metadata.deletion_timestamp.is_some() {
@@ -120,6 +112,8 @@ fn unusable_reason(default: &Writer, namespace: &str, operator_namespace: &str) 
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     const OPERATOR_NAMESPACE: &str = "pyramid-system";

@@ -10,6 +10,8 @@
 //!
 //! The objects contain no timestamps or history, so applying them is idempotent.
 
+mod pod_settings;
+
 use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
@@ -18,11 +20,11 @@ use k8s_openapi::api::apps::v1::{
     StatefulSetUpdateStrategy,
 };
 use k8s_openapi::api::core::v1::{
-    Affinity, Capabilities, ConfigMapVolumeSource, Container, ContainerPort, EnvVar, EnvVarSource,
+    Capabilities, ConfigMapVolumeSource, Container, ContainerPort, EnvVar, EnvVarSource,
     HTTPGetAction, LocalObjectReference, ObjectFieldSelector, PersistentVolumeClaim,
-    PersistentVolumeClaimSpec, PodAffinityTerm, PodAntiAffinity, PodSecurityContext, PodSpec,
-    PodTemplateSpec, Probe, ResourceRequirements, SeccompProfile, Secret, SecretVolumeSource,
-    SecurityContext, Service, ServiceAccount, ServicePort, ServiceSpec, TopologySpreadConstraint,
+    PersistentVolumeClaimSpec, PodAffinityTerm, PodSecurityContext, PodSpec, PodTemplateSpec,
+    Probe, ResourceRequirements, SeccompProfile, Secret, SecretVolumeSource, SecurityContext,
+    Service, ServiceAccount, ServicePort, ServiceSpec, TopologySpreadConstraint,
     Volume as PodVolume, VolumeMount, VolumeResourceRequirements, WeightedPodAffinityTerm,
 };
 use k8s_openapi::api::networking::v1::{
@@ -161,13 +163,18 @@ impl ParentWriter<'_> {
 }
 
 /// Builds the Pods' service account. It has no permissions in the cluster. A cloud provider may
-/// grant it access to the object store through annotations, which the operator preserves.
+/// grant it access to the object store through annotations. The operator preserves those that
+/// are not from the spec.
 pub(crate) fn service_account(
     parent: ParentWriter<'_>,
     existing_uid: Option<&str>,
 ) -> ServiceAccount {
+    let settings = parent.writer.spec.pod.as_ref();
     ServiceAccount {
-        metadata: parent.metadata(parent.names().base(), existing_uid),
+        metadata: ObjectMeta {
+            annotations: settings.and_then(|pod| pod.service_account_annotations.clone()),
+            ..parent.metadata(parent.names().base(), existing_uid)
+        },
         automount_service_account_token: Some(false),
         ..ServiceAccount::default()
     }
@@ -314,8 +321,8 @@ const SECRET_MODE: i32 = 0o440;
 const DATA_PATH: &str = "/var/lib/pyramid";
 const TLS_PATH: &str = "/etc/pyramid/tls";
 const KEK_PATH: &str = "/etc/pyramid/kek";
-const S3_CREDENTIALS_PATH: &str = "/etc/pyramid/s3";
-const S3_CA_PATH: &str = "/etc/pyramid/s3-ca";
+const STORE_CREDENTIALS_PATH: &str = "/etc/pyramid/store";
+const STORE_CA_PATH: &str = "/etc/pyramid/store-ca";
 
 /// The name of the claim template, which is also the prefix of the claim's name.
 const DATA_CLAIM: &str = "data";
@@ -348,6 +355,9 @@ pub(crate) fn stateful_set(
 ) -> StatefulSet {
     let names = parent.names();
     let retain = || Some("Retain".to_owned());
+    let metadata = pod_settings::metadata(&parent.writer.spec, pod_labels(parent.name));
+    let mut spec = pod(parent, settings, volume.bytes);
+    pod_settings::apply(parent, &mut spec);
     StatefulSet {
         metadata: parent.metadata(names.base(), existing_uid),
         spec: Some(StatefulSetSpec {
@@ -368,13 +378,7 @@ pub(crate) fn stateful_set(
                 },
             ),
             selector: label_selector(parent.name),
-            template: PodTemplateSpec {
-                metadata: Some(ObjectMeta {
-                    labels: Some(pod_labels(parent.name)),
-                    ..ObjectMeta::default()
-                }),
-                spec: Some(pod(parent, settings, volume.bytes)),
-            },
+            template: PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) },
             volume_claim_templates: Some(vec![claim(parent, volume.claim_size)]),
             ..StatefulSetSpec::default()
         }),
@@ -408,8 +412,6 @@ fn claim(parent: ParentWriter<'_>, size: &str) -> PersistentVolumeClaim {
 }
 
 fn pod(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> PodSpec {
-    let spec = &parent.writer.spec;
-    let scheduling = spec.scheduling.clone().unwrap_or_default();
     let pull_secrets: Vec<_> = settings
         .image_pull_secrets
         .iter()
@@ -431,14 +433,11 @@ fn pod(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> PodS
             }),
             ..settings.writer_security_context.clone()
         }),
-        node_selector: scheduling.node_selector,
-        tolerations: scheduling.tolerations,
         topology_spread_constraints: Some(
             ["topology.kubernetes.io/zone", HOSTNAME_LABEL]
                 .map(|key| spread_constraint(parent.name, key))
                 .into(),
         ),
-        affinity: Some(anti_affinity(parent.name)),
         containers: vec![container(parent, settings, volume_bytes)],
         volumes: Some(volumes(parent)),
         ..PodSpec::default()
@@ -447,18 +446,13 @@ fn pod(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> PodS
 
 /// Builds a preference for nodes without another replica. A spread constraint alone is easily
 /// outweighed by the free resources of a node.
-fn anti_affinity(writer: &str) -> Affinity {
+fn anti_affinity(writer: &str) -> WeightedPodAffinityTerm {
     let pod_affinity_term = PodAffinityTerm {
         label_selector: Some(label_selector(writer)),
         topology_key: HOSTNAME_LABEL.to_owned(),
         ..PodAffinityTerm::default()
     };
-    let preferred = vec![WeightedPodAffinityTerm { weight: 100, pod_affinity_term }];
-    let pod_anti_affinity = Some(PodAntiAffinity {
-        preferred_during_scheduling_ignored_during_execution: Some(preferred),
-        ..PodAntiAffinity::default()
-    });
-    Affinity { pod_anti_affinity, ..Affinity::default() }
+    WeightedPodAffinityTerm { weight: 100, pod_affinity_term }
 }
 
 /// Builds a soft topology spread constraint. A strict one could keep a Pod from the only node that
@@ -553,15 +547,18 @@ fn probe(path: &str, period_seconds: i32, timeout_seconds: i32, failure_threshol
 /// but reject unknown flags, which would break Writers with a pinned image after an operator
 /// upgrade.
 fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64) -> Vec<EnvVar> {
+    let storage = &parent.writer.spec.object_storage;
     let ObjectStorage {
         archive_interval_seconds,
-        bucket,
+        provider: _,
+        account: _,
+        bucket: _,
         prefix,
         region,
         endpoint,
         credentials_secret_ref,
         ca_config_map_ref,
-    } = &parent.writer.spec.object_storage;
+    } = storage;
     let prefix = prefix.clone().unwrap_or_else(|| format!("{}/{}", parent.namespace, parent.name));
     let ChunkLimits { size, max_age_seconds } =
         parent.writer.spec.chunks.clone().unwrap_or_default();
@@ -577,15 +574,15 @@ fn environment(parent: ParentWriter<'_>, settings: &Settings, volume_bytes: u64)
         ("OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("TLS", Some(TLS_PATH.to_owned())),
         ("KEK_FILE", Some(KEK_PATH.to_owned())),
-        ("OBJECT_STORE", Some(format!("s3://{bucket}"))),
+        ("OBJECT_STORE", Some(storage.url())),
         ("OBJECT_PREFIX", Some(prefix)),
         ("STORE_ENDPOINT", endpoint.clone()),
         ("S3_REGION", region.clone()),
         (
             "STORE_CREDENTIALS",
-            credentials_secret_ref.as_ref().map(|_| S3_CREDENTIALS_PATH.to_owned()),
+            credentials_secret_ref.as_ref().map(|_| STORE_CREDENTIALS_PATH.to_owned()),
         ),
-        ("STORE_CA", ca_config_map_ref.as_ref().map(|_| format!("{S3_CA_PATH}/{CA_KEY}"))),
+        ("STORE_CA", ca_config_map_ref.as_ref().map(|_| format!("{STORE_CA_PATH}/{CA_KEY}"))),
         ("ARCHIVE_INTERVAL_MS", archive_interval_seconds.map(|seconds| format!("{seconds}000"))),
         ("CHUNK_BYTES", chunk_bytes.map(|bytes| bytes.to_string())),
         ("CHUNK_AGE_MS", max_age_seconds.map(|seconds| format!("{seconds}000"))),
@@ -621,9 +618,9 @@ fn mounts(objects: &ObjectStorage) -> Vec<VolumeMount> {
         mount("kek", KEK_PATH, true),
     ];
     mounts.extend(
-        objects.credentials_secret_ref.iter().map(|_| mount("s3", S3_CREDENTIALS_PATH, true)),
+        objects.credentials_secret_ref.iter().map(|_| mount("store", STORE_CREDENTIALS_PATH, true)),
     );
-    mounts.extend(objects.ca_config_map_ref.iter().map(|_| mount("s3-ca", S3_CA_PATH, true)));
+    mounts.extend(objects.ca_config_map_ref.iter().map(|_| mount("store-ca", STORE_CA_PATH, true)));
     mounts
 }
 
@@ -643,11 +640,11 @@ fn volumes(parent: ParentWriter<'_>) -> Vec<PodVolume> {
     let mut volumes =
         vec![secret("tls", &names.tls()), secret("kek", &kek.unwrap_or_else(|| names.kek()))];
     if let Some(reference) = &spec.object_storage.credentials_secret_ref {
-        volumes.push(secret("s3", &reference.name));
+        volumes.push(secret("store", &reference.name));
     }
     if let Some(reference) = &spec.object_storage.ca_config_map_ref {
         volumes.push(PodVolume {
-            name: "s3-ca".to_owned(),
+            name: "store-ca".to_owned(),
             config_map: Some(ConfigMapVolumeSource {
                 name: reference.name.clone(),
                 default_mode: Some(SECRET_MODE),

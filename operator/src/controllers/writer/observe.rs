@@ -23,9 +23,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::core::DeserializeGuard;
 use kube::{Api, Resource, ResourceExt};
-use pyramid_crds::writer::{
-    CA_KEY, CREDENTIALS_ACCESS_KEY_ID, CREDENTIALS_SECRET_ACCESS_KEY, Role, pod_ordinal,
-};
+use pyramid_crds::writer::{CA_KEY, Role, pod_ordinal};
 use pyramid_crds::{Stream, Writer, annotation, finalizer, label};
 use pyramid_protocol::{Clock as _, SystemClock};
 use serde::de::DeserializeOwned;
@@ -39,7 +37,9 @@ use super::state::{
     SLOTS, Scale,
 };
 use crate::context::Context;
+use crate::controllers::bootstrap::{CA_BUNDLE_BYTES_MAX, ca_bundle};
 use crate::controllers::cache::writers::{StreamBindings, WriterName, allows_namespace};
+use crate::controllers::pause;
 use crate::kubernetes::{PAGE_LEN, quantity};
 use crate::writer_client::AdminError;
 
@@ -51,6 +51,8 @@ const QUORUM_LOSS_DELAY: Duration = Duration::from_secs(30);
 pub(crate) struct PassProgress {
     pub(crate) applied: Option<Scale>,
     pub(crate) is_tls_applied: bool,
+    /// Why the chart values could not be applied to the default Writer.
+    pub(crate) chart_refusal: Option<String>,
     /// The error of each replica that was unreachable. Asking again would delay every step.
     pub(crate) unreachable: [Option<AdminError>; SLOTS],
 }
@@ -74,6 +76,10 @@ pub(crate) struct LiveObjects {
     pub(crate) slots: Vec<LiveSlot>,
     pub(crate) streams: usize,
     pub(crate) rollout_blocker: Option<WriterName>,
+    /// Why the Writer may not use the service account that its spec names.
+    pub(crate) account_refusal: Option<String>,
+    /// Why the chart values could not be applied to the default Writer.
+    pub(crate) chart_refusal: Option<String>,
 }
 
 /// A Secret or ConfigMap that the spec references but that is missing or incomplete.
@@ -89,6 +95,7 @@ pub(crate) enum InputKind {
     Key,
     Credentials,
     CaBundle,
+    Variable,
 }
 
 /// Reads all objects of a Writer and queries its replicas.
@@ -138,6 +145,8 @@ pub(crate) async fn read(
         slots,
         streams: 0,
         rollout_blocker,
+        account_refusal: reader.check_service_account(parent.writer).await?,
+        chart_refusal: pass.chart_refusal.clone(),
     };
     live.streams = if is_deleting {
         // This count decides whether volumes are deleted, so it must not come from the cache.
@@ -219,6 +228,13 @@ impl InputReader<'_> {
         Ok(rollout::find_blocker(writer, &candidates, settings))
     }
 
+    async fn check_service_account(&self, writer: &Writer) -> Result<Option<String>, Error> {
+        let named = writer.spec.pod.as_ref().and_then(|pod| pod.service_account_name.as_deref());
+        let Some(name) = named else { return Ok(None) };
+        let account = self.get::<ServiceAccount>(name).await?;
+        Ok(account_refusal(self.namespace, name, account.as_ref(), &self.context.namespace))
+    }
+
     async fn is_namespace_terminating(&self) -> Result<bool, Error> {
         let api = Api::<Namespace>::all(self.context.client.clone());
         let read = api.get_opt(self.namespace).await;
@@ -261,22 +277,28 @@ impl InputReader<'_> {
         if let Some(reference) = &writer.spec.object_storage.credentials_secret_ref {
             let name = &reference.name;
             let secret: Option<Secret> = self.get(name).await?;
-            let keys = [CREDENTIALS_ACCESS_KEY_ID, CREDENTIALS_SECRET_ACCESS_KEY];
+            let keys = writer.spec.object_storage.provider.credential_keys();
+            if !secret.is_some_and(|secret| has_keys(&secret, keys)) {
+                miss(InputKind::Credentials, describe_secret(namespace, name, keys));
+            }
+        }
+        let variables = writer.spec.pod.as_ref().map(|pod| &*pod.env).unwrap_or_default();
+        for variable in variables {
+            let Some(source) = &variable.value_from else { continue };
+            let (name, keys) = (&source.secret_key_ref.name, [&*source.secret_key_ref.key]);
+            let secret: Option<Secret> = self.get(name).await?;
             if !secret.is_some_and(|secret| has_keys(&secret, &keys)) {
-                let text = format!(
-                    "Secret {namespace}/{name} with the keys \"{CREDENTIALS_ACCESS_KEY_ID}\" and \
-                     \"{CREDENTIALS_SECRET_ACCESS_KEY}\""
-                );
-                miss(InputKind::Credentials, text);
+                miss(InputKind::Variable, describe_secret(namespace, name, &keys));
             }
         }
         if let Some(reference) = &writer.spec.object_storage.ca_config_map_ref {
             let name = &reference.name;
             let map: Option<ConfigMap> = self.get(name).await?;
-            let has_key =
-                map.and_then(|map| map.data).is_some_and(|data| data.contains_key(CA_KEY));
-            if !has_key {
-                let text = format!("ConfigMap {namespace}/{name} with the key \"{CA_KEY}\"");
+            if map.and_then(ca_bundle).is_none() {
+                let text = format!(
+                    "ConfigMap {namespace}/{name} with the key \"{CA_KEY}\" of at most {} KiB",
+                    CA_BUNDLE_BYTES_MAX >> 10
+                );
                 miss(InputKind::CaBundle, text);
             }
         }
@@ -310,6 +332,35 @@ fn blocks_volume_deletion(stream: &DeserializeGuard<Stream>, writer: &Writer) ->
 /// Returns whether the Secret has a numbered key. The Writer chooses which one to use.
 fn has_kek(secret: &Secret) -> bool {
     secret.data.iter().flatten().any(|(name, _)| name.parse::<u32>().is_ok())
+}
+
+/// Returns why a Writer may not run as the service account `name`, if that is so. The owner of a
+/// Writer chooses its image, and would otherwise get the cloud identity of any account.
+fn account_refusal(
+    namespace: &str,
+    name: &str,
+    account: Option<&ServiceAccount>,
+    operator_namespace: &str,
+) -> Option<String> {
+    let (key, value) = (label::ALLOW_WRITERS, annotation::TRUE);
+    let problem = match account {
+        // The chart gives the operator's account this name.
+        _ if namespace == operator_namespace && name == label::OPERATOR => {
+            "belongs to the operator; name another one in pod.serviceAccountName".to_owned()
+        }
+        None => format!("does not exist; create it with the label {key}={value}"),
+        Some(account) if account.labels().get(key).is_some_and(|it| it == value) => return None,
+        Some(_) => format!(
+            "does not allow Writers; its owner can run: `kubectl label serviceaccount {name} -n \
+             {namespace} --overwrite {key}={value}`"
+        ),
+    };
+    Some(format!("ServiceAccount {namespace}/{name} {problem}"))
+}
+
+fn describe_secret(namespace: &str, name: &str, keys: &[&str]) -> String {
+    let noun = if keys.len() == 1 { "key" } else { "keys" };
+    format!("Secret {namespace}/{name} with the {noun} \"{}\"", keys.join("\" and \""))
 }
 
 fn has_keys(secret: &Secret, keys: &[&str]) -> bool {
@@ -360,6 +411,8 @@ impl LiveObjects {
                 .iter()
                 .any(|name| name == finalizer::PROTECT_VOLUMES),
             is_enabled: self.is_enabled,
+            is_paused: pause::is_paused(writer),
+            account_refusal: self.account_refusal.clone(),
             cluster_id: cluster_id.map(parse_cluster_id).transpose()?,
             epoch: status.and_then(|status| u32::try_from(status.epoch?).ok()),
             recorded_voters: recorded_voters(writer),

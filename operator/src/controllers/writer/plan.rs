@@ -111,6 +111,8 @@ pub(crate) enum StallReason {
     /// The API server permanently rejects a step, with this message.
     Refused(String),
     ForeignChild(ForeignChild),
+    /// The spec names a service account that the Writer may not use, as this message explains.
+    AccountNotAllowed(String),
     /// The Writer has been bootstrapped, but its KEK Secret is missing.
     KekLost,
     /// Too few voters are left to elect a leader.
@@ -133,6 +135,8 @@ pub(crate) enum StallReason {
 /// The event that the controller is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitReason {
+    /// The user removes the annotation that pauses the reconciliation.
+    Resume,
     /// The garbage collector removes the children of a previous Writer with the same name.
     PreviousWriter,
     /// The claim of a previous Writer is deleted.
@@ -168,6 +172,12 @@ pub(crate) fn plan(state: &ObservedState) -> WriterAction {
     }
     if !state.is_enabled {
         return WriterAction::Stall(StallReason::NamespaceNotEnabled);
+    }
+    if state.is_paused {
+        return renew_certificate_first(state, WriterAction::Wait(WaitReason::Resume));
+    }
+    if let Some(stall) = refuse_account(state) {
+        return renew_certificate_first(state, stall);
     }
     if !state.is_size_readable {
         return renew_certificate_first(state, WriterAction::Stall(StallReason::SizeUnreadable));
@@ -288,6 +298,11 @@ fn plan_other_cluster(state: &ObservedState, own: ClusterId, slot: &Slot) -> Opt
     })
 }
 
+/// Stalls if the service account is not allowed. This must precede every `ApplyChildren`.
+fn refuse_account(state: &ObservedState) -> Option<WriterAction> {
+    state.account_refusal.clone().map(StallReason::AccountNotAllowed).map(WriterAction::Stall)
+}
+
 fn foreign_volume(slot: &Slot, detail: String) -> WriterAction {
     WriterAction::Stall(StallReason::ForeignVolume { ordinal: slot.ordinal, detail })
 }
@@ -314,7 +329,8 @@ fn plan_deletion(state: &ObservedState, deletion: DeletionState) -> WriterAction
     }
     if state.is_recreating_set() {
         return match (&state.set, state.applied) {
-            (None, None) => WriterAction::ApplyChildren(replicas::scale(state)),
+            (None, None) => refuse_account(state)
+                .unwrap_or_else(|| WriterAction::ApplyChildren(replicas::scale(state))),
             _ => WriterAction::Wait(WaitReason::Deletion),
         };
     }

@@ -26,6 +26,10 @@ pub(crate) struct ObservedState {
     pub(crate) has_finalizer: bool,
     /// Whether the operator may run Writers in this namespace. If not, no child objects were read.
     pub(crate) is_enabled: bool,
+    /// Whether an annotation stops the reconciliation.
+    pub(crate) is_paused: bool,
+    /// Why the Writer may not use the service account that its spec names.
+    pub(crate) account_refusal: Option<String>,
     /// The cluster id in the status.
     pub(crate) cluster_id: Option<ClusterId>,
     /// The epoch in the status. Its presence means that the Writer has been bootstrapped.

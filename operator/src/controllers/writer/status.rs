@@ -20,6 +20,7 @@ use super::observe::{InputKind, LiveObjects};
 use super::plan::{WaitReason, WriterAction};
 use super::rollout;
 use super::state::{DataStatus, ObservedState, PodFailure, SizeState, Slot};
+use crate::controllers::pause;
 use crate::controllers::status::log_time;
 use crate::settings::Settings;
 
@@ -156,6 +157,8 @@ impl StatusInputs<'_> {
     ) -> Vec<Condition> {
         let stall = if let WriterAction::Stall(stall) = self.step { Some(stall) } else { None };
         let stall = stall.map(|stall| self.describe_stall(stall, token));
+        let paused = || (True, reasons::RECONCILIATION_PAUSED, pause::MESSAGE.to_owned());
+        let refused = |why| (False, reasons::CHART_VALUES_REFUSED, truncate_detail(why).to_owned());
         let summary = [
             (types::READY, Some(self.ready_condition(members, stall.clone()))),
             (types::DEGRADED, Some(self.degraded_condition())),
@@ -164,6 +167,8 @@ impl StatusInputs<'_> {
             (types::OBJECT_STORAGE_READY, Some(self.object_storage_condition())),
             (types::REPLICAS_SPREAD, spread_condition(members)),
             (types::DRAINED, self.drained_condition()),
+            (types::PAUSED, self.observed.is_paused.then(paused)),
+            (types::CHART_VALUES_APPLIED, self.live.chart_refusal.as_deref().map(refused)),
             (types::STALLED, stall.map(|(reason, message)| (True, reason, message))),
             (types::DELETING, self.deleting_condition()),
         ];
@@ -293,6 +298,9 @@ impl StatusInputs<'_> {
             _ if self.observed.deletion.is_some() => {
                 yes(reasons::DELETING, "The Writer is being deleted")
             }
+            (_, Some(WaitReason::Resume)) => {
+                (Unknown, reasons::RECONCILIATION_PAUSED, pause::MESSAGE.to_owned())
+            }
             (_, Some(WaitReason::Rollout { writer })) => {
                 let message = format!(
                     "Writer {writer} is trying the new chart values first; check its conditions, or \
@@ -403,7 +411,9 @@ impl StatusInputs<'_> {
         if let Some(missing) = missing {
             let reason = match missing.input {
                 InputKind::Credentials => reasons::CREDENTIALS_MISSING,
-                InputKind::Key | InputKind::CaBundle => reasons::INPUT_MISSING,
+                InputKind::Key | InputKind::CaBundle | InputKind::Variable => {
+                    reasons::INPUT_MISSING
+                }
             };
             return (False, reason, format!("Missing {}", missing.text));
         }

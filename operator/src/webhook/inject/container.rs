@@ -103,16 +103,19 @@ impl PusherTemplate {
             image,
             pull_policy,
             log_level,
+            extra_env,
             resources: _,
             image_pull_secrets: _,
         } = &self.pusher;
+        let mut env = env(requested, grace_seconds, log_level);
+        env.extend(extra_env.iter().map(|variable| json!(variable)));
         json!({
             "name": PUSHER_CONTAINER,
             "image": image,
             "imagePullPolicy": pull_policy,
             "restartPolicy": "Always",
             "args": ["run"],
-            "env": env(requested, grace_seconds, log_level),
+            "env": env,
             "ports": [{ "name": "pyramid-ops", "containerPort": OPS_PORT }],
             "startupProbe": {
                 "httpGet": { "path": "/startupz", "port": OPS_PORT },

@@ -39,6 +39,7 @@ fn pusher() -> settings::PusherSettings {
         image: "example.invalid/pyramid-pusher:0.1.0".to_owned(),
         pull_policy: "IfNotPresent".to_owned(),
         log_level: "info".to_owned(),
+        extra_env: Vec::new(),
         resources: serde_json::from_value::<ResourceRequirements>(resources).unwrap(),
         image_pull_secrets: Vec::new(),
     }
@@ -153,6 +154,17 @@ fn pusher_of_another_version_is_kept_with_a_warning() {
     );
     let expected = InjectionResult { outcome: InjectionOutcome::Present, warnings: vec![warning] };
     assert_eq!(inject_shop(&after), Ok(expected));
+}
+
+#[test]
+fn pusher_gets_the_variables_of_the_chart() {
+    let proxy = json!({"name": "HTTPS_PROXY", "value": "http://proxy:3128"});
+    let extra_env = vec![serde_json::from_value(proxy.clone()).unwrap()];
+    let template = PusherTemplate::new("0.1.0", settings::PusherSettings { extra_env, ..pusher() });
+    let mut pod = pod(&subscriber_annotations(), &json!({}));
+    let patch = expect_patch(inject(&pod, "shop", &FakeSubscriptions, &template).unwrap());
+    json_patch::patch(&mut pod, &patch).unwrap();
+    assert_eq!(pod["spec"]["initContainers"][0]["env"].as_array().unwrap().last(), Some(&proxy));
 }
 
 #[test]

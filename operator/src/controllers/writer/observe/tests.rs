@@ -363,3 +363,16 @@ fn only_running_pod_with_an_ip_is_queried() {
     assert!(is_queried(Some("10.0.0.1"), "running"));
     assert!(!is_queried(None, "running") && !is_queried(Some("10.0.0.1"), "waiting"));
 }
+
+#[test]
+fn account_must_opt_in_and_not_be_the_operators() {
+    let refusal = |namespace, name, value: &str| {
+        let account = from(json!({"metadata": {"labels": {label::ALLOW_WRITERS: value}}}));
+        account_refusal(namespace, name, Some(&account), "system").unwrap_or_default()
+    };
+    assert_eq!(refusal("system", "events", "true"), "");
+    assert_eq!(refusal("shop", "pyramid-operator", "true"), "");
+    assert!(refusal("shop", "events", "false").contains("does not allow Writers"));
+    assert!(refusal("system", "pyramid-operator", "true").contains("belongs to the operator"));
+    assert!(account_refusal("shop", "events", None, "system").unwrap().contains("does not exist"));
+}

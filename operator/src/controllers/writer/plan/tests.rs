@@ -375,3 +375,26 @@ fn claim_is_deleted_after_streams_set_and_pod() {
     });
     assert_eq!(gone, WriterAction::RemoveFinalizer);
 }
+
+#[test]
+fn paused_writer_only_renews_its_certificate() {
+    let mut state = ObservedState { is_paused: true, replicas: 3, ..Deployment::new(1).observe() };
+    assert_eq!(plan(&state), WriterAction::ApplyTls);
+    state.is_tls_applied = true;
+    assert_eq!(plan(&state), WriterAction::Wait(WaitReason::Resume));
+}
+
+#[test]
+fn refused_account_never_reaches_the_stateful_set() {
+    let account_refusal = Some("no".to_owned());
+    let mut state = ObservedState { account_refusal, ..Deployment::new(1).observe() };
+    assert_eq!(plan(&state), WriterAction::ApplyTls);
+    state.is_tls_applied = true;
+    let stall = WriterAction::Stall(StallReason::AccountNotAllowed("no".to_owned()));
+    assert_eq!(plan(&state), stall);
+    // A deletion creates the StatefulSet again if it finds orphaned Pods.
+    let deletion = DeletionState { is_namespace_terminating: false, is_forced: false, streams: 0 };
+    (state.deletion, state.has_finalizer, state.set) = (Some(deletion), true, None);
+    pod(&mut state).is_orphaned = true;
+    assert_eq!(plan(&state), stall);
+}

@@ -49,6 +49,9 @@ impl StatusInputs<'_> {
                     foreign.child, foreign.owner
                 ),
             ),
+            StallReason::AccountNotAllowed(message) => {
+                (reasons::SERVICE_ACCOUNT_NOT_ALLOWED, message.clone())
+            }
             StallReason::KekLost => (
                 reasons::KEY_LOST,
                 format!(

@@ -301,6 +301,8 @@ impl ClusterModel {
             recover_from: None,
             has_outage: false,
             wants_drain: false,
+            is_paused: false,
+            account_refusal: None,
             is_outage_long: writer.has_outage,
             approval: writer.approval,
             requested_leader: None,

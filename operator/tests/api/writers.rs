@@ -1,0 +1,329 @@
+//! Tests of the Pod settings, the pause and the default Writer, with the operator as a process. No
+//! controller creates Pods here, so a Writer gets as far as its `StatefulSet`. Each test deletes its
+//! Writer, whose certificate would keep the operator of another test from creating a CA.
+
+use std::fs;
+use std::path::Path;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Namespace, Pod, Secret, ServiceAccount};
+use k8s_openapi::api::scheduling::v1::PriorityClass;
+use kube::Api;
+use kube::api::{Patch, PatchParams, PostParams};
+use pyramid_crds::{Stream, Subscription, Writer};
+use pyramid_e2e::process::{TestDir, wait_until};
+use serde_json::{Value, json};
+use tokio::process::Child;
+
+use crate::authority::WEBHOOK_LOCK;
+use crate::program::OperatorProcess;
+use crate::test_env::{DEADLINE, TestEnv, TestObject, install_crds};
+
+const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crds/samples");
+const DRY_RUN: PostParams = PostParams { dry_run: true, field_manager: None };
+
+async fn new_env(namespace: &str) -> TestEnv {
+    let env = TestEnv::new(namespace).await;
+    install_crds(&env.client).await;
+    env
+}
+
+/// Starts an operator with this `defaultWriter.spec`.
+fn start_operator(env: &TestEnv, directory: &TestDir, default_spec: &Value) -> Child {
+    let settings = json!({
+        "writerImage": "writer:1",
+        "writerNamespaces": [env.namespace],
+        "pusher": {"image": "pusher:1"},
+        "defaultWriter": {"create": true, "spec": default_spec},
+        "waits": {"leaseSeconds": 140, "progressSeconds": 1, "statsSeconds": 1},
+    });
+    let (kubeconfig, settings) = (&env.server.kubeconfig(), &settings.to_string());
+    OperatorProcess { namespace: &env.namespace, kubeconfig, settings, ops_port: 0 }
+        .start(directory)
+}
+
+/// Waits until the object exists and is as expected, and returns it.
+async fn wait_for<K: TestObject>(
+    env: &TestEnv,
+    name: &str,
+    is_expected: impl Fn(&Value) -> bool,
+) -> Value {
+    let mut object = Value::Null;
+    let check = async || {
+        object = json!(env.get::<K>(name).await);
+        Ok(!object.is_null() && is_expected(&object))
+    };
+    let result = wait_until(&format!("{name} is as expected"), DEADLINE, check).await;
+    assert!(result.is_ok(), "{object:#}");
+    object
+}
+
+/// Returns a condition of the object, or `Null`.
+fn condition<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.find(|it| it["type"] == name).unwrap_or(&Value::Null)
+}
+
+fn has_message(object: &Value, name: &str, text: &str) -> bool {
+    condition(object, name)["message"].as_str().is_some_and(|message| message.contains(text))
+}
+
+fn object(name: &str, spec: &Value) -> Value {
+    json!({"metadata": {"name": name}, "spec": spec})
+}
+
+fn paused(value: Option<&str>) -> Value {
+    json!({"metadata": {"annotations": {"pyramid.dev/paused": value}}})
+}
+
+/// Returns the API server's error for a new Writer, or an empty string.
+async fn rejection(env: &TestEnv, writer: &Value) -> String {
+    let path = format!("/apis/pyramid.dev/v1alpha1/namespaces/{}/writers", env.namespace);
+    let request = http::Request::post(format!("{path}?dryRun=All&fieldValidation=Strict"))
+        .header("content-type", "application/json")
+        .body(writer.to_string().into_bytes());
+    match env.client.request::<Value>(request.unwrap()).await {
+        Ok(_) => String::new(),
+        Err(kube::Error::Api(status)) => status.message,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+fn sample(path: &Path) -> (String, Value) {
+    let text = fs::read_to_string(path).unwrap();
+    let header = text.lines().next().unwrap().strip_prefix("# rejected by ");
+    let error = header.map_or("", |header| header.split_once(": ").unwrap().1);
+    (error.to_owned(), serde_saphyr::from_str(&text).unwrap())
+}
+
+#[tokio::test]
+async fn server_validates_the_writer_samples() {
+    let env = new_env("writer-samples").await;
+    for dir in ["accept", "reject"] {
+        for entry in fs::read_dir(Path::new(SAMPLES).join(dir)).unwrap() {
+            let (expected, object) = sample(&entry.unwrap().path());
+            if object["kind"] == "Writer" {
+                let error = rejection(&env, &object).await;
+                assert_eq!(error.is_empty(), dir == "accept", "{object}: {error}");
+                assert!(error.contains(&expected), "{object}: {error}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn pod_settings_are_limited() {
+    type BuildSpec = fn(usize) -> Value;
+    fn map(len: usize) -> Value {
+        (0..len).map(|index| (format!("k{index}"), "v")).collect()
+    }
+    fn spread(selector: &Value, len: usize) -> Value {
+        let one = json!({"maxSkew": 1, "topologyKey": "a", "whenUnsatisfiable": "DoNotSchedule",
+            "labelSelector": selector});
+        json!({"scheduling": {"topologySpreadConstraints": vec![one; len]}})
+    }
+    let env = new_env("pod-limits").await;
+    let limits: [(usize, BuildSpec); 11] = [
+        (16, |len| json!({"pod": {"labels": map(len)}})),
+        (63, |len| json!({"pod": {"labels": {"a": "x".repeat(len)}}})),
+        (16, |len| json!({"pod": {"annotations": map(len)}})),
+        (2048, |len| json!({"pod": {"annotations": {"a": "x".repeat(len)}}})),
+        (16, |len| {
+            let env: Value = (0..len).map(|it| json!({"name": format!("V{it}")})).collect();
+            json!({"pod": {"env": env}})
+        }),
+        (128, |len| json!({"pod": {"env": [{"name": "x".repeat(len)}]}})),
+        (2048, |len| json!({"pod": {"env": [{"name": "A", "value": "x".repeat(len)}]}})),
+        (16, |len| json!({"pod": {"securityContext": {"supplementalGroups": vec![1; len]}}})),
+        (4, |len| spread(&json!({}), len)),
+        (4, |len| spread(&json!({"matchLabels": map(len)}), 1)),
+        (16, |len| {
+            let expression = json!({"key": "a", "operator": "In", "values": vec!["x"; len]});
+            spread(&json!({"matchExpressions": [expression]}), 1)
+        }),
+    ];
+    let check = async |mut spec: Value| {
+        spec["objectStorage"] = json!({"bucket": "events"});
+        let writer = json!({"apiVersion": "pyramid.dev/v1alpha1", "kind": "Writer",
+            "metadata": {"name": "a"}, "spec": spec});
+        rejection(&env, &writer).await
+    };
+    for (limit, spec) in limits {
+        assert_eq!(check(spec(limit)).await, "");
+        assert!(check(spec(limit + 1)).await.contains(": Too "), "{}", spec(limit + 1));
+    }
+    let terms = json!([{"topologyKey": "zone", "namespaceSelector": {}}]);
+    let affinity =
+        json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+    assert!(check(json!({"scheduling": {"affinity": affinity}})).await.contains("unknown field"));
+}
+
+#[tokio::test]
+async fn pod_with_every_setting_is_restricted() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let (env, directory) = (new_env("restricted").await, TestDir::new().unwrap());
+    let enforce =
+        json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
+    let namespaces = Api::<Namespace>::all(env.client.clone());
+    namespaces
+        .patch(&env.namespace, &PatchParams::default(), &Patch::Merge(enforce))
+        .await
+        .unwrap();
+    let class = serde_json::from_value(json!({"metadata": {"name": "events"}, "value": 1}));
+    let classes = Api::<PriorityClass>::all(env.client.clone());
+    classes.create(&PostParams::default(), &class.unwrap()).await.unwrap();
+    let (_, writer) = sample(&Path::new(SAMPLES).join("accept/writer-pod-settings.yaml"));
+    env.create::<Writer>(writer).await;
+    let _operator = start_operator(&env, &directory, &Value::Null);
+
+    let missing = "Missing Secret restricted/proxy with the key \"url\"";
+    wait_for::<Writer>(&env, "billing", |it| has_message(it, "Ready", missing)).await;
+    env.create::<Secret>(json!({"metadata": {"name": "proxy"}, "stringData": {"url": "x"}})).await;
+    let set = wait_for::<StatefulSet>(&env, "billing-writer", |_| true).await;
+    let account = json!(env.get::<ServiceAccount>("billing-writer").await);
+    assert_eq!(account["metadata"]["annotations"]["azure.workload.identity/client-id"], "1234");
+
+    // These are the additions of the StatefulSet controller.
+    let mut pod = set["spec"]["template"].clone();
+    pod["metadata"]["name"] = json!("billing-writer-0");
+    let data = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+    pod["spec"]["volumes"].as_array_mut().unwrap().push(data);
+    let pods = env.api::<Pod>();
+    let create =
+        async |pod: Value| pods.create(&DRY_RUN, &serde_json::from_value(pod).unwrap()).await;
+    let admitted = json!(create(pod.clone()).await.unwrap());
+    assert_eq!(admitted["metadata"]["labels"]["azure.workload.identity/use"], "true");
+    assert_eq!(admitted["spec"]["priority"], 1);
+    pod["spec"]["securityContext"]["runAsUser"] = json!(0);
+    let error = create(pod).await.unwrap_err().to_string();
+    assert!(error.contains("violates PodSecurity"), "{error}");
+    env.delete::<Writer>("billing").await;
+}
+
+#[tokio::test]
+async fn service_account_must_opt_in() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let (env, directory) = (new_env("accounts").await, TestDir::new().unwrap());
+    let _operator = start_operator(&env, &directory, &Value::Null);
+    let account = |name: &str, value: Option<&str>| json!({"metadata": {"name": name, "labels": {"pyramid.dev/allow-writers": value}}});
+    let stalled = async |text: &str| {
+        wait_for::<Writer>(&env, "a", |it| has_message(it, "Stalled", text)).await;
+    };
+    env.create::<ServiceAccount>(account("pyramid-operator", Some("true"))).await;
+    env.create::<ServiceAccount>(account("cloud", Some("false"))).await;
+    let pod = json!({"serviceAccountName": "pyramid-operator"});
+    env.create::<Writer>(object("a", &json!({"objectStorage": {"bucket": "abc"}, "pod": pod})))
+        .await;
+    stalled("belongs to the operator").await;
+    env.patch::<Writer>("a", json!({"spec": {"pod": {"serviceAccountName": "cloud"}}})).await;
+    stalled("does not allow Writers").await;
+    assert_eq!(env.get::<StatefulSet>("a-writer").await, None);
+
+    env.patch::<ServiceAccount>("cloud", account("cloud", Some("true"))).await;
+    let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
+    assert_eq!(set["spec"]["template"]["spec"]["serviceAccountName"], "cloud");
+    wait_for::<Writer>(&env, "a", |it| condition(it, "Stalled").is_null()).await;
+
+    env.patch::<ServiceAccount>("cloud", account("cloud", None)).await;
+    stalled("does not allow Writers").await;
+    let changed = env.patch::<Writer>("a", json!({"spec": {"image": "other:1"}})).await;
+    let generation = json!(changed.metadata.generation);
+    wait_for::<Writer>(&env, "a", |it| it["status"]["observedGeneration"] == generation).await;
+    assert_eq!(json!(env.get::<StatefulSet>("a-writer").await)["spec"], set["spec"]);
+    env.delete::<Writer>("a").await;
+}
+
+#[tokio::test]
+async fn paused_writer_renews_but_applies_nothing() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let (env, directory) = (new_env("paused-writer").await, TestDir::new().unwrap());
+    let _operator = start_operator(&env, &directory, &Value::Null);
+    let spec = json!({"objectStorage": {"bucket": "abc"}, "storage": {"whenDeleted": "Delete"}});
+    env.create::<Writer>(object("a", &spec)).await;
+    let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
+    let pause = async || {
+        env.patch::<Writer>("a", paused(Some("true"))).await;
+        wait_for::<Writer>(&env, "a", |it| condition(it, "Paused")["status"] == "True").await;
+    };
+    pause().await;
+
+    let restart = json!({"spec": {"pod": {"annotations": {"restartedAt": "now"}}}});
+    let generation = json!(env.patch::<Writer>("a", restart).await.metadata.generation);
+    wait_for::<Writer>(&env, "a", |it| it["status"]["observedGeneration"] == generation).await;
+    env.delete::<Secret>("a-writer-tls").await;
+    wait_for::<Secret>(&env, "a-writer-tls", |_| true).await;
+    assert_eq!(json!(env.get::<StatefulSet>("a-writer").await)["spec"], set["spec"]);
+
+    env.patch::<Writer>("a", paused(None)).await;
+    let is_restarted =
+        |it: &Value| it["spec"]["template"]["metadata"]["annotations"]["restartedAt"] == "now";
+    wait_for::<StatefulSet>(&env, "a-writer", is_restarted).await;
+    wait_for::<Writer>(&env, "a", |it| condition(it, "Paused").is_null()).await;
+    pause().await;
+    env.delete::<Writer>("a").await;
+}
+
+#[tokio::test]
+async fn paused_stream_and_subscription_wait() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let (env, directory) = (new_env("paused-streams").await, TestDir::new().unwrap());
+    let paused_object = |spec: &Value| {
+        let mut object = object("a", spec);
+        json_patch::merge(&mut object, &paused(Some("true")));
+        object
+    };
+    env.create::<Stream>(paused_object(&json!({}))).await;
+    env.create::<Subscription>(paused_object(&json!({"streams": [{"name": "a"}]}))).await;
+    let _operator = start_operator(&env, &directory, &json!({"objectStorage": {"bucket": "abc"}}));
+    let is_paused = |it: &Value| condition(it, "Paused")["reason"] == "ReconciliationPaused";
+    wait_for::<Stream>(&env, "a", is_paused).await;
+    wait_for::<Subscription>(&env, "a", is_paused).await;
+    // A later Stream is bound, which shows that the operator has had the time.
+    let is_bound = |it: &Value| it["spec"]["writerRef"]["name"] == "default";
+    env.create::<Stream>(object("b", &json!({}))).await;
+    wait_for::<Stream>(&env, "b", is_bound).await;
+    let stream = json!(env.get::<Stream>("a").await);
+    assert!(!is_bound(&stream), "{stream}");
+    for object in [stream, json!(env.get::<Subscription>("a").await)] {
+        assert!(has_message(&object, "Ready", "Waiting for the operator"), "{object}");
+    }
+
+    env.patch::<Stream>("a", paused(None)).await;
+    env.patch::<Subscription>("a", paused(Some("false"))).await;
+    let is_resumed = |it: &Value| {
+        condition(it, "Paused").is_null() && !it["status"]["observedGeneration"].is_null()
+    };
+    wait_for::<Stream>(&env, "a", |it| is_resumed(it) && is_bound(it)).await;
+    wait_for::<Subscription>(&env, "a", is_resumed).await;
+    env.delete::<Writer>("default").await;
+}
+
+#[tokio::test]
+async fn default_writer_follows_changes_of_the_chart() {
+    let _exclusive = WEBHOOK_LOCK.write().await;
+    let (env, directory) = (new_env("chart-upgrade").await, TestDir::new().unwrap());
+    let spec = |bucket, size| json!({"replicas": 3, "objectStorage": {"bucket": bucket}, "chunks": {"size": size}});
+    let mut operator = start_operator(&env, &directory, &spec("abc", "1Mi"));
+    let mut upgrade = async |spec: Value| {
+        operator.kill().await.unwrap();
+        env.delete::<Lease>("pyramid-operator").await;
+        operator = start_operator(&env, &directory, &spec);
+    };
+    env.create::<Stream>(object("a", &json!({}))).await;
+    wait_for::<Writer>(&env, "default", |it| it["spec"]["replicas"] == 3).await;
+    env.patch::<Writer>("default", json!({"spec": {"replicas": 5}})).await;
+
+    upgrade(spec("other", "2Mi")).await;
+    let is_refused =
+        |it: &Value| has_message(it, "ChartValuesApplied", "objectStorage.bucket is immutable");
+    let writer = wait_for::<Writer>(&env, "default", is_refused).await;
+    assert_eq!(writer["spec"]["chunks"]["size"], "1Mi");
+
+    upgrade(spec("abc", "2Mi")).await;
+    let is_applied = |it: &Value| {
+        it["spec"]["chunks"]["size"] == "2Mi" && condition(it, "ChartValuesApplied").is_null()
+    };
+    assert_eq!(wait_for::<Writer>(&env, "default", is_applied).await["spec"]["replicas"], 5);
+    env.delete::<Writer>("default").await;
+}
