@@ -392,11 +392,15 @@ impl StartupContext<'_> {
             let opened = Environment::open(&config, args.listen, args.admin_listen, ops).await;
             let (environment, addresses) =
                 opened.map_err(|error| hint_port_in_use(error.into()))?;
-            store.probe(&*environment.store, label).await?;
+            store.check(&*environment.store, None, label).await?;
             return Ok((WriterMode::InProcess(Box::new((config, environment))), addresses));
         };
         let objects = config.object_store.open().await;
-        store.probe(&*objects.with_context(|| format!("--object-store {label}"))?, label).await?;
+        let objects = objects.with_context(|| format!("--object-store {label}"))?;
+        // The replicas probe the store too, but the supervisor would restart them after a refusal.
+        let probe = config.object_store.probe(&objects, &config.object_prefix)?;
+        let is_first_start = !config.read_only && !dev_dir::has_log(&dir.path);
+        store.check(&*objects, probe.filter(|_| is_first_start), label).await?;
         let (_, admins) = dev_dir::addresses(writer, admin, replicas);
         let supervisor = Supervisor {
             data_dir: dir.path.clone(),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
 use pyramid_protocol::{SystemEntropy, Threads, create_directory};
+use pyramid_storage::object_store::{Error as StoreError, ProbeError};
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore};
 use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{self, DataDir, DataDirState, WalIdentity};
@@ -60,7 +61,8 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Object store to recover from: `s3://BUCKET` or `file:DIR`. Default: the object store of the
+    /// Object store to recover from: `s3://BUCKET`, `gs://BUCKET`, `az://ACCOUNT/CONTAINER` or
+    /// `file:DIR`. Default: the object store of the
     /// data directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
@@ -132,6 +134,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         return job.plan(store, args.verify, output).await;
     }
     let store = settings.open().await.context(verify::StoreUnwritableError)?;
+    if let Some(probe) = settings.probe(&store, &prefix)? {
+        with_progress(|_| async { probe.run().await.map_err(explain_probe_error) }).await?;
+    }
     let report = match job.build(store, &args).await {
         Ok(report) => report,
         Err(error) => {
@@ -259,6 +264,20 @@ fn refusal() -> anyhow::Error {
         "a recovery would lose data, as listed above; restore the missing objects or keys, or \
          accept the loss with --allow-loss"
     )
+}
+
+fn explain_probe_error(error: ProbeError) -> anyhow::Error {
+    match error {
+        ProbeError::Store(
+            error @ (StoreError::Refused { action: "put", .. }
+            | StoreError::Unavailable { action: "put", .. }),
+        ) => anyhow::Error::from(error).context(verify::StoreUnwritableError),
+        ProbeError::Store(error) => {
+            anyhow::Error::from(error).context(verify::StoreUnavailableError)
+        }
+        ProbeError::Missing { .. } | ProbeError::Prefix { .. } => anyhow::Error::from(error)
+            .context("nothing was changed; recover from a copy of the objects in another store"),
+    }
 }
 
 fn explain_error(error: Error) -> anyhow::Error {

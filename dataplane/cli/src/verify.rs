@@ -58,7 +58,8 @@ Exit codes:
   2   Invalid usage
   74  The object store could not be read")]
 pub(crate) struct Args {
-    /// Object store to verify: `s3://BUCKET` or `file:DIR`. Default: the object store of the data
+    /// Object store to verify: `s3://BUCKET`, `gs://BUCKET`, `az://ACCOUNT/CONTAINER` or
+    /// `file:DIR`. Default: the object store of the data
     /// directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,

@@ -529,7 +529,7 @@ fn classify_chunk_error(error: &ChunkError) -> ReadCallOutcome {
     if let object_store::Error::Expired { reason, .. } = store {
         return ReadCallOutcome::Moved(format!(
             "a newly issued chunk location was refused: {reason}; check the Writer's \
-             s3:GetObject permission, recently rotated credentials, and the clocks of the \
+             read permission, recently rotated credentials, and the clocks of the \
              Writer and the object store"
         ));
     }

@@ -1,19 +1,25 @@
-//! The object store interface, with implementations for S3, a local directory and memory.
+//! The object store interface, with implementations for S3, Google Cloud Storage, Azure Blob
+//! Storage, a local directory and memory.
 //!
 //! Objects are written once and read many times. Only `cluster.json` and damaged key objects are
 //! ever replaced, always by a conditional write. This module treats object content as opaque.
 
 mod api;
+#[cfg(any(feature = "gcs", feature = "azure"))]
+mod cloud;
 #[cfg(feature = "testing")]
 pub mod contract;
 mod directory;
 mod layer;
 #[cfg(feature = "testing")]
 mod memory;
+mod probe;
 mod retrying;
 #[cfg(feature = "s3")]
 mod s3;
 mod settings;
+#[cfg(any(feature = "s3", feature = "gcs", feature = "azure"))]
+mod transfer;
 
 use std::sync::Arc;
 
@@ -28,15 +34,16 @@ pub use self::{
     },
     directory::DirectoryStore,
     layer::{StoreLayer, StoreOperation, StoreRequest},
+    probe::{Probe, ProbeError, ProbedStore, Property, check_access},
     retrying::RetryingStore,
     settings::{
-        Endpoint, OpenError, ProbeError, S3Settings, SettingsError, StoreOptions, StoreSettings,
-        probe,
+        BucketSettings, Endpoint, OpenError, Provider, SettingsError, StoreOptions, StoreSettings,
     },
 };
+use crate::{Fetcher, HttpSettings};
 
 impl StoreSettings {
-    /// Opens the store without contacting the bucket. Use [`probe()`] to check the connection.
+    /// Opens the store without contacting the bucket. [`Self::probe`] checks the connection.
     ///
     /// # Errors
     ///
@@ -47,11 +54,38 @@ impl StoreSettings {
                 let store = DirectoryStore::open(directory).await.map_err(OpenError::Directory)?;
                 Ok(Arc::new(store))
             }
-            #[cfg(feature = "s3")]
-            Self::S3(settings) => Ok(Arc::new(S3Store::open(settings).await?)),
-            #[cfg(not(feature = "s3"))]
-            Self::S3(_) => Err(OpenError::NoS3Support),
+            Self::Bucket(settings) => match &settings.provider {
+                #[cfg(feature = "s3")]
+                Provider::S3 => Ok(Arc::new(S3Store::open(settings).await?)),
+                #[cfg(not(feature = "s3"))]
+                Provider::S3 => Err(OpenError::NotBuilt { feature: "s3" }),
+                #[cfg(feature = "gcs")]
+                Provider::Gcs => Ok(Arc::new(cloud::gcs::open(settings)?)),
+                #[cfg(not(feature = "gcs"))]
+                Provider::Gcs => Err(OpenError::NotBuilt { feature: "gcs" }),
+                #[cfg(feature = "azure")]
+                Provider::Azure { account } => Ok(Arc::new(cloud::azure::open(settings, account)?)),
+                #[cfg(not(feature = "azure"))]
+                Provider::Azure { .. } => Err(OpenError::NotBuilt { feature: "azure" }),
+            },
         }
+    }
+
+    /// Prepares a probe of `store`, which was opened from these settings, below `prefix`. A
+    /// directory needs none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the CA file is unusable.
+    pub fn probe(
+        &self,
+        store: &Arc<dyn ObjectStore>,
+        prefix: &str,
+    ) -> Result<Option<Probe>, OpenError> {
+        let Self::Bucket(BucketSettings { ca_file, .. }) = self else { return Ok(None) };
+        let http = HttpSettings { ca_file: ca_file.clone(), allows_plain_http: true };
+        let fetcher = Fetcher::new().with_http(http).map_err(OpenError::Trust)?;
+        Ok(Some(Probe::new(Arc::clone(store), fetcher, prefix)))
     }
 
     /// Opens the store for callers that never put or delete. A directory may be on a read-only
@@ -66,7 +100,7 @@ impl StoreSettings {
                 let store = DirectoryStore::open_to_read(directory).await;
                 Ok(Arc::new(store.map_err(OpenError::Directory)?))
             }
-            Self::S3(_) => self.open().await,
+            Self::Bucket(_) => self.open().await,
         }
     }
 }

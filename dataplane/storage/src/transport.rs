@@ -1,5 +1,7 @@
-//! Network code that the S3 store and the fetcher share: connection error diagnosis, CA loading,
-//! the address blocklist and `Content-Range` parsing.
+//! Network code that the stores and the fetcher share: connection error diagnosis, CA loading, the
+//! address blocklist and `Content-Range` parsing.
+
+pub(crate) mod client;
 
 use std::{
     error::Error,
@@ -44,6 +46,10 @@ pub(crate) enum FailureCause {
     NotTls,
     /// The server does not speak HTTP, or requires TLS.
     NotHttp,
+    /// The host has an address that no object store may have.
+    Blocked(BlockedAddress),
+    /// The proxy could not be reached, or did not open a connection to the server.
+    Proxy(String),
     /// The handshake failed for another reason.
     Tls(String),
     Other(String),
@@ -58,12 +64,14 @@ impl FailureCause {
             | Self::OutsideValidity
             | Self::NotTls
             | Self::NotHttp
+            | Self::Blocked(_)
             | Self::Tls(_) => true,
             Self::DnsFailure
             | Self::ConnectRefused
             | Self::Unreachable
             | Self::Timeout
             | Self::Closed
+            | Self::Proxy(_)
             | Self::Other(_) => false,
         }
     }
@@ -100,14 +108,38 @@ impl FailureCause {
             Self::NotHttp => {
                 format!("{server} does not speak plain HTTP; use https:// if the server has TLS")
             }
+            Self::Blocked(blocked) => blocked.to_string(),
+            Self::Proxy(text) => format!(
+                "cannot reach {server} through the proxy ({text}); check HTTPS_PROXY and \
+                 HTTP_PROXY, or add the host to NO_PROXY"
+            ),
             Self::Tls(text) => format!("the TLS handshake with {server} failed: {text}"),
             Self::Other(text) => format!("{server}: {text}"),
         }
     }
 }
 
+/// A URL resolves to a blocked address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the address {0} is blocked because it is reserved or may be a cloud metadata service")]
+pub(crate) struct BlockedAddress(IpAddr);
+
+/// The connection to a proxy failed.
+#[derive(Debug, thiserror::Error)]
+#[error("connect to the proxy")]
+struct ProxyError(#[source] Box<dyn Error + Send + Sync>);
+
 /// Classifies a connection error by walking its source chain.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> FailureCause {
+    if let Some(blocked) = sources(error).find_map(|it| it.downcast_ref::<BlockedAddress>()) {
+        return FailureCause::Blocked(*blocked);
+    }
+    // The tunnel's error type is private, so match on its message.
+    if sources(error).any(|it| it.is::<ProxyError>() || it.to_string().starts_with("tunnel error"))
+    {
+        let last = sources(error).last().unwrap_or(error);
+        return FailureCause::Proxy(sanitize(&last.to_string()));
+    }
     let mut fallback = None;
     let mut last = error;
     for error in sources(error) {
@@ -266,7 +298,7 @@ pub(crate) fn client_config(pem: Option<&[u8]>) -> Result<ClientConfig, TrustErr
 }
 
 /// Builds a TLS client configuration that trusts no CA.
-pub(crate) fn empty_trust_config() -> ClientConfig {
+fn empty_trust_config() -> ClientConfig {
     builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
 }
 

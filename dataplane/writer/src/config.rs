@@ -75,7 +75,8 @@ pub struct ReplicaArgs {
     #[arg(long, env = "PYRAMID_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
 
-    /// Object store for chunks: `file:DIR` or `s3://BUCKET`.
+    /// Object store for chunks: `s3://BUCKET`, `gs://BUCKET`, `az://ACCOUNT/CONTAINER` or
+    /// `file:DIR`.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     pub object_store: String,
 
@@ -164,22 +165,23 @@ pub struct ObjectArgs {
         value_parser = object_prefix)]
     pub object_prefix: String,
 
-    /// Endpoint of an S3-compatible server other than AWS: `https://HOST[:PORT]`. Implies
-    /// path-style addressing.
+    /// Endpoint of the object store: `https://HOST[:PORT]`. For S3, it implies path-style
+    /// addressing. Default: the service of AWS, Google or Azure.
     #[arg(long, env = "PYRAMID_STORE_ENDPOINT", value_name = "URL")]
     pub store_endpoint: Option<String>,
 
-    /// Region of the bucket. Default: `AWS_REGION` or the AWS profile. If neither is set, the
+    /// Region of an S3 bucket. Default: `AWS_REGION` or the AWS profile. If neither is set, the
     /// region of the EC2 instance is used, or us-east-1 if --store-endpoint is set.
     #[arg(long, env = "PYRAMID_S3_REGION", value_name = "REGION")]
     pub s3_region: Option<String>,
 
-    /// CA certificates (PEM) for verifying the S3 server. Default: the system trust store.
+    /// CA certificates (PEM) for verifying the object store. Default: the system trust store.
     #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE")]
     pub store_ca: Option<PathBuf>,
 
-    /// Directory with the files `accessKeyId`, `secretAccessKey` and optionally `sessionToken`,
-    /// which are reloaded when they change. Default: the same credential chain as the AWS CLI.
+    /// Directory with credential files, which are reloaded when they change: `accessKeyId`,
+    /// `secretAccessKey` and optionally `sessionToken` for S3, `serviceAccountKey` for Google, or
+    /// `accountKey` for Azure. Default: the identity of the Pod, machine or environment.
     #[arg(long, env = "PYRAMID_STORE_CREDENTIALS", value_name = "DIR")]
     pub store_credentials: Option<PathBuf>,
 }

@@ -34,6 +34,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::text::error_chain;
 use pyramid_protocol::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
 use pyramid_storage::ObjectStore;
+use pyramid_storage::object_store::{ProbeError, ProbedStore};
 use pyramid_tls::Tls;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -47,7 +48,7 @@ use self::running::{MemberParts, wait_for_failure};
 use crate::api::admin::Bootstrapper;
 use crate::api::ports;
 use crate::config::Config;
-use crate::log::data_dir::{DataDir, DataDirState};
+use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::log::disk::{Disk, RealDisk};
 use crate::log::raft::{self, RaftPort};
 use crate::log::{handover, wal};
@@ -58,6 +59,9 @@ use crate::ops::Ops;
 
 /// How long shutdown waits for connections to drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the first start waits for the probe of the object store.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the replica until `shutdown`. Calls `on_ready` once it accepts requests, or once an empty
 /// directory is waiting to be bootstrapped.
@@ -272,6 +276,26 @@ pub struct Addresses {
     pub raft: Option<SocketAddr>,
 }
 
+/// Opens the object store, which is probed before the first write to it. A replica without a log
+/// does not start on a store that lacks a property.
+async fn open_store(
+    config: &Config,
+) -> Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error + Send + Sync>> {
+    let store = config.object_store.open().await?;
+    let Some(probe) = config.object_store.probe(&store, &config.object_prefix)? else {
+        return Ok(store);
+    };
+    let store = Arc::new(ProbedStore::new(probe));
+    if !config.read_only && !config.data_dir.join(data_dir::IDENTITY_FILE).exists() {
+        // Other failures are reported, and retried, when the Writer claims the objects.
+        let probed = timeout(PROBE_TIMEOUT, store.ensure_probed()).await;
+        if let Ok(Err(error @ ProbeError::Missing { .. })) = probed {
+            return Err(error.into());
+        }
+    }
+    Ok(store)
+}
+
 impl Environment {
     /// Opens the production environment: a real disk, the configured object store, and TCP
     /// listeners with TLS. Also raises the open file limit as far as possible.
@@ -290,9 +314,7 @@ impl Environment {
             .map_err(settings(format!("--kek-file {}", config.kek_file.display())))?;
         let disk = RealDisk::open(&config.data_dir)
             .map_err(settings(format!("--data-dir {}", config.data_dir.display())))?;
-        let store = config
-            .object_store
-            .open()
+        let store = open_store(config)
             .await
             .map_err(settings(format!("--object-store {}", config.object_store)))?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);

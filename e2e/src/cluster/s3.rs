@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use http::{Method, StatusCode};
-use pyramid_storage::object_store::{S3Settings, S3Store, StoreOptions};
+use pyramid_storage::object_store::{BucketSettings, S3Store, StoreOptions};
 use pyramid_storage::{ObjectKey, ObjectStore};
 
 use crate::cluster::layout::ClusterLayout;
@@ -118,7 +118,7 @@ impl S3<'_> {
             ca_file: None,
             credentials_dir: Some(credentials),
         };
-        Ok(Arc::new(S3Store::open(&S3Settings::new(BUCKET, options)?).await?))
+        Ok(Arc::new(S3Store::open(&BucketSettings::s3(BUCKET, options)?).await?))
     }
 
     /// Returns the sorted keys of all objects that start with `prefix`.

@@ -100,7 +100,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 14] = [
 ];
 
 /// The crates that may depend on each heavy package.
-const PACKAGE_OWNERS: [(&str, &[&str]); 21] = [
+const PACKAGE_OWNERS: [(&str, &[&str]); 22] = [
     ("openraft", &["pyramid-writer"]),
     ("zstd", &["pyramid-storage"]),
     // The storage tests forge frames with invalid padding.
@@ -118,6 +118,7 @@ const PACKAGE_OWNERS: [(&str, &[&str]); 21] = [
     ),
     ("aws-sdk-s3", &["pyramid-storage"]),
     ("aws-config", &["pyramid-storage"]),
+    ("object_store", &["pyramid-storage"]),
     // Storage fetches presigned URLs over HTTPS.
     ("rustls", &["pyramid-tls", "pyramid-storage"]),
     ("hyper-rustls", &["pyramid-storage"]),
@@ -136,8 +137,9 @@ const PACKAGE_OWNERS: [(&str, &[&str]); 21] = [
     ("clap_complete", &["pyramid"]),
 ];
 
-/// Packages that the CLI needs only with its features `s3` and `kubernetes`.
-const OPTIONAL_IN_CLI: [&str; 5] = ["aws-sdk-s3", "aws-config", "kube", "k8s-openapi", "schemars"];
+/// Packages that the CLI needs only with its default features.
+const OPTIONAL_IN_CLI: [&str; 6] =
+    ["aws-sdk-s3", "aws-config", "object_store", "kube", "k8s-openapi", "schemars"];
 
 /// The only places that may name openraft's types, so that an upgrade touches few files.
 const OPENRAFT_PATHS: [&str; 3] = [
@@ -329,7 +331,10 @@ fn cli_builds_without_s3_and_kubernetes() {
 #[test]
 fn programs_are_built_without_test_support() {
     let tree = build_tree(&["--workspace", "--format", "{lib} {f}"]);
-    assert!(tree.contains("pyramid_storage s3") || tree.contains("pyramid_storage default,s3"));
+    assert!(
+        tree.iter()
+            .any(|line| line.starts_with("pyramid_storage azure,") && line.ends_with(",gcs,s3"))
+    );
     let has_support = |line: &&String| line.starts_with("pyramid") && line.contains("testing");
     assert_eq!(tree.iter().find(has_support), None);
 }

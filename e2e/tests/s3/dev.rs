@@ -168,7 +168,7 @@ async fn versioned_bucket_is_reported_once_and_at_removal() {
         dev.run_ok(&["stream", "append", "orders", "tea"]).await;
         dev.run_ok(&["stream", "seal", "orders", "--wait"]).await;
         let log = std::fs::read_to_string(dev.spec("data").log).unwrap();
-        log.matches("bucket versioning is enabled").count()
+        log.matches("the bucket may be versioned").count()
     };
     assert_eq!(ship_and_count_warnings().await, 0);
     bucket.server.enable_versioning(&bucket.name).await.unwrap();

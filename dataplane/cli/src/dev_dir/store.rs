@@ -3,7 +3,7 @@
 //! The choice is recorded in the `object-store` file. Starting with a different store would make
 //! existing chunks unreadable, so it is rejected before anything is served.
 //!
-//! The first line of the file names the store and its prefix. The others are the S3 flags of the
+//! The first line of the file names the store and its prefix. The others are the further flags of the
 //! last start as `flag=value`, with which `pyramid verify` and `pyramid recover` reach the store.
 
 use std::fs;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pyramid_storage::ObjectStore;
-use pyramid_storage::object_store::{Error, ProbeError, probe};
+use pyramid_storage::object_store::{Error, Probe, ProbeError, check_access};
 use pyramid_writer::config::ObjectArgs;
 use tokio::time::timeout;
 
@@ -121,7 +121,8 @@ pub(crate) fn merge_recorded_flags(
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct Args {
-    /// Object store for chunks: `s3://BUCKET` or `file:DIR`. Default: the objects directory inside
+    /// Object store for chunks: `s3://BUCKET`, `gs://BUCKET`, `az://ACCOUNT/CONTAINER` or
+    /// `file:DIR`. Default: the objects directory inside
     /// the data directory.
     #[arg(long, env = "PYRAMID_OBJECT_STORE", value_name = "URL")]
     object_store: Option<String>,
@@ -197,12 +198,24 @@ impl SelectedStore {
 
     /// Checks that the store accepts requests. An unreachable store is only a warning, because the
     /// WAL holds appends until it returns. A refusal is an error, because it needs manual action.
-    pub(crate) async fn probe(&self, store: &dyn ObjectStore, label: &str) -> anyhow::Result<()> {
+    ///
+    /// `probe`, if given, also tests the store's properties.
+    pub(crate) async fn check(
+        &self,
+        store: &dyn ObjectStore,
+        probe: Option<Probe>,
+        label: &str,
+    ) -> anyhow::Result<()> {
         if self.directory.is_some() {
             return Ok(());
         }
-        let probed = timeout(PROBE_TIMEOUT, probe(store, &self.objects.object_prefix)).await;
-        let reason = match probed {
+        let checking = async {
+            match probe {
+                Some(probe) => probe.run().await,
+                None => check_access(store, &self.objects.object_prefix).await.map(drop),
+            }
+        };
+        let reason = match timeout(PROBE_TIMEOUT, Box::pin(checking)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(ProbeError::Store(Error::Unavailable { reason, .. }))) => reason,
             Ok(Err(error)) => return Err(error).with_context(|| format!("--object-store {label}")),

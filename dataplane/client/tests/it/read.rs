@@ -332,7 +332,7 @@ async fn refused_new_location_is_retried_with_backoff() {
         }
     }
     let expected = "a newly issued chunk location was refused: injected expiry; check the Writer's \
-     s3:GetObject permission, recently rotated credentials, and the clocks of the Writer and \
+     read permission, recently rotated credentials, and the clocks of the Writer and \
      the object store";
     assert_eq!(reported, [expected]);
 }

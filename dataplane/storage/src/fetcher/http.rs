@@ -1,7 +1,7 @@
 //! Downloads presigned `https:` URLs over pooled connections.
 //!
 //! The server cannot send the client elsewhere: redirects are refused, and so are the addresses of
-//! cloud metadata services (see [`is_allowed_address`]). The body is streamed and never exceeds the
+//! cloud metadata services (see [`client`]). The body is streamed and never exceeds the
 //! requested range. The caller is responsible for verifying it.
 
 #[cfg(test)]
@@ -9,42 +9,23 @@ mod tests;
 
 use std::{
     error::Error as StdError,
-    fmt, io,
-    net::{IpAddr, SocketAddr},
+    fmt,
     ops::Range,
     path::PathBuf,
-    pin::Pin,
-    task::{Context, Poll},
     time::{Duration, SystemTime},
-    vec,
 };
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Request, StatusCode, Uri, header, response::Parts};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{
-        Client as LegacyClient,
-        connect::{
-            HttpConnector,
-            dns::{GaiResolver, Name},
-        },
-    },
-    rt::{TokioExecutor, TokioTimer},
-};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use tokio::time::{Instant, timeout};
-use tower::Service;
 
 use crate::{
     object_store::Error,
-    transport::{
-        ContentRange, FailureCause, TrustError, cause, client_config, empty_trust_config,
-        is_allowed_address, read_ca_file, sources,
-    },
+    transport::{ContentRange, FailureCause, TrustError, cause, client, read_ca_file},
 };
 
 /// The maximum size in bytes of one read from a response body.
@@ -108,7 +89,7 @@ impl Client {
 
     /// Trusts only the CAs in `ca_pem`, which are never reloaded.
     pub(super) fn with_ca_pem(ca_pem: &str, allows_plain_http: bool) -> Result<Self, TrustError> {
-        let client = client(Some(ca_pem.as_bytes()))?;
+        let client = HttpClient::for_store(Some(ca_pem.as_bytes()))?;
         let state = ConnectionPool { client, ca_stamp: None, checked_at: Instant::now() };
         Ok(Self { allows_plain_http, ca_file: None, state: Mutex::new(state) })
     }
@@ -176,12 +157,7 @@ impl Client {
         let client = self.client();
         let response = match timeout(HEADER_TIMEOUT, client.request(request)).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) => {
-                if let Some(blocked) = BlockedAddress::find(&error) {
-                    return Err(refused_error(name, &blocked.to_string()));
-                }
-                return Err(transport_error(name, &server, &cause(&error)));
-            }
+            Ok(Err(cause)) => return Err(transport_error(name, &server, &cause)),
             Err(_elapsed) => return Err(transport_error(name, &server, &FailureCause::Timeout)),
         };
         let (head, body) = response.into_parts();
@@ -414,19 +390,10 @@ pub(crate) fn fuzz_response(bytes: &[u8]) {
     assert!(message.len() < 400, "the error quotes the response body: {message}");
 }
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The maximum number of idle connections per server.
-const IDLE_MAX: usize = 16;
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The size of a connection's read buffer in bytes.
-const READ_LEN_MAX: usize = 256 << 10;
-
 /// How often the CA file is checked for changes.
 const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-type HttpClient = LegacyClient<GuardedConnector, Empty<Bytes>>;
+type HttpClient = client::Client<Empty<Bytes>>;
 
 fn file_stamp(file: &PathBuf) -> Option<FileStamp> {
     let metadata = std::fs::metadata(file).ok()?;
@@ -435,94 +402,5 @@ fn file_stamp(file: &PathBuf) -> Option<FileStamp> {
 
 fn client_from_file(ca_file: Option<&PathBuf>) -> Result<HttpClient, TrustError> {
     let pem = ca_file.map(|file| read_ca_file(file)).transpose()?;
-    client(pem.as_deref())
-}
-
-fn client(ca_pem: Option<&[u8]>) -> Result<HttpClient, TrustError> {
-    let tls = match client_config(ca_pem) {
-        Ok(tls) => tls,
-        // Plain HTTP needs no CAs. HTTPS requests will fail at the handshake.
-        Err(TrustError::NoNativeRoots) => empty_trust_config(),
-        Err(error @ TrustError::File { .. }) => return Err(error),
-    };
-    let mut tcp = HttpConnector::new_with_resolver(GuardedResolver(GaiResolver::new()));
-    tcp.enforce_http(false);
-    tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    let inner = HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(tcp);
-    Ok(LegacyClient::builder(TokioExecutor::new())
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_TIMEOUT)
-        .pool_max_idle_per_host(IDLE_MAX)
-        .http1_max_buf_size(READ_LEN_MAX)
-        .build(GuardedConnector(inner)))
-}
-
-/// A URL resolves to a blocked address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the address {0} is blocked because it is reserved or may be a cloud metadata service")]
-struct BlockedAddress(IpAddr);
-
-impl BlockedAddress {
-    /// Searches the source chain of `error` for this error.
-    fn find(error: &(dyn StdError + 'static)) -> Option<Self> {
-        sources(error).find_map(|error| error.downcast_ref::<Self>()).copied()
-    }
-}
-
-type ConnectFuture<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
-
-/// Checks literal IP addresses in URLs, which bypass the resolver.
-#[derive(Clone)]
-struct GuardedConnector(HttpsConnector<HttpConnector<GuardedResolver>>);
-
-impl Service<Uri> for GuardedConnector {
-    type Response = <HttpsConnector<HttpConnector<GuardedResolver>> as Service<Uri>>::Response;
-    type Error = Box<dyn StdError + Send + Sync>;
-    type Future = ConnectFuture<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Service::<Uri>::poll_ready(&mut self.0, cx)
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let host = uri.host().unwrap_or_default();
-        let literal = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-        if let Ok(address) = literal
-            && !is_allowed_address(address)
-        {
-            return Box::pin(async move { Err(BlockedAddress(address).into()) });
-        }
-        self.0.call(uri)
-    }
-}
-
-/// A DNS resolver that fails if any resolved address is blocked.
-#[derive(Clone)]
-struct GuardedResolver(GaiResolver);
-
-impl Service<Name> for GuardedResolver {
-    type Response = vec::IntoIter<SocketAddr>;
-    type Error = io::Error;
-    type Future = ConnectFuture<Self::Response, io::Error>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.poll_ready(cx)
-    }
-
-    fn call(&mut self, name: Name) -> Self::Future {
-        let resolving = self.0.call(name);
-        Box::pin(async move {
-            let addresses: Vec<_> = resolving.await?.collect();
-            match addresses.iter().find(|address| !is_allowed_address(address.ip())) {
-                // A single blocked address suggests an attack, so the whole name is refused.
-                Some(address) => Err(io::Error::other(BlockedAddress(address.ip()))),
-                None => Ok(addresses.into_iter()),
-            }
-        })
-    }
+    HttpClient::for_store(pem.as_deref())
 }

@@ -8,6 +8,11 @@ use bytes::Bytes;
 /// The maximum number of keys that [`ObjectStore::list`] returns per page.
 pub const LISTING_LEN_MAX: usize = 1000;
 
+/// Byte positions are clamped to this value. No store has larger objects, and several fail on
+/// values that use all 64 bits.
+#[cfg(any(feature = "s3", feature = "gcs", feature = "azure"))]
+pub(super) const POSITION_MAX: u64 = 1 << 50;
+
 /// The precondition of an [`ObjectStore::put`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {

@@ -1,7 +1,8 @@
 //! The behaviour that every object store must have.
 //!
 //! This crate runs these checks on the directory and memory stores. `e2e/tests/s3/contract.rs`
-//! runs them against a real S3 server. A check panics if the store does not meet it.
+//! runs them against a real S3 server, and `stores.rs` beside it against other servers. A check
+//! panics if the store does not meet it.
 
 #![allow(
     clippy::unwrap_used,
@@ -113,25 +114,38 @@ pub async fn check_ranges(store: Arc<dyn ObjectStore>) {
 }
 
 pub async fn check_conditions(store: Arc<dyn ObjectStore>) {
+    check_conditions_on_missing_object(Arc::clone(&store)).await;
+    check_conditions_on_existing_object(store).await;
+}
+
+/// A replacement must not create an object, whether it never existed or was deleted.
+async fn check_conditions_on_missing_object(store: Arc<dyn ObjectStore>) {
+    let deleted = store.put(&key("a"), bytes("deleted"), Condition::Absent).await.unwrap();
+    store.delete(&key("a")).await.unwrap();
+    for (name, version) in [("a", deleted), ("b", Version::new("\"1\""))] {
+        let put = store.put(&key(name), bytes("x"), Condition::Unchanged(version)).await;
+        assert_eq!(put, Err(Error::ConditionFailed { key: name.to_owned() }));
+        assert_eq!(get_whole_object(&*store, name).await, not_found(name));
+    }
+}
+
+/// The part of [`check_conditions`] that also holds for `MinIO`.
+pub async fn check_conditions_on_existing_object(store: Arc<dyn ObjectStore>) {
     let failed = || Err(Error::ConditionFailed { key: "a".to_owned() });
     let put = |content, condition| {
         let store = Arc::clone(&store);
         async move { store.put(&key("a"), bytes(content), condition).await }
     };
-    assert_eq!(put("x", Condition::Unchanged(Version::new("\"1\""))).await, failed());
-    assert_eq!(get_whole_object(&*store, "a").await, not_found("a"));
-
     let first = put("first", Condition::Absent).await.unwrap();
     assert_eq!(put("x", Condition::Absent).await, failed());
     assert_eq!(get_whole_object(&*store, "a").await, Ok(bytes("first")));
     let read = store.get(&key("a"), 0..100).await.unwrap();
     assert_eq!(read.version.as_ref(), Some(&first));
 
-    let second = put("second", Condition::Unchanged(first.clone())).await.unwrap();
+    put("second", Condition::Unchanged(first.clone())).await.unwrap();
     assert_eq!(put("x", Condition::Unchanged(first)).await, failed());
     assert_eq!(get_whole_object(&*store, "a").await, Ok(bytes("second")));
     store.delete(&key("a")).await.unwrap();
-    assert_eq!(put("x", Condition::Unchanged(second)).await, failed());
     put("third", Condition::Absent).await.unwrap();
 }
 

@@ -18,9 +18,9 @@
 mod client;
 mod credentials;
 mod failure;
+mod interceptors;
 #[cfg(test)]
 mod tests;
-mod transfer;
 
 use std::{
     fmt,
@@ -43,30 +43,26 @@ use aws_sdk_s3::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use md5::{Digest as _, Md5};
 use pyramid_protocol::checksum::crc32c;
 use pyramid_protocol::{Clock, SystemClock};
 use tokio::time::timeout;
 
 use self::{
     failure::{FailureContext, S3Failure, from_sdk_error},
-    transfer::{BodySignature, CALL_TIMEOUT, Upload},
+    interceptors::BodySignature,
 };
 use super::{
     api::{
         Condition, Error, LISTING_LEN_MAX, ListedObject, Listing, Object, ObjectKey, ObjectStore,
-        Version,
+        POSITION_MAX, Version,
     },
-    settings::{Endpoint, OpenError, S3Settings},
+    settings::{BucketSettings, Endpoint, OpenError},
+    transfer::{self, CALL_TIMEOUT, Upload},
 };
 use crate::{
     file_url::range_fragment,
     transport::{ContentRange, FailureCause},
 };
-
-/// Byte positions are clamped to this value. No store has larger objects, and several fail on
-/// values that use all 64 bits.
-const POSITION_MAX: u64 = 1 << 50;
 
 /// An object store in an S3 bucket.
 pub struct S3Store {
@@ -94,7 +90,7 @@ impl S3Store {
     /// # Errors
     ///
     /// Fails if the CA file is invalid or no region can be determined.
-    pub async fn open(settings: &S3Settings) -> Result<Self, OpenError> {
+    pub async fn open(settings: &BucketSettings) -> Result<Self, OpenError> {
         let client::ConfiguredClient { client, server, credentials } =
             client::open(settings).await?;
         Ok(Self {
@@ -213,7 +209,7 @@ impl S3Store {
         if body_len > wanted.end - wanted.start {
             return Err(self.invalid_response_error("get", key, "more bytes than requested"));
         }
-        match transfer::download(got.body, body_len).await {
+        match transfer::download(got.body.into_inner(), body_len..=body_len).await {
             Ok(bytes) => Ok(Object { bytes, total_len, version }),
             // The connection worked until now, so the failure is treated as transient.
             Err(cause) => Err(Error::unavailable(
@@ -224,16 +220,17 @@ impl S3Store {
         }
     }
 
-    /// Logs one warning if the bucket is versioned, because deletes then neither free space nor
-    /// erase data. The put response reveals this, so no extra permission is needed.
+    /// Logs one warning if the bucket seems versioned, because deletes then neither free space nor
+    /// erase data. The put response hints at this, so no extra permission is needed. Some servers
+    /// return version ids for every bucket.
     fn warn_if_versioned(&self, version_id: Option<&str>) {
         // Objects have the version "null" if versioning is suspended.
         let is_versioned = version_id.is_some_and(|id| id != "null");
         if is_versioned && !self.has_logged_versioning.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 bucket = %self.bucket,
-                "bucket versioning is enabled: deleted objects remain as old versions until a \
-                 lifecycle rule removes them"
+                "the bucket may be versioned, because an upload returned a version id; if it is, \
+                 deleted objects remain as old versions until a lifecycle rule removes them"
             );
         }
     }
@@ -253,12 +250,6 @@ fn error_status<T, E>(result: Option<&Result<T, SdkError<E, HttpResponse>>>) -> 
     Some(result?.as_ref().err()?.raw_response()?.status().as_u16())
 }
 
-/// Hashes on a blocking thread, because a chunk takes about 15 ms.
-async fn md5(bytes: Bytes) -> [u8; 16] {
-    let hashing = tokio::task::spawn_blocking(move || Md5::digest(&bytes).into());
-    hashing.await.expect("hashing does not panic")
-}
-
 #[async_trait]
 impl ObjectStore for S3Store {
     async fn put(
@@ -276,7 +267,7 @@ impl ObjectStore for S3Store {
             .content_type("application/octet-stream")
             .body(ByteStream::from(bytes.clone()));
         let put = if self.has_endpoint {
-            put.content_md5(BASE64_STANDARD.encode(md5(bytes.clone()).await))
+            put.content_md5(transfer::content_md5(bytes.clone()).await)
         } else {
             put.checksum_crc32_c(BASE64_STANDARD.encode(crc32c(&bytes).to_be_bytes()))
         };
@@ -285,7 +276,7 @@ impl ObjectStore for S3Store {
             Condition::Absent => put.if_none_match("*"),
             Condition::Unchanged(version) => put.if_match(version.as_str()),
         };
-        let upload = Upload::new(bytes);
+        let upload = Upload::new([bytes]);
         let put = put.customize().interceptor(signature).interceptor(upload.clone());
         // The SDK's futures are large, so box them.
         let sent = Box::pin(put.send());

@@ -1,4 +1,4 @@
-//! Validates the object store settings and probes the configured store.
+//! Validates the object store settings.
 //!
 //! Error messages name the Writer's flags, so that the user knows what to change.
 
@@ -7,12 +7,16 @@ use std::{fmt, net::IpAddr, path::PathBuf};
 use http::Uri;
 use pyramid_protocol::net;
 
-use super::api::{Error, ObjectKey, ObjectStore};
+use super::api::Error;
 use crate::transport::{TrustError, is_allowed_address};
 
 /// The length limits of a bucket name in bytes.
 const BUCKET_LEN_MIN: usize = 3;
 const BUCKET_LEN_MAX: usize = 63;
+
+/// The length limits of the name of an Azure storage account in bytes.
+const ACCOUNT_LEN_MIN: usize = 3;
+const ACCOUNT_LEN_MAX: usize = 24;
 
 /// The maximum length of a region name in bytes.
 const REGION_LEN_MAX: usize = 64;
@@ -20,19 +24,18 @@ const REGION_LEN_MAX: usize = 64;
 /// A placeholder port for checks that only depend on the host.
 const ANY_PORT: u16 = 0;
 
-/// The unvalidated S3 flags.
+/// The unvalidated flags of a bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// `--store-endpoint`: the server's URL. Leave it unset for AWS.
+    /// `--store-endpoint`: the server's URL. Leave it unset for the provider's own service.
     pub endpoint: Option<String>,
-    /// `--s3-region`: the bucket's region.
+    /// `--s3-region`: the region of an S3 bucket.
     pub region: Option<String>,
     /// `--store-ca`: a PEM file with the CA that signed the endpoint's certificate. It is read when
     /// the store is opened. If unset, the system's CAs are used.
     pub ca_file: Option<PathBuf>,
-    /// `--store-credentials`: a directory with the files `accessKeyId`, `secretAccessKey` and
-    /// optionally `sessionToken`, which are reloaded when they change. If unset, credentials come
-    /// from the environment, a profile, a web identity or the instance metadata service.
+    /// `--store-credentials`: a directory with the files that the [`Provider`] names, which are
+    /// reloaded when they change. If unset, the identity of the workload is used.
     pub credentials_dir: Option<PathBuf>,
 }
 
@@ -41,13 +44,41 @@ pub struct StoreOptions {
 pub enum StoreSettings {
     /// Objects are stored in a local directory.
     Directory(PathBuf),
-    /// Objects are stored in an S3 bucket.
-    S3(S3Settings),
+    /// Objects are stored in a bucket.
+    Bucket(BucketSettings),
+}
+
+/// The API through which a bucket is accessed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Provider {
+    /// AWS S3 or a compatible server. The credential files are `accessKeyId`, `secretAccessKey` and
+    /// optionally `sessionToken`.
+    S3,
+    /// Google Cloud Storage. The credential file is `serviceAccountKey`.
+    Gcs,
+    /// Azure Blob Storage, where a bucket is called a container. The credential file is
+    /// `accountKey`.
+    Azure {
+        /// The name of the storage account.
+        account: String,
+    },
+}
+
+impl Provider {
+    /// Returns the value of `--object-store` for a bucket.
+    fn url(&self, bucket: &str) -> String {
+        match self {
+            Self::S3 => format!("s3://{bucket}"),
+            Self::Gcs => format!("gs://{bucket}"),
+            Self::Azure { account } => format!("az://{account}/{bucket}"),
+        }
+    }
 }
 
 /// A bucket and its connection settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct S3Settings {
+pub struct BucketSettings {
+    pub(super) provider: Provider,
     pub(super) bucket: String,
     pub(super) endpoint: Option<Endpoint>,
     pub(super) region: Option<String>,
@@ -55,7 +86,7 @@ pub struct S3Settings {
     pub(super) credentials_dir: Option<PathBuf>,
 }
 
-/// The scheme, host and port of an S3 server.
+/// The scheme, host and port of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     url: String,
@@ -68,11 +99,14 @@ pub struct Endpoint {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     /// The URL is neither a directory nor a bucket.
-    #[error("--object-store {given}: expected file:DIR or s3://BUCKET")]
+    #[error(
+        "--object-store {given}: expected s3://BUCKET, gs://BUCKET, az://ACCOUNT/CONTAINER or \
+         file:DIR"
+    )]
     Url { given: String },
-    /// The bucket name violates the S3 naming rules.
-    #[error("--object-store s3://{bucket}: {reason}")]
-    Bucket { bucket: String, reason: &'static str },
+    /// The bucket name violates the provider's naming rules.
+    #[error("--object-store {url}: {reason}")]
+    Bucket { url: String, reason: &'static str },
     /// The endpoint is not a bare `http` or `https` URL.
     #[error(
         "--store-endpoint {given}: expected https://HOST:PORT or http://HOST:PORT, without user \
@@ -94,11 +128,12 @@ pub enum SettingsError {
          remove --store-ca"
     )]
     CaWithoutTls { endpoint: String },
-    /// An S3 flag was set for a directory store.
-    #[error(
-        "{flag} applies only to s3://BUCKET, but --object-store is a directory; remove the flag"
-    )]
-    OnlyForS3 { flag: &'static str },
+    /// A flag for buckets was set for a directory store.
+    #[error("{flag} applies only to a bucket, but --object-store is a directory; remove the flag")]
+    OnlyForBuckets { flag: &'static str },
+    /// A region was set for a store that has none.
+    #[error("--s3-region applies only to s3://BUCKET; remove the flag")]
+    RegionWithoutS3,
 }
 
 /// An error from opening an object store.
@@ -113,43 +148,62 @@ pub enum OpenError {
     /// The bucket is on AWS, but no region is configured.
     #[error("cannot determine the region of bucket {bucket}; set --s3-region or AWS_REGION")]
     NoRegion { bucket: String },
-    /// The `s3` feature is disabled in this build.
-    #[error("this program was built without S3 support: build it with the cargo feature `s3`")]
-    NoS3Support,
+    /// The cargo feature for the provider is disabled in this build.
+    #[error(
+        "this program was built without support for this object store: build it with the cargo \
+         feature `{feature}`"
+    )]
+    NotBuilt { feature: &'static str },
 }
 
 impl StoreSettings {
-    /// Validates `--object-store` together with the S3 flags.
+    /// Validates `--object-store` together with the other flags.
     ///
     /// # Errors
     ///
     /// The error names the flag to change.
     pub fn parse(url: &str, options: StoreOptions) -> Result<Self, SettingsError> {
+        if let Some(bucket) = url.strip_prefix("s3://") {
+            return BucketSettings::s3(bucket, options).map(Self::Bucket);
+        }
+        if options.region.is_some() {
+            return Err(SettingsError::RegionWithoutS3);
+        }
         if let Some(directory) = url.strip_prefix("file:")
             && !directory.is_empty()
         {
-            let StoreOptions { endpoint, region, ca_file, credentials_dir } = options;
+            let StoreOptions { endpoint, ca_file, credentials_dir, .. } = options;
             let given = [
                 ("--store-endpoint", endpoint.is_some()),
-                ("--s3-region", region.is_some()),
                 ("--store-ca", ca_file.is_some()),
                 ("--store-credentials", credentials_dir.is_some()),
             ];
             return match given.into_iter().find(|(_, is_given)| *is_given) {
-                Some((flag, _)) => Err(SettingsError::OnlyForS3 { flag }),
+                Some((flag, _)) => Err(SettingsError::OnlyForBuckets { flag }),
                 None => Ok(Self::Directory(directory.into())),
             };
         }
-        match url.strip_prefix("s3://") {
-            Some(bucket) => S3Settings::new(bucket, options).map(Self::S3),
-            None => Err(SettingsError::Url { given: redact(url) }),
-        }
+        let (provider, bucket) = match url.split_once("://") {
+            Some(("gs", bucket)) => (Provider::Gcs, bucket),
+            Some(("az", path)) => {
+                let Some((account, container)) = path.split_once('/') else {
+                    let reason =
+                        "name the storage account and the container: az://ACCOUNT/CONTAINER";
+                    return Err(SettingsError::Bucket { url: redact(url), reason });
+                };
+                (Provider::Azure { account: account.to_owned() }, container)
+            }
+            Some(_) | None => return Err(SettingsError::Url { given: redact(url) }),
+        };
+        BucketSettings::new(provider, bucket, options).map(Self::Bucket)
     }
 
     /// Returns a warning to show at startup if the store is reached over a network without TLS.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let Self::S3(S3Settings { endpoint: Some(endpoint), .. }) = self else { return None };
+        let Self::Bucket(BucketSettings { endpoint: Some(endpoint), .. }) = self else {
+            return None;
+        };
         let is_plaintext = !endpoint.is_https && !endpoint.is_loopback;
         is_plaintext.then(|| {
             format!(
@@ -164,24 +218,28 @@ impl fmt::Display for StoreSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory(directory) => write!(f, "file:{}", directory.display()),
-            Self::S3(settings) => {
-                write!(f, "s3://{}", settings.bucket)?;
+            Self::Bucket(settings) => {
+                f.write_str(&settings.provider.url(&settings.bucket))?;
                 settings.endpoint.as_ref().map_or(Ok(()), |endpoint| write!(f, " at {endpoint}"))
             }
         }
     }
 }
 
-impl S3Settings {
-    /// Validates a bucket name and the S3 flags.
+impl BucketSettings {
+    /// Validates the name of an S3 bucket and its flags.
     ///
     /// # Errors
     ///
     /// The error names the flag to change.
-    pub fn new(bucket: &str, options: StoreOptions) -> Result<Self, SettingsError> {
+    pub fn s3(bucket: &str, options: StoreOptions) -> Result<Self, SettingsError> {
+        Self::new(Provider::S3, bucket, options)
+    }
+
+    fn new(provider: Provider, bucket: &str, options: StoreOptions) -> Result<Self, SettingsError> {
         let StoreOptions { endpoint, region, ca_file, credentials_dir } = options;
-        if let Some(reason) = bucket_name_error(bucket) {
-            return Err(SettingsError::Bucket { bucket: redact(bucket), reason });
+        if let Some(reason) = bucket_name_error(&provider, bucket) {
+            return Err(SettingsError::Bucket { url: redact(&provider.url(bucket)), reason });
         }
         let endpoint = endpoint.as_deref().map(Endpoint::parse).transpose()?;
         if let Some(endpoint) = &endpoint
@@ -195,7 +253,7 @@ impl S3Settings {
         {
             return Err(SettingsError::Region { given: region.clone() });
         }
-        Ok(Self { bucket: bucket.to_owned(), endpoint, region, ca_file, credentials_dir })
+        Ok(Self { provider, bucket: bucket.to_owned(), endpoint, region, ca_file, credentials_dir })
     }
 }
 
@@ -237,6 +295,14 @@ impl Endpoint {
         &self.url
     }
 
+    /// Returns whether the host is an IP address or `localhost`, and so has no subdomains.
+    #[cfg(feature = "azure")]
+    pub(super) fn is_address(&self) -> bool {
+        let uri = self.url.parse::<Uri>().unwrap_or_default();
+        let host = uri.host().unwrap_or_default();
+        self.is_loopback || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    }
+
     #[must_use]
     pub fn is_https(&self) -> bool {
         self.is_https
@@ -262,19 +328,35 @@ fn is_allowed_host(host: &str) -> bool {
     !is_hex_number && !last.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Returns the S3 naming rule that a bucket name violates, if any.
-fn bucket_name_error(bucket: &str) -> Option<&'static str> {
+/// Returns the provider's naming rule that a bucket name violates, if any.
+fn bucket_name_error(provider: &Provider, bucket: &str) -> Option<&'static str> {
+    let (punctuation, characters): (&[u8], _) = match provider {
+        Provider::S3 => {
+            (b".-", "a bucket name may contain only lowercase letters, digits, '.' and '-'")
+        }
+        Provider::Gcs => {
+            (b"._-", "a bucket name may contain only lowercase letters, digits, '.', '_' and '-'")
+        }
+        Provider::Azure { account } if !is_account(account) => {
+            return Some("the name of a storage account has 3 to 24 lowercase letters and digits");
+        }
+        Provider::Azure { .. } if bucket.contains("--") => {
+            return Some("a container name must not contain '--'");
+        }
+        Provider::Azure { .. } => {
+            (b"-", "a container name may contain only lowercase letters, digits and '-'")
+        }
+    };
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = bucket.as_bytes();
     if bucket.contains('/') {
         Some("specify only the bucket name, and put the path in --object-prefix")
     } else if !(BUCKET_LEN_MIN..=BUCKET_LEN_MAX).contains(&bytes.len()) {
         Some("a bucket name must have 3 to 63 characters")
-    } else if !bytes
-        .iter()
-        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-".contains(byte))
-    {
-        Some("a bucket name may contain only lowercase letters, digits, '.' and '-'")
+    } else if !bytes.iter().all(|byte| {
+        byte.is_ascii_lowercase() || byte.is_ascii_digit() || punctuation.contains(byte)
+    }) {
+        Some(characters)
     } else if !is_end(bytes.first()) || !is_end(bytes.last()) || bucket.contains("..") {
         Some("a bucket name must start and end with a letter or digit and must not contain '..'")
     } else if bucket.parse::<IpAddr>().is_ok() {
@@ -284,6 +366,11 @@ fn bucket_name_error(bucket: &str) -> Option<&'static str> {
     } else {
         None
     }
+}
+
+fn is_account(text: &str) -> bool {
+    (ACCOUNT_LEN_MIN..=ACCOUNT_LEN_MAX).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
 fn is_region(text: &str) -> bool {
@@ -298,44 +385,9 @@ fn redact(text: &str) -> String {
     if text.contains(['@', '?', '=']) { "(not shown)".to_owned() } else { text.to_owned() }
 }
 
-/// The key that a probe requests. It is never written.
-const PROBE_KEY: &str = "probe-of-a-key-that-is-never-written";
-
-/// An error from [`probe()`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProbeError {
-    /// A request failed. Only [`Error::Unavailable`] can resolve without intervention.
-    #[error("the object store cannot be used")]
-    Store(#[source] Error),
-    /// The prefix does not form a valid object key.
-    #[error("--object-prefix {prefix} is not a valid prefix for object keys")]
-    Prefix { prefix: String },
-}
-
-/// Checks the store at startup, so that a misconfiguration is reported before the first upload.
-///
-/// The probe lists `prefix` and reads a missing object. This validates the bucket, endpoint,
-/// credentials, clock, and the list and read permissions. Write permission is not checked.
-///
-/// # Errors
-///
-/// Fails if the prefix is invalid or a request fails.
-pub async fn probe(store: &dyn ObjectStore, prefix: &str) -> Result<(), ProbeError> {
-    let dir = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-    let key: ObjectKey = format!("{dir}{PROBE_KEY}")
-        .parse()
-        .map_err(|_| ProbeError::Prefix { prefix: prefix.to_owned() })?;
-    store.list(&dir, None).await.map_err(ProbeError::Store)?;
-    match store.get(&key, 0..1).await {
-        Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
-        Err(error) => Err(ProbeError::Store(error)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::object_store::{Fault, MemoryStore, StoreOperation};
 
     fn options() -> StoreOptions {
         StoreOptions::default()
@@ -524,16 +576,19 @@ mod tests {
             let expected = SettingsError::Region { given: invalid.to_owned() };
             assert_eq!(parse_to_string("s3://chunks", region(invalid)), Err(expected));
         }
+        assert_eq!(parse_to_string("file:/a", region("eu")), Err(SettingsError::RegionWithoutS3));
         for (options, flag) in [
             (options_with_endpoint("https://a"), "--store-endpoint"),
-            (region("eu-west-1"), "--s3-region"),
             (ca(), "--store-ca"),
             (
                 StoreOptions { credentials_dir: Some("/keys".into()), ..options() },
                 "--store-credentials",
             ),
         ] {
-            assert_eq!(parse_to_string("file:/a", options), Err(SettingsError::OnlyForS3 { flag }));
+            assert_eq!(
+                parse_to_string("file:/a", options),
+                Err(SettingsError::OnlyForBuckets { flag })
+            );
         }
     }
 
@@ -545,7 +600,7 @@ mod tests {
             let settings = StoreSettings::parse(&url, options()).unwrap();
             async move { settings.open().await }
         };
-        probe(&*open("new/store").await.unwrap(), "dev").await.unwrap();
+        open("new/store").await.unwrap().list("", None).await.unwrap();
         std::fs::write(dir.path().join("file"), "").unwrap();
         assert!(matches!(open("file").await, Err(OpenError::Directory(Error::Refused { .. }))));
     }
@@ -555,31 +610,32 @@ mod tests {
     async fn bucket_requires_the_s3_feature() {
         let settings = StoreSettings::parse("s3://chunks", options()).unwrap();
         let error = settings.open().await.unwrap_err();
-        assert_eq!(error, OpenError::NoS3Support);
+        assert_eq!(error, OpenError::NotBuilt { feature: "s3" });
         assert!(error.to_string().ends_with("build it with the cargo feature `s3`"), "{error}");
     }
 
-    #[tokio::test]
-    async fn probe_returns_store_errors() {
-        let store = MemoryStore::new();
-        assert_eq!(probe(&store, "dev/a").await, Ok(()));
-        assert_eq!(probe(&store, "").await, Ok(()));
-        for call in [StoreOperation::List, StoreOperation::Get] {
-            store.fail_next(call, Fault::Refuse);
-            let refused = probe(&store, "dev").await;
-            assert!(matches!(refused, Err(ProbeError::Store(Error::Refused { .. }))), "{call:?}");
-            store.fail_next(call, Fault::FailBefore);
-            let failed = probe(&store, "dev").await;
-            assert!(
-                matches!(failed, Err(ProbeError::Store(Error::Unavailable { .. }))),
-                "{call:?}"
-            );
+    #[test]
+    fn url_selects_the_provider() {
+        let longest = format!("az://{}/abc", "a".repeat(ACCOUNT_LEN_MAX));
+        for url in ["gs://my_chunks", "az://acme01/my-chunks", "az://abc/abc", &longest] {
+            assert_eq!(parse_to_string(url, options()), Ok(url.to_owned()));
+            let region = StoreOptions { region: Some("eu".to_owned()), ..options() };
+            assert_eq!(parse_to_string(url, region), Err(SettingsError::RegionWithoutS3));
         }
-        for prefix in ["/dev", "../dev", "a b"] {
-            assert!(
-                matches!(probe(&store, prefix).await, Err(ProbeError::Prefix { .. })),
-                "{prefix}"
-            );
+        let too_long = format!("az://{}/abc", "a".repeat(ACCOUNT_LEN_MAX + 1));
+        for url in [
+            "gs://Chunks",
+            "gs://chunks/dev",
+            "az://chunks",
+            "az://ab/chunks",
+            "az://ac.me/chunks",
+            "az://acme/my.chunks",
+            "az://acme/my--chunks",
+            "az://acme/chunks/dev",
+            &too_long,
+        ] {
+            let error = parse_to_string(url, options()).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("--object-store {url}: ")), "{error}");
         }
     }
 }

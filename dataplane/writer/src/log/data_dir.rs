@@ -44,7 +44,7 @@ pub(crate) const CHECKPOINT_DIR: &str = "checkpoint";
 
 const MAGIC: &[u8; 8] = b"PYRAMID1";
 const VERSION: u32 = 3;
-const IDENTITY_FILE: &str = "identity";
+pub(crate) const IDENTITY_FILE: &str = "identity";
 const TEMP_FILE: &str = "identity.tmp";
 const FENCE_FILE: &str = "fence";
 const TEMP_FENCE_FILE: &str = "fence.tmp";

@@ -115,10 +115,10 @@ async fn data_directory_is_locked_to_one_process() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_object_store_url_is_reported() {
     let dir = TestDir::new();
-    for url in ["gs://bucket", "file:"] {
+    for url in ["ftp://bucket", "file:"] {
         let (code, printed) = run_to_exit(program(&dir, &["--object-store", url])).await;
-        let expected =
-            error_line(format_args!("--object-store {url}: expected file:DIR or s3://BUCKET"));
+        let forms = "s3://BUCKET, gs://BUCKET, az://ACCOUNT/CONTAINER or file:DIR";
+        let expected = error_line(format_args!("--object-store {url}: expected {forms}"));
         assert_eq!((code, printed), (Some(78), expected));
     }
 }

@@ -1,4 +1,4 @@
-//! Configures the S3 client: connections, timeouts, TLS, region and credentials.
+//! Configures the S3 client: connections, timeouts, TLS, proxy, region and credentials.
 
 use std::{
     net::IpAddr,
@@ -26,15 +26,23 @@ use aws_sdk_s3::{
     },
 };
 use aws_smithy_http_client::{
-    Builder,
+    Builder, Connector,
+    proxy::ProxyConfig,
     tls::{Provider, TlsContext, TrustStore, rustls_provider::CryptoMode},
 };
-use aws_smithy_runtime_api::client::dns::{DnsFuture, ResolveDns, ResolveDnsError};
+use aws_smithy_runtime_api::client::{
+    dns::{DnsFuture, ResolveDns, ResolveDnsError},
+    http::{
+        HttpClient, HttpConnector, HttpConnectorFuture, HttpConnectorSettings, SharedHttpConnector,
+    },
+    orchestrator::HttpRequest,
+    runtime_components::RuntimeComponents,
+};
 use tokio::net::lookup_host;
 
 use super::credentials::{CredentialSource, FileCredentials};
 use crate::{
-    object_store::settings::{Endpoint, OpenError, S3Settings},
+    object_store::settings::{BucketSettings, Endpoint, OpenError},
     transport::{TrustError, client_config, read_ca_file},
 };
 
@@ -56,7 +64,7 @@ pub(super) struct ConfiguredClient {
     pub(super) credentials: CredentialSource,
 }
 
-pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, OpenError> {
+pub(super) async fn open(settings: &BucketSettings) -> Result<ConfiguredClient, OpenError> {
     let pem = match &settings.ca_file {
         Some(file) => Some(read_ca_file(file).map_err(OpenError::Trust)?),
         None => None,
@@ -72,9 +80,13 @@ pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, Open
         Some(pem) => TrustStore::empty().with_pem_certificate(pem.as_slice()),
         None => TrustStore::empty().with_native_roots(has_native_roots),
     };
-    let http = http_client(trusted);
+    let http = http_client(trusted, ProxyConfig::from_env());
     // Credential providers contact other servers, so they use the system's CAs.
-    let ambient_http = http_client(TrustStore::empty().with_native_roots(has_native_roots));
+    let system = || TrustStore::empty().with_native_roots(has_native_roots);
+    let ambient_http = CredentialsClient {
+        direct: http_client(system(), ProxyConfig::disabled()),
+        proxied: http_client(system(), ProxyConfig::from_env()),
+    };
     let ambient = ProviderConfig::without_region().with_http_client(ambient_http);
     let imds = imds::Client::builder()
         .configure(&ambient)
@@ -119,7 +131,7 @@ pub(super) async fn open(settings: &S3Settings) -> Result<ConfiguredClient, Open
 /// Returns the configured region, or else the one from the environment. The instance's own AWS
 /// region is ignored if a custom endpoint is set.
 async fn region(
-    settings: &S3Settings,
+    settings: &BucketSettings,
     ambient: RegionProviderChain,
     imds: &imds::Client,
 ) -> Result<Region, OpenError> {
@@ -137,7 +149,7 @@ async fn region(
 
 /// Builds the client configuration, except for the credentials.
 fn base_config(
-    settings: &S3Settings,
+    settings: &BucketSettings,
     region: Region,
     http: SharedHttpClient,
 ) -> aws_sdk_s3::config::Builder {
@@ -159,15 +171,50 @@ fn base_config(
     }
 }
 
-fn http_client(trusted: TrustStore) -> SharedHttpClient {
+fn http_client(trusted: TrustStore, proxy: ProxyConfig) -> SharedHttpClient {
     let context = TlsContext::builder()
         .with_trust_store(trusted)
         .build()
         .expect("the certificates were already validated");
-    Builder::new()
-        .tls_provider(Provider::Rustls(CryptoMode::Ring))
-        .tls_context(context)
-        .build_with_resolver(RotatingResolver::default())
+    let resolver = RotatingResolver::default();
+    Builder::new().build_with_connector_fn(move |settings, components| {
+        let mut builder = Connector::builder();
+        builder.set_connector_settings(settings.cloned());
+        builder.set_sleep_impl(components.and_then(RuntimeComponents::sleep_impl));
+        builder
+            .proxy_config(proxy.clone())
+            .tls_provider(Provider::Rustls(CryptoMode::Ring))
+            .tls_context(context.clone())
+            .build_with_resolver(resolver.clone())
+    })
+}
+
+/// Sends only the HTTPS requests of credential providers through the proxy. Plain HTTP goes to an
+/// agent on this machine, and a proxy would see the credentials.
+#[derive(Debug)]
+struct CredentialsClient<T> {
+    direct: T,
+    proxied: T,
+}
+
+impl HttpClient for CredentialsClient<SharedHttpClient> {
+    fn http_connector(
+        &self,
+        settings: &HttpConnectorSettings,
+        components: &RuntimeComponents,
+    ) -> SharedHttpConnector {
+        SharedHttpConnector::new(CredentialsClient {
+            direct: self.direct.http_connector(settings, components),
+            proxied: self.proxied.http_connector(settings, components),
+        })
+    }
+}
+
+impl HttpConnector for CredentialsClient<SharedHttpConnector> {
+    fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
+        let is_https = request.uri().starts_with("https:");
+        if is_https { self.proxied.call(request) } else { self.direct.call(request) }
+    }
 }
 
 /// Starts each connection at another address of the name.
@@ -222,7 +269,7 @@ mod tests {
     #[tokio::test]
     async fn metadata_service_denial_is_permanent() {
         let server = TestServer::start(|_| CannedResponse::new(403, "")).await;
-        let http = http_client(TrustStore::empty());
+        let http = http_client(TrustStore::empty(), ProxyConfig::disabled());
         let ambient = ProviderConfig::without_region().with_http_client(http.clone());
         let imds = imds::Client::builder()
             .configure(&ambient)
@@ -233,7 +280,7 @@ mod tests {
         let provider =
             ImdsCredentialsProvider::builder().configure(&ambient).imds_client(imds).build();
         let options = StoreOptions { endpoint: Some(server.url()), ..StoreOptions::default() };
-        let settings = S3Settings::new("chunks", options).unwrap();
+        let settings = BucketSettings::s3("chunks", options).unwrap();
         let config = base_config(&settings, Region::from_static(DEFAULT_REGION), http)
             .credentials_provider(SharedCredentialsProvider::new(provider));
         let client = Client::from_conf(config.build());
@@ -249,7 +296,7 @@ mod tests {
         let endpoint = || Some("http://127.0.0.1:9000".to_owned());
         let given = || Some("eu-west-1".to_owned());
         // No metadata service listens on this port.
-        let http = http_client(TrustStore::empty());
+        let http = http_client(TrustStore::empty(), ProxyConfig::disabled());
         let imds = imds::Client::builder()
             .configure(&ProviderConfig::without_region().with_http_client(http))
             .endpoint("http://127.0.0.1:1")
@@ -268,7 +315,7 @@ mod tests {
         ] {
             let options =
                 StoreOptions { endpoint: at, region: region_given, ..StoreOptions::default() };
-            let settings = S3Settings::new("chunks", options).unwrap();
+            let settings = BucketSettings::s3("chunks", options).unwrap();
             let ambient = RegionProviderChain::first_try(ambient.map(Region::from_static));
             let found = region(&settings, ambient, &imds).await;
             let expected = expected

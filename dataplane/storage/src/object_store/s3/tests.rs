@@ -13,7 +13,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    object_store::{StoreOptions, StoreSettings, probe},
+    object_store::{StoreOptions, StoreSettings, check_access},
     test_server::{CannedResponse, RecordedRequest, TestCa, TestServer},
 };
 
@@ -42,14 +42,14 @@ async fn expire_cached_credentials() {
     tokio::time::resume();
 }
 
-fn settings(endpoint: &str, credentials: &Path, ca_file: Option<&Path>) -> S3Settings {
+fn settings(endpoint: &str, credentials: &Path, ca_file: Option<&Path>) -> BucketSettings {
     let options = StoreOptions {
         endpoint: Some(endpoint.to_owned()),
         region: None,
         ca_file: ca_file.map(Path::to_owned),
         credentials_dir: Some(credentials.to_owned()),
     };
-    S3Settings::new("chunks", options).unwrap()
+    BucketSettings::s3("chunks", options).unwrap()
 }
 
 /// Starts a test server with the given handler and opens a store on it.
@@ -569,17 +569,17 @@ async fn probe_detects_a_missing_bucket() {
         }
     };
     let (good, server, _keys) = store(respond("")).await;
-    assert_eq!(probe(&good, "dev").await, Ok(()));
+    assert_eq!(check_access(&good, "dev").await, Ok(true));
     assert_eq!(server.requests().len(), 2);
     let (missing, _server, _keys) = store(respond("NoSuchBucket")).await;
-    assert!(probe(&missing, "dev").await.is_err());
+    assert!(check_access(&missing, "dev").await.is_err());
 }
 
 #[tokio::test]
 async fn display_shows_bucket_and_endpoint_only() {
     let (store, server, keys) = store(|_| put_ok_reply()).await;
     assert_eq!(format!("{store:?}"), format!("bucket chunks at {}", server.url()));
-    let settings = StoreSettings::S3(settings(&server.url(), keys.path(), None));
+    let settings = StoreSettings::Bucket(settings(&server.url(), keys.path(), None));
     assert_eq!(settings.to_string(), format!("s3://chunks at {}", server.url()));
     assert!(settings.open().await.is_ok());
 }

@@ -6,8 +6,11 @@
 //! not copied.
 
 use std::{
+    collections::VecDeque,
     convert::Infallible,
+    error::Error,
     fmt,
+    ops::RangeInclusive,
     pin::{Pin, pin},
     sync::{
         Arc,
@@ -17,21 +20,10 @@ use std::{
     time::Duration,
 };
 
-use aws_runtime::auth::PayloadSigningOverride;
-use aws_sdk_s3::{
-    config::{
-        ConfigBag, Intercept, RuntimeComponents, interceptors::BeforeTransmitInterceptorContextMut,
-    },
-    error::BoxError,
-    primitives::{ByteStream, SdkBody},
-};
 use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
-use sha2::{Digest, Sha256};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use crate::transport::{FailureCause, cause};
 
@@ -60,20 +52,32 @@ const RESERVED_LEN_MAX: u64 = 64 << 20;
 /// The body of an upload. Clones share the count of bytes that the connection has consumed.
 #[derive(Clone)]
 pub(super) struct Upload {
-    bytes: Bytes,
+    parts: VecDeque<Bytes>,
     consumed_bytes: Arc<AtomicU64>,
 }
 
 /// The `Debug` output omits the content.
 impl fmt::Debug for Upload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "an upload of {} bytes", self.bytes.len())
+        write!(f, "an upload of {} bytes", self.len())
     }
 }
 
 impl Upload {
-    pub(super) fn new(bytes: Bytes) -> Self {
-        Self { bytes, consumed_bytes: Arc::default() }
+    /// Creates an upload of the concatenated `parts`.
+    pub(super) fn new(parts: impl IntoIterator<Item = Bytes>) -> Self {
+        let parts = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        Self { parts, consumed_bytes: Arc::default() }
+    }
+
+    /// Returns the total length in bytes.
+    pub(super) fn len(&self) -> u64 {
+        self.parts.iter().map(|part| length(part)).sum()
+    }
+
+    /// Returns the request body, which reports its progress to this upload.
+    pub(super) fn body(&self) -> ProgressBody {
+        ProgressBody(self.clone())
     }
 
     /// Waits for the response to the upload. Returns `None` if the upload stalls or the response
@@ -83,7 +87,7 @@ impl Upload {
         response: impl Future<Output = T>,
     ) -> Option<T> {
         let mut response = pin!(response);
-        let len = length(&self.bytes);
+        let len = self.len();
         let (mut consumed_bytes, mut moved) = (0, Instant::now());
         loop {
             if let Ok(response) = timeout(CHECK_INTERVAL, response.as_mut()).await {
@@ -106,64 +110,8 @@ fn response_timeout(len: u64) -> Duration {
     CALL_TIMEOUT + Duration::from_secs(len.min(BUFFERED_LEN_MAX) / BUFFER_RATE_MIN)
 }
 
-/// Replaces the signed body with one that tracks progress.
-impl Intercept for Upload {
-    fn name(&self) -> &'static str {
-        "Upload"
-    }
-
-    fn modify_before_transmit(
-        &self,
-        context: &mut BeforeTransmitInterceptorContextMut<'_>,
-        _: &RuntimeComponents,
-        _: &mut ConfigBag,
-    ) -> Result<(), BoxError> {
-        let pieces = ProgressBody {
-            remainder: self.bytes.clone(),
-            consumed_bytes: Arc::clone(&self.consumed_bytes),
-        };
-        *context.request_mut().body_mut() = SdkBody::from_body_1_x(pieces);
-        Ok(())
-    }
-}
-
-/// Selects whether the request signature covers the body.
-#[derive(Debug)]
-pub(super) struct BodySignature(PayloadSigningOverride);
-
-impl BodySignature {
-    /// Signs the SHA-256 of the body only over plain HTTP. TLS already protects the body, and
-    /// hashing a chunk takes 15 ms without SHA instructions.
-    pub(super) async fn of(body: Bytes, has_tls: bool) -> Self {
-        if has_tls {
-            return Self(PayloadSigningOverride::UnsignedPayload);
-        }
-        // The SDK would hash on a runtime thread and block other tasks.
-        let hash = spawn_blocking(move || hex::encode(Sha256::digest(&body)));
-        Self(PayloadSigningOverride::Precomputed(hash.await.expect("hashing does not panic")))
-    }
-}
-
-impl Intercept for BodySignature {
-    fn name(&self) -> &'static str {
-        "BodySignature"
-    }
-
-    fn modify_before_signing(
-        &self,
-        _: &mut BeforeTransmitInterceptorContextMut<'_>,
-        _: &RuntimeComponents,
-        config: &mut ConfigBag,
-    ) -> Result<(), BoxError> {
-        config.interceptor_state().store_put(self.0.clone());
-        Ok(())
-    }
-}
-
-struct ProgressBody {
-    remainder: Bytes,
-    consumed_bytes: Arc<AtomicU64>,
-}
+/// The part of an upload that the connection has not consumed yet.
+pub(super) struct ProgressBody(Upload);
 
 impl Body for ProgressBody {
     type Data = Bytes;
@@ -173,37 +121,55 @@ impl Body for ProgressBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if self.remainder.is_empty() {
-            return Poll::Ready(None);
+        let Upload { parts, consumed_bytes } = &mut self.0;
+        let Some(mut piece) = parts.pop_front() else { return Poll::Ready(None) };
+        if piece.len() > PIECE_LEN_MAX {
+            parts.push_front(piece.split_off(PIECE_LEN_MAX));
         }
-        let len = self.remainder.len().min(PIECE_LEN_MAX);
-        let piece = self.remainder.split_to(len);
-        self.consumed_bytes.fetch_add(length(&piece), Ordering::Relaxed);
+        consumed_bytes.fetch_add(length(&piece), Ordering::Relaxed);
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.remainder.is_empty()
+        self.0.parts.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(length(&self.remainder))
+        SizeHint::with_exact(self.0.len())
     }
 }
 
-/// Downloads a body whose announced length is `len` bytes.
-pub(super) async fn download(mut body: ByteStream, len: u64) -> Result<Bytes, FailureCause> {
-    let reserved = usize::try_from(len.min(RESERVED_LEN_MAX)).unwrap_or_default();
+/// Downloads a body whose length in bytes must be within `len`.
+pub(super) async fn download(
+    body: impl Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>>,
+    len: RangeInclusive<u64>,
+) -> Result<Bytes, FailureCause> {
+    let mut body = pin!(body);
+    let reserved = usize::try_from(RESERVED_LEN_MAX.min(*len.start())).unwrap_or_default();
     let mut bytes = BytesMut::with_capacity(reserved);
-    loop {
-        match timeout(CALL_TIMEOUT, body.try_next()).await {
-            Ok(Ok(Some(piece))) => bytes.extend_from_slice(&piece),
-            Ok(Ok(None)) if length(&bytes) == len => return Ok(bytes.freeze()),
-            Ok(Ok(None)) => return Err(FailureCause::Closed),
-            Ok(Err(error)) => return Err(cause(&error)),
+    while length(&bytes) <= *len.end() {
+        match timeout(CALL_TIMEOUT, body.frame()).await {
+            Ok(Some(Ok(frame))) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Ok(None) if len.contains(&length(&bytes)) => return Ok(bytes.freeze()),
+            Ok(None) => return Err(FailureCause::Closed),
+            Ok(Some(Err(error))) => return Err(cause(&*error.into())),
             Err(_elapsed) => return Err(FailureCause::Timeout),
         }
     }
+    Err(FailureCause::Other(format!("the response is longer than {} bytes", len.end())))
+}
+
+/// Returns the value of the `Content-MD5` header. It hashes on a blocking thread, because a chunk
+/// takes about 15 ms.
+#[cfg(any(feature = "s3", feature = "azure"))]
+pub(super) async fn content_md5(bytes: Bytes) -> String {
+    use base64::{Engine, prelude::BASE64_STANDARD};
+    use md5::{Digest, Md5};
+
+    let shared = bytes.clone();
+    let hashing = tokio::task::spawn_blocking(move || Md5::digest(&shared));
+    // A runtime that shuts down cancels the task, and may still poll this future.
+    BASE64_STANDARD.encode(hashing.await.unwrap_or_else(|_| Md5::digest(&bytes)))
 }
 
 fn length(bytes: &[u8]) -> u64 {
@@ -214,17 +180,13 @@ fn length(bytes: &[u8]) -> u64 {
 mod tests {
     use std::{future::pending, task::ready};
 
-    use http_body_util::BodyExt;
     use tokio::time::{Sleep, sleep};
 
     use super::*;
 
     /// Consumes an upload one piece per interval, as a connection would.
     async fn take(upload: &Upload, byte_interval: Duration) {
-        let mut pieces = ProgressBody {
-            remainder: upload.bytes.clone(),
-            consumed_bytes: Arc::clone(&upload.consumed_bytes),
-        };
+        let mut pieces = upload.body();
         loop {
             sleep(byte_interval).await;
             if pieces.frame().await.is_none() {
@@ -235,7 +197,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn upload_times_out_when_stalled_but_not_when_slow() {
-        let upload = || Upload::new(Bytes::from(vec![7; 20 * PIECE_LEN_MAX]));
+        let upload = || Upload::new([Bytes::from(vec![7; 20 * PIECE_LEN_MAX])]);
         let slow = upload();
         assert_eq!(
             slow.with_stall_timeout(take(&slow, STALL_TIMEOUT - 2 * CHECK_INTERVAL)).await,
@@ -252,7 +214,7 @@ mod tests {
         };
         assert_eq!(no_response.with_stall_timeout(consume).await, None);
         let waited = started.elapsed();
-        let expected = response_timeout(length(&no_response.bytes));
+        let expected = response_timeout(no_response.len());
         assert!(waited >= expected && waited <= expected + 2 * CHECK_INTERVAL, "{waited:?}");
     }
 
@@ -293,7 +255,16 @@ mod tests {
                 byte_interval,
                 wait: Box::pin(sleep(byte_interval)),
             };
-            assert_eq!(download(ByteStream::from_body_1_x(body), 20).await, expected);
+            assert_eq!(download(body, 20..=20).await, expected);
         }
+    }
+
+    #[tokio::test]
+    async fn download_must_have_the_expected_length() {
+        let body = || Upload::new(["ab", "", "c"].map(Bytes::from)).body();
+        assert_eq!(download(body(), 0..=3).await, Ok(Bytes::from("abc")));
+        assert_eq!(download(body(), 4..=4).await, Err(FailureCause::Closed));
+        let too_long = FailureCause::Other("the response is longer than 2 bytes".to_owned());
+        assert_eq!(download(body(), 0..=2).await, Err(too_long));
     }
 }

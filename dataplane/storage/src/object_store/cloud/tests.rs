@@ -1,0 +1,137 @@
+//! What the emulators of `make stores-test` cannot show: the requests, and the real services' errors.
+
+use std::fs;
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use tempfile::TempDir;
+
+use super::*;
+use crate::{
+    object_store::{StoreOptions, StoreSettings, contract::key},
+    test_server::{CannedResponse, TestServer},
+};
+
+const GCS: &str = "gs://chunks";
+const AZURE: &str = "az://acme/chunks";
+
+/// A service account key that needs no private key and signs nothing.
+const GCS_KEY: &str =
+    r#"{"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": true}"#;
+
+async fn open(url: &str, server: &TestServer) -> (Arc<dyn ObjectStore>, TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("serviceAccountKey"), GCS_KEY).unwrap();
+    fs::write(dir.path().join("accountKey"), BASE64_STANDARD.encode("first")).unwrap();
+    let options = StoreOptions {
+        endpoint: Some(server.url()),
+        credentials_dir: Some(dir.path().to_owned()),
+        ..StoreOptions::default()
+    };
+    (StoreSettings::parse(url, options).unwrap().open().await.unwrap(), dir)
+}
+
+#[tokio::test]
+async fn gcs_upload_has_its_condition_and_checksum() {
+    let server = TestServer::start(|_| CannedResponse::new(200, r#"{"generation": "8"}"#)).await;
+    let (store, _dir) = open(GCS, &server).await;
+    let put =
+        store.put(&key("a/b"), "123456789".into(), Condition::Unchanged(Version::new("7"))).await;
+    assert_eq!(put, Ok(Version::new("8")));
+    let request = server.single_request();
+    assert_eq!(
+        request.target,
+        "/upload/storage/v1/b/chunks/o?uploadType=multipart&ifGenerationMatch=7"
+    );
+    // The check value of CRC-32C is 0xe3069283.
+    let body = String::from_utf8_lossy(&request.body);
+    assert!(
+        body.contains(r#""crc32c":"4waSgw==""#) && body.contains("\r\n\r\n123456789\r\n--"),
+        "{body}"
+    );
+}
+
+#[tokio::test]
+async fn azure_upload_has_its_condition_and_checksum() {
+    let server =
+        TestServer::start(|_| CannedResponse::new(201, "").with_header("etag", "\"8\"")).await;
+    let (store, _dir) = open(AZURE, &server).await;
+    assert_eq!(
+        store.put(&key("a/b"), "abc".into(), Condition::Absent).await,
+        Ok(Version::new("\"8\""))
+    );
+    let request = server.single_request();
+    assert_eq!(
+        (request.target.as_str(), request.header("if-none-match"), request.header("content-md5")),
+        // The digest is from RFC 1321.
+        ("/acme/chunks/a/b", Some("*"), Some("kAFQmDzST7DWlj99KOF/cg=="))
+    );
+}
+
+#[tokio::test]
+async fn errors_name_their_cause_and_are_not_retried() {
+    for (url, status, code, is_transient, expected) in [
+        (GCS, 404, "NoSuchKey", false, "object a not found"),
+        (GCS, 404, "NoSuchBucket", false, "the bucket chunks does not exist"),
+        (GCS, 401, "AuthenticationRequired", false, "serviceAccountKey were rejected"),
+        (GCS, 403, "AccessDenied", false, "grant roles/storage.objectUser"),
+        (GCS, 429, "SlowDown", true, "returned 429 SlowDown"),
+        (AZURE, 404, "BlobNotFound", false, "object a not found"),
+        (AZURE, 404, "ContainerNotFound", false, "the container chunks does not exist"),
+        (AZURE, 403, "AuthenticationFailed", false, "check them and the local clock"),
+        (AZURE, 403, "AuthorizationFailure", false, "firewall"),
+        (AZURE, 403, "AuthorizationPermissionMismatch", false, "grant Storage Blob Data"),
+        (AZURE, 409, "BlobArchived", false, "rehydrate the blob"),
+        (AZURE, 503, "ServerBusy", true, "returned 503 ServerBusy"),
+    ] {
+        let response = CannedResponse::s3_error(status, code, "<Signature>secret</Signature>")
+            .with_header("retry-after", "7");
+        let server = TestServer::start(move |_| response.clone()).await;
+        let error = open(url, &server).await.0.get(&key("a"), 0..1).await.map(drop);
+        let error = error.unwrap_err();
+        let text = error.to_string();
+        assert!(text.contains(expected) && !text.contains("secret"), "{code}: {text}");
+        assert_eq!(error.wait(), is_transient.then_some(Duration::from_secs(7)), "{code}");
+        server.single_request();
+    }
+}
+
+#[tokio::test]
+async fn bare_404_does_not_prove_that_an_object_is_missing() {
+    for url in [GCS, AZURE] {
+        let server = TestServer::start(|_| CannedResponse::new(404, "Not Found")).await;
+        let (store, _dir) = open(url, &server).await;
+        let (got, deleted) = (store.get(&key("a"), 0..1).await, store.delete(&key("a")).await);
+        assert!(matches!(got, Err(Error::Refused { .. })), "{got:?}");
+        assert!(matches!(deleted, Err(Error::Refused { .. })), "{deleted:?}");
+    }
+}
+
+#[tokio::test]
+async fn response_is_bounded_by_the_requested_range() {
+    let server = TestServer::start(|_| CannedResponse::part("0123", 0, 10)).await;
+    let error = open(GCS, &server).await.0.get(&key("a"), 0..3).await.map(drop);
+    assert!(error.unwrap_err().to_string().contains("more bytes than requested"));
+}
+
+#[tokio::test]
+async fn key_file_is_reloaded_and_limited() {
+    let server = TestServer::start(|_| CannedResponse::new(500, "")).await;
+    let (store, dir) = open(AZURE, &server).await;
+    tokio::time::pause();
+    let longest = "A".repeat(usize::try_from(KEY_FILE_LEN_MAX).unwrap());
+    for (content, error) in [
+        (longest.clone(), None),
+        (longest + "\n", Some("more than 65536 bytes")),
+        ("not base64".to_owned(), Some("expected an access key")),
+        ("\n".to_owned(), Some("the file is empty")),
+        (BASE64_STANDARD.encode("second") + "\n", None),
+    ] {
+        fs::write(dir.path().join("accountKey"), content).unwrap();
+        tokio::time::advance(KEY_CHECK_INTERVAL).await;
+        match (store.locate(&key("a"), 0..1, Duration::from_secs(60)).await, error) {
+            (Ok(url), None) => assert!(url.contains("&sp=r&") && url.contains("&sig="), "{url}"),
+            (Err(found), Some(error)) => assert!(found.to_string().contains(error), "{found}"),
+            (found, error) => panic!("{found:?}, expected {error:?}"),
+        }
+    }
+}
