@@ -22,6 +22,7 @@ use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::refusal::TRAILER;
 use pyramid_protocol::replicas::{self, plan::Step};
+use pyramid_protocol::text::{error_chain, truncate};
 use pyramid_protocol::{OperatorTerm, SpiffeId};
 use pyramid_tls::Tls;
 use tokio::sync::Notify;
@@ -46,7 +47,12 @@ const PAGE_OBJECTS: u32 = 100;
 /// a few seconds on an idle Writer and much longer on a busy one.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// A listing fails above this many streams and subscriptions. Each takes about 600 bytes of memory.
-const OBJECTS_MAX: usize = 200_000;
+pub(crate) const OBJECTS_MAX: usize = 200_000;
+/// The part of a Writer's or pusher's message that is cached, logged and shown in a status.
+pub(crate) const REMOTE_TEXT_BYTES_MAX: usize = 1 << 10;
+/// The number of pushers and their streams that are kept from one `WatchStats` response. Each takes
+/// about 150 bytes of memory besides its text. Real reports reach [`STATS_BYTES_MAX`] first.
+const REPORTS_MAX: usize = 25_000;
 
 /// A pool of connections to Writer replicas. Clones share the pool.
 #[derive(Clone)]
@@ -466,7 +472,10 @@ impl ReplicaClient {
             Ok(Response::new(first))
         };
         let first = self.call(AdminCall::WatchStats, first).await?;
-        first.ok_or_else(|| AdminError::internal("the Writer closed WatchStats without a response"))
+        let closed = || AdminError::internal("the Writer closed WatchStats without a response");
+        let mut stats = first.ok_or_else(closed)?;
+        limit_reports(&mut stats.pushers);
+        Ok(stats)
     }
 
     fn rpc(&self) -> AdminClient<InterceptedService<Channel, TermInterceptor>> {
@@ -519,8 +528,8 @@ impl ReplicaClient {
         self.drop_connection();
         let refusal = Refusal::from_status(&status);
         if refusal.reason() == Reason::Unavailable {
-            let cause = pyramid_protocol::text::error_chain(&status);
-            return Err(unreachable(cause));
+            let cause = error_chain(&status);
+            return Err(unreachable(truncate(&cause, REMOTE_TEXT_BYTES_MAX).to_owned()));
         }
         Err(AdminError::from_refusal(refusal))
     }
@@ -530,6 +539,19 @@ impl ReplicaClient {
     fn drop_connection(&self) {
         self.writers.shared.channels.lock().remove(&self.address);
     }
+}
+
+/// Keeps the first [`REPORTS_MAX`] pushers and streams, and releases the memory of the others.
+fn limit_reports(pushers: &mut Vec<pb::AttachedPusher>) {
+    let mut remaining = REPORTS_MAX;
+    pushers.retain_mut(|pusher| {
+        let Some(for_streams) = remaining.checked_sub(1) else { return false };
+        pusher.streams.truncate(for_streams);
+        pusher.streams.shrink_to_fit();
+        remaining = for_streams - pusher.streams.len();
+        true
+    });
+    pushers.shrink_to_fit();
 }
 
 impl fmt::Debug for ReplicaClient {
@@ -590,7 +612,9 @@ impl AdminError {
 
     fn from_refusal(refusal: Refusal) -> Self {
         let reason = refusal.reason();
-        let message = refusal.message;
+        let mut message = refusal.message;
+        message.truncate(message.floor_char_boundary(REMOTE_TEXT_BYTES_MAX));
+        message.shrink_to_fit();
         match reason {
             Reason::NotLeader
             | Reason::Unavailable

@@ -65,3 +65,14 @@ fn is_true_requires_matching_type_and_status() {
     assert!(!is_true(&ready_condition("Unknown"), types::READY));
     assert!(!is_true(&ready_condition("False"), types::READY));
 }
+
+#[test]
+fn long_message_is_truncated() {
+    use pyramid_crds::condition::MESSAGE_BYTES_MAX;
+    let now = Time(k8s_openapi::jiff::Timestamp::UNIX_EPOCH);
+    let context = ConditionContext { previous: &[], generation: 1, now };
+    for len in [MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX + 1] {
+        let condition = context.condition("Ready", true.into(), "Ready", "x".repeat(len));
+        assert_eq!(condition.message.len(), MESSAGE_BYTES_MAX);
+    }
+}

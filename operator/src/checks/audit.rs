@@ -33,7 +33,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::kubernetes::{watch_backoff, watch_config};
+use crate::kubernetes::{DNS_SUBDOMAIN_LEN_MAX, watch_backoff, watch_config};
 use crate::webhook::inject::SUBSCRIPTIONS_MAX;
 use crate::webhook::subscriptions::{SubscriptionAccess, SubscriptionLookup};
 
@@ -299,16 +299,21 @@ impl TrackedPod {
         if !is_requested || opts_out || metadata.deletion_timestamp.is_some() {
             return None;
         }
+        // The API server limits neither annotations nor owner references to the length of a name.
+        let is_short = |text: &str| text.len() <= DNS_SUBDOMAIN_LEN_MAX;
         let subscriptions = names
             .into_iter()
             .flat_map(|names| names.split(','))
             .map(str::trim)
-            .filter(|name| !name.is_empty())
+            .filter(|name| !name.is_empty() && is_short(name))
             .take(SUBSCRIPTIONS_MAX)
             .map(str::to_owned)
             .collect();
         let owners = metadata.owner_references.unwrap_or_default();
         let owner = owners.into_iter().find(|owner| owner.controller == Some(true));
+        let owner = owner.filter(|it| {
+            [&it.api_version, &it.kind, &it.name, &it.uid].into_iter().all(|text| is_short(text))
+        });
         let namespace = metadata.namespace;
         Some(Self {
             owner: owner.map(|owner| ObjectReference {
@@ -591,5 +596,20 @@ mod tests {
         assert_eq!(pods.missing_sidecar(&namespaces()), 1);
         pods.apply(Event::Apply(pod(metadata("b", &json!({})))), now);
         assert_eq!(pods.missing_sidecar(&namespaces()), 0);
+    }
+
+    #[test]
+    fn overlong_names_of_a_pod_are_not_kept() {
+        let kept = |len| {
+            let name = "x".repeat(len);
+            let mut metadata = metadata("a", &json!({ SUBSCRIPTIONS: name }));
+            metadata["ownerReferences"] = json!([
+                {"apiVersion": "v1", "kind": "Job", "name": name, "uid": "o", "controller": true},
+            ]);
+            let pod = TrackedPod::from_metadata(pod(metadata).metadata, Instant::now()).unwrap();
+            (pod.subscriptions.len(), pod.owner.is_some())
+        };
+        assert_eq!(kept(DNS_SUBDOMAIN_LEN_MAX), (1, true));
+        assert_eq!(kept(DNS_SUBDOMAIN_LEN_MAX + 1), (0, false));
     }
 }

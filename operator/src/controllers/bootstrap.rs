@@ -49,6 +49,9 @@ const CONCURRENCY: u16 = 2;
 const CA_CACHE_TTL: Duration = Duration::from_secs(60);
 /// The limit for the ConfigMap's values. The API server allows 1 MiB including the keys.
 const DATA_BYTES_MAX: usize = (1 << 20) - 1024;
+/// The limit for the CA bundle of an object store, which is copied into every namespace that may use
+/// the Writer. It holds about ten certificates.
+pub(crate) const CA_BUNDLE_BYTES_MAX: usize = 16 << 10;
 
 struct BootstrapReconciler {
     cache: Arc<Cache>,
@@ -209,8 +212,8 @@ impl BootstrapReconciler {
         }
     }
 
-    /// Returns the CA bundle of the Writer's object store. A missing ConfigMap is reported on the
-    /// Writer and must not block the rest of the namespace's configuration.
+    /// Returns the CA bundle of the Writer's object store. A missing or oversized one is reported on
+    /// the Writer and must not block the rest of the namespace's configuration.
     async fn object_store_ca(&self, writer: &Writer) -> Result<Option<String>, Error> {
         let name = WriterName::from_writer(writer);
         let Some(reference) = readable_ca_ref(writer, &self.cache.context.settings) else {
@@ -227,15 +230,22 @@ impl BootstrapReconciler {
         let api = Api::<ConfigMap>::namespaced(client, &name.namespace);
         let map = api.get_opt(&reference.name).await;
         let map = map.map_err(Error::kube(format!("read the object store CA of Writer {name}")))?;
-        let pem = map.and_then(|map| map.data).and_then(|mut data| data.remove(CA_KEY));
+        let pem = map.and_then(ca_bundle);
         let cached = CachedCa {
             read_at: Instant::now(),
             config_map: reference.name.clone(),
             pem: pem.clone(),
         };
-        self.object_store_cas.lock().insert(name, cached);
+        let mut cas = self.object_store_cas.lock();
+        cas.retain(|_, entry| entry.read_at.elapsed() < CA_CACHE_TTL);
+        cas.insert(name, cached);
         Ok(pem)
     }
+}
+
+/// Returns the CA bundle in a ConfigMap, unless it exceeds [`CA_BUNDLE_BYTES_MAX`].
+pub(crate) fn ca_bundle(map: ConfigMap) -> Option<String> {
+    map.data?.remove(CA_KEY).filter(|pem| pem.len() <= CA_BUNDLE_BYTES_MAX)
 }
 
 /// Returns the reference to the object store's CA ConfigMap if the operator may read it.
@@ -330,5 +340,15 @@ spec: {{objectStorage: {{bucket: abc {storage}}}}}"
         tokio::time::advance(Duration::from_millis(700)).await;
         assert_eq!(throttle.wait("shop"), None);
         assert_eq!(throttle.wait("large"), Some(Duration::from_secs(10)));
+    }
+
+    #[test]
+    fn oversized_ca_bundle_is_not_copied() {
+        let copied = |len| {
+            let data = Some([(CA_KEY.to_owned(), "x".repeat(len))].into());
+            ca_bundle(ConfigMap { data, ..ConfigMap::default() }).map(|pem| pem.len())
+        };
+        assert_eq!(copied(CA_BUNDLE_BYTES_MAX), Some(CA_BUNDLE_BYTES_MAX));
+        assert_eq!(copied(CA_BUNDLE_BYTES_MAX + 1), None);
     }
 }

@@ -31,7 +31,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::{FIELD_MANAGER, error_message, watch_backoff, watch_config};
+use crate::kubernetes::{FIELD_MANAGER, PAGE_LEN, error_message, watch_backoff, watch_config};
 use crate::settings::Settings;
 
 /// The name of the webhook configuration.
@@ -283,19 +283,27 @@ async fn find_writer_secret(
     settings: &Settings,
 ) -> Result<Option<PriorCaEvidence>, Error> {
     let action = "check for existing Writer certificates";
-    let writers = Api::<Writer>::all(client.clone()).list_metadata(&ListParams::default()).await;
-    let writers = match writers {
-        Ok(writers) => writers.items,
-        // The CRDs are not installed yet.
-        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
-        Err(error) => return Err(Error::api(action)(error)),
-    };
-    for writer in writers {
-        let place = writer.metadata.namespace.unwrap_or_default();
+    let (mut writers, mut page) = (Vec::new(), ListParams::default().limit(PAGE_LEN));
+    loop {
+        let list = match Api::<Writer>::all(client.clone()).list_metadata(&page).await {
+            Ok(list) => list,
+            // The CRDs are not installed yet.
+            Err(kube::Error::Api(status)) if status.code == 404 => break,
+            Err(error) => return Err(Error::api(action)(error)),
+        };
+        // Only the names are kept, because tenants control the size of the metadata.
+        writers.extend(list.items.into_iter().map(|it| (it.metadata.namespace, it.metadata.name)));
+        match list.metadata.continue_.filter(|token| !token.is_empty()) {
+            Some(token) => page = page.continue_token(&token),
+            None => break,
+        }
+    }
+    for (place, writer) in writers {
+        let place = place.unwrap_or_default();
         if place != namespace && !settings.allows_writers_in(&place) {
             continue;
         }
-        let name = format!("{}{WRITER_SECRET_SUFFIX}", writer.metadata.name.unwrap_or_default());
+        let name = format!("{}{WRITER_SECRET_SUFFIX}", writer.unwrap_or_default());
         let secrets: Api<Secret> = Api::namespaced(client.clone(), &place);
         if secrets.get_opt(&name).await.map_err(Error::api(action))?.is_some() {
             return Ok(Some(PriorCaEvidence {

@@ -556,3 +556,30 @@ async fn deposed_leader_is_reported_once() {
         assert!(fixture.pipes.address.lock().starts_with(&format!("billing-writer-{ordinal}.")));
     }
 }
+
+#[tokio::test]
+async fn surplus_pusher_reports_are_dropped() {
+    let fixture = Fixture::new();
+    let kept = async |streams: &[usize]| {
+        let pusher = |len: &usize| pb::AttachedPusher {
+            hello: None,
+            streams: vec![pb::AttachedStream::default(); *len],
+        };
+        let pushers = streams.iter().map(pusher).collect();
+        fixture.fake.script().stats =
+            vec![pb::WatchStatsResponse { pushers, ..Default::default() }];
+        let stats = fixture.replica().stats().await.unwrap();
+        stats.pushers.iter().map(|pusher| pusher.streams.capacity()).collect::<Vec<_>>()
+    };
+    assert_eq!(kept(&[REPORTS_MAX - 3, 1]).await, [REPORTS_MAX - 3, 1]);
+    assert_eq!(kept(&[REPORTS_MAX - 3, 2, 0]).await, [REPORTS_MAX - 3, 1]);
+}
+
+#[test]
+fn long_refusal_is_truncated() {
+    for len in [REMOTE_TEXT_BYTES_MAX, REMOTE_TEXT_BYTES_MAX + 1] {
+        let refusal = Refusal { message: "x".repeat(len), ..Refusal::default() };
+        let message = "x".repeat(REMOTE_TEXT_BYTES_MAX);
+        assert_eq!(AdminError::from_refusal(refusal), AdminError::Internal { message });
+    }
+}

@@ -5,6 +5,8 @@
 //! `StatefulSet` controller and the kubelet. The operator runs in its own mount namespace, where
 //! `/etc/hosts` resolves the Writer's name.
 
+mod large_objects;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

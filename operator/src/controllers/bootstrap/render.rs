@@ -126,7 +126,8 @@ pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &U
     }
 }
 
-/// The maximum size of the stream entries of any one other namespace.
+/// The maximum size of the stream entries of any one other namespace, including the Writer addresses
+/// that they add.
 const FOREIGN_NAMESPACE_BYTES_MAX: usize = 64 << 10;
 /// An upper bound for the size of the three empty maps and the count of omitted entries.
 const ENVELOPE_BYTES: usize = 64;
@@ -146,7 +147,8 @@ pub(super) fn truncate_to_capacity(all: Bootstrap, own: &str, capacity: usize) -
     let remaining = capacity.saturating_sub(bootstrap.to_json().len() + ENVELOPE_BYTES);
     let mut fitted = BootstrapPacker { bootstrap, addresses: writers, remaining };
     for (name, route) in subscriptions {
-        if fitted.admit(&route.writer, entry_len(&name, &route)) {
+        let len = entry_len(&name, &route) + fitted.added_address_len(&route.writer);
+        if fitted.admit(&route.writer, len) {
             fitted.bootstrap.subscriptions.insert(name, route);
         }
     }
@@ -155,7 +157,7 @@ pub(super) fn truncate_to_capacity(all: Bootstrap, own: &str, capacity: usize) -
     for (name, streams) in namespaces {
         let mut share = if name == own { capacity } else { FOREIGN_NAMESPACE_BYTES_MAX };
         for (stream, writer) in streams {
-            let len = entry_len(&stream, &writer);
+            let len = entry_len(&stream, &writer) + fitted.added_address_len(&writer);
             if len > share {
                 fitted.bootstrap.omitted += 1;
             } else if fitted.admit(&writer, len) {
@@ -176,19 +178,24 @@ struct BootstrapPacker {
 }
 
 impl BootstrapPacker {
-    /// Reserves `len` bytes for an entry, plus the size of its Writer's address if that is not
-    /// included yet. Returns false if the entry does not fit.
+    /// Returns the size of the Writer's address, or 0 if it is already included.
+    fn added_address_len(&self, writer: &str) -> usize {
+        if self.bootstrap.writers.contains_key(writer) {
+            return 0;
+        }
+        self.addresses.get(writer).map_or(0, |address| entry_len(writer, address))
+    }
+
+    /// Reserves `len` bytes for an entry and its Writer's address, and includes the address. Returns
+    /// false if they do not fit.
     fn admit(&mut self, writer: &str, len: usize) -> bool {
-        let writers = &mut self.bootstrap.writers;
-        let address = self.addresses.get(writer).filter(|_| !writers.contains_key(writer));
-        let len = len + address.map_or(0, |address| entry_len(writer, address));
         let Some(remaining) = self.remaining.checked_sub(len) else {
             self.bootstrap.omitted += 1;
             return false;
         };
         self.remaining = remaining;
-        if let Some(address) = address {
-            writers.insert(writer.to_owned(), address.clone());
+        if let Some(address) = self.addresses.get(writer) {
+            self.bootstrap.writers.entry(writer.to_owned()).or_insert_with(|| address.clone());
         }
         true
     }
@@ -461,5 +468,18 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
         let len = fitted.to_json().len();
         assert!(len <= CAPACITY && len > CAPACITY - 10_000, "{len}");
         assert_eq!(fitted.streams.len() + fitted.omitted, 50_001);
+    }
+
+    #[test]
+    fn writer_address_counts_towards_the_share() {
+        let omitted = |own: &str, excess: usize| {
+            let mut address = address_with_ca(0);
+            let used = entry_len("evil/*", &"a/w") + entry_len("a/w", &address);
+            address.object_store_ca = Some("x".repeat(FOREIGN_NAMESPACE_BYTES_MAX - used + excess));
+            let mut all = bootstrap([stream_entry("evil/a")]);
+            all.writers.insert("a/w".to_owned(), address);
+            truncate_to_capacity(all, own, CAPACITY).omitted
+        };
+        assert_eq!([omitted("shop", 0), omitted("shop", 1), omitted("evil", 1)], [0, 1, 0]);
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use super::writers::{WriterName, WriterTarget};
 use crate::kubernetes::{is_namespace_name, is_object_name};
-use crate::writer_client::{self, AdminError};
+use crate::writer_client::{self, AdminError, OBJECTS_MAX};
 
 /// How long a failed listing is cached, so that the objects of an unresponsive Writer do not delay
 /// those of other Writers. The next successful listing clears the failure.
@@ -33,6 +33,9 @@ pub(crate) const FAILURE_CACHE_TTL: Duration = Duration::from_secs(30);
 const FIRST_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a pass over all objects, for each object. It is 50 s for 100,000 objects.
 const SCAN_PAUSE_PER_OBJECT: Duration = Duration::from_micros(500);
+
+/// The limit for each UID and for the hash in a listed declaration. Real ones take 36 and 32 bytes.
+const LISTED_FIELD_BYTES_MAX: usize = 64;
 
 /// Returns the minimum pause between two passes over this many objects. It grows with their number,
 /// so that periodic passes take a bounded share of the CPU.
@@ -75,6 +78,10 @@ impl ObjectKey {
             "subscription" => ObjectKind::Subscription,
             _ => return None,
         };
+        let uids = object.object.iter().flat_map(|it| [it.uid.len(), it.namespace_uid.len()]);
+        if uids.chain([object.content_sha256.len()]).any(|len| len > LISTED_FIELD_BYTES_MAX) {
+            return None;
+        }
         let (namespace, name) = object.name.split_once('/')?;
         // A tenant can run its own image as a Writer, and the key becomes part of request paths.
         (is_namespace_name(namespace) && is_object_name(name)).then(|| Self {
@@ -225,6 +232,8 @@ struct CacheState {
     changes: u64,
     /// The number of listings started so far.
     listings: u64,
+    /// The listings up to this number are void, because the entries exceeded their limit.
+    void_listings: u64,
     last_failure: Option<(Instant, AdminError)>,
     /// The last time that a first listing timed out although it was making progress.
     last_slow_listing: Option<Instant>,
@@ -313,7 +322,8 @@ impl DeclarationCache {
         let listing = self.start_listing(writer);
         let listed = async {
             let replica = writer.leader(writers)?;
-            replica.list_config(|page| self.add_page(writer, listing, page)).await
+            replica.list_config(|page| self.add_page(writer, listing, page)).await?;
+            self.check_listing(writer, listing)
         };
         match listed.await {
             Ok(()) => Ok(self.finish_listing(writer, listing)),
@@ -491,8 +501,12 @@ impl DeclarationCache {
         listing: ActiveListing,
         page: Vec<pb::ConfiguredObject>,
     ) {
+        let len_max = OBJECTS_MAX.saturating_sub(self.neighbor_entries(writer));
         let view = self.writer_state(writer);
         let mut state = view.state.lock();
+        if listing.number <= state.void_listings {
+            return;
+        }
         for listed in page {
             let Some(name) = ObjectKey::from_listing(&listed) else { continue };
             let pb::ConfiguredObject { object, content_sha256, stream_id, stream, .. } = listed;
@@ -510,6 +524,37 @@ impl DeclarationCache {
                 entry.state.declared = Some(declared);
             }
         }
+        // The limit of one listing is not enough: failed listings add up, and so do Writers.
+        if state.entries.len() > len_max {
+            state.entries = HashMap::new();
+            (state.is_synced, state.void_listings) = (false, state.listings);
+        }
+    }
+
+    /// Counts the entries of the other Writers in the namespace of `writer`.
+    fn neighbor_entries(&self, writer: &WriterTarget) -> usize {
+        let writers = self.writers.lock();
+        let neighbors = writers
+            .iter()
+            .filter(|(other, _)| other.name.namespace == writer.name.namespace && *other != writer);
+        neighbors.map(|(_, view)| view.state.lock().entries.len()).sum()
+    }
+
+    /// Fails if pages of the listing were dropped because the namespace exceeded its limit.
+    fn check_listing(
+        &self,
+        writer: &WriterTarget,
+        listing: ActiveListing,
+    ) -> Result<(), AdminError> {
+        if listing.number > self.writer_state(writer).state.lock().void_listings {
+            return Ok(());
+        }
+        let message = format!(
+            "the Writers in namespace {} list more than {OBJECTS_MAX} streams and subscriptions; \
+             spread them over several namespaces",
+            writer.name.namespace
+        );
+        Err(AdminError::Internal { message })
     }
 
     /// Drops the declarations that were missing from a complete listing, and returns the names that
@@ -774,5 +819,42 @@ mod tests {
         for name in ["shop/?watch=true", "shop/../../secrets/a", "../a", "shop/"] {
             assert_eq!(key(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn listed_object_with_oversized_field_is_ignored() {
+        let changes: [fn(&mut Declaration, String); 3] = [
+            |it, text| it.object.uid = text,
+            |it, text| it.object.namespace_uid = text,
+            |it, text| it.content_sha256 = text.into(),
+        ];
+        for change in changes {
+            let is_kept = |len| {
+                let mut declared = declaration(1, false);
+                change(&mut declared, "x".repeat(len));
+                ObjectKey::from_listing(&listed_object("a/b", &declared)).is_some()
+            };
+            assert!(is_kept(LISTED_FIELD_BYTES_MAX) && !is_kept(LISTED_FIELD_BYTES_MAX + 1));
+        }
+    }
+
+    #[test]
+    fn writers_of_one_namespace_share_the_entry_limit() {
+        let declarations = DeclarationCache::default();
+        let list = |namespace: &str, name: &str, numbers: std::ops::Range<usize>| {
+            let name = WriterName { namespace: namespace.into(), name: name.into() };
+            let writer = WriterTarget { name, ..writer() };
+            let listing = declarations.start_listing(&writer);
+            let page = numbers.map(|n| listed_object(&format!("a/{n}"), &declaration(1, false)));
+            declarations.add_page(&writer, listing, page.collect());
+            let len = declarations.writer_state(&writer).state.lock().entries.len();
+            (declarations.check_listing(&writer, listing).is_ok(), len)
+        };
+        assert_eq!(list("a", "v", 1..OBJECTS_MAX), (true, OBJECTS_MAX - 1));
+        assert_eq!(list("a", "w", 0..1), (true, 1));
+        // The previous listing was never finished, so its entry still counts.
+        assert_eq!(list("a", "w", 1..2), (false, 0));
+        assert_eq!(list("a", "w", 1..2), (true, 1));
+        assert_eq!(list("b", "w", 0..2), (true, 2));
     }
 }

@@ -31,7 +31,9 @@ use super::retries::retry_key;
 use super::writers::{StreamBindings, WriterName, WriterTarget, outage_reason};
 use super::{Cache, ReflectorStores};
 use crate::context::Context;
-use crate::kubernetes::{strip_metadata, strip_stream, strip_writer, watch_backoff, watch_config};
+use crate::kubernetes::{
+    strip_bootstrap, strip_metadata, strip_stream, strip_writer, watch_backoff, watch_config,
+};
 
 type GuardedObject<K> = DeserializeGuard<K>;
 /// The fingerprint of each object as of its last event.
@@ -310,7 +312,10 @@ impl Cache {
             Event::Init | Event::InitApply(_) => {}
             Event::InitDone => self.enqueue_all(),
             Event::Apply(map) | Event::Delete(map) => {
-                self.enqueue_all_in(&map.namespace().unwrap_or_default());
+                let namespace = map.namespace().unwrap_or_default();
+                // Nothing else would drop the parsed copy of a deleted namespace.
+                self.bootstraps.lock().remove(&namespace);
+                self.enqueue_all_in(&namespace);
             }
         }
     }
@@ -482,7 +487,7 @@ pub(crate) fn start(
     tasks.spawn(run(
         shared(),
         by_name,
-        strip_metadata,
+        strip_bootstrap,
         write_bootstraps,
         stop(),
         Cache::on_bootstrap,

@@ -6,8 +6,11 @@ use pyramid_crds::condition::ConditionStatus::{False, True};
 use pyramid_crds::condition::{reasons, types};
 use pyramid_crds::subscription::{STATUS_STREAMS_MAX, StreamLag};
 use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_protocol::text::truncate;
 
 use crate::controllers::status::DesiredCondition;
+use crate::kubernetes::DNS_SUBDOMAIN_LEN_MAX;
+use crate::writer_client::REMOTE_TEXT_BYTES_MAX;
 
 /// The aggregated reports of one Subscription's pushers.
 #[derive(Clone, Debug, PartialEq)]
@@ -85,14 +88,17 @@ fn worst_streams(worst: &BTreeMap<&str, StreamReport<'_>>) -> Vec<StreamLag> {
     streams.sort_by_key(|(_, entry)| std::cmp::Reverse(severity(entry)));
     let shown = streams.into_iter().take(STATUS_STREAMS_MAX).filter_map(|(full, report)| {
         let (namespace, name) = full.split_once('/')?;
+        // A tenant's Writer or pusher chooses these texts, and the status is cached.
+        let as_name = |text: &str| truncate(text, DNS_SUBDOMAIN_LEN_MAX).to_owned();
+        let message = truncate(&report.report.message, REMOTE_TEXT_BYTES_MAX);
         Some(StreamLag {
-            name: name.to_owned(),
-            namespace: namespace.to_owned(),
+            name: as_name(name),
+            namespace: as_name(namespace),
             accepted_offset: report.accepted.map(to_i64),
             lag_records: report.lag.map(to_i64),
-            active_pod: Some(report.pod.to_owned()).filter(|pod| !pod.is_empty()),
+            active_pod: Some(as_name(report.pod)).filter(|pod| !pod.is_empty()),
             state: Some(report.report.state().as_str_name().to_owned()),
-            message: Some(report.report.message.clone()).filter(|message| !message.is_empty()),
+            message: Some(message.to_owned()).filter(|message| !message.is_empty()),
         })
     });
     shown.collect()
@@ -281,5 +287,19 @@ mod tests {
         let shown: Vec<&str> = delivery.streams.iter().map(|other| other.name.as_str()).collect();
         assert_eq!(shown, ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9"]);
         assert_eq!(delivery.lag_records, Some((0..12).map(|at| 100 - at).sum()));
+    }
+
+    #[test]
+    fn reported_texts_are_truncated_in_the_status() {
+        for excess in [0, 1] {
+            let name = "n".repeat(DNS_SUBDOMAIN_LEN_MAX + excess);
+            let mut long = pusher(&name, &[(&format!("{name}/{name}"), 0, PushState::Retrying)]);
+            let report = long.streams[0].report.as_mut().unwrap();
+            report.message = "m".repeat(REMOTE_TEXT_BYTES_MAX + excess);
+            let shown = summarize_delivery("shop/s", false, &[long]).streams.remove(0);
+            let names = [shown.name, shown.namespace, shown.active_pod.unwrap()];
+            assert_eq!(names.map(|name| name.len()), [DNS_SUBDOMAIN_LEN_MAX; 3]);
+            assert_eq!(shown.message.unwrap().len(), REMOTE_TEXT_BYTES_MAX);
+        }
     }
 }

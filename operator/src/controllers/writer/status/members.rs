@@ -65,7 +65,8 @@ impl StatusInputs<'_> {
         let pod = slot.and_then(|slot| self.live.slots.get(slot.ordinal)?.pod.as_ref());
         let Some(spec) = pod.and_then(|pod| pod.spec.as_ref()) else { return (None, None) };
         let writer = spec.containers.iter().find(|container| container.name == "writer");
-        (spec.node_name.clone(), writer.and_then(|container| container.image.clone()))
+        let image = writer.and_then(|container| container.image.as_deref());
+        (spec.node_name.clone(), image.map(|image| truncate_detail(image).to_owned()))
     }
 
     /// Returns why a member is not healthy. `own` is the slot with its volume.
