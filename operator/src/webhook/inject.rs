@@ -4,10 +4,11 @@
 //! [`inject`] reads the Pod as plain JSON, so that fields from newer Kubernetes versions pass
 //! through unchanged. The patch only adds: a native sidecar, its volumes, one label, two
 //! annotations, and environment variables that a container does not already define. In particular,
-//! it never sets the Pod's `fsGroup`, `runAsUser` or probes.
+//! it never sets the Pod's `fsGroup`, `runAsUser` or probes. In a Pod with an [`istio`] proxy, it
+//! also extends the list of ports that bypass the proxy.
 //!
 //! The API server may call the webhook twice for one Pod. A Pod that has both the pusher container
-//! and the injection annotation is left unchanged regardless of the version that injected it,
+//! and the injection annotation keeps its pusher regardless of the version that injected it,
 //! because the second call may reach a replica with a different version.
 //!
 //! The pusher is inserted after the last existing native sidecar, so that it starts after a service
@@ -20,6 +21,7 @@
 
 mod annotations;
 mod container;
+mod istio;
 mod pod;
 mod refusal;
 
@@ -53,7 +55,7 @@ pub(crate) struct InjectionResult {
 /// The action that the webhook takes for an admitted Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InjectionOutcome {
-    /// The pusher is added with this patch.
+    /// This patch adds the pusher, or adapts the Pod to a mesh that was injected after it.
     Injected(Patch),
     /// The Pod already has a pusher.
     Present,
@@ -104,7 +106,14 @@ pub(crate) fn inject(
                  version, remove annotation {INJECTED_BY} and container {PUSHER_CONTAINER}"
             ));
         }
-        return Ok(InjectionResult { outcome: InjectionOutcome::Present, warnings });
+        let mut patch = PatchBuilder::default();
+        istio::exclude_probe_port(&mut patch, &pod);
+        let outcome = if patch.0.is_empty() {
+            InjectionOutcome::Present
+        } else {
+            InjectionOutcome::Injected(Patch(patch.0))
+        };
+        return Ok(InjectionResult { outcome, warnings });
     }
     check_compatible(&pod)?;
     let patch = patch(&pod, &requested, template)?;
@@ -183,6 +192,8 @@ fn patch(
     patch.add(&["metadata", "annotations", INJECTED_BY], json!(template.injected_by()));
     patch
         .add(&["metadata", "annotations", SAFE_TO_EVICT_ANNOTATION], json!(evictable_volumes(pod)));
+    // This comes first, because the sidecar shifts the indexes of the init containers.
+    istio::exclude_probe_port(&mut patch, pod);
     add_sidecar(&mut patch, pod, template.container(requested, grace, pod.runs_as_root)?);
     add_variables(&mut patch, pod, requested);
     patch.append(&["spec", "volumes"], pod.has_volumes, container::volumes());

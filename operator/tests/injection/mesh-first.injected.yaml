@@ -12,6 +12,7 @@ pod:
       pyramid.dev/subscriptions: orders-projector
       pyramid.dev/injected-by: 0.1.0/8fdbd699
       cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: pyramid-identity,pyramid-no-token
+      traffic.sidecar.istio.io/excludeInboundPorts: "7411"
   spec:
     initContainers:
     - name: istio-proxy

@@ -40,6 +40,7 @@ pub(super) struct ContainerView<'a> {
     pub(super) name: Option<&'a str>,
     /// Whether this is a native sidecar. Only meaningful for init containers.
     pub(super) is_native_sidecar: bool,
+    pub(super) args: &'a [Value],
     /// The names of the volumes that the container mounts.
     pub(super) mounts: Vec<&'a str>,
     /// The TCP ports that the container declares.
@@ -167,6 +168,7 @@ fn containers<'a>(
         Ok(ContainerView {
             name: get_string(container, "name"),
             is_native_sidecar: get_string(container, "restartPolicy") == Some("Always"),
+            args: get_list(container, "args", &format!("{path}.args"))?.unwrap_or_default(),
             mounts: names(mounts),
             ports: ports.into_iter().flatten().filter_map(tcp_port).collect(),
             has_env: env.is_some(),

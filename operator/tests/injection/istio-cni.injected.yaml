@@ -1,0 +1,147 @@
+outcome: injected
+warnings: []
+pod:
+  apiVersion: v1
+  kind: Pod
+  metadata:
+    name: projector
+    annotations:
+      pyramid.dev/subscriptions: orders-projector
+      traffic.sidecar.istio.io/excludeInboundPorts: 15020,7411
+      pyramid.dev/injected-by: 0.1.0/8fdbd699
+      cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: pyramid-identity,pyramid-no-token
+    labels:
+      pyramid.dev/injected: "true"
+  spec:
+    initContainers:
+    - name: istio-validation
+      image: example.invalid/proxyv2:1
+      args:
+      - istio-iptables
+      - -p
+      - "15001"
+      - -z
+      - "15006"
+      - -b
+      - "*"
+      - -d
+      - 15090,15021,15020
+      - --run-validation
+      - --skip-rule-apply
+    - name: istio-proxy
+      image: example.invalid/proxyv2:1
+      restartPolicy: Always
+    - name: pyramid-pusher
+      image: example.invalid/pyramid-pusher:0.1.0
+      imagePullPolicy: IfNotPresent
+      restartPolicy: Always
+      args:
+      - run
+      env:
+      - name: PYRAMID_POD_NAME
+        valueFrom:
+          fieldRef:
+            fieldPath: metadata.name
+      - name: PYRAMID_POD_NAMESPACE
+        valueFrom:
+          fieldRef:
+            fieldPath: metadata.namespace
+      - name: PYRAMID_POD_UID
+        valueFrom:
+          fieldRef:
+            fieldPath: metadata.uid
+      - name: PYRAMID_SUBSCRIPTIONS
+        value: orders-projector
+      - name: PYRAMID_APPEND_PORT
+        value: "7410"
+      - name: PYRAMID_OPS_PORT
+        value: "7411"
+      - name: PYRAMID_GRACE_SECONDS
+        value: "30"
+      - name: PYRAMID_READINESS
+        value: Local
+      - name: PYRAMID_LOG
+        value: info
+      ports:
+      - name: pyramid-ops
+        containerPort: 7411
+      startupProbe:
+        httpGet:
+          path: /startupz
+          port: 7411
+        periodSeconds: 1
+        timeoutSeconds: 3
+        failureThreshold: 60
+      livenessProbe:
+        httpGet:
+          path: /healthz
+          port: 7411
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      readinessProbe:
+        httpGet:
+          path: /readyz
+          port: 7411
+        periodSeconds: 5
+        timeoutSeconds: 3
+        failureThreshold: 3
+      lifecycle:
+        preStop:
+          exec:
+            command:
+            - /pyramid-pusher
+            - drain
+      resources:
+        limits:
+          memory: 128Mi
+        requests:
+          cpu: 20m
+          memory: 32Mi
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        runAsNonRoot: true
+        capabilities:
+          drop:
+          - ALL
+        seccompProfile:
+          type: RuntimeDefault
+      terminationMessagePolicy: FallbackToLogsOnError
+      volumeMounts:
+      - name: pyramid-bootstrap
+        mountPath: /etc/pyramid/bootstrap
+        readOnly: true
+      - name: pyramid-token
+        mountPath: /var/run/pyramid/token
+        readOnly: true
+      - name: pyramid-identity
+        mountPath: /var/run/pyramid/identity
+      - name: pyramid-no-token
+        mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+        readOnly: true
+    containers:
+    - name: app
+      image: example.invalid/projector:1.0.0
+      env:
+      - name: PYRAMID_APPEND_ENDPOINT
+        value: http://127.0.0.1:7410
+    volumes:
+    - name: pyramid-bootstrap
+      configMap:
+        name: pyramid-bootstrap
+        optional: true
+    - name: pyramid-token
+      projected:
+        sources:
+        - serviceAccountToken:
+            audience: pyramid-issuer
+            expirationSeconds: 3600
+            path: token
+    - name: pyramid-identity
+      emptyDir:
+        medium: Memory
+        sizeLimit: 1Mi
+    - name: pyramid-no-token
+      emptyDir:
+        sizeLimit: 1Ki
