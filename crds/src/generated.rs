@@ -66,6 +66,8 @@ metadata:
   {{{{- if .Values.crds.keep }}}}
   annotations:
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   {{{{- end }}}}
 {spec}{{{{- end }}}}
 "
