@@ -29,6 +29,7 @@ jobs:
           - {id: ci, command: .ci/run, minutes: 120, tools: true, root: true}
           - {id: torture, command: make torture, minutes: 180, tools: true, root: true}
           - {id: monitoring, command: make monitoring-test, minutes: 60, tools: true}
+          - {id: stores, command: make stores-test, minutes: 60, tools: true}
           - {id: sim, command: make sim, minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
           - {id: canaries, command: make canaries, minutes: 75}
@@ -57,7 +58,7 @@ jobs:
           # The programs that Go builds are cached with the other tools.
           cache: false
       - uses: actions/setup-node@v6
-        if: matrix.id == 'ci'
+        if: matrix.id == 'ci' || matrix.id == 'stores'
         with:
           node-version: 24
       - uses: actions/cache@v5

@@ -31,6 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::process::free_port;
+use crate::seaweed::{Credentials, signed};
 
 /// How long a request is held by [`Fault::HoldBefore`] and [`Fault::HoldAfter`] before its
 /// connection is reset, unless the client gives up sooner.
@@ -180,6 +181,11 @@ impl FaultProxy {
         self.fail_at_random(0, &[]);
     }
 
+    /// Removes the conditions from all further puts, like a store that ignores them.
+    pub fn ignore_conditions(&self) {
+        self.plan.inner.lock().ignores_conditions = true;
+    }
+
     /// Queues a fault for the next request of this kind.
     pub fn fail_next(&self, call: S3Operation, fault: Fault) {
         self.plan.inner.lock().next.entry(call).or_default().push_back(fault);
@@ -261,6 +267,7 @@ struct PlanState {
     faults: Vec<Fault>,
     next: BTreeMap<S3Operation, VecDeque<Fault>>,
     hold: Option<HoldRule>,
+    ignores_conditions: bool,
     injected: BTreeMap<Fault, u64>,
     requests: BTreeMap<S3Operation, u64>,
 }
@@ -299,6 +306,7 @@ impl FaultPlan {
             faults: Vec::new(),
             next: BTreeMap::new(),
             hold: None,
+            ignores_conditions: false,
             injected: BTreeMap::new(),
             requests: BTreeMap::new(),
         };
@@ -406,9 +414,12 @@ impl RequestForwarder {
     }
 
     async fn handle(&self, request: Request<Incoming>) -> HttpResult {
-        let buffered = read(request).await?;
+        let mut buffered = read(request).await?;
         let conditional =
             ["if-none-match", "if-match"].iter().any(|name| buffered.headers.contains_key(*name));
+        if conditional && self.plan.inner.lock().ignores_conditions {
+            buffered.headers = self.unconditional_headers(&buffered).map_err(io::Error::other)?;
+        }
         match self.plan.decide(buffered.call, &buffered.path, conditional) {
             ProxyAction::Forward => {
                 let response = self.send_upstream(buffered).await?;
@@ -423,6 +434,16 @@ impl RequestForwarder {
                 std::future::pending().await
             }
         }
+    }
+
+    /// Signs the request again without its conditions, because the client's signature covers them.
+    fn unconditional_headers(&self, buffered: &BufferedRequest) -> anyhow::Result<HeaderMap> {
+        let mut request = signed::Request::new(buffered.method.clone(), buffered.path.clone());
+        if let Some(checksum) = buffered.headers.get("content-md5") {
+            request = request.header("content-md5", checksum.to_str()?);
+        }
+        let request = request.body(buffered.body.clone());
+        Ok(request.sign(self.server, &Credentials::writer())?.into_parts().0.headers)
     }
 
     async fn fail(&self, fault: Fault, buffered: BufferedRequest) -> HttpResult {

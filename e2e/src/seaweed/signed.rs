@@ -113,7 +113,7 @@ impl Request {
         Ok((head.status, body.collect().await?.to_bytes()))
     }
 
-    fn sign(
+    pub(crate) fn sign(
         self,
         to: SocketAddr,
         credentials: &Credentials,

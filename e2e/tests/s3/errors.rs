@@ -14,7 +14,7 @@ use crate::test_env::{Bucket, DEADLINE, TestEnv, values};
 use pyramid_storage::object_store::contract::{bytes, key};
 
 /// Returns the results of a put, a get, a list and a delete.
-async fn try_operations(store: &dyn ObjectStore) -> [Result<(), Error>; 4] {
+pub(crate) async fn try_operations(store: &dyn ObjectStore) -> [Result<(), Error>; 4] {
     let key: ObjectKey = key("a");
     [
         store.put(&key, bytes("other"), Condition::None).await.map(|_| ()),

@@ -15,7 +15,7 @@ use pyramid_storage::object_store::contract::{bytes, key};
 
 const URL_LIFETIME: Duration = Duration::from_secs(3600);
 
-async fn fetch(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, Error> {
+pub(crate) async fn fetch(fetcher: &Fetcher, url: &str, range: Range<u64>) -> Result<Bytes, Error> {
     let mut body = fetcher.open(url, range).await?;
     let mut whole = Vec::new();
     while let Some(piece) = body.next().await? {

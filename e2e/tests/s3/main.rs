@@ -1,7 +1,8 @@
 //! Tests against a real S3 server: the object store contract, the Writer under store faults, and
 //! replay from the bucket.
 //!
-//! `make build tools` builds the programs and installs the server.
+//! `make build tools` builds the programs and installs the server. The tests in `stores` need other
+//! servers, and only `make stores-test` runs them.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,11 +11,16 @@
     reason = "all of this is test code"
 )]
 
+mod conditions;
 mod contract;
 mod dev;
 mod errors;
 mod faults;
 mod fetch;
 mod kill;
+mod life_cycle;
+mod proxy;
 mod replay;
+mod servers;
+mod stores;
 mod test_env;

@@ -16,7 +16,7 @@ use pyramid_e2e::seaweed::{Credentials, REGION, Seaweed};
 use pyramid_e2e::writer::{self, SMALL_SEGMENTS, WriterApi};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Records};
-use pyramid_storage::object_store::{S3Settings, S3Store, StoreOptions};
+use pyramid_storage::object_store::{StoreOptions, StoreSettings};
 use pyramid_storage::{Fetcher, HttpSettings, ObjectStore};
 
 pub(crate) struct TestEnv {
@@ -162,6 +162,33 @@ pub(crate) fn fetcher(ca_file: Option<PathBuf>) -> Fetcher {
     Fetcher::new().with_http(settings).unwrap()
 }
 
+/// The URL of a bucket in any kind of store, and the options to access it.
+#[derive(Clone)]
+pub(crate) struct StoreConfig {
+    pub(crate) url: String,
+    pub(crate) options: StoreOptions,
+}
+
+impl StoreConfig {
+    /// Returns the flags with which a program reaches the bucket.
+    pub(crate) fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
+        let StoreOptions { endpoint, region, ca_file, credentials_dir } = self.options.clone();
+        let text = |path: PathBuf| path.display().to_string();
+        let flags = [
+            ("--object-store", Some(self.url.clone())),
+            ("--store-endpoint", endpoint),
+            ("--s3-region", region),
+            ("--store-ca", ca_file.map(text)),
+            ("--store-credentials", credentials_dir.map(text)),
+        ];
+        flags.into_iter().filter_map(|(flag, value)| Some((flag, value?)))
+    }
+
+    pub(crate) async fn open(&self) -> Arc<dyn ObjectStore> {
+        StoreSettings::parse(&self.url, self.options.clone()).unwrap().open().await.unwrap()
+    }
+}
+
 /// A bucket and the options to access it.
 pub(crate) struct Bucket {
     pub(crate) server: &'static Seaweed,
@@ -218,16 +245,11 @@ impl Bucket {
 
     /// Returns the flags with which a Writer reaches this bucket.
     pub(crate) fn flags(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
-        let StoreOptions { endpoint, region, ca_file, credentials_dir } = self.options.clone();
-        let text = |path: PathBuf| path.display().to_string();
-        let flags = [
-            ("--object-store", Some(format!("s3://{}", self.name))),
-            ("--store-endpoint", endpoint),
-            ("--s3-region", region),
-            ("--store-ca", ca_file.map(text)),
-            ("--store-credentials", credentials_dir.map(text)),
-        ];
-        flags.into_iter().filter_map(|(flag, value)| Some((flag, value?)))
+        self.config().flags()
+    }
+
+    pub(crate) fn config(&self) -> StoreConfig {
+        StoreConfig { url: format!("s3://{}", self.name), options: self.options.clone() }
     }
 
     pub(crate) async fn open(&self) -> Arc<dyn ObjectStore> {
@@ -236,7 +258,6 @@ impl Bucket {
 
     /// Opens the bucket with different options.
     pub(crate) async fn open_with(&self, options: StoreOptions) -> Arc<dyn ObjectStore> {
-        let settings = S3Settings::new(&self.name, options).unwrap();
-        Arc::new(S3Store::open(&settings).await.unwrap())
+        StoreConfig { options, ..self.config() }.open().await
     }
 }

@@ -1,0 +1,185 @@
+//! The life cycle of a stream with the real programs: append, ship, replay, and recovery.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use pyramid_e2e::counting_proxy::CountingProxy;
+use pyramid_e2e::process::{
+    Process, ProcessSpec, TestDir, capture_stdout, free_port, program, wait_until,
+};
+use pyramid_e2e::writer::{self, SMALL_SEGMENTS, WriterApi};
+use pyramid_protocol::net::{TcpAccept, incoming, server};
+use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use pyramid_protocol::pb::v1::{Accepted, Position, PushRequest, PushResponse, WrongOffset};
+use pyramid_protocol::{Batch, Records};
+use rand::RngExt;
+use tokio::process::Command;
+use tokio::task::JoinSet;
+use tonic::{Request, Response, Status};
+
+use crate::test_env::{DEADLINE, StoreConfig};
+
+const STREAM: &str = "orders";
+const SUBSCRIPTION: &str = "replay";
+
+const RECORD_BYTES: usize = 16 << 10;
+const RECORDS_PER_APPEND: usize = 16;
+
+/// Prevents the machine's own proxy settings from reaching the programs.
+const UNSET_PROXY_VARIABLES: &str = "-uHTTP_PROXY -uHTTPS_PROXY -uALL_PROXY -uNO_PROXY -uhttp_proxy -uhttps_proxy -uall_proxy \
+     -uno_proxy";
+
+/// A Writer with one stream, and the values that it has acknowledged.
+pub(crate) struct Installation {
+    writer: Option<(Process, WriterApi)>,
+    pub(crate) store: StoreConfig,
+    /// The environment of the Writer and the pusher, as `NAME=VALUE`.
+    variables: Vec<String>,
+    values: Vec<Vec<u8>>,
+    pub(crate) dir: TestDir,
+}
+
+impl Installation {
+    /// Prepares an installation without starting its Writer.
+    pub(crate) fn new(store: StoreConfig, variables: Vec<String>) -> Self {
+        Self { writer: None, store, variables, values: Vec::new(), dir: TestDir::new().unwrap() }
+    }
+
+    fn with_environment(&self, spec: ProcessSpec) -> ProcessSpec {
+        let unset = UNSET_PROXY_VARIABLES.split(' ');
+        spec.through("env", unset.chain(self.variables.iter().map(String::as_str)))
+    }
+
+    pub(crate) fn writer_spec(&self) -> ProcessSpec {
+        let spec = writer::spec(program("pyramid-writer").unwrap(), &self.dir).unwrap();
+        self.with_environment(spec.flags([SMALL_SEGMENTS]).flags(self.store.flags()))
+    }
+
+    fn api(&self) -> &WriterApi {
+        &self.writer.as_ref().unwrap().1
+    }
+
+    async fn start(&mut self) {
+        let process = self.writer_spec().start().await.unwrap();
+        let api = WriterApi::of(&process).unwrap();
+        self.writer = Some((process, api));
+    }
+
+    /// Starts the Writer for the first time, and declares the stream and its subscription.
+    pub(crate) async fn bootstrap(&mut self) {
+        self.start().await;
+        self.api().bootstrap().await.unwrap();
+        self.api().put_streams([STREAM]).await.unwrap();
+        self.api().put_subscription(SUBSCRIPTION, &[STREAM]).await.unwrap();
+    }
+
+    /// Appends incompressible records.
+    async fn append(&mut self) {
+        let mut values = vec![vec![0_u8; RECORD_BYTES]; RECORDS_PER_APPEND];
+        for value in &mut values {
+            rand::rng().fill(&mut value[..]);
+        }
+        self.api().append(STREAM, &Records::from_values(&values).unwrap()).await.unwrap();
+        self.values.extend(values);
+    }
+
+    /// Appends records and waits until they are in the object store.
+    pub(crate) async fn ship_chunk(&mut self) {
+        self.append().await;
+        self.api().ship(STREAM).await.unwrap();
+    }
+
+    /// Checks that a new pusher, which has no credentials, delivers every record, and that it reads
+    /// them from the object store. The stream must be completely shipped.
+    pub(crate) async fn check_replay(&self) {
+        let application = Arc::new(CollectingConsumer::default());
+        let accept = TcpAccept::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let port = accept.local_address().unwrap().port();
+        let service =
+            ConsumerServer::from_arc(Arc::clone(&application)).max_decoding_message_size(8 << 20);
+        let mut serving = JoinSet::new();
+        serving.spawn(server().add_service(service).serve_with_incoming(incoming(accept)));
+
+        let writer = CountingProxy::start(self.api().addresses[0].parse().unwrap()).await.unwrap();
+        let spec =
+            ProcessSpec::new("pusher", program("pyramid-pusher").unwrap(), "ready ", &self.dir)
+                .args(["--writer", &writer.address().to_string(), "--subscriptions", SUBSCRIPTION])
+                .args(["--ops-listen", "127.0.0.1:0", "--app-port", &port.to_string()])
+                .flags([("--local", format!("127.0.0.1:{}", free_port().unwrap()))]);
+        let spec = match &self.store.options.ca_file {
+            Some(ca) => spec.flags([("--object-store-ca", ca.display())]),
+            None => spec.args(["--object-store-http"]),
+        };
+        let pusher = self.with_environment(spec).start().await.unwrap();
+        let has_all = async || Ok(application.stored.lock().1.len() >= self.values.len());
+        wait_until("the application has every record", DEADLINE, has_all).await.unwrap();
+        pusher.kill().await.unwrap();
+        assert!(application.stored.lock().1 == self.values, "the replayed records differ");
+        let sent = usize::try_from(writer.sent_by_server()).unwrap();
+        assert!(sent < RECORD_BYTES, "the Writer sent {sent} bytes, and not only locations");
+    }
+
+    /// Stops the Writer and removes its data directory.
+    pub(crate) async fn lose_data_directory(&mut self) {
+        let ended = self.writer.take().unwrap().0.terminate(DEADLINE).await.unwrap();
+        assert!(ended.success(), "{ended}");
+        std::fs::remove_dir_all(self.dir.join("data")).unwrap();
+    }
+
+    /// Runs `pyramid recover`. An error contains its output.
+    pub(crate) async fn recover(&self) -> anyhow::Result<String> {
+        let paths = [("--data-dir", "data"), ("--kek-file", "kek")];
+        let spec = ProcessSpec::new("recover", program("pyramid")?, "", &self.dir)
+            .args(["recover"])
+            .flags(paths.map(|(flag, name)| (flag, self.dir.join(name).display().to_string())))
+            .flags([SMALL_SEGMENTS])
+            .flags(self.store.flags());
+        let spec = self.with_environment(spec);
+        capture_stdout(Command::new(spec.program).args(spec.arguments), None).await
+    }
+}
+
+/// Runs the whole life cycle in an empty bucket.
+pub(crate) async fn check_life_cycle(store: StoreConfig) {
+    let mut installation = Installation::new(store, Vec::new());
+    installation.bootstrap().await;
+    for _ in 0..3 {
+        installation.ship_chunk().await;
+    }
+    installation.check_replay().await;
+
+    // These records are in no chunk, so the recovery needs the archive.
+    installation.append().await;
+    installation.lose_data_directory().await;
+    installation.recover().await.unwrap();
+    installation.start().await;
+    // This call waits for a leader, which an append does not.
+    installation.api().stream(STREAM).await.unwrap();
+    installation.ship_chunk().await;
+    installation.check_replay().await;
+}
+
+#[derive(Default)]
+struct CollectingConsumer {
+    stored: Mutex<(Option<Position>, Vec<Vec<u8>>)>,
+}
+
+#[tonic::async_trait]
+impl Consumer for CollectingConsumer {
+    async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
+        let (push, mut stored) = (request.into_inner(), self.stored.lock());
+        let (position, values) = &mut *stored;
+        let result = if *position == push.base {
+            for batch in push.batches {
+                let batch = Batch::decode(batch).unwrap();
+                values.extend(batch.iter().map(|record| record.unwrap().1.value.to_vec()));
+            }
+            *position = push.next;
+            PushResult::Accepted(Accepted { next: push.next })
+        } else {
+            PushResult::WrongOffset(WrongOffset { stored: *position })
+        };
+        Ok(Response::new(PushResponse { result: Some(result) }))
+    }
+}
