@@ -236,6 +236,14 @@ fn apply_jitter(wait: Duration, entropy: &dyn Entropy) -> Duration {
     wait.saturating_mul(u32::try_from(percent).unwrap_or(100)) / 100
 }
 
+fn log_step(namespace: &str, name: &str, step: &WriterAction) {
+    if matches!(step, WriterAction::ApplyChildren(_) | WriterAction::ApplyTls) {
+        tracing::debug!(namespace, name, ?step, "executing Writer step");
+    } else {
+        tracing::info!(namespace, name, ?step, "executing Writer step");
+    }
+}
+
 impl WriterReconciler {
     async fn reconcile(
         &self,
@@ -292,11 +300,7 @@ impl WriterReconciler {
                     "Writer reconciliation exceeded the step limit"
                 );
             } else if !step.is_final() {
-                if matches!(step, WriterAction::ApplyChildren(_) | WriterAction::ApplyTls) {
-                    tracing::debug!(namespace, name, ?step, "executing Writer step");
-                } else {
-                    tracing::info!(namespace, name, ?step, "executing Writer step");
-                }
+                log_step(namespace, name, &step);
                 let Err(error) = Box::pin(executor.execute(&step, &mut pass)).await else {
                     continue;
                 };

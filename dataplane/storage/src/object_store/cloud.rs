@@ -13,7 +13,8 @@ pub(super) mod azure;
 mod failure;
 #[cfg(feature = "gcs")]
 pub(super) mod gcs;
-#[cfg(all(test, feature = "gcs", feature = "azure"))]
+#[cfg(test)]
+#[cfg(all(feature = "gcs", feature = "azure"))]
 mod tests;
 mod transport;
 

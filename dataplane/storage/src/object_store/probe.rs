@@ -19,9 +19,9 @@ use crate::Fetcher;
 /// The start of the name of a probe's directory.
 const DIRECTORY_PREFIX: &str = "probe-";
 
-/// The names of a probe's objects in bytewise order. A server that lists directories before or after
-/// files returns them in another one. As in Pyramid's own layout, no name extends the name of a
-/// directory with "-" or ".", which `SeaweedFS` would sort differently.
+/// The names of a probe's objects in bytewise order. A server that lists directories before or
+/// after files returns them in another one. As in Pyramid's own layout, no name extends the name of
+/// a directory with "-" or ".", which SeaweedFS would sort differently.
 const NAMES: [&str; 3] = ["0", "a/b", "a0"];
 
 /// How often a request is attempted. The total backoff is 1.5 s.
@@ -471,7 +471,7 @@ mod tests {
         (Probe::new(store, Fetcher::new().with_memory(memory.clone()), "dev"), memory)
     }
 
-    fn missing(result: Result<(), ProbeError>) -> Option<Property> {
+    fn missing(result: &Result<(), ProbeError>) -> Option<Property> {
         let ProbeError::Missing { property, .. } = result.as_ref().err()? else {
             panic!("{result:?}")
         };
@@ -496,14 +496,14 @@ mod tests {
             let (probe, memory) = probe(defect);
             // The second run must not mistake the objects of the first for a Writer's.
             for _ in 0..2 {
-                assert_eq!(missing(probe.run().await), property, "{defect:?}");
+                assert_eq!(missing(&probe.run().await), property, "{defect:?}");
             }
             let is_clean = list_all(&*memory, "").await.is_empty();
             assert_eq!(is_clean, defect != Defect::CannotDelete, "{defect:?}");
 
             memory.tamper(&key("dev", "cluster.json").unwrap(), Bytes::from("{}"));
             let in_use = property.filter(|property| property.protects_records());
-            assert_eq!(missing(probe.run().await), in_use, "{defect:?}");
+            assert_eq!(missing(&probe.run().await), in_use, "{defect:?}");
         }
     }
 

@@ -16,8 +16,7 @@ impl StatusInputs<'_> {
         stall: &StallReason,
         token: &str,
     ) -> (&'static str, String) {
-        let namespace = self.parent.namespace;
-        let names = self.parent.names();
+        let (namespace, names) = (self.parent.namespace, self.parent.names());
         match stall {
             StallReason::NamespaceNotEnabled => (
                 reasons::NAMESPACE_NOT_ENABLED,
