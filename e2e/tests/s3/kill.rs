@@ -41,8 +41,8 @@ async fn kill_at_every_call(side: HoldPoint) {
     let mut env = TestEnv::prepare(Bucket::http().await, 21).await.unwrap();
     let store = env.bucket.open().await;
     let names = ObjectNames::new("some/where", ClusterId::new(CLUSTER_ID)).unwrap();
-    // The first object of a new cluster is `cluster.json`.
-    env.proxy.hold_call_at(S3Operation::Put, 1, side);
+    // After the probe of the store, the first object of a new cluster is `cluster.json`.
+    env.proxy.hold_next(S3Operation::Put, |path| path.contains("cluster.json"), side);
     env.start().await.unwrap();
     timeout(DEADLINE, env.proxy.wait_until_held()).await.expect("the Writer puts cluster.json");
     let is_there = cluster_file::read(&*store, &names).await.is_ok();

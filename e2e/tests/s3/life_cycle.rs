@@ -27,8 +27,8 @@ const RECORD_BYTES: usize = 16 << 10;
 const RECORDS_PER_APPEND: usize = 16;
 
 /// Prevents the machine's own proxy settings from reaching the programs.
-const UNSET_PROXY_VARIABLES: &str = "-uHTTP_PROXY -uHTTPS_PROXY -uALL_PROXY -uNO_PROXY -uhttp_proxy -uhttps_proxy -uall_proxy \
-     -uno_proxy";
+const UNSET_PROXY_VARIABLES: &str = "-uHTTP_PROXY -uHTTPS_PROXY -uALL_PROXY -uNO_PROXY \
+    -uhttp_proxy -uhttps_proxy -uall_proxy -uno_proxy";
 
 /// A Writer with one stream, and the values that it has acknowledged.
 pub(crate) struct Installation {

@@ -92,10 +92,10 @@ async fn http_store_is_reached_through_the_proxy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_proxy_bypasses_the_proxy() {
-    let [http, https] = Bucket::http_and_https().await;
+    let [plain, secure] = Bucket::http_and_https().await;
     for (name, server, bucket) in [
-        ("HTTP_PROXY", http.server.address(), http),
-        ("HTTPS_PROXY", https.server.https_address(), https),
+        ("HTTP_PROXY", plain.server.address(), plain),
+        ("HTTPS_PROXY", secure.server.https_address(), secure),
     ] {
         let proxy = ForwardProxy::start(server).await;
         let variables = [format!("{name}={}", proxy.url), "NO_PROXY=a.test,127.0.0.1".to_owned()];

@@ -120,7 +120,8 @@ impl Server {
         // The method is followed by eleven standard headers, which are all empty here.
         let (empty, path) = ("\n".repeat(11), format!("/{AZURE_ACCOUNT}/{name}"));
         let text = format!(
-            "PUT\n{empty}x-ms-version:{AZURE_API_VERSION}\n/{AZURE_ACCOUNT}{path}\nrestype:container"
+            "PUT\n{empty}x-ms-version:{AZURE_API_VERSION}\n\
+             /{AZURE_ACCOUNT}{path}\nrestype:container"
         );
         // This function is a plain HMAC-SHA256.
         let signature = hex::decode(calculate_signature(self.secret, text.as_bytes()))?;
