@@ -1,13 +1,16 @@
 //! The contract, the life cycle and the errors of each kind of store, against other servers than
 //! `SeaweedFS`. `make stores-test` installs the servers and runs these tests.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use pyramid_e2e::process::{free_port, log_line};
 use pyramid_storage::object_store::contract::{self, bytes, get_whole_object, key, list_all};
-use pyramid_storage::object_store::{Condition, Error, LISTING_LEN_MAX, ListedObject, Version};
+use pyramid_storage::object_store::{
+    Condition, Error, LISTING_LEN_MAX, ListedObject, RetryingStore, Version,
+};
 
 use crate::conditions::{check_first_start_is_refused, check_recovery_is_refused};
 use crate::errors::try_operations;
@@ -92,8 +95,10 @@ async fn conditions_meet_the_contract(server: &Server) {
 
 /// The pinned `MinIO` deviates from the contract: it ignores `If-Match` if the object is missing.
 async fn only_existing_objects_have_conditions(server: &Server) {
-    contract::check_conditions_on_existing_object(server.new_bucket().await.open().await).await;
-    contract::check_concurrent_puts(server.new_bucket().await.open().await, true).await;
+    // After a refused put, the server may close a connection that the next request has taken.
+    let retrying = async || Arc::new(RetryingStore::new(server.new_bucket().await.open().await, 8));
+    contract::check_conditions_on_existing_object(retrying().await).await;
+    contract::check_concurrent_puts(retrying().await, true).await;
 
     let store = server.new_bucket().await.open().await;
     let put = store.put(&key("a"), bytes("x"), Condition::Unchanged(Version::new("\"1\""))).await;
